@@ -17,10 +17,7 @@ from statemachine.entry import decode_entry, decode_operation
 from tests.earlier_build import unpack
 from tests.integration.cluster import ROOT, tree_environ
 
-WHAT_TO_DO = (
-    "Put the change behind a feature level (statemachine/DESIGN.md, Changing what apply does), or, while there is no "
-    "release, name it in tests/compatible-since"
-)
+WHAT_TO_DO = "Put the change behind a feature level (statemachine/DESIGN.md, Changing what apply does)"
 SEEDS = ("1", "2", "3", "4", "5", "6")
 
 
