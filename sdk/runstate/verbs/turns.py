@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from typing import Any, TypeVar, cast
@@ -18,6 +18,7 @@ from runstate.errors import ConfigError, RunstateError, StoppedError
 from runstate.handles.blocks import Block, is_async
 from runstate.holds import Hold
 from runstate.loop import awaited, private_loop, waited
+from runstate.verbs import starts
 from runstate.verbs.context import RunContext, working_in
 from runstate.verbs.runs import Run
 
@@ -34,7 +35,7 @@ class Known:
 class Turn:
     """One call of a function. `begin` sets `context`, and `hold` if there is something that can be lost.
 
-    After `begin` there is exactly one `end` or `fail`, also when nobody waits for it any more.
+    After `begin` there is exactly one `end`, `fail` or `abandon`, also when nobody waits for it any more.
     """
 
     context: RunContext
@@ -51,6 +52,14 @@ class Turn:
     async def fail(self, error: BaseException) -> None:
         """It raised that, was cancelled, or lost what it held (`hold.is_lost`). The caller gets this error, unless
         another one is raised here."""
+
+    async def abandon(self, error: BaseException) -> None:
+        """Called instead of `fail` if the function never started: the caller left, or an inner verb raised."""
+        await self.fail(error)
+
+
+def _stop(turn: Turn, error: BaseException) -> Coroutine[Any, Any, None]:
+    return turn.abandon(error) if starts.never_started(error) else turn.fail(error)
 
 
 def check_function(function: Callable[..., Any], verb: str) -> None:
@@ -87,25 +96,35 @@ def wrapped(
 
         @functools.wraps(function)
         async def call_async(*args: Any, **kwargs: Any) -> Any:
-            return await take_async(run, make(args, kwargs), lambda: function(*args, **kwargs))
+            async def work() -> Any:
+                with starts.calling(function):
+                    return await function(*args, **kwargs)
 
-        return cast(F, call_async)
+            with starts.PREPARING:
+                turn = make(args, kwargs)
+            return await take_async(run, turn, work)
+
+        return cast(F, starts.mark_wrapper(call_async))
 
     @functools.wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:
         def work() -> Any:
-            value = function(*args, **kwargs)
+            with starts.calling(function):
+                value = function(*args, **kwargs)
             return value if before else _done(value)
 
-        return take(run, make(args, kwargs), work)
+        with starts.PREPARING:
+            turn = make(args, kwargs)
+        return take(run, turn, work)
 
-    return cast(F, call)
+    return cast(F, starts.mark_wrapper(call))
 
 
 async def take_async(run: Run, turn: Turn, call: Callable[[], Awaitable[Any]]) -> Any:
     """One turn around an awaited call. Loses it what it holds, the call is cancelled."""
     with run.working():
-        known = await awaited(turn.begin(), lambda known: _unwanted(turn, known))
+        with starts.PREPARING:
+            known = await awaited(turn.begin(), lambda known: _unwanted(turn, known))
         if known is not None:
             return known.value
         async with _under_async(turn):
@@ -119,7 +138,8 @@ async def in_turn_async(run: Run, turn: Turn) -> AsyncIterator[RunContext]:
     with run.working():
         await awaited(turn.begin(), lambda known: _unwanted(turn, known))
         async with _under_async(turn):
-            yield turn.context
+            with starts.RUNNING:
+                yield turn.context
         await awaited(turn.end(None), insist=True)
 
 
@@ -133,7 +153,7 @@ async def _under_async(turn: Turn) -> AsyncIterator[None]:
     except BaseException as error:
         if block is not None and block.leave(type(error)):
             await _lost(turn)
-        await awaited(turn.fail(error), insist=True)
+        await awaited(_stop(turn, error), insist=True)
         raise
     if block is not None and block.leave(None):
         await _lost(turn)
@@ -155,7 +175,8 @@ def _loss(turn: Turn) -> RunstateError:
 def take(run: Run, turn: Turn, call: Callable[[], Any]) -> Any:
     """One turn around a call in this thread."""
     with run.working():
-        known = waited(turn.begin(), lambda known: _unwanted(turn, known))
+        with starts.PREPARING:
+            known = waited(turn.begin(), lambda known: _unwanted(turn, known))
         if known is not None:
             return known.value
         with _under(turn):
@@ -168,7 +189,7 @@ def in_turn(run: Run, turn: Turn) -> Iterator[RunContext]:
     """As `in_turn_async`, in this thread."""
     with run.working():
         waited(turn.begin(), lambda known: _unwanted(turn, known))
-        with _under(turn):
+        with _under(turn), starts.RUNNING:
             yield turn.context
         waited(turn.end(None), insist=True)
 
@@ -179,7 +200,7 @@ def _under(turn: Turn) -> Iterator[None]:
         with working_in(turn.context):
             yield
     except BaseException as error:
-        waited(turn.fail(error), insist=True)
+        waited(_stop(turn, error), insist=True)
         raise
     if turn.hold is not None and turn.hold.is_lost:
         loss = _loss(turn)
@@ -190,4 +211,4 @@ def _under(turn: Turn) -> Iterator[None]:
 def _unwanted(turn: Turn, known: Known | None) -> None:
     """On the private loop: it has begun, and its caller has gone."""
     if known is None:
-        private_loop().background(turn.fail(asyncio.CancelledError()))
+        private_loop().background(turn.abandon(asyncio.CancelledError()))
