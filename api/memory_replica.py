@@ -90,7 +90,9 @@ class MemoryStatus:
 class MemoryReplica:
     """To be made, and used, on a running loop. url: of the server before it. members: with their incarnations."""
 
-    def __init__(self, url: str, clocks: Clocks, members: Mapping[str, int] | None = None) -> None:
+    def __init__(
+        self, url: str, clocks: Clocks, members: Mapping[str, int] | None = None, feature_level: int | None = None
+    ) -> None:
         self.node_id = NODE
         self.url = url
         self.clocks = clocks
@@ -104,7 +106,9 @@ class MemoryReplica:
         self._waiting: list[tuple[bytes, bool, asyncio.Future[Outcome]]] = []
         self._subscribers: list[Callable[[int, Applied], None]] = []
         self._timer: asyncio.TimerHandle | None = None
-        genesis = genesis_entry("cls_memory", members or {NODE: INCARNATION}, clocks.wall_ms, os.urandom(16))
+        genesis = genesis_entry(
+            "cls_memory", members or {NODE: INCARNATION}, clocks.wall_ms, os.urandom(16), feature_level
+        )
         self.machine.apply(1, decode_entry(genesis))
 
     # ------------------------------------------------------------------ what the front calls

@@ -38,10 +38,10 @@ SECRET_BYTES = 32
 class MemoryServer:
     """One server, listening on a port of its own, with a space and a key of all permissions."""
 
-    def __init__(self) -> None:
+    def __init__(self, feature_level: int | None = None) -> None:
         self._listening = socket.create_server(("127.0.0.1", 0), backlog=1024)
         self.url = f"http://127.0.0.1:{self._listening.getsockname()[1]}"
-        self.replica = MemoryReplica(self.url, Clocks())
+        self.replica = MemoryReplica(self.url, Clocks(), feature_level=feature_level)
         self.space_id = self._operate("spaces.create", {"name": "tests"})["id"]
         self.api_key = f"rsk_{secrets.token_urlsafe(SECRET_BYTES)}"
         self._operate(
@@ -87,7 +87,7 @@ class Servers:
     async def do(self, command: dict[str, Any]) -> dict[str, Any]:
         """Follow one command. Returns its answer."""
         if command["do"] == "open":
-            server, number = MemoryServer(), next(self._numbers)
+            server, number = MemoryServer(command.get("feature_level")), next(self._numbers)
             await server.start()
             self._servers[number] = server
             return {"server": number, "url": server.url, "space_id": server.space_id, "api_key": server.api_key}

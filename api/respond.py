@@ -76,6 +76,7 @@ class Responder:
         if outcome.index:
             about += f"X-Raft-Index: {outcome.index}/{outcome.position}\r\n"
         if outcome.status < 400:
+            about += f"X-Feature-Level: {self._replica.machine.feature_level}\r\n"
             return outcome.body, about + "Idempotency-Replayed: true\r\n" if outcome.replayed else about
         about += _retry_after(outcome.status, outcome.retry_after_ms)
         if outcome.status == 401:

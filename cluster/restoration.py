@@ -138,7 +138,7 @@ def _begin(machine: Machine, head: Head, directory: DataDirectory, members: list
         raise BackupError(f"the state of the backup cannot be made a cluster: {outcome.body.decode()}")
     # As after a recovery, entry 1 names the first cluster, and no disk that another member comes with.
     listed = {member: incarnation if member == node_id else 0 for member in members}
-    genesis = genesis_entry(head.cluster_id, listed, now_ms, secrets.token_bytes(16))
+    genesis = genesis_entry(head.cluster_id, listed, now_ms, secrets.token_bytes(16), machine.feature_level)
     identity = JournalIdentity(request.cluster_id, node_id, incarnation, FORMAT, machine.feature_level)
     return _Beginning(identity, genesis, entry, index, term)
 

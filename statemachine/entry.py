@@ -15,7 +15,7 @@ from typing import TypeAlias
 import msgspec
 
 FORMAT = 1
-FEATURE_LEVEL = 1
+FEATURE_LEVEL = 2
 OPERATOR = b"operator"  # the actor of a request that carried the operator key
 SYSTEM = b"system"  # the actor of what the cluster does by itself
 
@@ -97,12 +97,16 @@ def decode_operation(data: bytes) -> Command:
         raise FormatError(f"an operation cannot be read: {error}") from error
 
 
-def genesis_entry(cluster_id: str, members: Mapping[str, int], wall_now_ms: int, entropy: bytes) -> bytes:
+def genesis_entry(
+    cluster_id: str, members: Mapping[str, int], wall_now_ms: int, entropy: bytes, feature_level: int | None = None
+) -> bytes:
     """Entry 1 of a new cluster.
 
     members: node id to the random incarnation of its journal. wall_now_ms: the time of the bootstrap.
+    feature_level: by default the highest that this build supports.
     """
-    arguments = {"clusterId": cluster_id, "members": dict(sorted(members.items())), "featureLevel": FEATURE_LEVEL}
+    level = feature_level or FEATURE_LEVEL
+    arguments = {"clusterId": cluster_id, "members": dict(sorted(members.items())), "featureLevel": level}
     operation = encode_operation(
         "cluster.genesis", "", SYSTEM, 0, None, json.dumps(arguments, separators=(",", ":")).encode()
     )

@@ -21,7 +21,7 @@ from statemachine.store import TABLES, Dirty, Store
 from statemachine.tallies import TallyIndex
 from statemachine.types import Record
 
-FORMATS = {1: 1}  # feature level to the format that images are written in; the last two are read
+FORMATS = {1: 1, 2: 1}  # feature level to the format that images are written in; the last two are read
 HASH_BYTES = 16
 LOADED_AT_ONCE = 256
 DROPPED_AT_ONCE = 4096
@@ -71,7 +71,7 @@ def check_values(values: Values) -> None:
     if values.format not in FORMATS.values() or values.feature_level > max(FORMATS):
         raise ImageStateError(
             f"it has format {values.format} of feature level {values.feature_level}, this build reads formats "
-            f"{', '.join(map(str, sorted(FORMATS.values())))} up to level {max(FORMATS)}: start a newer build"
+            f"{', '.join(map(str, sorted(set(FORMATS.values()))))} up to level {max(FORMATS)}: start a newer build"
         )
 
 

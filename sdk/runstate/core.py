@@ -17,6 +17,7 @@ from typing import Any
 from runstate import loop, tracing
 from runstate.asked import Asked
 from runstate.config import Config, Options, process_holder, resolve
+from runstate.errors import ConfigError
 from runstate.leases import Leases
 from runstate.transport import Reply, Transport
 
@@ -186,6 +187,18 @@ class Space:
     async def moment(self, seconds: float) -> str:
         """So long from now, for the cluster: RFC 3339, by its clock."""
         return (await self._transport.now() + timedelta(seconds=seconds)).isoformat()
+
+    async def feature_level(self) -> int:
+        """Return the cluster's feature level, which decides the fields and operations that it accepts."""
+        return await self._transport.feature_level()
+
+    async def require_feature_level(self, level: int, action: str) -> None:
+        """Raise ConfigError if the cluster is below the level. action: the subject of the message."""
+        if await self.feature_level() < level and await self._transport.feature_level(refresh=True) < level:
+            raise ConfigError(
+                f"{action} needs feature level {level}, which this cluster has not enabled. "
+                f"Upgrade all nodes, then run `runstate cluster feature-level {level}`."
+            )
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _space, (self.core.options, self._space_id)

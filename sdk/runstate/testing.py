@@ -42,7 +42,7 @@ from runstate.core import Core, cores
 from runstate.errors import ConfigError
 from runstate.handles.clients import AsyncRunstate
 from runstate.loop import waited
-from runstate.units import Duration, parse_duration
+from runstate.units import Duration, check_count, parse_duration
 
 __all__ = ["Server", "server"]
 
@@ -50,9 +50,9 @@ __all__ = ["Server", "server"]
 class Server:
     """A cluster of one, empty at first. url: of its API. space_id, api_key: of its one space, with all permissions."""
 
-    def __init__(self, host: _Host) -> None:
+    def __init__(self, host: _Host, feature_level: int | None = None) -> None:
         self._host = host
-        opened = host.do("open")
+        opened = host.do("open", feature_level=feature_level)
         self._number: int = opened["server"]
         self.url: str = opened["url"]
         self.space_id: str = opened["space_id"]
@@ -114,12 +114,15 @@ class Server:
 
 
 @contextmanager
-def server() -> Iterator[Server]:
+def server(*, feature_level: int | None = None) -> Iterator[Server]:
     """An empty server of its own, which ends with the block, and with it the clients that it made.
 
+    feature_level: 1 imitates a cluster whose feature level has not been raised; by default the highest, 2.
     Raises ConfigError when the server's package is not installed.
     """
-    opened = Server(_host())
+    if feature_level is not None:
+        check_count(feature_level, "feature_level", 1, 2)
+    opened = Server(_host(), feature_level)
     try:
         with opened._everywhere():
             yield opened

@@ -139,6 +139,13 @@ class Transport:
         date, heard_at = self._wire.told
         return parsedate_to_datetime(date) + timedelta(seconds=1.0 + clock.now() - heard_at)
 
+    async def feature_level(self, *, refresh: bool = False) -> int:
+        """Return the cluster's feature level. Every response reports it, so this rarely costs a request."""
+        if refresh or self._wire.feature_level is None:
+            await self.request("GET", "/v1/whoami")
+        assert self._wire.feature_level is not None
+        return self._wire.feature_level
+
     def forget_time(self) -> None:
         """Have `now` ask anew."""
         self._wire.told = None

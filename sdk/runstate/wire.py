@@ -54,6 +54,7 @@ class Wire:
         self._session: aiohttp.ClientSession | None = None
         self.closed = False
         self.told: tuple[str, float] | None = None  # the date of the last answer, and when it came, by `clock.now`
+        self.feature_level: int | None = None  # of the cluster, from the last successful response
         self._sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
 
     async def send(
@@ -81,6 +82,8 @@ class Wire:
                 allow_redirects=False,
             ) as response:
                 self.told = response.headers.get("Date") or formatdate(usegmt=True), clock.now()
+                if response.status < 300:
+                    self.feature_level = int(response.headers.get("X-Feature-Level", 1))
                 return Answer(response.status, response.headers, await response.read())
         except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError, ssl.SSLError) as error:
             raise NotSent(_words(error)) from error

@@ -42,10 +42,12 @@ class Driver:
 
     reload_every: entries after which the second replica is loaded from its dump. checked: compare the whole state
     around every refusal and after every entry; off for tests of many records. begun: with genesis, space and key;
-    else the log is empty.
+    else the log is empty. feature_level: of the genesis; by default the highest.
     """
 
-    def __init__(self, *, reload_every: int = 1, checked: bool = True, begun: bool = True) -> None:
+    def __init__(
+        self, *, reload_every: int = 1, checked: bool = True, begun: bool = True, feature_level: int | None = None
+    ) -> None:
         self.first = CheckedMachine(checked=checked)
         self.second = CheckedMachine(checked=False)
         self.reload_every = reload_every
@@ -58,7 +60,7 @@ class Driver:
         self.actor = b""
         self._sequence = 0
         if begun:
-            self._begin()
+            self._begin(feature_level)
 
     # ------------------------------------------------------------------ the log
 
@@ -198,6 +200,11 @@ class Driver:
         assert made.status == 201, made
         return actor
 
+    def raise_feature_level(self, level: int) -> None:
+        """Raise the level, as an operator does after a rolling upgrade."""
+        spoken = dict.fromkeys(self.first.member_ids(), level)
+        assert self.do("cluster.raise-feature-level", feature_level=level, spoken=spoken).status == 200
+
     def write(self, table: Any, record: Any) -> None:
         """Put a record into both replicas past every operation."""
         for machine in (self.first, self.second):
@@ -214,9 +221,9 @@ class Driver:
 
     # ------------------------------------------------------------------ within
 
-    def _begin(self) -> None:
+    def _begin(self, feature_level: int | None) -> None:
         members = {"n1": 101, "n2": 102, "n3": 103}
-        self.append(genesis_entry("cls_test", members, WALL_START_MS, self._entropy()))
+        self.append(genesis_entry("cls_test", members, WALL_START_MS, self._entropy(), feature_level))
         self.space = self.new_space("default")
         self.actor = self.key("default", *PERMISSIONS)
 
