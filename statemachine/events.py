@@ -170,9 +170,8 @@ def _drop(store: Store, retention: Retention, keep_from_ms: int, keep: int = 0) 
 
 
 def _sweep(context: Any, retention: Retention) -> None:
-    context.space, age_max_ms = retention.space, retention.age_max_ms
-    for bound in AGE_BOUNDS:
-        age_max_ms = bound(context, age_max_ms)
+    context.space = retention.space
+    age_max_ms = min(bound(context, retention.age_max_ms) for bound in AGE_BOUNDS)
     dropped = _drop(context.store, retention, keep_from_ms=context.wall_now_ms - age_max_ms)
     rows = context.rows(RETENTION)
     pause_ms = 0 if dropped == TRIM else DAY_MS // 24

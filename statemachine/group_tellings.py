@@ -71,4 +71,4 @@ TELLINGS = Table(
 )
 
 
-messages.when_task_ended(_task_ended)
+messages.when_task_ended("groups", _task_ended)

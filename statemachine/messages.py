@@ -55,12 +55,16 @@ KEPT_MS = 5 * 60_000  # wall time for which a plain message without a key is kno
 TOGETHER_MS = 10_000  # what ends within it is forgotten at one time, and so stands in one slot of what is due
 
 Ended = Callable[[Context, Message], None]
-_WHEN_TASK_ENDED: list[Ended] = []
+# Replicas must agree on this order: the hook of groups branches on how many records the entry has changed so far.
+TASK_ENDED_ORDER = ("subscriptions", "groups")
+_WHEN_TASK_ENDED: dict[str, Ended] = {}
 
 
-def when_task_ended(tell: Ended) -> None:
-    """Register who is told of each task that has ended, in the same operation."""
-    _WHEN_TASK_ENDED.append(tell)
+def when_task_ended(name: str, hook: Ended) -> None:
+    """Register a hook that runs in the operation that ends a task. name: its position in TASK_ENDED_ORDER."""
+    assert name in TASK_ENDED_ORDER, name
+    assert name not in _WHEN_TASK_ENDED, name
+    _WHEN_TASK_ENDED[name] = hook
 
 
 # ---------------------------------------------------------------------- what becomes of a delivery that ends
@@ -171,8 +175,8 @@ def finish(context: Context, message: Message, state: str, reason: str, **change
     )
     emit(context, state, ended, held=message.state == LEASED, **({"reason": reason} if reason else {}))
     if ended.task:
-        for tell in _WHEN_TASK_ENDED:
-            tell(context, ended)
+        for name in TASK_ENDED_ORDER:
+            _WHEN_TASK_ENDED[name](context, ended)
     return ended
 
 

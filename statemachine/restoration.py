@@ -55,7 +55,7 @@ def restore(context: Context, request: Restore) -> Restored:
 def _end_leases(context: Context) -> int:
     """End every lease now, whatever it is of. Returns how many there were."""
     now_ms, ended = context.lease_now_ms, 0
-    for table in TABLES.values():
+    for _, table in sorted(TABLES.items()):
         if "lease" not in table.record.__struct_fields__:
             continue
         rows = context.rows(table)

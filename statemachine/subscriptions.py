@@ -151,7 +151,7 @@ def _delete(context: Context, message_id: str, budget: int) -> int:
     return len(found)
 
 
-messages.when_task_ended(_appoint)
+messages.when_task_ended("subscriptions", _appoint)
 dependents.of_scope("subscriptions", remove=dependents.deleting(SUBSCRIPTIONS, IN_SCOPE))
 dependents.of_scope("subscription-clearings", remove=dependents.deleting(CLEARINGS, CLEARINGS_IN_SCOPE))
 dependents.of_scope("subscriptions-of-tasks", remove=dependents.deleting(SUBSCRIPTIONS, IN_TASK_SCOPE))

@@ -1,0 +1,39 @@
+"""The order in which modules are imported does not affect what the state machine does."""
+
+import subprocess
+import sys
+
+from tests.integration.cluster import ROOT
+
+# Prints the sequence of changes, which shows a different hook order long before the digests do.
+TRACE = """
+import importlib, pathlib, sys
+for path in sorted(pathlib.Path("statemachine").glob("[a-z]*.py"), reverse=sys.argv[1] == "reversed"):
+    importlib.import_module(f"statemachine.{path.stem}")
+
+from statemachine.store import Store
+from tests.statemachine.driver import Driver
+
+settle = Store.settle
+Store.settle = lambda store: (print([rows.table.name for rows, *_ in store.changes]), settle(store))[1]
+driver = Driver(checked=False)
+run = driver.do("runs.join", name="run")["id"]
+mailbox = driver.do("mailboxes.declare", name="jobs")["id"]
+group = driver.do("groups.create", parent_scope_id=run, mailbox_id=mailbox, condition="FIRST_ACCEPTED")["groupId"]
+task = driver.do("groups.submit", group_id=group, task_key="a", input=1)["taskId"]
+assert driver.do("tasks.join", task_id=task, scope_id=run, subscriber_id="s").status < 300
+assert driver.do("tasks.cancel", task_id=task).status == 200
+holder = {"scope_id": run, "holder": "h", "holder_session": "s"}
+driver.do("claims.acquire", key="k", **holder)
+driver.do("once.acquire", key="k", **holder)
+restored = driver.do("cluster.restore", cluster_id="new", node_id="n1", incarnation=1, now_ms=0, members=["n1"])
+assert restored["leases"] == 2
+"""
+
+
+def test_changes_come_in_the_same_order_for_opposite_import_orders():
+    forward, backward = (
+        subprocess.check_output([sys.executable, "-c", TRACE, order], cwd=ROOT, text=True)
+        for order in ("sorted", "reversed")
+    )
+    assert forward.splitlines() == backward.splitlines()
