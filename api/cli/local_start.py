@@ -23,6 +23,7 @@ from api.cli.environment_file import (
 from api.cli.failure import CommandError
 from api.cli.local_cluster import LocalCluster
 from api.cli.probe import Probe, probe
+from statemachine.entry import FEATURE_LEVEL
 
 SPACE_NAME = "default"
 
@@ -30,6 +31,7 @@ SPACE_NAME = "default"
 ALL_READY_SECONDS = 20.0
 _PROBE_PAUSE_SECONDS = 0.1
 _REMIND_SECONDS = 10.0
+_CONNECTED_SECONDS = 5.0  # two ready followers may not be connected to each other yet
 
 Report = Callable[[str], None]
 
@@ -42,6 +44,7 @@ async def prepare(local: LocalCluster, report: Report) -> dict[str, str]:
         local.state.cluster_id = await _bootstrap(local)
         local.save()
     await _until_ready(local, report)
+    await asyncio.to_thread(_raise_feature_level, local, report)
     values = await asyncio.to_thread(_ensure_environment, local)
     return {name: value for name, value in values.items() if name != OPERATOR_KEY}
 
@@ -78,6 +81,23 @@ async def _until_ready(local: LocalCluster, report: Report) -> None:
 
 def _usable(local: LocalCluster, probes: list[Probe]) -> bool:
     return sum(not found.problem for found in probes) > local.nodes // 2
+
+
+def _raise_feature_level(local: LocalCluster, report: Report) -> None:
+    """Enable this build's features: all local nodes run it, so there is no rolling upgrade to wait for."""
+    operator = Connection(tuple(member.url for member in local.members), local.operator_key)
+    deadline = time.monotonic() + _CONNECTED_SECONDS
+    while (level := operator_call(operator, "GET", "/admin/v1/cluster")["featureLevel"]) < FEATURE_LEVEL:
+        try:
+            operator_call(operator, "POST", "/admin/v1/cluster/feature-level", {"featureLevel": FEATURE_LEVEL})
+        except CommandError as error:
+            if time.monotonic() < deadline:
+                time.sleep(_PROBE_PAUSE_SECONDS)
+                continue
+            report(f"failed to raise the feature level from {level}, the next start tries again: {error}")
+        else:
+            report(f"raised the feature level to {FEATURE_LEVEL}; older releases can no longer open this directory")
+        return
 
 
 def _ensure_environment(local: LocalCluster) -> dict[str, str]:

@@ -20,7 +20,7 @@ from api.cli.recover import ACCEPT_FLAG
 from tests.api.cli_cluster import run as cli
 from tests.integration.blocks import HOST, PortBlock
 from tests.integration.calls import NoAnswer, call
-from tests.integration.cluster import tree_environ
+from tests.integration.cluster import ROOT, tree_environ
 from tests.integration.processes import Program
 from tests.integration.waiting import eventually
 
@@ -30,10 +30,12 @@ READY_SECONDS = 90.0
 class Up:
     """One `runstate up` in a process group of its own, as a shell would start it."""
 
-    def __init__(self, folder: Path, port: int, *arguments: str) -> None:
+    def __init__(self, folder: Path, port: int, *arguments: str, tree: Path = ROOT) -> None:
         command = [sys.executable, "-m", "api.cli", "up", "--data", "here", "--port", str(port), *arguments]
         self.data = folder / "here"
-        self.program = Program("up", command, folder / "up.log", environ=tree_environ(), directory=folder, group=True)
+        self.program = Program(
+            "up", command, folder / "up.log", environ=tree_environ(tree), directory=folder, group=True
+        )
 
     def wait_ready(self) -> dict[str, str]:
         """Wait for the lines to paste, and return them as variables."""
@@ -54,8 +56,8 @@ class Up:
 
 
 @contextmanager
-def up(folder: Path, port: int, *arguments: str) -> Iterator[Up]:
-    started = Up(folder, port, *arguments)
+def up(folder: Path, port: int, *arguments: str, tree: Path = ROOT) -> Iterator[Up]:
+    started = Up(folder, port, *arguments, tree=tree)
     try:
         yield started
     finally:
