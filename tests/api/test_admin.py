@@ -10,7 +10,7 @@ async def test_members_with_what_is_known_of_them(api: Api) -> None:
     body = (await api.operate("GET", "/cluster")).body
     index = api.replica.machine.index
     assert (body["node"], body["leader"], body["leaderUrl"]) == ("n1", "n1", api.url)
-    assert (body["clusterId"], body["featureLevel"], body["term"]) == ("cls_memory", 1, 1)
+    assert (body["clusterId"], body["featureLevel"], body["term"]) == ("cls_memory", 2, 1)
     assert (body["commit"], body["applied"], body["last"]) == (index, index, index)
     assert body["members"] == [
         {
@@ -83,10 +83,10 @@ async def test_a_transfer_that_cannot_be_is_refused_by_name(api: Api) -> None:
 
 @served
 async def test_the_feature_level_is_raised_only_once_all_members_know_it(api: Api) -> None:
-    assert (await api.operate("POST", "/cluster/feature-level", {"featureLevel": 1})).body == {"featureLevel": 1}
-    refused = await api.operate("POST", "/cluster/feature-level", {"featureLevel": 2})
+    assert (await api.operate("POST", "/cluster/feature-level", {"featureLevel": 2})).body == {"featureLevel": 2}
+    refused = await api.operate("POST", "/cluster/feature-level", {"featureLevel": 3})
     assert refused.code == "CONFLICT"
     assert refused.error["message"] == "n2 is not connected, so nobody knows its release: start it first"
-    for body in ({}, {"featureLevel": 0}, {"featureLevel": 2, "spoken": {"n1": 2, "n2": 2}}):
+    for body in ({}, {"featureLevel": 0}, {"featureLevel": 3, "spoken": {"n1": 3, "n2": 3}}):
         assert (await api.operate("POST", "/cluster/feature-level", body)).code == "VALIDATION_FAILED"
-    assert (await api.operate("POST", "/cluster/feature-level", {"featureLevel": 2}, key=api.key)).code == "FORBIDDEN"
+    assert (await api.operate("POST", "/cluster/feature-level", {"featureLevel": 3}, key=api.key)).code == "FORBIDDEN"

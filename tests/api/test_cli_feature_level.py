@@ -16,19 +16,19 @@ def test_it_tells_what_is_used_and_what_the_nodes_know(shared_cluster: Cluster, 
     shown = run(tmp_path, "cluster", "feature-level", *reach(shared_cluster))
     assert (shown.status, shown.err) == (0, "")
     first, *nodes = shown.out.splitlines()
-    assert first == "the cluster uses feature level 1"
+    assert first == "the cluster uses feature level 2"
     assert [line.partition(":")[0] for line in nodes] == ["n1", "n2", "n3"]
-    assert all(line.endswith("knows levels up to 1") for line in nodes)
+    assert all(line.endswith("knows levels up to 2") for line in nodes)
     shown = run(tmp_path, "cluster", "feature-level", "--json", *reach(shared_cluster))
-    assert json.loads(shown.out) == {"featureLevel": 1, "known": {"n1": 1, "n2": 1, "n3": 1}}
+    assert json.loads(shown.out) == {"featureLevel": 2, "known": {"n1": 2, "n2": 2, "n3": 2}}
 
 
 def test_a_level_that_no_release_here_knows_is_refused(shared_cluster: Cluster, tmp_path: Path) -> None:
-    shown = run(tmp_path, "cluster", "feature-level", "1", *reach(shared_cluster))
-    assert (shown.status, shown.out) == (0, "the cluster uses feature level 1\n")
     shown = run(tmp_path, "cluster", "feature-level", "2", *reach(shared_cluster))
+    assert (shown.status, shown.out) == (0, "the cluster uses feature level 2\n")
+    shown = run(tmp_path, "cluster", "feature-level", "3", *reach(shared_cluster))
     assert shown.status != 0
-    assert "not all releases know feature level 2: n1 up to 1, n2 up to 1, n3 up to 1" in shown.err
+    assert "not all releases know feature level 3: n1 up to 2, n2 up to 2, n3 up to 2" in shown.err
 
 
 def test_status_is_there_as_well(shared_cluster: Cluster, tmp_path: Path) -> None:

@@ -46,6 +46,7 @@ def test_an_outcome() -> None:
         "Content-Length": "7",
         "X-Request-Id": "req_1",
         "X-Raft-Index": "12/3",
+        "X-Feature-Level": "2",
         "X-Raft-Leader": "http://leader",
     }
 

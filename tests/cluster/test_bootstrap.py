@@ -126,7 +126,7 @@ def test_all_nodes_begin_with_one_genesis(loop: LoopFactory, tmp_path: Path, cou
         entries = {three.genesis(name) for name in three.peers}
         assert len(entries) == 1
         genesis = read_genesis(entries.pop() or b"")
-        assert (genesis.cluster_id, genesis.members, genesis.feature_level) == (cluster_id, three.members(), 1)
+        assert (genesis.cluster_id, genesis.members, genesis.feature_level) == (cluster_id, three.members(), 2)
         assert {three.directory(name).cluster_id for name in three.peers} == {cluster_id}
 
     nodes(loop, tmp_path, work, count)

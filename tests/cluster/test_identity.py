@@ -105,7 +105,7 @@ def test_a_genesis_that_does_not_list_this_incarnation_is_refused(directory: Dat
 def test_a_genesis_of_a_later_release_is_refused(directory: DataDirectory) -> None:
     arguments = {"clusterId": "c", "members": {"n1": directory.incarnation}, "featureLevel": 99}
     operation = encode_operation("cluster.genesis", "", b"", 0, None, json.dumps(arguments).encode())
-    with pytest.raises(ValueError, match="feature level 99, n1 has 1"):
+    with pytest.raises(ValueError, match="feature level 99, n1 has 2"):
         directory.write_genesis(encode_entry(0, 0, b"", [operation], [("", 0, 0)]))
 
 

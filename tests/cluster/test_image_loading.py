@@ -100,7 +100,7 @@ def test_another_format_says_to_start_a_newer_build(file: ImageFile) -> None:
     snapshot = file.snapshot()
     meta = decode_meta(snapshot.meta() or b"")
     snapshot.close()
-    values = msgspec.structs.replace(meta.values, feature_level=2)
+    values = msgspec.structs.replace(meta.values, feature_level=3)
     change(file, META_KEY, encode_meta(msgspec.structs.replace(meta, values=values)))
     assert "start a newer build" in refusal(file)
 

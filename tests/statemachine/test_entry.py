@@ -82,5 +82,5 @@ def test_genesis_is_the_same_however_its_members_are_listed() -> None:
     assert msgspec.json.decode(command.arguments) == {
         "clusterId": "cls_1",
         "members": {"a": 1, "b": 2},
-        "featureLevel": 1,
+        "featureLevel": 2,
     }

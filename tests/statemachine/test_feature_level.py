@@ -19,6 +19,13 @@ ALL = {"n1": 2, "n2": 2, "n3": 2}
 
 
 @pytest.fixture
+def driver(monkeypatch: pytest.MonkeyPatch) -> Driver:
+    """A cluster of builds that know only level 1."""
+    monkeypatch.setattr(entry, "FEATURE_LEVEL", 1)
+    return Driver()
+
+
+@pytest.fixture
 def newer(monkeypatch: pytest.MonkeyPatch) -> Driver:
     """A cluster at level 1, of builds that know level 2, with which a new operation and a new field came."""
     monkeypatch.setitem(
@@ -26,9 +33,7 @@ def newer(monkeypatch: pytest.MonkeyPatch) -> Driver:
     )
     acquire = replace(OPERATIONS["claims.acquire"], later_fields={"lease_seconds": 2})
     monkeypatch.setitem(OPERATIONS, "claims.acquire", acquire)
-    driver = Driver()
-    monkeypatch.setattr(entry, "FEATURE_LEVEL", 2)
-    return driver
+    return Driver(feature_level=1)
 
 
 def raised(driver: Driver, level: int, spoken: dict[str, int] = ALL) -> tuple[int, str]:

@@ -37,3 +37,4 @@ def test_changes_come_in_the_same_order_for_opposite_import_orders():
         for order in ("sorted", "reversed")
     )
     assert forward.splitlines() == backward.splitlines()
+    assert "'subscription_clearings', 'group_members'" in forward, "the baseline's order of task-ended hooks"

@@ -30,7 +30,7 @@ def runs(driver: Driver, specimens: SimpleNamespace) -> dict[str, int]:
 
 def test_genesis_says_who_the_cluster_is(driver: Driver) -> None:
     assert driver.first.cluster_id == "cls_test"
-    assert driver.first.feature_level == 1
+    assert driver.first.feature_level == 2
     assert driver.first.members() == {"n1": 101, "n2": 102, "n3": 103}
 
 

@@ -10,7 +10,7 @@ from tests.statemachine.driver import Driver
 
 def test_genesis_lists_the_members(driver: Driver) -> None:
     assert driver.first.cluster_id == "cls_test"
-    assert driver.first.feature_level == 1
+    assert driver.first.feature_level == 2
     assert driver.first.members() == {"n1": 101, "n2": 102, "n3": 103}
 
 

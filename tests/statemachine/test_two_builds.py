@@ -19,6 +19,19 @@ from tests.integration.cluster import ROOT, tree_environ
 
 WHAT_TO_DO = "Put the change behind a feature level (statemachine/DESIGN.md, Changing what apply does)"
 SEEDS = ("1", "2", "3", "4", "5", "6")
+RANDOM_LOGS = ("-m", "tests.statemachine.random_logs")
+REPLAY = str(Path(__file__).with_name("replay.py"))
+SCRIPT_LOGS = r"""
+import base64, pathlib, sys
+from tests.statemachine.script import Driver, Script
+
+logs = []
+for path in sys.argv[1:]:
+    driver = Driver(checked=False, reload_every=1_000)
+    Script(driver).run(pathlib.Path(path).read_text(encoding="utf-8"))
+    logs.append(b"\n".join(base64.b64encode(data) for _, data in driver.log))
+sys.stdout.buffer.write(b"\n\n".join(logs))
+"""
 
 
 @pytest.fixture(scope="module")
@@ -26,10 +39,10 @@ def earlier(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return unpack(tmp_path_factory.mktemp("earlier"))
 
 
-def run(tree: Path, module: str, *arguments: str, data: bytes = b"") -> bytes:
-    """What a module of the build in this folder writes."""
+def run(tree: Path, *arguments: str, data: bytes = b"") -> bytes:
+    """Run Python with the packages of the build in this folder, and return its output."""
     ran = subprocess.run(
-        [sys.executable, "-m", f"tests.statemachine.{module}", *arguments],
+        [sys.executable, "-P", *arguments],
         input=data,
         env=tree_environ(tree),
         cwd=tree,
@@ -49,9 +62,18 @@ def level_of(tree: Path) -> str:
 
 @pytest.mark.parametrize("proposed_by", ["the earlier build", "this build"])
 def test_two_builds_come_to_the_same_state(earlier: Path, proposed_by: str) -> None:
-    logs = run(earlier if proposed_by == "the earlier build" else ROOT, "random_logs", level_of(earlier), *SEEDS)
-    there, here = (run(tree, "replay", data=logs).splitlines() for tree in (earlier, ROOT))
-    assert len(here) == len(SEEDS)
+    logs = run(earlier if proposed_by == "the earlier build" else ROOT, *RANDOM_LOGS, level_of(earlier), *SEEDS)
+    compare(earlier, logs, len(SEEDS))
+
+
+def test_golden_scripts_of_the_baseline_replay_to_the_same_state(earlier: Path) -> None:
+    scripts = sorted(map(str, earlier.glob("tests/statemachine/scripts/*.txt")))
+    compare(earlier, run(earlier, "-c", SCRIPT_LOGS, *scripts), len(scripts))
+
+
+def compare(earlier: Path, logs: bytes, count: int) -> None:
+    there, here = (run(tree, REPLAY, data=logs).splitlines() for tree in (earlier, ROOT))
+    assert len(here) == count
     for log, theirs, ours in zip(logs.split(b"\n\n"), there, here, strict=True):
         if theirs != ours:
             pytest.fail(f"{first_difference(earlier, log.splitlines())}. {WHAT_TO_DO}")
@@ -62,7 +84,7 @@ def first_difference(earlier: Path, log: list[bytes]) -> str:
     agreed, apart = 0, len(log)
     while apart - agreed > 1:
         middle = (agreed + apart) // 2
-        theirs, ours = (run(tree, "replay", data=b"\n".join(log[:middle])) for tree in (earlier, ROOT))
+        theirs, ours = (run(tree, REPLAY, data=b"\n".join(log[:middle])) for tree in (earlier, ROOT))
         agreed, apart = (middle, apart) if theirs == ours else (agreed, middle)
     operations = [decode_operation(data) for data in decode_entry(b64decode(log[apart - 1])).operations]
     said = ", ".join(f"{one.name} {one.arguments.decode(errors='replace')}" for one in operations)
