@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from api.call import Call
 from api.replica import Replica
-from statemachine import idempotency
+from statemachine import stored_payloads
 from statemachine.authorize import identify, permit
 from statemachine.declare import QUERIES, Operation, Query
 from statemachine.errors import Refused
@@ -57,7 +57,7 @@ class Gate:
         key = await self.require(call, declared)
         if isinstance(declared, Operation) and not declared.repeatable and (keyed := _idempotency(call)) is not None:
             view = self._replica.machine.view(call.space, call.actor)
-            answered = idempotency.recall(view, *keyed)
+            answered = stored_payloads.recall(view, *keyed)
             if answered is not None:
                 return Outcome(answered.status, "", answered.body, answered.index, answered.position, replayed=True)
         permit(key, declared)

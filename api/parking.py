@@ -24,6 +24,11 @@ from statemachine.types import Request
 NOTHING = 204
 
 
+def _in_vain(outcome: Outcome) -> bool:
+    """Return whether there was nothing to deliver. A replayed 204 is final: its key can never get a delivery."""
+    return outcome.status == NOTHING and not outcome.replayed
+
+
 class Parking:
     """All crowds of one node."""
 
@@ -69,7 +74,7 @@ class Parking:
                 raise NoAnswer
             if place.woken:
                 outcome = await self._propose(crowd, place, propose)
-                if outcome.status != NOTHING or not patient:
+                if not _in_vain(outcome) or not patient:
                     return outcome
             elif not patient:
                 return self._nothing()
@@ -87,14 +92,14 @@ class Parking:
                     if poll.over is not None:
                         return self._nothing()
                     outcome = await self._propose(crowd, place, propose)
-                    if outcome.status != NOTHING:
+                    if not _in_vain(outcome):
                         return outcome
         finally:
             crowd.leave(place)
 
     async def _propose(self, crowd: Crowd, place: Place, propose: Callable[[], Awaitable[Outcome]]) -> Outcome:
         outcome = await propose()
-        if outcome.status == NOTHING:
+        if _in_vain(outcome):
             self._measures.woken_in_vain += 1
             crowd.put_back(place, outcome.index)
         return outcome

@@ -83,7 +83,18 @@ class Context(View):
     drawn: how many numbers the entry has drawn up to now.
     """
 
-    __slots__ = ("_entropy", "created", "drawn", "keyed", "notes", "place_ms", "position", "refused", "waiting")
+    __slots__ = (
+        "_entropy",
+        "created",
+        "delivered_id",
+        "drawn",
+        "keyed",
+        "notes",
+        "place_ms",
+        "position",
+        "refused",
+        "waiting",
+    )
 
     def __init__(
         self,
@@ -114,6 +125,7 @@ class Context(View):
         # clears it to have its answer forgotten, or sets it to that of the request that it goes on with.
         self.keyed: Idempotency | None = None
         self.place_ms = 0  # lease time for which a place in a line stays that is found again by the answer
+        self.delivered_id = ""  # the message whose payload is in the response
         self.refused: Refused | None = None
 
     def mark_created(self) -> None:

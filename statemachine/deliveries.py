@@ -45,6 +45,7 @@ def hand_out(
             returned=b"",
         )
     )
+    context.delivered_id = message.id
     emit(context, DELIVERED, leased, **before)
     paces.note(context, message.mailbox_id)
     return leased

@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from statemachine import audit, events, idempotency, image_state, registry, spaces
+from statemachine import audit, events, idempotency, image_state, registry, spaces, stored_payloads
 from statemachine.authorize import identify, permit
 from statemachine.cluster_record import Awaited, cluster, level_of, numbered
 from statemachine.context import Context, View
@@ -189,7 +189,7 @@ class Machine:
         key = identify(context, declared)
         keyed = context.keyed = None if declared.repeatable else command.idempotency
         if keyed is not None:
-            answered = idempotency.recall(context, *keyed)
+            answered = stored_payloads.recall(context, *keyed)
             if answered is not None:
                 return Outcome(answered.status, "", answered.body, answered.index, answered.position, replayed=True)
         found = (
@@ -217,7 +217,7 @@ class Machine:
             if declared.audited:
                 audit.record(context, declared, None if key is None else key.id, request, body)
             if context.keyed is not None and answer is not None:
-                idempotency.keep(context, *context.keyed, status, body)
+                stored_payloads.keep(context, *context.keyed, status, body)
             self.store.require_writable(mark)
             if changed > context.notes and declared.access is _SPACE:
                 self._done.add(context, new_work=new_work)

@@ -303,3 +303,17 @@ async def test_who_waits_is_counted_among_the_long_polls(api: Api) -> None:
     assert "runstate_requests_woken_in_vain_total 0.0" in text
     await api.call("POST", f"/scopes/{box.run}/cancel")
     await asyncio.gather(*parked)
+
+
+@served
+async def test_retry_of_a_finished_large_delivery_returns_at_once_and_takes_nothing(api: Api) -> None:
+    box = await Box.made(api)
+    keyed = {"headers": {"Idempotency-Key": "k"}}
+    await box.send("x" * 60_000)
+    first = await box.receive(WAIT_MS, **keyed)
+    assert (await box.receive(WAIT_MS, **keyed)).content == first.content
+    await api.call("POST", f"/messages/{first['message']['id']}/complete", {"token": first["token"]})
+    await box.send("next")
+    again = await box.receive(WAIT_MS, **keyed)
+    assert (again.status, again.headers["Idempotency-Replayed"]) == (204, "true")
+    assert payloads([await box.receive()]) == ["next"]

@@ -64,7 +64,14 @@ def upgrade_under_load(cluster: Cluster, folder: Path, old: Build, new: Build) -
 
 def test_this_release_takes_over_from_the_one_before(begun: Callable[[Build], Cluster], tmp_path: Path) -> None:
     earlier = Build(unpack(tmp_path / "earlier"))
-    upgrade_under_load(begun(earlier), tmp_path / "load", earlier, THIS)
+    cluster = begun(earlier)
+    upgrade_under_load(cluster, tmp_path / "load", earlier, THIS)
+    cluster.restart(cluster.nodes)
+    space, leader = cluster.space("new"), cluster.leader()
+    assert space.call(leader, "POST", "/idempotency/acknowledge", {"keys": []}).code == "NOT_FOUND"
+    assert leader.operate("POST", "/cluster/feature-level", {"featureLevel": 2}).body == {"featureLevel": 2}
+    assert space.do(leader, "POST", "/idempotency/acknowledge", {"keys": []}) == {"deleted": 0}
+    assert len(set(cluster.digests().values())) == 1
 
 
 def test_the_next_release_takes_over_and_what_is_new_comes_with_the_level(
@@ -78,12 +85,12 @@ def test_the_next_release_takes_over_and_what_is_new_comes_with_the_level(
     give(cluster, first, THIS)
     for node in cluster.nodes:
         assert space.call(node, "POST", "/greetings", {"name": "ann"}).code == "NOT_FOUND"
-    refused = leader.operate("POST", "/cluster/feature-level", {"featureLevel": 2})
+    refused = leader.operate("POST", "/cluster/feature-level", {"featureLevel": 3})
     assert refused.code == "CONFLICT"
-    assert f"{first.id} up to 1" in refused.body["error"]["message"]
+    assert f"{first.id} up to 2" in refused.body["error"]["message"]
 
     give(cluster, first, NEXT)
-    assert leader.operate("POST", "/cluster/feature-level", {"featureLevel": 2}).body == {"featureLevel": 2}
+    assert leader.operate("POST", "/cluster/feature-level", {"featureLevel": 3}).body == {"featureLevel": 3}
     for times, node in enumerate(cluster.nodes, start=1):
         assert space.do(node, "POST", "/greetings", {"name": "ann"}) == {"times": times}
     assert space.do(first, "POST", "/scopes", {"name": "a"})["name"] == "a of the next release"

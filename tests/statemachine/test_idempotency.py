@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from statemachine import idempotency
+from statemachine.acknowledged_keys import BLOCKS
 from statemachine.idempotency import ANSWERS, KEPT_AT_LEAST_MS, KEPT_MS
 from tests.statemachine.driver import Driver, Result
 from tests.statemachine.specimens import Specimen
@@ -136,15 +137,15 @@ def test_a_record_that_is_over_counts_no_more_although_the_sweep_had_no_room(
     assert (again.status, again.replayed) == (200, False)
 
 
-def test_under_pressure_the_oldest_go_first_but_none_before_two_minutes(
-    driver: Driver, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_level_1_evicts_the_oldest_records_after_two_minutes(specimens, monkeypatch) -> None:
+    driver = Driver(feature_level=1)
     monkeypatch.setattr(idempotency, "BYTES_MAX", 1_000)
     for number in range(4):
         assert put(driver, f"k{number}").status in (200, 201)
         driver.advance(1_000)
     full = put(driver, "k4")
     assert (full.status, full.code) == (429, "SERVICE_RATE_LIMITED")
+    assert "runstate cluster feature-level 2" in full.message
     assert full.retry_after_ms == KEPT_AT_LEAST_MS - 4_000
     assert driver.do("specimens.put", id="a").status == 200, "work without a key goes on"
     assert put(driver, "k0").replayed, "a repeat needs no room"
@@ -157,9 +158,93 @@ def test_under_pressure_the_oldest_go_first_but_none_before_two_minutes(
 
 def test_what_changes_nothing_needs_no_room(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(idempotency, "BYTES_MAX", 400)
+    monkeypatch.setattr(idempotency, "SPACE_SHARE", 1 << 40)
     put(driver, "k0")
     put(driver, "k1")
     assert driver.do("specimens.keep", idempotency=("k2", ONE)).status == 200
     driver.advance(KEPT_AT_LEAST_MS)
     assert driver.do("specimens.keep", idempotency=("k2", ONE)).status == 200
     assert sorted(answered.key for answered in driver.first.store.rows(ANSWERS).all()) == ["k0", "k1"]
+
+
+def test_a_space_at_its_limit_evicts_nothing_and_does_not_affect_others(driver, monkeypatch):
+    monkeypatch.setattr(idempotency, "BYTES_MAX", 1_000)
+    monkeypatch.setattr(idempotency, "SPACE_SHARE", (8 << 30) // 1_000)
+    for number in range(4):
+        assert not put(driver, f"s:{number}").code
+    driver.advance(KEPT_MS - 1)
+    full = put(driver, "s:4")
+    assert (full.status, full.code) == (429, "SERVICE_RATE_LIMITED")
+    assert all(put(driver, f"s:{number}").replayed for number in range(4))
+
+    space = driver.new_space("other")
+    assert put(driver, "s:4", id="b", space=space, actor=driver.key("other", "work", space=space)).status == 201
+
+    # Both remedies that the message names work.
+    assert driver.do("idempotency.acknowledge", keys=["s:0"])["deleted"] == 1
+    assert [put(driver, key).status for key in ("s:4", "s:5")] == [200, 429]
+    driver.do("spaces.change", space_id=driver.space, settings={"maxBytes": 16 << 30})
+    assert put(driver, "s:5").status == 200
+
+
+def test_a_late_copy_of_an_acknowledged_request_is_not_applied(driver):
+    keys = ["s:0", "s:1023:9f3c", "s:1024", "t:1"]
+    for key in [*keys, "s:1"]:
+        put(driver, key)
+    assert driver.do("idempotency.acknowledge", keys=keys[:1])["deleted"] == 1
+    assert driver.do("idempotency.acknowledge", keys=[*keys, *keys, "s:2"])["deleted"] == 3
+    assert count(driver) == 1
+    driver.advance(KEPT_MS - 1)
+    assert {put(driver, key).code for key in keys} == {"IDEMPOTENCY_CONFLICT"}
+    assert put(driver, "s:1").replayed
+    assert put(driver, "s:2").status == 200
+    driver.apply(advance_ms=1)
+    assert len(driver.first.store.rows(BLOCKS)) == 0
+
+
+@pytest.mark.parametrize("key", ["order-17", "s:", ":1", "s:01", "s:-1", "s:1\n", "s:" + "9" * 30])
+def test_acknowledging_a_key_without_a_number_changes_nothing(driver, key):
+    put(driver, "s:1")
+    assert "SESSION:NUMBER" in driver.do("idempotency.acknowledge", keys=["s:1", key]).message
+    assert put(driver, "s:1").replayed
+
+
+def test_a_waiting_request_keeps_its_position_when_acknowledged(driver):
+    claim = {"key": "db", "scope_id": driver.do("runs.join", name="deploy")["id"], "holder_session": "1"}
+    driver.do("claims.acquire", holder="ann", **claim)
+    wait = {**claim, "holder": "bob", "wait_ms": 10_000, "idempotency": ("s:1", ONE)}
+    assert driver.do("claims.acquire", **wait).status == 202
+    assert driver.do("idempotency.acknowledge", keys=["s:1"])["deleted"] == 0
+    assert driver.do("claims.acquire", **wait).replayed
+
+
+@pytest.mark.parametrize("operation", ["tasks.admit", "messages.receive"])
+class TestLargeDelivery:
+    @pytest.fixture
+    def deliver(self, driver, operation):
+        where = {
+            "scope_id": driver.do("runs.join", name="crawl")["id"],
+            "mailbox_id": driver.do("mailboxes.declare", name="pages")["id"],
+        }
+        for key in ('"payload":null', "second"):
+            driver.do("tasks.submit", **where, task_key=key, input={"payload": None, "page": "é" * 30_000})
+        return lambda key: driver.do(operation, **where, holder="h", holder_session="1", idempotency=(key, ONE))
+
+    def test_is_replayed_whole_from_a_small_record(self, driver, deliver):
+        first = deliver("k")
+        assert driver.first.store.rows(ANSWERS).weight < 1_000
+        driver.advance(KEPT_MS - 1)
+        again = deliver("k")
+        assert (again.replayed, again.body) == (True, first.body)
+
+    def test_is_not_followed_by_another_after_its_task_ended(self, driver, deliver):
+        first = deliver("k").body
+        driver.do("tasks.cancel", task_id=first.get("message", first)["taskId"])
+        again = deliver("k")
+        assert (again.replayed, again.status) == (True, 204)
+
+    def test_can_be_withdrawn(self, driver, deliver):
+        first = deliver("k").body
+        driver.do("messages.withdraw", idempotency_key="k")
+        second = deliver("l").body
+        assert second.get("message", second)["taskId"] == first.get("message", first)["taskId"]
