@@ -10,14 +10,15 @@ import os
 import secrets
 import threading
 import weakref
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
 from runstate import loop, tracing
 from runstate.asked import Asked
 from runstate.config import Config, Options, process_holder, resolve
-from runstate.errors import ConfigError
+from runstate.errors import ConfigError, RunstateError
 from runstate.leases import Leases
 from runstate.transport import Reply, Transport
 
@@ -170,15 +171,38 @@ class Space:
 
     async def request(self, method: str, path: str, body: Mapping[str, Any] | None = None, **options: Any) -> Reply:
         """`Transport.request` with a path below the space."""
-        with tracing.call(method, path):
-            return await self._transport.request(method, f"/v1/spaces/{self.id}{path}", body, **options)
+        return await self._send(self._transport.request, method, path, body, **options)
 
     async def request_patiently(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> Reply:
         """As `request`, but a cluster that is too busy is asked again, for as long as a call may take."""
         patience = self.core.config.timeout
-        full = f"/v1/spaces/{self.id}{path}"
+        return await self._send(self._transport.request_patiently, method, path, body, patience_seconds=patience)
+
+    async def _send(
+        self,
+        send: Callable[..., Awaitable[Reply]],
+        method: str,
+        path: str,
+        body: Mapping[str, Any] | None,
+        **options: Any,
+    ) -> Reply:
+        key = None
+        if method != "GET" and options.get("idempotency_key") is None:
+            key = options["idempotency_key"] = self.new_key()
         with tracing.call(method, path):
-            return await self._transport.request_patiently(method, full, body, patience_seconds=patience)
+            reply = await send(method, f"/v1/spaces/{self.id}{path}", body, **options)
+        if key is not None:
+            self.acknowledge(key)
+        return reply
+
+    def new_key(self) -> str:
+        """Return an idempotency key for a caller that may repeat its request. That caller also acknowledges it."""
+        return self._transport.keys.new()
+
+    def acknowledge(self, key: str) -> None:
+        """Let the cluster delete the stored response of a request that will be neither repeated nor withdrawn."""
+        if keys := self._transport.keys.finish(key):
+            loop.private_loop().aside(_acknowledge(self._transport, self.id, keys))
 
     @property
     def _transport(self) -> Transport:
@@ -202,6 +226,12 @@ class Space:
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _space, (self.core.options, self._space_id)
+
+
+async def _acknowledge(transport: Transport, space_id: str, keys: list[str]) -> None:
+    with suppress(RunstateError):  # the responses then expire by themselves
+        if await transport.feature_level() >= 2:
+            await transport.request("POST", f"/v1/spaces/{space_id}/idempotency/acknowledge", {"keys": keys})
 
 
 def _space(options: Options, space_id: str | None) -> Space:

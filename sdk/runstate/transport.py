@@ -13,7 +13,6 @@ import json
 import logging
 import math
 import random
-import secrets
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -27,6 +26,7 @@ from runstate.company import Company
 from runstate.config import Config
 from runstate.endpoints import Endpoint, Endpoints
 from runstate.errors import RunstateError, TimeoutError, UnavailableError, UnsupportedError, ValidationError
+from runstate.idempotency import IdempotencyKeys
 from runstate.version import __version__
 from runstate.wire import Answer, NoAnswer, NotSent, Wire
 
@@ -60,6 +60,7 @@ class Transport:
     def __init__(self, config: Config) -> None:
         self._config = config
         self._endpoints = Endpoints(config.endpoints)
+        self.keys = IdempotencyKeys()
         self._wire = Wire(config.ca_file)
         self._headers = {"Authorization": f"Bearer {config.api_key}", "User-Agent": _USER_AGENT}
         self._company = Company(self._wire, {**self._headers, "Content-Type": "application/json"})
@@ -92,7 +93,7 @@ class Transport:
             headers["Content-Type"] = "application/json"
             data = encoded(body)
         if method != "GET":
-            headers["Idempotency-Key"] = idempotency_key or secrets.token_hex(16)
+            headers["Idempotency-Key"] = idempotency_key or self.keys.new()
         target = path + _query(query)
         company = None if method == "GET" or hold_seconds else self._company
         return await _Attempts(
@@ -114,7 +115,7 @@ class Transport:
         Raises TimeoutError when it still is after `patience_seconds`.
         """
         time = asyncio.get_running_loop().time
-        key = idempotency_key or secrets.token_hex(16)
+        key = idempotency_key or self.keys.new()
         until, pause = time() + patience_seconds, 0.25
         while True:
             try:
@@ -199,7 +200,8 @@ class _Attempts:
                 endpoint = self._endpoints.pick(tried)
                 assert endpoint is not None
             tried.add(endpoint)
-            patience = min(attempt_seconds * 2.0**attempts, self._config.attempt_seconds) + self._hold_seconds
+            attempt_seconds = min(attempt_seconds * (2.0 if attempts else 1.0), self._config.attempt_seconds)
+            patience = attempt_seconds + self._hold_seconds
             answer = await self._attempt(endpoint, max(min(patience, deadline - self._time()), 0.05))
             if isinstance(answer, Answer):
                 return _reply(answer, sent_at, self._in_doubt)

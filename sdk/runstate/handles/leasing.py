@@ -10,7 +10,6 @@ import asyncio
 import logging
 import math
 import random
-import secrets
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -113,13 +112,15 @@ def _timeout(wanted: Wanted, timeout_ms: float) -> TimeoutError:
 
 
 async def _ask(space: Space, wanted: Wanted, body: Mapping[str, Any], hold_seconds: float = 0.0) -> Held:
-    idempotency_key = secrets.token_hex(16)
+    idempotency_key = space.new_key()
     try:
-        return await _take(space, wanted, body, idempotency_key, hold_seconds=hold_seconds)
+        held = await _take(space, wanted, body, idempotency_key, hold_seconds=hold_seconds)
     except (asyncio.CancelledError, UnavailableError) as error:
         if not isinstance(error, UnavailableError) or error.outcome_unknown:
             private_loop().background(_disown(space, wanted, body, idempotency_key))
         raise
+    space.acknowledge(idempotency_key)
+    return held
 
 
 async def _take(space: Space, wanted: Wanted, body: Mapping[str, Any], idempotency_key: str, **options: Any) -> Held:

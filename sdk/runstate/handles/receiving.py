@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import secrets
 from collections.abc import Mapping
 from typing import Any
 
@@ -90,6 +89,7 @@ class Received:
                     self.space.leases.let_lapse(self.hold)
                 raise
             self._end()
+            self.space.acknowledge(self._key)  # until now it could have been withdrawn by its key
 
     async def complete(self, result: Mapping[str, Any] | None = None) -> None:
         """Its work is done: that is said again, for as long as it is held, until a node has taken it."""
@@ -188,7 +188,7 @@ async def receive(
     path = f"/mailboxes/{segment(mailbox)}/recv"
     if admission:
         path, body["mailboxId"] = "/tasks/admit", mailbox
-    key = secrets.token_hex(16)
+    key = space.new_key()
     delivered = False
     try:
         reply = await space.request("POST", path, body, idempotency_key=key, hold_seconds=body["waitMs"] / 1000)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import secrets
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Any
 
@@ -29,7 +28,7 @@ async def make(
     space: Space, path: str, body: Mapping[str, Any], take_back: Callable[[Reply], Coroutine[Any, Any, None]]
 ) -> Reply:
     """POST what makes something. take_back: is given the answer if the caller has gone before it came."""
-    key = secrets.token_hex(16)
+    key = space.new_key()
 
     async def unmake() -> None:
         try:
@@ -42,11 +41,13 @@ async def make(
             await take_back(made)
 
     try:
-        return await space.request("POST", path, body, idempotency_key=key)
+        reply = await space.request("POST", path, body, idempotency_key=key)
     except (asyncio.CancelledError, UnavailableError) as error:
         if not isinstance(error, UnavailableError) or error.outcome_unknown:
             private_loop().background(tell(unmake, f"POST {path}: what it may have made is not taken back"))
         raise
+    space.acknowledge(key)
+    return reply
 
 
 async def tell(call: Call, otherwise: str, pauses: Sequence[float] = LATER_SECONDS) -> None:

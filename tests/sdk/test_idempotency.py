@@ -1,0 +1,69 @@
+"""The SDK acknowledges responses, so the cluster stores few of them however many calls a client makes."""
+
+import asyncio
+
+import pytest
+
+from api.memory_server import MemoryServer
+from runstate import Runstate, idempotency
+from statemachine.idempotency import ANSWERS
+from tests.integration.waiting import eventually
+
+CALLS = 30
+BATCH_KEYS = 8
+
+
+def claim(rs, number):
+    rs.scopes.join("run").claim("report").acquire().release()
+
+
+def delivery(rs, number):
+    rs.mailboxes.ensure("pages")
+    mailbox = rs.scopes.join("run").mailbox("pages")
+    mailbox.send("x" * 60_000)
+    mailbox.receive().complete()
+
+
+def decorators(rs, number):
+    @rs.once
+    @rs.limit("api", max=1000, per="minute")
+    @rs.slots("gpu", max=1)
+    @rs.budget("llm", reserve=0.01, limit=50)
+    def ask(number):
+        return number
+
+    assert ask(number) == number
+
+
+def run(work, feature_level, expected):
+    def client(server):
+        with Runstate(api_key=server.api_key, space_id=server.space_id, endpoints=server.url) as rs:
+            for number in range(CALLS):
+                work(rs, number)
+            stored = server.replica.machine.store.rows(ANSWERS)
+            eventually(lambda: expected(len(stored)), within_seconds=10, what=lambda: f"{len(stored)} are stored")
+
+    async def main():
+        server = MemoryServer(feature_level)
+        await server.start()
+        try:
+            await asyncio.to_thread(client, server)
+        finally:
+            await server.stop()
+
+    asyncio.run(main())
+
+
+@pytest.fixture(autouse=True)
+def _small_batches(monkeypatch):
+    monkeypatch.setattr(idempotency, "BATCH_KEYS", BATCH_KEYS)
+
+
+@pytest.mark.parametrize("work", [claim, delivery])
+def test_less_than_one_batch_of_responses_stays_stored(work):
+    run(work, 2, lambda stored: stored < BATCH_KEYS)
+
+
+def test_a_level_1_cluster_keeps_all_responses_without_warnings(caplog):
+    run(claim, 1, lambda stored: stored == CALLS)
+    assert caplog.records == []
