@@ -2,7 +2,8 @@
 
 A key is `name:` and the first 32 hex digits of the SHA-256 of the arguments as canonical JSON: what JavaScript's
 `JSON.stringify` writes for them, with the keys of objects sorted by UTF-16 code units and without white space. Only
-what JSON has can be written so; for anything else the caller names the key.
+what JSON has can be written so; for anything else the caller names the key. An integer that a double cannot hold
+is written with all its digits. `fingerprints` tells apart different calls that still have the same key.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import dataclasses
 import hashlib
 import json
 import math
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -122,15 +124,26 @@ def _text(text: str) -> str:
 
 
 def _number(value: float, path: str) -> str:
-    if isinstance(value, int) and abs(value) <= _EXACT_MAX:
-        return int.__repr__(value)
+    if isinstance(value, int):
+        return _integer(value, path)
+    if not math.isfinite(value):
+        raise ConfigError(f"{path}: {value} cannot be part of a key")
+    return js_number(float(value))
+
+
+def _integer(value: int, path: str) -> str:
+    """Write an integer like the double that equals it, or with all its digits if there is none."""
     try:
-        double = float(value)  # as JavaScript holds it
-    except OverflowError:
-        raise ConfigError(f"{path}: too large a number to be part of a key") from None
-    if not math.isfinite(double):
-        raise ConfigError(f"{path}: {double} cannot be part of a key")
-    return js_number(double)
+        digits = int.__repr__(value)
+    except ValueError:
+        raise ConfigError(f"{path}: too many digits to be part of a key; pass key= to name this work") from None
+    if not _EXACT_MAX < abs(value) <= sys.float_info.max:
+        return digits
+    nearest = js_number(float(value))
+    if float(value) == value:
+        return nearest
+    # JavaScript pads with zeros: it writes 2**60 as 1152921504606847000, which is also another integer's digits.
+    return f"{digits}.0" if digits == nearest else digits
 
 
 def js_number(value: float) -> str:
