@@ -15,7 +15,7 @@ from typing import Annotated, Literal, TypeAlias
 import msgspec
 from msgspec import UNSET, Meta, Raw, UnsetType
 
-from statemachine import leases, results, scopes
+from statemachine import leases, results, scopes, spaces
 from statemachine.context import Context, View
 from statemachine.declare import operation, query
 from statemachine.errors import (
@@ -47,11 +47,14 @@ State: TypeAlias = Literal["OPEN", "HELD", "DONE", "FAILED"]
 
 
 class AcquireOnce(Request, frozen=True):
+    """fingerprint: opaque text that identifies the work. A key keeps the first one that it is sent."""
+
     scope_id: Id
     key: Key
     holder: Name
     holder_session: Name
     lease_seconds: LeaseSeconds | None = None
+    fingerprint: Name | None = None
 
 
 class GetOnce(Request, frozen=True):
@@ -88,18 +91,26 @@ class FailOnce(Request, frozen=True):
     max_attempts: Annotated[int, Meta(ge=1, le=1_000_000)]
 
 
+class ReleaseOnce(Request, frozen=True):
+    scope_id: Id
+    key: Key
+    token: Token
+
+
 class OnceAcquired(Answer, frozen=True):
     """state: ACQUIRED (run it: token, generation, leaseExpiresAt), HELD (leaseExpiresAt), DONE (result), FAILED
-    (lastError). attempts: the failed tries so far.
+    (lastError), MISMATCH (fingerprint: the stored one, which differs from the one sent).
+    attempts: the failed tries so far.
     """
 
-    state: Literal["ACQUIRED", "HELD", "DONE", "FAILED"]
+    state: Literal["ACQUIRED", "HELD", "DONE", "FAILED", "MISMATCH"]
     attempts: int
     token: str | UnsetType = UNSET
     generation: int | UnsetType = UNSET
     lease_expires_at: str | UnsetType = UNSET
     result: Raw | UnsetType = UNSET
     last_error: str | UnsetType = UNSET
+    fingerprint: str | UnsetType = UNSET
 
 
 class OnceView(Answer, frozen=True):
@@ -131,22 +142,31 @@ class OnceTried(Answer, frozen=True):
     "POST /once/acquire",
     errors=(NOT_FOUND, SCOPE_CANCELLED, DEADLINE_EXCEEDED, CONCURRENCY_LIMITED),
     events=("once.acquired", "once.lapsed", "once.exhausted"),
+    later_fields={"fingerprint": 2},
 )
 def acquire(context: Context, request: AcquireOnce) -> OnceAcquired:
     """Become the one who runs a key, or learn that somebody runs it, or what became of it.
 
-    Not re-entrant: the holder who asks again is told HELD.
+    Not re-entrant: the holder who asks again is told HELD. After MISMATCH, use another key, or send the stored
+    fingerprint to share this one. A request without a fingerprint matches any.
     """
     scope = scopes.require_active(context, request.scope_id)
     once = context.rows(ONCE).get((scope.id, request.key))
     if once is not None and once.state == HELD and not leases.live(context, once.lease):
         once = results.lapse(context, once)  # the sweep has not come by yet
+    if once is not None and request.fingerprint is not None and once.fingerprint not in (UNSET, request.fingerprint):
+        context.keyed = None
+        results.note_use(context, once)  # this record is what sends the caller to its own result, so it must stay
+        return OnceAcquired("MISMATCH", once.attempts, fingerprint=once.fingerprint)
     if once is not None and once.state != OPEN:
         context.keyed = None  # a repeat is to learn what became of it since
+        if spaces.full(context) is None:  # a full space must still return its results
+            once = results.note_fingerprint(context, once, request.fingerprint)
         results.note_use(context, once)
         return _acquired(context, once)
     seconds = request.lease_seconds or LEASE_SECONDS_DEFAULT
     held = results.hold(context, scope, request.key, once, request.holder, request.holder_session, seconds)
+    results.note_fingerprint(context, held, request.fingerprint)
     lease = held.lease
     return OnceAcquired("ACQUIRED", held.attempts, lease.token, lease.generation, context.lease_text(lease.deadline_ms))
 
@@ -217,7 +237,26 @@ def fail(context: Context, request: FailOnce) -> OnceTried:
     return OnceTried("FAILED" if once.state == FAILED else "OPEN", once.attempts)
 
 
-def _find(view: View, request: RenewOnce | CompleteOnce | FailOnce) -> Once:
+@operation(
+    "once.release",
+    "POST /once/release",
+    since=2,
+    repeatable=True,
+    urgent=True,
+    errors=(STALE_CLAIM,),
+    events=("once.released",),
+)
+def release(context: Context, request: ReleaseOnce) -> OnceTried:
+    """Give back a key whose work never started. It is open immediately, and no attempt is counted."""
+    once = _find(context, request)
+    released = once.state == OPEN and once.handed_back and once.max_attempts == 0
+    if not (released and once.lease.token == request.token):
+        _require_current(context, once, request.token)
+        once = results.release(context, once)
+    return OnceTried("OPEN", once.attempts)
+
+
+def _find(view: View, request: RenewOnce | CompleteOnce | FailOnce | ReleaseOnce) -> Once:
     once = view.rows(ONCE).get((request.scope_id, request.key))
     if once is None or once.space != view.space:
         raise leases.stale()

@@ -3,7 +3,8 @@
 A key is OPEN until somebody holds it, HELD while somebody runs it, and ends DONE (a result) or FAILED (an error):
 exactly one of them, once, in `_finish`, which refuses a second. A failed try makes it OPEN again, or FAILED when the
 one who failed allows no more. A lapsed hold makes it OPEN again and is no failed try; but so many lapses in a row as
-the space allows make it FAILED, for a call that kills whoever runs it must not loop for ever.
+the space allows make it FAILED, for a call that kills whoever runs it must not loop for ever. A release makes
+it OPEN again and counts as neither.
 
 Records live as long as their run. In a run that never ends, that is one without a deadline in or above it, a key that
 nobody holds is forgotten when it was not used for the space's `resultDays`; its generation goes into the run's floor.
@@ -16,6 +17,7 @@ from itertools import islice
 from typing import Any
 
 import msgspec
+from msgspec import UNSET, UnsetType
 
 from statemachine import dependents, leases, plans, scopes
 from statemachine.context import Context, View
@@ -35,6 +37,7 @@ event_types(
     once_acquired="somebody began to run a key; previousHolder: whose hold of it lapsed before",
     once_lapsed="a hold of a key was not renewed in time",
     once_failed="a try to run a key failed",
+    once_released="the holder gave a key back without starting the work",
     once_completed="a key got its result",
     once_exhausted="a key failed for good; reason: attempts or lapses",
 )
@@ -46,7 +49,8 @@ class Once(Record, frozen=True):
     attempts: failed tries. lapses: holds that lapsed since the last one that was handed back. lease: of the present or
     the last hold. handed_back: the last hold ended by a call with its token, which a repeat must equal: completed with
     `result`, else failed with `last_error` and `max_attempts`. result: JSON. used_ms, forget_at_ms: wall time; the
-    latter is None in a run that has an end.
+    latter is None in a run that has an end. fingerprint: the first one that a caller sent. After a release,
+    `handed_back` is set and `max_attempts` is 0.
     """
 
     space: str
@@ -62,6 +66,7 @@ class Once(Record, frozen=True):
     last_error: str | None
     used_ms: int
     forget_at_ms: int | None
+    fingerprint: str | UnsetType = UNSET
 
 
 # ---------------------------------------------------------------------- changes
@@ -113,6 +118,22 @@ def fail(context: Context, once: Once, error: str, max_attempts: int) -> Once:
     if last:
         _emit(context, "once.exhausted", failed, attempts=attempts, reason="attempts", error=error)
     return failed
+
+
+def release(context: Context, once: Once) -> Once:
+    """Reopen a held key whose work never started. Its counts of attempts and lease expiries stay as they are."""
+    assert once.state == HELD, once
+    released = _reopen(context, once, handed_back=True, max_attempts=0)
+    _emit(context, "once.released", released, attempts=released.attempts)
+    return released
+
+
+def note_fingerprint(context: Context, once: Once, fingerprint: str | None) -> Once:
+    """Store the caller's fingerprint if the key has none, so that at most one kind of work gets its result."""
+    if fingerprint is None or once.fingerprint is not UNSET:
+        return once
+    context.notes += 1
+    return context.rows(ONCE).put(msgspec.structs.replace(once, fingerprint=fingerprint))
 
 
 def lapse(context: Context, once: Once) -> Once:
@@ -217,6 +238,8 @@ def lapses_reason(lapses: int) -> str:
 
 def _weight(once: Once) -> int:
     size = 768 + len(once.key) + (0 if once.last_error is None else len(once.last_error))
+    if once.fingerprint is not UNSET:
+        size += len(once.fingerprint)
     if once.state == HELD:
         return size + PAYLOAD_BYTES_MAX
     return size + (0 if once.result is None else len(once.result))

@@ -296,3 +296,24 @@ def test_what_does_not_fit_is_refused(driver: Driver, run: str, call: str, bad: 
         case _:
             fields |= {"token": "t"}
     assert driver.do(f"once.{call}", **{**fields, **bad}).code == "VALIDATION_FAILED"
+
+
+def test_fingerprints_and_release_need_level_2_and_then_work_on_older_keys() -> None:
+    driver = Driver(feature_level=1)
+    run = driver.do("scopes.create")["id"]
+    assert acquire(driver, run, fingerprint="news").code == "VALIDATION_FAILED"
+    held = {"scope_id": run, "key": KEY, "token": acquire(driver, run)["token"]}
+    assert driver.do("once.release", **held).status >= 400
+    driver.raise_feature_level(2)
+    assert driver.do("once.release", **held).body == {"state": "OPEN", "attempts": 0}
+    assert acquire(driver, run, fingerprint="news")["state"] == "ACQUIRED"
+    assert acquire(driver, run, fingerprint="prices")["state"] == "MISMATCH"
+
+
+def test_a_full_space_still_returns_a_result_that_has_no_fingerprint(driver: Driver) -> None:
+    driver.space = driver.new_space("small", max_records=5)
+    driver.actor = driver.key("small", "work", "read")
+    run = driver.do("scopes.create")["id"]
+    complete(driver, run, acquire(driver, run)["token"], result=17)
+    assert "RESOURCE_EXHAUSTED" in [driver.do("scopes.create").code for _ in range(5)]
+    assert acquire(driver, run, fingerprint="news")["result"] == 17

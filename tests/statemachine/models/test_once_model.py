@@ -26,6 +26,7 @@ RUNS = st.sampled_from((0, 0, 0, 1))
 SECONDS = st.sampled_from([1, 5, 30])
 LEASE_STEPS_MS = st.sampled_from([0, 1, 999, 1_000, 5_000, 30_000, 60_000])
 WALL_STEPS_MS = st.sampled_from([0, 1, 999, 1_000, HOUR_MS - 1, HOUR_MS, DAY_MS - 1, DAY_MS])
+FINGERPRINTS = st.sampled_from([None, "news", "news", "prices"])
 CONTENTS = st.sampled_from([None, 1, "x"])
 
 
@@ -45,6 +46,7 @@ class Key:
     result: Any = None
     error: str | None = None
     last: tuple[Any, ...] = ()
+    fingerprint: str | None = None
 
 
 @dataclass
@@ -131,24 +133,29 @@ class OnceModel(RuleBasedStateMachine):
 
     # ------------------------------------------------------------------ calls
 
-    @rule(number=RUNS, name=NAMES, seconds=SECONDS, key_used=st.sampled_from(["", "", "i", "j"]))
-    def acquire(self, number: int, name: str, seconds: int, key_used: str) -> None:
+    @rule(number=RUNS, name=NAMES, seconds=SECONDS, key_used=st.sampled_from(["", "", "i", "j"]), sent=FINGERPRINTS)
+    def acquire(self, number: int, name: str, seconds: int, key_used: str, sent: str | None) -> None:
         self.tick()
         run_id, run = self.run(number)
         idempotency = (key_used + str(len(self.driver.log)), b"f") if key_used else None
         call = {"key": name, "scope_id": run_id, "holder": "ann", "holder_session": "s1", "lease_seconds": seconds}
+        call["fingerprint"] = sent
         result = self.driver.do("once.acquire", **call, idempotency=idempotency)
         if self.ended(run):
             assert result.code == self.ended(run)
             return
         key = run.keys.get(name)
-        if key is not None and key.state != "OPEN":
-            assert result.body == self.view(key)
+        differs = key is not None and len({key.fingerprint, sent} - {None}) == 2
+        if key is not None and (differs or key.state != "OPEN"):
+            mismatch = {"state": "MISMATCH", "attempts": key.attempts, "fingerprint": key.fingerprint}
+            assert result.body == (mismatch if differs else self.view(key))
+            key.fingerprint = key.fingerprint or sent
             if self.driver.wall_ms - key.used_ms >= HOUR_MS:
                 key.used_ms = self.driver.wall_ms
             assert not idempotency or not self.driver.do("once.acquire", **call, idempotency=idempotency).replayed
             return
         self.hold(result, run_id, name, seconds)
+        run.keys[name].fingerprint = run.keys[name].fingerprint or sent
         if idempotency:
             again = self.driver.do("once.acquire", **call, idempotency=idempotency)
             assert (again.replayed, again.body) == (True, result.body)
@@ -231,6 +238,19 @@ class OnceModel(RuleBasedStateMachine):
             assert result.body == {"state": key.state, "attempts": key.attempts}
         elif (same := self.remembered(run_id, name, ("fail", token, error, tries))) is not None:
             assert result.body == {"state": same.state, "attempts": same.attempts}
+        else:
+            assert result.code == "STALE_CLAIM"
+
+    @precondition(lambda self: self.tokens)
+    @rule(back=st.sampled_from((1, 1, 1, 2, 5)))
+    def release(self, back: int) -> None:
+        self.tick()
+        run_id, name, token = self.tokens[-min(back, len(self.tokens))]
+        result = self.driver.do("once.release", key=name, scope_id=run_id, token=token)
+        if (key := self.held(run_id, name, token)) is not None:
+            key.state, key.used_ms, key.last = "OPEN", self.driver.wall_ms, ("release", token)
+        if (released := self.remembered(run_id, name, ("release", token))) is not None:
+            assert result.body == {"state": "OPEN", "attempts": released.attempts}
         else:
             assert result.code == "STALE_CLAIM"
 
