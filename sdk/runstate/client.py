@@ -160,8 +160,10 @@ class Runstate(WatchVerbs, WorkVerbs, CapacityVerbs, BudgetVerbs, TimingVerbs, S
             def research(company: str) -> dict: ...
 
         Arguments and result must be JSON; a result has at most 64 KiB.
-        name: of the work, by default the function's. key: gives what tells two calls apart, instead of the arguments.
-        attempts: after as many that failed, everybody gets OnceFailedError; 3 by default.
+        name: of the work, by default the function's. Different functions share results only under an explicit name.
+        key: gives what tells two calls apart, instead of the arguments.
+        attempts: after as many that failed, everybody gets OnceFailedError; 3 by default. A call that an inner
+        `budget`, `limit` or `slots` decorator refuses uses no attempt.
         lease: after which another process takes over when this one dies; 30 s by default.
         """
         if fn is None:

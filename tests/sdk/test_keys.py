@@ -1,4 +1,4 @@
-"""Keys of shared work: the same as the released client's, for every value that both take."""
+"""Keys of shared work: the same as the released client's, except for the integers that it rounds."""
 
 import dataclasses
 import json
@@ -11,18 +11,20 @@ from typing import Any
 import pytest
 
 from runstate import ConfigError
+from runstate.definitions import define
+from runstate.fingerprints import Fingerprint, fingerprint
 from runstate.keys import canonical_json, check_name, hash_args, js_number, work_key
 from tests.sdk.released import answers, ours
 
 VALUES: list[Any] = [
     None, True, False, 0, -0.0, 1, -1, 1.0, 1.5, 0.1 + 0.2, 1e21, 1e20, 123456789012345680000.0, 1e-6, 1e-7, 1.5e-7,
-    5e-324, 1.7976931348623157e308, -2.5e-10, 2**53, 2**53 + 1, -(2**53) - 1, 10**21, 10**22, 10**308, 123456789.125,
+    5e-324, 1.7976931348623157e308, -2.5e-10, 2**53, 2**53 + 2, -(2**60), 10**18, 10**21, 10**22, 123456789.125,
     "", "plain", 'quote " back \\ slash /', "\b\f\n\r\t\x00\x1f\x7f\x80", "é ü ß 漢字", "\U0001f600", "\ud83d\ude00",
     "\ud83d", "\ude00\ud83d", "a\udfffb", "\u2028\u2029", [], [[]], (1, (2, 3)), {},
     {"b": 1, "a": [None, {"z": {}, "y": 0.5}]},
     {"\uffff": 1, "\U00010000": 2, "\ue000": 3, "a": 4}, {"\U0001f600": 2, "\udc00": 3},
     {"": 0, "0": 1, "10": 2, "9": 3},
-    float("inf"), float("-inf"), float("nan"), 10**400,
+    float("inf"), float("-inf"), float("nan"),
     {1: 2}, {None: 1}, {"a": {2: 3}}, b"bytes", {1, 2}, 1j, [object],
 ]  # fmt: skip
 
@@ -33,7 +35,7 @@ def random_value(rng: random.Random, depth: int = 0) -> Any:
         case 0:
             return struct.unpack("<d", rng.randbytes(8))[0]
         case 1:
-            return rng.choice([rng.randrange(-(10**6), 10**6), rng.randrange(-(2**70), 2**70)])
+            return rng.choice([rng.randrange(-(10**6), 10**6), int(float(rng.randrange(-(2**70), 2**70)))])
         case 2:
             return rng.randrange(10**12) / 10 ** rng.randrange(12)
         case 3:
@@ -140,3 +142,35 @@ def test_names_have_a_bound() -> None:
     for wrong in ("", "x" * 257, 5):
         with pytest.raises(ConfigError, match="run: must be a name of 1 to 256"):
             check_name(wrong, "run")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "digest"),
+    [
+        ([], "4f53cda18c2baa0c0354bb5f9a3ecbe5"),
+        (["acme", 2], "76ac5d3b1e5cf44078e93b80ae3068d4"),
+        ([{"9": 0, "10": 0, "a": 0}], "80e324c74a9b0d35b6e32d2a53507365"),
+        ([1.0, -0.0, 1e21, 1e-7, 0.000001], "fe2d61eeee36bec00338a760bb27404a"),
+    ],
+)
+def test_keys_match_fixed_vectors(arguments: list[Any], digest: str) -> None:
+    assert work_key("f", arguments) == f"f:{digest}"
+
+
+def test_integers_that_no_double_holds_are_written_exactly() -> None:
+    assert canonical_json([2**53 + 1, -(2**53) - 1]) == "[9007199254740993,-9007199254740993]"
+    assert canonical_json([2**60, 1152921504606847000]) == "[1152921504606847000,1152921504606847000.0]"
+    numbers = [base + step for base in (2**53, 2**60, -(2**63), 10**21, 10**23, 10**400) for step in range(-600, 600)]
+    assert len(set(map(canonical_json, numbers))) == len(numbers)
+    with pytest.raises(ConfigError, match="too many digits"):
+        canonical_json(10**5000)
+
+
+def test_the_stored_parts_of_a_fingerprint_match_a_fixed_vector() -> None:
+    namespace: dict[str, Any] = {"__name__": "news"}
+    exec("def fetch(query, *, limit): ...", namespace)
+    query = namedtuple("query", "topic", module="news")
+    found = fingerprint("fetch", define(namespace["fetch"]), [query("é")], {"limit": 5})
+    assert found.own_key("fetch:k") == "fetch:k#72e786131fef669f526a6da4b10f5eb6"
+    assert Fingerprint.parse(found.text) == found
+    assert not found.matches(Fingerprint.parse("from another client"))

@@ -1,7 +1,7 @@
 """`once`: a function runs once a run for the same arguments, and everybody who calls it gets the result.
 
 Who calls it while another process runs it waits. Failed tries are repeated by the next caller; a process that dies, or
-gives up, leaves the work to another one.
+gives up, leaves the work to another one. A call whose function never started uses no attempt.
 """
 
 from __future__ import annotations
@@ -11,9 +11,11 @@ import inspect
 import json
 import logging
 import secrets
+import warnings
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from runstate.definitions import define
 from runstate.errors import (
     ConfigError,
     LeaseLostError,
@@ -22,12 +24,14 @@ from runstate.errors import (
     RunstateError,
     UnavailableError,
 )
+from runstate.fingerprints import Fingerprint, fingerprint
 from runstate.holds import Hold
 from runstate.keys import check_name, work_key
 from runstate.loop import private_loop
 from runstate.signals import AnyOf
 from runstate.transport import Reply
 from runstate.units import Duration, check_count, parse_duration
+from runstate.verbs import once_fallback
 from runstate.verbs.context import RunContext
 from runstate.verbs.runs import Run
 from runstate.verbs.turns import F, Known, Turn, check_function, wrapped
@@ -58,11 +62,18 @@ def once(
     tries = check_count(ATTEMPTS if attempts is None else attempts, "attempts", 1, 100)
     seconds = lease_seconds(lease)
     signature = _signature(function)
+    definition = None if name else define(function)
+    is_method = signature is not None and next(iter(signature.parameters), None) in ("self", "cls")
 
     def make(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Turn:
         if key is None:
             args, kwargs = _as_declared(signature, args, kwargs)
-        return _Once(run, work_key(work, args, key, kwargs), tries, seconds)
+        shared_key, receiver = work_key(work, args, key, kwargs), None
+        if key is not None:
+            if is_method and args:
+                receiver = args[0] if isinstance(args[0], type) else type(args[0])
+            args, kwargs = (), {}
+        return _Once(run, work, shared_key, fingerprint(work, definition, args, kwargs, receiver), tries, seconds)
 
     return wrapped(run, function, make)
 
@@ -101,33 +112,69 @@ def _as_declared(
 class _Once(Turn):
     hold: Hold
 
-    def __init__(self, run: Run, key: str, attempts: int, seconds: int) -> None:
+    def __init__(self, run: Run, name: str, key: str, call: Fingerprint, attempts: int, seconds: int) -> None:
         self._run = run
+        self._name = name
         self._key = key
+        self._call = call
+        self._fingerprint = call.text  # to send: this call's, or a stored one that matches it
         self._attempts = attempts
+        self._unstarted = 0  # attempts that the cluster counted at level 1 although the function never started
         self._seconds = seconds
 
     async def begin(self) -> Known | None:
         run, self._space = await self._run.join(), self._run.space.settled()
-        place = {"scopeId": run.id, "key": self._key}
-        while (answer := await self._acquire(place))["state"] != "ACQUIRED":
+        self._level = await self._space.feature_level()
+        self._resolve_locally(run.id)
+        while (answer := await self._acquire({"scopeId": run.id, "key": self._key}))["state"] != "ACQUIRED":
+            if answer["state"] == "MISMATCH":
+                self._resolve(answer["fingerprint"])
+                continue
             known = _known(answer)
             if known is None:
-                query = {**place, "waitMs": round(WAIT_SECONDS * 1000)}
+                query = {"scopeId": run.id, "key": self._key, "waitMs": round(WAIT_SECONDS * 1000)}
                 known = _known((await self._space.request("GET", "/once", query=query, hold_seconds=WAIT_SECONDS)).body)
             if known is not None:
                 return known
         signal = AnyOf([self.hold.signal, self._run.signal])
-        self.context = RunContext(run, signal, answer["attempts"] + 1, self._key)
+        self.context = RunContext(run, signal, answer["attempts"] - self._unstarted + 1, self._key)
         return None
+
+    def _resolve_locally(self, run_id: str) -> None:
+        """Compare this call with those that this process made at level 1."""
+        run = (self._space.core.config.endpoints, run_id)  # in-memory servers all issue the same IDs
+        while True:
+            first = once_fallback.first_fingerprint(run, self._key, self._fingerprint, remember=self._level < 2)
+            if first == self._fingerprint:
+                return
+            self._resolve(first)
+
+    def _resolve(self, stored: str) -> None:
+        """Handle a key that has another fingerprint: accept it if the work is the same, or move to another key."""
+        other = Fingerprint.parse(stored)
+        if not self._call.matches(other):
+            self._key, self._fingerprint = self._call.own_key(self._key), self._call.text
+            if self._level < 2:
+                once_fallback.report_collision(self._name)
+            return
+        self._fingerprint = stored
+        if doubt := self._call.doubt(other):
+            warnings.warn(
+                f"once: {self._name!r} shares its result with {doubt}. If they do different work, give each its own "
+                f"name=. If they are meant to share, pass name={self._name!r}.",
+                stacklevel=1,  # the caller's frames are in another thread
+            )
 
     async def _acquire(self, place: dict[str, Any]) -> dict[str, Any]:
         """Hold the work if nobody does. Whatever becomes of the caller, it is kept from others only by who does it."""
         core, key = self._space.core, secrets.token_hex(16)
         body = {**place, "holder": core.holder, "holderSession": core.session, "leaseSeconds": self._seconds}
+        if self._level >= 2:
+            body["fingerprint"] = self._fingerprint
         try:
             reply = await self._space.request("POST", "/once/acquire", body, idempotency_key=key)
             if reply.body["state"] == "ACQUIRED":
+                await self._count_unstarted(place, reply)
                 self.hold = await self._space.leases.begin_waited(self._held(place, reply))
         except LeaseLostError:  # it lapsed on its way here, and may be somebody else's by now
             return await self._acquire(place)
@@ -136,6 +183,11 @@ class _Once(Turn):
                 private_loop().background(self._disown(body, key))
             raise
         return reply.body
+
+    async def _count_unstarted(self, place: dict[str, Any], acquired: Reply) -> None:
+        """Read the count from the key's last error, at any level: the key may date from level 1."""
+        if acquired.body["attempts"]:
+            _, self._unstarted = once_fallback.last_error((await self._space.request("GET", "/once", query=place)).body)
 
     def _held(self, place: dict[str, Any], reply: Reply) -> Hold:
         return Hold(
@@ -153,7 +205,9 @@ class _Once(Turn):
         """A repeat gets the answer that nobody saw, and with it the token to give up with."""
         reply = await self._space.request("POST", "/once/acquire", body, idempotency_key=key)
         if reply.body["state"] == "ACQUIRED":
-            await self._give_up({"scopeId": body["scopeId"], "key": body["key"], "token": reply.body["token"]})
+            place = {"scopeId": body["scopeId"], "key": body["key"]}
+            await self._count_unstarted(place, reply)
+            await self._release({**place, "token": reply.body["token"]}, asyncio.CancelledError())
 
     async def end(self, value: Any) -> Any:
         """Returns it as everybody else gets it, and its own caller the next time: a tuple is a list by then."""
@@ -172,13 +226,30 @@ class _Once(Turn):
             self._space.leases.end(self.hold)
             await self._give_up(self.hold.body)
             return
+        fields = once_fallback.failure(told(error), self._attempts, self._unstarted)
         try:
-            failed = await self._hand_back("/once/fail", {"error": told(error), "maxAttempts": self._attempts})
+            failed = await self._hand_back("/once/fail", fields)
         except RunstateError as failure:
             logger.warning("%s failed, and the cluster could not be told: %s", self._key, failure)
             return
         if failed["state"] == "FAILED" and not isinstance(error, (ConfigError, ResultTooLargeError)):
-            raise OnceFailedError(told(error), failed["attempts"]) from error
+            raise OnceFailedError(told(error), failed["attempts"] - self._unstarted) from error
+
+    async def abandon(self, error: BaseException) -> None:
+        if not self.hold.is_lost:
+            self._space.leases.end(self.hold)
+            await self._release(self.hold.body, error)
+
+    async def _release(self, owned: Mapping[str, Any], error: BaseException) -> None:
+        """Hand the key to the next caller immediately, without using an attempt."""
+        try:
+            if self._level >= 2:
+                await self._space.request("POST", "/once/release", owned)
+            else:
+                fields = once_fallback.failure(told(error), once_fallback.ATTEMPTS_MAX, self._unstarted + 1)
+                await self._space.request("POST", "/once/fail", {**owned, **fields})
+        except RunstateError as failure:
+            logger.debug("failed to release %s, so its lease will expire: %s", self._key, failure)
 
     async def _hand_back(self, path: str, more: dict[str, Any]) -> dict[str, Any]:
         self._space.leases.end(self.hold)
@@ -195,7 +266,8 @@ class _Once(Turn):
 def _known(answer: dict[str, Any]) -> Known | None:
     """What an answer of the cluster says of the work. Raises OnceFailedError."""
     if answer["state"] == "FAILED":
-        raise OnceFailedError(answer.get("lastError", ""), answer["attempts"])
+        error, unstarted = once_fallback.last_error(answer)
+        raise OnceFailedError(error, answer["attempts"] - unstarted)
     return Known(answer["result"]) if answer["state"] == "DONE" else None
 
 

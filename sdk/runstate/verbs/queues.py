@@ -14,11 +14,13 @@ from __future__ import annotations
 
 import functools
 import sys
+import warnings
 from collections.abc import Callable, Coroutine, Iterable
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar, overload
 
 from runstate.blocking import blocking, in_a_loop
+from runstate.definitions import define
 from runstate.handles.blocks import is_async
 from runstate.handles.named import named
 from runstate.keys import check_name, work_key
@@ -125,6 +127,9 @@ class Queue(Generic[I, R]):
 
     def task(self, input: I) -> dict[str, Any]:
         """What is sent of a job wherever it is sent. Raises ConfigError for an input that needs a `key`."""
+        served = self.run.space.core.served.get((self.run, self.name), self)
+        if self.handler is not None and served.handler is not self.handler:
+            _warn_if_different(self.name, self.handler, served.handler)
         return {"taskKey": work_key(self.name, [input], self.settings.key), "input": input}
 
     async def address(self) -> Address:
@@ -190,3 +195,14 @@ def handled(queue: Queue[Any, Any], handler: Callable[[Any], Any]) -> Queue[Any,
     made = kind(queue.run, queue.name, queue.settings, handler)
     queue.run.space.core.served[queue.run, queue.name] = made
     return made
+
+
+def _warn_if_different(name: str, earlier: Callable[[Any], Any], handler: Callable[[Any], Any]) -> None:
+    """Warn that a job is sent through a replaced handler, unless that was only defined again, as in a notebook."""
+    old, new = define(earlier), define(handler)
+    if (old.name, old.directory) != (new.name, new.directory) or (old.code == new.code and old.state != new.state):
+        warnings.warn(
+            f"queue {name!r}: a job for {old.name} may get the result of {new.name}, a different handler of the same "
+            "queue. Give each its own queue name.",
+            stacklevel=4,
+        )

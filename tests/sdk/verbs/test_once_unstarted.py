@@ -1,0 +1,92 @@
+"""A `once` call whose function never started uses no attempt."""
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from runstate import BudgetExceededError, OnceFailedError, Runstate
+
+REFUSALS = 25  # more than the lease expiries that fail a key
+
+
+@pytest.fixture
+def rs(each_level: Runstate) -> Runstate:
+    each_level.setup(budgets={"llm": {"limit": 1}})
+    return each_level
+
+
+def refused(rs: Runstate, call: Callable[[], object], times: int) -> None:
+    other = rs.scopes.create().budget("llm").reserve(amount="0.60")
+    for _ in range(times):
+        with pytest.raises(BudgetExceededError):
+            call()
+    other.void(usage_key="unused")
+
+
+def attempt(rs: Runstate) -> int:
+    context = rs.context()
+    assert context is not None
+    return context.attempt
+
+
+def test_refusals_between_failures_leave_exactly_the_allowed_attempts(rs: Runstate) -> None:
+    attempts = []
+
+    @rs.once
+    @rs.budget("llm", reserve=0.60)
+    def research() -> None:
+        attempts.append(attempt(rs))
+        raise LookupError("no such company")
+
+    for expected in (LookupError, LookupError, OnceFailedError):
+        refused(rs, research, REFUSALS)
+        with pytest.raises(expected):
+            research()
+    with pytest.raises(OnceFailedError, match="no such company") as caught:
+        research()
+    assert (attempts, caught.value.attempts) == ([1, 2, 3], 3)
+    assert "never started" not in str(caught.value)
+
+
+def test_waiters_take_over_from_a_refused_caller(rs: Runstate) -> None:
+    @rs.once(attempts=1, lease="10m")
+    @rs.budget("llm", reserve=0.60)
+    async def research() -> int:
+        return attempt(rs)
+
+    async def together() -> list[Any]:
+        return await asyncio.gather(*[research() for _ in range(REFUSALS)], return_exceptions=True)
+
+    other = rs.scopes.create().budget("llm").reserve(amount="0.60")
+    assert all(isinstance(error, BudgetExceededError) for error in asyncio.run(together()))
+    other.void(usage_key="unused")
+    assert asyncio.run(together()) == [1] * REFUSALS
+
+
+def test_cancelling_while_waiting_for_a_slot_uses_no_attempt(rs: Runstate) -> None:
+    @rs.once(attempts=1, lease="10m")
+    @rs.slots("gpu", max=1)
+    async def render() -> int:
+        return attempt(rs)
+
+    @rs.slots("gpu", max=1)
+    async def occupy() -> None:
+        for step in range(REFUSALS):
+            with pytest.raises(asyncio.TimeoutError):
+                await asyncio.wait_for(render(), step * 0.002)
+
+    asyncio.run(occupy())
+    assert asyncio.run(render()) == 1
+
+
+def test_a_refusal_inside_the_body_uses_an_attempt(rs: Runstate) -> None:
+    ask = rs.budget("llm", reserve=0.60)(lambda: attempt(rs))
+
+    @rs.once
+    def research() -> int:
+        return ask()
+
+    refused(rs, research, 2)
+    assert research() == 3
