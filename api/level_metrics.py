@@ -71,8 +71,8 @@ FAMILIES = (
     Family("pool_units", "pool", "units", "units that there are"),
     Family("pool_units_used", "pool", "used", "units that somebody holds"),
     Family("pool_waiting", "pool", "waiting", "how many wait in its line"),
-    Family("budget_limit", "budget", "limit_minor", "the limit, in its currency", others=None),
-    Family("budget_left", "budget", "left_minor", "neither spent nor reserved, in its currency", others=None),
+    Family("budget_limit", "budget", "limit", "the limit, in its currency", others=None),
+    Family("budget_left", "budget", "left", "neither spent nor reserved, in its currency", others=None),
     Family("budget_used_ratio", "budget", "permille", "part that is spent or reserved", 1000, "highest"),
 )
 

@@ -10,7 +10,7 @@ from typing import Annotated, Any, Literal, TypeAlias
 
 from msgspec import Meta
 
-from statemachine import budgets, reservations
+from statemachine import amounts, budgets, reservations
 from statemachine.budgets import BUDGETS, BUDGETS_MAX, IN_SPACE, Budget, Terms
 from statemachine.context import Context, View
 from statemachine.declare import Permission, operation
@@ -139,13 +139,12 @@ def change(context: Context, request: ChangeBudget) -> BudgetSettings:
         return settings(context, budget)
     if terms.limit_minor < budget.terms.limit_minor:
         budget = reservations.current(context, budget)
-        spent_minor, reserved_minor = budget.spent_minor, reservations.held(context, budget)
-        if terms.limit_minor < spent_minor + reserved_minor:
+        spent, reserved = budget.spent, reservations.held(context, budget)
+        if amounts.join(terms.limit_minor) < spent + reserved:
             raise Refused(
                 CONFLICT,
-                f"limitMinor: {spent_minor} are spent and {reserved_minor} reserved, more than {terms.limit_minor}",
-                spentMinor=str(spent_minor),
-                reservedMinor=str(reserved_minor),
+                f"limitMinor: must be at least {amounts.round_up(spent + reserved)}, which is spent or reserved",
+                **amounts.facts(context, budget.scale, spent=spent, reserved=reserved),
             )
     return settings(context, budgets.change(context, budget, terms))
 

@@ -1,7 +1,7 @@
-"""Budgets: a ceiling of money, in whole minor units of a currency. What is held of it is in `reservations`.
+"""Budgets: a spending limit in one currency. `reservations` holds money against it.
 
-`spent + reserved <= limit` at all times: of what is stored, after every operation and every piece of due work. All
-amounts are integers between 0 and MINOR_MAX; nothing is rounded, and money changes its place by one function a move.
+Limits are whole minor units; spending is exact (`amounts`). Only a final settlement, which records a cost that was
+already incurred, can take `spent + reserved` above the limit. Nothing is available while a budget is overdrawn.
 
 A budget may start afresh every day, week or month of UTC: at the boundary what was spent becomes 0, and what is
 reserved stays reserved and is charged to the period in which it is settled. While nothing is spent nothing is due, so
@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from statemachine import dependents, periods
+from statemachine import amounts, dependents, periods
 from statemachine.context import Context, View
 from statemachine.declare import event_types
 from statemachine.errors import NOT_FOUND, Refused
@@ -53,8 +53,16 @@ class Budget(Record, frozen=True):
     scale: int
     terms: Terms
     created_at_ms: int
-    spent_minor: int = 0
+    spent_minor: amounts.Stored = 0
     resets_at_ms: int | None = None
+
+    @property
+    def spent(self) -> int:
+        return amounts.join(self.spent_minor)
+
+    @property
+    def limit(self) -> int:
+        return amounts.join(self.terms.limit_minor)
 
 
 # ---------------------------------------------------------------------- changes
@@ -68,17 +76,17 @@ def create(context: Context, name: str, currency: str, scale: int, terms: Terms)
     return made
 
 
-def charge(context: Context, budget: Budget, amount_minor: int) -> Budget:
+def charge(context: Context, budget: Budget, amount: int) -> Budget:
     """Count an amount as spent; the only place where money is spent. The caller has looked that it is there."""
     budget = current(context, budget)
-    assert amount_minor >= 0, amount_minor
-    if not amount_minor:
+    assert amount >= 0, amount
+    if not amount:
         return budget
     before = budget
     resets_at_ms = budget.resets_at_ms
     if resets_at_ms is None and budget.terms.reset_every != NEVER:
         resets_at_ms = periods.next_start(budget.terms.reset_every, context.wall_now_ms)
-    budget = msgspec.structs.replace(budget, spent_minor=budget.spent_minor + amount_minor, resets_at_ms=resets_at_ms)
+    budget = msgspec.structs.replace(budget, resets_at_ms=resets_at_ms, **amounts.stored(spent=budget.spent + amount))
     _put(context, budget)
     _tell_soft_limit(context, before, budget)
     return budget
@@ -89,11 +97,12 @@ def change(context: Context, budget: Budget, terms: Terms) -> Budget:
     before = budget = current(context, budget)
     resets_at_ms = budget.resets_at_ms
     if terms.reset_every != budget.terms.reset_every:
-        resets = budget.spent_minor > 0 and terms.reset_every != NEVER
+        resets = budget.spent > 0 and terms.reset_every != NEVER
         resets_at_ms = periods.next_start(terms.reset_every, context.wall_now_ms) if resets else None
     budget = msgspec.structs.replace(budget, terms=terms, resets_at_ms=resets_at_ms)
     _put(context, budget)
-    context.emit("budget.changed", ("budget", budget.id), name=budget.name, **facts(terms))
+    exact = amounts.exact(context, budget.scale, limit=budget.limit)
+    context.emit("budget.changed", ("budget", budget.id), name=budget.name, **facts(terms), **exact)
     _tell_soft_limit(context, before, budget)
     return budget
 
@@ -108,21 +117,22 @@ def current(context: Context, budget: Budget) -> Budget:
 
 def _reset(context: Context, budget: Budget) -> None:
     assert budget.resets_at_ms is not None, budget
-    _put(context, msgspec.structs.replace(budget, spent_minor=0, resets_at_ms=None))
+    _put(context, msgspec.structs.replace(budget, resets_at_ms=None, **amounts.stored(spent=0)))
     context.emit(
         "budget.reset",
         ("budget", budget.id),
         name=budget.name,
-        spentMinor=str(budget.spent_minor),
+        **amounts.facts(context, budget.scale, spent=budget.spent),
         periodEnded=time_text(budget.resets_at_ms),
     )
 
 
 def _put(context: Context, budget: Budget) -> None:
     limit_minor, soft_minor = budget.terms.limit_minor, budget.terms.soft_limit_minor
-    assert 0 <= budget.spent_minor <= limit_minor <= MINOR_MAX, budget
+    assert 0 <= budget.spent <= ceiling(context, budget), budget
+    assert limit_minor <= MINOR_MAX, budget
     assert soft_minor is None or 0 < soft_minor <= limit_minor, budget
-    assert (budget.resets_at_ms is not None) == (budget.spent_minor > 0 and budget.terms.reset_every != NEVER), budget
+    assert (budget.resets_at_ms is not None) == (budget.spent > 0 and budget.terms.reset_every != NEVER), budget
     context.rows(BUDGETS).put(budget)
 
 
@@ -130,18 +140,17 @@ def _tell_soft_limit(context: Context, before: Budget, after: Budget) -> None:
     """An event for each time that the sum spent comes to the soft limit, or the soft limit down to the sum."""
     if _soft_limit_reached(before) or not _soft_limit_reached(after):
         return
+    soft_limit = amounts.join(after.terms.soft_limit_minor or 0)
     context.emit(
         "budget.soft-limit-reached",
         ("budget", after.id),
         name=after.name,
-        softLimitMinor=str(after.terms.soft_limit_minor),
-        spentMinor=str(after.spent_minor),
-        limitMinor=str(after.terms.limit_minor),
+        **amounts.facts(context, after.scale, softLimit=soft_limit, spent=after.spent, limit=after.limit),
     )
 
 
 def _soft_limit_reached(budget: Budget) -> bool:
-    return budget.terms.soft_limit_minor is not None and budget.spent_minor >= budget.terms.soft_limit_minor
+    return budget.terms.soft_limit_minor is not None and budget.spent >= amounts.join(budget.terms.soft_limit_minor)
 
 
 # ---------------------------------------------------------------------- looking
@@ -161,9 +170,14 @@ def named(view: View, name: str) -> Budget | None:
 
 
 def spent(view: View, budget: Budget) -> int:
-    """Minor units spent in the present period."""
+    """The amount spent in the present period."""
     over = budget.resets_at_ms is not None and budget.resets_at_ms <= view.wall_now_ms
-    return 0 if over else budget.spent_minor
+    return 0 if over else budget.spent
+
+
+def ceiling(view: View, budget: Budget) -> int:
+    """Return the bound on `spent + reserved`. Feature level 1 has no final settlements, and so no overdrafts."""
+    return amounts.AMOUNT_MAX if view.feature_level >= 2 else budget.limit
 
 
 def resets_at(view: View, budget: Budget) -> int | None:

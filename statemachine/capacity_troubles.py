@@ -10,7 +10,7 @@ from itertools import islice
 
 from msgspec import UNSET
 
-from statemachine import allowances, barriers, budgets, lines, places, pools, reservations
+from statemachine import allowances, amounts, barriers, budgets, lines, places, pools, reservations
 from statemachine.allowances import Allowance
 from statemachine.barriers import Barrier
 from statemachine.budgets import Budget
@@ -39,7 +39,7 @@ def found(view: View, past: Past) -> Iterator[Found]:
             yield from _first_in_line(view, allowances.LINES, quota.id)
     for budget in view.rows(budgets.BUDGETS).ordered(budgets.IN_SPACE, view.space):
         # What is told by records is never less than what is so by now, and costs next to nothing.
-        if _is_nearly_used(budget, budget.spent_minor + reservations.held(view, budget)):
+        if _is_nearly_used(budget, budget.spent + reservations.held(view, budget)):
             spent, reserved = budgets.spent(view, budget), reservations.reserved(view, budget)
             if _is_nearly_used(budget, spent + reserved):
                 yield Found("BUDGET", None, budget.id, partial(_nearly_used, budget, spent, reserved))
@@ -60,8 +60,8 @@ def _first_in_line(view: View, kind: str, line: str) -> Iterator[Found]:
         yield Found("STARVED", first.since_ms, first.id, partial(_starved, view, first))
 
 
-def _is_nearly_used(budget: Budget, minor: int) -> bool:
-    return minor * 100 > budget.terms.limit_minor * NEARLY_PERCENT
+def _is_nearly_used(budget: Budget, amount: int) -> bool:
+    return amount * 100 > budget.limit * NEARLY_PERCENT
 
 
 def _starved(view: View, first: Waiter) -> Trouble:
@@ -105,8 +105,8 @@ def _cooling(view: View, quota: Allowance, paused: Told | None) -> Trouble:
 
 
 def _nearly_used(budget: Budget, spent: int, reserved: int) -> Trouble:
-    limit = budget.terms.limit_minor
-    percent = (spent + reserved) * 100 // limit
+    percent = (spent + reserved) * 100 // budget.limit if budget.limit else 100
+    spent_minor, reserved_minor, _ = amounts.balance(budget.limit, spent, reserved)
     return Trouble(
         kind="BUDGET",
         severity="warn",
@@ -115,9 +115,12 @@ def _nearly_used(budget: Budget, spent: int, reserved: int) -> Trouble:
         message=f"{percent} % of the budget {budget.name!r} is spent or reserved.",
         currency=budget.currency,
         scale=budget.scale,
-        limit_minor=str(limit),
-        spent_minor=str(spent),
-        reserved_minor=str(reserved),
+        limit_minor=str(budget.terms.limit_minor),
+        spent_minor=str(spent_minor),
+        reserved_minor=str(reserved_minor),
+        limit=amounts.text(budget.limit, budget.scale),
+        spent=amounts.text(spent, budget.scale),
+        reserved=amounts.text(reserved, budget.scale),
     )
 
 

@@ -25,6 +25,7 @@ from statemachine import (
     spaces,
 )
 from statemachine.allowances import ALLOWANCES, Allowance
+from statemachine.amounts import PLACES
 from statemachine.budgets import BUDGETS, Budget
 from statemachine.context import View
 from statemachine.mailboxes import MAILBOXES, Mailbox
@@ -53,7 +54,7 @@ class Level:
     """One thing. space: its space's id, of an organization its own. name: "" of a space itself. rank: the higher, the
     more it deserves a look.
 
-    amounts: by what they are of. currency, digits: of a budget, whose amounts are in minor units.
+    amounts: by what they are of. currency, digits: of a budget, whose amounts count 10^-digits of that currency.
     """
 
     space: str
@@ -157,11 +158,11 @@ def _pool(view: View, pool: Pool) -> Level:
 
 
 def _budget(view: View, budget: Budget) -> Level:
-    limit_minor = budget.terms.limit_minor
-    left_minor = limit_minor - budgets.spent(view, budget) - reservations.held(view, budget)
-    permille = 1000 - 1000 * left_minor // limit_minor if limit_minor else 0
-    amounts = {"limit_minor": limit_minor, "left_minor": left_minor, "permille": permille}
-    return Level(budget.space, budget.name, (permille, limit_minor), amounts, budget.currency, budget.scale)
+    limit = budget.limit
+    left = limit - budgets.spent(view, budget) - reservations.held(view, budget)
+    permille = 1000 - 1000 * left // limit if limit else 0
+    amounts = {"limit": limit, "left": max(left, 0), "permille": permille}
+    return Level(budget.space, budget.name, (permille, limit), amounts, budget.currency, budget.scale + PLACES)
 
 
 ORGANIZATION = "organization"

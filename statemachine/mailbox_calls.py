@@ -14,8 +14,9 @@ import msgspec
 from msgspec import Meta
 
 from statemachine import mailboxes, requirement_views, requirements
+from statemachine.authorize import identify
 from statemachine.context import Context, View
-from statemachine.declare import Permission, operation, query
+from statemachine.declare import OPERATIONS, Permission, operation, query
 from statemachine.errors import CONFLICT, NOT_FOUND, VALIDATION_FAILED, Refused
 from statemachine.mailboxes import INBOX, MAILBOXES, WORK, Mailbox, Settings
 from statemachine.message_counts import counts
@@ -143,6 +144,11 @@ def create(context: Context, request: CreateMailbox) -> MailboxSettings:
     return _settings(context, found)
 
 
+def _may_configure(view: View) -> bool:
+    key = identify(view, OPERATIONS["mailboxes.declare"])
+    return key is None or not CONFIGURE.isdisjoint(key.permissions)
+
+
 def _declared(view: View, request: DeclareMailbox) -> MailboxSettings | None:
     _mode(request.mode)
     found = mailboxes.named(view, request.name)
@@ -151,7 +157,9 @@ def _declared(view: View, request: DeclareMailbox) -> MailboxSettings | None:
     wanted = _wanted(view, request)
     undeclared = [name for name in wanted if getattr(found.settings, name) is None]
     _require_same(found, _differing(found, {name: wanted[name] for name in wanted if name not in undeclared}))
-    return None if undeclared else _settings(view, found)
+    # Exact amounts replace their rounded form. A key that may not configure keeps working with the rounded one.
+    refined = "needs" in wanted and wanted["needs"].refines(found.needs) and _may_configure(view)
+    return None if undeclared or refined else _settings(view, found)
 
 
 @operation(
@@ -173,6 +181,8 @@ def declare(context: Context, request: DeclareMailbox) -> MailboxSettings:
     found = mailboxes.named(context, request.name)
     if found is None:
         return _made(context, request.name, _mode(request.mode), wanted)
+    if "needs" in wanted and found.needs.refines(wanted["needs"]):
+        del wanted["needs"]
     return _settings(context, mailboxes.change(context, found, msgspec.structs.replace(found.settings, **wanted)))
 
 
@@ -221,6 +231,8 @@ def _differing(mailbox: Mailbox, wanted: dict[str, Any]) -> dict[str, tuple[Any,
         "dead_letter": mailbox.keeps_dead,
         "needs": mailbox.needs,
     }
+    if "needs" in wanted and (wanted["needs"].refines(mailbox.needs) or mailbox.needs.refines(wanted["needs"])):
+        has["needs"] = wanted["needs"]
     return {
         SETTINGS[name]: (has[name], wanted[name]) for name in SETTINGS if name in wanted and wanted[name] != has[name]
     }

@@ -11,9 +11,12 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import TypeAlias
 
+from msgspec import UNSET, UnsetType
+
 from statemachine import (
     allowance_meters,
     allowances,
+    amounts,
     budgets,
     lines,
     permits,
@@ -31,11 +34,26 @@ RESERVED_AFTER_MS = 3_600_000  # wall time for which money stays reserved once t
 
 
 class Needs(Record, frozen=True):
-    """Each in the order of the ids, and every id once. pools, quotas: units. budgets: minor units to reserve."""
+    """Each in the order of the ids, and every id once. pools, quotas: units. budgets: minor units to reserve.
+
+    exact: minor units and fraction for each of `budgets`, set if any has a fraction. `budgets` then holds the rounded
+    amounts by which clients without exact amounts declare the same requirements.
+    """
 
     pools: tuple[tuple[str, int], ...] = ()
     quotas: tuple[tuple[str, int], ...] = ()
     budgets: tuple[tuple[str, int], ...] = ()
+    exact: tuple[tuple[int, int], ...] | UnsetType = UNSET
+
+    def money(self) -> list[tuple[str, int]]:
+        """Return each budget's id with the exact amount to reserve."""
+        if self.exact is UNSET:
+            return [(id_, amounts.join(minor)) for id_, minor in self.budgets]
+        return [(id_, amounts.join(pair)) for (id_, _), pair in zip(self.budgets, self.exact, strict=True)]
+
+    def refines(self, other: Needs) -> bool:
+        """Return whether `other` is the rounded form of these requirements."""
+        return self.exact is not UNSET and other == Needs(self.pools, self.quotas, self.budgets)
 
 
 NOTHING = Needs()
@@ -94,8 +112,8 @@ def _parts(needs: Needs, limit_id: str) -> Iterator[tuple[Judge, str, int]]:
         yield _of_pool, pool_id, units
     for allowance_id, units in needs.quotas:
         yield _of_quota, allowance_id, units
-    for budget_id, amount_minor in needs.budgets:
-        yield _of_budget, budget_id, amount_minor
+    for budget_id, amount in needs.money():
+        yield _of_budget, budget_id, amount
 
 
 def _of_limit(view: View, limit_id: str, slots: int) -> Shortage | None:
@@ -138,14 +156,13 @@ def _of_quota(view: View, allowance_id: str, units: int) -> Shortage | None:
     return Shortage("allowance", allowance_id, allowance.name, text, topics, again_at_ms)
 
 
-def _of_budget(view: View, budget_id: str, amount_minor: int) -> Shortage | None:
+def _of_budget(view: View, budget_id: str, amount: int) -> Shortage | None:
     budget = view.rows(budgets.BUDGETS)[budget_id]
-    refused = reservations.shortage(view, budget, amount_minor)
+    refused = reservations.shortage(view, budget, amount)
     if refused is None:
         return None
     # When it starts afresh that is due work, and touches it; so does whatever else makes money free.
-    text = f"{refused.message}, {amount_minor} needed"
-    return Shortage("budget", budget_id, budget.name, text, reservations.topics(budget_id))
+    return Shortage("budget", budget_id, budget.name, refused.message, reservations.topics(budget_id))
 
 
 def _of_head(view: View, kind: str, line: str, *, unsignalled: bool = False) -> list[Topic]:
@@ -166,10 +183,10 @@ def times(view: View, needs: Needs, limit_id: str) -> dict[Topic, int]:
         allowance = view.rows(allowances.ALLOWANCES)[allowance_id]
         left = allowance_meters.left(allowance.rate, allowance.meter, view.wall_now_ms)
         found[allowances.topics(allowance_id)[0]] = left // units
-    for budget_id, amount_minor in needs.budgets:
-        if amount_minor:
+    for budget_id, amount in needs.money():
+        if amount:
             available = reservations.available(view, view.rows(budgets.BUDGETS)[budget_id])
-            found[reservations.topics(budget_id)[0]] = available // amount_minor
+            found[reservations.topics(budget_id)[0]] = available // amount
     return found
 
 
@@ -187,9 +204,9 @@ def take(context: Context, needs: Needs, *, scope_id: str, holder: str, session:
     for allowance_id, units in needs.quotas:
         allowance = context.rows(allowances.ALLOWANCES)[allowance_id]
         consumptions.append(allowances.take(context, allowance, units, scope_id, holder))
-    for budget_id, amount_minor in needs.budgets:
+    for budget_id, amount in needs.money():
         budget = context.rows(budgets.BUDGETS)[budget_id]
-        reserved.append(reservations.reserve(context, budget, scope_id, holder, amount_minor).id)
+        reserved.append(reservations.reserve(context, budget, scope_id, holder, amount).id)
     return Taken(tuple(grants), tuple(consumptions), tuple(reserved))
 
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from statemachine import allowances, budgets, pools
+from msgspec import UNSET, UnsetType
+
+from statemachine import allowances, amounts, budgets, pools
 from statemachine.context import View
 from statemachine.needs import Needs
 from statemachine.types import Answer
@@ -14,8 +16,11 @@ class UnitsNeeded(Answer, frozen=True):
 
 
 class MoneyNeeded(Answer, frozen=True):
+    """reserve: the exact amount in major units, present if `reserveMinor` is rounded."""
+
     name: str
     reserve_minor: str
+    reserve: str | UnsetType = UNSET
 
 
 class RequirementsView(Answer, frozen=True):
@@ -31,5 +36,11 @@ def told(view: View, needs: Needs) -> RequirementsView:
     return RequirementsView(
         pools=[UnitsNeeded(view.rows(pools.POOLS)[id_].name, units) for id_, units in needs.pools],
         quotas=[UnitsNeeded(view.rows(allowances.ALLOWANCES)[id_].name, units) for id_, units in needs.quotas],
-        budgets=[MoneyNeeded(view.rows(budgets.BUDGETS)[id_].name, str(minor)) for id_, minor in needs.budgets],
+        budgets=[_money(view, id_, dict(needs.budgets)[id_], amount) for id_, amount in needs.money()],
     )
+
+
+def _money(view: View, budget_id: str, minor: int, amount: int) -> MoneyNeeded:
+    budget = view.rows(budgets.BUDGETS)[budget_id]
+    exact = UNSET if amount == amounts.join(minor) else amounts.text(amount, budget.scale)
+    return MoneyNeeded(budget.name, str(minor), exact)

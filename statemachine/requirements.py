@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import Annotated, TypeAlias
 
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 
-from statemachine import allowances, budgets, permits
+from statemachine import allowances, amounts, budgets, permits
 from statemachine.context import View
 from statemachine.errors import NOT_FOUND, VALIDATION_FAILED, Refused
 from statemachine.needs import Needs
-from statemachine.types import COUNT_MAX, Minor, Name, Request, minor
+from statemachine.types import COUNT_MAX, Exact, Minor, Name, Request, minor
 
 UnitsNeeded: TypeAlias = Annotated[int, Meta(ge=1, le=COUNT_MAX)]
 
@@ -23,10 +23,18 @@ class NeededUnits(Request, frozen=True):
 
 
 class NeededMoney(Request, frozen=True):
-    """reserve_minor: what is reserved of a budget at admission."""
+    """reserve_minor: what is reserved of a budget at admission. reserve: the same, exact and in major units.
+
+    If both are given, `reserveMinor` must be `reserve` rounded up or down. A declaration that gives only that
+    `reserveMinor` then counts as the same.
+    """
 
     name: Name
-    reserve_minor: Minor
+    reserve_minor: Minor | UnsetType = UNSET
+    reserve: Exact | UnsetType = UNSET
+
+    def __post_init__(self) -> None:
+        amounts.require_either("reserveMinor", self.reserve_minor, self.reserve)
 
 
 class Requirements(Request, frozen=True):
@@ -42,6 +50,7 @@ def resolve(view: View, requirements: Requirements) -> Needs:
     pools: dict[str, int] = {}
     quotas: dict[str, int] = {}
     money: dict[str, int] = {}
+    exact: dict[str, int] = {}
     for needed in requirements.pools:
         pool = permits.named(view, needed.name)
         if pool is None:
@@ -63,8 +72,29 @@ def resolve(view: View, requirements: Requirements) -> Needs:
         if budget is None:
             raise _unknown("budgets", "budget", reserved.name)
         _once("budgets", reserved.name, budget.id, money)
-        money[budget.id] = minor("requirements.budgets.reserveMinor", reserved.reserve_minor)
-    return Needs(tuple(sorted(pools.items())), tuple(sorted(quotas.items())), tuple(sorted(money.items())))
+        money[budget.id], exact[budget.id] = _amounts(reserved, budget.scale)
+    pairs = tuple(divmod(exact[id_], amounts.MINOR_UNIT) for id_ in sorted(exact))
+    return Needs(
+        tuple(sorted(pools.items())),
+        tuple(sorted(quotas.items())),
+        tuple(sorted(money.items())),
+        pairs if any(fraction for _, fraction in pairs) else UNSET,
+    )
+
+
+def _amounts(needed: NeededMoney, scale: int) -> tuple[int, int]:
+    """Return the amount to reserve, in minor units and exact."""
+    field = "requirements.budgets.reserve"
+    rounded = None if needed.reserve_minor is UNSET else minor(f"{field}Minor", needed.reserve_minor)
+    if needed.reserve is UNSET:
+        assert rounded is not None
+        return rounded, amounts.join(rounded)
+    amount = amounts.parse(field, needed.reserve, scale)
+    if rounded is None:
+        return amounts.round_up(amount), amount
+    if not amounts.round_down(amount) <= rounded <= amounts.round_up(amount):
+        raise Refused(VALIDATION_FAILED, f"{field}Minor: {rounded} does not match reserve {needed.reserve}; omit one")
+    return rounded, amount
 
 
 def _unknown(field: str, kind: str, name: str) -> Refused:

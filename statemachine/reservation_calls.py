@@ -8,7 +8,10 @@ from __future__ import annotations
 
 from typing import Literal, TypeAlias
 
-from statemachine import budgets, reservations, scopes, settlements
+from msgspec import UNSET, UnsetType
+
+from statemachine import amounts, budgets, reservations, scopes, settlements
+from statemachine.budgets import Budget
 from statemachine.context import Context
 from statemachine.declare import operation
 from statemachine.errors import (
@@ -21,32 +24,46 @@ from statemachine.errors import (
     VALIDATION_FAILED,
     Refused,
 )
-from statemachine.reservation_records import ACTIVE, Reservation
+from statemachine.reservation_records import ACTIVE, SETTLED, Reservation
 from statemachine.reservations import PARTS_MAX
 from statemachine.settlements import SETTLE, VOID, Answered
-from statemachine.types import Answer, Id, Key, Minor, Name, Request, Time, minor, time_ms, time_text
+from statemachine.types import Answer, Exact, Id, Key, Minor, Name, Request, Time, minor, time_ms, time_text
 
 State: TypeAlias = Literal["ACTIVE", "SETTLED", "VOIDED", "RELEASED"]
 
 
 class Reserve(Request, frozen=True):
-    """settle_by: when what is not settled by then is free again; without it the reservation stays."""
+    """settle_by: when what is not settled by then is free again; without it the reservation stays.
+    amount: exact, in major units; give either this or `amountMinor`.
+    """
 
     budget_id: Id
     scope_id: Id
     holder: Name
-    amount_minor: Minor
+    amount_minor: Minor | UnsetType = UNSET
     settle_by: Time | None = None
+    amount: Exact | UnsetType = UNSET
+
+    def __post_init__(self) -> None:
+        amounts.require_either("amountMinor", self.amount_minor, self.amount)
 
 
-class Settle(Request, frozen=True):
-    """allow_overrun: charge more than is reserved, as far as the budget covers it."""
+class Settle(Request, frozen=True, kw_only=True):
+    """allow_overrun: charge more than is reserved, as far as the budget covers it.
+    amount: exact, in major units; give either this or `amountMinor`. final: the amount is the cost of finished work.
+    It is charged in full, even above the limit or after the reservation was voided or released, and the rest is freed.
+    """
 
     budget_id: Id
     reservation_id: Id
-    amount_minor: Minor
+    amount_minor: Minor | UnsetType = UNSET
     work_key: Key
     allow_overrun: bool = False
+    amount: Exact | UnsetType = UNSET
+    final: bool = False
+
+    def __post_init__(self) -> None:
+        amounts.require_either("amountMinor", self.amount_minor, self.amount)
 
 
 class Void(Request, frozen=True):
@@ -59,22 +76,27 @@ class Reserved(Answer, frozen=True):
     reservation_id: str
     reserved_minor: str
     state: State
+    reserved: str | UnsetType = UNSET
 
 
 class Settled(Answer, frozen=True):
-    """charged, uncharged: of the amount. remaining: what is reserved still."""
+    """charged, uncharged: of the amount. remaining: what is reserved still. `*Minor` is rounded up."""
 
     reservation_id: str
     state: State
     charged_minor: str
     uncharged_minor: str
     remaining_minor: str
+    charged: str | UnsetType = UNSET
+    uncharged: str | UnsetType = UNSET
+    remaining: str | UnsetType = UNSET
 
 
 class Voided(Answer, frozen=True):
     reservation_id: str
     state: State
     released_minor: str
+    released: str | UnsetType = UNSET
 
 
 @operation(
@@ -82,21 +104,23 @@ class Voided(Answer, frozen=True):
     "POST /budgets/{budgetId}/reserve",
     errors=(NOT_FOUND, SCOPE_CANCELLED, DEADLINE_EXCEEDED, INSUFFICIENT_BUDGET),
     events=("budget.reserved", "budget.released", "budget.reset"),
+    later_fields={"amount": 2},
 )
 def reserve(context: Context, request: Reserve) -> Reserved:
     """Hold money of a budget before it is spent. INSUFFICIENT_BUDGET: so much is not available."""
-    amount_minor = minor("amountMinor", request.amount_minor)
     settle_by_ms = None if request.settle_by is None else time_ms(request.settle_by)
     if settle_by_ms is not None and settle_by_ms <= context.wall_now_ms:
         raise Refused(VALIDATION_FAILED, f"settleBy: must be later than now, {time_text(context.wall_now_ms)}")
-    budget = budgets.find(context, request.budget_id)
+    budget, amount = _budget_and_amount(context, request)
     scopes.require_active(context, request.scope_id)
-    shortage = reservations.shortage(context, budget, amount_minor)
+    shortage = reservations.shortage(context, budget, amount)
     if shortage is not None:
         raise shortage
-    made = reservations.reserve(context, budget, request.scope_id, request.holder, amount_minor, settle_by_ms)
+    made = reservations.reserve(context, budget, request.scope_id, request.holder, amount, settle_by_ms)
     context.mark_created()
-    return Reserved(made.id, str(made.amount_minor), "ACTIVE")
+    return Reserved(
+        made.id, str(amounts.round_up(amount)), "ACTIVE", **amounts.exact(context, budget.scale, reserved=amount)
+    )
 
 
 @operation(
@@ -106,26 +130,30 @@ def reserve(context: Context, request: Reserve) -> Reserved:
     urgent=True,
     errors=(NOT_FOUND, CONFLICT, IDEMPOTENCY_CONFLICT),
     events=("budget.settled", "budget.released", "budget.reset", "budget.soft-limit-reached"),
+    later_fields={"amount": 2, "final": 2},
 )
 def settle(context: Context, request: Settle) -> Settled:
     """Charge a reservation. A part leaves the rest reserved; the whole, or an overrun, ends it.
 
     CONFLICT: it has ended, or the amount is more than is left of it and `allowOverrun` is not given.
+    With `final`, only if it is already settled.
     """
-    amount_minor = minor("amountMinor", request.amount_minor)
-    reservation = reservations.find(context, budgets.find(context, request.budget_id), request.reservation_id)
+    budget, amount = _budget_and_amount(context, request)
+    reservation = reservations.find(context, budget, request.reservation_id)
     answered = settlements.recall(context, reservation.id, SETTLE, request.work_key)
     if answered is None:
-        _require_active(context, reservation)
-        _require_covered(reservation, amount_minor, request.allow_overrun)
-        answered = reservations.settle(context, reservation, amount_minor, request.work_key)
-    elif answered.amount_minor != amount_minor:
+        if not request.final or reservation.state == SETTLED:
+            _require_active(context, reservation)
+            _require_covered(context, budget, reservation, amount, request.allow_overrun)
+        answered = reservations.settle(context, reservation, amount, request.work_key, final=request.final)
+    elif answered.amount != amount:
+        first, now = amounts.text(answered.amount, budget.scale), amounts.text(amount, budget.scale)
         raise Refused(
             IDEMPOTENCY_CONFLICT,
-            f"workKey {request.work_key!r} settled {answered.amount_minor}, not {amount_minor}; use a new one",
-            amountMinor=str(answered.amount_minor),
+            f"workKey {request.work_key!r} settled {first} {budget.currency}, not {now}; use a new one",
+            **amounts.facts(context, budget.scale, amount=answered.amount),
         )
-    return _settled(answered)
+    return _settled(context, budget, answered)
 
 
 @operation(
@@ -138,12 +166,25 @@ def settle(context: Context, request: Settle) -> Settled:
 )
 def void(context: Context, request: Void) -> Voided:
     """Give back what is left of a reservation. CONFLICT: it has ended."""
-    reservation = reservations.find(context, budgets.find(context, request.budget_id), request.reservation_id)
+    budget = budgets.find(context, request.budget_id)
+    reservation = reservations.find(context, budget, request.reservation_id)
     answered = settlements.recall(context, reservation.id, VOID, request.work_key)
     if answered is None:
         _require_active(context, reservation)
         answered = reservations.void(context, reservation, request.work_key)
-    return Voided(answered.reservation_id, answered.state, str(answered.released_minor))  # type: ignore[arg-type]
+    exact = amounts.exact(context, budget.scale, released=answered.released)
+    return Voided(answered.reservation_id, "VOIDED", str(amounts.round_up(answered.released)), **exact)
+
+
+def _budget_and_amount(context: Context, request: Reserve | Settle) -> tuple[Budget, int]:
+    if request.amount_minor is UNSET:
+        assert request.amount is not UNSET
+        budget = budgets.find(context, request.budget_id)
+        return budget, amounts.parse("amount", request.amount, budget.scale)
+    if request.amount is not UNSET:
+        raise Refused(VALIDATION_FAILED, "amount: give either amount or amountMinor, not both")
+    amount = amounts.join(minor("amountMinor", request.amount_minor))  # checked before the budget is looked up
+    return budgets.find(context, request.budget_id), amount
 
 
 def _require_active(context: Context, reservation: Reservation) -> None:
@@ -152,23 +193,25 @@ def _require_active(context: Context, reservation: Reservation) -> None:
         raise Refused(CONFLICT, f"reservation {reservation.id} is {state}", state=state)
 
 
-def _require_covered(reservation: Reservation, amount_minor: int, allow_overrun: bool) -> None:
-    left_minor = reservation.left_minor
-    if amount_minor > left_minor and not allow_overrun:
+def _require_covered(context: Context, budget: Budget, reservation: Reservation, amount: int, overrun: bool) -> None:
+    if amount > reservation.left and not overrun:
+        left = amounts.text(reservation.left, budget.scale)
         raise Refused(
             CONFLICT,
-            f"amountMinor: {left_minor} of the reservation are left; `allowOverrun` charges more",
-            remainingMinor=str(left_minor),
+            f"only {left} {budget.currency} of the reservation is left; `allowOverrun` charges more",
+            **amounts.facts(context, budget.scale, remaining=reservation.left),
         )
-    if amount_minor < left_minor and reservation.parts >= PARTS_MAX:
+    if amount < reservation.left and reservation.parts >= PARTS_MAX:
         raise Refused(CONFLICT, f"settled in {PARTS_MAX} parts, and may be in no more; settle all of it, or void it")
 
 
-def _settled(answered: Answered) -> Settled:
+def _settled(context: Context, budget: Budget, answered: Answered) -> Settled:
+    charged, uncharged, remaining = answered.charged, answered.amount - answered.charged, answered.remaining
     return Settled(
         answered.reservation_id,
         answered.state,  # type: ignore[arg-type]
-        str(answered.charged_minor),
-        str(answered.amount_minor - answered.charged_minor),
-        str(answered.remaining_minor),
+        str(amounts.round_up(charged)),
+        str(amounts.round_up(uncharged)),
+        str(amounts.round_up(remaining)),
+        **amounts.exact(context, budget.scale, charged=charged, uncharged=uncharged, remaining=remaining),
     )

@@ -5,6 +5,7 @@ The rules are in `reservations`.
 
 from __future__ import annotations
 
+from statemachine import amounts
 from statemachine.store import Ordered, Tally
 from statemachine.types import Record
 
@@ -27,15 +28,27 @@ class Reservation(Record, frozen=True):
     budget_id: str
     scope_id: str
     holder: str
-    amount_minor: int
-    left_minor: int
+    amount_minor: amounts.Stored
+    left_minor: amounts.Stored
     created_at_ms: int
     settle_by_ms: int | None = None
     state: str = ACTIVE
-    charged_minor: int = 0
+    charged_minor: amounts.Stored = 0
     parts: int = 0
     ended_at_ms: int | None = None
     forget_at_ms: int | None = None
+
+    @property
+    def amount(self) -> int:
+        return amounts.join(self.amount_minor)
+
+    @property
+    def left(self) -> int:
+        return amounts.join(self.left_minor)
+
+    @property
+    def charged(self) -> int:
+        return amounts.join(self.charged_minor)
 
 
 def turns_at(reservation: Reservation) -> int | None:
@@ -45,7 +58,7 @@ def turns_at(reservation: Reservation) -> int | None:
 
 # ---------------------------------------------------------------------- indexes
 
-RESERVED: Tally[Reservation] = Tally(group=lambda r: r.budget_id, amount=lambda r: r.left_minor)
+RESERVED: Tally[Reservation] = Tally(group=lambda r: r.budget_id, amount=lambda r: r.left)
 BY_SETTLE_BY: Ordered[Reservation] = Ordered(
     group=lambda r: r.budget_id if r.state == ACTIVE and r.settle_by_ms is not None else None,
     order=lambda r: (r.settle_by_ms, r.number),

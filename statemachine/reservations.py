@@ -2,7 +2,8 @@
 
 A reservation is ACTIVE until it ends in exactly one way, in `_end`: SETTLED (charged), VOIDED (given back), or RELEASED
 (its `settleBy` passed, or its run was forgotten). It may be charged in parts. What it holds is the tally RESERVED over
-the active ones, so money is reserved as long as its record says so, and not a moment longer or shorter.
+the active ones, so money is reserved as long as its record says so, and not a moment longer or shorter. A final
+settlement also charges a reservation that was voided or released, which then becomes SETTLED.
 
 An ended run takes no new reservation; those in it are settled and voided as before. What ended is kept for a while, so
 that a repeat of its settlement gets the first answer (`settlements`); nothing of the money depends on it any more.
@@ -17,7 +18,7 @@ from typing import Any
 
 import msgspec
 
-from statemachine import budgets, dependents, settlements
+from statemachine import amounts, budgets, dependents, settlements
 from statemachine.budgets import Budget
 from statemachine.context import Context, View
 from statemachine.declare import event_types
@@ -38,7 +39,7 @@ from statemachine.reservation_records import (
 from statemachine.settlements import SETTLE, VOID, Answered
 from statemachine.spaces import kept_ms
 from statemachine.store import Due, Table, Topic
-from statemachine.types import MINOR_MAX, time_text
+from statemachine.types import time_text
 
 RELEASED_KEPT_MS = 86_400_000  # wall time
 ENDED_KEPT_MS = 7 * 86_400_000  # wall time, of the other endings
@@ -60,12 +61,12 @@ event_types(
 
 
 def reserve(
-    context: Context, budget: Budget, scope_id: str, holder: str, amount_minor: int, settle_by_ms: int | None = None
+    context: Context, budget: Budget, scope_id: str, holder: str, amount: int, settle_by_ms: int | None = None
 ) -> Reservation:
     """Set money aside for a caller to whom `shortage` had nothing to say."""
     budget = current(context, budget)
-    assert amount_minor >= 0, amount_minor
-    assert amount_minor <= _require_covered(context, budget), (budget, amount_minor)
+    assert amount >= 0, amount
+    assert amount <= _require_covered(context, budget), (budget, amount)
     number = context.number()
     made = Reservation(
         f"rsv_{number:020x}",
@@ -74,70 +75,63 @@ def reserve(
         budget.id,
         scope_id,
         holder,
-        amount_minor,
-        amount_minor,
-        context.wall_now_ms,
-        settle_by_ms,
+        created_at_ms=context.wall_now_ms,
+        settle_by_ms=settle_by_ms,
+        **amounts.stored(amount=amount, left=amount),
     )
     context.rows(RESERVATIONS).put(made)
-    left_minor = _require_covered(context, budget)
-    _emit(context, "budget.reserved", budget, made, amountMinor=str(amount_minor), availableMinor=str(left_minor))
+    _emit(context, "budget.reserved", budget, made, amount=amount, available=_require_covered(context, budget))
     return made
 
 
-def settle(context: Context, reservation: Reservation, amount_minor: int, work_key: str) -> Answered:
-    """Charge an active reservation: a part of it, all of it, or more, as far as the budget still covers that.
+def settle(context: Context, reservation: Reservation, amount: int, work_key: str, *, final: bool = False) -> Answered:
+    """Charge a reservation, and any excess that the budget covers. Charging all that is left, or more, ends it.
 
-    The whole, or more, ends it.
+    final: charge the whole amount regardless of the limit, and end the reservation in any case.
     """
-    assert reservation.state == ACTIVE, reservation
-    assert 0 <= amount_minor <= MINOR_MAX, amount_minor
-    budget = current(context, budgets.find(context, reservation.budget_id))
-    left_minor = reservation.left_minor
-    charged_minor = min(amount_minor, left_minor + _require_covered(context, budget))
-    changes = {"charged_minor": reservation.charged_minor + charged_minor, "parts": reservation.parts + 1}
-    if amount_minor < left_minor:
-        changes["left_minor"] = left_minor - charged_minor
+    assert reservation.state == ACTIVE or final, reservation
+    assert 0 <= amount <= amounts.AMOUNT_MAX, amount
+    budget = budgets.find(context, reservation.budget_id)
+    if final:  # not `current`, which could release or evict this very reservation
+        budget = budgets.current(context, budget)
+        room = budgets.ceiling(context, budget) - budget.spent - held(context, budget)
+    else:
+        budget = current(context, budget)
+        room = _require_covered(context, budget)
+    charged = min(amount, reservation.left + room)
+    changes = {"parts": reservation.parts + 1, **amounts.stored(charged=reservation.charged + charged)}
+    if amount < reservation.left and not final:
+        changes |= amounts.stored(left=reservation.left - charged)
         after = context.rows(RESERVATIONS).put(msgspec.structs.replace(reservation, **changes))
     else:
         after = _end(context, reservation, SETTLED, **changes)
-    _emit(
-        context,
-        "budget.settled",
-        budget,
-        after,
-        workKey=work_key,
-        chargedMinor=str(charged_minor),
-        unchargedMinor=str(amount_minor - charged_minor),
-        remainingMinor=str(after.left_minor),
-    )
-    _require_covered(context, budgets.charge(context, budget, charged_minor))
-    answered = Answered(
-        after.id, SETTLE, work_key, after.space, after.state, amount_minor, charged_minor, after.left_minor
-    )
-    return settlements.keep(context, answered)
+    moved = {"charged": charged, "uncharged": amount - charged, "remaining": after.left}
+    _emit(context, "budget.settled", budget, after, work_key, **moved)
+    _require_covered(context, budgets.charge(context, budget, charged))
+    fields = amounts.stored(amount=amount, charged=charged, remaining=after.left)
+    return settlements.keep(context, Answered(after.id, SETTLE, work_key, after.space, after.state, **fields))
 
 
 def void(context: Context, reservation: Reservation, work_key: str) -> Answered:
     """Give back what is left of an active reservation."""
     budget = current(context, budgets.find(context, reservation.budget_id))
-    released_minor = reservation.left_minor
+    released = reservation.left
     reservation = _end(context, reservation, VOIDED)
     _require_covered(context, budget)
-    _emit(context, "budget.voided", budget, reservation, workKey=work_key, releasedMinor=str(released_minor))
+    _emit(context, "budget.voided", budget, reservation, work_key, released=released)
     answered = Answered(
-        reservation.id, VOID, work_key, reservation.space, reservation.state, released_minor=released_minor
+        reservation.id, VOID, work_key, reservation.space, reservation.state, **amounts.stored(released=released)
     )
     return settlements.keep(context, answered)
 
 
 def release(context: Context, reservation: Reservation) -> None:
     """Take back what is left of an active reservation that nobody settled."""
-    released_minor = reservation.left_minor
+    released = reservation.left
     ended = _end(context, reservation, RELEASED)
     budget = context.rows(budgets.BUDGETS)[reservation.budget_id]
     _require_covered(context, budget)
-    _emit(context, "budget.released", budget, ended, releasedMinor=str(released_minor))
+    _emit(context, "budget.released", budget, ended, released=released)
 
 
 def settle_within(context: Context, reservation: Reservation, ms: int) -> Reservation:
@@ -157,13 +151,13 @@ def current(context: Context, budget: Budget) -> Budget:
 
 
 def _end(context: Context, reservation: Reservation, state: str, **changes: Any) -> Reservation:
-    """Move an active reservation into the state in which it stays; the only place where one ends."""
-    assert reservation.state == ACTIVE, reservation
+    """End a reservation, or settle one late; the only place where one ends."""
+    assert reservation.state == ACTIVE or reservation.state != state == SETTLED, reservation
     assert state in (SETTLED, VOIDED, RELEASED), state
     rows, now_ms = context.rows(RESERVATIONS), context.wall_now_ms
     forget_at_ms = now_ms + kept_ms(context, RELEASED_KEPT_MS if state == RELEASED else ENDED_KEPT_MS)
     ended = msgspec.structs.replace(
-        reservation, state=state, left_minor=0, ended_at_ms=now_ms, forget_at_ms=forget_at_ms, **changes
+        reservation, state=state, ended_at_ms=now_ms, forget_at_ms=forget_at_ms, **amounts.stored(left=0), **changes
     )
     rows.put(ended)
     if rows.count(ENDED, ended.space) > ENDED_MAX:
@@ -175,12 +169,15 @@ def _end(context: Context, reservation: Reservation, state: str, **changes: Any)
 
 def _require_covered(view: View, budget: Budget) -> int:
     """What must always hold of a budget. Returns what is free of it."""
-    free_minor = budget.terms.limit_minor - budget.spent_minor - held(view, budget)
-    assert 0 <= free_minor <= MINOR_MAX, (budget, free_minor)
-    return free_minor
+    committed = budget.spent + held(view, budget)
+    assert 0 <= committed <= budgets.ceiling(view, budget), (budget, committed)
+    return max(budget.limit - committed, 0)
 
 
-def _emit(context: Context, type_: str, budget: Budget, reservation: Reservation, **amounts: str) -> None:
+def _emit(
+    context: Context, type_: str, budget: Budget, reservation: Reservation, work_key: str = "", /, **moved: int
+) -> None:
+    facts = ({"workKey": work_key} if work_key else {}) | amounts.facts(context, budget.scale, **moved)
     context.emit(
         type_,
         ("budget", budget.id),
@@ -189,7 +186,7 @@ def _emit(context: Context, type_: str, budget: Budget, reservation: Reservation
         reservationId=reservation.id,
         holder=reservation.holder,
         state=reservation.state,
-        **amounts,
+        **facts,
     )
 
 
@@ -232,13 +229,13 @@ def state(view: View, reservation: Reservation) -> str:
 
 
 def reserved(view: View, budget: Budget) -> int:
-    """Minor units that active reservations hold by now."""
-    overdue = sum(reservation.left_minor for reservation in _overdue(view, budget))
+    """The amount that active reservations hold by now."""
+    overdue = sum(reservation.left for reservation in _overdue(view, budget))
     return held(view, budget) - overdue
 
 
 def held(view: View, budget: Budget) -> int:
-    """Minor units that reservations hold by their records: what a change must cover, once it has called `current`.
+    """The amount that reservations hold by their records: what a change must cover, once it has called `current`.
 
     It is more than `reserved` while more of them are out of time than one operation releases.
     """
@@ -246,19 +243,21 @@ def held(view: View, budget: Budget) -> int:
 
 
 def available(view: View, budget: Budget) -> int:
-    """Minor units that are neither spent nor reserved."""
-    return budget.terms.limit_minor - budgets.spent(view, budget) - reserved(view, budget)
+    """The amount that is neither spent nor reserved."""
+    return max(budget.limit - budgets.spent(view, budget) - reserved(view, budget), 0)
 
 
-def shortage(view: View, budget: Budget, amount_minor: int) -> Refused | None:
+def shortage(view: View, budget: Budget, amount: int) -> Refused | None:
     """Why so much cannot be reserved now, as the refusal that says it; None if it can."""
-    free_minor = available(view, budget)
-    if amount_minor <= free_minor:
+    free = available(view, budget)
+    if amount <= free:
         return None
     resets_at_ms = budgets.resets_at(view, budget)
-    message = f"{budget.name!r} has {free_minor} of {budget.terms.limit_minor} minor units available"
+    left, limit = amounts.text(free, budget.scale), amounts.text(budget.limit, budget.scale)
+    needed = amounts.text(amount, budget.scale)
+    message = f"budget {budget.name!r} has {left} of {limit} {budget.currency} available, {needed} needed"
     facts: dict[str, Any] = {} if resets_at_ms is None else {"resetsAt": time_text(resets_at_ms)}
-    return Refused(INSUFFICIENT_BUDGET, message, availableMinor=str(free_minor), **facts)
+    return Refused(INSUFFICIENT_BUDGET, message, **amounts.facts(view, budget.scale, available=free), **facts)
 
 
 def _overdue(view: View, budget: Budget) -> list[Reservation]:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from itertools import islice
 
+from statemachine import amounts
 from statemachine.context import Context, View
 from statemachine.store import Ordered, Table
 from statemachine.types import Record
@@ -23,10 +24,26 @@ class Answered(Record, frozen=True):
     work_key: str
     space: str
     state: str
-    amount_minor: int = 0
-    charged_minor: int = 0
-    remaining_minor: int = 0
-    released_minor: int = 0
+    amount_minor: amounts.Stored = 0
+    charged_minor: amounts.Stored = 0
+    remaining_minor: amounts.Stored = 0
+    released_minor: amounts.Stored = 0
+
+    @property
+    def amount(self) -> int:
+        return amounts.join(self.amount_minor)
+
+    @property
+    def charged(self) -> int:
+        return amounts.join(self.charged_minor)
+
+    @property
+    def remaining(self) -> int:
+        return amounts.join(self.remaining_minor)
+
+    @property
+    def released(self) -> int:
+        return amounts.join(self.released_minor)
 
 
 def keep(context: Context, answered: Answered) -> Answered:

@@ -57,6 +57,9 @@ class Trouble(Answer, frozen=True, kw_only=True):
     limit_minor: str | UnsetType = UNSET
     spent_minor: str | UnsetType = UNSET
     reserved_minor: str | UnsetType = UNSET
+    limit: str | UnsetType = UNSET
+    spent: str | UnsetType = UNSET
+    reserved: str | UnsetType = UNSET
     arrived: int | UnsetType = UNSET
     target: int | UnsetType = UNSET
 

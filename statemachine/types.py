@@ -34,6 +34,8 @@ Limit: TypeAlias = Annotated[int, Meta(ge=1, le=1000)]
 Cursor: TypeAlias = Annotated[str, Meta(max_length=1024)]
 Time: TypeAlias = Annotated[datetime, Meta(tz=True)]  # any offset; a naive time is refused
 Minor: TypeAlias = Annotated[str, Meta(min_length=1, max_length=64, pattern=r"\A[0-9]+\Z")]  # read it with `minor`
+# Major units, such as "0.0004"; read it with `amounts.parse`.
+Exact: TypeAlias = Annotated[str, Meta(min_length=1, max_length=64, pattern=r"\A[0-9]+(\.[0-9]{1,12})?\Z")]
 Currency: TypeAlias = Annotated[str, Meta(min_length=3, max_length=3, pattern=r"\A[A-Za-z]+\Z")]
 Incarnation: TypeAlias = Annotated[int, Meta(ge=0, le=2**63 - 1)]  # of a node's journal; 0 is of none
 Payload: TypeAlias = Raw  # any JSON value as its text; bounds are checked at the door by its name, see PAYLOAD_FIELDS
@@ -120,6 +122,7 @@ __all__ = [
     "Currency",
     "Cursor",
     "DelaySeconds",
+    "Exact",
     "Id",
     "InLine",
     "Incarnation",

@@ -57,6 +57,7 @@ SMALL: dict[str, list[Any]] = {
     "limitMinor": ["100", "0100", "7", "9223372036854775807"],
     "softLimitMinor": ["0", "5", "100"],
     "amountMinor": ["1", "3", "007", "60", "9223372036854775807"],
+    "amount": ["0.0004", "0.03", "0.999999999999", "7", "92233720368547758.069"],
     "workKey": ["w", "v"],
     "maxOutstanding": [1, 2, 5],
     "target": [1, 2, 3],
@@ -183,6 +184,10 @@ class Asking:
         for field in fields_of(declared.request):
             if field.required or field.name in by_node or random.randrange(2):
                 found[field.encode_name] = self._value(field, remembered)
+        if "amount" in declared.request.__struct_fields__ and random.randrange(8):  # mostly exactly one form
+            found = {name: value for name, value in found.items() if name not in ("amount", "amountMinor")}
+            form = random.choice(["amount", "amountMinor", "amountMinor"])
+            found[form] = random.choice(SMALL[form])
         meant = [name for name in ALTERNATIVES if name in found]
         if meant and random.randrange(8):
             kept = random.choice(meant)

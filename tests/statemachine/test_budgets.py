@@ -178,6 +178,7 @@ def test_a_change_is_told_and_audited(driver: Driver) -> None:
         "type": "budget.changed",
         "name": "llm",
         "limitMinor": "90",
+        "limit": "0.90",
         "softLimitMinor": "5",
         "resetEvery": "NEVER",
     }
@@ -197,7 +198,11 @@ def test_a_period_is_over_before_the_sweep(driver: Driver, call: str) -> None:
     driver.apply(advance_ms=DAY_MS)
     assert driver.first.store.rows(BUDGETS)[money.budget].spent_minor == 90, "it was swept: this proves nothing"
     assert money.sums() == (0, 10, 90)
-    assert money.reserve(91).details == {"availableMinor": "90", "resetsAt": time_text(driver.wall_ms + DAY_MS)}
+    assert money.reserve(91).details == {
+        "availableMinor": "90",
+        "available": "0.90",
+        "resetsAt": time_text(driver.wall_ms + DAY_MS),
+    }
     match call:
         case "reserve":
             assert money.reserve(90).status == 201

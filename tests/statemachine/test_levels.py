@@ -54,8 +54,8 @@ def test_quotas_pools_and_budgets_tell_what_is_used_and_who_waits(driver: Driver
     told = found(driver)
     assert told["quota", "search"].amounts == {"units": 3, "used": 2, "waiting": 1}
     assert told["pool", "gpus"].amounts == {"units": 4, "used": 4, "waiting": 1}
-    assert told["budget", "tokens"].amounts == {"limit_minor": 1000, "left_minor": 100, "permille": 900}
-    assert (told["budget", "tokens"].currency, told["budget", "tokens"].digits) == ("EUR", 2)
+    assert told["budget", "tokens"].amounts == {"limit": 10**15, "left": 10**14, "permille": 900}
+    assert (told["budget", "tokens"].currency, told["budget", "tokens"].digits) == ("EUR", 14)
     assert told["space", ""].amounts["records"] == driver.first.store.usage[driver.space].records
     assert levels.count(now(driver)) == len(told)
 

@@ -87,7 +87,7 @@ def test_everything_that_is_short_is_told(resources: Resources) -> None:
     assert [shortage.message for shortage in found] == [
         "the pool 'gpu' has 1 of 2 units free, 2 needed",
         "'rate' has 1 of 3 units left",
-        "'money' has 59 of 100 minor units available, 60 needed",
+        "budget 'money' has 0.59 of 1.00 USD available, 0.60 needed",
     ]
     assert resources.times(wanted) == 0
 

@@ -154,7 +154,12 @@ def test_a_limit_is_not_lowered_below_what_is_not_released_yet(overdue: Money) -
     stays = 1_001 - machine.SWEPT_MAX - reservations.OVERDUE_MAX
     refused = overdue.change(limit_minor=str(stays - 1))
     assert refused.code == "CONFLICT"
-    assert refused.details == {"spentMinor": "0", "reservedMinor": str(stays)}
+    assert refused.details == {
+        "spentMinor": "0",
+        "spent": "0.00",
+        "reservedMinor": str(stays),
+        "reserved": f"{stays / 100:.2f}",
+    }
     overdue.driver.settle_due()
     assert overdue.sums() == (0, 1, 1_000)
     assert overdue.change(limit_minor="1").status == 200
@@ -267,7 +272,7 @@ def test_on_the_edge_of_a_period_money_is_counted_once(driver: Driver, every: st
     money = Money(driver, reset_every=every)
     open_, late, last = money.held(30), money.held(30, settle_by=time_text(edge_ms)), money.held(40)
     assert money.settle(last, 40)["chargedMinor"] == "40"  # a millisecond before the edge
-    assert money.reserve(1).details == {"availableMinor": "0", "resetsAt": time_text(edge_ms)}
+    assert money.reserve(1).details == {"availableMinor": "0", "available": "0.00", "resetsAt": time_text(edge_ms)}
     wanted = [
         driver.operation("budgets.reserve", budget_id=money.budget, scope_id=money.run, holder="b", amount_minor="70"),
         driver.operation(
@@ -351,7 +356,12 @@ def test_what_is_only_reserved_reaches_no_soft_limit(driver: Driver) -> None:
 def test_a_limit_goes_down_to_what_is_spent_and_reserved_and_no_further(driver: Driver, money: Money) -> None:
     held = money.held(30)
     money.settle(money.held(20), 20)
-    assert money.change(limit_minor="49").details == {"spentMinor": "20", "reservedMinor": "30"}
+    assert money.change(limit_minor="49").details == {
+        "spentMinor": "20",
+        "spent": "0.20",
+        "reservedMinor": "30",
+        "reserved": "0.30",
+    }
     assert money.change(limit_minor="0").code == "CONFLICT"
     assert money.change(limit_minor="50").status == 200
     assert money.sums() == (20, 30, 0)

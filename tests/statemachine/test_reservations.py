@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from ops.bench import dimes
-from statemachine import budgets, machine, reservations, settlements
+from statemachine import amounts, budgets, machine, reservations, settlements
 from statemachine.budgets import BUDGETS, Terms
 from statemachine.context import Context
 from statemachine.entry import SYSTEM
@@ -67,7 +67,7 @@ def test_dimes_add_up_to_the_cent() -> None:
         loaded.load(machine.store.dump())
         (budget,) = loaded.rows(BUDGETS).all()
         held = sum(one.left_minor for one in loaded.rows(RESERVATIONS).all())
-        assert held == loaded.rows(RESERVATIONS).tally(RESERVED, budget.id)
+        assert amounts.join(held) == loaded.rows(RESERVATIONS).tally(RESERVED, budget.id)
         seen.append((budget.spent_minor, held))
 
     dimes.run(20_000, look)
@@ -118,7 +118,7 @@ def test_what_cannot_be_is_a_defect_that_changes_nothing(driver: Driver, money: 
     context = context_of(driver)
     budget = driver.first.store.rows(BUDGETS)[money.budget]
     for wrong in (
-        lambda: budgets.charge(context, budget, 101),
+        lambda: budgets.charge(context, budget, amounts.AMOUNT_MAX + 1),
         lambda: budgets.charge(context, budget, -1),
         lambda: reservations.reserve(context, budget, money.run, "ann", 1),
         lambda: reservations.reserve(context, budget, money.run, "ann", -1),
@@ -135,7 +135,7 @@ def test_money_is_looked_for_where_it_is_now(driver: Driver, money: Money) -> No
     """Who comes with a record of before, as one that takes two reservations at once may, gets no money twice."""
     context = context_of(driver)
     before = driver.first.store.rows(BUDGETS)[money.budget]
-    budgets.charge(context, before, 100)
+    budgets.charge(context, before, before.limit)
     with pytest.raises(AssertionError):
         reservations.reserve(context, before, money.run, "ann", 1)
     driver.first.store.undo(0, 0)
@@ -159,7 +159,7 @@ def test_a_reservation_ends_once(driver: Driver, money: Money, ending: str) -> N
         lambda: reservations.settle(context, record, 0, "other"),
         lambda: reservations.void(context, record, "other"),
         lambda: reservations.release(context, record),
-        lambda: reservations._end(context, record, "SETTLED"),
+        lambda: reservations._end(context, record, record.state),
         lambda: reservations.settle_within(context, record, 5),
     ):
         with pytest.raises(AssertionError):
@@ -197,7 +197,7 @@ def test_what_is_out_of_time_is_free_before_the_sweep(driver: Driver, money: Mon
     }
     assert money.settle(late, 1).code == "CONFLICT"
     assert money.void(late).code == "CONFLICT"
-    assert money.reserve(61).details == {"availableMinor": "60"}
+    assert money.reserve(61).details == {"availableMinor": "60", "available": "0.60"}
     assert money.reserve(60).status == 201
     assert money.types()[-2:] == ["released", "reserved"]
     assert money.sums() == (0, 100, 0)
@@ -212,7 +212,12 @@ def test_other_calls_see_the_freed_money_before_the_sweep_as_well(driver: Driver
     if call == "overrun":
         assert money.settle(mine, 100, allow_overrun=True)["chargedMinor"] == "100"
     else:
-        assert money.change(limit_minor="9").details == {"spentMinor": "0", "reservedMinor": "10"}
+        assert money.change(limit_minor="9").details == {
+            "spentMinor": "0",
+            "spent": "0.00",
+            "reservedMinor": "10",
+            "reserved": "0.10",
+        }
         assert money.change(limit_minor="10").status == 200
     assert "released" in money.types()
 
@@ -374,7 +379,10 @@ def test_every_move_of_money_touches_its_budget(driver: Driver, money: Money) ->
 def test_shortage_says_what_there_is(driver: Driver, money: Money) -> None:
     view = driver.first.view(driver.space, driver.actor)
     budget = driver.first.store.rows(BUDGETS)[money.budget]
-    assert reservations.shortage(view, budget, 100) is None
-    refused = reservations.shortage(view, budget, 101)
+    assert reservations.shortage(view, budget, budget.limit) is None
+    refused = reservations.shortage(view, budget, budget.limit + 1)
     assert isinstance(refused, Refused)
-    assert (refused.error.code, refused.details) == ("INSUFFICIENT_BUDGET", {"availableMinor": "100"})
+    assert (refused.error.code, refused.details) == (
+        "INSUFFICIENT_BUDGET",
+        {"availableMinor": "100", "available": "1.00"},
+    )

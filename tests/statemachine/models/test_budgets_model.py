@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
+from fractions import Fraction
+from math import ceil, floor
 from typing import Any
 
 from hypothesis import strategies as st
@@ -19,7 +21,8 @@ from tests.statemachine.state import all_events
 
 DAY_MS = 86_400_000
 HUGE = 9_223_372_036_854_775_807
-AMOUNTS = st.sampled_from([0, 1, 3, 7, 10, 25, 40, 100, HUGE])
+FRACTIONS = ["0.0000000001", "0.04", "0.96", "2.5", "9.9999999999", HUGE - Fraction(1, 2)]
+AMOUNTS = st.sampled_from([0, 1, 3, 7, 10, 25, 40, 100, HUGE, *FRACTIONS]).map(Fraction)  # in cents
 LIMITS = st.sampled_from([10, 30, 60, 100, 100, HUGE])
 STEPS_MS = st.sampled_from([0, 1, 999, 60_000, 3_600_000, DAY_MS - 1, DAY_MS, 3 * DAY_MS, 8 * DAY_MS])
 SETTLE_WITHIN_MS = st.sampled_from([None, None, 1, 1_000, 3_600_000, 2 * DAY_MS])
@@ -29,19 +32,34 @@ WHICH = st.sampled_from((0, 0, 0, 1))
 EVERY = st.sampled_from(("NEVER", "DAY", "WEEK", "MONTH"))
 
 
+def dollars(cents: Fraction) -> str:
+    digits = f"{int(cents * 10**10):013}"
+    return f"{digits[:-12]}.{digits[-12:-10]}{digits[-10:].rstrip('0')}"
+
+
+def both(**amounts: Fraction) -> dict[str, str]:
+    """Return the exact and the rounded field of each amount."""
+    exact = {name: dollars(cents) for name, cents in amounts.items()}
+    return exact | {f"{name}Minor": str(ceil(cents)) for name, cents in amounts.items()}
+
+
+def asked(cents: Fraction) -> dict[str, str]:
+    return {"amount_minor": f"00{cents}"} if cents.denominator == 1 else {"amount": dollars(cents)}
+
+
 @dataclass
 class Held:
     """One reservation. answers: by action and work key, the amount asked and what it was answered."""
 
     run: int
-    amount: int
+    amount: Fraction
     settle_by_ms: int | None
     begun_ms: int
     state: str = "ACTIVE"
     ended_ms: int = 0
-    left: int = 0
-    charged: int = 0
-    answers: dict[tuple[str, str], tuple[int | None, dict[str, Any]]] = field(default_factory=dict)
+    left: Fraction = Fraction()
+    charged: Fraction = Fraction()
+    answers: dict[tuple[str, str], tuple[Fraction | None, dict[str, Any]]] = field(default_factory=dict)
 
 
 @dataclass
@@ -52,18 +70,18 @@ class Book:
     soft: int
     every: str
     ends_ms: int | None = None
-    charges: list[int] = field(default_factory=list)
+    charges: list[Fraction] = field(default_factory=list)
     counted_from: int = 0
     held: dict[str, Held] = field(default_factory=dict)
 
-    def spent(self) -> int:
+    def spent(self) -> Fraction:
         return sum(self.charges[self.counted_from :])
 
-    def reserved(self) -> int:
+    def reserved(self) -> Fraction:
         return sum(held.left for held in self.held.values() if held.state == "ACTIVE")
 
-    def available(self) -> int:
-        return self.limit - self.spent() - self.reserved()
+    def available(self) -> Fraction:
+        return max(self.limit - self.spent() - self.reserved(), Fraction())
 
     def over_soft(self) -> bool:
         return self.soft > 0 and self.spent() >= self.soft
@@ -119,7 +137,7 @@ class BudgetsModel(RuleBasedStateMachine):
                     del book.held[name]
 
     def end(self, held: Held, state: str) -> None:
-        assert held.state == "ACTIVE", "a second end"
+        assert held.state == "ACTIVE" or held.state != state == "SETTLED", "a second end"
         held.state, held.ended_ms, held.left = state, self.now(), 0
 
     def warned(self) -> int:
@@ -132,7 +150,7 @@ class BudgetsModel(RuleBasedStateMachine):
     # ------------------------------------------------------------------ calls
 
     @rule(which=WHICH, run=WHICH, amount=AMOUNTS, within_ms=SETTLE_WITHIN_MS, key=st.sampled_from(["", "", "i"]))
-    def reserve(self, which: int, run: int, amount: int, within_ms: int | None, key: str) -> None:
+    def reserve(self, which: int, run: int, amount: Fraction, within_ms: int | None, key: str) -> None:
         self.tick()
         budget_id, book = list(self.books.items())[which]
         by_ms = None if within_ms is None else self.now() + within_ms
@@ -140,7 +158,7 @@ class BudgetsModel(RuleBasedStateMachine):
             "budget_id": budget_id,
             "scope_id": self.runs[run],
             "holder": "ann",
-            "amount_minor": f"00{amount}",
+            **asked(amount),
             "settle_by": None if by_ms is None else time_text(by_ms),
             "idempotency": (f"{key}{len(self.driver.log)}", b"f") if key else None,
         }
@@ -149,13 +167,13 @@ class BudgetsModel(RuleBasedStateMachine):
             assert result.code == ("NOT_FOUND" if self.forgotten(run) else "SCOPE_CANCELLED")
         elif amount > book.available():
             assert result.code == "INSUFFICIENT_BUDGET"
-            expected = {"availableMinor": str(book.available())}
+            expected = {"availableMinor": str(floor(book.available())), "available": dollars(book.available())}
             if book.ends_ms is not None:
                 expected["resetsAt"] = time_text(book.ends_ms)
             assert result.details == expected
         else:
             id_ = str(result["reservationId"])
-            assert result.body == {"reservationId": id_, "reservedMinor": str(amount), "state": "ACTIVE"}
+            assert result.body == {"reservationId": id_, **both(reserved=amount), "state": "ACTIVE"}
             assert id_ not in book.held
             book.held[id_] = Held(run, amount, by_ms, self.now(), left=amount)
             self.ids.append((budget_id, id_))
@@ -169,8 +187,8 @@ class BudgetsModel(RuleBasedStateMachine):
         return budget_id, id_, book, book.held.get(id_)
 
     @precondition(lambda self: self.ids)
-    @rule(back=BACK, amount=AMOUNTS, key=KEYS, overrun=st.booleans())
-    def settle(self, back: int, amount: int, key: str, overrun: bool) -> None:
+    @rule(back=BACK, amount=AMOUNTS, key=KEYS, overrun=st.booleans(), final=st.booleans())
+    def settle(self, back: int, amount: Fraction, key: str, overrun: bool, final: bool) -> None:
         self.tick()
         budget_id, id_, book, held = self.picked(back)
         before = book.over_soft()
@@ -178,7 +196,8 @@ class BudgetsModel(RuleBasedStateMachine):
             "budgets.settle",
             budget_id=budget_id,
             reservation_id=id_,
-            amount_minor=str(amount),
+            **asked(amount),
+            final=final,
             work_key=key,
             allow_overrun=overrun,
         )
@@ -186,22 +205,21 @@ class BudgetsModel(RuleBasedStateMachine):
             assert not self.warned()
             return
         assert held is not None
-        if held.state != "ACTIVE" or (amount > held.left and not overrun):
+        refused = held.state != "ACTIVE" or (amount > held.left and not overrun)
+        if held.state == "SETTLED" or (refused and not final):
             assert result.code == "CONFLICT"
             return
-        covered = held.left + book.available()
+        covered = held.left + (HUGE - book.spent() - book.reserved() if final else book.available())
         charged = min(amount, covered)
         held.left, whole = max(held.left - amount, 0), amount >= held.left
         held.charged += charged
         book.charges.append(charged)
-        if whole:
+        if whole or final:
             self.end(held, "SETTLED")
         expected = {
             "reservationId": id_,
             "state": held.state,
-            "chargedMinor": str(charged),
-            "unchargedMinor": str(amount - charged),
-            "remainingMinor": str(held.left),
+            **both(charged=charged, uncharged=amount - charged, remaining=held.left),
         }
         assert result.body == expected
         held.answers["settle", key] = amount, expected
@@ -219,12 +237,12 @@ class BudgetsModel(RuleBasedStateMachine):
         if held.state != "ACTIVE":
             assert result.code == "CONFLICT"
             return
-        expected = {"reservationId": id_, "state": "VOIDED", "releasedMinor": str(held.left)}
+        expected = {"reservationId": id_, "state": "VOIDED", **both(released=held.left)}
         self.end(held, "VOIDED")
         assert result.body == expected
         held.answers["void", key] = None, expected
 
-    def answered(self, result: Result, held: Held | None, action: str, key: str, amount: int | None) -> bool:
+    def answered(self, result: Result, held: Held | None, action: str, key: str, amount: Fraction | None) -> bool:
         """Whether the call is about what is known no more, or was made before; then its answer is checked."""
         if held is None:
             assert result.code == "NOT_FOUND"
@@ -254,7 +272,7 @@ class BudgetsModel(RuleBasedStateMachine):
         limit, soft = book.limit if limit is None else limit, book.soft if soft is None else soft
         if soft > limit:
             assert result.code == "VALIDATION_FAILED"
-        elif limit < book.spent() + book.reserved():
+        elif limit < min(book.limit, book.spent() + book.reserved()):
             assert result.code == "CONFLICT"
         else:
             assert result.status == 200
@@ -288,14 +306,18 @@ class BudgetsModel(RuleBasedStateMachine):
         for budget_id, book in getattr(self, "books", {}).items():
             view = self.driver.ask("budgets.get", budget_id=budget_id).body
             sums = [int(view[f"{name}Minor"]) for name in ("limit", "spent", "reserved", "available")]
-            assert sums == [book.limit, book.spent(), book.reserved(), book.available()]
-            assert 0 <= sums[1] + sums[2] <= sums[0]
+            exact = [view[name] for name in ("limit", "spent", "reserved", "available")]
+            assert exact == [*map(dollars, (book.limit, book.spent(), book.reserved(), book.available()))]
+            assert sums[0] == book.limit == sum(sums[1:])
+            assert sums[1] == ceil(min(book.spent(), book.limit - book.reserved()))
+            assert sums[2] >= 0
+            assert sums[3] == floor(book.available())
             shown = {one["id"]: one for one in view["reservations"]}
             assert {*shown} == {*book.held}
             for id_, held in book.held.items():
                 one = shown[id_]
-                assert (one["state"], int(one["amountMinor"])) == (held.state, held.amount)
-                assert (int(one["reservedMinor"]), int(one["spentMinor"])) == (held.left, held.charged)
+                assert one["state"] == held.state
+                assert both(amount=held.amount, reserved=held.left, spent=held.charged).items() <= one.items()
                 assert one["scopeId"] == self.runs[held.run]
                 stale = held.state == "ACTIVE" and held.settle_by_ms is None
                 assert one["stale"] == (stale and held.begun_ms + 3_600_000 <= self.now())

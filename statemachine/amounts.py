@@ -1,0 +1,89 @@
+"""Exact amounts of money, and their forms in records and on the wire.
+
+The state machine computes with integers that count 10^-12 of a budget's minor unit. Every amount whose name does not
+end in `_minor` is such an integer. It can exceed 64 bits, so a record stores whole minor units as an integer, as
+feature level 1 does, and any other amount as a pair of minor units and fraction. Separate fields would change the bytes
+of level 1 records even while unset: msgspec writes a longer header for a struct that declares more than 15 fields.
+
+On the wire, an exact amount is a decimal string in major units with at most 12 decimal places.
+"""
+
+from __future__ import annotations
+
+from typing import Any, TypeAlias
+
+from msgspec import UNSET, UnsetType
+
+from statemachine.context import View
+from statemachine.errors import VALIDATION_FAILED, Refused
+from statemachine.types import MINOR_MAX
+
+PLACES = 12
+MINOR_UNIT: int = 10**PLACES
+AMOUNT_MAX = MINOR_MAX * MINOR_UNIT
+
+Stored: TypeAlias = int | tuple[int, int]
+
+
+def join(minor: Stored) -> int:
+    """Return the amount of whole minor units, or of a record field."""
+    return minor * MINOR_UNIT if isinstance(minor, int) else minor[0] * MINOR_UNIT + minor[1]
+
+
+def stored(**named: int) -> dict[str, Any]:
+    """Return the `*_minor` record field for each amount."""
+    pairs = {f"{name}_minor": divmod(amount, MINOR_UNIT) for name, amount in named.items()}
+    return {field: pair if pair[1] else pair[0] for field, pair in pairs.items()}
+
+
+def round_up(amount: int) -> int:
+    """Round up to minor units."""
+    return -(-amount // MINOR_UNIT)
+
+
+def round_down(amount: int) -> int:
+    """Round down to minor units."""
+    return amount // MINOR_UNIT
+
+
+def require_either(field: str, minor: str | UnsetType, decimal: str | UnsetType) -> None:
+    """Fail the decoding of a request that has neither form of an amount, as for any missing field."""
+    if minor is UNSET and decimal is UNSET:
+        raise ValueError(f"Object missing required field `{field}`")
+
+
+def parse(field: str, decimal: str, scale: int) -> int:
+    """Read a request field of type Exact. Raises VALIDATION_FAILED above AMOUNT_MAX."""
+    whole, _, places = decimal.partition(".")
+    amount = int(whole + places.ljust(scale + PLACES, "0"))
+    if amount > AMOUNT_MAX:
+        raise Refused(VALIDATION_FAILED, f"{field}: must be at most {text(AMOUNT_MAX, scale)}")
+    return amount
+
+
+def text(amount: int, scale: int) -> str:
+    """Format an amount in major units, with at least `scale` decimal places."""
+    whole, rest = divmod(amount, 10 ** (scale + PLACES))
+    places = str(rest).zfill(scale + PLACES).rstrip("0").ljust(scale, "0")
+    return f"{whole}.{places}" if places else str(whole)
+
+
+def exact(view: View, scale: int, **named: int) -> dict[str, Any]:
+    """Return the exact fields of a response or an event. Feature level 1 has none."""
+    return {name: text(amount, scale) for name, amount in named.items()} if view.feature_level >= 2 else {}
+
+
+def facts(view: View, scale: int, **named: int) -> dict[str, Any]:
+    """Return the `*Minor` and exact fields of an event or an error. Only `available` is rounded down."""
+    rounded = {
+        f"{name}Minor": str(round_down(amount) if name == "available" else round_up(amount))
+        for name, amount in named.items()
+    }
+    return rounded | exact(view, scale, **named)
+
+
+def balance(limit: int, spent: int, reserved: int) -> tuple[int, int, int]:
+    """Return spent, reserved and available in minor units. They add up to the limit, even in an overdrawn budget."""
+    spent_minor = round_up(min(spent, limit - reserved))
+    available_minor = round_down(max(limit - spent - reserved, 0))
+    return spent_minor, round_down(limit) - spent_minor - available_minor, available_minor
