@@ -19,7 +19,7 @@ from typing import Any
 import msgspec
 from msgspec import Raw
 
-from statemachine import scopes
+from statemachine import amounts, scopes
 from statemachine.context import View
 from statemachine.declare import QUERIES
 from statemachine.errors import NOT_FOUND, Refused
@@ -75,7 +75,10 @@ def lines(machine: Machine, space_id: str, cluster_id: str, taken_at: str) -> It
     for query, (type_, field, told) in SETTINGS.items():
         declared = QUERIES[query]
         for row in _plain(declared.answer_from(view, declared.request()))[field]:
-            yield {"type": type_, **{name: row[name] for name in told if row.get(name) is not None}}
+            line = {"type": type_, **{name: row[name] for name in told if row.get(name) is not None}}
+            if type_ == "budget" and row["spent"] != amounts.text(amounts.join(int(row["spentMinor"])), row["scale"]):
+                line["spent"] = row["spent"]  # only where it differs, because importing it needs feature level 2
+            yield line
             if type_ == "mailbox":
                 set_ = {name: row[name] for name in MAILBOX_SETTINGS if row[name] is not None}
                 settings.append({"type": "mailboxSettings", "mailboxId": row["id"], **set_})

@@ -98,7 +98,7 @@ def _capacity(seen: Overview) -> list[Line]:
         rows.append(("quota", quota["name"], taken, left, _waiting(quota)))
     for budget in seen.budgets:
         spent, reserved, left = (
-            money(budget[field], budget) for field in ("spentMinor", "reservedMinor", "availableMinor")
+            budget.get(field) or money(budget[f"{field}Minor"], budget) for field in ("spent", "reserved", "available")
         )
         taken = f"{spent} spent, {reserved} reserved"
         rows.append(("budget", budget["name"], taken, f"{left} {budget['currency']} left", ""))
@@ -122,7 +122,7 @@ def _cluster(seen: Overview) -> list[Line]:
 
 
 def money(minor: str, budget: Row) -> str:
-    """An amount in whole units of the currency, exact."""
+    """Format minor units in major units, for nodes of a release without exact amounts."""
     return f"{Decimal(minor).scaleb(-budget['scale']):f}"
 
 

@@ -14,6 +14,7 @@ from urllib.parse import quote
 from api.cli.calls import RefusedByCluster
 from api.cli.space_calls import Calls
 from api.cli.space_unnoted import Unnoted
+from statemachine import amounts
 
 LEASE_SECONDS = 5  # of what is finished again: for so long a repeat waits after an interruption
 AGAIN_SECONDS = 0.2
@@ -69,13 +70,17 @@ class Maker:
         return str(self._call("POST", path, _fields(line | changes, "id"), line)["id"])
 
     def _budget(self, line: Line) -> str:
-        id_ = self._create("/budgets", line, spentMinor=None)
-        left = int(line["spentMinor"]) - int(self._call("GET", f"/budgets/{id_}")["spentMinor"])
+        id_ = self._create("/budgets", line, spentMinor=None, spent=None)
+        budget, scale = self._call("GET", f"/budgets/{id_}"), line["scale"]
+        left = _spent(line) - _spent(budget)
         if left > 0:
-            reserve = {"scopeId": self._own_run(), "holder": "import", "amountMinor": str(left)}
+            reserve: Line = {"amountMinor": str(amounts.round_up(left))}
+            settle = reserve
+            if "spent" in line:  # a fraction of a minor unit, or an overdraft
+                reserve, settle = {"amount": "0"}, {"amount": amounts.text(left, scale), "final": True}
+            reserve = {"scopeId": self._own_run(), "holder": "import", **reserve}
             held = self._call("POST", f"/budgets/{id_}/reserve", reserve, line)["reservationId"]
-            settle = {"reservationId": held, "amountMinor": str(left), "workKey": "import"}
-            self._call("POST", f"/budgets/{id_}/settle", settle)
+            self._call("POST", f"/budgets/{id_}/settle", {"reservationId": held, **settle, "workKey": "import"})
         return id_
 
     def _own_run(self) -> str:
@@ -155,6 +160,12 @@ class Maker:
         if "name" in line:
             return str(self._call("PUT", f"/timers/by-name/{quote(line['name'], safe='')}", timer)["id"])
         return self._unnoted.take("timer") or str(self._call("POST", "/timers", timer, line)["id"])
+
+
+def _spent(budget: Line) -> int:
+    if "spent" in budget:
+        return amounts.parse("spent", budget["spent"], budget["scale"])
+    return amounts.join(int(budget["spentMinor"]))
 
 
 def _fields(line: Line, *others: str) -> Line:

@@ -5,7 +5,7 @@ import { h } from './html.js';
 import { budgetLevel, cools, nearlySpent, perWindow, poolLevel, quotaLevel } from './levels.js';
 import { learnRuns, runName } from './names.js';
 import { bar, button, facts, head, link, mut, nothing, section, to } from './parts.js';
-import { many, money } from './words.js';
+import { amountOf, many } from './words.js';
 
 const LINE_SHOWN = 20;
 
@@ -13,7 +13,7 @@ async function load() {
   const [{ permits }, { allowances }, { budgets }, { workLimits }, waits] = await Promise.all([
     get('permits'), get('allowances'), get('budgets'), get('work-limits'), find('ops/waits', { limit: 1000 }),
   ]);
-  const reserved = budgets.filter((budget) => budget.reservedMinor !== '0').slice(0, 20);
+  const reserved = budgets.filter((budget) => Number(budget.reserved ?? budget.reservedMinor) > 0).slice(0, 20);
   const detailed = await Promise.all(reserved.map((budget) => find(at`budgets/${budget.id}`)));
   const reservations = new Map(detailed.filter(Boolean).map((budget) => [budget.id, budget.reservations ?? []]));
   await learnRuns(workLimits.map((limit) => limit.scopeId));
@@ -74,23 +74,23 @@ function quota(one, waits) {
 }
 
 function budget(one, reservations) {
-  const amount = (minor) => money(minor, one.scale, one.currency);
+  const amount = (field, row = one) => amountOf(row, field, one.scale, one.currency);
   const stale = reservations.filter((reservation) => reservation.stale);
   const note = stale.length
     ? h`<p>${many(stale.length, 'reservation')} had no charge for over an hour, the first of ${stale[0].holder}: ${
-      amount(stale[0].reservedMinor)}.</p>`
+      amount('reserved', stale[0])}.</p>`
     : nothing('No reservation is stale.');
   const change = button('changeLimit', 'Change the limit…', '', [one.id], !may('resource_config') && 'resource_config');
   const body = h`<div class="two">${facts([
-    [h`<i class="sw ${nearlySpent(one) ? 'warn' : 'acc'}"></i>Spent`, amount(one.spentMinor)],
-    [h`<i class="sw res"></i>Reserved, not spent yet`, amount(one.reservedMinor)],
-    [h`<i class="sw"></i>Left`, amount(one.availableMinor)],
+    [h`<i class="sw ${nearlySpent(one) ? 'warn' : 'acc'}"></i>Spent`, amount('spent')],
+    [h`<i class="sw res"></i>Reserved, not spent yet`, amount('reserved')],
+    [h`<i class="sw"></i>Left`, amount('available')],
     one.resetsAt && ['Starts afresh', h`in ${left(one.resetsAt)}`],
   ])}<div>${note}${change}</div></div>`;
   return part(
     one.id,
     one.name,
-    `${money(one.availableMinor, one.scale, one.currency)} left of ${money(one.limitMinor, one.scale)}`,
+    `${amount('available')} left of ${amountOf(one, 'limit')}`,
     budgetLevel(one),
     body,
     nearlySpent(one),

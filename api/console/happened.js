@@ -3,7 +3,7 @@ import { time } from './clock.js';
 import { h } from './html.js';
 import { runName, runOf, shortId } from './names.js';
 import { icon, link, to } from './parts.js';
-import { many, money } from './words.js';
+import { amountOf, many } from './words.js';
 
 const BEGUN = /^(claim\.acquired|once\.acquired|task\.started|message\.delivered)$/;
 const LOST = /\.(lapsed|dead|exhausted)$|^task\.(failed|expired)$|^once\.failed$|^claim\.revoked$/;
@@ -58,13 +58,13 @@ export const subject = ({ aggregate, payload }) =>
 function words({ type, payload: p }) {
   const generation = p.generation > 1 && /^(claim|once)/.test(type) ? `generation ${p.generation}` : '';
   const attempt = p.attempt > 1 ? `attempt ${p.attempt}` : '';
-  const amount = p.amountMinor ?? p.chargedMinor ?? p.releasedMinor;
+  const amount = ['amount', 'charged', 'released'].find((field) => p[`${field}Minor`] != null);
   const parts = [
     tookOver({ type, payload: p }) ? `${p.holder} took over from ${p.previousHolder}` : p.holder,
     generation || attempt,
     p.units != null && type !== 'permit.created' && many(p.units, 'unit'),
-    amount != null && money(amount, p.scale ?? 0, p.currency),
-    p.limitMinor != null && `limit ${money(p.limitMinor, p.scale ?? 0, p.currency)}`,
+    amount != null && amountOf(p, amount, p.scale ?? 0, p.currency),
+    p.limitMinor != null && `limit ${amountOf(p, 'limit', p.scale ?? 0, p.currency)}`,
     type.startsWith('barrier') && p.target != null && `${p.arrived ?? 0} of ${p.target} arrived`,
     p.outcome && String(p.outcome).toLowerCase(),
     p.reason ?? p.error,

@@ -3,13 +3,12 @@
 import { left } from './clock.js';
 import { h } from './html.js';
 import { bar, link, mut, nothing, slots, to } from './parts.js';
-import { many, money, share } from './words.js';
+import { amountOf, budgetShare, many } from './words.js';
 
 const windows = { 1: 'second', 60: 'minute', 3600: 'hour', 86400: 'day' };
 export const perWindow = (quota) => windows[quota.windowSeconds] ?? `${quota.windowSeconds} s`;
 export const cools = (quota) => Boolean(quota.cooldownUntil);
-export const nearlySpent = (budget) =>
-  share(BigInt(budget.spentMinor) + BigInt(budget.reservedMinor), budget.limitMinor) > 90;
+export const nearlySpent = (budget) => budgetShare(budget, 'spent', 'reserved') > 90;
 
 export const poolLevel = (pool) => slots(pool.unitsTotal, pool.unitsInUse, pool.waiting ? 'warn' : 'acc');
 export const quotaLevel = (quota) =>
@@ -18,12 +17,12 @@ export const quotaLevel = (quota) =>
     cools(quota) || quota.waiting ? 'warn' : 'acc',
   ]);
 export function budgetLevel(budget) {
-  const of = (minor) => money(minor, budget.scale);
+  const of = (field) => amountOf(budget, field);
+  const reserved = budgetShare(budget, 'reserved');
   return bar(
-    `${of(budget.spentMinor)} spent, ${of(budget.reservedMinor)} reserved, ${of(budget.availableMinor)} left of ${
-      of(budget.limitMinor)} ${budget.currency}`,
-    [share(budget.spentMinor, budget.limitMinor), nearlySpent(budget) ? 'warn' : 'acc'],
-    [share(budget.reservedMinor, budget.limitMinor), 'res'],
+    `${of('spent')} spent, ${of('reserved')} reserved, ${of('available')} left of ${of('limit')} ${budget.currency}`,
+    [Math.min(budgetShare(budget, 'spent'), 100 - reserved), nearlySpent(budget) ? 'warn' : 'acc'],
+    [reserved, 'res'],
   );
 }
 
@@ -36,7 +35,7 @@ const MOST = 6;
 export function shortLevels({ permits, allowances, budgets }) {
   const full = (pool) => (pool.waiting ? 2 : 0) + pool.unitsInUse / pool.unitsTotal;
   const used = (quota) => (cools(quota) ? 2 : 0) + (quota.waiting ? 1 : 0) + quota.consumed / quota.unitsLimit;
-  const spent = (budget) => share(BigInt(budget.limitMinor) - BigInt(budget.availableMinor), budget.limitMinor);
+  const spent = (budget) => budgetShare(budget, 'spent', 'reserved');
   const top = (things, by) => [...things].sort((a, b) => by(b) - by(a) || (a.name < b.name ? -1 : 1)).slice(0, MOST);
   if (!permits.length && !allowances.length && !budgets.length) return nothing('No pools, quotas or budgets yet.');
   return h`<ul class="mini">${top(permits, full).map((pool) =>
@@ -50,6 +49,6 @@ export function shortLevels({ permits, allowances, budgets }) {
       quotaLevel(quota),
     ),
   )}${top(budgets, spent).map((budget) =>
-    small(budget.name, `${money(budget.availableMinor, budget.scale, budget.currency)} left`, budgetLevel(budget)),
+    small(budget.name, `${amountOf(budget, 'available', budget.scale, budget.currency)} left`, budgetLevel(budget)),
   )}</ul>`;
 }

@@ -3,7 +3,7 @@ import { find } from './calls.js';
 import { ago, left } from './clock.js';
 import { h } from './html.js';
 import { icon, link, to } from './parts.js';
-import { listed, many, money, share } from './words.js';
+import { amountOf, budgetShare, listed, many } from './words.js';
 
 const FRESH_MS = 1500;
 let [asked, answer] = [0, null];
@@ -25,9 +25,7 @@ const TITLES = {
       ? `Nothing starts in queue ${n.name}`
       : `${many(n.waiting ?? 1, 'wait', 'wait')} for ${n.name}`,
   NO_WORKER: (n) => `Nobody works for queue ${n.name}`,
-  BUDGET: (n) =>
-    `Budget ${n.name} is ${Math.floor(share(BigInt(n.spentMinor) + BigInt(n.reservedMinor),
-      n.limitMinor))} % committed`,
+  BUDGET: (n) => `Budget ${n.name} is ${Math.floor(budgetShare(n, 'spent', 'reserved'))} % committed`,
   DEAD: (n) => `${many(n.count, 'message')} of queue ${n.name} ${n.count === 1 ? 'is' : 'are'} dead`,
   COOLDOWN: (n) => `Quota ${n.name} is cooling down`,
   BARRIER: (n) => `Barrier ${n.name || n.id} misses ${many(n.target - n.arrived, 'arrival')}`,
@@ -45,9 +43,8 @@ const DETAILS = {
       2)} took over` : ''}. A late result from it is refused.`;
   },
   BUDGET: (n) => {
-    const amount = (minor, currency) => money(minor, n.scale, currency);
-    return `${amount(n.spentMinor)} spent and ${amount(n.reservedMinor)} reserved of ${amount(n.limitMinor,
-      n.currency)}.`;
+    const amount = (field, currency) => amountOf(n, field, n.scale, currency);
+    return `${amount('spent')} spent and ${amount('reserved')} reserved of ${amount('limit', n.currency)}.`;
   },
   DEAD: (n) => n.reason && `The newest died of: ${n.reason}`,
   COOLDOWN: (n) =>

@@ -3,7 +3,7 @@ import { at, change, find, get } from './calls.js';
 import { ask } from './dialog.js';
 import { h } from './html.js';
 import { queueName } from './names.js';
-import { many, minor, money } from './words.js';
+import { budgetSum, many, minor, money } from './words.js';
 
 async function cancelRun(runId) {
   const { run, tasks, workers, waiting, waitingAllowances, waitingClaims } = await get(at`ops/runs/${runId}`);
@@ -141,7 +141,8 @@ async function changeLimit(budgetId) {
   const budget = await get(at`budgets/${budgetId}`);
   const { name, scale, currency } = budget;
   const amount = (value) => money(value, scale, currency);
-  const committed = BigInt(budget.spentMinor) + BigInt(budget.reservedMinor);
+  const unit = 10n ** BigInt(12 - scale);
+  const committed = (budgetSum(budget, 'spent', 'reserved') + unit - 1n) / unit;
   ask({
     title: `Change the limit of ${name}`,
     what: [

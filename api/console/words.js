@@ -17,6 +17,20 @@ export function money(minor, scale = 2, currency = '') {
   return whole + (scale ? `.${digits.slice(-scale)}` : '') + (currency && ` ${currency}`);
 }
 
+/** An amount of a budget, reservation or event: the exact field if the node sent one, else its minor units. */
+export function amountOf(row, field, scale = row.scale, currency = '') {
+  if (row[field] == null) return money(row[`${field}Minor`], scale, currency);
+  const [whole, places = ''] = row[field].split('.');
+  return money(whole + places, places.length, currency);
+}
+
+/** The sum of these fields of a budget, in 10^-12 of its currency. */
+export const budgetSum = (budget, ...fields) =>
+  fields.reduce((sum, field) => sum + BigInt(minor(amountOf(budget, field), 12)), 0n);
+
+/** The same in percent of its limit. */
+export const budgetShare = (budget, ...fields) => share(budgetSum(budget, ...fields), budgetSum(budget, 'limit'));
+
 /** What a person typed as an amount, in minor units; null when it is none. */
 export function minor(text, scale) {
   const found = /^(\d+)(?:\.(\d*))?$/.exec(text.replace(/[\s\u202f,_]/g, ''));
@@ -25,7 +39,7 @@ export function minor(text, scale) {
 }
 
 /** Share of a whole in percent, also of amounts beyond exact floats. */
-export const share = (part, whole) => (BigInt(whole) ? Number((BigInt(part) * 10000n) / BigInt(whole)) / 100 : 0);
+const share = (part, whole) => (BigInt(whole) ? Number((BigInt(part) * 10000n) / BigInt(whole)) / 100 : 0);
 
 /** "a", "a and b", "a, b and 3 more". */
 export function listed(names, most = 3) {

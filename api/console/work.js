@@ -5,7 +5,7 @@ import { h } from './html.js';
 import { above, learnQueues, learnRuns, queueName, runName } from './names.js';
 import { attention } from './needs.js';
 import { button, crumbs, facts, head, icon, id, ladder, link, mut, nothing, say, section, state, to } from './parts.js';
-import { capital, many, money } from './words.js';
+import { amountOf, capital, many } from './words.js';
 
 const OPEN = ['PENDING', 'RUNNING', 'READY', 'DELAYED', 'LEASED'];
 
@@ -73,9 +73,9 @@ export const lasted = (rung) =>
   h`${time(rung.from)}<span>${rung.to ? span(ms(rung.to) - ms(rung.from)) : h`for ${ago(rung.from)}`}</span>`;
 
 function wanted({ pools, quotas, budgets }, workLimit, known) {
-  const priced = ({ name, reserveMinor }) => {
-    const budget = known.find((one) => one.name === name);
-    return `${budget ? money(reserveMinor, budget.scale, budget.currency) : reserveMinor} of budget ${name}, reserved`;
+  const priced = (needed) => {
+    const budget = known.find((one) => one.name === needed.name);
+    return `${amountOf(needed, 'reserve', budget?.scale ?? 0, budget?.currency)} of budget ${needed.name}, reserved`;
   };
   const rows = [
     ...(pools ?? []).map((pool) => `${pool.units} of pool ${pool.name}, held while it runs`),

@@ -39,6 +39,13 @@ async def fill(api: Api) -> None:
     )
     settle = {"reservationId": held["reservationId"], "amountMinor": "250", "workKey": "w"}
     assert (await api.call("POST", f"/budgets/{budget_id}/settle", settle)).status == 200
+    for name, cost in (("sub-cent", "0.0004"), ("overdrawn", "12.5")):
+        path = f"/budgets/{(await api.call('POST', '/budgets', budget | {'name': name}))['id']}"
+        held = await api.call("POST", f"{path}/reserve", {"scopeId": run, "holder": "w", "amount": "0.001"})
+        final = {"reservationId": held["reservationId"], "amount": cost, "workKey": "w", "final": True}
+        assert (await api.call("POST", f"{path}/settle", final)).status == 200
+    exact = {"budgets": [{"name": "sub-cent", "reserve": "0.004"}]}
+    assert (await api.call("POST", "/mailboxes", {"name": "cheap", "requirements": exact})).status == 201
     await api.call("POST", "/work-limits", {"name": "few", "scopeId": run, "maxOutstanding": 2})
     for key, end in (
         ("done", {"result": {"a": [1, "ü"]}}),
@@ -98,6 +105,7 @@ async def test_what_is_moved_is_the_same_however_often_it_is_interrupted(
 ) -> None:
     await fill(api)
     before = exported(api, api.space)
+    assert [line.get("spent") for line in before if line["type"] == "budget"] == [None, "0.0004", "12.50"]
     kinds = {line["type"] for line in before}
     assert kinds == {
         *("space", "quota", "pool", "budget", "mailbox", "run", "workLimit", "once", "task", "mailboxSettings"),

@@ -83,7 +83,7 @@ def _shared(swarm: Swarm) -> None:
     path = f"/budgets/{swarm.budget}"
     reserve = {"scopeId": swarm.runs["profile"], "holder": "scout-2", "amountMinor": "47108"}
     kept = swarm.do("POST", f"{path}/reserve", reserve)["reservationId"]
-    swarm.do("POST", f"{path}/settle", {"reservationId": kept, "amountMinor": "44118", "workKey": "september"})
+    swarm.do("POST", f"{path}/settle", {"reservationId": kept, "amount": "441.1804", "workKey": "september"})
     limit = {"name": "pipeline", "scopeId": swarm.runs["market-map-q3"], "maxOutstanding": 24}
     swarm.do("POST", "/work-limits", limit)
 

@@ -14,7 +14,7 @@ VIEWS: dict[str, list[str]] = {
         "reader-7 stopped renewing",
         "It held claim company:globex; checker-4 took over.",
         "Budget llm-spend is 94 % committed",
-        "441.18 spent and 29.90 reserved of 500.00 USD.",
+        "441.1804 spent and 29.8996 reserved of 500.00 USD.",
         "3 messages of queue enrich are dead",
         "“provider returned 429”",
         "checker-4 took over from reader-7, generation 3",
@@ -47,7 +47,12 @@ VIEWS: dict[str, list[str]] = {
     ],
     "queues": ["2 ready, 1 in flight, 3 dead.", "inbox, in order", "browser"],
     "queues/enrich": [CAUSE, "umbrella", "tyrell", "Requeue 2…"],
-    "capacity": ["5 of 5 held, 2 wait", "Nobody may take units for another", "441.18 USD", "0 of 24 tasks unfinished"],
+    "capacity": [
+        "5 of 5 held, 2 wait",
+        "Nobody may take units for another",
+        "441.1804 USD",
+        "0 of 24 tasks unfinished",
+    ],
     "events": ["once.completed", "claim.acquired", "market-map-q3"],
     "cluster": ["Healthy", "n1 leads", "survives a kill, not the loss of its disk"],
 }
