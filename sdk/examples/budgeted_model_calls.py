@@ -37,8 +37,8 @@ def main() -> None:
             print(f"agent {os.getpid()} paid {answer['usd']:.2f} USD", flush=True)
     except runstate.BudgetExceededError as error:
         print(f"agent {os.getpid()} stops after {calls} calls: {error}")
-    spent = rs.scope(rs.run_id()).budget(BUDGET).status()["spentMinor"]
-    print(f"all agents have spent {runstate.minor_to_decimal(spent, 2)} of 5.00 USD")
+    spent = rs.scope(rs.run_id()).budget(BUDGET).status()["spent"]
+    print(f"all agents have spent {spent} of 5.00 USD")
 
 
 if __name__ == "__main__":

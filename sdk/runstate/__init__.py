@@ -51,6 +51,7 @@ from runstate.errors import (
     is_runstate_error,
 )
 from runstate.handles.barriers import BarrierHandle, BarriersAPI, BlockingBarrierHandle
+from runstate.handles.bills import report_cost
 from runstate.handles.budgets import BlockingBudgetRef, BudgetRef, BudgetsAPI
 from runstate.handles.claims import BlockingClaimLease, BlockingClaimRef, ClaimLease, ClaimRef
 from runstate.handles.clients import AsyncRunstate
@@ -218,6 +219,7 @@ __all__ = [
     "minor_to_decimal",
     "once",
     "queue",
+    "report_cost",
     "resolve_config",
     "run",
     "run_id",

@@ -91,7 +91,7 @@ def test_the_blocking_life_of_a_reservation(shared_space: Space, blocking: Runst
 
 def test_what_is_no_amount_is_refused_before_anything_is_sent(blocking: Runstate, name: str) -> None:
     budget = blocking.scopes.create().budget(name)
-    for wrong in ("0.001", "-1", "much", float("nan")):
+    for wrong in ("-1", "much", float("nan")):
         with pytest.raises(ConfigError, match="amount"):
             budget.reserve(amount=wrong)
     with pytest.raises(ConfigError, match="settle_by"):

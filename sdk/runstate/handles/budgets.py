@@ -5,8 +5,8 @@
     await held.settle(amount="0.31", usage_key="call-7")
     await held.void(usage_key="call-7")                    # what is left is free again
 
-Amounts are decimal texts in major units, exact to the budget's `scale`; what the cluster says is in whole minor units,
-31 for 0.31 at scale 2.
+Amounts are in major units and exact to 12 decimal places. The budget's `scale` defines the minor unit of its limit and
+of the `*Minor` fields: 31 is 0.31 at scale 2.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ import re
 from collections.abc import Mapping
 from typing import Any, TypedDict, cast
 
-from runstate import times
+from runstate import money, times
 from runstate.core import Space
-from runstate.errors import ConfigError
+from runstate.errors import ConfigError, NotFoundError
 from runstate.handles import reserving
 from runstate.handles.named import named
 from runstate.handles.reservations import BlockingBudgetReservation, BudgetReservation
@@ -30,7 +30,7 @@ SCALE_MAX = 9
 
 
 class BudgetSettings(TypedDict):
-    """scale: decimal places of an amount. limitMinor: in minor units, digits."""
+    """scale: decimal places of the minor unit. limitMinor: in minor units, digits."""
 
     id: str
     name: str
@@ -49,14 +49,23 @@ class ReservationStatus(TypedDict):
     spentMinor: str
     state: str
     settleBy: str | None
+    reserved: str
+    spent: str
 
 
 class BudgetStatus(BudgetSettings):
-    """The sums are in minor units, digits. reservations: the active ones, and the latest of those that ended."""
+    """limit, spent, reserved, available: exact, in major units. `spentMinor` is rounded up and `availableMinor` down.
+
+    reservations: the active ones, and the latest of those that ended.
+    """
 
     spentMinor: str
     reservedMinor: str
     availableMinor: str
+    limit: str
+    spent: str
+    reserved: str
+    available: str
     reservations: list[ReservationStatus]
 
 
@@ -112,8 +121,8 @@ class _Budget:
     async def _reserve(self, amount: Amount, settle_by: Moment | None) -> Reserved:
         by = times.written(settle_by, "settle_by")
         budget = await named(self._space, "budgets", self.name)
-        minor = to_minor(amount, budget["scale"])
-        return budget, await reserving.reserve(self._space, budget, self.scope_id, minor, by)
+        exact = money.parse(amount, "amount")
+        return budget, await reserving.reserve(self._space, budget, self.scope_id, exact, by)
 
     def _unwanted(self, reserved: Reserved) -> None:
         budget, answer = reserved
@@ -121,7 +130,16 @@ class _Budget:
 
     async def _status(self) -> BudgetStatus:
         budget = await named(self._space, "budgets", self.name)
-        return cast(BudgetStatus, (await self._space.request("GET", f"/budgets/{budget['id']}")).body)
+        status = (await self._space.request("GET", f"/budgets/{budget['id']}")).body
+        status["reservations"] = [money.with_exact(row, budget["scale"]) for row in status["reservations"]]
+        return cast(BudgetStatus, money.with_exact(status, budget["scale"]))
+
+    async def _reservation(self, reservation_id: str) -> Reserved:
+        status = await self._status()
+        for row in status["reservations"]:
+            if row["id"] == reservation_id:
+                return await named(self._space, "budgets", self.name), {**row, "reservationId": reservation_id}
+        raise NotFoundError(f"budget {self.name!r} lists no reservation {reservation_id!r}; check the budget's name")
 
 
 class BudgetRef(_Budget):
@@ -136,6 +154,10 @@ class BudgetRef(_Budget):
         """
         return BudgetReservation(self._space, *await awaited(self._reserve(amount, settle_by), self._unwanted))
 
+    async def reservation(self, reservation_id: str) -> BudgetReservation:
+        """Look up a reservation, such as one in the `resources` of an admitted task. Raises NotFoundError."""
+        return BudgetReservation(self._space, *await awaited(self._reservation(reservation_id)))
+
     async def status(self) -> BudgetStatus:
         """The budget as it is now."""
         return await awaited(self._status())
@@ -147,6 +169,10 @@ class BlockingBudgetRef(_Budget):
     def reserve(self, *, amount: Amount, settle_by: Moment | None = None) -> BlockingBudgetReservation:
         """As `BudgetRef.reserve`."""
         return BlockingBudgetReservation(self._space, *waited(self._reserve(amount, settle_by), self._unwanted))
+
+    def reservation(self, reservation_id: str) -> BlockingBudgetReservation:
+        """As `BudgetRef.reservation`."""
+        return BlockingBudgetReservation(self._space, *waited(self._reservation(reservation_id)))
 
     def status(self) -> BudgetStatus:
         """As `BudgetRef.status`."""

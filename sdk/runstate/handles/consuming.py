@@ -11,15 +11,18 @@ import asyncio
 import inspect
 import logging
 import random
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable, Iterator
+from contextlib import contextmanager
 from typing import Any, TypeVar
 
-from runstate.errors import StoppedError
+from runstate.errors import RunstateError, StoppedError
 from runstate.finishing import finished
+from runstate.handles import bills, starts
 from runstate.handles.blocks import invoke
 from runstate.handles.deliveries import BlockingDelivery, Delivery, DeliveryView
 from runstate.handles.polls import patiently
 from runstate.handles.receiving import Received
+from runstate.handles.refusals import Backoff, is_refusal, is_temporary
 from runstate.loop import awaited, private_loop
 from runstate.signals import Flag, call_in
 from runstate.stops import Event, heeding
@@ -30,6 +33,7 @@ T = TypeVar("T")
 
 PAUSE_SECONDS = 0.25  # between two questions in vain, at least
 HURRY_SECONDS = 5.0  # for which a handler that was cancelled may tidy up
+PAYING_SECONDS = 1.0  # for which a shutdown waits for the charges of unfinished work
 
 OnError = Callable[[BaseException, Any], object]
 
@@ -67,19 +71,36 @@ async def consume(
     shutdown_timeout: float,
     stop_event: Event | None,
 ) -> None:
-    """Until `stop_event` is set or the run has ended. work: does one, and raises nothing but that it was cancelled."""
+    """Until `stop_event` is set or the run has ended. work: does one, and raises only cancellations and refusals."""
     check_count(concurrency, "concurrency")
     loop, stop = asyncio.get_running_loop(), Flag()
     working: dict[asyncio.Task[None], Received] = {}
+    backoff = Backoff()
+    fatal: list[RunstateError] = []
+    unpaid: set[bills.Bill] = set()
+
+    async def do(received: Received) -> None:
+        bills.UNPAID.set(unpaid)
+        try:
+            await work(received)
+        except RunstateError as refusal:
+            if is_temporary(refusal):
+                backoff.note_refusal(received.hold.what, refusal)
+            else:
+                fatal.append(refusal)
+                stop.set()
+        else:
+            backoff.reset()
 
     async def take() -> None:
         while True:
             while len(working) >= concurrency:
                 await asyncio.wait(working, return_when=asyncio.FIRST_COMPLETED)
+            await backoff.wait()
             received = await awaited(next_one(receive), unwanted)
             if received is None:
                 return
-            task = loop.create_task(work(received))
+            task = loop.create_task(do(received))
             working[task] = received
             task.add_done_callback(working.pop)
 
@@ -95,9 +116,18 @@ async def consume(
         left = dict(working)
         for received in left.values():
             received.interrupt()
-        await _end([taking, *left])
+        try:
+            if unpaid:  # first, because taking a job back frees its reservation for other workers
+                taking.cancel()
+                paying = loop.create_task(awaited(bills.pay_unfinished(unpaid), insist=True))
+                await asyncio.wait([paying], timeout=PAYING_SECONDS)
+                paying.cancel()  # the charges continue on the private loop
+        finally:
+            await _end([taking, *left])
         for received in left.values():  # also of those that had not begun yet, or do not heed that they are cancelled
             await awaited(received.give_up(asyncio.CancelledError()), insist=True)
+    if fatal:
+        raise fatal[0]
     if not taking.cancelled():
         taking.result()
 
@@ -116,13 +146,15 @@ async def handle(received: Received, handler: Callable[..., Any], on_error: OnEr
     try:
         async with delivery:
             try:
-                await invoke(handler, delivery.data, delivery)
+                with _calling(handler, received):
+                    await invoke(handler, delivery.data, delivery)
             except Exception as error:
-                if on_error is not None and inspect.isawaitable(said := on_error(error, delivery)):
-                    await said
+                with _reporting(error):
+                    if on_error is not None and inspect.isawaitable(said := on_error(error, delivery)):
+                        await said
                 raise
     except Exception as error:
-        _log(delivery, error)
+        _log_or_raise(delivery, error)
 
 
 async def handle_in_thread(received: Received, handler: Callable[..., Any], on_error: OnError | None) -> None:
@@ -134,13 +166,15 @@ async def handle_in_thread(received: Received, handler: Callable[..., Any], on_e
         try:
             with delivery:
                 try:
-                    finished(handler(delivery.data, delivery), loop)
+                    with _calling(handler, received):
+                        finished(handler(delivery.data, delivery), loop)
                 except Exception as error:
                     if on_error is not None:
-                        finished(on_error(error, delivery), loop)
+                        with _reporting(error):
+                            finished(on_error(error, delivery), loop)
                     raise
         except Exception as error:
-            _log(delivery, error)
+            _log_or_raise(delivery, error)
 
     try:
         await in_thread(work)
@@ -149,6 +183,32 @@ async def handle_in_thread(received: Received, handler: Callable[..., Any], on_e
         raise
 
 
-def _log(delivery: DeliveryView, error: Exception) -> None:
+@contextmanager
+def _calling(handler: Callable[..., Any], received: Received) -> Iterator[None]:
+    try:
+        with starts.Progress().watching(received.hold.signal), starts.calling(handler):
+            yield
+    except RunstateError as error:
+        if is_refusal(error):
+            received.interrupt()
+        raise
+
+
+@contextmanager
+def _reporting(error: Exception) -> Iterator[None]:
+    """Surround `on_error`, whose own exception must neither hide a refusal nor count as one."""
+    refused = is_refusal(error)
+    try:
+        yield
+    except Exception:
+        if not refused:
+            with starts.RUNNING:
+                raise
+        logger.warning("on_error failed", exc_info=True)
+
+
+def _log_or_raise(delivery: DeliveryView, error: Exception) -> None:
+    if is_refusal(error):
+        raise error
     if not delivery.is_lost:  # of which the leases tell
         logger.warning("%r failed: %s: %s", delivery, type(error).__name__, error, exc_info=True)

@@ -12,10 +12,17 @@ class UnitsRequirement(TypedDict):
     units: int
 
 
-class BudgetRequirement(TypedDict):
-    """Money of a budget, by its name. reserveMinor: digits of minor units, "250" for 2.50 at scale 2."""
-
+class _Named(TypedDict):
     name: str
+
+
+class BudgetRequirement(_Named, total=False):
+    """Money of a budget, by its `name`, with one of two amounts.
+
+    reserve: exact major units, such as "0.004"; needs feature level 2. reserveMinor: "250" for 2.50 at scale 2.
+    """
+
+    reserve: str
     reserveMinor: str
 
 

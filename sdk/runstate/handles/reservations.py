@@ -5,27 +5,33 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, TypedDict, cast
 
+from runstate import money
 from runstate.core import Space
+from runstate.handles.reserving import amount_field
 from runstate.loop import awaited, waited
-from runstate.units import Amount, from_minor, to_minor
+from runstate.units import Amount, from_minor
 
 
 class Settled(TypedDict):
-    """chargedMinor, unchargedMinor: of the amount, in minor units. remainingMinor: what is reserved still."""
+    """charged, uncharged: of the amount. remaining: still reserved. Exact, in major units; `*Minor` is rounded up."""
 
     reservationId: str
     state: str
     chargedMinor: str
     unchargedMinor: str
     remainingMinor: str
+    charged: str
+    uncharged: str
+    remaining: str
 
 
 class Voided(TypedDict):
-    """releasedMinor: what is free again, in minor units."""
+    """released: what is free again. Exact, in major units; `releasedMinor` is rounded up."""
 
     reservationId: str
     state: str
     releasedMinor: str
+    released: str
 
 
 class _Reservation:
@@ -40,30 +46,35 @@ class _Reservation:
         self._budget = budget
         self.id: str = answer["reservationId"]
         self.reserved_minor: str = answer["reservedMinor"]
+        self._reserved: str = money.with_exact(answer, budget["scale"])["reserved"]
         self.state: str = answer["state"]
 
     @property
     def reserved(self) -> str:
-        """What is left of it, in major units."""
-        return from_minor(self.reserved_minor, self._budget["scale"])
+        """What is left of it, exact and in major units."""
+        return self._reserved
 
-    async def _settle(self, amount: Amount, usage_key: str, allow_overrun: bool) -> Settled:
-        minor = to_minor(amount, self._budget["scale"])
-        body = {"amountMinor": minor, "workKey": usage_key, "allowOverrun": allow_overrun}
+    async def _settle(self, amount: Amount, usage_key: str, allow_overrun: bool, final: bool) -> Settled:
+        exact = money.parse(amount, "amount")
+        body: dict[str, Any] = {"workKey": usage_key, "allowOverrun": allow_overrun}
+        if final:
+            await self._space.require_feature_level(2, "settle(final=True)")
+            body["final"] = True
+        body |= await amount_field(self._space, self._budget, exact)
         settled = await self._move("settle", body)
-        self.reserved_minor = settled["remainingMinor"]
+        self.reserved_minor, self._reserved = settled["remainingMinor"], settled["remaining"]
         return cast(Settled, settled)
 
     async def _void(self, usage_key: str) -> Voided:
         voided = await self._move("void", {"workKey": usage_key})
-        self.reserved_minor = "0"
+        self.reserved_minor, self._reserved = "0", from_minor("0", self._budget["scale"])
         return cast(Voided, voided)
 
     async def _move(self, how: str, body: Mapping[str, Any]) -> Mapping[str, Any]:
         path = f"/budgets/{self._budget['id']}/{how}"
         answer = (await self._space.request("POST", path, {"reservationId": self.id, **body})).body
         self.state = answer["state"]
-        return answer
+        return money.with_exact(answer, self._budget["scale"])
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.id} of {self._budget['name']!r}: {self.reserved} {self.state.lower()}>"
@@ -72,14 +83,18 @@ class _Reservation:
 class BudgetReservation(_Reservation):
     """Money that is held for work, for asynchronous code."""
 
-    async def settle(self, *, amount: Amount, usage_key: str, allow_overrun: bool = False) -> Settled:
+    async def settle(
+        self, *, amount: Amount, usage_key: str, allow_overrun: bool = False, final: bool = False
+    ) -> Settled:
         """Charge what was used. A part leaves the rest reserved; all of it ends the reservation.
 
         usage_key: names this use, so that telling it again charges nothing more.
         allow_overrun: charge more than is reserved, as far as the budget covers it.
+        final: the work is over. Charge the amount in full, even above the limit or after the reservation has expired,
+        and free the rest. Needs feature level 2.
         Raises ConflictError when the reservation has ended, or the amount is more than is left of it.
         """
-        return await awaited(self._settle(amount, usage_key, allow_overrun), insist=True)
+        return await awaited(self._settle(amount, usage_key, allow_overrun, final), insist=True)
 
     async def void(self, *, usage_key: str) -> Voided:
         """Give back what is left. usage_key: as of `settle`. Raises ConflictError when the reservation has ended."""
@@ -89,9 +104,9 @@ class BudgetReservation(_Reservation):
 class BlockingBudgetReservation(_Reservation):
     """Money that is held for work, for blocking code."""
 
-    def settle(self, *, amount: Amount, usage_key: str, allow_overrun: bool = False) -> Settled:
+    def settle(self, *, amount: Amount, usage_key: str, allow_overrun: bool = False, final: bool = False) -> Settled:
         """As `BudgetReservation.settle`."""
-        return waited(self._settle(amount, usage_key, allow_overrun), insist=True)
+        return waited(self._settle(amount, usage_key, allow_overrun, final), insist=True)
 
     def void(self, *, usage_key: str) -> Voided:
         """As `BudgetReservation.void`."""

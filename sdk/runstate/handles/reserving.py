@@ -1,30 +1,50 @@
-"""Money of a budget that is held before it is spent, then charged or given back. For the private loop alone.
+"""Reserve money of a budget, then charge or release it. For the private loop only.
 
-What the work cost is charged, and the rest is free again. Work that costs more than was held is charged as far as the
-budget still covers it. A reservation that nobody settled is free again after an hour, so that a process that died keeps
-no money; work that took longer is charged late, with a reservation made for that.
+A reservation that is not settled expires after an hour, so that a dead process holds no money. Work that takes longer
+is still charged. At feature level 1, amounts are rounded up to minor units and charges stop at the budget's limit.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
+from runstate import money
 from runstate.core import Space
-from runstate.errors import ConfigError, ConflictError, NotFoundError
+from runstate.errors import ConflictError, NotFoundError, StoppedError, UnavailableError
 from runstate.handles.telling import make, tell
 from runstate.transport import Reply, given
-from runstate.units import Amount, to_minor
 
 SETTLE_SECONDS = 3600.0  # after which the money of work that nobody settled is free again
+RETRY_SECONDS = (1.0, 5.0, *[30.0] * 2880)  # a charge outlasts an outage of a day
+MINOR_MAX = 2**63 - 1
+UPGRADE = "Upgrade all nodes, then run `runstate cluster feature-level 2`."
 
 logger = logging.getLogger("runstate")
 
 Budget = Mapping[str, Any]  # as `named` gives it
 
 
-async def reserve(space: Space, budget: Budget, scope_id: str, minor: str, settle_by: str | None) -> Mapping[str, Any]:
+async def amount_field(space: Space, budget: Budget, amount: int) -> dict[str, str]:
+    """Return the request field for an amount. At feature level 1, round it up and warn once for each budget."""
+    unit = money.minor_unit(budget["scale"])
+    minor, fraction = divmod(amount, unit)
+    if not fraction:
+        return {"amountMinor": str(minor)}
+    if await space.feature_level() >= 2:
+        return {"amount": money.text(amount)}
+
+    async def warn() -> bool:
+        text = "budget %r: amounts such as %s are rounded up to multiples of %s at feature level 1. %s"
+        logger.warning(text, budget["name"], money.text(amount), money.text(unit), UPGRADE)
+        return True
+
+    await space.core.known.get((space.id, "rounding", budget["id"]), warn)
+    return {"amountMinor": str(minor + 1)}
+
+
+async def reserve(space: Space, budget: Budget, scope_id: str, amount: int, settle_by: str | None) -> Mapping[str, Any]:
     """Hold money for work in a run. settle_by: when it is free again by itself, RFC 3339; None for never.
 
     Raises BudgetExceededError.
@@ -33,33 +53,9 @@ async def reserve(space: Space, budget: Budget, scope_id: str, minor: str, settl
     async def give_back(reply: Reply) -> None:
         await void(space, budget, reply.body["reservationId"])
 
-    body = given(scopeId=scope_id, holder=space.core.holder, amountMinor=minor, settleBy=settle_by)
+    body = given(scopeId=scope_id, holder=space.core.holder, settleBy=settle_by)
+    body |= await amount_field(space, budget, amount)
     return (await make(space, f"/budgets/{budget['id']}/reserve", body, give_back)).body
-
-
-def price(
-    budget: Budget, reserved_minor: str, cost: Callable[[Any], Amount] | None, result: Any
-) -> tuple[str, ConfigError | None]:
-    """Minor units to charge for work that gave a result, in the thread of whom `cost` belongs to.
-
-    A cost that cannot be had is what was reserved, for the work was done; the error says what is wrong with it.
-    """
-    if cost is None:
-        return reserved_minor, None
-    try:
-        return to_minor(cost(result), budget["scale"], "cost"), None
-    except ConfigError as error:
-        return reserved_minor, error
-    except Exception as error:
-        wrong = ConfigError(f"cost: of budget {budget['name']!r} raised {type(error).__name__}: {error}")
-        wrong.__cause__ = error
-        return reserved_minor, wrong
-
-
-async def settle(space: Space, budget: Budget, reservation_id: str, minor: str) -> None:
-    """Charge what work cost to its reservation, and release the rest. Raises nothing: the work is done all the same."""
-    what = f"budget {budget['name']!r}: {minor} minor units for {reservation_id} are not charged"
-    await tell(lambda: _settle(space, budget, reservation_id, minor), what)
 
 
 async def void(space: Space, budget: Budget, reservation_id: str) -> None:
@@ -68,43 +64,87 @@ async def void(space: Space, budget: Budget, reservation_id: str) -> None:
     await tell(lambda: _void(space, budget, reservation_id), what)
 
 
-async def _settle(space: Space, budget: Budget, reservation_id: str, minor: str) -> None:
-    if minor == "0":
-        await _void(space, budget, reservation_id)
-        return
-    try:
-        settled = await _charge(space, budget, reservation_id, minor, f"settle:{reservation_id}")
-    except ConflictError as error:
-        if error.details.get("state") not in ("RELEASED", "VOIDED"):
-            raise
-        settled = await _charge_late(space, budget, reservation_id, minor)
-    if settled["state"] == "ACTIVE":
-        await _void(space, budget, reservation_id)
-    if settled["unchargedMinor"] != "0":
-        text = "budget %r is used up: of %s minor units that work cost, %s are not charged"
-        logger.warning(text, budget["name"], minor, settled["unchargedMinor"])
-
-
 async def _void(space: Space, budget: Budget, reservation_id: str) -> None:
     body = {"reservationId": reservation_id, "workKey": f"void:{reservation_id}"}
     try:
         await space.request("POST", f"/budgets/{budget['id']}/void", body)
-    except ConflictError as error:
+    except (ConflictError, NotFoundError) as error:
         logger.debug("nothing is left to release: %s", error)
 
 
-async def _charge(space: Space, budget: Budget, reservation_id: str, minor: str, work_key: str) -> Mapping[str, Any]:
-    body = {"reservationId": reservation_id, "amountMinor": minor, "workKey": work_key, "allowOverrun": True}
-    return (await space.request("POST", f"/budgets/{budget['id']}/settle", body)).body
+class Charge:
+    """The charge of one call to one budget.
 
+    scope_id: the call's run. reservation_ids: those that came with the call; at most one belongs to this budget.
+    """
 
-async def _charge_late(space: Space, budget: Budget, reservation_id: str, minor: str) -> Mapping[str, Any]:
-    """To a reservation of nothing in the same run. By its keys this is done once, however often it is tried."""
-    once = f"late:{reservation_id}"
-    rows = (await space.request("GET", f"/budgets/{budget['id']}")).body["reservations"]
-    scope_id = next((row["scopeId"] for row in rows if row["id"] == reservation_id), None)
-    if scope_id is None:
-        raise NotFoundError("its reservation is forgotten")
-    body = {"scopeId": scope_id, "holder": "late-charge", "amountMinor": "0"}
-    late = await space.request("POST", f"/budgets/{budget['id']}/reserve", body, idempotency_key=once)
-    return await _charge(space, budget, late.body["reservationId"], minor, once)
+    def __init__(self, space: Space, budget: Budget, scope_id: str, reservation_ids: Sequence[str]) -> None:
+        self.budget = budget
+        self._space = space
+        self._scope_id = scope_id
+        self._reservation_ids = list(reservation_ids)
+        self._charged = 0
+
+    async def settle(self, total: int) -> None:
+        """Charge the call's cost and release the rest. A later, higher total adds the difference. Raises nothing."""
+        amount = min(total, MINOR_MAX * money.minor_unit(self.budget["scale"])) - self._charged
+        held, self._reservation_ids = self._reservation_ids, []
+        if amount <= 0:
+            for reservation_id in held:
+                await void(self._space, self.budget, reservation_id)
+            return
+        self._charged += amount
+        what = f"budget {self.budget['name']!r}: {money.text(amount)} {self.budget['currency']} is not charged"
+        warned = False
+
+        async def attempt() -> None:
+            nonlocal warned
+            try:
+                await self._charge_any(held, amount)
+            except UnavailableError as error:
+                if not warned:
+                    logger.warning("%s yet, and is retried while the client is open: %s", what, error)
+                warned = True
+                raise
+
+        await tell(attempt, what, RETRY_SECONDS)
+
+    async def _charge_any(self, held: list[str], amount: int) -> None:
+        """Charge one of the reservations, or else a new one. That is added to `held`, so a retry charges once."""
+        for reservation_id in held:
+            try:
+                await self._charge(reservation_id, amount)
+                return
+            except NotFoundError:
+                continue
+            except ConflictError as error:
+                if error.details.get("state") not in ("RELEASED", "VOIDED"):
+                    raise
+        try:
+            held.append(await self._reserve_nothing(self._scope_id))
+        except (StoppedError, NotFoundError):  # an ended run accepts no reservation
+            run = {"name": "late-charge", "deadline": await self._space.moment(SETTLE_SECONDS)}
+            scope_id = (await self._space.request("POST", "/scopes", run)).body["id"]
+            held.append(await self._reserve_nothing(scope_id))
+            await self._space.request("POST", f"/scopes/{scope_id}/complete", {})
+        await self._charge(held[-1], amount)
+
+    async def _reserve_nothing(self, scope_id: str) -> str:
+        return str((await reserve(self._space, self.budget, scope_id, 0, None))["reservationId"])
+
+    async def _charge(self, reservation_id: str, amount: int) -> None:
+        space, budget = self._space, self.budget
+        final = await space.feature_level() >= 2
+        body = {
+            "reservationId": reservation_id,
+            "workKey": f"settle:{reservation_id}",
+            "final" if final else "allowOverrun": True,
+            **await amount_field(space, budget, amount),
+        }
+        settled = (await space.request("POST", f"/budgets/{budget['id']}/settle", body)).body
+        if settled["state"] == "ACTIVE":
+            await void(space, budget, reservation_id)
+        if settled["unchargedMinor"] != "0":
+            uncharged = money.with_exact(settled, budget["scale"])["uncharged"]
+            text = "budget %r is used up: %s of a cost of %s is not charged. %s"
+            logger.warning(text, budget["name"], uncharged, money.text(amount), "" if final else UPGRADE)

@@ -1,6 +1,6 @@
 """`budget`: money is held before a function is called, and what the call cost is charged after it.
 
-The budget is a ceiling for everybody: a call that it cannot cover is not made. A function that raises costs nothing.
+The budget is a ceiling for everybody: a call that it cannot cover is not made. `bills` decides the charge.
 """
 
 from __future__ import annotations
@@ -8,12 +8,14 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, overload
 
+from runstate import money
 from runstate.errors import ConfigError
-from runstate.handles.budgets import SCALE_MAX, budget_settings
+from runstate.handles.bills import Bill
+from runstate.handles.budgets import budget_settings
 from runstate.handles.named import named
-from runstate.handles.reserving import SETTLE_SECONDS, price, reserve, settle, void
+from runstate.handles.reserving import SETTLE_SECONDS, Charge, reserve
 from runstate.keys import check_name
-from runstate.units import Amount, to_minor
+from runstate.units import Amount
 from runstate.verbs.runs import Run, Verbs
 from runstate.verbs.turns import F, Turn, check_function, wrapped
 
@@ -29,45 +31,44 @@ def declared(limit: Amount | None, currency: str | None, scale: int | None) -> d
         return {}
     settings = budget_settings("USD" if currency is None else currency, 2 if scale is None else scale, limit)
     if settings["limitMinor"] == "0":
-        raise ConfigError("limit: must be more than 0")
+        raise ConfigError(f"limit: must be more than 0 at {settings['scale']} decimal places; raise limit= or scale=")
     return settings
 
 
 class _Budgeted(Turn):
     def __init__(
-        self, run: Run, name: str, settings: Mapping[str, Any], amount: Amount, cost: Callable[[Any], Amount] | None
+        self, run: Run, name: str, settings: Mapping[str, Any], amount: int, cost: Callable[[Any], Amount] | None
     ) -> None:
         self._run = run
         self._name = name
         self._settings = settings
         self._amount = amount
         self._cost = cost
-        self._budget: Mapping[str, Any] = {}
-        self._minor = self._reservation_id = ""
 
     async def begin(self) -> None:
         self.context = await self._run.context()
-        self._space = space = self._run.space.settled()
+        space = self._run.space.settled()
         run = await self._run.join()
-        self._budget = await named(space, "budgets", self._name, self._settings)
-        self._minor = to_minor(self._amount, self._budget["scale"], "reserve")
-        if self._minor == "0":
+        budget = await named(space, "budgets", self._name, self._settings)
+        if not self._amount:
             raise ConfigError("reserve: must be more than 0")
-        held = await reserve(space, self._budget, run.id, self._minor, await space.moment(SETTLE_SECONDS))
-        self._reservation_id = held["reservationId"]
+        held = await reserve(space, budget, run.id, self._amount, await space.moment(SETTLE_SECONDS))
+        charge = Charge(space, budget, run.id, [held["reservationId"]])
+        self._bill = Bill(charge, self._amount, self._cost, self.progress)
+        self.bills = [self._bill]
 
     def end(self, value: Any) -> Coroutine[Any, Any, Any]:
         # Here it is still the thread of the caller, to whom `cost` belongs.
-        return self._end(value, *price(self._budget, self._minor, self._cost, value))
+        return self._end(value, *self._bill.price_result(value))
 
-    async def _end(self, value: Any, minor: str, wrong: ConfigError | None) -> Any:
-        await settle(self._space, self._budget, self._reservation_id, minor)
+    async def _end(self, value: Any, amount: int, wrong: ConfigError | None) -> Any:
+        await self._bill.pay(amount)
         if wrong is not None:
             raise wrong
         return value
 
-    async def fail(self, error: BaseException) -> None:
-        await void(self._space, self._budget, self._reservation_id)
+    def fail(self, error: BaseException) -> Coroutine[Any, Any, None]:
+        return self._bill.pay(self._bill.price_error(error))
 
 
 class BudgetVerbs(Verbs):
@@ -115,21 +116,23 @@ class BudgetVerbs(Verbs):
             @runstate.budget("llm", reserve=0.40, cost=lambda answer: answer.usd, limit=50)
             def ask(question: str) -> Answer: ...
 
-        Amounts are in major units, 0.40 or "0.40".
+        Amounts are in major units, as float, string or Decimal, and exact to 12 decimal places.
         reserve: held while the function runs. cost: of what it gave; by default what was reserved. More than that is
-        charged too, as far as the budget covers it; of less, the rest is free again.
+        charged too, even above the limit; of less, the rest is free again.
         limit: declares the budget, which is made if there is none, and checked if there is. currency: three letters,
-        USD by default. scale: decimal places, 2 by default.
+        USD by default. scale: decimal places of the limit, 2 by default.
+
+        A cancelled call is charged its reservation. A function that raises is charged what it passed to `report_cost`.
 
         Calls raise BudgetExceededError when the budget does not cover the reserve; the function is not called then.
         """
         check_name(name, "budget")
         settings = declared(limit, currency, scale)
-        to_minor(reserve, settings.get("scale", SCALE_MAX), "reserve")
+        amount = money.parse(reserve, "reserve")
 
         def wrap(function: F) -> F:
             check_function(function, "budget")
             run = self._run
-            return wrapped(run, function, lambda args, kwargs: _Budgeted(run, name, settings, reserve, cost))
+            return wrapped(run, function, lambda args, kwargs: _Budgeted(run, name, settings, amount, cost))
 
         return wrap if fn is None else wrap(fn)

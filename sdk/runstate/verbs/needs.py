@@ -8,8 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from decimal import Decimal
 from typing import Any, Union
 
+from runstate import money
 from runstate.core import Space
 from runstate.errors import ConfigError
 from runstate.handles.named import named
@@ -18,8 +20,6 @@ from runstate.transport import given
 from runstate.units import Amount, check_count, to_minor
 
 Resource = Union[str, Mapping[str, Any]]  # noqa: UP007  evaluated on Python 3.10 by tools that read annotations
-
-_SCALE_MAX = 9
 
 
 @dataclass(frozen=True)
@@ -40,18 +40,25 @@ class Needs:
             return cls(pool, quota)
         spent = _fields(budget, "budget", ("name", "reserve", "cost"))
         name, reserve, cost = check_name(spent.get("name"), "budget"), spent.get("reserve"), spent.get("cost")
-        if reserve is None or int(to_minor(reserve, _SCALE_MAX, "reserve")) == 0:
+        if reserve is None or money.parse(reserve, "reserve") == 0:
             raise ConfigError("budget: needs a reserve of more than 0, which is held while a job runs")
         if cost is not None and not callable(cost):
             raise ConfigError(f"budget: cost must be a function of a job's result, not {cost!r:.80}")
         return cls(pool, quota, name, reserve, cost)
+
+    def reserve_minor(self, scale: int) -> int:
+        """Return the reserve rounded half up, as earlier releases declare it. Any other value would conflict."""
+        return int(to_minor(Decimal(self.reserve) if isinstance(self.reserve, str) else self.reserve, scale, "reserve"))
 
     async def told(self, space: Space) -> dict[str, Any] | None:
         """As the cluster takes them; None when there are none. Raises NotFoundError for a budget that is not there."""
         budgets = None
         if self.budget is not None:
             scale = (await named(space, "budgets", self.budget))["scale"]
-            budgets = [{"name": self.budget, "reserveMinor": to_minor(self.reserve, scale, "reserve")}]
+            budgets = [{"name": self.budget, "reserveMinor": str(self.reserve_minor(scale))}]
+            exact = money.parse(self.reserve, "reserve")
+            if exact % money.minor_unit(scale) and await space.feature_level() >= 2:
+                budgets[0]["reserve"] = money.text(exact)
         pools, quotas = self.slots and [self.slots], self.limit and [self.limit]
         return given(pools=pools, quotas=quotas, budgets=budgets) or None
 

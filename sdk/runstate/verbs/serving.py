@@ -15,9 +15,11 @@ from typing import Any
 
 from runstate.errors import StoppedError
 from runstate.finishing import finished
+from runstate.handles import starts
 from runstate.handles.blocks import is_async
 from runstate.handles.consuming import consume
 from runstate.handles.receiving import Received, receive
+from runstate.handles.refusals import is_refusal
 from runstate.loop import awaited
 from runstate.signals import AnyOf, Flag, Signal
 from runstate.threads import in_thread
@@ -79,22 +81,29 @@ async def _serve(queue: Queue[Any, Any], room: int, stop: Signal) -> None:
 
 
 async def _do(queue: Queue[Any, Any], received: Received, ending: Signal) -> None:
-    """One job. A failure belongs to it, not to the worker."""
+    """One job. A failure belongs to it, not to the worker; a refusal is raised to the consumer."""
     run, handler, input = queue.run, queue.handler, received.message["payload"]
     assert handler is not None
     attempt, loop = Attempt(queue, received), asyncio.get_running_loop()
 
     def plain() -> Any:
-        return finished(handler(input), loop)
+        with starts.calling(handler) as returned:
+            return returned(finished(handler(input), loop))
+
+    async def coroutine() -> Any:
+        with starts.calling(handler) as returned:
+            return returned(await handler(input))
 
     try:
         if is_async(handler):
-            await take_async(run, attempt, lambda: handler(input))
+            await take_async(run, attempt, coroutine)
         else:
             await _unless_lost(in_thread(lambda: take(run, attempt, plain)), received, ending)
     except BaseException as error:
+        if is_refusal(error):
+            received.interrupt()
         await awaited(received.give_up(error), insist=True)  # unless that was done
-        if not isinstance(error, Exception):
+        if not isinstance(error, Exception) or is_refusal(error):
             raise
         if not received.hold.is_lost:  # of which the leases tell
             what = f"{received.hold.what} of queue {queue.name!r}, attempt {received.message['attempt']}"

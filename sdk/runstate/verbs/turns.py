@@ -9,16 +9,17 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from typing import Any, TypeVar, cast
 
 from runstate.errors import ConfigError, RunstateError, StoppedError
+from runstate.handles import starts
+from runstate.handles.bills import Bill, reporting_to
 from runstate.handles.blocks import Block, is_async
 from runstate.holds import Hold
 from runstate.loop import awaited, private_loop, waited
-from runstate.verbs import starts
 from runstate.verbs.context import RunContext, working_in
 from runstate.verbs.runs import Run
 
@@ -40,6 +41,8 @@ class Turn:
 
     context: RunContext
     hold: Hold | None = None
+    bills: Sequence[Bill] = ()  # set by `begin` if the call is charged to budgets
+    progress: starts.Progress  # set before `begin`, for functions but not for blocks
 
     async def begin(self) -> Known | None:
         """Take what the call needs."""
@@ -97,8 +100,8 @@ def wrapped(
         @functools.wraps(function)
         async def call_async(*args: Any, **kwargs: Any) -> Any:
             async def work() -> Any:
-                with starts.calling(function):
-                    return await function(*args, **kwargs)
+                with starts.calling(function) as returned:
+                    return returned(await function(*args, **kwargs))
 
             with starts.PREPARING:
                 turn = make(args, kwargs)
@@ -109,9 +112,9 @@ def wrapped(
     @functools.wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:
         def work() -> Any:
-            with starts.calling(function):
+            with starts.calling(function) as returned:
                 value = function(*args, **kwargs)
-            return value if before else _done(value)
+                return returned(value if before else _done(value))
 
         with starts.PREPARING:
             turn = make(args, kwargs)
@@ -122,13 +125,15 @@ def wrapped(
 
 async def take_async(run: Run, turn: Turn, call: Callable[[], Awaitable[Any]]) -> Any:
     """One turn around an awaited call. Loses it what it holds, the call is cancelled."""
+    turn.progress = starts.Progress()
     with run.working():
         with starts.PREPARING:
             known = await awaited(turn.begin(), lambda known: _unwanted(turn, known))
         if known is not None:
             return known.value
         async with _under_async(turn):
-            value = await call()
+            with turn.progress.watching(turn.context.signal), reporting_to(turn.bills):
+                value = await call()
         return await awaited(turn.end(value), insist=True)
 
 
@@ -174,12 +179,13 @@ def _loss(turn: Turn) -> RunstateError:
 
 def take(run: Run, turn: Turn, call: Callable[[], Any]) -> Any:
     """One turn around a call in this thread."""
+    turn.progress = starts.Progress()
     with run.working():
         with starts.PREPARING:
             known = waited(turn.begin(), lambda known: _unwanted(turn, known))
         if known is not None:
             return known.value
-        with _under(turn):
+        with _under(turn), turn.progress.watching(turn.context.signal), reporting_to(turn.bills):
             value = call()
         return waited(turn.end(value), insist=True)
 

@@ -121,7 +121,8 @@ class WorkVerbs(Verbs):
         concurrency: how many jobs of each queue at once, instead of what the queues say.
         queues: by default all that were defined with a handler through this client.
         Raises ConfigError when there are none, and what keeps a queue from being served, such as AuthError. A handler
-        that fails is logged, and its job tried again.
+        that fails is logged, and its job tried again. A job whose handler is refused by a `budget`, `limit` or `slots`
+        around it uses no attempt: the worker retries after a pause, or raises if it is misconfigured.
         """
         with asked_to_end() as asked:
             blocking(self._serve(concurrency, queues, asked, signal))

@@ -83,7 +83,7 @@ def test_the_ceiling_holds_and_what_exceeds_it_is_not_called(shared_space: Space
     refused = [error for error in asyncio.run(main()) if isinstance(error, BudgetExceededError)]
     assert (len(called), len(refused)) == (3, 7)
     assert sums(shared_space, name) == (90, 0)
-    # What was done and costs more than there is, is charged as far as there is.
+    # An overdraft does not take spentMinor above the limit.
     assert client.budget(name, lambda: "9.99", reserve="0.10", cost=str)() == "9.99"
     assert sums(shared_space, name) == (100, 0)
 
@@ -118,11 +118,13 @@ def test_a_call_that_fails_costs_nothing_and_a_broken_cost_the_reserve(
 def test_cancelled_calls_leave_nothing_reserved(shared_space: Space, client: Runstate, name: str) -> None:
     """Cancelled at all moments of a call: while it reserves, while the function runs, while it settles."""
     client.setup(budgets={name: {"limit": 100}})
+    started: list[int] = []
     done: list[int] = []
 
     async def main() -> None:
         @client.budget(name, reserve="0.20", cost=lambda _: "0.07")
         async def ask(number: int) -> None:
+            started.append(number)
             await asyncio.sleep(0.003)
             done.append(number)
 
@@ -138,7 +140,7 @@ def test_cancelled_calls_leave_nothing_reserved(shared_space: Space, client: Run
     asyncio.run(main())
     eventually(lambda: sums(shared_space, name)[1] == 0, within_seconds=10, what="nothing is reserved")
     spent, _ = sums(shared_space, name)
-    assert spent == 7 * len(done)
+    assert spent == 7 * len(done) + 20 * (len(started) - len(done))
     assert 1 < len(done) < 61
 
 
@@ -207,7 +209,6 @@ def test_what_cannot_be_meant_is_refused_before_anything_is_sent(client: Runstat
         ({"reserve": 1, "currency": "USD"}, "limit="),
         ({"reserve": 1, "limit": 0}, "limit"),
         ({"reserve": 1, "limit": 1, "currency": "dollar"}, "currency"),
-        ({"reserve": "0.123", "limit": 1}, "reserve"),
     ]:
         with pytest.raises(ConfigError, match=match):
             client.budget(name, **options_)

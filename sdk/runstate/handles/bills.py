@@ -1,0 +1,122 @@
+"""Decide what a call is charged, for every way in which it can end. ops/docs/primitives/budgets.md has the table."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any
+
+from runstate import money
+from runstate.errors import ConfigError
+from runstate.handles import starts
+from runstate.handles.reserving import Charge
+from runstate.units import Amount
+
+logger = logging.getLogger("runstate")
+
+_reporting: ContextVar[Sequence[Bill]] = ContextVar("runstate_reporting", default=())
+# The unpaid bills of one consumer's handlers. Changed on the private loop only.
+UNPAID: ContextVar[set[Bill] | None] = ContextVar("runstate_unpaid", default=None)
+
+
+class Bill:
+    """What one call owes to one budget. The `price_*` methods call `cost`, so they run in the caller's thread."""
+
+    def __init__(
+        self, charge: Charge, reserved: int, cost: Callable[[Any], Amount] | None, progress: starts.Progress
+    ) -> None:
+        self.name: str = charge.budget["name"]
+        self.progress = progress
+        self.reported: list[int] = []
+        self.ended = False
+        self._charge = charge
+        self._reserved = reserved
+        self._cost = cost
+        self._unpaid = UNPAID.get()
+        if self._unpaid is not None:
+            self._unpaid.add(self)
+
+    def price_result(self, value: Any) -> tuple[int, ConfigError | None]:
+        """Return the charge for a call that returned, and the error if `cost` failed."""
+        reported = sum(self.reported)
+        if not self.progress.ran:
+            return reported, None
+        if self._cost is None:
+            return reported if self.reported else self._reserved, None
+        try:
+            return max(money.parse(self._cost(value), "cost"), reported), None
+        except ConfigError as error:
+            return self.price_unknown(), error
+        except Exception as error:
+            wrong = ConfigError(f"cost: of budget {self.name!r} raised {type(error).__name__}: {error}")
+            wrong.__cause__ = error
+            return self.price_unknown(), wrong
+
+    def price_logged(self, value: Any) -> int:
+        """As `price_result`, where the error cannot be raised."""
+        amount, wrong = self.price_result(value)
+        if wrong is not None:
+            logger.warning("budget %r is charged what was reserved: %s", self.name, wrong)
+        return amount
+
+    def price_error(self, error: BaseException) -> int:
+        """Return the charge for a call that ended with an exception."""
+        if self.progress.result:
+            return self.price_logged(*self.progress.result)
+        if not starts.never_started(error) and (self.progress.interrupted or starts.interrupts(error)):
+            return self.price_unknown()
+        return sum(self.reported)
+
+    def price_unknown(self) -> int:
+        """Return the charge for a call whose cost cannot be known."""
+        return max(self._reserved if self.progress.ran else 0, sum(self.reported))
+
+    async def pay(self, amount: int) -> None:
+        """Charge the amount and free the rest of the reservation. On the private loop; raises nothing."""
+        if self._unpaid is not None:
+            self._unpaid.discard(self)
+        await self._charge.settle(amount)
+
+
+async def pay_unfinished(unpaid: set[Bill]) -> None:
+    """Charge calls that are still running when their worker ends. A thread cannot be cancelled, and may never end."""
+    await asyncio.gather(*[bill.pay(bill.price_unknown()) for bill in unpaid])
+
+
+@contextmanager
+def reporting_to(bills: Sequence[Bill]) -> Iterator[None]:
+    """Direct `report_cost` to one verb's bills, and to those of outer verbs that wrap the same function."""
+    if not bills:
+        yield
+        return
+    outer = [bill for bill in _reporting.get() if bill.progress in bills[0].progress.outer]
+    try:
+        with starts.setting(_reporting, [*outer, *bills]):
+            yield
+    finally:
+        for bill in bills:
+            bill.ended = True
+
+
+def report_cost(amount: Amount, *, budget: str | None = None) -> None:
+    """Report money that the current call has spent, so that it is charged even if the call then raises.
+
+    Call it in a function under `budget`, or in the handler of a queue with `budget=`. Reports add up, and the call is
+    charged at least their sum when it ends. This does not block, so it also suits asynchronous code.
+
+    amount: in major units. budget: a name, if the function is under several budgets; by default all are charged.
+    Raises ConfigError for an invalid amount, and outside of such a call.
+    """
+    exact = money.parse(amount, "report_cost")
+    bills = [bill for bill in _reporting.get() if budget in (None, bill.name) and not bill.ended]
+    if not bills:
+        under = "a budget" if budget is None else f"budget {budget!r}"
+        raise ConfigError(
+            f"report_cost: no call under {under} is running in this thread or task. "
+            "Call it in a function wrapped by `budget`, or in the handler of a queue with `budget=`."
+        )
+    for bill in bills:
+        bill.reported.append(exact)

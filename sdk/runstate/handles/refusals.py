@@ -1,0 +1,65 @@
+"""Handle deliveries whose handler never started, because a budget, limit or pool around it refused the call.
+
+The delivery is taken back and uses no attempt. A temporary refusal pauses the consumer, which would otherwise receive
+the same delivery again at once. A misconfiguration ends the consumer. Errors that belong to the job itself, such as an
+input that `once` cannot make a key of, are not refusals: they use attempts, so that the job cannot block its queue.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+
+from runstate import errors
+from runstate.handles.starts import never_started
+
+FIRST_PAUSE_SECONDS = 0.25
+PAUSE_SECONDS_MAX = 10.0
+
+logger = logging.getLogger("runstate")
+
+
+def is_refusal(error: BaseException) -> bool:
+    """Return whether the handler never started, for a reason that is not the job's."""
+    if not isinstance(error, errors.RunstateError) or not never_started(error):
+        return False
+    misconfigured = isinstance(error, (errors.AuthError, errors.NotFoundError)) or "differs" in error.details
+    return misconfigured or is_temporary(error)
+
+
+def is_temporary(refusal: errors.RunstateError) -> bool:
+    """Return whether the refusal can pass without a change to the worker."""
+    shortages = (errors.BudgetExceededError, errors.RateLimitError, errors.TimeoutError)
+    return isinstance(refusal, shortages) or errors.passes(refusal)
+
+
+class Backoff:
+    """The pause of one consumer, which doubles while its deliveries are refused."""
+
+    def __init__(self) -> None:
+        self._seconds = FIRST_PAUSE_SECONDS
+        self._refusal: str | None = None
+        self._finished = asyncio.Event()
+
+    def note_refusal(self, what: str, error: errors.RunstateError) -> None:
+        """Pause before the next delivery."""
+        self._refusal = f"{what} did not start and keeps its attempts: {type(error).__name__}: {error}"
+        self._finished.clear()
+
+    def reset(self) -> None:
+        """End the pause: a handler has finished, which may have freed what was missing."""
+        self._seconds, self._refusal = FIRST_PAUSE_SECONDS, None
+        self._finished.set()
+
+    async def wait(self) -> None:
+        """Wait for the end of the pause, if there is one."""
+        if self._refusal is None:
+            return
+        seconds, self._seconds = self._seconds, min(2 * self._seconds, PAUSE_SECONDS_MAX)
+        logger.warning("%s. Trying again within %g s.", self._refusal, seconds)
+        timer = asyncio.get_running_loop().call_later(seconds, self._finished.set)
+        try:
+            await self._finished.wait()
+        finally:
+            timer.cancel()
+        self._refusal = None
