@@ -71,3 +71,8 @@ def test_the_longest_section_gives_way_to_the_terminal() -> None:
 def test_money_is_exact(minor: str, scale: int, shown: str) -> None:
     assert money(minor, {"scale": scale}) == shown
     assert money("9223372036854775807", {"scale": 9}) == "9223372036.854775807"
+
+
+def test_a_budget_shows_sub_cent_amounts() -> None:
+    budget = {"name": "llm", "currency": "USD", "spent": "0.0004", "reserved": "0.004", "available": "0.0956"}
+    assert any("0.0004 spent, 0.004 reserved" in text for _, text in lines(seen(budgets=[budget])))
