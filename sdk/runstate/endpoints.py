@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 
 FIRST_SECONDS = 0.1
 LAST_SECONDS = 2.0
+_DOUBLINGS_MAX = 16  # far beyond LAST_SECONDS; an unbounded exponent overflows in a long outage
 
 
 class Endpoint:
@@ -69,7 +70,8 @@ class Endpoints:
         now, rest = asyncio.get_running_loop().time(), 0.0
         if endpoint.rest_until <= now:  # else it is the same failure, of others who had asked as well
             endpoint.failures += 1
-            rest = min(FIRST_SECONDS * 2.0 ** (endpoint.failures - 1), LAST_SECONDS) * random.uniform(0.75, 1.25)
+            doublings = min(endpoint.failures - 1, _DOUBLINGS_MAX)
+            rest = min(FIRST_SECONDS * 2.0**doublings, LAST_SECONDS) * random.uniform(0.75, 1.25)
         endpoint.rest_until = max(endpoint.rest_until, now + max(rest, retry_after or 0.0))
 
     def pause_seconds(self) -> float:

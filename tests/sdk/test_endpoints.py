@@ -119,3 +119,14 @@ def test_when_all_rest_the_one_whose_time_is_up_first_is_asked(count: int) -> No
         assert endpoints.pick([]) is endpoints.all[-1]
 
     at_a_set_time(check)
+
+
+def test_the_backoff_stays_bounded_after_hours_of_failures() -> None:
+    def check(clock: Clock) -> None:
+        endpoints = Endpoints(URLS[:1])
+        for _ in range(5_000):
+            clock.now += 2 * LAST_SECONDS
+            endpoints.failed(endpoints.all[0])
+        assert 0.75 * LAST_SECONDS <= endpoints.pause_seconds() <= 1.25 * LAST_SECONDS
+
+    at_a_set_time(check)
