@@ -2,6 +2,10 @@
 
 Whether a request was sent is the difference that matters after a failure, so there are two errors. A cancelled attempt
 closes its connection, by which the server sees that its client has gone.
+
+A URL may be a load balancer, and then any of its idle connections may lead to a node that has just vanished. So an
+attempt that gets no response retires the URL's connection pool: later attempts open new connections, and the old pool
+is closed when its last request ends.
 """
 
 from __future__ import annotations
@@ -45,13 +49,24 @@ class Answer:
     body: bytes | dict[str, Any] | None
 
 
+@dataclass(eq=False)
+class _Pool:
+    """The connections to one URL, and the number of requests in flight on them."""
+
+    session: aiohttp.ClientSession
+    requests: int = 0
+
+
 class Wire:
     """The connections of one client, made when they are needed. For the private loop alone."""
 
     def __init__(self, ca_file: str | None = None) -> None:
         """ca_file: certificate of an authority to be believed beside those of the system."""
         self._ca_file = ca_file
-        self._session: aiohttp.ClientSession | None = None
+        self._tls: ssl.SSLContext | None = None
+        self._current: dict[str, _Pool] = {}  # by URL
+        self._pools: set[_Pool] = set()  # current and retired
+        self._closing: set[asyncio.Task[None]] = set()
         self.closed = False
         self.told: tuple[str, float] | None = None  # the date of the last answer, and when it came, by `clock.now`
         self.feature_level: int | None = None  # of the cluster, from the last successful response
@@ -70,12 +85,33 @@ class Wire:
         people."""
         if self.closed:
             raise NotSent("the client is closed")
-        session = self._session or self._open()
+        pool = self._current.get(url) or self._open(url)
+        pool.requests += 1
+        try:
+            return await self._request(pool.session, method, url + target, headers, data, within_seconds)
+        except NoAnswer:
+            if self._current.get(url) is pool:
+                del self._current[url]
+            raise
+        finally:
+            pool.requests -= 1
+            if not pool.requests and self._current.get(url) is not pool:
+                self._discard(pool)
+
+    async def _request(
+        self,
+        session: aiohttp.ClientSession,
+        method: str,
+        url: str,
+        headers: Mapping[str, str],
+        data: bytes | None,
+        within_seconds: float,
+    ) -> Answer:
         timeout = aiohttp.ClientTimeout(total=within_seconds, sock_connect=min(CONNECT_SECONDS, within_seconds))
         try:
             async with session.request(
                 method,
-                URL(url + target, encoded=True),
+                URL(url, encoded=True),
                 headers=headers,
                 data=data,
                 timeout=timeout,
@@ -92,21 +128,31 @@ class Wire:
         except (aiohttp.ClientError, OSError) as error:
             raise NoAnswer(_words(error)) from error
 
-    def _open(self) -> aiohttp.ClientSession:
-        believing: ssl.SSLContext | bool = True  # the system's authorities
-        if self._ca_file is not None:
-            believing = ssl.create_default_context()
-            believing.load_verify_locations(self._ca_file)
+    def _open(self, url: str) -> _Pool:
+        if self._ca_file is not None and self._tls is None:
+            tls = ssl.create_default_context()
+            tls.load_verify_locations(self._ca_file)
+            self._tls = tls
         connector = aiohttp.TCPConnector(
-            limit=0, keepalive_timeout=IDLE_SECONDS, socket_factory=self._socket, ssl=believing
+            limit=0, keepalive_timeout=IDLE_SECONDS, socket_factory=self._socket, ssl=self._tls or True
         )
-        self._session = aiohttp.ClientSession(
+        session = aiohttp.ClientSession(
             connector=connector,
             cookie_jar=aiohttp.DummyCookieJar(),
             auto_decompress=False,
             skip_auto_headers=("Accept-Encoding", "Accept", "Content-Type"),
         )
-        return self._session
+        pool = self._current[url] = _Pool(session)
+        self._pools.add(pool)
+        return pool
+
+    def _discard(self, pool: _Pool) -> None:
+        """Close a pool in the background, so that no response or retry waits for a dead peer."""
+        if pool in self._pools:
+            self._pools.remove(pool)
+            task = asyncio.get_running_loop().create_task(pool.session.close())
+            self._closing.add(task)
+            task.add_done_callback(self._closing.discard)
 
     def _socket(self, address: Any) -> socket.socket:
         family, kind, protocol, _, _ = address
@@ -119,9 +165,10 @@ class Wire:
     async def close(self) -> None:
         """Close all connections, for good."""
         self.closed = True
-        session, self._session = self._session, None
-        if session is not None:
-            await session.close()
+        self._current.clear()
+        for pool in list(self._pools):
+            self._discard(pool)
+        await asyncio.gather(*self._closing)
 
     def drop_in_child(self) -> Any:
         """In a forked process: close its copies of the parent's sockets, so that what the parent closes is closed.
@@ -131,7 +178,8 @@ class Wire:
         for inherited in list(self._sockets):
             if inherited.fileno() >= 0:
                 os.close(inherited.detach())
-        kept, self._session = self._session, None
+        kept = self._pools, self._closing
+        self._current, self._pools, self._closing = {}, set(), set()
         return kept
 
 

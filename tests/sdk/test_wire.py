@@ -1,0 +1,46 @@
+"""Connection pools behind a load balancer."""
+
+import asyncio
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+
+from runstate.wire import NoAnswer, Wire
+
+
+def test_a_timeout_retires_idle_connections_and_spares_requests_in_flight() -> None:
+    async def scenario() -> None:
+        seen: set[asyncio.Transport] = set()
+        silent: set[asyncio.Transport] = set()
+        polling, finish = asyncio.Event(), asyncio.Event()
+
+        async def handle(request: web.BaseRequest) -> web.Response:
+            assert request.transport is not None
+            seen.add(request.transport)
+            if request.path == "/poll" or request.transport in silent:
+                polling.set()
+                await finish.wait()
+            return web.Response()
+
+        async with RawTestServer(handle) as server:
+            wire = Wire()
+
+            async def get(path: str, seconds: float = 5.0) -> int:
+                return (await wire.send("GET", f"http://{server.host}:{server.port}", path, {}, None, seconds)).status
+
+            poll = asyncio.create_task(get("/poll"))
+            await polling.wait()
+            await asyncio.gather(*[get("/") for _ in range(12)])
+            silent.update(seen)
+            with pytest.raises(NoAnswer):
+                await get("/", 0.05)
+            assert await get("/") == 200
+            finish.set()
+            assert await poll == 200
+            while not all(transport.is_closing() for transport in silent):
+                assert await get("/") == 200
+            assert len(seen - silent) == 1
+            await wire.close()
+
+    asyncio.run(asyncio.wait_for(scenario(), 20))
