@@ -37,6 +37,14 @@ def rendered(values: dict[str, Any]) -> dict[str, dict[str, Any]]:
     return {f"{one['kind']}/{one['metadata']['name']}": one for one in manifests}
 
 
+def test_the_notes_list_the_endpoint_of_every_pod() -> None:
+    with helm.Chart.load(str(CHART)) as chart:
+        files = chart.render({}, name="runstate", namespace="prod")
+    (notes,) = (text for name, text in files.items() if name.endswith("NOTES.txt"))
+    urls = ",".join(f"http://runstate-{number}.runstate-nodes.prod.svc:7070" for number in range(3))
+    assert f"RUNSTATE_ENDPOINTS={urls}\n" in notes
+
+
 def test_the_linter_finds_no_error() -> None:
     found = helm.lint(str(CHART))
     assert found["errors"] == []
