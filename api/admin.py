@@ -8,12 +8,12 @@ from __future__ import annotations
 import msgspec
 
 from api.call import Call
-from api.damage import explain
+from api.damage import decode_body
 from api.endpoint import Page
 from api.gate import Gate
 from api.nowhere import stand_in
 from api.own import OwnEndpoint
-from api.phrases import bounds, sentence
+from api.phrases import bounds
 from api.replica import HandoverRefused, Replica
 from api.respond import JSON
 from api.wellness import state_of
@@ -176,9 +176,4 @@ class Admin:
 def _read(call: Call) -> Transfer:
     if call.query:
         raise Refused(VALIDATION_FAILED, "query: takes no parameters")
-    try:
-        return _decode_transfer(call.body or b"{}")
-    except msgspec.ValidationError as error:
-        raise Refused(VALIDATION_FAILED, sentence(str(error), _TRANSFER_BOUNDS)) from None
-    except (msgspec.DecodeError, RecursionError) as error:
-        raise Refused(VALIDATION_FAILED, explain(call.body, error)) from None
+    return decode_body(_decode_transfer, call.body, _TRANSFER_BOUNDS)

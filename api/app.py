@@ -11,6 +11,7 @@ from api.admin import Admin
 from api.auth import Authenticator
 from api.backup import BackupStream
 from api.batch import Batches
+from api.body_guard import BodyGuard
 from api.callers import Callers
 from api.cluster_troubles import AttentionEndpoint
 from api.connections import Connections
@@ -55,7 +56,8 @@ class HttpServer:
         """credentials: without any there is no operator. limits: of clients, without any nothing that can be set is."""
         credentials, limits = credentials or Credentials(), limits or ClientLimits()
         measures = Measures()
-        batches, pages = Batches(replica, measures), OpenApiPages()
+        guard = BodyGuard(replica)
+        batches, pages = Batches(replica, guard, measures), OpenApiPages()
         self._hub = Hub(replica, limits.polls_of_key)
         health = Health(replica, lambda: self.front.draining)
         counts = Counts(
@@ -85,7 +87,7 @@ class HttpServer:
         callers = Callers(limits, Gate(replica).key_of, self.endpoints)
         batches.begin(router, nowhere, callers)
         pages.begin(self.endpoints)
-        self.front = Front(router, nowhere, Authenticator(credentials), callers, responder, measures)
+        self.front = Front(router, nowhere, Authenticator(credentials), callers, guard, responder, measures)
         room = Room(connections_allowed(limits.connections), limits.connections_of_address)
         self._http = Connections(self.front.handle, responder, self.front.request_id, room)
         self._credentials, self._callers, self._replica = credentials, callers, replica

@@ -12,18 +12,19 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import UNSET, Meta, Raw, UnsetType
 
+from api.body_guard import BodyGuard
 from api.call import Call
 from api.callers import Callers
-from api.damage import explain
+from api.damage import decode_body
 from api.endpoint import Endpoint, NoAnswer
 from api.failures import as_refused
 from api.gate import Gate
-from api.limits import BATCH_OPERATIONS
+from api.limits import BATCH_OPERATIONS, PARSE_BYTES
 from api.measures import Measures
 from api.nowhere import Nowhere, stand_in
 from api.operations import OperationEndpoint
 from api.own import OwnEndpoint
-from api.phrases import bounds, sentence
+from api.phrases import bounds
 from api.replica import Replica
 from api.respond import pause_seconds, with_request_id
 from api.router import PREFIXES, Router
@@ -63,7 +64,8 @@ class BatchResults(msgspec.Struct, frozen=True, rename="camel"):
 
 
 class Batches:
-    def __init__(self, replica: Replica, measures: Measures) -> None:
+    def __init__(self, replica: Replica, guard: BodyGuard, measures: Measures) -> None:
+        self._guard = guard
         self._gate = Gate(replica)
         self._measures = measures
         self._decode = msgspec.json.Decoder(Batch).decode
@@ -98,7 +100,7 @@ class Batches:
             raise
         if not items:
             await self._gate.require(call, stand_in(Access.SPACE))
-        answers = await asyncio.gather(*[self._one(call, item) for item in items], return_exceptions=True)
+        answers = await asyncio.gather(*await self._start(call, items), return_exceptions=True)
         results: list[BatchResult] = []
         last = (call.read_index, 0)
         for answer in answers:
@@ -120,12 +122,24 @@ class Batches:
             raise call.invalid
         if call.query:
             raise Refused(VALIDATION_FAILED, "query: a batch takes no query parameters")
+        return decode_body(self._decode, call.body, self._bounds).operations
+
+    async def _start(self, call: Call, items: list[BatchItem]) -> list[asyncio.Task[Outcome]]:
+        """Start the items in order, spreading a large batch over several iterations of the event loop."""
+        tasks: list[asyncio.Task[Outcome]] = []
+        size = 0
         try:
-            return self._decode(call.body or b"{}").operations
-        except msgspec.ValidationError as error:
-            raise Refused(VALIDATION_FAILED, sentence(str(error), self._bounds)) from None
-        except (msgspec.DecodeError, RecursionError) as error:
-            raise Refused(VALIDATION_FAILED, explain(call.body, error)) from None
+            for item in items:
+                size += len(item.path) + (0 if item.body is UNSET else len(item.body))
+                if size > PARSE_BYTES:
+                    await self._guard.pace(call.space, size)
+                    size = 0
+                tasks.append(asyncio.create_task(self._one(call, item)))
+        except asyncio.CancelledError:
+            for task in tasks:
+                task.cancel()
+            raise
+        return tasks
 
     async def _one(self, batch: Call, item: BatchItem) -> Outcome:
         path, query = split_target(item.path)

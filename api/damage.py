@@ -1,15 +1,23 @@
-"""What is wrong with a body that is no JSON, told as exactly as can be: at best with the name of the field.
+"""Decode a JSON body, or say what is wrong with it at a bounded cost.
 
-Only called for bodies that were refused already, so it may take its time.
+Naming the field of a syntax error takes a second, slow parse on the Raft loop, so only small bodies get one. For larger
+bodies the message gives the byte offset that the decoder reported.
 """
 
 from __future__ import annotations
 
 import json
 import re
-from typing import Any
+from collections.abc import Callable, Mapping
+from typing import Any, TypeVar
 
-from api.limits import NESTING
+import msgspec
+
+from api.limits import DIAGNOSED_BYTES, NESTING
+from api.phrases import sentence
+from statemachine.errors import VALIDATION_FAILED, Refused
+
+T = TypeVar("T")
 
 _SURROGATE = re.compile("[\ud800-\udfff]")
 _BYTE = re.compile(r".*\(byte (\d+)\)")
@@ -17,6 +25,16 @@ _BYTE = re.compile(r".*\(byte (\d+)\)")
 
 class _NotANumber(str):
     """NaN, Infinity or -Infinity, which other libraries write and JSON does not have."""
+
+
+def decode_body(decode: Callable[[bytes], T], body: bytes, bounds: Mapping[str, str]) -> T:
+    """Decode a body; an empty one counts as `{}`. bounds: from `phrases.bounds`. Raises VALIDATION_FAILED."""
+    try:
+        return decode(body or b"{}")
+    except msgspec.ValidationError as error:
+        raise Refused(VALIDATION_FAILED, sentence(str(error), bounds)) from None
+    except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as error:
+        raise Refused(VALIDATION_FAILED, explain(body, error)) from None
 
 
 def explain(body: bytes, error: Exception) -> str:
@@ -29,31 +47,40 @@ def explain(body: bytes, error: Exception) -> str:
         text = body.decode("utf-8")
     except UnicodeDecodeError as broken:
         return f"body: is not UTF-8 at byte {broken.start}"
+    by_field = _by_field(text) if len(body) <= DIAGNOSED_BYTES else ""
+    return by_field or _by_offset(body, str(error))
+
+
+def _by_field(text: str) -> str:
     try:
-        value = json.loads(text, parse_constant=_NotANumber, parse_int=str, parse_float=str)
+        value = json.loads(text, parse_constant=_NotANumber, parse_int=len, parse_float=len)
     except (ValueError, RecursionError):
-        return _unreadable(str(error))
+        return ""
     for name, inner in value.items() if isinstance(value, dict) else ():
-        found = _damage(name) or _damage(inner)
-        if found:
+        if found := _damage([inner, name]):
             return f"{_SURROGATE.sub('?', name)[:100]}: {found}"
-    return _unreadable(str(error))
+    return ""
 
 
-def _unreadable(reason: str) -> str:
+def _by_offset(body: bytes, reason: str) -> str:
     at = _BYTE.fullmatch(reason)
-    reason = reason.removeprefix("JSON is malformed: ")
-    return f"body: is not valid JSON: {reason}" if at else "body: is not valid JSON: it ends too early"
+    if at is None:
+        return "body: is not valid JSON: it ends too early"
+    for constant in ("NaN", "Infinity"):
+        if body.startswith(constant.encode(), int(at[1])):
+            return f"body: has {constant} at byte {at[1]}, which is not valid JSON"
+    return f"body: is not valid JSON: {reason.removeprefix('JSON is malformed: ')}"
 
 
-def _damage(value: Any) -> str:
-    match value:
-        case _NotANumber():
+def _damage(stack: list[Any]) -> str:
+    while stack:
+        value = stack.pop()
+        if isinstance(value, list):
+            stack += value
+        elif isinstance(value, dict):
+            stack += (*value, *value.values())
+        elif isinstance(value, _NotANumber):
             return f"has {value}, which is no JSON"
-        case str():
-            return "has half of a surrogate pair, which is no character" if _SURROGATE.search(value) else ""
-        case dict():
-            return next((found for pair in value.items() for part in pair if (found := _damage(part))), "")
-        case list():
-            return next((found for item in value if (found := _damage(item))), "")
+        elif isinstance(value, str) and _SURROGATE.search(value):
+            return "has half of a surrogate pair, which is no character"
     return ""

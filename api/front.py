@@ -17,6 +17,7 @@ from aiohttp.http import RawRequestMessage
 
 from api.auth import Authenticator
 from api.bodies import Held, read_body
+from api.body_guard import BodyGuard
 from api.call import Call
 from api.callers import Callers
 from api.connection import Connection
@@ -43,6 +44,7 @@ class Front:
         nowhere: Nowhere,
         authenticator: Authenticator,
         callers: Callers,
+        guard: BodyGuard,
         responder: Responder,
         measures: Measures,
     ) -> None:
@@ -50,6 +52,7 @@ class Front:
         self._nowhere = nowhere
         self._authenticator = authenticator
         self._callers = callers
+        self._guard = guard
         self._responder = responder
         self._measures = measures
         self._prefix = f"req_{secrets.token_hex(5)}"
@@ -94,6 +97,8 @@ class Front:
             else:
                 keep_alive = await self._read_body(call, content) and keep_alive
             self._callers.admit(call, endpoint)
+            if call.body and endpoint.access is not None:
+                await self._guard.admit(call, endpoint.access)
             result = await endpoint.answer(call)
             if isinstance(result, Outcome):
                 code = result.code

@@ -10,6 +10,9 @@ from dataclasses import dataclass
 BODY_BYTES = 1 << 20
 BODY_BYTES_FREE = 131_072  # up to which a body is always taken, so that no hand-back is refused for others' bodies
 BODIES_BYTES = 256 << 20  # of all larger bodies that a node holds at once, while they come and until they are answered
+PARSE_BYTES = 65_536  # of large bodies, parsed in one iteration of the event loop; a larger body gets its own iteration
+PARSE_BYTES_FREE = 4_096  # a body up to this size is parsed at once
+DIAGNOSED_BYTES = 16_384  # malformed JSON up to this size is parsed again to name the field
 BODY_SECONDS = 30.0  # from the headers to the last byte of the body
 LINE_BYTES = 16_384  # of the request line: a key of 512 code points is up to 6,144 bytes when percent-encoded
 HEADER_BYTES = 16_384

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import cache
+from typing import Any
 
 import msgspec
 
@@ -47,17 +48,20 @@ class OperationEndpoint:
         self._writes = writes
         self._payload_bytes_max = payload_bytes_max
         self._fronting = Fronting(declared, writes.replica) if declared.front_fields else None
-        self._decode = msgspec.json.Decoder(declared.request).decode
+        self._decode: Callable[[bytes], Any] = msgspec.json.Decoder(declared.request).decode
 
     async def answer(self, call: Call) -> Outcome:
         writes, declared = self._writes, self.declared
+        bytes_max = self._bytes_max(call)
         try:
-            asked = self._read(call) if self._fronting is None else await self._checked(call)
+            asked = self._read(call, bytes_max) if self._fronting is None else await self._checked(call)
         except Refused:
             kept = await writes.gate.admit(call, declared)
             if kept is not None:
                 return kept
-            asked = await self._checked(call)  # again: a plan's bound is now known for certain
+            if self._bytes_max(call) == bytes_max:
+                raise
+            asked = await self._checked(call)  # this node had an outdated payload limit
         if not writes.gate.is_known(call, declared):
             await writes.gate.require(call, declared)
         if declared.lookup is not None:
@@ -76,16 +80,18 @@ class OperationEndpoint:
             return await self._run(call, asked, running)
 
     async def _checked(self, call: Call) -> Asked:
-        asked = self._read(call)
+        asked = self._read(call, self._bytes_max(call))
         if self._fronting is not None:
             await self._fronting.check(asked.arguments)
         return asked
 
-    def _read(self, call: Call) -> Asked:
+    def _bytes_max(self, call: Call) -> int:
+        return self._payload_bytes_max(call.space) if self.door.has_payload else PAYLOAD_BYTES_MAX
+
+    def _read(self, call: Call, bytes_max: int) -> Asked:
         if call.invalid is not None:
             raise call.invalid
         idempotency = call.idempotency()
-        bytes_max = self._payload_bytes_max(call.space) if self.door.has_payload else PAYLOAD_BYTES_MAX
         arguments, wait_ms = self.door.read(call.values, call.query, call.body, bytes_max)
         if wait_ms and call.connection is None:
             raise Refused(VALIDATION_FAILED, "waitMs: must be 0 in a batch, which waits for nothing")

@@ -15,17 +15,9 @@ from statemachine.errors import VALIDATION_FAILED, Refused
 from statemachine.types import PAYLOAD_BYTES_MAX
 
 _STRING = re.compile(rb'"(?:[^"\\]|\\.)*+"')
-_ESCAPES = re.compile(rb'(?:\\["\\bfnrt])++|(?:\\u[0-9a-fA-F]{4})++|\\/')
-_ESCAPED_BYTES_MAX = 6  # that an escape takes for each byte it stands for
-_SPELLED = {code: f"\\u{code:04x}" for code in range(0x20)} | {
-    0x08: "\\b",
-    0x09: "\\t",
-    0x0A: "\\n",
-    0x0C: "\\f",
-    0x0D: "\\r",
-    0x22: '\\"',
-    0x5C: "\\\\",
-}
+_SAVED_BYTES_MAX = 5  # by unescaping one escape
+
+_encode_lines = msgspec.json.Encoder().encode_lines
 
 
 def compacted(field: str, text: bytes, bytes_max: int = PAYLOAD_BYTES_MAX) -> bytes:
@@ -39,8 +31,8 @@ def compacted(field: str, text: bytes, bytes_max: int = PAYLOAD_BYTES_MAX) -> by
     except RecursionError:
         raise Refused(VALIDATION_FAILED, f"{field}: is nested more than {NESTING} deep") from None
     size = len(compact)
-    if size <= bytes_max * _ESCAPED_BYTES_MAX and (b"\\u" in compact or b"\\/" in compact):
-        compact = _ESCAPES.sub(_unescape, compact)
+    if (b"\\u" in compact or b"\\/" in compact) and size - compact.count(b"\\") * _SAVED_BYTES_MAX <= bytes_max:
+        compact = _unescape(compact)
         size = len(compact)
     if size > bytes_max:
         raise Refused(VALIDATION_FAILED, f"{field}: exceeds {bytes_max} bytes as compact UTF-8")
@@ -64,11 +56,12 @@ def deeper_than(text: bytes, levels: int) -> bool:
     return False
 
 
-def _unescape(found: re.Match[bytes]) -> bytes:
-    escapes = found.group()
-    if escapes == b"\\/":
-        return b"/"
-    if escapes[1:2] != b"u":
-        return escapes
-    units = bytes.fromhex(escapes.replace(b"\\u", b"").decode("ascii"))
-    return units.decode("utf-16-be").translate(_SPELLED).encode()
+def _unescape(compact: bytes) -> bytes:
+    """Rewrite all strings with minimal escapes, without running Python code for each escape.
+
+    The text is split at the quotes that delimit strings, and msgspec decodes and encodes every part as a string. The
+    parts between strings, numbers included, contain nothing to escape and come back unchanged.
+    """
+    masked = compact.replace(b"\\\\", b"\\u005c").replace(b'\\"', b"\\u0022")
+    parts = msgspec.json.decode(b'["' + masked.replace(b'"', b'","') + b'"]')
+    return _encode_lines(parts).replace(b'"\n"', b'"')[1:-2]

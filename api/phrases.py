@@ -13,7 +13,9 @@ from msgspec import inspect
 
 from statemachine import types
 
-_AT = re.compile(r"(.*?)(?: - at `\$\.?(.*)`)?", re.DOTALL)
+# The path consists of declared names, so it is short. The reason may quote a megabyte of the caller's text.
+_AT = re.compile(r" - at `\$\.?([^`]*)`\Z")
+_AT_MAX = 200
 _UNKNOWN = re.compile(r"Object contains unknown field `(.*)`", re.DOTALL)
 _MISSING = re.compile(r"Object missing required field `(.*)`", re.DOTALL)
 _SHOWN_MAX = 100  # characters of a caller's own text in a message
@@ -41,17 +43,17 @@ def bounds(request: type[Any]) -> dict[str, str]:
 
 def sentence(message: str, bounds: Mapping[str, str], whole: str = "body") -> str:
     """The message of a msgspec.ValidationError, for a person. whole: what holds the fields, to name when none is."""
-    match = _AT.fullmatch(message)
-    assert match is not None
-    reason, path = match[1], match[2] or ""
+    at = _AT.search(message, max(len(message) - _AT_MAX, 0))
+    reason, path = (message, "") if at is None else (message[: at.start()], at[1])
     for pattern, text in ((_UNKNOWN, "unknown field"), (_MISSING, "required")):
         if (named := pattern.fullmatch(reason)) is not None:
             name = f"{path}.{named[1]}" if path else named[1]
             return f"{name[:_SHOWN_MAX]}: {text}"
+    reason = reason[:_SHOWN_MAX]
     if not path:
         return f"{whole}: must be a JSON object" if reason.startswith("Expected `object`") else f"{whole}: {reason}"
     must = bounds.get(re.sub(r"\[\d+\]", "[]", path))
-    return f"{path}: must be {must}" if must else f"{path}: {reason[:_SHOWN_MAX]}"
+    return f"{path}: must be {must}" if must else f"{path}: {reason}"
 
 
 def _fields(info: inspect.StructType, prefix: str) -> Iterator[tuple[str, str]]:

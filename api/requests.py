@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec import UNSET, Raw
 
-from api.damage import explain
+from api.damage import decode_body
 from api.payloads import compacted
 from api.phrases import bounds, sentence
 from api.shapes import WAITS, base_types, part, payload_paths
@@ -70,12 +70,7 @@ class OperationDoor:
         """
         if query:
             _refuse_parameters(query)
-        try:
-            decoded = self._decode(body or b"{}")
-        except (msgspec.DecodeError, RecursionError) as error:
-            if isinstance(error, msgspec.ValidationError):
-                raise Refused(VALIDATION_FAILED, sentence(str(error), self._bounds)) from None
-            raise Refused(VALIDATION_FAILED, explain(body, error)) from None
+        decoded = decode_body(self._decode, body, self._bounds)
         if not body.isascii():
             _require_utf_8(body)
         if self._payloads:

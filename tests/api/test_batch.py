@@ -137,8 +137,7 @@ async def test_permissions_are_those_of_each_operation(api: Api) -> None:
     reader = await api.make_key("read")
     (result,) = (await batch(api, {"method": "POST", "path": "/scopes"}, key=reader))["results"]
     assert (result["status"], result["body"]["error"]["code"]) == (403, "FORBIDDEN")
-    (result,) = (await batch(api, {"method": "POST", "path": "/scopes"}, key="unknown"))["results"]
-    assert (result["status"], result["body"]["error"]["code"]) == (401, "UNAUTHENTICATED")
+    assert (await batch(api, {"method": "POST", "path": "/scopes"}, key="unknown")).code == "UNAUTHENTICATED"
 
 
 @served

@@ -1,0 +1,48 @@
+"""Decide whether and when a request body is parsed, because parsing shares the event loop with Raft.
+
+Only bodies of authenticated callers are parsed. Large bodies are spread over iterations of the loop, so that heartbeats
+are handled between them however many arrive together.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+
+from api.call import Call
+from api.gate import Gate
+from api.limits import PARSE_BYTES, PARSE_BYTES_FREE
+from api.nowhere import stand_in
+from api.replica import Replica
+from statemachine.authorize import identify
+from statemachine.declare import Access
+from statemachine.errors import SPACE_SUSPENDED, Refused
+
+
+class BodyGuard:
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        self._gate = Gate(replica)
+        self._declared = {access: stand_in(access) for access in Access}
+        self._lock = asyncio.Lock()
+        self._space_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._bytes = 0  # admitted since the last pause
+
+    async def admit(self, call: Call, access: Access) -> None:
+        """Return when the call's body may be parsed. Raises UNAUTHENTICATED, FORBIDDEN or Unavailable."""
+        declared = self._declared[access]
+        try:
+            identify(self._replica.machine.view(call.space, call.actor), declared)
+        except Refused as refused:
+            if refused.error is not SPACE_SUSPENDED:  # the key is valid; a batch reports this for each item
+                await self._gate.require(call, declared)  # this node may lag behind a new key
+        if len(call.body) > PARSE_BYTES_FREE:
+            await self.pace(call.space, len(call.body))
+
+    async def pace(self, space: str, size: int) -> None:
+        """Wait until `size` more bytes may be parsed. Spaces take turns, so one space's backlog starves no other."""
+        async with self._space_locks[space], self._lock:
+            if self._bytes + size > PARSE_BYTES:
+                await asyncio.sleep(0)
+                self._bytes = 0
+            self._bytes += size
