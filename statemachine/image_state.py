@@ -87,7 +87,14 @@ def record_name(table: str, key: Any) -> bytes:
 
 
 def encode_record(record: Record) -> bytes:
-    return _encode(record)
+    """Encode a record so that unset fields leave no trace, and older builds compute the same digest.
+
+    msgspec sizes the map header by the declared fields, so a 16th field widens it even while that field is unset.
+    """
+    data = _encode(record)
+    if data.startswith(b"\xde\x00") and data[2] < 16:
+        return bytes([0x80 | data[2]]) + data[3:]
+    return data
 
 
 def record_hash(name: bytes, data: bytes) -> bytes:
