@@ -131,7 +131,7 @@ def declared(replica: Replica, hub: Hub, measures: Measures) -> list[Endpoint]:
         if operation.path
     ]
     queries = [
-        (AttentionEndpoint if query.name == "ops.attention" else QueryEndpoint)(query, replica, hub)
+        (AttentionEndpoint if query.name == "ops.attention" else QueryEndpoint)(query, writes)
         for query in QUERIES.values()
     ]
     return [*operations, *queries]

@@ -21,7 +21,7 @@ from api.in_flight import Running
 from api.replica import Exhausted
 from api.requests import Asked, OperationDoor
 from api.router import PREFIXES, fields_of
-from api.standing import WAITING, stand_in_line
+from api.standing import WAITING, confirm_pool_waiter, stand_in_line
 from api.writes import Writes
 from statemachine.declare import OPERATIONS, Access, Operation, Park
 from statemachine.errors import VALIDATION_FAILED, Refused
@@ -117,6 +117,8 @@ class OperationEndpoint:
             return await self._fronting.run(call, asked.idempotency, asked.arguments, writes.propose)
         if declared.park is not None:
             return await self._wait_parked(declared.park, call, asked, running)
+        if self.name == "permits.acquire" and (waiter_id := self._decode(asked.arguments).waiter_id) is not None:
+            await confirm_pool_waiter(writes, call, waiter_id)
         outcome = await writes.propose(declared, call, asked.idempotency, asked.arguments)
         if outcome.status == WAITING and declared.wait is not None:
             return await stand_in_line(writes, declared.wait, call, asked, outcome, running)

@@ -2,7 +2,7 @@
 
 A long poll asks again whenever something its answer depends on was touched. It needs no second read index: the state
 of this node only moves on, so whatever it answers is a state the cluster had after the request came, also when the
-leader changed in between. A poll of any length costs the log nothing.
+leader changed in between. A poll of any length costs the log nothing, unless it confirms a probed pool waiter.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ import msgspec
 
 from api.call import Call
 from api.endpoint import NoAnswer
-from api.gate import Gate
 from api.presence import Presence
-from api.replica import Replica
 from api.requests import QueryDoor
 from api.router import PREFIXES, fields_of
-from api.waiting import Hub, Over
+from api.standing import confirm_pool_waiter
+from api.waiting import Over
+from api.writes import Writes
 from statemachine.declare import Access, Query
 from statemachine.errors import Refused
 from statemachine.machine import Outcome
@@ -31,16 +31,17 @@ _encode = msgspec.json.Encoder().encode
 class QueryEndpoint:
     """One declared query behind its path."""
 
-    def __init__(self, declared: Query, replica: Replica, hub: Hub) -> None:
+    def __init__(self, declared: Query, writes: Writes) -> None:
         self.declared = declared
         self.name = declared.name
         self.method = declared.method
         self.template = PREFIXES[declared.access] + declared.path
         self.access: Access | None = declared.access
         self.door = QueryDoor(declared, fields_of(declared.path))
-        self._replica = replica
-        self._hub = hub
-        self._gate = Gate(replica)
+        self._writes = writes
+        self._replica = writes.replica
+        self._hub = writes.hub
+        self._gate = writes.gate
         self._now = asyncio.get_running_loop().time
 
     async def answer(self, call: Call) -> Outcome:
@@ -52,12 +53,18 @@ class QueryEndpoint:
             await self._gate.admit(call, self.declared)
             raise
         await self._replica.read(call.deadline)
-        answer = self._ask(call, request)
+        answer = await self._confirm_and_ask(call, request)
         if self.declared.settled is not None and not self.declared.settled(answer):
             until = call.started + _wait_seconds(request)
             if until > self._now() and call.connection is not None:
                 answer = await self._poll(call, request, answer, until)
         return Outcome(200, "", _encode(answer), call.read_index, 0)
+
+    async def _confirm_and_ask(self, call: Call, request: Any) -> Any:
+        answer = self._ask(call, request)
+        if self.name == "permit-waiters.get" and await confirm_pool_waiter(self._writes, call, request.waiter_id):
+            return self._ask(call, request)
+        return answer
 
     def _ask(self, call: Call, request: Any) -> Any:
         machine = self._replica.machine
@@ -79,7 +86,7 @@ class QueryEndpoint:
                     await poll.touched(declared.topics(machine.view(call.space, call.actor), request))
                     if poll.over is Over.GONE:
                         raise NoAnswer
-                    answer = self._ask(call, request)
+                    answer = await self._confirm_and_ask(call, request)
         return answer
 
 

@@ -7,16 +7,22 @@ turn; when the time is up or the client has gone, it gives the place up. Who ask
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import suppress
+
 import msgspec
 
 from api.call import Call
 from api.endpoint import NoAnswer
 from api.in_flight import Running, attended
+from api.limits import GRACE_SECONDS
 from api.replica import Unavailable
 from api.requests import Asked
 from api.writes import Writes
 from statemachine.declare import OPERATIONS, Wait
+from statemachine.line_probes import needs_confirmation
 from statemachine.machine import Outcome
+from statemachine.permit_waiters import ConfirmWaiter
 
 WAITING = 202
 
@@ -37,6 +43,8 @@ async def stand_in_line(
     with attended(call.connection, running) as presence, writes.hub.poll(presence, until) as poll:
         while True:
             touched = await poll.touched((wait.topic(place),), since=since)
+            if touched and not presence.here and _unconfirmed(writes, call, place["waiterId"]):
+                await asyncio.sleep(GRACE_SECONDS)  # a probe must not shorten the client's time to reconnect
             leave = not touched or not presence.here
             if leave and stays and presence.here:
                 return outcome
@@ -58,3 +66,18 @@ async def stand_in_line(
             if outcome.status != WAITING or leave:
                 return outcome
             place, since = msgspec.json.decode(outcome.body), outcome.index
+
+
+async def confirm_pool_waiter(writes: Writes, call: Call, waiter_id: str) -> bool:
+    """Answer a probe (`statemachine.line_probes`) for a client that polls its waiter. Return whether there was one."""
+    if not _unconfirmed(writes, call, waiter_id):
+        return False
+    writes.hold(call)
+    arguments = msgspec.json.encode(ConfirmWaiter(waiter_id))
+    with suppress(Unavailable):  # the waiter keeps its position, and the next poll tries again
+        await writes.propose(OPERATIONS["permit-waiters.confirm"], call, None, arguments)
+    return True
+
+
+def _unconfirmed(writes: Writes, call: Call, waiter_id: str) -> bool:
+    return needs_confirmation(writes.replica.machine.view(call.space, call.actor), waiter_id)

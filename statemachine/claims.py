@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from statemachine import leases, lines, ownership, plans, scopes
+from statemachine import leases, line_probes, lines, ownership, plans, scopes
 from statemachine.context import Context
 from statemachine.declare import Wait, operation
 from statemachine.errors import (
@@ -140,13 +140,19 @@ def _join(context: Context, request: AcquireClaim, seconds: int) -> ClaimInLine:
 
 
 @operation(
-    "claims.take", repeatable=True, urgent=True, errors=ACQUIRE_ERRORS, events=(*ACQUIRE_EVENTS, "claim.released")
+    "claims.take",
+    repeatable=True,
+    urgent=True,
+    errors=ACQUIRE_ERRORS,
+    events=(*ACQUIRE_EVENTS, "claim.released", "waiter.returned"),
 )
 def take(context: Context, request: TakeClaim) -> ClaimGranted | ClaimInLine:
     """Fetch the token for a request that stands in line, or give up its place.
 
     A repeat gets the same answer as long as that owner owns the key.
     """
+    if not request.leave:
+        line_probes.confirm(context, request.waiter_id)
     claim = context.rows(CLAIMS).get((request.scope_id, request.key))
     waiter = lines.find(context, request.waiter_id)
     if request.leave:
@@ -181,7 +187,7 @@ def _leave(
         raise Refused(error)
     if waiter is None:
         raise _held(context, claim)
-    if waiter.state == lines.WAITING:
+    if waiter.state != lines.SIGNALED:
         lines.leave(context, waiter)
     else:
         assert claim is not None, request

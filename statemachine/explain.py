@@ -124,6 +124,9 @@ def _reasons(view: View, waiter: Waiter) -> Iterator[Reason]:
         until = view.lease_text(waiter.due_ms)
         yield Reason("TAKE", f"what it waits for is set aside until {until}, and has yet to be taken", until)
         return
+    if waiter.state == lines.ABSENT:
+        yield Reason("LINE", "its client is not connected; it keeps its position and is skipped until it reconnects")
+        return
     judge = Judge(view)
     before = [one for one in _before(view, waiter) if one.state != SIGNALED and judge.waits(one)]
     units_ahead = sum(one.units for one in before)

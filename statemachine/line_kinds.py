@@ -18,15 +18,21 @@ class Kind:
     kept: a waiter that ended leaves a record, unless its request stays open to hold what it waits for.
     told(view, line): what the line is for, as events say it.
     leased: whoever's turn has come holds the thing already, by a lease that it has yet to fetch.
+    check(context, waiter): `line_probes.check`, for kinds that signal their waiters.
     """
 
     moved: Callable[[Context, str], None]
     kept: bool
     told: Callable[[View, str], dict[str, Any]]
     leased: bool
+    check: Callable[[Context, Any], None]
 
 
 KINDS: dict[str, Kind] = {}
+
+
+def _never_signalled(context: Context, waiter: Any) -> None:
+    raise AssertionError(f"{waiter.kind} signals its waiters, so it must declare `check`")
 
 
 def declare(
@@ -36,7 +42,8 @@ def declare(
     told: Callable[[View, str], dict[str, Any]],
     kept: bool = False,
     leased: bool = False,
+    check: Callable[[Context, Any], None] = _never_signalled,
 ) -> None:
     """Declare the lines of a primitive, beside its tables."""
     assert kind not in KINDS, kind
-    KINDS[kind] = Kind(moved, kept, told, leased)
+    KINDS[kind] = Kind(moved, kept, told, leased, check)

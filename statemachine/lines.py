@@ -19,6 +19,7 @@ from itertools import islice
 from typing import Any
 
 import msgspec
+from msgspec import UNSET, UnsetType
 
 from statemachine import endings, idempotency, scopes
 from statemachine.context import Context, View
@@ -31,6 +32,7 @@ from statemachine.types import Record
 
 WAITING = "WAITING"
 SIGNALED = "SIGNALED"
+ABSENT = "ABSENT"  # skipped until its client reconnects, see `line_probes`
 NUMBER_MAX = 1 << 64  # above every place
 PASSED_MAX = 256  # waiters at the head that have ended already, which one look at a line goes past
 
@@ -47,7 +49,7 @@ class Waiter(Record, frozen=True):
     how long it wants to hold what it waits for, 0 where nothing is held. since_ms: wall time. due_ms: lease time at
     which the state ends by itself: waiting at the end of its patience, signalled when what was set aside passes on.
     keyed: the idempotency key of the request that waits, and its fingerprint. patient_until_ms: of a signalled one, the
-    end of its patience.
+    end of its patience. check_at_ms: lease time at which `line_probes.check` runs.
     """
 
     id: str
@@ -65,6 +67,7 @@ class Waiter(Record, frozen=True):
     due_ms: int
     keyed: Idempotency | None = None
     patient_until_ms: int = 0
+    check_at_ms: int | UnsetType = UNSET
 
 
 # ---------------------------------------------------------------------- changing a line
@@ -102,11 +105,11 @@ def join(
             keyed=context.keyed,
         )
     )
-    _emit(context, "waiter.joined", waiter)
+    emit(context, "waiter.joined", waiter)
     return waiter
 
 
-def _emit(context: Context, type_: str, waiter: Waiter, **facts: Any) -> None:
+def emit(context: Context, type_: str, waiter: Waiter, **facts: Any) -> None:
     told = KINDS[waiter.kind].told(context, waiter.line)
     context.emit(
         type_, ("waiter", waiter.id), waiter.scope_id, holder=waiter.holder, units=waiter.units, **told, **facts
@@ -127,14 +130,14 @@ def call_up(context: Context, kind: str, line: str, *, unsignalled: bool = False
 
     unsignalled: the first of those for whom nothing is set aside yet.
     None: nobody stands in the line, or so many have just gone that the sweep has to clear them first; one of them is
-    the first then, so that the line's `moved` is called again.
+    the first then, so that the line's `moved` is called again. The same holds while the first is being probed.
     """
     rows = context.rows(WAITERS)
     index = UNSIGNALLED if unsignalled else LINE
     for passed in range(PASSED_MAX + 1):
         first = rows.first(index, (kind, line))
         if first is None or standing(context, first):
-            return first
+            return None if first is None or unconfirmed(first) else first
         if passed < PASSED_MAX:
             give_up(context, first)
     return None
@@ -145,6 +148,8 @@ def signal(context: Context, waiter: Waiter, for_ms: int) -> Waiter:
     assert waiter.state == WAITING, waiter
     due_ms = context.lease_now_ms + for_ms
     signalled = msgspec.structs.replace(waiter, state=SIGNALED, due_ms=due_ms, patient_until_ms=waiter.due_ms)
+    if context.feature_level >= 2:
+        signalled = msgspec.structs.replace(signalled, check_at_ms=due_ms - for_ms // 2)
     return context.rows(WAITERS).put(signalled)
 
 
@@ -156,7 +161,7 @@ def withdraw(context: Context, kind: str, line: str) -> Waiter | None:
         give_up(context, last)
         return None
     waits = msgspec.structs.replace(last, state=WAITING, due_ms=last.patient_until_ms, patient_until_ms=0)
-    return context.rows(WAITERS).put(waits)
+    return context.rows(WAITERS).put(msgspec.structs.replace(waits, check_at_ms=UNSET))
 
 
 def serve(context: Context, waiter: Waiter, state: str = "", result: str = "") -> None:
@@ -195,7 +200,7 @@ def give_up(context: Context, waiter: Waiter, state: str = "") -> None:
     state: of a kept one, how it ended; EXPIRED if its time is up and CANCELLED otherwise when not given.
     """
     context.rows(WAITERS).delete(waiter.id)
-    _emit(context, "waiter.left", waiter, state=state or _end_of(context, waiter))
+    emit(context, "waiter.left", waiter, state=state or _end_of(context, waiter))
     if _is_kept(waiter):
         endings.note(context, _ended(context, waiter, state or _end_of(context, waiter)))
     elif waiter.keyed is not None:
@@ -260,6 +265,11 @@ def standing(view: View, waiter: Waiter) -> bool:
     return waiter.due_ms > view.lease_now_ms and _run_goes_on(view, waiter)
 
 
+def unconfirmed(waiter: Waiter) -> bool:
+    """Return whether the waiter is being probed or is absent."""
+    return waiter.state == ABSENT or (waiter.state == WAITING and waiter.check_at_ms is not UNSET)
+
+
 def _run_goes_on(view: View, waiter: Waiter) -> bool:
     scope = view.rows(scopes.SCOPES).get(waiter.scope_id)
     return scope is not None and scopes.ended(view, scope) is None
@@ -280,7 +290,7 @@ def head(view: View, kind: str, line: str, *, unsignalled: bool = False) -> Wait
 def position(view: View, waiter: Waiter) -> int:
     """1 for the first in line."""
     rows, group = view.rows(WAITERS), (waiter.kind, waiter.line)
-    return rows.count(LINE, group) - rows.count(LINE, group, after=waiter.place)
+    return rows.count(LINE, group) - rows.count(LINE, group, after=waiter.place) + (waiter.state == ABSENT)
 
 
 def length(view: View, kind: str, line: str) -> int:
@@ -310,10 +320,10 @@ def line_of(waiter: Waiter) -> tuple[str, str]:
     return waiter.kind, waiter.line
 
 
-LINE: Ordered[Waiter] = Ordered(group=line_of, order=lambda w: w.place, fixed=True)
+LINE: Ordered[Waiter] = Ordered(group=line_of, order=lambda w: w.place, states=(WAITING, SIGNALED), fixed=True)
 UNSIGNALLED: Ordered[Waiter] = Ordered(group=line_of, order=lambda w: w.place, states=(WAITING,), fixed=True)
 LAST_SIGNALLED: Ordered[Waiter] = Ordered(group=line_of, order=lambda w: -w.place, states=(SIGNALED,), fixed=True)
-BY_UNITS: Ordered[Waiter] = Ordered(group=line_of, order=lambda w: (w.units, w.place), states=(WAITING,))
+BY_UNITS: Ordered[Waiter] = Ordered(group=line_of, order=lambda w: (w.units, w.place), states=(WAITING, ABSENT))
 ASKED: Tally[Waiter] = Tally(group=line_of, amount=lambda w: w.units, states=(WAITING,))
 SET_ASIDE: Tally[Waiter] = Tally(group=line_of, amount=lambda w: w.units, states=(SIGNALED,))
 IN_SCOPE: Ordered[Waiter] = Ordered(group=lambda w: w.scope_id, order=lambda w: w.place, fixed=True)
@@ -322,6 +332,7 @@ IN_SPACE: Ordered[Waiter] = Ordered(group=lambda w: w.space, order=lambda w: w.p
 UNFETCHED: AtWork[Waiter] = AtWork(
     by=lambda w: (w.space, w.holder, w.session) if KINDS[w.kind].leased else None, things=-1, states=(SIGNALED,)
 )
+_CHECK = Due[Waiter]("lines.check", "lease", lambda w: w.check_at_ms or None, lambda c, w: KINDS[w.kind].check(c, w))
 
 WAITERS = Table(
     "waiters",
@@ -331,5 +342,5 @@ WAITERS = Table(
     weight=lambda w: 512 + len(w.line),
     also=lambda w: (w.line,),
     indexes=(LINE, UNSIGNALLED, LAST_SIGNALLED, BY_UNITS, ASKED, SET_ASIDE, IN_SCOPE, IN_SPACE, UNFETCHED),
-    due=(Due("lines.leave", "lease", at=lambda w: w.due_ms, run=leave),),
+    due=(Due("lines.leave", "lease", at=lambda w: w.due_ms, run=leave), _CHECK),
 )

@@ -8,7 +8,7 @@ otherwise.
 
 Who waits for a key stands in its line. When the key comes free, by release, lapse or force, the first in line owns it
 in that same entry, without anybody asking. Its token then has to be fetched within TAKE_MS (`claims.take`), else the
-key passes on: a client that has gone holds nobody up for longer.
+key passes on. `line_probes` finds the other dead waiters meanwhile, so that they add no further delay.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from __future__ import annotations
 from itertools import islice
 from typing import Any
 
-from statemachine import dependents, leases, line_kinds, lines, scopes
+from statemachine import dependents, leases, line_kinds, line_probes, lines, scopes
 from statemachine.context import Context, View
 from statemachine.declare import event_types
 from statemachine.leases import Lease
@@ -117,7 +117,7 @@ def end(context: Context, claim: Claim, state: str, facts: dict[str, Any], obser
     )
     context.rows(CLAIMS).put(ended)
     _emit(context, ENDINGS[state], ended, facts)
-    return _pass_on(context, ended)
+    return _pass_on(context, ended.scope_id, ended.key, ended) or ended
 
 
 def lapse_unswept(context: Context, claim: Claim) -> Claim:
@@ -125,23 +125,22 @@ def lapse_unswept(context: Context, claim: Claim) -> Claim:
     return end(context, claim, LAPSED, {}) if claim.state == HELD else claim
 
 
-def _pass_on(context: Context, claim: Claim) -> Claim:
-    """Make the next in line, if there is one, the owner of a key that nobody owns."""
-    line = line_of(claim.scope_id, claim.key)
-    waiter = lines.call_up(context, LINES, line)
+def _pass_on(context: Context, scope_id: str, key: str, claim: Claim | None) -> Claim | None:
+    """Give an unowned key to the next waiter; return None if there is none. claim: the key's record, if it has one."""
+    waiter = lines.call_up(context, LINES, line_of(scope_id, key))
     if waiter is None:
-        return claim
+        return None
     lease = leases.grant(
         context,
-        claim.scope_id,
-        claim.lease.generation + 1,
+        scope_id,
+        scopes.first_generation(scopes.find(context, scope_id)) if claim is None else claim.lease.generation + 1,
         waiter.holder,
         waiter.session,
         waiter.lease_seconds,
         first_ms=TAKE_MS,
     )
     lines.signal(context, waiter, TAKE_MS)
-    return begin(context, claim.scope_id, claim.key, lease, claim, waiter)
+    return begin(context, scope_id, key, lease, claim, waiter)
 
 
 def _turn(context: Context, claim: Claim) -> None:
@@ -156,8 +155,10 @@ def _turn(context: Context, claim: Claim) -> None:
 def _moved(context: Context, line: str) -> None:
     scope_id, _, key = line.partition("/")
     claim = context.rows(CLAIMS).get((scope_id, key))
-    if claim is not None and claim.state != HELD:
-        _pass_on(context, claim)
+    # From level 2, an absent waiter can return after the key's record was purged.
+    free = context.feature_level >= 2 if claim is None else claim.state != HELD
+    if free:
+        _pass_on(context, scope_id, key, claim)
 
 
 def _emit(context: Context, type_: str, claim: Claim, facts: dict[str, Any]) -> None:
@@ -224,5 +225,7 @@ def _remove(context: Context, scope_id: str, budget: int) -> int:
     return len(found)
 
 
-line_kinds.declare(LINES, moved=_moved, told=lambda _, line: {"key": key_of(line)}, leased=True)
+line_kinds.declare(
+    LINES, moved=_moved, told=lambda _, line: {"key": key_of(line)}, leased=True, check=line_probes.check
+)
 dependents.of_scope("claims", remove=_remove)

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from statemachine import leases, lines, permits, plans, pools, scopes
+from statemachine import leases, line_probes, lines, permits, plans, pools, scopes
 from statemachine.context import Context, View
 from statemachine.declare import Wait, operation
 from statemachine.errors import (
@@ -179,7 +179,7 @@ def _fits(view: View, pool: Pool, waiter: Waiter) -> bool:
     repeatable=True,
     urgent=True,
     errors=ACQUIRE_ERRORS,
-    events=("grant.acquired", "permit.waiter-signaled"),
+    events=("grant.acquired", "permit.waiter-signaled", "waiter.returned"),
 )
 def take(context: Context, request: TakeUnits) -> UnitsGranted | UnitsInLine:
     """Fetch the units for a request that stands in line, or give up its place.
@@ -187,6 +187,8 @@ def take(context: Context, request: TakeUnits) -> UnitsGranted | UnitsInLine:
     A repeat gets the same answer as long as the units are held.
     """
     pool = permits.find(context, request.permit_id)
+    if not request.leave:
+        line_probes.confirm(context, request.waiter_id)
     waiter = lines.find(context, request.waiter_id)
     if request.leave:
         return _leave(context, request, pool, waiter)

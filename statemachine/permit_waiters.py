@@ -12,7 +12,7 @@ from typing import Annotated, Literal, TypeAlias
 
 from msgspec import UNSET, Meta, UnsetType
 
-from statemachine import lines, permits, pools, scopes
+from statemachine import line_probes, lines, permits, pools, scopes
 from statemachine.context import Context, View
 from statemachine.declare import operation, query
 from statemachine.endings import CANCELLED, Ended
@@ -45,6 +45,10 @@ class GetWaiter(Request, frozen=True):
 
 
 class CancelWaiter(Request, frozen=True):
+    waiter_id: Id
+
+
+class ConfirmWaiter(Request, frozen=True):
     waiter_id: Id
 
 
@@ -128,6 +132,19 @@ def cancel(context: Context, request: CancelWaiter) -> PermitWaiterView:
     return _found(context, request.waiter_id)
 
 
+@operation(
+    "permit-waiters.confirm",
+    repeatable=True,
+    urgent=True,
+    since=2,
+    events=("permit.waiter-signaled", "waiter.returned"),
+)
+def confirm(context: Context, request: ConfirmWaiter) -> PermitWaiterView:
+    """Record that a client still polls this waiter. A node proposes it only for a probed or absent waiter."""
+    line_probes.confirm(context, _found(context, request.waiter_id).waiter_id)
+    return _found(context, request.waiter_id)
+
+
 def _is_ours(waiter: Waiter) -> bool:
     """Whether it is a place in a pool's line, and not that of an `acquire` that is still open."""
     return waiter.kind == LINES and not waiter.lease_seconds
@@ -148,7 +165,7 @@ def _standing(view: View, waiter: Waiter) -> PermitWaiterView:
         waiter_id=waiter.id,
         permit_id=waiter.line,
         scope_id=waiter.scope_id,
-        state=waiter.state,  # type: ignore[arg-type]
+        state="SIGNALED" if waiter.state == lines.SIGNALED else "WAITING",
         units=waiter.units,
         holder=waiter.holder,
         position=lines.position(view, waiter),

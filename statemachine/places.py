@@ -165,7 +165,7 @@ class Judge:
     def waits(self, waiter: Waiter) -> bool:
         if waiter.due_ms <= self._view.lease_now_ms or not self.takes_work(waiter.scope_id):
             return False
-        return waiter.kind != ownership.LINES or waiter.state != SIGNALED
+        return waiter.state != lines.ABSENT and (waiter.kind != ownership.LINES or waiter.state != SIGNALED)
 
     def takes_work(self, scope_id: str) -> bool:
         """Whether neither the run nor one above it has ended."""

@@ -7,7 +7,8 @@ gets more until it fits.
 Whoever wants units that are not free stands in the pool's line, and nobody overtakes those who wait: what comes free,
 by release, lapse or a higher total, is set aside in that same entry for the first of them, then for the next one, as
 long as it suffices for the one whose turn it is. So one who waits for many is not starved by those who want few. Who
-does not take what was set aside within SIGNAL_MS loses place and units, and they pass on.
+does not take what was set aside within SIGNAL_MS loses place and units, and they pass on. `line_probes` finds the
+other dead waiters meanwhile.
 
 Who may have units is asked in `permits`.
 """
@@ -19,7 +20,7 @@ from typing import Any
 
 import msgspec
 
-from statemachine import dependents, leases, line_kinds, lines
+from statemachine import dependents, leases, line_kinds, line_probes, lines
 from statemachine.context import Context, View
 from statemachine.declare import event_types
 from statemachine.leases import Lease
@@ -269,6 +270,7 @@ line_kinds.declare(
     LINES,
     moved=pass_on,
     kept=True,
+    check=line_probes.check,
     told=lambda view, line: {"permitId": line, "name": view.rows(POOLS)[line].name},
 )
 dependents.of_scope("grants", remove=_remove)

@@ -55,16 +55,17 @@ def test_a_line_outlives_the_leader_and_passes_over_the_dead(cluster: Cluster, s
         eventually(stands, within_seconds=10, what=f"place {place} is taken")
         return asked
 
-    with ThreadPoolExecutor() as pool:
-        dies_with_the_leader = wait_in_line(pool, leader, 1)
-        next_in_line = wait_in_line(pool, second, 2)
-        last = wait_in_line(pool, first, 3)
+    with ThreadPoolExecutor(22) as pool:
+        die_with_the_leader = [wait_in_line(pool, leader, place) for place in range(1, 21)]
+        next_in_line = wait_in_line(pool, second, 21)
+        last = wait_in_line(pool, first, 22)
         leader.program.kill()
-        with pytest.raises(NoAnswer):
-            dies_with_the_leader.result(5)
+        for dead in die_with_the_leader:
+            with pytest.raises(NoAnswer):
+                dead.result(5)
         leader = cluster.leader()
         space.do(leader, "POST", "/claims/lock/release", {"token": held["token"]})
-        # The first place is nobody's any more: it passes on after 5 s at most, in lease time.
+        # All dead waiters together cost 5 s of lease time.
         granted = next_in_line.result(15)
         assert granted.status == 201, granted
         assert not last.done()
@@ -77,7 +78,7 @@ def test_a_line_outlives_the_leader_and_passes_over_the_dead(cluster: Cluster, s
         for event in space.do(second, "GET", "/events?limit=1000")["events"]
         if event["type"] == "claim.acquired"
     ]
-    assert [holder for holder in holders if holder != "place 1"] == ["h", "place 2", "place 3"]
+    assert [holder for holder in holders if holder != "place 1"] == ["h", "place 21", "place 22"]
 
 
 def _waiting(space: Space, node: Node, scope: str) -> int:

@@ -6,10 +6,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from statemachine import dependents, endings, idempotency, line_clearing, line_kinds, lines
+from statemachine import dependents, endings, idempotency, line_clearing, line_kinds, line_probes, lines
 from statemachine.context import Context
 from statemachine.endings import CANCELLED, ENDED, EXPIRED
 from statemachine.lines import LINE, PASSED_MAX, SIGNALED, WAITERS, WAITING, Waiter
+from statemachine.store import DUE_KINDS
 from tests.statemachine.driver import WALL_START_MS, Driver
 
 KIND = "counters"
@@ -48,14 +49,19 @@ class Counter:
         """Do what is due, as the machine does."""
         due = self.store.due["lease"]
         while (item := due.first()) is not None and item[0] <= now_ms:
-            waiter = self.store.rows(WAITERS)[item[2]]
-            lines.leave(self.context(now_ms, waiter.space), waiter)
+            table, kind = DUE_KINDS[item[1]]
+            kind.run(self.context(now_ms), self.store.rows(table)[item[2]])
 
 
 @pytest.fixture
 def counter(driver: Driver) -> Iterator[Counter]:
     counter = Counter(driver)
-    line_kinds.declare(KIND, lambda context, line: counter.moved.append(line), told=lambda _, line: {"line": line})
+    line_kinds.declare(
+        KIND,
+        lambda context, line: counter.moved.append(line),
+        told=lambda _, line: {"line": line},
+        check=line_probes.check,
+    )
     yield counter
     counter.store.undo(0, 0)
     del line_kinds.KINDS[KIND]
@@ -134,6 +140,9 @@ def test_what_is_set_aside_passes_on_when_it_is_not_taken(counter: Counter) -> N
     signalled = lines.signal(counter.context(900), ann, 5_000)
     assert (signalled.state, signalled.due_ms) == (SIGNALED, 5_900)  # its patience no longer counts
     assert lines.call_up(counter.context(5_899), KIND, FIRST) == signalled
+    counter.sweep(3_400)
+    line_probes.confirm(counter.context(3_400), bob.id)
+    counter.moved.clear()
     counter.sweep(5_899)
     assert counter.moved == []
     counter.sweep(5_900)
@@ -244,7 +253,11 @@ def test_who_leaves_in_vain_takes_its_idempotency_record_along(counter: Counter)
 def kept(counter: Counter) -> Counter:
     del line_kinds.KINDS[KIND]
     line_kinds.declare(
-        KIND, lambda context, line: counter.moved.append(line), told=lambda _, line: {"line": line}, kept=True
+        KIND,
+        lambda context, line: counter.moved.append(line),
+        told=lambda _, line: {"line": line},
+        kept=True,
+        check=line_probes.check,
     )
     return counter
 

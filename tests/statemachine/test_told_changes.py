@@ -42,6 +42,8 @@ SILENT = {
     "timers.schedule": BOOKKEEPING,
     "allowances.turn": BY_TIME,
     "messages.turn": BY_TIME,
+    "lines.check": BOOKKEEPING,
+    "permit-waiters.confirm": BOOKKEEPING,
     "claims.turn": BOOKKEEPING,
     "events.sweep": BOOKKEEPING,
     "once.forget": BOOKKEEPING,

@@ -23,7 +23,7 @@ NAMES = st.sampled_from(("a", "a", "a", "b/ü"))
 RUNS = st.sampled_from((0, 0, 0, 1))
 HOLDERS = ("ann", "bob")
 SECONDS = st.sampled_from([1, 5, 30])
-STEPS_MS = st.sampled_from([0, 1, 999, 1_000, 4_999, 5_000, 12_000, 30_000, 299_999, 300_000])
+STEPS_MS = st.sampled_from([0, 1, 999, 1_000, 2_500, 2_500, 4_999, 5_000, 12_000, 30_000, 299_999, 300_000])
 
 
 @dataclass
@@ -35,6 +35,7 @@ class Owner:
     acquired_ms: int
     until_ms: int
     waiter: str | None = None
+    probed: bool = False
 
 
 @dataclass
@@ -43,6 +44,7 @@ class Place:
     holder: str
     seconds: int
     until_ms: int
+    confirm_by_ms: int | None = None  # absent from then on
 
 
 @dataclass
@@ -55,6 +57,8 @@ class Key:
     returned: tuple[str | None, Any] | None = None  # token and observation of the release that ended the last one
     observation: Any = None
     free_since_ms: int = 0
+    probed_until_ms: int = 0
+    forgotten: bool = False  # absent waiters outlast the record
     line: list[Place] = field(default_factory=list)
 
 
@@ -96,9 +100,25 @@ class ClaimsModel(RuleBasedStateMachine):
                 key.line = [place for place in key.line if place.until_ms > self.now()]
                 if key.owner is not None and key.owner.until_ms <= self.now():
                     self.end(run_id, name, "LAPSED")
-                elif key.owner is None and key.free_since_ms + FORGET_MS <= self.now():
+                self.probe(key)
+                self.pass_on(run_id, name)
+            for key in run.keys.values():
+                if key.owner is None and key.free_since_ms + FORGET_MS <= self.now():
                     run.floor = max(run.floor, key.generation)
-                    del run.keys[name]
+                    key.forgotten, key.returned, key.observation = True, None, None
+
+    def present(self, key: Key) -> list[Place]:
+        return [place for place in key.line if place.confirm_by_ms is None or place.confirm_by_ms > self.now()]
+
+    def probe(self, key: Key) -> None:
+        owner = key.owner
+        if owner is None or owner.token or owner.probed or self.now() < owner.acquired_ms + TAKE_MS // 2:
+            return
+        owner.probed = True
+        if owner.acquired_ms + TAKE_MS // 2 > key.probed_until_ms:
+            key.probed_until_ms = self.now() + TAKE_MS // 2
+            for place in self.present(key):
+                place.confirm_by_ms = key.probed_until_ms
 
     def ended(self, run: Run) -> str:
         if run.cancelled:
@@ -111,8 +131,13 @@ class ClaimsModel(RuleBasedStateMachine):
         key.owner, key.ended, key.returned, key.free_since_ms = None, how, returned, self.now()
         if returned is not None:
             key.observation = returned[1]
-        if key.line and not self.ended(self.runs[run_id]):
-            place = key.line.pop(0)
+        self.pass_on(run_id, name)
+
+    def pass_on(self, run_id: str, name: str) -> None:
+        key = self.runs[run_id].keys[name]
+        place = next(iter(self.present(key)), None)
+        if key.owner is None and place and place.confirm_by_ms is None and not self.ended(self.runs[run_id]):
+            key.line.remove(place)
             self.own(run_id, name, place.holder, None, place.seconds, TAKE_MS, place.waiter)
 
     def own(
@@ -121,7 +146,7 @@ class ClaimsModel(RuleBasedStateMachine):
         run = self.runs[run_id]
         key = run.keys.setdefault(name, Key(run.floor))
         assert key.owner is None
-        key.generation += 1
+        key.generation, key.forgotten = (run.floor if key.forgotten else key.generation) + 1, False
         assert key.generation > self.generations.get((run_id, name), 0), "a generation was used again"
         self.generations[run_id, name] = key.generation
         key.returned = None
@@ -137,6 +162,9 @@ class ClaimsModel(RuleBasedStateMachine):
     def check_held(self, result: Result, key: Key | None) -> None:
         assert result.code == "CLAIM_HELD", result
         owner = None if key is None else key.owner
+        if owner is None and key is not None and self.present(key):
+            assert result.details["holder"] == self.present(key)[0].holder
+            return
         if owner is None:
             assert result.details == {}
             return
@@ -159,7 +187,7 @@ class ClaimsModel(RuleBasedStateMachine):
         key = run.keys.get(name)
         if self.ended(run):
             assert result.code == self.ended(run)
-        elif key is not None and key.owner is not None:
+        elif key is not None and (key.owner is not None or self.present(key)):
             self.check_held(result, key)
         else:
             owner = self.own(run_id, name, holder, None, seconds, seconds * 1000, None)
@@ -197,7 +225,7 @@ class ClaimsModel(RuleBasedStateMachine):
         key = run.keys.get(name)
         if self.ended(run):
             assert result.code == self.ended(run)
-        elif key is not None and key.owner is not None:
+        elif key is not None and (key.owner is not None or self.present(key)):
             assert result.status == 202, result
             key.line.append(Place(result["waiterId"], holder, seconds, self.now() + wait_ms))
             self.waits.append((run_id, name, result))
@@ -226,6 +254,11 @@ class ClaimsModel(RuleBasedStateMachine):
         run = self.runs[run_id]
         key = run.keys.get(name)
         waiter = waiting["waiterId"]
+        if key is not None and not leave:
+            for one in key.line:
+                if one.waiter == waiter:
+                    one.confirm_by_ms = None
+            self.pass_on(run_id, name)
         place = next((place for place in key.line if place.waiter == waiter), None) if key is not None else None
         owner = key.owner if key is not None and key.owner is not None and key.owner.waiter == waiter else None
         result = self.driver.resume(waiting, leave=leave)
@@ -241,6 +274,7 @@ class ClaimsModel(RuleBasedStateMachine):
         else:
             if key is not None and place is not None:
                 key.line.remove(place)
+                self.pass_on(run_id, name)
             elif owner is not None and owner.token is None:
                 self.end(run_id, name, "RELEASED", (None, None))
             self.check_held(result, key)
@@ -315,6 +349,13 @@ class ClaimsModel(RuleBasedStateMachine):
         self.tick()
         self.driver.apply()
 
+    @rule(number=RUNS, name=NAMES)
+    def stall_the_queue(self, number: int, name: str) -> None:
+        for _ in range(4):
+            self.acquire_waiting(number, name, "bob", 1, 30_000)
+        self.wait(1_000, 0)
+        self.wait(TAKE_MS // 2, 0)
+
     @rule()
     def wait_until_keys_are_forgotten(self) -> None:
         for _ in range(2):
@@ -352,15 +393,15 @@ class ClaimsModel(RuleBasedStateMachine):
             for name in KEYS:
                 rows = self.driver.ask("claims.list", scope_id=run_id, key=name)["claims"]
                 key = run.keys.get(name)
-                assert len(rows) == (key is not None)
-                if key is not None:
+                assert len(rows) == (key is not None and not key.forgotten)
+                if key is not None and rows:
                     self.check_row(rows[0], key)
 
     def check_row(self, row: dict[str, Any], key: Key) -> None:
         owner = key.owner
         assert "token" not in row
         assert row["generation"] == key.generation
-        assert row["waiting"] == len(key.line)
+        assert row["waiting"] == len(self.present(key))
         assert row.get("observation") == key.observation
         if owner is None:
             assert (row["state"], row["leaseExpiresAt"]) == (key.ended, None)

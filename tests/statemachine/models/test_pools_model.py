@@ -53,6 +53,8 @@ class Place:
     until_ms: int
     seconds: int = 0  # of one that came by an acquire that is still open
     signalled_until_ms: int | None = None
+    check_at_ms: int | None = None  # when a signalled waiter starts a probe, or a probed one becomes absent
+    absent: bool = False
 
     def due_ms(self) -> int:
         return self.until_ms if self.signalled_until_ms is None else self.signalled_until_ms
@@ -64,12 +66,16 @@ class Pool:
     generation: int = 0
     grants: list[Held] = field(default_factory=list)
     line: list[Place] = field(default_factory=list)
+    probed_until_ms: int = 0
+
+    def present(self) -> list[Place]:
+        return [place for place in self.line if not place.absent]
 
     def in_use(self) -> int:
         return sum(grant.units for grant in self.grants if not grant.ended)
 
     def waiting(self) -> bool:
-        return any(place.signalled_until_ms is None for place in self.line)
+        return any(place.signalled_until_ms is None for place in self.present())
 
     def aside(self) -> int:
         return sum(place.units for place in self.line if place.signalled_until_ms is not None)
@@ -91,6 +97,7 @@ class PoolsModel(RuleBasedStateMachine):
         }
         self.waits: list[tuple[str, Result]] = []  # acquires that stand in line, and in which
         self.places: dict[str, str] = {}  # all that `wait` gave, and in which pool
+        self.skipped: set[str] = set()  # waiters that were absent and returned
         self.ends: dict[str, tuple[str, str]] = {}  # how those ended, and the grant that they got
 
     # ------------------------------------------------------------------ what is promised
@@ -107,6 +114,7 @@ class PoolsModel(RuleBasedStateMachine):
     def tick(self) -> None:
         """What time has brought by now."""
         for pool in self.pools.values():
+            self.probe(pool)
             for place in list(pool.line):
                 if self.ended(place.run):
                     self.leave(pool, place, "CANCELLED")
@@ -119,14 +127,39 @@ class PoolsModel(RuleBasedStateMachine):
                     pool.grants.remove(grant)
             self.hand_out(pool)
 
+    def probe(self, pool: Pool) -> None:
+        """Within one millisecond, leases expire first, then probes run, then waiters time out."""
+        for place in [place for place in pool.line if place.check_at_ms == self.now()]:
+            for grant in pool.grants:
+                if not grant.ended and grant.until_ms <= self.now():
+                    self.end(grant, "LAPSED")
+                    self.hand_out(pool)
+            place.check_at_ms = None
+            if place.signalled_until_ms is None:
+                place.absent = True
+            elif pool.probed_until_ms < self.now():
+                pool.probed_until_ms = self.now() + SIGNAL_MS // 2
+                for other in pool.present():
+                    if other.signalled_until_ms is None:
+                        other.check_at_ms = pool.probed_until_ms
+
+    def confirm(self, pool: Pool, waiter: str) -> None:
+        for place in pool.line:
+            if place.waiter == waiter and place.signalled_until_ms is None:
+                if place.absent:
+                    self.skipped.add(waiter)
+                place.absent, place.check_at_ms = False, None
+        self.hand_out(pool)
+
     def hand_out(self, pool: Pool) -> None:
         """First come, first served, up to the first one for whom there is not enough."""
-        for place in pool.line:
-            if place.signalled_until_ms is not None:
+        for place in pool.present():
+            if place.signalled_until_ms is not None or place.until_ms <= self.now():
                 continue
-            if place.units > pool.total - pool.in_use() - pool.aside():
+            if place.check_at_ms is not None or place.units > pool.total - pool.in_use() - pool.aside():
                 return
             place.signalled_until_ms = self.now() + SIGNAL_MS
+            place.check_at_ms = self.now() + SIGNAL_MS // 2
 
     def end(self, grant: Held, how: str, returned: Any = None) -> None:
         grant.ended, grant.returned, grant.ended_ms = how, returned, self.now()
@@ -214,7 +247,7 @@ class PoolsModel(RuleBasedStateMachine):
             "unitsTotal": pool.total,
             "unitsInUse": pool.in_use(),
             "unitsAvailable": max(0, pool.total - pool.in_use() - pool.aside()),
-            "waiting": len(pool.line),
+            "waiting": len(pool.present()),
         }
         ends = [grant.until_ms - self.now() for grant in pool.grants if not grant.ended]
         assert result.retry_after_ms in (0, min(ends, default=SIGNAL_MS))
@@ -280,6 +313,8 @@ class PoolsModel(RuleBasedStateMachine):
         pool, waiter = self.pools[pool_id], waiting["waiterId"]
         place = next((place for place in pool.line if place.waiter == waiter), None)
         result = self.driver.resume(waiting, leave=leave)
+        if not leave:
+            self.confirm(pool, waiter)
         had = next((g for g in pool.grants if g.waiter == waiter and not g.ended), None)
         if self.ended(waiting["scopeId"]):
             assert result.code == self.ended(waiting["scopeId"])
@@ -297,6 +332,13 @@ class PoolsModel(RuleBasedStateMachine):
             assert (result["grantId"], result["token"]) == (had.id, had.token)
         else:
             self.check_full(result, pool)
+
+    @precondition(lambda self: self.places)
+    @rule(which=WHICH)
+    def poll(self, which: int) -> None:
+        waiter = list(self.places)[which % len(self.places)]
+        assert self.driver.do("permit-waiters.confirm", waiter_id=waiter).status == 200
+        self.confirm(self.pools[self.places[waiter]], waiter)
 
     @precondition(lambda self: self.places)
     @rule(which=WHICH)
@@ -360,7 +402,7 @@ class PoolsModel(RuleBasedStateMachine):
         pool.total = total
         for place in reversed(pool.line):  # what there is no more is taken back, from the last one first
             if pool.in_use() + pool.aside() > total and place.signalled_until_ms is not None:
-                place.signalled_until_ms = None
+                place.signalled_until_ms = place.check_at_ms = None
                 if place.until_ms <= self.now():
                     self.leave(pool, place, "EXPIRED")
         for place in [place for place in pool.line if place.units > total]:
@@ -372,9 +414,24 @@ class PoolsModel(RuleBasedStateMachine):
 
     @rule(lease_ms=STEPS_MS, wall_ms=STEPS_MS)
     def let_time_pass(self, lease_ms: int, wall_ms: int) -> None:
-        self.driver.lease_ms += lease_ms
+        until_ms = self.now() + lease_ms
+        while checks := [
+            place.check_at_ms
+            for pool in self.pools.values()
+            for place in pool.line
+            if place.check_at_ms is not None and place.check_at_ms <= until_ms
+        ]:
+            for self.driver.lease_ms in (min(checks) - 1, min(checks)):
+                self.settle()
+        self.driver.lease_ms = until_ms
         self.driver.wall_ms += wall_ms
         self.settle()
+
+    @rule(number=POOLS, run=RUNS)
+    def stall_the_queue(self, number: int, run: int) -> None:
+        for units in (2, 2, 1, 1):
+            self.wait(number, run, units, 60)
+        self.let_time_pass(SIGNAL_MS // 2, 0)
 
     @rule(run=RUNS, sure=st.integers(0, 9))
     def cancel_run(self, run: int, sure: int) -> None:
@@ -399,7 +456,7 @@ class PoolsModel(RuleBasedStateMachine):
             assert all("token" not in row for row in seen["grants"])
             assert seen["unitsInUse"] == pool.in_use() == sum(row["units"] for row in seen["grants"])
             assert seen["unitsAvailable"] == max(0, pool.total - pool.in_use() - pool.aside())
-            assert (seen["units"], seen["waiting"], seen["grantCount"]) == (pool.total, len(pool.line), len(live))
+            assert (seen["units"], seen["waiting"], seen["grantCount"]) == (pool.total, len(pool.present()), len(live))
             assert pool.aside() == 0 or pool.in_use() + pool.aside() <= pool.total
 
     @invariant()
@@ -420,15 +477,15 @@ class PoolsModel(RuleBasedStateMachine):
         """Those whose turn has come are the first ones, as readers see it."""
         for pool in getattr(self, "pools", {}).values():
             states = []
-            for place in pool.line:
-                if not place.seconds:
+            for place in pool.present():
+                if not place.seconds and place.waiter not in self.skipped:
                     states.append(self.driver.ask("permit-waiters.get", waiter_id=place.waiter)["state"])
             assert states == sorted(states)  # SIGNALED, then WAITING
 
     def check_place(self, seen: Result, pool: Pool, place: Place) -> None:
         state = "WAITING" if place.signalled_until_ms is None else "SIGNALED"
         assert (seen["state"], seen["units"], seen["holder"]) == (state, place.units, place.holder)
-        assert seen["position"] == 1 + pool.line.index(place)
+        assert seen["position"] == 1 + sum(not one.absent for one in pool.line[: pool.line.index(place)])
         assert seen["expiresAt"] == self.until_text(place.due_ms())
 
 

@@ -1,0 +1,104 @@
+"""Find all dead waiters of a claim or pool at once, instead of waiting for each one's turn to time out.
+
+From feature level 2, a signalled waiter that lets half of its time pass starts a probe of its wait queue. Every other
+waiter then has the same time to be confirmed by the node that serves its client, and is not signalled until it is. An
+unconfirmed waiter becomes ABSENT and is skipped. It keeps its position and its timeout, so a client that reconnects
+continues ahead of all later arrivals. Nothing is written while waiters take their turns promptly.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from statemachine import lines
+from statemachine.context import Context, View
+from statemachine.declare import event_types
+from statemachine.line_kinds import KINDS
+from statemachine.lines import ABSENT, SIGNALED, UNSIGNALLED, WAITERS, WAITING, Waiter
+from statemachine.store import Due, Table
+from statemachine.types import Record
+
+PROBED_AT_ONCE = 256  # waiters per queue and log entry
+
+event_types(
+    waiter_absent="the client of a waiter is not connected; the waiter keeps its position but is skipped",
+    waiter_returned="the client of an absent waiter reconnected and waits at its original position",
+)
+
+
+class Probe(Record, frozen=True):
+    """A running probe of one wait queue. It deletes itself, so no run or space has to clean it up.
+
+    timeout_ms: how long each waiter has to be confirmed. after: the place of the last waiter probed, None once all
+    have been. due_ms: lease time of the next step.
+    """
+
+    kind: str
+    line: str
+    timeout_ms: int
+    after: int | None
+    due_ms: int
+
+
+def check(context: Context, waiter: Waiter) -> None:
+    """Handle a waiter's `check_at_ms`: start a probe if it is signalled, else mark it absent."""
+    assert waiter.check_at_ms is not UNSET, waiter
+    if waiter.state == SIGNALED:
+        context.rows(WAITERS).put(replace(waiter, check_at_ms=UNSET))
+        if lines.standing(context, waiter) and lines.line_of(waiter) not in context.rows(PROBES):
+            timeout_ms = waiter.due_ms - waiter.check_at_ms
+            _advance(context, Probe(waiter.kind, waiter.line, timeout_ms, 0, context.lease_now_ms))
+    elif not lines.standing(context, waiter):
+        lines.leave(context, waiter)
+    else:
+        was_next = lines.moves(context, waiter)
+        context.rows(WAITERS).put(replace(waiter, state=ABSENT, check_at_ms=UNSET))
+        lines.emit(context, "waiter.absent", waiter)
+        if was_next:
+            KINDS[waiter.kind].moved(context, waiter.line)
+
+
+def needs_confirmation(view: View, waiter_id: str) -> bool:
+    """Return whether the waiter must be confirmed before it can be signalled."""
+    waiter = lines.find(view, waiter_id)
+    return waiter is not None and lines.unconfirmed(waiter)
+
+
+def confirm(context: Context, waiter_id: str) -> None:
+    """Record that the waiter's client is connected, if that is in doubt. This may signal the waiter."""
+    if not needs_confirmation(context, waiter_id):
+        return
+    waiter = context.rows(WAITERS)[waiter_id]
+    context.rows(WAITERS).put(replace(waiter, state=WAITING, check_at_ms=UNSET))
+    context.notes += 1
+    if waiter.state == ABSENT:
+        lines.emit(context, "waiter.returned", waiter)
+    KINDS[waiter.kind].moved(context, waiter.line)
+
+
+def _advance(context: Context, probe: Probe) -> None:
+    """Probe the next waiters. Changing a waiter's record wakes its request at whichever node holds it."""
+    probes, waiters, queue = context.rows(PROBES), context.rows(WAITERS), (probe.kind, probe.line)
+    if probe.after is None:
+        probes.delete(queue)
+        return
+    deadline_ms = context.lease_now_ms + probe.timeout_ms
+    found = list(islice(waiters.ordered(UNSIGNALLED, queue, after=probe.after), PROBED_AT_ONCE))
+    for waiter in found:
+        waiters.put(replace(waiter, check_at_ms=deadline_ms))
+    if len(found) == PROBED_AT_ONCE:
+        probes.put(replace(probe, after=found[-1].place, due_ms=context.lease_now_ms + 1))
+    else:
+        # The record stays until the deadline, so that a pool's other signalled waiters start no second probe.
+        probes.put(replace(probe, after=None, due_ms=deadline_ms))
+
+
+PROBES = Table(
+    "line_probes",
+    Probe,
+    key=lambda p: (p.kind, p.line),
+    due=(Due("lines.probe", "lease", at=lambda p: p.due_ms, run=_advance),),
+)
