@@ -18,6 +18,7 @@ from ops.docs.generated import NOTE
 from runstate import codes, config, errors, holds, signals, units
 from runstate.handles import (
     barriers,
+    bills,
     budgets,
     claims,
     clients,
@@ -49,7 +50,7 @@ SECTIONS: dict[str, Sequence[ModuleType]] = {
     "Claims": [claims],
     "Quotas": [quotas],
     "Pools": [pools],
-    "Budgets": [budgets, reservations],
+    "Budgets": [budgets, reservations, bills],
     "Mailboxes": [mailboxes, mailbox_settings, requirements],
     "Tasks": [tasks],
     "Deliveries": [deliveries],
@@ -65,7 +66,7 @@ SECTIONS: dict[str, Sequence[ModuleType]] = {
 }
 # Public between the files of the client, and of no use outside.
 INSIDE = {"Address", "AnyOf", "AsyncQueue", "Flag", "Held", "Hold", "OpenQueue", "RunEvents", "Settings", "WatchVerbs"}
-INSIDE |= {"Code", "Wanted", "Options.changed", "Queue.address", "Queue.task"}
+INSIDE |= {"Bill", "Code", "Wanted", "Options.changed", "Queue.address", "Queue.task"}
 CONSTRUCTED = {"AsyncRunstate"}  # by users; all else is given to them
 LINE = 100
 # Some functions have another name for users than for the files of the client.
