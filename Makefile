@@ -16,6 +16,8 @@ SEEDS ?= 100
 SEED_FROM ?= 1
 # Arguments of the chaos suite, for example: make chaos CHAOS="--seed 7 --runs 1"
 CHAOS ?=
+# Duration of the soak test.
+MINUTES ?= 20
 
 # Containers like to set this, and every process would then compile all that it imports: a second and more for a node.
 unexport PYTHONDONTWRITEBYTECODE
@@ -25,7 +27,7 @@ BIN := $(VENV)/bin
 # that comes as source is pure Python.
 PIP := PYTHONWARNINGS=ignore $(BIN)/python -m pip --disable-pip-version-check --quiet install --only-binary=:all: --no-binary=pysyncobj
 
-.PHONY: help install up test check simulate chaos chaos-long format generate docs docs-links bench bench-peers pins release clean
+.PHONY: help install up test check simulate chaos chaos-long soak format generate docs docs-links bench bench-peers pins release clean
 .DEFAULT_GOAL := help
 
 help:
@@ -36,6 +38,7 @@ help:
 	@echo "make simulate  clusters in trouble under virtual time, a seed each (SEEDS=1000 SEED_FROM=1 JOBS=2)"
 	@echo "make chaos     real nodes and clients on this machine, broken for some minutes and judged (CHAOS=\"--seed 7\")"
 	@echo "make chaos-long  the same for an hour"
+	@echo "make soak      20 minutes of SDK traffic on three nodes: no stall, no 429, exact totals (MINUTES=2)"
 	@echo "make format    put the code into the house format, and mend what lint can"
 	@echo "make generate  write the generated files"
 	@echo "make docs      the documentation as a site, in build/docs; warnings are errors"
@@ -70,6 +73,9 @@ chaos: $(VENV)/.installed-dev
 
 chaos-long: $(VENV)/.installed-dev
 	@$(BIN)/python -m chaos --runs 20 --seconds 150 $(CHAOS)
+
+soak: $(VENV)/.installed-dev
+	@$(BIN)/python -m chaos.soak --minutes $(MINUTES)
 
 format: $(VENV)/.installed-dev
 	$(BIN)/ruff check --fix --quiet .

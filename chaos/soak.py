@@ -1,0 +1,85 @@
+"""Soak test: sustained SDK traffic in two spaces of a local three-node cluster, without injected faults.
+
+It fails on a stall, a 429 or 500 response, a node restart, a wrong result or an inexact total. The default duration is
+longer than the 15 minutes for which idempotency records are kept.
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ProcessPoolExecutor, wait
+from multiprocessing import get_context
+from typing import Any
+from urllib.request import urlopen
+
+import psutil
+from prometheus_client.parser import text_string_to_metric_families
+
+from api.cli.calls import new_key, operator_call
+from api.cli.connection import Connection
+from chaos.soak_traffic import send_traffic
+from ops.bench.cluster import BenchCluster, local_cluster
+
+SPACES = ("first", "second")
+PROGRESS_SECONDS = 60
+
+
+def _create_space(cluster: BenchCluster, name: str) -> dict[str, Any]:
+    """Create a space with a key, and return the options of its client."""
+    operator = Connection(tuple(node.url for node in cluster.nodes), cluster.operator_key)
+    space_id = operator_call(operator, "POST", "/admin/v1/spaces", {"name": name})["id"]
+    key = new_key(operator, f"/admin/v1/spaces/{space_id}/keys", {"name": name})["key"]
+    return {"api_key": key, "space_id": space_id, "endpoints": operator.endpoints}
+
+
+def _responses(cluster: BenchCluster) -> Iterator[tuple[dict[str, str], int]]:
+    """Yield the labels and counts of the nodes' responses, which include the errors that the SDK retried."""
+    for node in cluster.nodes:
+        with urlopen(f"{node.url}/metrics", timeout=30) as response:
+            families = {family.name: family for family in text_string_to_metric_families(response.read().decode())}
+        for sample in families["runstate_requests"].samples:
+            yield sample.labels, int(sample.value)
+
+
+def soak(cluster: BenchCluster, seconds: float) -> list[str]:
+    """Send the traffic, print progress and totals, and return the problems found."""
+    problems: list[str] = []
+    pids = cluster.pids()
+    with ProcessPoolExecutor(len(SPACES), mp_context=get_context("spawn")) as pool:
+        running = {name: pool.submit(send_traffic, _create_space(cluster, name), seconds) for name in SPACES}
+        while wait(running.values(), PROGRESS_SECONDS).not_done:
+            responses = sum(number for _, number in _responses(cluster))
+            memory = max(psutil.Process(pid).memory_info().rss for pid in cluster.pids())
+            print(f"{responses:,} responses so far; the largest node uses {memory >> 20} MiB", flush=True)
+    for name, future in running.items():
+        totals = future.result()
+        counts = ", ".join(f"{number:,} {workload}" for workload, number in sorted(totals.executed.items()))
+        print(
+            f"space {name}: {counts}; {totals.input_bytes >> 20:,} MiB of input; ${totals.spent} spent; "
+            f"slowest step {totals.slowest_seconds:.1f} s"
+        )
+        problems += [f"space {name}: {problem}" for problem in totals.problems]
+    for labels, number in _responses(cluster):
+        if labels["status"] in ("429", "500"):
+            problems.append(f"{labels['operation']} returned {labels['status']} {labels['code']} {number} times")
+    if set(cluster.pids()) != set(pids):
+        problems.append("a node restarted")
+    return problems
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m chaos.soak", description=__doc__)
+    parser.add_argument("--minutes", type=float, default=20, help="duration of the traffic (default: %(default)s)")
+    minutes = parser.parse_args().minutes
+    if not minutes > 0:
+        parser.error("--minutes must be greater than 0")
+    with local_cluster(3) as cluster:
+        problems = soak(cluster, minutes * 60)
+    print("\n".join(f"FAILED: {problem}" for problem in problems) or "passed: no stall, no 429, exact totals")
+    return int(bool(problems))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,121 @@
+"""The SDK traffic of one space in the soak test: queue jobs, stacked decorators and claims, all at the same time."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+import zlib
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from decimal import Decimal
+from itertools import count
+from typing import Any
+
+import runstate
+
+COST = Decimal("0.0004")
+INPUT_BYTES = (20, 500, 4_000, 60_000)
+JOBS_PER_GATHER = 50
+STALL_SECONDS = 15.0
+FIRST_ID = 1_310_000_000_000_000_000  # above 2^53, as database and social media IDs are
+
+
+@dataclass
+class Totals:
+    """What one space did. requested, executed: by workload, as its callers and its functions counted."""
+
+    requested: Counter[str] = field(default_factory=Counter)
+    executed: Counter[str] = field(default_factory=Counter)
+    input_bytes: int = 0
+    slowest_seconds: float = 0.0
+    spent: Decimal = Decimal(0)
+    problems: list[str] = field(default_factory=list)
+
+    def expect(self, what: str, found: object, expected: object) -> None:
+        if found != expected:
+            self.problems.append(f"{what}: expected {expected!r:.200}, found {found!r:.200}")
+
+
+class _Traffic:
+    def __init__(self, options: dict[str, Any]) -> None:
+        self.totals = Totals()
+        self._ids = count(FIRST_ID)
+        self._random = random.Random(1)
+        self._handles = runstate.AsyncRunstate(**options)
+        self._rs = rs = runstate.Runstate(run="soak", **options)
+        rs.setup(budgets={"llm": {"limit": 1_000_000}})
+        price: dict[str, Any] = {"reserve": 0.001, "cost": lambda _: float(COST)}
+
+        @rs.queue("pages", concurrency=8, budget={"name": "llm", **price})
+        async def checksum(page: str) -> int:
+            self.totals.executed["jobs"] += 1
+            return zlib.crc32(page.encode())
+
+        @rs.once
+        @rs.limit("api", max=1_000_000, per="minute")
+        @rs.slots("connections", max=2)
+        @rs.budget("llm", reserve=price["reserve"], cost=price["cost"])
+        async def ask(question_id: int) -> str:
+            self.totals.executed["calls"] += 1
+            return _answer(question_id)
+
+        self._checksum, self._ask = checksum, ask
+
+    async def run(self, seconds: float) -> Totals:
+        totals, until, stop = self.totals, time.monotonic() + seconds, asyncio.Event()
+        async with self._handles:
+            self._run = await self._handles.scopes.join("soak")
+            worker = asyncio.create_task(self._rs.aserve(signal=stop))
+            steps = (self._gather, self._call, self._call, self._call, self._claim, self._claim)
+            await asyncio.gather(*(self._repeat(step, until) for step in steps))
+            stop.set()
+            await asyncio.wait_for(worker, STALL_SECONDS)
+            budget = await self._run.budget("llm").status()
+        totals.spent = Decimal(budget["spent"])
+        totals.expect("executions", totals.executed, totals.requested)
+        totals.expect("money spent", totals.spent, COST * (totals.executed["jobs"] + totals.executed["calls"]))
+        totals.expect("money still reserved", Decimal(budget["reserved"]), 0)
+        return totals
+
+    async def _repeat(self, step: Callable[[], Awaitable[None]], until: float) -> None:
+        totals = self.totals
+        while (began := time.monotonic()) < until and not totals.problems:
+            try:
+                await asyncio.wait_for(step(), STALL_SECONDS)
+            except runstate.RunstateError as error:
+                totals.problems.append(f"{step.__name__} failed: {error!r}")
+            except TimeoutError:
+                totals.problems.append(f"{step.__name__} stalled for {STALL_SECONDS:g} s")
+            totals.slowest_seconds = max(totals.slowest_seconds, time.monotonic() - began)
+
+    async def _gather(self) -> None:
+        sizes = self._random.choices(INPUT_BYTES, k=JOBS_PER_GATHER)
+        pages = [str(next(self._ids)).ljust(size, "x") for size in sizes]
+        self.totals.requested["jobs"] += len(pages)
+        self.totals.input_bytes += sum(sizes)
+        results = await self._checksum.agather(pages)
+        self.totals.expect("job results", results, [zlib.crc32(page.encode()) for page in pages])
+
+    async def _call(self) -> None:
+        question_id = next(self._ids)
+        self.totals.requested["calls"] += 1
+        for answer in await asyncio.gather(self._ask(question_id), self._ask(question_id)):
+            self.totals.expect("once result", answer, _answer(question_id))
+
+    async def _claim(self) -> None:
+        self.totals.requested["claims"] += 1
+        async with await self._run.claim("report").acquire(wait=True) as lease:
+            self.totals.executed["claims"] += 1
+            self.totals.expect("claim generation", lease.generation, self.totals.executed["claims"])
+
+
+def _answer(question_id: int) -> str:
+    """Results stay in memory for the whole run, so few of them are large."""
+    return str(question_id).ljust(100 if question_id % 100 else 60_000, "x")
+
+
+def send_traffic(options: dict[str, Any], seconds: float) -> Totals:
+    """Run the workloads until the time is over or a check fails. options: of a client of the space."""
+    return asyncio.run(_Traffic(options).run(seconds))
