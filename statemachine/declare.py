@@ -129,7 +129,8 @@ class Operation:
     refuse, for example what exists with other settings.
 
     since: the feature level that it came with; below it the cluster does not have it (`statemachine.feature_level`).
-    later_fields: the same for fields of its request that came later than it did; they have defaults.
+    later_fields: the same for fields of its request that came later than it did; they have defaults. A nested one
+    continues with names on the wire: `requirements.budgets.reserve`.
     """
 
     name: str
@@ -221,7 +222,9 @@ def operation(
             assert event in EVENT_TYPES, f"{name} emits {event}, which no table of events names"
         optional = {field.name for field in fields(request) if not field.required}
         assert optional.issuperset(front_fields), f"{name}: the fields of the front need defaults"
-        assert optional.issuperset(later_fields), f"{name}: fields that came later need defaults"
+        assert optional.issuperset(path.split(".")[0] for path in later_fields), (
+            f"{name}: fields that came later need defaults"
+        )
         OPERATIONS[name] = Operation(
             name=name,
             method=method,

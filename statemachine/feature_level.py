@@ -22,6 +22,7 @@ from statemachine.errors import CONFLICT, NOT_FOUND, VALIDATION_FAILED, Refused
 from statemachine.store import Store
 from statemachine.types import COUNT_MAX, Answer, Request
 
+_split = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _LATER = (
     "came with a later release. The operator has it used (`runstate cluster feature-level`) once all nodes run that"
 )
@@ -47,10 +48,22 @@ def require_fields(declared: Operation, given: bytes | Request, store: Store) ->
     """
     later = [name for name, since in declared.later_fields.items() if since > level_of(store)]
     if later:
-        sent = msgspec.json.decode(given) if isinstance(given, bytes) else msgspec.to_builtins(given)
-        for field in msgspec.structs.fields(declared.request):
-            if field.name in later and field.encode_name in sent:
-                raise Refused(VALIDATION_FAILED, f"{field.encode_name} {_LATER}")
+        # Payloads stay undecoded: they may hold numbers that no Python value can.
+        sent = _split(given if isinstance(given, bytes) else msgspec.json.encode(given))
+        on_wire = dict(zip(declared.request.__struct_fields__, declared.request.__struct_encode_fields__, strict=True))
+        for name in later:
+            first, *inner = name.split(".")
+            if on_wire[first] in sent and (not inner or _has(msgspec.json.decode(sent[on_wire[first]]), inner)):
+                raise Refused(VALIDATION_FAILED, f"{'.'.join([on_wire[first], *inner])} {_LATER}")
+
+
+def _has(value: object, path: list[str]) -> bool:
+    """Return whether a JSON value has a field at the path, in any item of the lists on the way."""
+    if not path:
+        return True
+    if isinstance(value, list):
+        return any(_has(item, path) for item in value)
+    return isinstance(value, dict) and path[0] in value and _has(value[path[0]], path[1:])
 
 
 Level: TypeAlias = Annotated[int, Meta(ge=1, le=COUNT_MAX)]

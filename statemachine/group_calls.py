@@ -30,7 +30,7 @@ from statemachine.group_records import DECIDED, FINALIZED, N_ACCEPTED, OPEN, Gro
 from statemachine.group_views import Condition, GroupView, State, group_view
 from statemachine.groups import MEMBERS_MAX
 from statemachine.mailboxes import MAILBOXES
-from statemachine.requirements import Requirements
+from statemachine.requirements import LATER_FIELDS, Requirements
 from statemachine.scopes import SCOPES
 from statemachine.store import Topic
 from statemachine.types import (
@@ -164,6 +164,7 @@ def _require_sound(request: CreateGroup) -> None:
         "group.sealed",
         *dict.fromkeys((*tasks.SWEPT_EVENTS, *tasks.ENDED_EVENTS)),
     ),
+    later_fields=LATER_FIELDS,
 )
 def submit(context: Context, request: SubmitToGroup) -> GroupSubmitted:
     """Submit a task as a member of an open group. A key that the group's run has already is that task.

@@ -22,7 +22,7 @@ from statemachine.mailboxes import INBOX, MAILBOXES, WORK, Mailbox, Settings
 from statemachine.message_counts import counts
 from statemachine.needs import NOTHING
 from statemachine.requirement_views import RequirementsView
-from statemachine.requirements import Requirements
+from statemachine.requirements import LATER_FIELDS, Requirements
 from statemachine.types import COUNT_MAX, Answer, Id, Name, Request, time_text
 
 CONFIGURE = frozenset({Permission.RESOURCE_CONFIG})
@@ -127,6 +127,7 @@ class MailboxList(Answer, frozen=True):
     audited=True,
     errors=(CONFLICT, NOT_FOUND),
     events=("mailbox.created",),
+    later_fields=LATER_FIELDS,
 )
 def create(context: Context, request: CreateMailbox) -> MailboxSettings:
     """Create a mailbox. One that has the name already is answered if the settings given are its own, else CONFLICT.
@@ -171,6 +172,7 @@ def _declared(view: View, request: DeclareMailbox) -> MailboxSettings | None:
     lookup=_declared,
     errors=(CONFLICT, NOT_FOUND),
     events=("mailbox.created", "mailbox.changed"),
+    later_fields=LATER_FIELDS,
 )
 def declare(context: Context, request: DeclareMailbox) -> MailboxSettings:
     """Find a mailbox by its name and check the settings given, or create it, also without any.
@@ -193,6 +195,7 @@ def declare(context: Context, request: DeclareMailbox) -> MailboxSettings:
     audited=True,
     errors=(NOT_FOUND,),
     events=("mailbox.changed",),
+    later_fields=LATER_FIELDS,
 )
 def change(context: Context, request: ChangeMailbox) -> MailboxSettings:
     """Change settings of a mailbox on purpose. What lies in it already goes by them from now on."""

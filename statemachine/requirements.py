@@ -14,6 +14,8 @@ from statemachine.types import COUNT_MAX, Exact, Minor, Name, Request, minor
 
 UnitsNeeded: TypeAlias = Annotated[int, Meta(ge=1, le=COUNT_MAX)]
 
+LATER_FIELDS = {"requirements.budgets.reserve": 2}  # of every operation that takes requirements
+
 
 class NeededUnits(Request, frozen=True):
     """Units of a pool, held while the delivery lives, or of a quota, spent at admission."""

@@ -114,7 +114,8 @@ def short(view: View, mailbox: Mailbox, wants: Wants, known: Known | None = None
 def wanted(mailbox: Mailbox, wants: Wants) -> tuple[Needs, str]:
     """What those on a shelf need by now, and the work limit that they need a slot of."""
     own, limit_id = wants
-    return mailbox.needs if own is None else own, limit_id
+    # A producer without exact amounts sends the rounded form of the queue's requirements, which may reserve nothing.
+    return mailbox.needs if own is None or mailbox.needs.refines(own) else own, limit_id
 
 
 def require_shelf(view: View, mailbox: Mailbox, root_id: str) -> None:

@@ -101,7 +101,7 @@ def admit(context: Context, request: AdmitTask) -> TaskAdmitted | None:
     if task is None:
         return None
     seconds = request.lease_seconds or LEASE_SECONDS_DEFAULT
-    wanted = mailbox.needs if task.needs is None else task.needs
+    wanted, _ = selection.wanted(mailbox, (task.needs, task.limit_id))
     holder, session = request.holder, request.holder_session
     taken = needs.take(context, wanted, scope_id=scope.id, holder=holder, session=session, seconds=seconds)
     if task.limit_id and not task.slot:

@@ -30,7 +30,7 @@ from statemachine.message_records import (
 )
 from statemachine.messages import MESSAGES
 from statemachine.paging import page
-from statemachine.requirements import Requirements
+from statemachine.requirements import LATER_FIELDS, Requirements
 from statemachine.store import Topic
 from statemachine.task_views import RUNNING, State, TaskAwaited, TaskView, state_of, task_view
 from statemachine.types import (
@@ -131,6 +131,7 @@ class Tasks(Answer, frozen=True):
     repeatable=True,
     errors=(NOT_FOUND, CONFLICT, SCOPE_CANCELLED, DEADLINE_EXCEEDED, BACKLOG_FULL, RESOURCE_EXHAUSTED),
     events=("task.submitted", "task.subscribed", *tasks.SWEPT_EVENTS),
+    later_fields=LATER_FIELDS,
 )
 def submit(context: Context, request: SubmitTask) -> TaskSubmitted:
     """Submit a task, or join the one of that key, whatever became of it.

@@ -86,6 +86,8 @@ SMALL: dict[str, list[Any]] = {
         {"pools": [{"name": "nightly", "units": 2}]},
         {"quotas": [{"name": "nightly"}]},
         {"budgets": [{"name": "nightly", "reserveMinor": "3"}]},
+        {"budgets": [{"name": "nightly", "reserveMinor": "3", "reserve": "0.0304"}]},
+        {"budgets": [{"name": "nightly", "reserve": "0.004"}]},
         {
             "pools": [{"name": "nightly"}],
             "quotas": [{"name": "nightly", "units": 1}],

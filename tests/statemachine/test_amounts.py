@@ -3,6 +3,7 @@
 from typing import Any
 
 import pytest
+from msgspec import Raw
 
 from tests.statemachine.driver import Driver, Result
 from tests.statemachine.money import Money
@@ -69,3 +70,25 @@ def test_only_a_configuring_key_refines_a_declaration(driver: Driver) -> None:
     for actor, expected in ((driver.key("worker", "work"), ROUNDED), (driver.actor, EXACT)):
         mailbox = driver.do("mailboxes.declare", name="q", requirements=EXACT, actor=actor)
         assert mailbox["requirements"]["budgets"] == expected["budgets"]
+
+
+def test_a_task_with_rounded_requirements_reserves_the_exact_amount_of_its_queue(driver: Driver) -> None:
+    money = Money(driver, 1)
+    mailbox = driver.do("mailboxes.declare", name="q", requirements=EXACT)["id"]
+    assert admitted(money, mailbox, requirements=ROUNDED) == 2
+
+
+@pytest.mark.parametrize("requirements", [EXACT, {"budgets": [{"name": "llm"}]}])
+def test_level_1_refuses_exact_requirements_before_any_other_check(requirements: Any) -> None:
+    driver = Driver(feature_level=1)
+    task = {"task_key": "k", "input": Raw(b"1e999")}
+    calls: dict[str, dict[str, Any]] = {
+        "mailboxes.create": {"name": "q"},
+        "mailboxes.declare": {"name": "q"},
+        "mailboxes.change": {"mailbox_id": "missing"},
+        "tasks.submit": {"scope_id": "missing", "mailbox_id": "missing", **task},
+        "groups.submit": {"group_id": "missing", **task},
+    }
+    for operation, call in calls.items():
+        assert driver.do(operation, requirements=requirements, **call).code == "VALIDATION_FAILED"
+        assert driver.do(operation, requirements=ROUNDED, **call).code == "NOT_FOUND"
