@@ -106,7 +106,8 @@ def _of_runs(view: View, mailbox_settings: list[Line]) -> Iterator[Line]:
     for once in sorted(_own(view, ONCE), key=attrgetter("scope_id", "key")):
         if once.scope_id in runs and once.state in (DONE, FAILED):
             end = {"error": once.last_error} if once.state == FAILED else {"result": Raw(once.result or b"null")}
-            yield {"type": "once", "scopeId": once.scope_id, "key": once.key, "state": once.state, **end}
+            work = {} if once.fingerprint is msgspec.UNSET else {"fingerprint": once.fingerprint}
+            yield {"type": "once", "scopeId": once.scope_id, "key": once.key, "state": once.state, **work, **end}
     kept = [message for message in _own(view, MESSAGES) if message.scope_id in runs]
     kept.sort(key=attrgetter("number"))
     yield from _messages(view, kept, lambda state: state in TASK_ENDS or state == DEAD)

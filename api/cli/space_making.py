@@ -99,7 +99,8 @@ class Maker:
 
     def _once(self, line: Line) -> None:
         key = {"scopeId": line["scopeId"], "key": line["key"]}
-        held = _until(lambda: _unless_held(self._call("POST", "/once/acquire", key | HOLDER)))
+        acquire = key | HOLDER | _given(line, "fingerprint")
+        held = _until(lambda: _unless_held(self._call("POST", "/once/acquire", acquire)))
         if held["state"] == "ACQUIRED":
             key["token"] = held["token"]
             if line["state"] == "DONE":

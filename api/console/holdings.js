@@ -6,7 +6,7 @@ import { tookOver } from './happened.js';
 const BEGINS = ['claim.acquired', 'once.acquired', 'grant.acquired', 'task.started', 'message.delivered'];
 const ENDS = {
   'claim.released': 'done', 'claim.lapsed': 'lost', 'claim.revoked': 'lost',
-  'once.completed': 'done', 'once.failed': 'back', 'once.lapsed': 'lost',
+  'once.completed': 'done', 'once.failed': 'back', 'once.released': 'back', 'once.lapsed': 'lost',
   'grant.released': 'done', 'grant.lapsed': 'lost',
   'task.succeeded': 'done', 'task.failed': 'back', 'task.retried': 'back', 'task.cancelled': 'back', 
   'task.expired': 'back',

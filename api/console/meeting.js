@@ -17,6 +17,7 @@ const WORDS = {
   'once.acquired': (p) => `${p.holder} runs it; whoever asks gets the result.`,
   'once.completed': (p) => `Ran once, by ${p.holder}; everybody gets its result.`,
   'once.failed': (p) => `Failed: ${p.error}`,
+  'once.released': (p) => `${p.holder} did not start it; the next caller runs it.`,
   'once.lapsed': (p) => `${p.holder} did not renew; the next who asks runs it.`,
   'once.exhausted': (p) => `Failed for good: ${p.error}`,
 };

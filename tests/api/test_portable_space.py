@@ -53,7 +53,8 @@ async def fill(api: Api) -> None:
         ("held", {}),
     ):
         once = {"scopeId": child, "key": key}
-        token = (await api.call("POST", "/once/acquire", once | HOLDER))["token"]
+        work = {"fingerprint": "news"} if key == "done" else {}
+        token = (await api.call("POST", "/once/acquire", once | HOLDER | work))["token"]
         if end:
             path = "/once/complete" if "result" in end else "/once/fail"
             assert (await api.call("POST", path, once | end | {"token": token})).status == 200
@@ -106,6 +107,7 @@ async def test_what_is_moved_is_the_same_however_often_it_is_interrupted(
     await fill(api)
     before = exported(api, api.space)
     assert [line.get("spent") for line in before if line["type"] == "budget"] == [None, "0.0004", "12.50"]
+    assert [line.get("fingerprint") for line in before if line["type"] == "once"] == ["news", None]
     kinds = {line["type"] for line in before}
     assert kinds == {
         *("space", "quota", "pool", "budget", "mailbox", "run", "workLimit", "once", "task", "mailboxSettings"),
