@@ -85,6 +85,8 @@ def check_contents(rs):
     assert run.pool("gpu").status()["unitsTotal"] == 2
     assert run.quota("search").take()["remaining"] == 59
     assert run.budget("llm").status()["spentMinor"] == "31"
+    rs.budget("llm", lambda: None, reserve=0.0004, limit=50)()
+    assert run.budget("llm").status()["spent"] == "0.3104"
 
 
 def command(folder, *arguments):

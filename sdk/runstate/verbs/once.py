@@ -10,7 +10,6 @@ import asyncio
 import inspect
 import json
 import logging
-import secrets
 import warnings
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -167,7 +166,7 @@ class _Once(Turn):
 
     async def _acquire(self, place: dict[str, Any]) -> dict[str, Any]:
         """Hold the work if nobody does. Whatever becomes of the caller, it is kept from others only by who does it."""
-        core, key = self._space.core, secrets.token_hex(16)
+        core, key = self._space.core, self._space.new_key()
         body = {**place, "holder": core.holder, "holderSession": core.session, "leaseSeconds": self._seconds}
         if self._level >= 2:
             body["fingerprint"] = self._fingerprint
@@ -182,6 +181,7 @@ class _Once(Turn):
             if not isinstance(error, UnavailableError) or error.outcome_unknown:
                 private_loop().background(self._disown(body, key))
             raise
+        self._space.acknowledge(key)
         return reply.body
 
     async def _count_unstarted(self, place: dict[str, Any], acquired: Reply) -> None:
