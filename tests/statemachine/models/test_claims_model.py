@@ -348,6 +348,7 @@ class ClaimsModel(RuleBasedStateMachine):
         self.driver.wall_ms += wall_ms
         self.tick()
         self.driver.apply()
+        self.driver.settle_due()
 
     @rule(number=RUNS, name=NAMES)
     def stall_the_queue(self, number: int, name: str) -> None:
