@@ -61,6 +61,10 @@ class Fingerprint(NamedTuple):
             return "a function with a different body, in a file of the same name in another directory"
         return None
 
+    def is_copy(self, other: Fingerprint) -> bool:
+        """Return whether a call that does not match looks like the same function, copied or moved to another module."""
+        return self.call == other.call and self.code == other.code and self.imports != other.imports
+
     def own_key(self, key: str) -> str:
         """Return the key for this call when `key` belongs to different work."""
         suffix = "#" + _digest([key, self.call, self.function, self.imports.partition(",")[0]], 32)

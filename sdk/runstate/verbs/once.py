@@ -155,6 +155,12 @@ class _Once(Turn):
             self._key, self._fingerprint = self._call.own_key(self._key), self._call.text
             if self._level < 2:
                 once_fallback.report_collision(self._name)
+            if self._call.is_copy(other):
+                warnings.warn(
+                    f"once: {self._name!r} does not share its result with a copy of the function in another module. If "
+                    f"they are meant to share, pass name={self._name!r}. Otherwise give each its own name=.",
+                    stacklevel=1,
+                )
             return
         self._fingerprint = stored
         if doubt := self._call.doubt(other):

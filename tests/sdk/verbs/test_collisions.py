@@ -33,7 +33,8 @@ def test_functions_of_one_name_each_run_once(rs: Runstate) -> None:
     async def together() -> list[str]:
         return await asyncio.gather(*[rs.once(fetch_in(module, source))("acme") for module in modules * 2])
 
-    assert asyncio.run(together()) == modules * 2
+    with pytest.warns(UserWarning, match="a copy of the function"):
+        assert asyncio.run(together()) == modules * 2
     assert [rs.once(fetch_in(module, "def fetch(topic): return 'edited'"))("acme") for module in modules] == modules
 
 
@@ -61,7 +62,8 @@ def test_a_keyword_differs_from_a_positional_dict(rs: Runstate, name: str | None
 
 def test_key_functions_replace_the_arguments_only(rs: Runstate) -> None:
     news, prices = (rs.once(fetch_in(module), key=lambda _: "k") for module in ("news", "prices"))
-    assert [news(object()), prices(object()), news(1), prices(1)] == ["news", "prices"] * 2
+    with pytest.warns(UserWarning, match="name='fetch'"):
+        assert [news(object()), prices(object()), news(1), prices(1)] == ["news", "prices"] * 2
     long = "x" * 254
     assert rs.once(lambda: 1, name=f"{long}:b", key=lambda: "c" * 253)() == 1
     assert rs.once(lambda: 2, name=long, key=lambda: "b:" + "c" * 253)() == 2

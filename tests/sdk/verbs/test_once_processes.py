@@ -76,9 +76,9 @@ def test_different_scripts_and_modules_each_keep_their_own_result() -> None:
     write("a/tools.py")
     write("b/tools.py")
     programs = [["-m", "a.tools"], ["-m", "b.tools"], [write("news.py")], [write("prices.py")]]
-    results = [python(*program) for program in programs]
+    results = [python(*programs[0]), *(python(*program, warns="a copy") for program in programs[1:])]
     assert len(set(results)) == len(programs)
-    assert python("-c", "import prices; prices.main()") == results[-1]
+    assert python("-c", "import prices; prices.main()", warns="a copy") == results[-1]
 
 
 def test_different_scripts_share_under_an_explicit_name() -> None:
