@@ -22,6 +22,7 @@ from statemachine.types import time_ms
 SMALL: dict[str, list[Any]] = {
     "key": ["k", "other", "a/b:c%+ ü"],
     "name": ["nightly", "label", "ü" * 256],
+    "keys": [["s:2"], ["s:2", "s:3"], ["one"]],
     "holder": ["ann", "bob"],
     "holderSession": ["s1", "s2"],
     "leaseSeconds": [1, 5, 30, 3600],

@@ -145,7 +145,7 @@ class Chaos:
         raw = self._resuming() if name in TAKES else self._asking.arguments(declared)
         space, actor = self._credential(declared.access)
         fingerprint = blake2b(name.encode() + raw, digest_size=16).digest()
-        idempotency = None if random.randrange(6) else (random.choice(["one", "two", "three"]), fingerprint)
+        idempotency = None if random.randrange(6) else (random.choice(["one", "s:2", "s:3"]), fingerprint)
         deadline_ms = 0 if random.randrange(16) else max(0, self.driver.lease_ms + random.randint(-2, 2))
         data = self.driver.operation(
             name, raw=raw, space=space, actor=actor, idempotency=idempotency, deadline_ms=deadline_ms
