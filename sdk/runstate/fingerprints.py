@@ -56,7 +56,7 @@ class Fingerprint(NamedTuple):
         if not self.function or not other.function:
             return None
         if self.code == other.code and self.state != other.state:
-            return "a closure or method of the same definition that is bound to other values"
+            return "the same closure or method bound to other values, as under a decorator without functools.wraps"
         if self.code != other.code and self.directory != other.directory:
             return "a function with a different body, in a file of the same name in another directory"
         return None

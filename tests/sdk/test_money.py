@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from runstate import ConfigError, money
+from runstate.handles.budgets import budget_settings
 
 
 @pytest.mark.parametrize(
@@ -40,3 +41,10 @@ def test_token_prices_are_exact_as_floats() -> None:
 def test_invalid_amounts_are_refused_by_name(amount: Any) -> None:
     with pytest.raises(ConfigError, match="cost: must be"):
         money.parse(amount, "cost")
+
+
+def test_a_limit_that_is_rounded_up_warns():
+    with pytest.warns(UserWarning, match=r"0\.005 is rounded up to 0\.01 at scale=2"):
+        assert budget_settings("USD", 2, 0.005)["limitMinor"] == "1"
+    assert budget_settings("USD", 3, 0.005)["limitMinor"] == "5"
+    assert budget_settings("USD", 2, 0.1 + 0.7)["limitMinor"] == "80"

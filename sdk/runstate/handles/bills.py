@@ -116,7 +116,8 @@ def report_cost(amount: Amount, *, budget: str | None = None) -> None:
         under = "a budget" if budget is None else f"budget {budget!r}"
         raise ConfigError(
             f"report_cost: no call under {under} is running in this thread or task. "
-            "Call it in a function wrapped by `budget`, or in the handler of a queue with `budget=`."
+            "Call it in a function wrapped by `budget`, or in the handler of a queue with `budget=`. "
+            "To call it from another thread, pass the context with `contextvars.copy_context().run`."
         )
     for bill in bills:
         bill.reported.append(exact)

@@ -12,6 +12,7 @@ of the `*Minor` fields: 31 is 0.31 at scale 2.
 from __future__ import annotations
 
 import re
+import warnings
 from collections.abc import Mapping
 from typing import Any, TypedDict, cast
 
@@ -74,7 +75,14 @@ def budget_settings(currency: str, scale: int, limit: Amount) -> dict[str, Any]:
     check_count(scale, "scale", 0, SCALE_MAX)
     if not isinstance(currency, str) or re.fullmatch("[A-Za-z]{3}", currency) is None:
         raise ConfigError(f"currency: must be three letters, such as USD, not {currency!r:.80}")
-    return {"currency": currency.upper(), "scale": scale, "limitMinor": to_minor(limit, scale, "limit")}
+    minor = to_minor(limit, scale, "limit")
+    rounded = int(minor) * money.minor_unit(scale)
+    if rounded > money.parse(limit, "limit"):  # only a warning: existing budgets were declared with the rounded limit
+        text = (
+            f"limit: {limit} is rounded up to {money.text(rounded)} at scale={scale}. Pass a higher scale=."
+        )
+        warnings.warn(text, stacklevel=4)
+    return {"currency": currency.upper(), "scale": scale, "limitMinor": minor}
 
 
 async def _ensure(space: Space, name: str, settings: Mapping[str, Any]) -> BudgetSettings:

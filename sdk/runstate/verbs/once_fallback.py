@@ -7,9 +7,8 @@ number of such failures travels at the end of the key's last error, and callers 
 
 from __future__ import annotations
 
-import functools
-import logging
 import re
+import warnings
 from collections import OrderedDict
 from collections.abc import Hashable, Mapping
 from typing import Any
@@ -19,8 +18,6 @@ KEYS_REMEMBERED = 50_000
 
 _UNSTARTED = re.compile(r" \[attempts that never started: (\d{1,7})\]\Z")
 _fingerprints: OrderedDict[tuple[Hashable, str], str] = OrderedDict()  # used on the private loop only
-
-logger = logging.getLogger("runstate")
 
 
 def first_fingerprint(run: Hashable, key: str, fingerprint: str, *, remember: bool) -> str:
@@ -34,14 +31,13 @@ def first_fingerprint(run: Hashable, key: str, fingerprint: str, *, remember: bo
     return first
 
 
-@functools.lru_cache(maxsize=1024)
 def report_collision(name: str) -> None:
-    """Log, once per name, that other processes cannot see a collision."""
-    logger.warning(
-        "once: different calls named %r have the same key. This process keeps their results apart, but at feature "
-        "level 1 another process may get the wrong one. Pass name= or key=, or upgrade all nodes and run "
-        "`runstate cluster feature-level 2`.",
-        name,
+    """Warn that other processes cannot see a collision."""
+    warnings.warn(
+        f"once: different calls named {name!r} have the same key. This process keeps their results apart, but at "
+        "feature level 1 another process may get the wrong one. Pass name= or key=, or upgrade all nodes, run "
+        "`runstate cluster feature-level 2` and start a new run.",
+        stacklevel=1,
     )
 
 

@@ -14,6 +14,8 @@ from runstate import OnceFailedError, Runstate
 from runstate.testing import server
 from tests.sdk.verbs.workers import serving
 
+pytestmark = pytest.mark.filterwarnings("ignore:once. different calls named")
+
 
 @pytest.fixture
 def rs(each_level: Runstate) -> Runstate:
@@ -166,11 +168,10 @@ def test_counters_and_logs_cause_no_warning(rs: Runstate) -> None:
     assert [(rs.once(work)(), rs.once(account.invoices)()) for _ in range(2)] == [(1, "acme")] * 2
 
 
-def test_a_collision_at_level_1_names_the_command(caplog: pytest.LogCaptureFixture) -> None:
-    with server(feature_level=1) as old:
+def test_a_collision_at_level_1_names_the_command() -> None:
+    with server(feature_level=1) as old, pytest.warns(UserWarning, match="runstate cluster feature-level 2"):
         logged = old.client().once(lambda *args, **_: len(args), name="logged")
         assert [logged({"a": 1}), logged(a=1), logged(a=1)] == [1, 0, 0]
-    assert caplog.text.count("runstate cluster feature-level 2") == 1
 
 
 def test_large_integers_stay_exact_in_keys_inputs_and_results(rs: Runstate) -> None:
