@@ -70,6 +70,8 @@ def example(type_: inspect.Type) -> Any:
             return True
         case inspect.IntType():
             return 1 if type_.ge is None else type_.ge
+        case inspect.StrType(pattern=None, max_length=255):  # an idempotency key
+            return "x:1"
         case inspect.StrType():
             digits = type_.pattern is not None and re.search(type_.pattern, "x" * (type_.min_length or 1)) is None
             return ("1" if digits else "x") * (type_.min_length or 1)

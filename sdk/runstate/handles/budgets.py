@@ -78,9 +78,7 @@ def budget_settings(currency: str, scale: int, limit: Amount) -> dict[str, Any]:
     minor = to_minor(limit, scale, "limit")
     rounded = int(minor) * money.minor_unit(scale)
     if rounded > money.parse(limit, "limit"):  # only a warning: existing budgets were declared with the rounded limit
-        text = (
-            f"limit: {limit} is rounded up to {money.text(rounded)} at scale={scale}. Pass a higher scale=."
-        )
+        text = f"limit: {limit} is rounded up to {money.text(rounded)} at scale={scale}. Pass a higher scale=."
         warnings.warn(text, stacklevel=4)
     return {"currency": currency.upper(), "scale": scale, "limitMinor": minor}
 

@@ -169,9 +169,10 @@ def test_counters_and_logs_cause_no_warning(rs: Runstate) -> None:
 
 
 def test_a_collision_at_level_1_names_the_command() -> None:
-    with server(feature_level=1) as old, pytest.warns(UserWarning, match="runstate cluster feature-level 2"):
+    with server(feature_level=1) as old:
         logged = old.client().once(lambda *args, **_: len(args), name="logged")
-        assert [logged({"a": 1}), logged(a=1), logged(a=1)] == [1, 0, 0]
+        with pytest.warns(UserWarning, match="runstate cluster feature-level 2"):
+            assert [logged({"a": 1}), logged(a=1), logged(a=1)] == [1, 0, 0]
 
 
 def test_large_integers_stay_exact_in_keys_inputs_and_results(rs: Runstate) -> None:
