@@ -108,6 +108,8 @@ async def test_null_is_absent_where_a_field_is_optional(api: Api, declared: Oper
     await all_permissions(api)
     specimen = Specimen(declared, api.space)
     nulls = {f.name: None for f in specimen.fields if not f.required and f.name not in specimen.in_path}
+    if "amountMinor" in nulls:  # either it or `amount` is required
+        nulls["amount"] = "0.0004"
     reply = await ask(api, declared, specimen.path(), json.dumps({**specimen.fitting(), **nulls}).encode())
     assert reply.code != "VALIDATION_FAILED", reply
     assert reply.code != "INTERNAL", reply
