@@ -14,7 +14,8 @@ from cluster import failpoints
 from cluster.image_records import META_KEY, ImageError, ImageMeta, decode_meta, encode_meta, hash_of, seal
 from cluster.journal_records import JournalIdentity
 from cluster.ports import ImageFile, ImageSnapshot
-from statemachine.image_state import Content, Frozen, encode_record, record_name
+from statemachine.image_state import Content, Frozen, record_name
+from statemachine.store import encode_record
 
 BEFORE_COMMIT = failpoints.declare("image.before_commit", "an image transaction is filled and about to be committed")
 RECORD = failpoints.declare("image.record", "a record is about to be put into an image transaction")

@@ -17,7 +17,7 @@ import msgspec
 from msgspec.msgpack import Decoder
 
 from statemachine.indexes import ManyUniqueIndex, OrderedIndex, UniqueIndex
-from statemachine.store import TABLES, Dirty, Store
+from statemachine.store import TABLES, Dirty, Store, encode_record
 from statemachine.tallies import TallyIndex
 from statemachine.types import Record
 
@@ -84,17 +84,6 @@ def record_name(table: str, key: Any) -> bytes:
     if len(encoded) > _LONGEST_KEY:
         encoded = _LONG + blake2b(encoded, digest_size=32).digest()
     return b"%b\x00%b" % (table.encode(), encoded)
-
-
-def encode_record(record: Record) -> bytes:
-    """Encode a record so that unset fields leave no trace, and older builds compute the same digest.
-
-    msgspec sizes the map header by the declared fields, so a 16th field widens it even while that field is unset.
-    """
-    data = _encode(record)
-    if data.startswith(b"\xde\x00") and data[2] < 16:
-        return bytes([0x80 | data[2]]) + data[3:]
-    return data
 
 
 def record_hash(name: bytes, data: bytes) -> bytes:

@@ -95,6 +95,17 @@ Change: TypeAlias = tuple["Rows[Any]", Any, Any, Any]  # rows, key, old record, 
 Dirty: TypeAlias = dict[tuple[str, Any], Record | None]  # (table name, key) to the record as it is now, None for none
 
 
+def encode_record(record: Record) -> bytes:
+    """Encode a record so that unset fields leave no trace, and older builds compute the same digest.
+
+    msgspec sizes the map header by the declared fields, so a 16th field widens it even while that field is unset.
+    """
+    data = _encode(record)
+    if data.startswith(b"\xde\x00") and data[2] < 16:
+        return bytes([0x80 | data[2]]) + data[3:]
+    return data
+
+
 @dataclass
 class Store:
     """All tables of one replica, with the changes since it was last settled, and the events told of them, by space."""
@@ -172,7 +183,7 @@ class Store:
     def dump(self) -> dict[str, dict[bytes, bytes]]:
         """Every record, encoded: table name to encoded key to encoded record, in key order."""
         return {
-            table.name: dict(sorted((_encode(key), _encode(rows[key])) for key in rows._records))
+            table.name: dict(sorted((_encode(key), encode_record(rows[key])) for key in rows._records))
             for table, rows in sorted(self._rows.items(), key=lambda item: item[0].name)
         }
 
@@ -210,4 +221,5 @@ __all__ = [
     "Topic",
     "Unique",
     "Usage",
+    "encode_record",
 ]

@@ -7,11 +7,10 @@ from typing import Any
 
 from statemachine.due import DueItems
 from statemachine.events import EVENTS, Event, events_after
-from statemachine.image_state import encode_record
 from statemachine.indexes import OrderedIndex, UniqueIndex
 from statemachine.rising import RisingList
 from statemachine.shelves import ShelfIndex
-from statemachine.store import Rows, Store, Usage
+from statemachine.store import Rows, Store, Usage, encode_record
 
 
 def snapshot(store: Store) -> dict[str, Any]:

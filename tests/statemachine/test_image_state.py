@@ -23,14 +23,13 @@ from statemachine.image_state import (
     check_values,
     content_of,
     drop,
-    encode_record,
     format_of,
     record_hash,
     record_name,
 )
 from statemachine.machine import Machine
 from statemachine.rising import RisingList
-from statemachine.store import Store
+from statemachine.store import Store, encode_record
 from tests.statemachine.driver import Driver
 from tests.statemachine.specimens import Specimen
 from tests.statemachine.state import derived, differences, rebuilt, snapshot
