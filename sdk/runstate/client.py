@@ -162,7 +162,7 @@ class Runstate(WatchVerbs, WorkVerbs, CapacityVerbs, BudgetVerbs, TimingVerbs, S
         Arguments and result must be JSON; a result has at most 64 KiB.
         name: of the work, by default the function's. Different functions share results only under an explicit name.
         key: gives what tells two calls apart, instead of the arguments.
-        attempts: after as many that failed, everybody gets OnceFailedError; 3 by default. A call that an inner
+        attempts: after this many failures, every caller gets OnceFailedError; 3 by default. A call that an inner
         `budget`, `limit` or `slots` decorator refuses uses no attempt.
         lease: after which another process takes over when this one dies; 30 s by default.
         """

@@ -1,6 +1,6 @@
 """`budget`: money is held before a function is called, and what the call cost is charged after it.
 
-The budget is a ceiling for everybody: a call that it cannot cover is not made. `bills` decides the charge.
+All clients share the budget: a call that it cannot cover is not made. `bills` decides the charge.
 """
 
 from __future__ import annotations
