@@ -18,9 +18,11 @@ from cluster.failpoints import POINTS
 from cluster.reception import RECEIVED
 from tests.simulation.cluster import SimulatedCluster, simulate
 from tests.simulation.trouble import Trouble
+from tests.source_files import parse
 
 TESTS = Path(__file__).resolve().parent
 ROOT = TESTS.parent
+STOPS_THE_NODE = {"self._tell_and_end", "self._end_for_ever"}
 MODULES = [importlib.import_module(f"cluster.{found.name}") for found in pkgutil.iter_modules(cluster.__path__)]
 
 
@@ -49,26 +51,33 @@ def said(path: Path) -> Said:
     return found
 
 
-FILES = {path: said(path) for path in sorted(TESTS.rglob("test_*.py")) if path != Path(__file__)}
+@functools.cache
+def files() -> dict[Path, Said]:
+    return {path: said(path) for path in sorted(TESTS.rglob("test_*.py")) if path != Path(__file__)}
 
 
-@pytest.mark.parametrize("number", range(1, 15))
-def test_every_fault_of_the_library_has_a_test_with_its_name(number: int) -> None:
+def test_every_fault_of_the_library_has_a_test_with_its_name() -> None:
     """In the name (test_f1_…) or at the beginning of the docstring (F1: …)."""
-    assert [
-        name
-        for file in FILES.values()
+    tested = {
+        int(match[1])
+        for file in files().values()
         for name, about in file.functions.items()
-        if name.startswith(f"test_f{number}_") or (name.startswith("test_") and about.startswith(f"F{number}: "))
-    ]
+        if name.startswith("test_")
+        for match in (re.match(r"test_f(\d+)_", name), re.match(r"F(\d+): ", about))
+        if match
+    }
+    assert set(range(1, 15)) - tested == set()
 
 
-@pytest.mark.parametrize("point", sorted(POINTS))
-def test_every_failpoint_is_used_by_a_test(point: str) -> None:
+def test_every_failpoint_is_used_by_a_test() -> None:
+    assert [point for point in sorted(POINTS) if not _is_used(point)] == []
+
+
+def _is_used(point: str) -> bool:
     """By its name, or by the constant that the declaring module gives it; a frame's by its kind, or all of them."""
     names = {(module.__name__, name) for module in MODULES for name, value in vars(module).items() if value == point}
     kinds = {kind for kind, received in RECEIVED.items() if received == point}
-    assert any(_uses(file, point, names, kinds) for file in FILES.values())
+    return any(_uses(file, point, names, kinds) for file in files().values())
 
 
 def _uses(file: Said, point: str, names: set[tuple[str, str]], kinds: set[str]) -> bool:
@@ -93,27 +102,27 @@ def rows(document: str, heading: str) -> Iterator[list[tuple[str, str]]]:
         yield found
 
 
-def rules() -> list[tuple[str, str]]:
-    return [place for row in rows("cluster/DESIGN.md", "What is asserted while running") for place in row]
+def test_every_rule_that_is_asserted_is_asserted_where_the_table_says() -> None:
+    places = [place for row in rows("cluster/DESIGN.md", "What is asserted while running") for place in row]
+    assert len(places) > 30
+    assert [(file, function) for file, function in places if not _has_check(parse(Path(file)), function)] == []
 
 
-@pytest.mark.parametrize(("file", "function"), rules())
-def test_every_rule_that_is_asserted_is_asserted_where_the_table_says(file: str, function: str) -> None:
-    there = [one for one in ast.walk(ast.parse((ROOT / file).read_text())) if getattr(one, "name", "") == function]
-    assert any(_checks(one) for one in there), f"{function} of {file} asserts nothing"
+def _has_check(module: ast.Module, function: str) -> bool:
+    """Whether a function of that name asserts, raises or stops the node."""
+    definitions = [node for node in ast.walk(module) if getattr(node, "name", "") == function]
+    return any(
+        isinstance(node, ast.Assert)
+        or (isinstance(node, ast.Raise) and node.exc is not None)
+        or (isinstance(node, ast.Call) and ast.unparse(node.func) in STOPS_THE_NODE)
+        for definition in definitions
+        for node in ast.walk(definition)
+    )
 
 
-def _checks(function: ast.AST) -> bool:
-    for node in ast.walk(function):
-        if isinstance(node, ast.Assert) or (isinstance(node, ast.Raise) and node.exc is not None):
-            return True
-        if isinstance(node, ast.Call) and "end" in ast.unparse(node.func):
-            return True
-    return False
-
-
-def test_the_table_of_rules_is_read() -> None:
-    assert len(rules()) > 30
+@pytest.mark.parametrize("body", ["log.append(entry)", "self._outbox.send_now(frame)", "leases.end(lease)", "raise"])
+def test_ordinary_code_does_not_count_as_a_check(body: str) -> None:
+    assert not _has_check(ast.parse(f"def store(): {body}"), "store")
 
 
 @pytest.mark.parametrize(("heading", "least"), [("Behaviours", 21), ("Faults", 15)])
@@ -125,7 +134,7 @@ def test_every_behaviour_and_every_fault_has_a_proof_that_exists(heading: str, l
         if file == "simulate":
             assert function in simulated_faults()
         elif function:
-            assert function in FILES[TESTS / file].functions, f"{file}: {function}"
+            assert function in files()[TESTS / file].functions, f"{file}: {function}"
         else:
             assert (TESTS / file).is_file(), file
 

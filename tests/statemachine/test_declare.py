@@ -9,15 +9,14 @@ from typing import Any, get_type_hints
 import msgspec
 import pytest
 
+import statemachine.machine  # noqa: F401 (declares every operation and event)
 from statemachine.declare import EVENT_TYPES, OPERATIONS, QUERIES, Access, Permission, event_types, operation
 from statemachine.errors import ERRORS
-from statemachine.machine import Machine
 from statemachine.store import DUE_KINDS, TABLES
 from statemachine.types import COUNT_MAX, Answer, Record, Request
 from tests.statemachine.driver import Driver
 from tests.statemachine.specimens import Done, Put
 
-assert Machine
 DECLARED = {**OPERATIONS, **QUERIES}
 ROUTED = {name: declared for name, declared in DECLARED.items() if declared.path}
 

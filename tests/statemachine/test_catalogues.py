@@ -1,0 +1,63 @@
+"""The errors and events in the state machine's source match the error table, the event catalogue and declarations."""
+
+import ast
+from collections.abc import Iterator
+from pathlib import Path
+
+import statemachine.machine  # noqa: F401 (declares every operation and event)
+from statemachine.declare import EVENT_TYPES, OPERATIONS
+from statemachine.errors import ERRORS
+from tests.source_files import modules, parse
+
+
+def test_errors_that_the_machine_raises_are_rows_of_the_table() -> None:
+    for path in modules("statemachine"):
+        for line, raised in refusals(parse(path)):
+            assert raised in ERRORS, f"{path}:{line}: {raised}"
+
+
+def refusals(tree: ast.AST) -> Iterator[tuple[int, str]]:
+    """The codes that are named where a refusal is made, with their lines."""
+    for node in ast.walk(tree):
+        match node:
+            case ast.Call(func=ast.Name(id="Refused"), args=[ast.Name(id=code), *_]) if code.isupper():
+                yield node.lineno, code
+
+
+def test_events_that_the_machine_emits_are_in_the_catalogue_and_the_other_way_round() -> None:
+    """What cannot be read off the source, a type that is put together, is held by the driver of the machine's tests."""
+    written = {constant for path in modules("statemachine") for constant in constants(parse(path))}
+    put_together = {"scope.cancelled", "scope.completed", "scope.expired"}  # f"scope.{state}"
+    assert EVENT_TYPES.keys() <= written | put_together
+    for path in modules("statemachine"):
+        for line, type_ in emitted(parse(path)):
+            assert type_ in EVENT_TYPES, f"{path}:{line}: {type_}"
+
+
+def constants(tree: ast.AST) -> Iterator[str]:
+    """Every text in the source."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Constant) and isinstance(node.value, str):
+            yield node.value
+
+
+def emitted(tree: ast.AST) -> Iterator[tuple[int, str]]:
+    """The types of events that are named where one is emitted, with their lines."""
+    for node in ast.walk(tree):
+        match node:
+            case ast.Call(func=ast.Attribute(attr="emit"), args=[ast.Constant(value=str(type_)), *_]):
+                yield node.lineno, type_
+            case ast.Call(func=ast.Name(id="_emit"), args=[_, ast.Constant(value=str(type_)), *_]):
+                yield node.lineno, type_
+
+
+def test_operations_declare_the_errors_that_they_raise() -> None:
+    """Covers each operation's own function. `conformance.py` covers the functions that it calls, at run time."""
+    undeclared = []
+    for declared in OPERATIONS.values():
+        path = Path(*declared.apply.__module__.split(".")).with_suffix(".py")
+        functions = {node.name: node for node in ast.walk(parse(path)) if isinstance(node, ast.FunctionDef)}
+        allowed = {error.code for error in declared.errors} | {"VALIDATION_FAILED"}
+        raised = refusals(functions[declared.apply.__name__])
+        undeclared += [f"{path}:{line}: {code}" for line, code in raised if code not in allowed]
+    assert undeclared == []
