@@ -1,4 +1,4 @@
-# `make up` and `make test` are all that a fresh Linux machine needs: Python 3.11 or newer, git and make, no compiler.
+# `make up` and `make test` are all that a fresh Linux machine needs: Python 3.11 or newer and make, no compiler.
 # Every step can be repeated; stamps in the environment make a finished one free.
 
 PYTHON ?= python3
@@ -26,14 +26,17 @@ BIN := $(VENV)/bin
 # Wheels alone: a machine without a compiler then fails with a name and not in the middle of a build. The one package
 # that comes as source is pure Python.
 PIP := PYTHONWARNINGS=ignore $(BIN)/python -m pip --disable-pip-version-check --quiet install --only-binary=:all: --no-binary=pysyncobj
+# One worker runs all tests of a file, so that they share its cluster, browser or wheel.
+PYTEST = $(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder
 
-.PHONY: help install up test check simulate chaos chaos-long soak format generate docs docs-links bench bench-peers pins release clean
+.PHONY: help install up test test-slow check simulate chaos chaos-long soak format generate docs docs-links bench bench-peers pins release clean
 .DEFAULT_GOAL := help
 
 help:
 	@echo "make up        start a cluster of three nodes on this machine (flags: UP=\"--nodes 1\")"
 	@echo "make install   make the environment alone, with the command .venv/bin/runstate"
-	@echo "make test      everything that is checked, then all tests (some: TESTS=tests/cluster)"
+	@echo "make test      make check, then the fast tests (some: TESTS=tests/cluster)"
+	@echo "make test-slow the other tests: faults, released clients, browser, packaging, upgrades (CONTRIBUTING.md)"
 	@echo "make check     format, lint, types, import contracts, generated files"
 	@echo "make simulate  clusters in trouble under virtual time, a seed each (SEEDS=1000 SEED_FROM=1 JOBS=2)"
 	@echo "make chaos     real nodes and clients on this machine, broken for some minutes and judged (CHAOS=\"--seed 7\")"
@@ -55,7 +58,11 @@ up: $(VENV)/.installed
 	@exec $(BIN)/runstate up $(UP)
 
 test: check
-	$(BIN)/python -m pytest -n $(JOBS) --dist loadgroup $(TESTS)
+	$(PYTEST) --tier fast $(TESTS)
+
+test-slow: $(addprefix $(VENV)/.installed-,dev docs helm test-slow)
+	$(BIN)/mypy ops/docs/conf.py ops/release.py
+	$(PYTEST) --tier slow $(TESTS)
 
 check: $(VENV)/.installed-dev
 	$(BIN)/ruff format --check --quiet .
@@ -84,17 +91,17 @@ format: $(VENV)/.installed-dev
 generate: $(VENV)/.installed-dev
 	$(BIN)/python -m ops.generate
 
-docs: $(VENV)/.installed-dev
+docs: $(VENV)/.installed-dev $(VENV)/.installed-docs
 	@$(BIN)/python -m sphinx -q -W --keep-going -d build/doctrees ops/docs build/docs
 	@echo "build/docs/index.html"
 
-docs-links: $(VENV)/.installed-dev
+docs-links: $(VENV)/.installed-dev $(VENV)/.installed-docs
 	@$(BIN)/python -m sphinx -q -d build/doctrees -b linkcheck ops/docs build/links
 
-bench: $(VENV)/.installed-dev
+bench: $(VENV)/.installed-dev $(VENV)/.installed-bench
 	@$(BIN)/python -m ops.bench $(BENCH)
 
-bench-peers: $(VENV)/.installed-dev
+bench-peers: $(VENV)/.installed-dev $(VENV)/.installed-bench
 	@ops/bench/peers/install
 	@$(BIN)/python -m ops.bench --peers etcd,postgres,redis --json ops/docs/figures.json $(BENCH)
 	@$(BIN)/python -m ops.generate
@@ -106,7 +113,7 @@ pins: $(VENV)/.installed-release
 	$(UV_PINS) --upgrade --extra certs --output-file ops/pinned.txt pyproject.toml
 	printf 'hatchling\nsetuptools\n' | $(UV_PINS) --upgrade --output-file ops/pinned-build.txt -
 
-release: $(VENV)/.installed-release
+release: $(addprefix $(VENV)/.installed-,dev helm release)
 	@$(BIN)/python -m ops.release
 
 clean:
@@ -129,12 +136,8 @@ $(VENV)/.installed: $(VENV)/.made pyproject.toml sdk/runstate/version.py ops/pin
 	@$(PIP) --editable .
 	@touch $@
 
-$(VENV)/.installed-dev: $(VENV)/.installed
-	@echo "installing what checks and tests"
-	@$(PIP) --editable '.[dev]'
-	@touch $@
-
-$(VENV)/.installed-release: $(VENV)/.installed-dev
-	@echo "installing what releases"
-	@$(PIP) --editable '.[release]'
+# One extra of pyproject.toml. Python compiles the modules that it imports, which is a small part of these packages.
+$(VENV)/.installed-%: $(VENV)/.installed
+	@echo "installing the $* extra"
+	@$(PIP) --no-compile --editable '.[$*]'
 	@touch $@

@@ -1,7 +1,8 @@
-"""Options and profiles of the whole suite."""
+"""Options and fixtures of the whole suite."""
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import sys
@@ -9,37 +10,33 @@ from collections import Counter
 from collections.abc import Iterator
 
 import pytest
-from hypothesis import settings
 
 from tests.integration.cluster import Cluster
 
-# The suite draws the same examples every time, so that it says something about a change and not about luck.
-# `--hypothesis-profile=long` draws others each time, and many more; a failure prints its blob, with which it replays.
-settings.register_profile(
-    "default", max_examples=60, stateful_step_count=40, deadline=None, print_blob=True, derandomize=True
-)
-settings.register_profile("long", max_examples=2_000, stateful_step_count=60, deadline=None, print_blob=True)
-settings.load_profile("default")
+pytest_plugins = ["tests.tiers"]
 
 # Containers like to set this. The suite starts some thousand processes, each of which would compile all that it
 # imports: one and a half seconds of a core for every node.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
+# The state machine tests build a new store after every entry. At the default threshold of 700 allocations, each store
+# survives into the oldest generation, where it is expensive to collect.
+gc.set_threshold(20_000)
 
-@pytest.fixture(scope="session")
-def _standing_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """A cluster costs some seconds of a core, so one serves all tests of a process that do without one of their own."""
-    with Cluster(tmp_path_factory.mktemp("standing") / "cluster") as nodes:
-        yield nodes.start()
+
+@pytest.fixture(scope="module", autouse=True)
+def _collect_garbage() -> Iterator[None]:
+    """Report an unclosed socket or file in the module that leaked it, and not in an unrelated later test."""
+    yield
+    gc.collect()
 
 
 @pytest.fixture(scope="module")
-def shared_cluster(_standing_cluster: Cluster) -> Cluster:
-    """Three nodes that run already, for tests that leave them as they found them and make spaces of their own."""
-    _standing_cluster.programs.clear()
-    _standing_cluster.heal()
-    return _standing_cluster
+def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """Three nodes shared by the tests of one file. Forking new nodes takes less CPU than keeping idle ones running."""
+    with Cluster(tmp_path_factory.mktemp("shared") / "cluster") as nodes:
+        yield nodes.start()
 
 
 @pytest.fixture
@@ -55,6 +52,12 @@ def pytest_configure() -> None:
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
+def pytest_collection_finish() -> None:
+    """Exempt the imported modules and the collected tests from garbage collection: they live until the end."""
+    gc.collect()
+    gc.freeze()
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--rewrite", action="store_true", help="write the outcomes of the golden scripts anew; read the difference"
@@ -63,10 +66,6 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """What failed and then passed when it was run again (`--reruns`) is no secret."""
-    for report in terminalreporter.stats.get("rerun", []):
-        terminalreporter.section(f"failed at first: {report.nodeid}")
-        terminalreporter.write_line(report.longreprtext)
     if terminalreporter.config.getoption("--costs"):
         terminalreporter.section("seconds by folder, of all processes together")
         for folder, seconds in _seconds(terminalreporter).most_common():

@@ -3,9 +3,13 @@
 import shutil
 from pathlib import Path
 
+import pytest
+
 from tests.api.cli_cluster import reach, run
 from tests.integration.cluster import Cluster
 from tests.integration.waiting import eventually
+
+pytestmark = pytest.mark.slow
 
 
 def test_a_node_that_lost_its_disk_follows_and_counts_again_when_admitted(tmp_path: Path) -> None:

@@ -13,7 +13,8 @@ import pytest
 from tests.api.cli_cluster import reach, run
 from tests.integration.cluster import Cluster, tree_environ
 
-pytestmark = pytest.mark.xdist_group("shared cluster")
+pytestmark = pytest.mark.slow
+
 
 UNCACHED = f"{sys.executable} -B"  # what it compiled would be cut off, too, and kept for everybody
 

@@ -9,6 +9,8 @@ from api.https import HttpsCertificate
 from cluster.certs import CertificateError, peer_contexts, prove
 from tests.api.cli_cluster import run
 
+pytestmark = pytest.mark.slow
+
 
 def test_one_call_makes_all_that_three_nodes_need(tmp_path: Path) -> None:
     made = run(tmp_path, "certs", "n1", "n2", "n3")

@@ -14,6 +14,8 @@ from tests.integration.cluster import Cluster, tree_environ
 from tests.integration.processes import Program
 from tests.integration.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def single(tmp_path: Path) -> Cluster:

@@ -8,7 +8,7 @@ import pytest
 from tests.api.cli_cluster import reach, run
 from tests.integration.cluster import Cluster
 
-pytestmark = pytest.mark.xdist_group("shared cluster")
+pytestmark = pytest.mark.slow
 
 
 def test_a_team_gets_a_plan_and_sees_what_it_uses(shared_cluster: Cluster, tmp_path: Path) -> None:

@@ -15,6 +15,8 @@ from tests.integration.cluster import Cluster, Node, tree_environ
 from tests.integration.processes import Program
 from tests.integration.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def node(tmp_path: Path) -> Iterator[Node]:

@@ -15,7 +15,7 @@ from tests.api.cli_cluster import Ran, reach, run
 from tests.integration.cluster import Cluster, Node, Space
 from tests.integration.waiting import eventually
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 STEPS = [PLANNED, BEFORE_COMMIT, AFTER_COMMIT, OWNED, CHECKED, ENDED]
 CLAIM = {"key": "lock", "holder": "h", "holderSession": "s", "leaseSeconds": 600}

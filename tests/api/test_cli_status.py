@@ -18,6 +18,8 @@ from tests.integration.blocks import PortBlock
 from tests.integration.cluster import Cluster
 from tests.integration.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 
 def rows(out: str) -> dict[str, list[str]]:
     """The lines of the table by their address."""

@@ -14,6 +14,8 @@ from tests.integration.cluster import tree_environ
 from tests.integration.processes import Program
 from tests.integration.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 
 def test_ports_in_use_are_named_with_others_that_are_free(tmp_path: Path) -> None:
     with PortBlock() as block, socket.create_server(("127.0.0.1", block.ports[1])):

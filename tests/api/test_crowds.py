@@ -24,6 +24,7 @@ from statemachine.declare import Offer
 from statemachine.errors import SCOPE_CANCELLED, Refused
 from statemachine.machine import Applied, Outcome
 from tests.api.test_presence import Link
+from tests.tiers import seeds
 
 KINDS = ("a", "b")  # what a request asks for; "any" is served by both
 OPEN_MS = 10
@@ -196,7 +197,7 @@ class Scene:
 
 
 @pytest.mark.parametrize("rough", ["exact", "under", "over"])
-@pytest.mark.parametrize("seed", range(12))
+@seeds(range(12), fast=3)
 def test_nobody_waits_for_what_is_there(seed: int, rough: str) -> None:
     async def scenario() -> None:
         scene = Scene(seed, rough)

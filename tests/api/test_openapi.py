@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 import yaml
-from openapi_spec_validator import OpenAPIV31SpecValidator
 
 from statemachine import errors
 from statemachine.declare import OPERATIONS, QUERIES
@@ -30,8 +29,11 @@ def operations(document: dict[str, Any]) -> dict[str, dict[str, Any]]:
     }
 
 
+@pytest.mark.slow
 @served
 async def test_the_document_is_valid(api: Api) -> None:
+    from openapi_spec_validator import OpenAPIV31SpecValidator  # in the `test-slow` extra
+
     OpenAPIV31SpecValidator(await document(api)).validate()
 
 

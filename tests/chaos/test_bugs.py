@@ -8,6 +8,8 @@ import pytest
 from chaos.bugs import BUGS
 from tests.integration.cluster import tree_environ
 
+pytestmark = pytest.mark.slow
+
 CHANGED = """
 import gc, sys
 import statemachine.machine, api.cli.node

@@ -2,8 +2,12 @@
 
 from decimal import Decimal
 
+import pytest
+
 import runstate.testing
 from chaos.soak_traffic import send_traffic
+
+pytestmark = pytest.mark.slow
 
 
 def test_totals_are_exact():

@@ -12,6 +12,8 @@ from pathlib import Path
 from random import Random
 from typing import Any, NoReturn
 
+import pytest
+
 from cluster.config import NodeConfig
 from cluster.engine import ENTRY
 from cluster.identity import DataDirectoryError, open_data_directory
@@ -25,6 +27,8 @@ from statemachine.entry import decode_entry
 from statemachine.machine import Machine
 from tests.cluster.loops import until
 from tests.cluster.test_ground import begin, configs, write
+
+pytestmark = pytest.mark.slow
 
 DAMAGES = 120
 ADVICE = ("move the data directory away", "move the directory `image`", "move what is left away")

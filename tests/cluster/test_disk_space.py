@@ -12,6 +12,7 @@ from cluster.node import Exhausted
 from statemachine.machine import Outcome
 from tests.simulation.cluster import SimulatedCluster, SimulatedNode, attempt, simulate
 from tests.simulation.disk import Disk, SimulatedSpace
+from tests.tiers import seeds
 
 MARKS = DiskMarks(1024 * MIB, 512 * MIB, 256 * MIB, 256 * MIB)  # the defaults
 PLENTY, LOW = 1 << 40, 1000 * MIB
@@ -174,7 +175,7 @@ def test_below_the_stop_mark_a_node_ends_and_the_others_go_on_and_nothing_is_los
     simulate(scenario)
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@seeds(SEEDS)
 def test_what_was_refused_for_want_of_space_is_never_written_whatever_breaks(seed: int) -> None:
     """Proposals are sent again after connections broke, also such as were refused."""
 

@@ -21,6 +21,7 @@ from statemachine.machine import Outcome
 from tests.simulation.cluster import SimulatedCluster, attempt, simulate
 from tests.simulation.node import SimulatedNode
 from tests.simulation.seeds import EARLY
+from tests.tiers import seeds
 
 SEEDS = range(1, 7)
 LATE_OR_TWICE = ("append_entries", "appended", "propose", "refused", "vote", "read_index", "read_answer")
@@ -129,7 +130,7 @@ def test_an_error_in_one_replicas_apply_ends_that_one_alone(action: str, point: 
 
 
 @pytest.mark.parametrize("action", ["drop", "double", "late"])
-@pytest.mark.parametrize("seed", SEEDS)
+@seeds(SEEDS)
 def test_frames_that_are_lost_doubled_or_late_do_no_harm(action: str, seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         rng = random.Random(seed)
@@ -157,8 +158,9 @@ def test_frames_that_are_lost_doubled_or_late_do_no_harm(action: str, seed: int)
 INSTALLING = ("install", "install_chunk", "install_progress", "appended", "append_entries")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("action", ["drop", "double", "late"])
-@pytest.mark.parametrize("seed", SEEDS)
+@seeds(SEEDS)
 def test_frames_of_an_install_that_are_lost_doubled_or_late_do_no_harm(action: str, seed: int) -> None:
     """Superseded offers, chunks and acknowledgements that come late or twice: it ends with the leader's state."""
 

@@ -16,7 +16,7 @@ from statemachine.machine import Machine
 from tests.simulation.cluster import SimulatedCluster
 from tests.small_disk import MIB, clear, fill, free_bytes, needs_root, small_disk
 
-pytestmark = needs_root
+pytestmark = [pytest.mark.slow, needs_root]
 
 PAGE = 4096
 OWNER = JournalIdentity("full", "n1", 7)

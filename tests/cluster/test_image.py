@@ -178,6 +178,7 @@ for place in range(0, len(log), 10):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("point", [f"{RECORD}=kill@25", f"{BEFORE_COMMIT}=kill@3", f"{AFTER_COMMIT}=kill@3"])
 def test_killed_at_any_step_of_a_save_it_is_one_whole_image(folder: DiskImages, point: str) -> None:
     run_ = subprocess.run(

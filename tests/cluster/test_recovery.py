@@ -111,6 +111,7 @@ def test_all_that_it_has_goes_on_also_what_it_did_not_know_to_be_committed(node:
     is_the_last_copy(node, recovered(node), first_index=index or 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", STEPS)
 @pytest.mark.parametrize("index", [0, 30])
 def test_broken_off_at_any_step_no_node_starts_and_the_next_call_ends_it(node: Node, step: str, index: int) -> None:

@@ -97,6 +97,7 @@ def test_each_minute_fires_once_and_at_once() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_skip_goes_on_with_each_ack_and_rests_without() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         clockwork = Clockwork(cluster)
@@ -118,6 +119,7 @@ def test_skip_goes_on_with_each_ack_and_rests_without() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(1, 3))
 def test_a_leader_that_dies_between_a_firing_and_the_next_time_leaves_it_to_the_next_one(seed: int) -> None:
     """It worked the next time out, and its entry is on no disk, or on a follower's and not committed."""
@@ -153,6 +155,7 @@ def test_a_leader_that_dies_between_a_firing_and_the_next_time_leaves_it_to_the_
     simulate(scenario, seed=seed)
 
 
+@pytest.mark.slow
 def test_a_leader_that_hands_over_and_one_that_leads_again_say_nothing_twice() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         clockwork = Clockwork(cluster)
@@ -268,6 +271,7 @@ def test_a_line_without_a_further_time_ends_its_timer() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_a_line_that_the_leader_cannot_read_keeps_no_other_waiting_and_is_looked_at_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

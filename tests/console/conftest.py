@@ -12,13 +12,11 @@ from tests.integration.cluster import Cluster, Space
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """They share the node and the browser, so one process runs them all; without a browser none."""
+    """Skip these tests when there is no browser."""
     here = Path(__file__).parent
     for item in items:
-        if here in item.path.parents:
-            item.add_marker(pytest.mark.xdist_group("console"))
-            if browser_path() is None:
-                item.add_marker(pytest.mark.skip(reason="no Chromium here; on Debian: apt-get install chromium"))
+        if here in item.path.parents and browser_path() is None:
+            item.add_marker(pytest.mark.skip(reason="no Chromium here; on Debian: apt-get install chromium"))
 
 
 @pytest.fixture(scope="package")

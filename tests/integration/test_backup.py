@@ -24,7 +24,7 @@ from tests.integration.load.start import Load
 from tests.integration.log import committed_log
 from tests.integration.waiting import eventually
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 LEASE_SECONDS = 3600
 

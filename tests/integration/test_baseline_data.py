@@ -17,7 +17,8 @@ from tests.integration.blocks import PortBlock
 from tests.integration.cluster import tree_environ
 from tests.integration.test_up import up
 
-pytestmark = pytest.mark.xdist_group("baseline data")
+pytestmark = pytest.mark.slow
+
 
 WRITE = """
 import os, runstate

@@ -12,6 +12,8 @@ import pytest
 from tests.integration.cluster import Cluster, Node, Space
 from tests.integration.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 HOUR_MS = 3_600_000
 YEARS_MS = 75 * 365 * 24 * HOUR_MS
 TOLERANCE_S = 10.0

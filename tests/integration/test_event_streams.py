@@ -14,7 +14,7 @@ from tests.integration.proof import events_are_the_same
 from tests.integration.test_kill import SHORT_LOG, wait_for_images
 from tests.integration.waiting import eventually
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 DEATHS = 4
 

@@ -12,7 +12,7 @@ from tests.integration.load.start import Load
 from tests.integration.proof import prove
 from tests.integration.waiting import eventually
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 # The first commits wait on the loop, and so the leader sees a slow disk; from then on it flushes behind the loop.
 SLOW_DISK = "journal.before_commit=stall:0.01@1-40"

@@ -21,7 +21,7 @@ MARKS = {"disk_low_mib": LOW, "disk_ballast_mib": BALLAST, "disk_stop_mib": STOP
 ENDED = 70  # by itself, or not started
 WITHIN_S = 15
 
-pytestmark = [needs_root, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, needs_root, pytest.mark.timeout(600)]
 
 
 @pytest.fixture

@@ -18,7 +18,7 @@ from tests.integration.cluster import Cluster, Node, Space, tree_environ
 from tests.integration.processes import Program
 from tests.integration.waiting import eventually
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 def ends(node: Node) -> str:

@@ -17,6 +17,8 @@ from tests.integration.cluster import Cluster, Node, Space
 from tests.integration.log import committed_log
 from tests.integration.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 WAIT_MS = 29_000
 WAITERS = 2_000
 WATCHED_S = 8.0  # for which nothing is written; all wait for longer

@@ -22,7 +22,7 @@ from tests.integration.proof import prove
 from tests.integration.test_kill import SHORT_LOG, wait_for_images
 from tests.integration.waiting import eventually
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 STEPS_OF_AN_INSTALL = [MARKED, FILLING, FILLED, SYNCED, LOADED, SWITCHED, REPLACED]
 

@@ -50,10 +50,10 @@ SHORT_LOG = {"log_kept_entries": 0}
     ("cluster", "choices", "times"),
     [
         pytest.param(SHORT_LOG, [leader], 6, id="leader"),
-        pytest.param({}, [follower], 2, id="follower"),
-        pytest.param(SHORT_LOG, [stale_follower], 3, id="stale follower"),
-        pytest.param(SHORT_LOG, [leader_and_follower, followers], 5, id="two"),
-        pytest.param({}, [everybody], 5, id="all"),
+        pytest.param({}, [follower], 2, id="follower", marks=pytest.mark.slow),
+        pytest.param(SHORT_LOG, [stale_follower], 3, id="stale follower", marks=pytest.mark.slow),
+        pytest.param(SHORT_LOG, [leader_and_follower, followers], 5, id="two", marks=pytest.mark.slow),
+        pytest.param({}, [everybody], 5, id="all", marks=pytest.mark.slow),
     ],
     indirect=["cluster"],
 )
@@ -104,6 +104,7 @@ AT_APPLY = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("points", [AT_COMMIT, AT_APPLY], ids=["commit", "apply"])
 def test_nothing_is_lost_by_death_at_the_worst_moment(
     cluster: Cluster, space: Space, tmp_path: Path, points: dict[str, str]

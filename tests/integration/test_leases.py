@@ -12,6 +12,8 @@ from tests.integration.cluster import Cluster, Node, Space
 from tests.integration.standing import cluster as cluster
 from tests.integration.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 CLAIMS = 2_000
 BATCH = 200
 LEASE_SECONDS = 5

@@ -7,11 +7,15 @@ from contextlib import contextmanager
 from threading import Lock
 from typing import Any
 
+import pytest
+
 from tests.integration.calls import OpenConnection, Reply
 from tests.integration.cluster import Cluster, Node, Space
 from tests.integration.log import Replay, committed_log
 from tests.integration.test_idle import waiting
 from tests.integration.waiting import eventually
+
+pytestmark = pytest.mark.slow
 
 WAIT_MS = 25_000
 ME = {"holder": "h", "holderSession": "s", "leaseSeconds": 600}

@@ -5,10 +5,14 @@ import contextlib
 from collections.abc import Iterator
 from typing import Any
 
+import pytest
+
 from tests.integration.calls import NoAnswer, OpenConnection, Reply
 from tests.integration.cluster import Cluster, Node, Space
 from tests.integration.standing import cluster as cluster
 from tests.integration.waiting import eventually
+
+pytestmark = pytest.mark.slow
 
 AT_ONCE = 8
 # Longer than a leader without a majority believes in itself.

@@ -4,12 +4,8 @@ from concurrent.futures import ThreadPoolExecutor
 from threading import Lock
 from time import sleep
 
-import pytest
-
 from tests.integration.calls import Reply
 from tests.integration.cluster import Cluster
-
-pytestmark = pytest.mark.xdist_group("shared cluster")
 
 ASKED, ALLOWED = 60, 25
 TASKS = 30

@@ -10,6 +10,8 @@ from tests.integration.cluster import Cluster, Node, Space
 from tests.integration.standing import cluster as cluster
 from tests.integration.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 WAIT_MS = 25_000
 ME = {"holder": "h", "holderSession": "s", "leaseSeconds": 600}
 

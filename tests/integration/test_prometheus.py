@@ -23,8 +23,8 @@ from tests.integration.waiting import eventually
 
 PROGRAM = shutil.which("prometheus")
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.skipif(PROGRAM is None, reason="prometheus is missing: apt-get install prometheus"),
-    pytest.mark.xdist_group("prometheus"),
 ]
 SHIPPED = Path(__file__).resolve().parents[2] / "ops/prometheus"
 KEY = "the-key-of-prometheus"

@@ -14,7 +14,7 @@ from tests.integration.load.start import Load
 from tests.integration.proof import prove
 from tests.integration.test_identity import ends, says
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 def flip(file: Path, place: int) -> None:

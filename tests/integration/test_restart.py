@@ -9,6 +9,8 @@ from tests.integration.judge import judge
 from tests.integration.load.start import Load
 from tests.integration.log import Replay, committed_log
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.timeout(600)
 def test_a_rolling_restart_gives_no_client_an_error(cluster: Cluster, space: Space, tmp_path: Path) -> None:

@@ -20,6 +20,8 @@ from tests.cluster.certificates import Authority
 from tests.integration.calls import call
 from tests.integration.cluster import OPERATOR_KEY, Cluster, Space
 
+pytestmark = pytest.mark.slow
+
 METRICS_KEY = "rsmk_of-the-search-for-secrets"
 PAYLOAD = "payload-that-no-log-may-have"
 GUESSED = "rsk_guessed-" + secrets.token_hex(8)

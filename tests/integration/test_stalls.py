@@ -10,7 +10,7 @@ from tests.integration.load.start import Load
 from tests.integration.proof import prove
 from tests.integration.waiting import eventually
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 STALLS_S = (0.4, 3, 15)
 APART_TURNS = 1_500  # some seconds under this load

@@ -13,6 +13,8 @@ import pytest
 from tests.integration.cluster import Cluster, Node, Space
 from tests.integration.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 PROMPT_S = 2.0  # of two busy cores, with an election in between
 HOUR_S = 3_600
 

@@ -17,6 +17,8 @@ from tests.integration.blocks import HOST
 from tests.integration.cluster import Cluster, Node, Space
 from tests.integration.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 
 class Encrypted:
     """A cluster of three nodes with a folder of certificate files each."""

@@ -9,7 +9,7 @@ from tests.integration.cluster import Cluster, Space
 from tests.integration.load.start import Load
 from tests.integration.proof import prove
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 TRANSFERS = 12
 

@@ -24,6 +24,8 @@ from tests.integration.cluster import ROOT, tree_environ
 from tests.integration.processes import Program
 from tests.integration.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 READY_SECONDS = 90.0
 
 

@@ -14,7 +14,7 @@ from tests.integration.load.start import Load
 from tests.integration.proof import prove
 from tests.integration.waiting import eventually
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 class Build(NamedTuple):

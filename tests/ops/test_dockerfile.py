@@ -21,9 +21,7 @@ def test_the_linter_has_nothing_to_say() -> None:
     assert (ran.returncode, ran.stdout) == (0, "")
 
 
-@pytest.mark.packaging
 @pytest.mark.timeout(600)
-@pytest.mark.xdist_group("image")
 def test_a_node_runs_in_it_as_nobody_special_and_writes_to_its_volume_alone(image: Image, tmp_path: Path) -> None:
     with PortBlock() as block, image.read_only():
         listen, peer = (f"127.0.0.1:{port}" for port in block.ports[:2])

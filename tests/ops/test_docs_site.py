@@ -10,7 +10,6 @@ import pytest
 
 from ops.docs import pages
 
-built_once = pytest.mark.xdist_group("site")  # ten seconds of a core
 LINK = re.compile(r"\]\(([^()\s]+)\)")
 
 
@@ -23,7 +22,6 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-@built_once
 def test_every_page_can_be_found_by_words_and_read_by_models(site: Path) -> None:
     index = json.loads((site / "searchindex.js").read_text().removeprefix("Search.setIndex(").removesuffix(")"))
     assert set(index["docnames"]) == set(pages.names())
@@ -33,7 +31,6 @@ def test_every_page_can_be_found_by_words_and_read_by_models(site: Path) -> None
     assert "fencing" in (site / "llms-full.txt").read_text()
 
 
-@built_once
 def test_what_lives_elsewhere_is_on_the_site(site: Path) -> None:
     """Each from its own file, with links that lead on within the site."""
     assert "A lost disk" in (site / "operating.html").read_text()

@@ -55,9 +55,7 @@ def machine(image: Image) -> Iterator[Booted]:
             yield booted
 
 
-@pytest.mark.packaging
 @pytest.mark.timeout(600)
-@pytest.mark.xdist_group("image")
 def test_a_node_serves_reloads_comes_back_and_stops_within_its_bounds(machine: Booted) -> None:
     def ready() -> None:
         assert machine.run(f"{NODE} node probe --ready --wait 60 --config /etc/runstate/node.toml") == "", (

@@ -79,6 +79,7 @@ def test_how_a_wait_ends_without_the_others(blocking: Runstate) -> None:
     ending.join()
 
 
+@pytest.mark.slow
 def test_the_program_for_the_released_client(shared_cluster: Cluster, shared_space: Space, tmp_path: Path) -> None:
     first, second, _ = shared_cluster.nodes
     seen = []

@@ -149,6 +149,7 @@ def test_what_a_dead_process_held_is_free_when_its_time_is_over(
         held.settle(amount="1", usage_key="late")
 
 
+@pytest.mark.slow
 def test_the_program_for_the_released_client(shared_cluster: Cluster, tmp_path: Path) -> None:
     first, second, _ = shared_cluster.nodes
     seen: list[dict[str, Any]] = []
@@ -159,6 +160,7 @@ def test_the_program_for_the_released_client(shared_cluster: Cluster, tmp_path: 
     assert seen[0] == seen[1]
 
 
+@pytest.mark.slow
 def test_amounts_are_converted_as_by_the_released_client() -> None:
     amounts = [["0.25", 2], ["3", 0], ["1.500", 1], ["0.001", 2], ["", 2], ["1e3", 2], ["12345678901234567890.12", 9]]
     said = answers("0.2.0", [("runstate", "decimal_to_minor", amount) for amount in amounts])

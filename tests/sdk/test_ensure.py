@@ -60,6 +60,7 @@ def test_a_key_that_may_not_make_it_may_check_it(shared_cluster: Cluster) -> Non
             assert caught.value.details["differs"] == differs
 
 
+@pytest.mark.slow
 def test_the_work_limits_of_the_program_for_released_clients(shared_cluster: Cluster, tmp_path: Path) -> None:
     first, second, _ = shared_cluster.nodes
     space = shared_cluster.space("life", permissions=("work", "resource_config", "read"))

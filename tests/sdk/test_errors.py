@@ -22,6 +22,7 @@ def test_what_the_server_says_passes_by_itself_is_retryable() -> None:
     assert later - {"OPERATIONS_EXHAUSTED"} == errors.RETRYABLE_CODES
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", ["0.2.0", "0.3.0"])
 def test_what_caught_an_error_in_a_release_catches_it_still(version: str) -> None:
     calls = [("builtins", "eval", [f"type(__import__('runstate').map_error({code!r}, {row.status}, 'm')).__name__"])
@@ -31,6 +32,7 @@ def test_what_caught_an_error_in_a_release_catches_it_still(version: str) -> Non
         assert issubclass(row.kind, getattr(runstate, name)), (code, name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", ["0.2.0", "0.3.0"])
 def test_every_error_of_a_release_has_its_name_here(version: str) -> None:
     expression = (

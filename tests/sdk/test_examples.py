@@ -14,6 +14,8 @@ from tests.integration.processes import Program
 from tests.integration.waiting import eventually
 from tests.sdk.pythons import SDK
 
+pytestmark = pytest.mark.slow
+
 EXAMPLES = SDK / "examples"
 END_SECONDS = 60
 

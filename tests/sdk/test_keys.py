@@ -55,6 +55,7 @@ def random_value(rng: random.Random, depth: int = 0) -> Any:
             }
 
 
+@pytest.mark.slow
 def test_values_are_written_as_the_released_client_writes_them() -> None:
     seed = random.randrange(10**9)
     rng = random.Random(seed)
@@ -65,6 +66,7 @@ def test_values_are_written_as_the_released_client_writes_them() -> None:
         assert ours(canonical_json, [value]) == said, f"seed {seed}: {value!r}"
 
 
+@pytest.mark.slow
 def test_numbers_are_javascripts() -> None:
     rng = random.Random(7)
     floats = [struct.unpack("<d", rng.randbytes(8))[0] for _ in range(3000)]
@@ -76,6 +78,7 @@ def test_numbers_are_javascripts() -> None:
         assert float(js_number(number)) == number
 
 
+@pytest.mark.slow
 def test_the_keys_of_calls_are_the_released_clients() -> None:
     calls: list[list[Any]] = [
         ["research", ["acme"]],

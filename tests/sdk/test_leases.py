@@ -32,6 +32,7 @@ def burn(seconds: float) -> None:
         hashlib.sha256(b"x" * 1000).hexdigest()
 
 
+@pytest.mark.slow
 def test_work_that_burns_the_processor_for_three_leases_keeps_its_claim(shared_space: Space) -> None:
     async def main() -> None:
         async with AsyncRunstate(**options(shared_space)) as client:
@@ -107,6 +108,7 @@ def test_a_dead_node_costs_no_lease(hurt_cluster: Cluster) -> None:
             node.program.resume()
 
 
+@pytest.mark.slow
 def test_a_thousand_leases_of_one_process_are_renewed_in_a_few_requests(shared_cluster: Cluster) -> None:
     space = shared_cluster.space("thousand")
     with Proxy(shared_cluster.nodes[0].url) as proxy:

@@ -300,6 +300,7 @@ def test_slots_that_are_lost_cancel_the_work(shared_space: Space, pool: str) -> 
     until_free(shared_space, pool)
 
 
+@pytest.mark.slow
 def test_the_slots_of_a_process_that_dies_come_back(
     shared_cluster: Cluster, shared_space: Space, blocking: Runstate, pool: str, tmp_path: Path
 ) -> None:

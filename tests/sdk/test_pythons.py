@@ -10,7 +10,7 @@ from tests.sdk.pythons import RELEASES, SDK, environment, found
 
 LIFE = Path(__file__).with_name("programs") / "life.py"
 
-pytestmark = [pytest.mark.packaging, pytest.mark.timeout(600), pytest.mark.xdist_group("pythons")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 @pytest.mark.parametrize("release", RELEASES)

@@ -222,6 +222,7 @@ def test_a_place_that_nobody_heard_of_is_given_up(shared_space: Space, blocking:
         until_waiting(shared_space, quota, 0)
 
 
+@pytest.mark.slow
 def test_the_program_for_released_clients(shared_cluster: Cluster, tmp_path: Path) -> None:
     first, second, _ = shared_cluster.nodes
     space = shared_cluster.space("life", permissions=("work", "resource_config", "read"))

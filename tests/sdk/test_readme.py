@@ -29,11 +29,13 @@ def programs(title: str) -> list[Block]:
     return [block for block in SECTIONS[title] if block.language == "python"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("title", [title for title in SECTIONS if title != "Testing your own code"])
 def test_its_programs_run_and_print_what_it_says(memory_server: Server, tmp_path: Path, title: str) -> None:
     run(programs(title), reader({**memory_server.environ(), "PYTHONPATH": str(SDK)}, title), tmp_path)
 
 
+@pytest.mark.slow
 def test_its_tests_pass(tmp_path: Path) -> None:
     for block in programs("Testing your own code"):
         (tmp_path / block.file).write_text(block.text)
@@ -43,7 +45,7 @@ def test_its_tests_pass(tmp_path: Path) -> None:
     assert "2 passed" in done.stdout, done.stdout + done.stderr
 
 
-@pytest.mark.packaging
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_who_follows_its_beginning_succeeds(tmp_path: Path) -> None:
     """Word by word, in an environment that has nothing yet. What `make up` runs has a port of its own here."""

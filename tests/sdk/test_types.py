@@ -8,6 +8,8 @@ import pytest
 
 from tests.sdk.pythons import SDK
 
+pytestmark = pytest.mark.slow
+
 TYPED = Path(__file__).with_name("programs") / "typed.py"
 
 

@@ -41,14 +41,17 @@ def compare(module_function: str, function: Any, calls: list[list[Any]]) -> None
         assert ours(function, call) == said, call
 
 
+@pytest.mark.slow
 def test_durations_are_the_released_clients() -> None:
     compare("parse_duration", parse_duration, [[value] for value in DURATIONS])
 
 
+@pytest.mark.slow
 def test_windows_are_the_released_clients() -> None:
     compare("parse_per", parse_per, [[value] for value in PERS])
 
 
+@pytest.mark.slow
 def test_money_is_the_released_clients() -> None:
     rng = random.Random(3)
     amounts = AMOUNTS + [rng.randrange(10**9) / 10 ** rng.randrange(9) for _ in range(500)]
@@ -72,6 +75,7 @@ def test_money_may_be_a_decimal() -> None:
             to_minor(Decimal(wrong), 2, "cost")
 
 
+@pytest.mark.slow
 def test_minor_units_are_written_in_major_ones() -> None:
     cases = [[minor, scale] for minor in ("0", "5", "250", "123456789012345678901", "-5") for scale in (0, 2, 9)]
     compare("from_minor", from_minor, cases)

@@ -11,6 +11,7 @@ from cluster.node import OutcomeUnknown, Unavailable
 from tests.simulation.cluster import SimulatedCluster, SimulatedNode, simulate
 from tests.simulation.disk import Disk
 from tests.simulation.test_random import EARLY
+from tests.tiers import seeds
 
 
 class Load:
@@ -53,7 +54,7 @@ def follower(cluster: SimulatedCluster) -> SimulatedNode:
     return cluster[cluster.rng.choice([i for i in cluster.ids if leader is None or i != leader.id])]
 
 
-@pytest.mark.parametrize("seed", range(1, 6))
+@seeds(range(1, 6))
 def test_a_node_that_was_away_for_long_is_caught_up_under_load(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()
@@ -73,7 +74,7 @@ def test_a_node_that_was_away_for_long_is_caught_up_under_load(seed: int) -> Non
     simulate(scenario, seed=seed, limits=EARLY)
 
 
-@pytest.mark.parametrize("seed", range(1, 4))
+@seeds(range(1, 4))
 def test_an_empty_node_is_caught_up_under_load(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()
@@ -93,7 +94,7 @@ def test_an_empty_node_is_caught_up_under_load(seed: int) -> None:
     simulate(scenario, seed=seed, limits=EARLY)
 
 
-@pytest.mark.parametrize("seed", range(1, 4))
+@seeds(range(1, 4))
 def test_all_nodes_restart_from_their_images(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         for _ in range(3):
@@ -199,6 +200,7 @@ def test_killed_at_every_step_of_an_install_a_node_catches_up_and_loses_nothing(
     assert met[met.index("after switch") + 1] == "before journal"
 
 
+@pytest.mark.slow
 def test_killed_at_every_step_of_a_save_a_node_goes_on_from_the_one_before_or_the_new_one() -> None:
     async def scenario(cluster: SimulatedCluster, at: int) -> str | None:
         await cluster.elected()

@@ -13,6 +13,7 @@ from tests.simulation.asking import Asking
 from tests.simulation.cluster import SimulatedCluster, simulate
 from tests.simulation.faults import awake
 from tests.simulation.node import SimulatedNode
+from tests.tiers import seeds
 
 FAILOVERS = 25
 LENGTH_S, SHORT_S = 15, 2
@@ -103,7 +104,7 @@ async def fail_over(cluster: SimulatedCluster, rng: random.Random, outages: Outa
 
 
 @pytest.mark.parametrize("busy", [True, False], ids=["busy", "quiet"])
-@pytest.mark.parametrize("seed", range(1, 9))
+@seeds(range(1, 9))
 def test_over_many_failovers_an_unrenewed_lease_ends_in_time_and_a_renewed_one_is_never_lost(
     seed: int, busy: bool
 ) -> None:

@@ -10,11 +10,15 @@ from base64 import b64encode
 from hashlib import sha256
 from typing import Any
 
+import pytest
+
 from cluster.intake import ENTRY_OPERATIONS, IN_FLIGHT
 from statemachine.entry import OPERATOR, encode_operation
 from statemachine.machine import Applied
 from statemachine.ownership import CLAIMS, HELD_IN_SCOPE
 from tests.simulation.cluster import SimulatedCluster, SimulatedNode, simulate
+
+pytestmark = pytest.mark.slow
 
 LAPSING = 4_000
 LIVE = 2_000

@@ -4,15 +4,17 @@ import pytest
 
 from tests.simulation.cluster import SimulatedCluster, simulate
 from tests.simulation.seeds import EARLY, run, storm
+from tests.tiers import seeds
 
 __all__ = ["EARLY"]
 
 
-@pytest.mark.parametrize("seed", range(1, 10))
+@seeds(range(1, 10), fast=3)
 def test_nothing_is_lost_doubled_or_refused_wrongly_in_trouble(seed: int) -> None:
     assert run(seed).seen["acknowledged"] >= 3
 
 
+@pytest.mark.slow
 def test_a_seed_replays_exactly() -> None:
     async def trace(cluster: SimulatedCluster) -> list[tuple[float, str, str, str]]:
         seen: list[tuple[float, str, str, str]] = []

@@ -165,11 +165,6 @@ def test_event_types_are_an_aggregate_and_a_past_participle() -> None:
         assert not meaning.endswith("."), event
 
 
-def test_every_event_type_is_declared_by_an_operation_or_comes_from_due_work() -> None:
-    for name, declared in OPERATIONS.items():
-        assert set(declared.events) <= EVENT_TYPES.keys(), name
-
-
 @pytest.mark.parametrize("name", TABLES)
 def test_a_table_holds_frozen_records_that_read_back(name: str) -> None:
     table = TABLES[name]

@@ -34,6 +34,7 @@ from tests.statemachine.driver import Driver
 from tests.statemachine.specimens import Specimen
 from tests.statemachine.state import derived, differences, rebuilt, snapshot
 from tests.statemachine.test_properties import happen
+from tests.tiers import seeds
 
 
 class Image:
@@ -86,7 +87,7 @@ def values(machine: Machine) -> tuple[object, ...]:
     )
 
 
-@pytest.mark.parametrize("seed", range(6))
+@seeds(range(6))
 def test_a_machine_of_an_image_is_the_one_that_was_frozen_and_goes_on_the_same(seed: int) -> None:
     log = happen(seed, steps=120).log
     rng = random.Random(seed)

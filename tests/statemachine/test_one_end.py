@@ -17,6 +17,7 @@ from statemachine.group_records import FINALIZED
 from statemachine.message_records import UNSETTLED
 from statemachine.types import time_text
 from tests.statemachine.driver import Driver
+from tests.tiers import seeds
 
 STEPS_MS = [1, 500, 1_000, 1_000, 2_000]
 ME = {"holder": "ann", "holder_session": "s1"}
@@ -120,7 +121,7 @@ def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tasks, "SWEPT_MAX", 2)
 
 
-@pytest.mark.parametrize("seed", range(30))
+@seeds(range(30), fast=3)
 def test_what_was_told_to_have_ended_stays_so(seed: int) -> None:
     walk = Walk(seed)
     for _ in range(100):

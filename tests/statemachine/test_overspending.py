@@ -15,6 +15,7 @@ from statemachine.types import MINOR_MAX, time_text
 from tests.statemachine.driver import Driver
 from tests.statemachine.ledger import Ledger
 from tests.statemachine.money import Money
+from tests.tiers import seeds
 
 DAY_MS = 86_400_000
 NOT_AMOUNTS = [-1, 1, 1.5, "-1", "1.5", "1e3", "0x10", "", " 1", "1 ", "+1", "١", "1_000", "9" * 64, "0" * 65]
@@ -169,7 +170,7 @@ def test_a_limit_is_not_lowered_below_what_is_not_released_yet(overdue: Money) -
 # ---------------------------------------------------------------------- many calls at one moment
 
 
-@pytest.mark.parametrize("seed", range(20))
+@seeds(range(20), fast=3)
 def test_whatever_comes_in_one_entry_the_books_balance(seed: int) -> None:
     """Reserve, settle, void, overrun, resize and the end of time meet in one entry, in any order, over periods."""
     random = Random(seed)

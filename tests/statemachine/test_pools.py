@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from statemachine.events import events_after
 from statemachine.machine import SWEPT_MAX
 from statemachine.pools import GRANTS, KEPT_MS, POOLS
@@ -23,6 +25,7 @@ def acquire(driver: Driver, pool: str, run: str, seconds: int) -> bytes:
     )
 
 
+@pytest.mark.slow
 def test_twenty_thousand_grants_of_one_second_lapse_in_bounded_turns() -> None:
     driver = Driver(checked=False, reload_every=1_000)
     run = driver.do("scopes.create")["id"]

@@ -48,6 +48,7 @@ def log_of(path: Path) -> list[bytes]:
     return [data for _, data in script.driver.log]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
 def test_a_defect_in_everything_leaves_nothing(path: Path) -> None:
     expected = path.read_text(encoding="utf-8")

@@ -58,6 +58,7 @@ def soon(driver: Driver, ms: int = 10_000) -> str:
 # ---------------------------------------------------------------------- exact sums
 
 
+@pytest.mark.slow
 def test_dimes_add_up_to_the_cent() -> None:
     """By the operations that callers use; `make bench` does it a million times."""
     seen = []
@@ -74,6 +75,7 @@ def test_dimes_add_up_to_the_cent() -> None:
     assert seen == [(0, 200_000), (200_000, 0)]
 
 
+@pytest.mark.slow
 def test_thousands_of_reservations_and_parts_add_up() -> None:
     driver = Driver(reload_every=10**9, checked=False)
     money = Money(driver, limit=100_000)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
-
 from statemachine.cluster_record import GENERATIONS_A_SECOND, Awaited
 from statemachine.entry import OPERATOR
 from statemachine.leases import Lease
@@ -11,6 +9,7 @@ from statemachine.restoration import Restore, restore_operation
 from statemachine.store import TABLES
 from tests.statemachine.driver import Driver, Result
 from tests.statemachine.test_properties import happen
+from tests.tiers import seeds
 
 HOUR_MS = 3_600_000
 
@@ -71,7 +70,7 @@ def test_leases_end_in_the_same_order_wherever_it_is_applied(driver: Driver) -> 
     assert [key for table, key in driver.applied.touched if table == "claims"] == [(run, "a"), (run, "b")]
 
 
-@pytest.mark.parametrize("seed", range(4))
+@seeds(range(4))
 def test_whatever_happened_before_nothing_is_held_behind_it(seed: int) -> None:
     """And the machine goes on: what the sweep makes of the ended leases is no defect."""
     driver = happen(seed, steps=120)

@@ -170,6 +170,7 @@ def looked_at(yard: Yard, monkeypatch: pytest.MonkeyPatch, what: Callable[[], ob
     return seen.count
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spread", ["one run", "10,000 runs"])
 def test_very_many_that_cannot_start_cost_as_much_as_one(spread: str, monkeypatch: pytest.MonkeyPatch) -> None:
     few, many = Yard(alone=True), Yard(alone=True)

@@ -9,6 +9,7 @@ import pytest
 
 from statemachine.shelves import ShelfIndex, Shelved, Spot
 from statemachine.types import Record
+from tests.tiers import seeds
 
 PLACES = ("mine", "below", "root")
 
@@ -106,7 +107,7 @@ def _follow(index: ShelfIndex, key: str, old: Thing | None, new: Thing | None) -
 
 
 @pytest.mark.parametrize("strict", [True, False])
-@pytest.mark.parametrize("seed", range(40))
+@seeds(range(40), fast=4)
 def test_it_answers_as_one_who_sorts_everything_anew(seed: int, strict: bool) -> None:
     random, model, index = Random(seed), Model(), ShelfIndex(DECLARED)
     for _ in range(400):

@@ -6,12 +6,11 @@ from collections import Counter
 from random import Random
 from typing import Any
 
-import pytest
-
 from statemachine.message_records import UNSETTLED
 from statemachine.messages import MESSAGES
 from statemachine.scopes import STEP_RECORDS
 from tests.statemachine.driver import Driver
+from tests.tiers import seeds
 
 STATES = ["PENDING", "RUNNING", "SUCCEEDED", "FAILED", "CANCELLED", "EXPIRED"]
 
@@ -80,7 +79,7 @@ def test_very_many_are_told_right_at_once_when_their_run_ends() -> None:
     assert sum(message.state in UNSETTLED for message in rows) == 1
 
 
-@pytest.mark.parametrize("seed", range(12))
+@seeds(range(12))
 def test_whatever_happens_the_sums_are_those_of_what_is_told_of_each(seed: int) -> None:
     random, tree = Random(seed), Tree()
     driver, held = tree.driver, []

@@ -114,6 +114,7 @@ def test_an_offset_is_only_another_way_to_write_a_time(driver: Driver, run: str)
 # ---------------------------------------------------------------------- many at once
 
 
+@pytest.mark.slow
 def test_twenty_thousand_of_one_second_fire_in_bounded_entries(many: Driver) -> None:
     run = many.do("scopes.create")["id"]
     ids = arm_many(many, run, 20_000, after_seconds=60)

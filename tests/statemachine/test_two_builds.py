@@ -17,6 +17,8 @@ from statemachine.entry import decode_entry, decode_operation
 from tests.earlier_build import unpack
 from tests.integration.cluster import ROOT, tree_environ
 
+pytestmark = pytest.mark.slow
+
 WHAT_TO_DO = "Put the change behind a feature level (statemachine/DESIGN.md, Changing what apply does)"
 SEEDS = ("1", "2", "3", "4", "5", "6")
 RANDOM_LOGS = ("-m", "tests.statemachine.random_logs")

@@ -173,6 +173,7 @@ def test_work_whose_reservation_was_released_is_charged_late(shared_space: Space
     assert sums(shared_space, name) == (30, 0)
 
 
+@pytest.mark.slow
 def test_what_a_killed_worker_held_is_not_spent_and_free_again_by_itself(
     shared_cluster: Cluster, shared_space: Space, name: str, tmp_path: Path
 ) -> None:
@@ -191,6 +192,7 @@ def test_what_a_killed_worker_held_is_not_spent_and_free_again_by_itself(
     assert timedelta(minutes=50) < min(within) <= max(within) < timedelta(minutes=61)
 
 
+@pytest.mark.slow
 def test_the_program_for_the_released_client(shared_cluster: Cluster, tmp_path: Path) -> None:
     node = shared_cluster.nodes[2]
     seen = []

@@ -190,6 +190,7 @@ def test_who_waits_outlasts_a_cut_network(
     assert results == {"all": [1, 2], "one": [3], "job": 0}
 
 
+@pytest.mark.slow
 def test_many_inputs_in_few_requests(shared_space: Space, worker: Runstate, name: str) -> None:
     numbers = list(range(300))
     with (

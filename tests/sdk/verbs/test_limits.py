@@ -130,6 +130,7 @@ def test_a_cancelled_call_leaves_the_line(shared_space: Space, client: Runstate,
     assert looked(shared_space, quota)["consumed"] == 1
 
 
+@pytest.mark.slow
 def test_processes_with_this_client_and_a_released_one_share_a_limit(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, quota: str
 ) -> None:
@@ -148,6 +149,7 @@ def test_processes_with_this_client_and_a_released_one_share_a_limit(
     assert max(seconds.count(second) for second in set(seconds)) <= 5
 
 
+@pytest.mark.slow
 def test_the_programs_for_released_clients(shared_cluster: Cluster, shared_space: Space, tmp_path: Path) -> None:
     node = shared_cluster.nodes[1]
     many = (4, 10, "2s", 2)

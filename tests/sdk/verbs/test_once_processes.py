@@ -12,6 +12,8 @@ from runstate.testing import server
 from tests.clients.released import installed
 from tests.earlier_build import unpack
 
+pytestmark = pytest.mark.slow
+
 PROGRAM = """
 import dataclasses, multiprocessing, os, sys
 import runstate

@@ -409,6 +409,7 @@ def test_a_thread_that_heeds_no_signal_keeps_no_worker_from_ending(
     may_end.set()
 
 
+@pytest.mark.slow
 def test_ctrl_c_finishes_what_runs_and_a_second_one_hands_it_back(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str
 ) -> None:

@@ -256,6 +256,7 @@ def test_a_slot_that_is_lost_is_told(shared_space: Space, client: Runstate, pool
         plain()
 
 
+@pytest.mark.slow
 def test_processes_with_this_client_and_released_ones_share_slots(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, pool: str
 ) -> None:
@@ -271,6 +272,7 @@ def test_processes_with_this_client_and_released_ones_share_slots(
     until_free(shared_space, pool)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_a_leaders_death_is_no_error_and_breaks_no_ceiling(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, pool: str
@@ -286,6 +288,7 @@ def test_a_leaders_death_is_no_error_and_breaks_no_ceiling(
     until_free(shared_space, pool)
 
 
+@pytest.mark.slow
 def test_the_programs_for_released_clients(shared_cluster: Cluster, shared_space: Space, tmp_path: Path) -> None:
     node = shared_cluster.nodes[1]
     with ClientProgram("ours", "slots_many.py", shared_space, node, tmp_path, 2, 4, 1, RUNSTATE_RUN="many") as program:

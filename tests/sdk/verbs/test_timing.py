@@ -66,6 +66,7 @@ def test_a_sleep_is_slept_once(client: Runstate) -> None:
     assert time.monotonic() - begun < 60
 
 
+@pytest.mark.slow
 def test_a_process_that_is_restarted_sleeps_only_for_the_rest(
     shared_cluster: Cluster, shared_space: Space, client: Runstate, run: str, tmp_path: Path
 ) -> None:
@@ -186,6 +187,7 @@ def test_how_a_meeting_ends_without_the_others(shared_space: Space, client: Runs
         ending.join()
 
 
+@pytest.mark.slow
 def test_workers_with_the_released_client_meet_ours(
     shared_cluster: Cluster, shared_space: Space, client: Runstate, run: str, tmp_path: Path
 ) -> None:
@@ -215,6 +217,7 @@ def test_workers_with_the_released_client_meet_ours(
         assert max(came) <= min(went)
 
 
+@pytest.mark.slow
 def test_the_program_for_the_released_client(shared_cluster: Cluster, tmp_path: Path) -> None:
     node = shared_cluster.nodes[1]
     seen = []

@@ -10,12 +10,12 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any
 
-import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from statemachine.types import time_text
 from tests.statemachine.driver import Driver, Result
+from tests.tiers import seeds
 
 KEPT_MS = 300_000  # wall time for which an ended message without a key is known
 BACKLOG = 6
@@ -481,7 +481,7 @@ def walk(seed: int, steps: int) -> None:
         model.everybody_sees_the_same()
 
 
-@pytest.mark.parametrize("seed", range(12))
+@seeds(range(12))
 def test_a_long_walk(seed: int) -> None:
     walk(seed, steps=150)
 

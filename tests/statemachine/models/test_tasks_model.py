@@ -12,10 +12,9 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any
 
-import pytest
-
 from statemachine.types import time_text
 from tests.statemachine.driver import WALL_START_MS, Driver, Result
+from tests.tiers import seeds
 
 HOUR_MS = 3_600_000
 WINDOW_MS = 60_000
@@ -501,7 +500,7 @@ class Chance:
         self.model.submit(run, random.choice(WANTED), limited, priority, delay, within_ms)
 
 
-@pytest.mark.parametrize("seed", range(60))
+@seeds(range(60), fast=6)
 def test_whatever_happens_it_is_as_the_list_of_all_tasks_says(seed: int) -> None:
     chance = Chance(seed)
     for number in range(70):

@@ -15,7 +15,7 @@ from tests.integration.blocks import PortBlock
 from tests.integration.processes import Program
 from tests.integration.waiting import eventually
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 PACKAGES = {"statemachine": ROOT, "cluster": ROOT, "api": ROOT, "runstate": ROOT / "sdk"}  # and the folder of each
 NEEDS_AN_EXTRA = {"cluster.authority"}  # `certs`, which nothing that runs needs
 
@@ -23,8 +23,7 @@ NEEDS_AN_EXTRA = {"cluster.authority"}  # `certs`, which nothing that runs needs
 NOT_SHIPPED = {".md", ".pyc"}
 NOT_SHIPPED_NAMES = {"ruff.toml"}
 
-# One process runs them all, so that the wheel is built and installed once.
-pytestmark = [pytest.mark.packaging, pytest.mark.timeout(600), pytest.mark.xdist_group("packaging")]
+pytestmark = pytest.mark.timeout(600)
 
 
 def environ() -> dict[str, str]:
@@ -69,10 +68,14 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def binaries(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The `bin` of a fresh environment with the wheel and what it depends on."""
-    environment = tmp_path_factory.mktemp("environment") / "venv"
-    run([sys.executable, "-m", "venv", "--without-pip", environment], environment.parent)
-    run([sys.executable, "-m", "pip", "--python", environment, "install", "--quiet", wheel], environment.parent)
-    return environment / "bin"
+    return install(wheel, tmp_path_factory.mktemp("environment"))
+
+
+def install(wheel: Path, folder: Path) -> Path:
+    """Install the wheel into a new environment in the folder, and return its `bin`."""
+    run([sys.executable, "-m", "venv", "--without-pip", "venv"], folder)
+    run([sys.executable, "-m", "pip", "--python", "venv", "install", "--quiet", "--no-compile", wheel], folder)
+    return folder / "venv" / "bin"
 
 
 def test_the_wheel_has_every_file_and_nothing_else(wheel: Path) -> None:
@@ -137,7 +140,4 @@ def test_the_client_alone_is_a_wheel_that_needs_nothing_of_the_cluster(tmp_path:
     (wheel,) = built.glob("runstate_cluster_sdk-*.whl")
     with zipfile.ZipFile(wheel) as archive:
         assert {name for name in archive.namelist() if ".dist-info/" not in name} == shipped(ROOT / "sdk" / "runstate")
-    environment = tmp_path / "venv"
-    run([sys.executable, "-m", "venv", environment], tmp_path)
-    run([environment / "bin" / "python", "-m", "pip", "install", "--quiet", wheel], tmp_path)
-    run([environment / "bin" / "python", "-P", "-W", "error", "-c", "import runstate"], tmp_path)
+    run([install(wheel, tmp_path) / "python", "-P", "-W", "error", "-c", "import runstate"], tmp_path)
