@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import closing
+from functools import cache
 from typing import Any
 
 import msgspec
@@ -28,6 +29,12 @@ from statemachine.machine import Outcome
 _encode = msgspec.json.Encoder().encode
 
 
+@cache
+def _door(declared: Query) -> QueryDoor:
+    """Return the query's request parser. It is stateless and slow to build, so all servers of a process share it."""
+    return QueryDoor(declared, fields_of(declared.path))
+
+
 class QueryEndpoint:
     """One declared query behind its path."""
 
@@ -37,7 +44,7 @@ class QueryEndpoint:
         self.method = declared.method
         self.template = PREFIXES[declared.access] + declared.path
         self.access: Access | None = declared.access
-        self.door = QueryDoor(declared, fields_of(declared.path))
+        self.door = _door(declared)
         self._writes = writes
         self._replica = writes.replica
         self._hub = writes.hub
