@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from functools import cache
 
 from cluster.image import Image
 from cluster.image_records import data_of, hash_of
@@ -15,8 +16,9 @@ from tests.statemachine.test_properties import happen
 OWNER = JournalIdentity("cls_test", "n1", 101)
 
 
+@cache
 def history(seed: int = 1, entries: int = 60) -> list[tuple[int, bytes]]:
-    """A log in which all kinds of things happen: (index, entry)."""
+    """A log in which all kinds of things happen: (index, entry). Callers share it and must not change it."""
     log = happen(seed, steps=2 * entries).log[:entries]
     assert len(log) == entries
     return log

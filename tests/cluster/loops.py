@@ -1,14 +1,33 @@
 """What tests of connections share: both event loops, ports, and waiting for what other coroutines do."""
 
 import asyncio
-import socket
-from collections.abc import Callable, Coroutine
+import atexit
+from collections.abc import Callable, Coroutine, Iterator
+from functools import cache
+from itertools import cycle
 from typing import Any
 
 import pytest
 import uvloop
 
-LOOPS = [pytest.param(asyncio.new_event_loop, id="asyncio"), pytest.param(uvloop.new_event_loop, id="uvloop")]
+from tests.integration.blocks import HOST, PortBlock
+
+
+class AsyncioLoop(asyncio.SelectorEventLoop):
+    """The standard loop, without one leak that would fail a test at random.
+
+    asyncio accepts a socket in one iteration and wraps it in the next. If the server closes in between, asyncio drops
+    the socket unclosed. uvloop, on which nodes run, does both at once.
+    """
+
+    async def _accept_connection2(self, factory, connection, extra, context, server, *more, **options):
+        if server.is_serving():
+            await super()._accept_connection2(factory, connection, extra, context, server, *more, **options)
+        else:
+            connection.close()
+
+
+LOOPS = [pytest.param(AsyncioLoop, id="asyncio"), pytest.param(uvloop.new_event_loop, id="uvloop")]
 
 LoopFactory = Callable[[], asyncio.AbstractEventLoop]
 
@@ -35,12 +54,15 @@ async def until(condition: Callable[[], object], seconds: float = 10) -> None:
 
 
 def free_addresses(count: int) -> list[str]:
-    """Loopback addresses that nobody listened on a moment ago."""
-    sockets = [socket.socket() for _ in range(count)]
-    try:
-        for each in sockets:
-            each.bind(("127.0.0.1", 0))
-        return [f"127.0.0.1:{each.getsockname()[1]}" for each in sockets]
-    finally:
-        for each in sockets:
-            each.close()
+    """Loopback addresses that neither another test process nor an outgoing connection can take."""
+    ports = _reserved_ports()
+    return [f"{HOST}:{next(ports)}" for _ in range(count)]
+
+
+@cache
+def _reserved_ports() -> Iterator[int]:
+    """The ports of this process, in rotation. There are more than any one test uses."""
+    blocks = [PortBlock() for _ in range(5)]
+    for block in blocks:
+        atexit.register(block.close)
+    return cycle(port for block in blocks for port in block.ports)

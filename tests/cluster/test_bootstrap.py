@@ -27,7 +27,7 @@ from cluster.recovery import recover_cluster
 from cluster.transport import PeerTransport
 from statemachine.entry import genesis_entry
 from tests.cluster.certificates import Authority
-from tests.cluster.loops import LOOPS, LoopFactory, free_addresses, run, until
+from tests.cluster.loops import LOOPS, AsyncioLoop, LoopFactory, free_addresses, run, until
 from tests.cluster.test_transport import Raw
 
 both_loops = pytest.mark.parametrize("loop", LOOPS)
@@ -167,7 +167,7 @@ def test_two_clusters_have_different_ids(tmp_path: Path) -> None:
         await one.begun()
 
     for name in ("a", "b"):
-        nodes(asyncio.new_event_loop, tmp_path / name, work, 1)
+        nodes(AsyncioLoop, tmp_path / name, work, 1)
     assert len(set(made)) == 2
 
 
@@ -302,7 +302,7 @@ def test_a_bootstrap_does_not_list_a_lost_disk_anew(tmp_path: Path, monkeypatch:
                 await bootstrap(three.peers)
         assert not three.directory("n3").has_journal
 
-    nodes(asyncio.new_event_loop, tmp_path, work)
+    nodes(AsyncioLoop, tmp_path, work)
 
 
 # ------------------------------------------------------------------ refusals

@@ -10,7 +10,7 @@ from cluster.framing import encode_frame
 from cluster.hello import PROTOCOL
 from cluster.identity import open_data_directory
 from statemachine.entry import genesis_entry
-from tests.cluster.loops import free_addresses, run
+from tests.cluster.loops import AsyncioLoop, free_addresses, run
 
 
 def test_answers_are_none_to_what_they_do_not_know(tmp_path: Path) -> None:
@@ -49,7 +49,7 @@ def _answered(answer: bytes) -> list[RequestError]:
                 except RequestError as error:
                     raised.append(error)
 
-    run(asyncio.new_event_loop, work())
+    run(AsyncioLoop, work())
     return raised
 
 
@@ -103,4 +103,4 @@ def test_nobody_there_may_be_asked_again() -> None:
         with pytest.raises(RequestRefused, match="not host:port"):
             await ask_standing("n1", "nowhere", None, 0.5)
 
-    run(asyncio.new_event_loop, work())
+    run(AsyncioLoop, work())

@@ -17,7 +17,7 @@ from cluster.identity import DataDirectoryError
 from cluster.journal import Journal
 from cluster.journal_sync import FLUSH
 from cluster.node import OutcomeUnknown, Replica, Unavailable
-from tests.cluster.loops import LOOPS, LoopFactory, free_addresses, run, until
+from tests.cluster.loops import LOOPS, AsyncioLoop, LoopFactory, free_addresses, run, until
 from tests.simulation.cluster import SimulatedCluster
 
 
@@ -99,7 +99,7 @@ def test_an_archive_gets_what_is_in_the_log(tmp_path: Path) -> None:
         assert list(read_archive(tmp_path / "archive" / "n1.log")) == journal.entries(1, 100)
         journal.close()
 
-    run(asyncio.new_event_loop, work())
+    run(AsyncioLoop, work())
 
 
 def test_a_directory_has_one_node(tmp_path: Path) -> None:
@@ -111,7 +111,7 @@ def test_a_directory_has_one_node(tmp_path: Path) -> None:
             await open_ground(config)
         await replica.stop(0.0)
 
-    run(asyncio.new_event_loop, work())
+    run(AsyncioLoop, work())
 
 
 def test_a_start_that_is_given_up_gives_up_the_directory(tmp_path: Path) -> None:
@@ -126,7 +126,7 @@ def test_a_start_that_is_given_up_gives_up_the_directory(tmp_path: Path) -> None
         await begin([replica])
         await replica.stop(0.0)
 
-    run(asyncio.new_event_loop, work())
+    run(AsyncioLoop, work())
 
 
 def test_a_disk_that_hangs_in_a_flush_ends_a_node_that_stops(tmp_path: Path) -> None:
@@ -154,5 +154,5 @@ def test_a_disk_that_hangs_in_a_flush_ends_a_node_that_stops(tmp_path: Path) -> 
         answers = await asyncio.gather(*writes, return_exceptions=True)
         assert all(isinstance(answer, OutcomeUnknown | Unavailable) for answer in answers)
 
-    run(asyncio.new_event_loop, work())
+    run(AsyncioLoop, work())
     assert reasons == ["a journal sync hangs for 0 s: the disk does not answer"]

@@ -15,7 +15,7 @@ from cluster.certs import certified
 from cluster.peer_addresses import TransportError
 from cluster.peer_listener import PeerListener, listen_for_peers, renew_certificates
 from tests.cluster.certificates import Authority
-from tests.cluster.loops import LOOPS, LoopFactory, free_addresses, run, until
+from tests.cluster.loops import LOOPS, AsyncioLoop, LoopFactory, free_addresses, run, until
 from tests.cluster.test_peer_certificates import Files
 
 both_loops = pytest.mark.parametrize("loop", LOOPS)
@@ -176,4 +176,4 @@ def test_a_port_that_is_taken_is_told() -> None:
             await listen_for_peers(_Echo, address, None, allow_plaintext=False)
         listener.close()
 
-    run(asyncio.new_event_loop, work())
+    run(AsyncioLoop, work())

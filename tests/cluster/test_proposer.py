@@ -1,8 +1,8 @@
 """Every caller learns the outcome that its own node computed, or that there is none, or that it cannot be known."""
 
 import asyncio
-import time
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -280,11 +280,11 @@ def test_many_that_expire_together_at_the_leader_are_taken_back_in_one_go() -> N
         node.give("n3", Propose(term, 5, 0, [(number, False, OPERATION) for number in range(19_000)]))
         await node.turn()
         assert node.core.proposer._pending
-        begun = time.perf_counter()
+        withdraw = node.core.intake.withdraw = Mock(wraps=node.core.intake.withdraw)
         await asyncio.wait(waiting)
         assert {str(task.exception()) for task in waiting} == {"the operation waited at the leader until its deadline"}
         assert node.core.intake._room.operations == 19_000
-        assert time.perf_counter() - begun < 0.6  # one by one: several times as long
+        assert [len(call.args[0]) for call in withdraw.call_args_list if call.args[0]] == [2000]
 
     alone(scenario)
 

@@ -17,7 +17,7 @@ from cluster.hello import PROTOCOL, REFUSED, hello_frame
 from cluster.peer_certificates import PeerCertificates
 from cluster.transport import PeerInfo, PeerTransport, TransportError, silence_seconds
 from tests.cluster.certificates import Authority
-from tests.cluster.loops import LOOPS, LoopFactory, free_addresses, run, until
+from tests.cluster.loops import LOOPS, AsyncioLoop, LoopFactory, free_addresses, run, until
 
 
 def info(node_id: str, /, **changes: Any) -> PeerInfo:
@@ -850,7 +850,7 @@ def test_without_tls_only_loopback_is_allowed(changes: dict[str, str], reason: s
         with pytest.raises(TransportError, match=reason):
             await Member("n1", {**named(3), **changes}).transport.start()
 
-    run(asyncio.new_event_loop, work())
+    run(AsyncioLoop, work())
 
 
 def test_plaintext_elsewhere_must_be_asked_for() -> None:
@@ -861,7 +861,7 @@ def test_plaintext_elsewhere_must_be_asked_for() -> None:
         await member.transport.start()
         await member.transport.close()
 
-    run(asyncio.new_event_loop, work())
+    run(AsyncioLoop, work())
 
 
 # ------------------------------------------------------------------ mutual TLS
