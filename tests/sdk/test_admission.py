@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from runstate import AsyncRunstate, NotFoundError, Runstate, ValidationError
+from runstate.testing import Server
 from tests.integration.cluster import Space
 from tests.integration.processes import Program
 from tests.integration.waiting import eventually
@@ -37,6 +38,7 @@ def page_worker(space: Space, scope_id: str, directory: Path, name: str, **envir
             worker.kill()
 
 
+@pytest.mark.slow
 def test_the_guide_runs_as_it_is_written(shared_space: Space, tmp_path: Path) -> None:
     async def main() -> None:
         rs = AsyncRunstate(**options(shared_space))
@@ -74,18 +76,19 @@ def test_the_guide_runs_as_it_is_written(shared_space: Space, tmp_path: Path) ->
     asyncio.run(main())
 
 
-def test_what_a_killed_worker_had_goes_to_another(shared_space: Space, tmp_path: Path) -> None:
+def test_what_a_killed_worker_had_goes_to_another(memory_server: Server, shared_space: Space, tmp_path: Path) -> None:
     with Runstate(**options(shared_space)) as client:
         client.mailboxes.ensure("pages")
         client.pools.ensure("killed", capacity=1)
         run = client.scopes.create()
         needs: Any = {"pools": [{"name": "killed", "units": 1}]}
         ticket = run.mailbox("pages").submit({"url": "stuck"}, key="k", requirements=needs)
-        with page_worker(shared_space, run.id, tmp_path, "killed", LEASE_SECONDS="2") as worker:
+        with page_worker(shared_space, run.id, tmp_path, "killed", LEASE_SECONDS="30") as worker:
             assert ticket.await_admission()["holder"] == "page-worker-1"
             eventually(lambda: b"stuck" in worker.log_path.read_bytes(), within_seconds=20, what="the work has begun")
             assert run.mailbox("pages").admit() is None
             worker.kill()
+        memory_server.advance(31)
         work = run.mailbox("pages").admit(wait_ms=20_000)
         assert work is not None
         assert (work.attempt, work.task.id, work.delivery.task_key) == (2, ticket.id, "k")

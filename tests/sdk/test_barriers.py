@@ -80,10 +80,12 @@ def test_how_a_wait_ends_without_the_others(blocking: Runstate) -> None:
 
 
 @pytest.mark.slow
-def test_the_program_for_the_released_client(shared_cluster: Cluster, shared_space: Space, tmp_path: Path) -> None:
+def test_the_program_for_the_released_client(shared_cluster: Cluster, cluster_space: Space, tmp_path: Path) -> None:
     first, second, _ = shared_cluster.nodes
     seen = []
     for version in ("0.2.0", "ours"):
-        with ClientProgram(version, "barrier_life.py", shared_space, first, tmp_path, first.url, second.url) as program:
+        with ClientProgram(
+            version, "barrier_life.py", cluster_space, first, tmp_path, first.url, second.url
+        ) as program:
             seen.append(program.finish())
     assert seen[0] == seen[1]

@@ -22,6 +22,7 @@ from runstate import (
     decimal_to_minor,
     minor_to_decimal,
 )
+from runstate.testing import Server
 from tests.clients.looking import row
 from tests.clients.program import ClientProgram
 from tests.integration.cluster import Cluster, Space
@@ -137,14 +138,15 @@ def test_a_cancelled_settlement_is_told_all_the_same(shared_space: Space, name: 
 
 
 def test_what_a_dead_process_held_is_free_when_its_time_is_over(
-    shared_space: Space, blocking: Runstate, name: str
+    memory_server: Server, shared_space: Space, blocking: Runstate, name: str
 ) -> None:
     run = blocking.scopes.create()
-    soon = datetime.now(UTC) + timedelta(seconds=3)
+    soon = datetime.now(UTC) + timedelta(seconds=60)
     held = run.budget(name).reserve(amount="10", settle_by=soon)
     with pytest.raises(BudgetExceededError):
         run.budget(name).reserve(amount="0.01")
-    eventually(lambda: sums(shared_space, name) == (0, 0), within_seconds=20, what="released")
+    memory_server.advance(61)
+    assert sums(shared_space, name) == (0, 0)
     with pytest.raises(ConflictError, match="RELEASED"):
         held.settle(amount="1", usage_key="late")
 

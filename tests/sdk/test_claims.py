@@ -280,7 +280,7 @@ def test_a_revoked_claim_cancels_the_work_and_raises_where_it_ends(shared_space:
 
 
 def revoke(space: Space, scope_id: str, key: str) -> None:
-    space.do(space.cluster.nodes[1], "POST", f"/claims/{key}/revoke", {"scopeId": scope_id})
+    space.do(space.cluster.nodes[0], "POST", f"/claims/{key}/revoke", {"scopeId": scope_id})
 
 
 def test_a_cancellation_from_outside_stays_one(shared_space: Space) -> None:

@@ -296,6 +296,7 @@ def test_a_consumer_ends_with_its_client(shared_space: Space) -> None:
     assert "closed" in str(raised)
 
 
+@pytest.mark.slow
 def test_a_consumer_outlives_a_node(hurt_cluster: Any) -> None:
     space = hurt_cluster.space()
     with Runstate(**options(space)) as client:

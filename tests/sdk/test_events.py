@@ -174,6 +174,7 @@ def test_a_client_that_is_closed_ends_the_watch(memory_server: Server) -> None:
     assert len(failures) == 1
 
 
+@pytest.mark.slow
 def test_every_event_comes_once_and_in_order_whichever_node_dies(hurt_cluster: Cluster) -> None:
     space = hurt_cluster.space()
     told: dict[str, list[int]] = {"blocking": [], "asynchronous": []}

@@ -23,7 +23,7 @@ Start = Callable[..., Program]
 
 
 @pytest.fixture
-def start(shared_space: Space, tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Start]:
+def start(cluster_space: Space, tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Start]:
     """Starts an example, in the run of this test. Its temporary files are the test's."""
     started: list[Program] = []
 
@@ -31,7 +31,7 @@ def start(shared_space: Space, tmp_path: Path, request: pytest.FixtureRequest) -
         command = [sys.executable, "-W", "error", str(EXAMPLES / f"{example}.py"), *arguments]
         environ = {
             **tree_environ(),
-            **shared_space.environ(),
+            **cluster_space.environ(),
             "PYTHONPATH": str(SDK),
             "RUNSTATE_RUN": request.node.name,
             "TMPDIR": str(tmp_path),

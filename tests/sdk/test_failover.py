@@ -5,10 +5,12 @@ import socket
 import time
 from collections.abc import Iterator
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 from runstate import AsyncRunstate, Runstate, ScopeHandle, UnavailableError
+from runstate.endpoints import Endpoints
 from tests.integration.blocks import HOST
 from tests.integration.cluster import Cluster, Node, Space
 from tests.integration.waiting import eventually
@@ -133,12 +135,11 @@ def silent() -> Iterator[str]:
 
 def test_a_node_that_cannot_be_reached_costs_a_moment_once(shared_cluster: Cluster, silent: str) -> None:
     space = shared_cluster.space("unreachable")
-    with Runstate(**options(space, [silent, *shared_cluster.urls])) as client:
-        client.scopes.create()
-        begun = time.monotonic()
+    spy = patch.object(Endpoints, "failed", autospec=True, side_effect=Endpoints.failed)
+    with spy as failed, Runstate(**options(space, [silent, *shared_cluster.urls])) as client:
         for _ in range(20):
             client.scopes.create()
-        assert time.monotonic() - begun < 1.5  # less than one more try of that node takes
+    assert [call.args[1].url for call in failed.call_args_list].count(silent) == 1
 
 
 def test_a_node_that_stands_still_costs_one_attempt(shared_cluster: Cluster) -> None:

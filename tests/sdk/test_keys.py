@@ -57,13 +57,12 @@ def random_value(rng: random.Random, depth: int = 0) -> Any:
 
 @pytest.mark.slow
 def test_values_are_written_as_the_released_client_writes_them() -> None:
-    seed = random.randrange(10**9)
-    rng = random.Random(seed)
+    rng = random.Random(1)
     values = VALUES + [random_value(rng) for _ in range(1500)]
     theirs = answers("0.3.0", [("runstate.keys", "canonical_json", [value]) for value in values if value != [object]])
     values = [value for value in values if value != [object]]
     for value, said in zip(values, theirs, strict=True):
-        assert ours(canonical_json, [value]) == said, f"seed {seed}: {value!r}"
+        assert ours(canonical_json, [value]) == said, repr(value)
 
 
 @pytest.mark.slow

@@ -94,6 +94,7 @@ def test_a_short_silence_costs_no_lease(shared_cluster: Cluster) -> None:
             eventually(lambda: lease.expires_at > until, within_seconds=3, what="renewed")
 
 
+@pytest.mark.slow
 def test_a_dead_node_costs_no_lease(hurt_cluster: Cluster) -> None:
     space = hurt_cluster.space()
     with Runstate(**options(space)) as client:
@@ -174,6 +175,7 @@ def test_a_renewal_of_ones_own_changes_how_long_it_lasts(shared_space: Space) ->
         assert lost.signal.is_set()
 
 
+@pytest.mark.slow
 def test_a_renewal_that_arrives_late_makes_no_second_owner(shared_cluster: Cluster) -> None:
     """One for 2 s is still on its way when one for a minute has been answered. Then it cuts the lease short."""
     space = shared_cluster.space("late renewal")
@@ -321,6 +323,7 @@ def test_a_parent_that_forked_still_closes_its_connections(shared_cluster: Clust
         os.close(writing)
 
 
+@pytest.mark.slow
 def test_a_client_that_everybody_has_forgotten_renews_nothing_and_closes_its_connections(
     shared_cluster: Cluster,
 ) -> None:

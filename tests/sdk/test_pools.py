@@ -23,8 +23,9 @@ from runstate import (
     ValidationError,
     WaitTimeoutError,
 )
+from runstate.testing import Server
 from tests.clients.program import ClientProgram
-from tests.integration.cluster import Cluster, Space
+from tests.integration.cluster import Space
 from tests.integration.waiting import eventually
 from tests.sdk.settings import in_a_run, options
 
@@ -302,13 +303,14 @@ def test_slots_that_are_lost_cancel_the_work(shared_space: Space, pool: str) -> 
 
 @pytest.mark.slow
 def test_the_slots_of_a_process_that_dies_come_back(
-    shared_cluster: Cluster, shared_space: Space, blocking: Runstate, pool: str, tmp_path: Path
+    memory_server: Server, shared_space: Space, blocking: Runstate, pool: str, tmp_path: Path
 ) -> None:
     run = blocking.scopes.create()
-    node = shared_cluster.nodes[0]
+    node = shared_space.cluster.nodes[0]
     arguments = (pool, 2, 2, 0)
     with ClientProgram("ours", "pool_on_and_on.py", shared_space, node, tmp_path, *arguments) as program:
         program.wait_for("took")
         program.program.kill()
+    memory_server.advance(5)
     with run.pool(pool).acquire(units=2, timeout_ms=25_000) as lease:
         assert lease.units == 2

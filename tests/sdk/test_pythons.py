@@ -1,6 +1,7 @@
 """The client on every Python release from 3.10 on that this machine has, with warnings as errors."""
 
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -10,17 +11,26 @@ from tests.sdk.pythons import RELEASES, SDK, environment, found
 
 LIFE = Path(__file__).with_name("programs") / "life.py"
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 
 
+def test_every_primitive_works_on_three_nodes(cluster_space: Space) -> None:
+    run_program(Path(sys.executable), cluster_space)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("release", RELEASES)
-def test_the_client_runs(shared_space: Space, release: str) -> None:
+def test_the_client_runs(cluster_space: Space, release: str) -> None:
     interpreter = found(release)
     if interpreter is None:
         pytest.skip(f"there is no Python {release} on this machine")
+    run_program(environment(interpreter, release), cluster_space)
+
+
+def run_program(python: Path, space: Space) -> None:
     done = subprocess.run(
-        [environment(interpreter, release), "-W", "error", "-X", "dev", LIFE],
-        env={"PYTHONPATH": str(SDK), **shared_space.environ()},
+        [python, "-W", "error", "-X", "dev", LIFE],
+        env={"PYTHONPATH": str(SDK), **space.environ()},
         capture_output=True,
         text=True,
         timeout=120,

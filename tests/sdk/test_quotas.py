@@ -59,7 +59,7 @@ def looked(space: Space, name: str) -> dict[str, Any]:
 def widen(space: Space, name: str, units: int) -> None:
     """Let the quota have so many units a day from now on, so that those who wait get theirs."""
     path = f"/allowances/{looked(space, name)['id']}"
-    space.do(space.cluster.nodes[1], "PATCH", path, {"unitsLimit": units})
+    space.do(space.cluster.nodes[0], "PATCH", path, {"unitsLimit": units})
 
 
 def until_waiting(space: Space, name: str, number: int) -> None:

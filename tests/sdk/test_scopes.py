@@ -52,11 +52,11 @@ def test_a_run_is_joined_by_name(shared_space: Space) -> None:
         assert fresh.cancel()["storedState"] == "CANCELLED"
 
 
-def test_two_spaces_through_one_client(shared_space: Space) -> None:
-    other = shared_space.cluster.space("other")
-    with Runstate(**options(shared_space)) as client:
+def test_two_spaces_through_one_client(cluster_space: Space) -> None:
+    other = cluster_space.cluster.space("other")
+    with Runstate(**options(cluster_space)) as client:
         view = client.with_space(other.id)
-        assert (view.space_id, client.space_id) == (other.id, shared_space.id)
+        assert (view.space_id, client.space_id) == (other.id, cluster_space.id)
         with pytest.raises(AuthenticationError) as caught:
             view.scopes.create()
         assert caught.value.code == "FORBIDDEN"
@@ -64,7 +64,7 @@ def test_two_spaces_through_one_client(shared_space: Space) -> None:
         assert client.scopes.create().id
 
     async def main() -> None:
-        async with AsyncRunstate(**options(shared_space)) as client:
+        async with AsyncRunstate(**options(cluster_space)) as client:
             view = client.with_space(other.id)
             with pytest.raises(AuthenticationError):
                 await view.scope("scp_1").status()

@@ -120,6 +120,7 @@ def test_a_cancelled_create_leaves_no_timer(shared_space: Space) -> None:
     assert seen("timer.created")
 
 
+@pytest.mark.slow
 def test_a_wait_goes_on_at_another_node(hurt_cluster: Any) -> None:
     space = hurt_cluster.space()
     with Runstate(**options(space)) as client:

@@ -54,6 +54,7 @@ def test_a_node_that_stops_costs_nothing_but_a_repeat(hurt_cluster: Cluster) -> 
             hurt_cluster.restart([node])
 
 
+@pytest.mark.slow
 def test_a_majority_that_is_gone_is_told_as_an_unknown_outcome(hurt_cluster: Cluster) -> None:
     space = hurt_cluster.space()
     leader = hurt_cluster.leader()

@@ -14,8 +14,7 @@ TYPED = Path(__file__).with_name("programs") / "typed.py"
 
 
 @pytest.mark.parametrize("release", ["3.10", "3.13"])
-@pytest.mark.parametrize("checked", [TYPED, SDK / "runstate"], ids=["user", "client"])
-def test_a_strict_checker_is_content(tmp_path: Path, release: str, checked: Path) -> None:
+def test_a_strict_checker_is_content(tmp_path: Path, release: str) -> None:
     command = [
         sys.executable,
         "-m",
@@ -28,7 +27,7 @@ def test_a_strict_checker_is_content(tmp_path: Path, release: str, checked: Path
         tmp_path,
     ]
     done = subprocess.run(
-        [*command, "--python-version", release, checked],
+        [*command, "--python-version", release, TYPED, SDK / "runstate"],
         env={"MYPYPATH": str(SDK), "PATH": ""},
         cwd=tmp_path,
         capture_output=True,

@@ -160,7 +160,7 @@ def test_a_run_that_ends_meanwhile_is_charged_all_the_same(shared_space: Space, 
 
 
 def test_work_whose_reservation_was_released_is_charged_late(shared_space: Space, client: Runstate, name: str) -> None:
-    node = shared_space.cluster.nodes[1]
+    node = shared_space.cluster.nodes[0]
 
     @client.budget(name, reserve="0.20", cost=lambda _: "0.30", limit=1)
     def ask() -> None:
@@ -175,19 +175,19 @@ def test_work_whose_reservation_was_released_is_charged_late(shared_space: Space
 
 @pytest.mark.slow
 def test_what_a_killed_worker_held_is_not_spent_and_free_again_by_itself(
-    shared_cluster: Cluster, shared_space: Space, name: str, tmp_path: Path
+    shared_cluster: Cluster, cluster_space: Space, name: str, tmp_path: Path
 ) -> None:
     """Killed between the reserve and the settlement."""
     never = tmp_path / "never"
     for node in shared_cluster.nodes:
         with ClientProgram(
-            "ours", "budget_late.py", shared_space, node, tmp_path, name, never, name=f"at {node.id}"
+            "ours", "budget_late.py", cluster_space, node, tmp_path, name, never, name=f"at {node.id}"
         ) as program:
             program.wait_for("runs")
             program.program.kill()
-    assert sums(shared_space, name) == (0, 60)
-    budget = row(shared_space, node, "budgets", name)["id"]
-    left = shared_space.do(node, "GET", f"/budgets/{budget}")["reservations"]
+    assert sums(cluster_space, name) == (0, 60)
+    budget = row(cluster_space, node, "budgets", name)["id"]
+    left = cluster_space.do(node, "GET", f"/budgets/{budget}")["reservations"]
     within = [datetime.fromisoformat(held["settleBy"]) - datetime.now(UTC) for held in left]
     assert timedelta(minutes=50) < min(within) <= max(within) < timedelta(minutes=61)
 
@@ -247,6 +247,7 @@ def test_setup_checks_everything_before_it_sends_anything(shared_space: Space, c
     assert caught.value.details["differs"] == ["units"]
 
 
+@pytest.mark.slow
 def test_a_call_that_ends_while_no_node_answers_is_charged_once_they_do(hurt_cluster: Cluster, name: str) -> None:
     space = hurt_cluster.space()
     with Runstate(**options(space, timeout="2s")) as client:

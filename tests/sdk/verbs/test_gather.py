@@ -4,7 +4,6 @@ import asyncio
 import io
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterator
 from itertools import count
 from typing import Any
@@ -13,6 +12,7 @@ import pytest
 
 from runstate import ConfigError, Runstate, StoppedError, TaskFailedError, TimeoutError
 from runstate.handles import polls
+from runstate.testing import Server
 from runstate.verbs import groups
 from tests.integration.cluster import Space
 from tests.integration.waiting import eventually
@@ -30,7 +30,7 @@ def name() -> str:
 
 
 @pytest.fixture
-def worker(shared_space: Space, request: pytest.FixtureRequest, name: str) -> Iterator[Runstate]:
+def worker(memory_server: Server, shared_space: Space, request: pytest.FixtureRequest, name: str) -> Iterator[Runstate]:
     """That serves a queue in a run of the test's own. A job is {"number": …}, and fails when it is `bad`, or waits for
     the end of its run when it is `slow`."""
     with Runstate(**options(shared_space, run=request.node.name)) as made:
@@ -49,6 +49,7 @@ def worker(shared_space: Space, request: pytest.FixtureRequest, name: str) -> It
             yield made
             made.stop()  # what is slow ends with it
             stop.set()
+            memory_server.advance(60)  # instead of waiting for the next renewal to report that
 
 
 def jobs(*numbers: int, **more: Any) -> list[dict[str, Any]]:
@@ -82,15 +83,17 @@ def test_enough_results_in_the_order_of_the_inputs(shared_space: Space, worker: 
     assert even == numbers[::2]
     assert told == [(done, 20) for done in range(1, 21)]
 
+    two_at_once = asyncio.Event()
+    judging = count(1)
+
     async def judged(result: int, job: dict[str, Any]) -> bool:
-        await asyncio.sleep(0.5)
+        if next(judging) == 2:
+            two_at_once.set()
+        await asyncio.wait_for(two_at_once.wait(), 30)  # times out unless results are judged concurrently
         return result > 10
 
     async def main() -> list[Any]:
-        begun = time.monotonic()
-        found = await queue.agather(jobs(*numbers), need=9, accept=judged)
-        assert time.monotonic() - begun < 5, "results are judged side by side"
-        return found
+        return await queue.agather(jobs(*numbers), need=9, accept=judged)
 
     assert asyncio.run(main()) == list(range(11, 20))
     eventually(lambda: not unfinished(shared_space, name), within_seconds=10, what="nothing is left over")

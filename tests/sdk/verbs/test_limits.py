@@ -132,30 +132,30 @@ def test_a_cancelled_call_leaves_the_line(shared_space: Space, client: Runstate,
 
 @pytest.mark.slow
 def test_processes_with_this_client_and_a_released_one_share_a_limit(
-    shared_cluster: Cluster, shared_space: Space, tmp_path: Path, quota: str
+    shared_cluster: Cluster, cluster_space: Space, tmp_path: Path, quota: str
 ) -> None:
-    begun = shared_space.do(shared_cluster.nodes[0], "GET", "/watch?waitSeconds=0")["nextCursor"]
-    with Crowd(shared_space, tmp_path, RUNSTATE_RUN=quota) as crowd:
+    begun = cluster_space.do(shared_cluster.nodes[0], "GET", "/watch?waitSeconds=0")["nextCursor"]
+    with Crowd(cluster_space, tmp_path, RUNSTATE_RUN=quota) as crowd:
         for version, node in zip(("ours", "ours", "0.3.0"), shared_cluster.nodes, strict=True):
             crowd.start(version, "quota_on_and_on.py", node, quota, 2, 10)
         crowd.more(lambda: crowd.count("called"), 20)
         crowd.terminate()
         told = crowd.count("called")
 
-    id_ = looked(shared_space, quota)["id"]
+    id_ = looked(cluster_space, quota)["id"]
     path = f"/watch?cursor={begun}&types=allowance.consumed&aggregate=allowance:{id_}&limit=1000&waitSeconds=0"
-    seconds = [event["createdAt"][:19] for event in shared_space.do(shared_cluster.nodes[0], "GET", path)["events"]]
+    seconds = [event["createdAt"][:19] for event in cluster_space.do(shared_cluster.nodes[0], "GET", path)["events"]]
     assert len(seconds) == told
     assert max(seconds.count(second) for second in set(seconds)) <= 5
 
 
 @pytest.mark.slow
-def test_the_programs_for_released_clients(shared_cluster: Cluster, shared_space: Space, tmp_path: Path) -> None:
+def test_the_programs_for_released_clients(shared_cluster: Cluster, cluster_space: Space, tmp_path: Path) -> None:
     node = shared_cluster.nodes[1]
     many = (4, 10, "2s", 2)
-    with ClientProgram("ours", "quota_many.py", shared_space, node, tmp_path, *many, RUNSTATE_RUN="many") as program:
+    with ClientProgram("ours", "quota_many.py", cluster_space, node, tmp_path, *many, RUNSTATE_RUN="many") as program:
         assert program.finish()["made"] == list(range(4))
-    with ClientProgram("ours", "quota_ends.py", shared_space, node, tmp_path, RUNSTATE_RUN="ends") as program:
+    with ClientProgram("ours", "quota_ends.py", cluster_space, node, tmp_path, RUNSTATE_RUN="ends") as program:
         seen = program.finish()
     assert seen == {
         "waits": True,
@@ -167,4 +167,4 @@ def test_the_programs_for_released_clients(shared_cluster: Cluster, shared_space
         "timeout": "TimeoutError",
         "stopped": "ScopeCancelledError",
     }
-    until_waiting(shared_space, "ends", 0)
+    until_waiting(cluster_space, "ends", 0)

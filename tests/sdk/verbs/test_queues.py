@@ -411,11 +411,11 @@ def test_a_thread_that_heeds_no_signal_keeps_no_worker_from_ending(
 
 @pytest.mark.slow
 def test_ctrl_c_finishes_what_runs_and_a_second_one_hands_it_back(
-    shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str
+    shared_cluster: Cluster, cluster_space: Space, tmp_path: Path, name: str
 ) -> None:
     first, second, third = shared_cluster.nodes
     slow, interrupted = [str(tmp_path / "may end")], [str(tmp_path / "may end elsewhere")]
-    with Crowd(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
+    with Crowd(cluster_space, tmp_path, RUNSTATE_RUN=name) as crowd:
         for kind in ("plain", "async"):
             worker = crowd.start(OURS, "queue_serve.py", first, name, kind, json.dumps({"concurrency": 2}))
             jobs = [{"number": f"{kind} slow", "until": slow}, {"number": f"{kind} interrupted", "until": interrupted}]

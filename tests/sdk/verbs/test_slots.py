@@ -258,9 +258,9 @@ def test_a_slot_that_is_lost_is_told(shared_space: Space, client: Runstate, pool
 
 @pytest.mark.slow
 def test_processes_with_this_client_and_released_ones_share_slots(
-    shared_cluster: Cluster, shared_space: Space, tmp_path: Path, pool: str
+    shared_cluster: Cluster, cluster_space: Space, tmp_path: Path, pool: str
 ) -> None:
-    with Crowd(shared_space, tmp_path, RUNSTATE_RUN=pool) as crowd:
+    with Crowd(cluster_space, tmp_path, RUNSTATE_RUN=pool) as crowd:
         for version, node in zip(("ours", "ours", "0.3.0"), shared_cluster.nodes, strict=True):
             crowd.start(version, "slots_on_and_on.py", node, pool, 2)
         dying = crowd.start("ours", "slots_on_and_on.py", shared_cluster.nodes[0], pool, 2)
@@ -269,15 +269,15 @@ def test_processes_with_this_client_and_released_ones_share_slots(
         crowd.more(lambda: crowd.count("took"), 30)
         crowd.terminate()
     assert most(all_holds(crowd.programs)) == 2
-    until_free(shared_space, pool)
+    until_free(cluster_space, pool)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_a_leaders_death_is_no_error_and_breaks_no_ceiling(
-    shared_cluster: Cluster, shared_space: Space, tmp_path: Path, pool: str
+    shared_cluster: Cluster, cluster_space: Space, tmp_path: Path, pool: str
 ) -> None:
-    with Crowd(shared_space, tmp_path, RUNSTATE_RUN=pool) as crowd:
+    with Crowd(cluster_space, tmp_path, RUNSTATE_RUN=pool) as crowd:
         for node in shared_cluster.followers() * 2:
             crowd.start("ours", "slots_on_and_on.py", node, pool, 2)
             crowd.start("ours", "quota_on_and_on.py", node, pool, 1, 10)
@@ -285,15 +285,15 @@ def test_a_leaders_death_is_no_error_and_breaks_no_ceiling(
         crowd.terminate()
     slots = [program for program in crowd.programs if "slots" in program.program.name]
     assert most(all_holds(slots)) == 2
-    until_free(shared_space, pool)
+    until_free(cluster_space, pool)
 
 
 @pytest.mark.slow
-def test_the_programs_for_released_clients(shared_cluster: Cluster, shared_space: Space, tmp_path: Path) -> None:
+def test_the_programs_for_released_clients(shared_cluster: Cluster, cluster_space: Space, tmp_path: Path) -> None:
     node = shared_cluster.nodes[1]
-    with ClientProgram("ours", "slots_many.py", shared_space, node, tmp_path, 2, 4, 1, RUNSTATE_RUN="many") as program:
+    with ClientProgram("ours", "slots_many.py", cluster_space, node, tmp_path, 2, 4, 1, RUNSTATE_RUN="many") as program:
         assert program.finish()["done"] == 6
-    with ClientProgram("ours", "slots_ends.py", shared_space, node, tmp_path, RUNSTATE_RUN="ends") as program:
+    with ClientProgram("ours", "slots_ends.py", cluster_space, node, tmp_path, RUNSTATE_RUN="ends") as program:
         seen = program.finish()
     assert seen == {
         "unknown": "NotFoundError",
@@ -306,7 +306,7 @@ def test_the_programs_for_released_clients(shared_cluster: Cluster, shared_space
         "waits": True,
         "stopped": "ScopeCancelledError",
     }
-    until_free(shared_space, "ends")
+    until_free(cluster_space, "ends")
 
 
 def test_functions_that_work_after_they_have_returned_are_refused(client: Runstate, pool: str) -> None:

@@ -23,9 +23,9 @@ def run(request: pytest.FixtureRequest) -> str:
 
 
 @pytest.fixture
-def client(shared_space: Space, run: str) -> Iterator[Runstate]:
+def client(cluster_space: Space, run: str) -> Iterator[Runstate]:
     """In a run of the test's own."""
-    with Runstate(**options(shared_space, run=run)) as made:
+    with Runstate(**options(cluster_space, run=run)) as made:
         yield made
 
 
@@ -68,12 +68,12 @@ def test_a_sleep_is_slept_once(client: Runstate) -> None:
 
 @pytest.mark.slow
 def test_a_process_that_is_restarted_sleeps_only_for_the_rest(
-    shared_cluster: Cluster, shared_space: Space, client: Runstate, run: str, tmp_path: Path
+    shared_cluster: Cluster, cluster_space: Space, client: Runstate, run: str, tmp_path: Path
 ) -> None:
     """Also beside one with the released client, and when it asks for another time."""
     first, second, third = shared_cluster.nodes
     arguments = ("nap", "8s")
-    with ClientProgram("ours", "sleep_once.py", shared_space, first, tmp_path, *arguments, RUNSTATE_RUN=run) as dies:
+    with ClientProgram("ours", "sleep_once.py", cluster_space, first, tmp_path, *arguments, RUNSTATE_RUN=run) as dies:
         dies.wait_for("sleeps")
         timers = client.scope(client.run_id()).timers
 
@@ -90,7 +90,7 @@ def test_a_process_that_is_restarted_sleeps_only_for_the_rest(
     woke = []
     for version, node in (("0.3.0", second), ("ours", third)):
         again = ClientProgram(
-            version, "sleep_once.py", shared_space, node, tmp_path, "nap", "1h", name=version, RUNSTATE_RUN=run
+            version, "sleep_once.py", cluster_space, node, tmp_path, "nap", "1h", name=version, RUNSTATE_RUN=run
         )
         woke.append(again)
     for program in woke:
@@ -98,8 +98,8 @@ def test_a_process_that_is_restarted_sleeps_only_for_the_rest(
             assert 0 <= program.wait_for("woke", within_seconds=30) - fires_at.timestamp() < 8
 
 
-def test_the_end_of_the_run_wakes_the_sleepers(shared_space: Space, client: Runstate, run: str) -> None:
-    with Runstate(**options(shared_space, run=run)) as other:
+def test_the_end_of_the_run_wakes_the_sleepers(cluster_space: Space, client: Runstate, run: str) -> None:
+    with Runstate(**options(cluster_space, run=run)) as other:
         ending = threading.Timer(0.5, other.stop)
         ending.start()
         with pytest.raises(StoppedError):
@@ -147,16 +147,16 @@ def test_threads_and_tasks_of_one_process_count_each(client: Runstate) -> None:
     client.together("all", 8)
 
 
-def test_who_comes_again_counts_once(shared_space: Space, client: Runstate, run: str) -> None:
+def test_who_comes_again_counts_once(cluster_space: Space, client: Runstate, run: str) -> None:
     for _ in range(3):
         with pytest.raises(TimeoutError):
             client.together("two", 2, timeout="100ms")
     assert arrived(client, "two") == 1
     # One who restarts under the same name is the same worker.
-    with Runstate(**options(shared_space, run=run, worker=client.holder)) as again, pytest.raises(TimeoutError):
+    with Runstate(**options(cluster_space, run=run, worker=client.holder)) as again, pytest.raises(TimeoutError):
         again.together("two", 2, timeout=0.1)
     assert arrived(client, "two") == 1
-    with Runstate(**options(shared_space, run=run, worker="other")) as other:
+    with Runstate(**options(cluster_space, run=run, worker="other")) as other:
         other.together("two", 2)
     client.together("two", 2)
 
@@ -176,10 +176,10 @@ def test_cancelled_ones_keep_no_place(client: Runstate) -> None:
     assert at_once(*[lambda: client.together("two", 2, timeout="60s")] * 2) == [None, None]
 
 
-def test_how_a_meeting_ends_without_the_others(shared_space: Space, client: Runstate, run: str) -> None:
+def test_how_a_meeting_ends_without_the_others(cluster_space: Space, client: Runstate, run: str) -> None:
     with pytest.raises(ConfigError, match="count"):
         client.together("x", 0)
-    with Runstate(**options(shared_space, run=run)) as other:
+    with Runstate(**options(cluster_space, run=run)) as other:
         ending = threading.Timer(0.5, other.stop)
         ending.start()
         with pytest.raises(StoppedError):
@@ -189,12 +189,12 @@ def test_how_a_meeting_ends_without_the_others(shared_space: Space, client: Runs
 
 @pytest.mark.slow
 def test_workers_with_the_released_client_meet_ours(
-    shared_cluster: Cluster, shared_space: Space, client: Runstate, run: str, tmp_path: Path
+    shared_cluster: Cluster, cluster_space: Space, client: Runstate, run: str, tmp_path: Path
 ) -> None:
     """Again and again, until the run is stopped."""
     programs = [
         ClientProgram(
-            version, "together_rounds.py", shared_space, node, tmp_path, "größe/1 %", 3, name=node.id, RUNSTATE_RUN=run
+            version, "together_rounds.py", cluster_space, node, tmp_path, "größe/1 %", 3, name=node.id, RUNSTATE_RUN=run
         )
         for version, node in zip(("0.3.0", "ours", "0.3.0"), shared_cluster.nodes, strict=True)
     ]
