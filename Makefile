@@ -3,8 +3,9 @@
 
 PYTHON ?= python3
 VENV ?= .venv
-# Tests at once: twice as many as two cores, since those with real clusters wait for half of their time.
+# Parallel workers, sized for two cores. Tests of real processes mostly wait, so `make test-slow` runs more of them.
 JOBS ?= 4
+SLOW_JOBS ?= 6
 # Flags of `runstate up`, for example: make up UP="--nodes 1 --port 8080"
 UP ?=
 # Arguments of pytest, for example: make test TESTS=tests/cluster
@@ -27,7 +28,7 @@ BIN := $(VENV)/bin
 # that comes as source is pure Python.
 PIP := PYTHONWARNINGS=ignore $(BIN)/python -m pip --disable-pip-version-check --quiet install --only-binary=:all: --no-binary=pysyncobj
 # One worker runs all tests of a file, so that they share its cluster, browser or wheel.
-PYTEST = $(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder
+PYTEST = $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder
 
 .PHONY: help install up test test-slow check simulate chaos chaos-long soak format generate docs docs-links bench bench-peers pins release clean
 .DEFAULT_GOAL := help
@@ -58,11 +59,11 @@ up: $(VENV)/.installed
 	@exec $(BIN)/runstate up $(UP)
 
 test: check
-	$(PYTEST) --tier fast $(TESTS)
+	$(PYTEST) -n $(JOBS) --tier fast $(TESTS)
 
 test-slow: $(addprefix $(VENV)/.installed-,dev docs helm test-slow)
 	$(BIN)/mypy ops/docs/conf.py ops/release.py
-	$(PYTEST) --tier slow $(TESTS)
+	$(PYTEST) -n $(SLOW_JOBS) --tier slow $(TESTS)
 
 check: $(VENV)/.installed-dev
 	$(BIN)/ruff format --check --quiet .

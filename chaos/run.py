@@ -84,7 +84,7 @@ def run(plan: Plan, directory: Path, tell: Callable[[str], None]) -> Outcome:
         agents, requests = cluster.space("agents"), cluster.space("requests")
         with (
             Crew(agents, directory / "workers", guard.address, size=WORKERS, seed=str(plan.seed)) as crew,
-            Load(requests, directory / "load", processes=LOADS, pause_ms=30, seed=str(plan.seed)) as load,
+            Load(requests, directory / "load", processes=LOADS, pause_ms=30, idle_ms=0, seed=str(plan.seed)) as load,
             Leadership(cluster) as leadership,
         ):
             load.wait_for_more(AT_WORK)

@@ -25,7 +25,8 @@ def unpack(folder: Path) -> Path:
         pytest.skip("this clone is shallow: run `git fetch --unshallow` to get the baseline build")
     assert archive.returncode == 0, archive.stderr.decode()
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
-        files.extractall(folder, filter="data")
+        files.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.4 added it
+        files.extractall(folder)
     return folder
 
 

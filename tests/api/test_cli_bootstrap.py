@@ -2,8 +2,12 @@
 
 from pathlib import Path
 
+import pytest
+
 from tests.api.cli_cluster import run
 from tests.integration.cluster import Cluster
+
+pytestmark = pytest.mark.slow
 
 
 def test_nodes_become_a_cluster_and_a_repeat_changes_nothing(tmp_path: Path) -> None:

@@ -9,6 +9,8 @@ from api.cli.feature_level import upgrade_of
 from tests.api.cli_cluster import reach, run
 from tests.integration.cluster import Cluster
 
+pytestmark = pytest.mark.slow
+
 
 def test_it_tells_what_is_used_and_what_the_nodes_know(shared_cluster: Cluster, tmp_path: Path) -> None:
     shown = run(tmp_path, "cluster", "feature-level", *reach(shared_cluster))

@@ -5,9 +5,13 @@ import signal
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.integration.cluster import Cluster, tree_environ
 from tests.integration.processes import Program
 from tests.integration.waiting import eventually
+
+pytestmark = pytest.mark.slow
 
 COMMAND = [sys.executable, "-m", "api.cli", "tail", "--json"]
 

@@ -41,7 +41,7 @@ async def test_the_document_is_valid(api: Api) -> None:
 async def test_json_and_yaml_are_one_document(api: Api) -> None:
     reply = await api.request("GET", "/openapi.yaml")
     assert (reply.status, reply.headers["Content-Type"]) == (200, "application/yaml")
-    assert yaml.safe_load(reply.content) == await document(api)
+    assert yaml.load(reply.content, yaml.CSafeLoader) == await document(api)
 
 
 @served

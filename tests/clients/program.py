@@ -8,7 +8,7 @@ from types import TracebackType
 from typing import Any
 
 from tests.clients.released import python_path
-from tests.integration.cluster import Node, Space
+from tests.integration.cluster import NO_PUBLIC_CAS, Node, Space
 from tests.integration.processes import Program
 from tests.integration.waiting import eventually
 
@@ -41,6 +41,7 @@ class ClientProgram:
             environ={
                 "PATH": os.environ["PATH"],
                 "PYTHONPATH": python_path(version),
+                **NO_PUBLIC_CAS,
                 **space.environ(node),
                 **environ,
             },

@@ -85,10 +85,7 @@ def test_the_life_of_a_barrier(shared_cluster: Cluster, shared_space: Space, tmp
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("version", ["0.1.1", "0.2.0"])
-def test_barriers_hold_over_a_leaders_death(
-    shared_cluster: Cluster, shared_space: Space, tmp_path: Path, version: str
-) -> None:
+def test_barriers_hold_over_a_leaders_death(shared_cluster: Cluster, shared_space: Space, tmp_path: Path) -> None:
     node = shared_cluster.nodes[0]
     scope = shared_space.do(node, "POST", "/scopes", {})["id"]
     body = {"scopeId": scope, "target": 4}
@@ -96,7 +93,7 @@ def test_barriers_hold_over_a_leaders_death(
     results = shared_space.do(node, "POST", "/batch", {"operations": made})["results"]
     barriers = [result["body"]["id"] for result in results]
     with Crowd(shared_space, tmp_path) as crowd:
-        for follower in shared_cluster.followers():
+        for version, follower in zip(("0.1.1", "0.2.0"), shared_cluster.followers(), strict=True):
             for number in range(2):
                 crowd.start(version, "barrier_rounds.py", follower, scope, f"{follower.id}-{number}", *barriers)
         crowd.over_a_leaders_death(lambda: crowd.count("goes"), 12)

@@ -8,6 +8,8 @@ from tests.clients.program import ClientProgram
 from tests.integration.cluster import Cluster, Space
 
 versions = pytest.mark.parametrize("version", ["0.1.1", "0.2.0"])
+# For faults. Both releases have the same claim and lease modules.
+one_version = pytest.mark.parametrize("version", ["0.2.0"])
 
 
 @versions
@@ -36,7 +38,7 @@ def _holder(
     return ClientProgram(version, "claim_hold.py", space, node, directory, scope_id, "lock", lease_seconds, name=name)
 
 
-@versions
+@one_version
 def test_a_killed_holders_claim_is_taken_over(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, version: str
 ) -> None:
@@ -51,7 +53,7 @@ def test_a_killed_holders_claim_is_taken_over(
             assert [claim["generation"] for claim in held] == [2]
 
 
-@versions
+@one_version
 def test_a_holder_that_slept_past_its_lease_hears_that_it_is_lost(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, version: str
 ) -> None:
@@ -68,7 +70,7 @@ def test_a_holder_that_slept_past_its_lease_hears_that_it_is_lost(
             assert heir.program.alive
 
 
-@versions
+@one_version
 def test_a_worker_hears_that_its_run_was_cancelled(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, version: str
 ) -> None:

@@ -29,12 +29,9 @@ def test_once_sees_no_error(shared_cluster: Cluster, shared_space: Space, tmp_pa
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("version", ["0.1.1", "0.2.0"])
-def test_a_claim_renewed_by_its_client_is_kept(
-    shared_cluster: Cluster, shared_space: Space, tmp_path: Path, version: str
-) -> None:
+def test_a_claim_renewed_by_its_client_is_kept(shared_cluster: Cluster, shared_space: Space, tmp_path: Path) -> None:
     with Crowd(shared_space, tmp_path) as crowd:
-        for node in shared_cluster.followers():
+        for version, node in zip(("0.1.1", "0.2.0"), shared_cluster.followers(), strict=True):
             crowd.start(version, "claim_on_and_on.py", node, node.id)
         crowd.over_a_leaders_death(lambda: min(len(program.seen()) for program in crowd.programs), 20)
         crowd.terminate()

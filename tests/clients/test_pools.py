@@ -111,7 +111,7 @@ def test_deaths_of_a_leader_and_a_worker_break_no_ceiling_and_lose_no_slot(
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("version", ["0.1.1", "0.2.0", "0.3.0"])
+@pytest.mark.parametrize("version", ["0.2.0", "0.3.0"])  # 0.1.1 has the pool module of 0.2.0
 def test_a_killed_workers_units_come_back_when_its_lease_has_run_out(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, run: str, pool: str, version: str
 ) -> None:

@@ -99,7 +99,6 @@ def _killed(program: ClientProgram) -> None:
     program.program.kill()
 
 
-@pytest.mark.parametrize("version", ["0.3.0", OURS])
 @pytest.mark.parametrize("end", [_terminated, _killed], ids=["terminated", "killed"])
 def test_a_worker_that_is_gone_takes_no_job(
     shared_cluster: Cluster,
@@ -107,13 +106,12 @@ def test_a_worker_that_is_gone_takes_no_job(
     tmp_path: Path,
     name: str,
     end: Callable[[ClientProgram], None],
-    version: str,
 ) -> None:
     """Its place in line goes with it: what comes then is somebody else's at once, at its first attempt."""
     nodes = shared_cluster.nodes
     with Crowd(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
         crowd.until(lambda: not waiting(nodes))  # nobody of an earlier test
-        leavers = [_serve(crowd, node, name, version=version) for node in nodes for _ in range(2)]
+        leavers = [_serve(crowd, node, name, version=version) for node in nodes for version in ("0.3.0", OURS)]
         crowd.until(lambda: waiting(nodes) == 6)
         stays = _serve(crowd, nodes[0], name)
         crowd.until(lambda: waiting(nodes) == 7)

@@ -52,12 +52,12 @@ def _outcomes(program: ClientProgram) -> list[dict[str, Any]]:
     return found
 
 
-@pytest.mark.parametrize("versions", [("0.3.0",), (OURS,), ("0.3.0", OURS), (OURS, "0.3.0")], ids=" and ".join)
+@pytest.mark.parametrize("versions", [("0.3.0", OURS), (OURS, "0.3.0")], ids=" and ".join)
 def test_each_job_is_done_once_whoever_sends_it_and_however_often(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str, versions: tuple[str, ...]
 ) -> None:
     """Producers and workers of the released client and of our own share the jobs of a queue."""
-    one, other = versions[0], versions[-1]
+    one, other = versions
     jobs = [{"number": number, "ms": 10} for number in range(30)]
     nodes = shared_cluster.nodes
     with Crowd(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:

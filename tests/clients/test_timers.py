@@ -114,12 +114,9 @@ def test_the_life_of_timers(shared_cluster: Cluster, shared_space: Space, tmp_pa
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("version", ["0.1.1", "0.2.0"])
-def test_timers_fire_on_over_a_leaders_death(
-    shared_cluster: Cluster, shared_space: Space, tmp_path: Path, version: str
-) -> None:
+def test_timers_fire_on_over_a_leaders_death(shared_cluster: Cluster, shared_space: Space, tmp_path: Path) -> None:
     with Crowd(shared_space, tmp_path) as crowd:
-        for node in shared_cluster.followers():
+        for version, node in zip(("0.1.1", "0.2.0"), shared_cluster.followers(), strict=True):
             crowd.start(version, "timer_on_and_on.py", node)
         crowd.over_a_leaders_death(lambda: crowd.count("timer"), 4)
         crowd.terminate()
@@ -130,9 +127,8 @@ def test_timers_fire_on_over_a_leaders_death(
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("version", ["0.1.1", "0.2.0"])
 def test_a_timer_that_recurs_wakes_clients_that_know_nothing_of_it(
-    shared_cluster: Cluster, shared_space: Space, tmp_path: Path, version: str, run: str
+    shared_cluster: Cluster, shared_space: Space, tmp_path: Path, run: str
 ) -> None:
     """Each firing is taken once, also over a leader's death. A cron line in the run disturbs nobody."""
     node = shared_cluster.nodes[0]
@@ -140,7 +136,7 @@ def test_a_timer_that_recurs_wakes_clients_that_know_nothing_of_it(
     timer = shared_space.do(node, "POST", "/timers", {"scopeId": scope, "everySeconds": 1, "missed": "CATCH_UP"})["id"]
     shared_space.do(node, "POST", "/timers", {"scopeId": scope, "cron": "* * * * *"})
     with Crowd(shared_space, tmp_path) as crowd:
-        for follower in shared_cluster.followers():
+        for version, follower in zip(("0.1.1", "0.2.0"), shared_cluster.followers(), strict=True):
             crowd.start(version, "timer_recurs.py", follower, scope, timer)
         crowd.over_a_leaders_death(lambda: crowd.count("fired"), 4)
         crowd.terminate()

@@ -24,6 +24,8 @@ ROOT = Path(__file__).parents[2]
 OPERATOR_KEY = "rsop_of-the-integration-tests"
 READY_SECONDS = 90.0
 SMALL_DISK = {"disk_low_mib": 64, "disk_ballast_mib": 32, "disk_stop_mib": 16, "ballast_size_mib": 8}
+# aiohttp and httpx parse the public CA bundle at startup, which takes 0.1 s in every process. No test needs it.
+NO_PUBLIC_CAS = {"SSL_CERT_FILE": "", "SSL_CERT_DIR": os.devnull}
 _LOOK_SECONDS = 1.0
 _READ_SECONDS = 20.0  # a node that does much else answers late
 
@@ -352,4 +354,4 @@ def tree_environ(tree: Path = ROOT) -> dict[str, str]:
     """For our own processes: without settings of the developer's shell, and with the packages of this build's tree."""
     environ = {name: value for name, value in os.environ.items() if not name.startswith("RUNSTATE_")}
     environ["PYTHONPATH"] = str(tree)
-    return environ
+    return environ | NO_PUBLIC_CAS

@@ -2,9 +2,13 @@
 
 from typing import Any
 
+import pytest
+
 from tests.integration.cluster import Cluster, Space
 from tests.integration.standing import cluster as cluster
 from tests.integration.waiting import eventually
+
+pytestmark = pytest.mark.slow
 
 WHO = {"holderSession": "s"}
 

@@ -16,6 +16,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from tests.integration.cluster import NO_PUBLIC_CAS
 from tests.integration.processes import Program
 
 _PARTS = re.compile(
@@ -86,4 +87,4 @@ def run(blocks: Sequence[Block], environ: Mapping[str, str], folder: Path, begin
 def reader(environ: Mapping[str, str], run_name: str) -> dict[str, str]:
     """The environment of somebody who follows a text: the commands of this installation, and a run."""
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-    return {**os.environ, **environ, "PATH": path, "RUNSTATE_RUN": run_name}
+    return {**os.environ, **NO_PUBLIC_CAS, **environ, "PATH": path, "RUNSTATE_RUN": run_name}

@@ -97,6 +97,8 @@ def overdue(store: Store, clock: str, now_ms: int) -> list[tuple[int, str, Any]]
 def differences(left: Mapping[str, Any], right: Mapping[str, Any]) -> dict[str, Any]:
     """The parts in which two states differ, each as (only left, only right)."""
     found: dict[str, Any] = {}
+    if left == right:
+        return found
     for name in sorted({*left, *right}):
         one, two = left.get(name, {}), right.get(name, {})
         if one != two:

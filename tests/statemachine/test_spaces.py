@@ -83,7 +83,8 @@ def test_bounds_of_settings(driver: Driver, settings: dict[str, Any]) -> None:
     assert driver.do("spaces.change", space_id=driver.space, settings=settings).code == "VALIDATION_FAILED"
 
 
-def test_events_are_kept_as_the_settings_say(driver: Driver) -> None:
+def test_events_are_kept_as_the_settings_say() -> None:
+    driver = Driver(checked=False, reload_every=50)
     where = small(driver, eventCount=1)
     for _ in range(300):
         driver.do("scopes.create", **where)

@@ -14,6 +14,7 @@ import aiohttp
 
 from api.limits import FAREWELL_SECONDS
 from tests.integration.load.client import ATTEMPT_SECONDS, Client
+from tests.integration.load.pace import BURST_SIGNAL, Pace
 from tests.integration.load.work import KINDS, repeat
 
 
@@ -21,6 +22,8 @@ async def run(arguments: argparse.Namespace, records: int) -> None:
     urls = os.environ["RUNSTATE_ENDPOINTS"].split(",")
     stop = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
+    pace = Pace(arguments.pause_ms / 1000, arguments.idle_ms / 1000)
+    asyncio.get_running_loop().add_signal_handler(BURST_SIGNAL, pace.burst)
     async with (
         aiohttp.ClientSession(
             headers={"Authorization": f"Bearer {os.environ['RUNSTATE_API_KEY']}"},
@@ -36,7 +39,7 @@ async def run(arguments: argparse.Namespace, records: int) -> None:
                 name = f"{arguments.name}-{kind}-{task}"
                 dice = random.Random(f"{arguments.seed} {name}")
                 client = Client(name, session, urls, os.environ["RUNSTATE_SPACE_ID"], records, dice)
-                group.create_task(repeat(KINDS[kind], client, arguments.scope, stop, arguments.pause_ms / 1000))
+                group.create_task(repeat(KINDS[kind], client, arguments.scope, stop, pace))
 
 
 def main() -> None:
@@ -48,6 +51,7 @@ def main() -> None:
         "--clients", default="claims=2,once=2,tasks=2,scopes=2,runs=1,watch=1", help="how many of each kind"
     )
     parser.add_argument("--pause-ms", type=float, default=5.0, help="between two rounds of a client")
+    parser.add_argument("--idle-ms", type=float, default=0.0, help="mean additional pause outside a burst")
     parser.add_argument("--seed", default="1")
     arguments = parser.parse_args()
     records = os.open(arguments.records, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)

@@ -6,6 +6,7 @@ from pathlib import Path
 from types import TracebackType
 
 from tests.integration.cluster import Space, tree_environ
+from tests.integration.load.pace import BURST_SIGNAL
 from tests.integration.load.record import Request, read_records
 from tests.integration.processes import Program
 from tests.integration.waiting import eventually
@@ -24,8 +25,10 @@ class Load:
         *,
         processes: int = 3,
         pause_ms: float = 5.0,
+        idle_ms: float = 1000.0,
         seed: str = "1",
     ) -> None:
+        """idle_ms: the mean additional pause of a client outside `wait_for_more`; 0 keeps the full rate."""
         self.space = space
         leader = space.cluster.leader()
         self.scope_id: str = space.do(leader, "PUT", "/runs/load", {})["id"]
@@ -33,7 +36,7 @@ class Load:
         self._paths = [directory / f"c{number}.jsonl" for number in range(processes)]
         self._read = [0] * processes  # how far each file was counted
         self._successes = 0
-        options = ["--pause-ms", str(pause_ms), "--seed", seed]
+        options = ["--pause-ms", str(pause_ms), "--idle-ms", str(idle_ms), "--seed", seed]
         self.programs = [
             Program(
                 path.stem,
@@ -71,10 +74,10 @@ class Load:
         return self._successes
 
     def wait_for_more(self, requests: int, within_seconds: float = 40.0) -> None:
-        """Wait until so many more requests than now have succeeded."""
+        """Run at full rate until so many more requests have succeeded, and a little longer for the next fault."""
         wanted = self.successes() + requests
         eventually(
-            lambda: self._all_run() and self.successes() >= wanted,
+            lambda: self._burst() and self.successes() >= wanted,
             within_seconds=within_seconds,
             what=lambda: f"{wanted} successes; there are {self.successes()}",
         )
@@ -83,11 +86,13 @@ class Load:
         """Stop, let every request come to its end, and return the records. A process that gave up fails the test."""
         for program in self.programs:
             program.send(signal.SIGTERM)
+            program.send(BURST_SIGNAL)
         for program in self.programs:
             assert program.wait(_ENDS_SECONDS) == 0, program.last_words()
         return self.requests()
 
-    def _all_run(self) -> bool:
+    def _burst(self) -> bool:
         for program in self.programs:
             assert program.alive, program.last_words()
+            program.send(BURST_SIGNAL)
         return True

@@ -10,6 +10,7 @@ from typing import Any
 from urllib.parse import quote
 
 from tests.integration.load.client import Client
+from tests.integration.load.pace import Pace
 
 LOCKS = 8
 LEASE_SECONDS = 600
@@ -101,10 +102,10 @@ KINDS: dict[str, Work] = {
 }
 
 
-async def repeat(work: Work, client: Client, scope_id: str, stop: asyncio.Event, pause_seconds: float) -> None:
+async def repeat(work: Work, client: Client, scope_id: str, stop: asyncio.Event, pace: Pace) -> None:
     """Do it again and again until told to stop; a round that has begun is brought to its end."""
     number = 0
     while not stop.is_set():
         await work(client, scope_id, number)
         number += 1
-        await asyncio.sleep(pause_seconds)
+        await pace.pause(client.dice)
