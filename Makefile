@@ -28,7 +28,7 @@ BIN := $(VENV)/bin
 # that comes as source is pure Python.
 PIP := PYTHONWARNINGS=ignore $(BIN)/python -m pip --disable-pip-version-check --quiet install --only-binary=:all: --no-binary=pysyncobj
 # One worker runs all tests of a file, so that they share its cluster, browser or wheel.
-PYTEST = $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder
+PYTEST = $(BIN)/python -m pytest --dist loadfile
 
 .PHONY: help install up test test-slow check simulate chaos chaos-long soak format generate docs docs-links bench bench-peers pins release clean
 .DEFAULT_GOAL := help
@@ -61,9 +61,10 @@ up: $(VENV)/.installed
 test: check
 	$(PYTEST) -n $(JOBS) --tier fast $(TESTS)
 
-test-slow: $(addprefix $(VENV)/.installed-,dev docs helm test-slow)
+# Files run in alphabetical order here. By default those with the fewest tests run last, and they take the longest.
+test-slow: $(VENV)/.installed-dev $(VENV)/.installed-test-slow
 	$(BIN)/mypy ops/docs/conf.py ops/release.py
-	$(PYTEST) -n $(SLOW_JOBS) --tier slow $(TESTS)
+	$(PYTEST) -n $(SLOW_JOBS) --no-loadscope-reorder --tier slow $(TESTS)
 
 check: $(VENV)/.installed-dev
 	$(BIN)/ruff format --check --quiet .

@@ -66,7 +66,7 @@ class Lost:
             self.space = space = cluster.space()
             self.held = claim(space, "held")
             self.early = space.do(cluster.nodes[0], "GET", "/events")["nextCursor"]
-            with Load(space, directory / "load") as load:
+            with Load(space, directory / "load", idle_ms=0) as load:
                 load.wait_for_more(100)
                 self.began_ns = time.monotonic_ns()
                 back_up(cluster, cluster.followers()[0], self.file)

@@ -22,7 +22,11 @@ DEATHS = 4
 @pytest.mark.parametrize("cluster", [SHORT_LOG], indirect=True)
 def test_no_event_is_lost_doubled_or_reordered(cluster: Cluster, space: Space, tmp_path: Path) -> None:
     start = space.do(cluster.leader(), "GET", "/watch?waitSeconds=0")["nextCursor"]
-    with Load(space, tmp_path / "load") as load, EventReader(space, start) as quick, EventReader(space, start) as slow:
+    with (
+        Load(space, tmp_path / "load", idle_ms=0) as load,
+        EventReader(space, start) as quick,
+        EventReader(space, start) as slow,
+    ):
         for number in range(DEATHS):
             load.wait_for_more(60)
             slow.stand_still()

@@ -109,7 +109,7 @@ AT_APPLY = {
 def test_nothing_is_lost_by_death_at_the_worst_moment(
     cluster: Cluster, space: Space, tmp_path: Path, points: dict[str, str]
 ) -> None:
-    with Load(space, tmp_path / "load") as load:
+    with Load(space, tmp_path / "load", idle_ms=0) as load:
         for node in cluster.nodes:
             assert node.program.terminate() == 0
             cluster.configure(node, failpoints=points[node.id].split(","))

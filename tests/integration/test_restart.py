@@ -14,7 +14,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.mark.timeout(600)
 def test_a_rolling_restart_gives_no_client_an_error(cluster: Cluster, space: Space, tmp_path: Path) -> None:
-    with Load(space, tmp_path / "load") as load:
+    with Load(space, tmp_path / "load", idle_ms=0) as load:
         # The leader last and then first: both the node that leads and those that follow it are asked to go.
         for node in [*cluster.followers(), cluster.leader(), cluster.leader()]:
             load.wait_for_more(60)

@@ -15,7 +15,7 @@ TRANSFERS = 12
 
 
 def test_nothing_is_lost_and_every_transfer_is_one_election(cluster: Cluster, space: Space, tmp_path: Path) -> None:
-    with Load(space, tmp_path / "load") as load:
+    with Load(space, tmp_path / "load", idle_ms=0) as load:
         asked = cycle(cluster.nodes)
         terms = [cluster.leader().readiness()["term"]]
         for number in range(TRANSFERS):

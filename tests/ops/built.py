@@ -121,7 +121,7 @@ class Image:
             assert re.fullmatch(r"python:\d+\.\d+\.\d+-slim-\w+@sha256:[0-9a-f]{64}", name), name
             # Where the Python of the tests belongs to root alone, as under pyenv.
             home = Path(sys.base_prefix)
-            self._outside("chmod", "a+rx", *(str(self.root / path.relative_to("/")) for path in home.parents[:-1]))
+            self._outside("chmod", "a+rx", *(str(self.root / path.relative_to("/")) for path in home.parents))
 
     def _copy(self, rest: str) -> None:
         *flags, target = rest.split()

@@ -12,7 +12,6 @@ import pytest
 
 from runstate import ConfigError, Runstate, StoppedError, TaskFailedError, TimeoutError
 from runstate.handles import polls
-from runstate.testing import Server
 from runstate.verbs import groups
 from tests.integration.cluster import Space
 from tests.integration.waiting import eventually
@@ -30,12 +29,12 @@ def name() -> str:
 
 
 @pytest.fixture
-def worker(memory_server: Server, shared_space: Space, request: pytest.FixtureRequest, name: str) -> Iterator[Runstate]:
+def worker(shared_space: Space, request: pytest.FixtureRequest, name: str) -> Iterator[Runstate]:
     """That serves a queue in a run of the test's own. A job is {"number": …}, and fails when it is `bad`, or waits for
     the end of its run when it is `slow`."""
     with Runstate(**options(shared_space, run=request.node.name)) as made:
-
-        @made.queue(name, concurrency=20, attempts=1)
+        # A worker learns at its next renewal that a job was cancelled, so a short lease frees it sooner.
+        @made.queue(name, concurrency=20, attempts=1, lease="6s")
         async def work(job: dict[str, Any]) -> int:
             if job.get("bad"):
                 raise ValueError("a bad one")
@@ -49,7 +48,6 @@ def worker(memory_server: Server, shared_space: Space, request: pytest.FixtureRe
             yield made
             made.stop()  # what is slow ends with it
             stop.set()
-            memory_server.advance(60)  # instead of waiting for the next renewal to report that
 
 
 def jobs(*numbers: int, **more: Any) -> list[dict[str, Any]]:
