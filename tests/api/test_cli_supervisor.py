@@ -58,7 +58,7 @@ def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_one_that_dies_is_started_again_with_growing_pauses_and_says_why(tmp_path: Path) -> None:
     async def run() -> None:
         reports = Reports()
-        dying = program(tmp_path, "import sys; print('first'); sys.exit('the disk is full')")
+        dying = program(tmp_path, "import sys; print('first', flush=True); sys.exit('the disk is full')")
         supervised = Supervisor([dying], reports)
         supervised.start()
         died = await reports.matching(lambda line: "died" in line, number=5)

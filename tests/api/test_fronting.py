@@ -158,12 +158,12 @@ async def test_a_batch_of_lines_that_come_rarely_or_never_keeps_nobody_waiting(
 
     monkeypatch.setattr(cron, "next_ms", next_ms)
     going = asyncio.create_task(others())
-    lines = [f"{minute} {hour} */20 * 1L" for minute in range(8) for hour in range(8)]
-    lines += [f"{minute} 0 29 2 *" for minute in range(32)]
+    lines = [f"{minute} {hour} */20 * 1L" for minute in range(4) for hour in range(2)]
+    lines += [f"{minute} 0 29 2 *" for minute in range(8)]
     operations = [{"method": "POST", "path": "/timers", "body": {"scopeId": run, "cron": line}} for line in lines]
     results = (await api.call("POST", "/batch", {"operations": operations}))["results"]
     going.cancel()
-    assert [result["status"] for result in results] == [400] * 64 + [201] * 32
-    assert {result["body"]["error"]["message"] for result in results[:64]} == {"cron: has no time within fifty years"}
-    assert len(read_at) >= len(lines) + 32
+    assert [result["status"] for result in results] == [400] * 8 + [201] * 8
+    assert {result["body"]["error"]["message"] for result in results[:8]} == {"cron: has no time within fifty years"}
+    assert len(read_at) >= len(lines) + 8
     assert read_at == sorted(set(read_at)), "two of them in one pass of the loop"

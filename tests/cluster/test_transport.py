@@ -632,8 +632,8 @@ def test_a_silent_connection_is_closed(loop: LoopFactory, caplog: pytest.LogCapt
     """A half-open link: the other machine is gone and nothing says so."""
 
     async def work(one: Member) -> None:
-        raw = await greeted(one)
         began = time.monotonic()
+        raw = await greeted(one)
         await raw.frames_until_closed()
         assert one.events == ["+n2", "-n2"]
         assert time.monotonic() - began >= 0.99  # uvloop counts whole milliseconds

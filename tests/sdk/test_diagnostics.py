@@ -16,22 +16,23 @@ from tests.integration.waiting import eventually
 
 
 @contextmanager
-def somebody_waiting(server: Server, run_id: str, key: str) -> Iterator[None]:
-    """For a claim that is released in the end."""
+def held_with_a_waiter(server: Server, holder: Runstate, run_id: str, key: str) -> Iterator[None]:
+    """Hold the claim for the block, while a second client waits for it."""
 
     def wait() -> None:
         server.client(worker="waits").scope(run_id).claim(key).acquire(wait=True).release()
 
     waiting = threading.Thread(target=wait)
-    waiting.start()
-    yield
+    with holder.scope(run_id).claim(key):
+        waiting.start()
+        yield
     waiting.join()
 
 
 def test_who_works_and_who_waits(memory_server: Server) -> None:
     client = memory_server.client(worker="works")
     run = client.scopes.create()
-    with somebody_waiting(memory_server, run.id, "k"), run.claim("k"), run.claim("other"):
+    with held_with_a_waiter(memory_server, client, run.id, "k"), run.claim("other"):
         eventually(lambda: client.diagnostics.waits()["waitingClaims"], within_seconds=20, what="in line")
         found = client.diagnostics.run(run.id)
         assert found["run"]["id"] == run.id
