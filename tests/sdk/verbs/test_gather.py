@@ -211,6 +211,7 @@ def test_many_inputs_in_few_requests(shared_space: Space, worker: Runstate, name
 
 
 def test_a_key_that_may_not_see_events(shared_space: Space, worker: Runstate, name: str) -> None:
+    assert worker.queue(name).gather(jobs(0)) == [0]  # the queue must exist, because the new key cannot create it
     made = shared_space.do(shared_space.cluster.nodes[0], "POST", "/keys", {"permissions": ["work"]})
     run = worker._space.core.config.run
     with Runstate(**options(shared_space, api_key=made["key"], run=run)) as producer:
