@@ -69,6 +69,7 @@ class Arrivals:
         if core.wall_clock.alarm:
             core.wall_clock.steer(self._clocks.wall_ms(), now)
         core.election.see_term(frame.term, now)
+        # Guard: PySyncObj's acknowledgements have no term, so it would count one for an earlier leader's entry.
         if not core.engine.is_leader or frame.term != core.engine.term:
             return False
         in_step = core.replication.on_appended(node_id, frame, now) and core.quorum.lists(node_id, frame.incarnation)

@@ -111,8 +111,8 @@ class Core:
             disconnected=lambda node_id: self._arrivals.disconnected(node_id),
         )
         self.durability = Durability(journal, syncs, metrics, self._reception, self._go_on)
-        self.engine = engine = Engine(config.id, list(config.peers), journal, transport, self._reception, image.index)
         self.quorum = Quorum(machine.members, config.id, incarnation)
+        self.engine = engine = Engine(self.quorum, list(config.peers), journal, transport, self._reception, image.index)
         self.outbox = Outbox(engine)
         self._farewell = Farewell(engine, self.outbox, self.durability, self.close, end)
         self.lease_clock = LeaseClock(longest_s)

@@ -1,5 +1,6 @@
-"""Who leads: pre-vote, votes, stickiness, check-quorum, and the target's side of a leadership transfer.
+"""Election timing: pre-vote, stickiness, check-quorum, and the target's side of a leadership transfer.
 
+PySyncObj starts the candidacy, and grants and counts the votes (`syncobj/consensus.py`).
 Raft paper, sections 5.2 and 5.4.1, figure 2; pre-vote: thesis 9.6; stickiness: thesis 4.2.3; transfer: thesis 3.10.
 
 - A node that heard nothing from a leader for its election timeout first asks whether others would vote for it. Asking
@@ -19,7 +20,7 @@ import logging
 import random
 from collections.abc import Callable
 
-from cluster.engine import Engine, Role
+from cluster.engine import Engine
 from cluster.frames import PreVote, PreVoteAnswer, RequestVote, Transfer, Vote
 from cluster.metrics import Metrics
 from cluster.outbox import Outbox
@@ -73,7 +74,6 @@ class Election:
         self._postponed = False
         self._attempt = 0  # nonce of the running pre-vote, 0 when none runs
         self._supporters: set[str] = set()  # of the running pre-vote
-        self._votes: set[str] = set()  # in the current term
         self._transfers_seen: set[int] = set()
         self._transfer: Transfer | None = None  # asked of this node, which has not applied everything yet
         # A node without peers has nobody to wait for.
@@ -136,7 +136,6 @@ class Election:
             return
         led = self._engine.is_leader
         self._engine.adopt_term(term)
-        self._votes.clear()
         self._attempt = 0
         if led:
             log.warning("term %d was seen: stepping down", term)
@@ -185,9 +184,8 @@ class Election:
 
     def _stand(self, transfer: int) -> None:
         engine = self._engine
-        engine.become_candidate()
+        engine.consensus.start_election()
         self._attempt = 0
-        self._votes = {engine.node_id}
         self.deadline = self._clocks.monotonic() + self._timeout()
         self._metrics.elections += 1
         frame = RequestVote(engine.term, engine.last_index, engine.last_term, self._quorum.incarnation, transfer)
@@ -198,24 +196,15 @@ class Election:
         engine = self._engine
         if frame.transfer or not self._is_sticky(now):
             self.see_term(frame.term, now)
-        granted = (
-            frame.term == engine.term
-            and engine.role is Role.FOLLOWER
-            and engine.voted_for in (None, node_id)
-            and self._is_up_to_date(frame.last_term, frame.last_index)
-        )
+        granted = engine.consensus.request_vote(node_id, frame)
         if granted:
-            engine.vote_for(node_id)
             self.deadline = now + self._timeout()
         self._outbox.put(node_id, Vote(engine.term, granted, self._quorum.incarnation, self._clocks.wall_ms()))
 
     def on_vote(self, node_id: str, frame: Vote, now: float) -> None:
         self._on_clock(node_id, frame.wall_ms, now)
         self.see_term(frame.term, now)
-        if not frame.granted or frame.term != self._engine.term or self._engine.role is not Role.CANDIDATE:
-            return
-        if self._quorum.lists(node_id, frame.incarnation):
-            self._votes.add(node_id)
+        self._engine.consensus.count_vote(node_id, frame)
 
     def conclude(self, now: float) -> bool:
         """Take up a leadership that was won. Called after the turn's sync: the own vote is durable then.
@@ -224,7 +213,7 @@ class Election:
         """
         engine = self._engine
         stands = self._take_over()
-        if engine.role is Role.CANDIDATE and self._quorum.is_majority(self._votes):
+        if engine.consensus.has_won():
             engine.become_leader()
             self._attempt = 0  # of a candidate whose votes came late: an answer to it would end what begins here
             self._led_since = now

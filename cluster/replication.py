@@ -1,5 +1,6 @@
-"""The leader's side of the log: what each follower has, what is on its way to it, and what is committed.
+"""Send the leader's log to the followers, with flow control.
 
+PySyncObj keeps the match indexes and applies the commit rule (`syncobj/consensus.py`).
 Raft paper, sections 5.3 and 5.4.2. Entries are sent ahead of their acknowledgements, at most WINDOW_BYTES and
 WINDOW_FRAMES a follower; beyond that only empty heartbeats go out, so that a slow follower costs no memory. After a
 refusal one frame at a time probes where the logs agree.
@@ -24,6 +25,7 @@ from cluster.fatal import InvariantBroken
 from cluster.frames import Appended, AppendEntries, Expelled
 from cluster.outbox import Outbox
 from cluster.quorum import Quorum
+from cluster.syncobj.consensus import Consensus
 
 SENT = failpoints.declare("leader.sent", "entries have left for one follower, not for the others")
 
@@ -45,8 +47,9 @@ NOTHING: Telling = (None, None)
 class Progress:
     """What the leader of this term knows of one follower."""
 
+    consensus: Consensus
+    node_id: str
     next_index: int
-    match_index: int = 0
     match_round: int = 0  # of the answer that made match
     incarnation: int | None = None
     answered_round: int = 0
@@ -60,6 +63,10 @@ class Progress:
     awaited: int = 0  # somebody at that node waits until it has applied this entry
     unanswered: deque[tuple[int, int]] = field(default_factory=deque)  # (round, bytes) of frames with entries
     unanswered_bytes: int = 0
+
+    @property
+    def match_index(self) -> int:
+        return self.consensus.match_index(self.node_id)
 
     def forget_unanswered(self) -> None:
         self.unanswered.clear()
@@ -97,7 +104,11 @@ class Replication:
     def lead(self) -> None:
         """This node leads from now on; its no-op is in the log."""
         self.round = 0
-        self.progress = {peer: Progress(self._engine.no_op_index) for peer in self._engine.peer_ids}
+        self.progress = {peer: self._new_progress(peer, self._engine.no_op_index) for peer in self._engine.peer_ids}
+
+    def _new_progress(self, node_id: str, next_index: int) -> Progress:
+        self._engine.consensus.reset_match_index(node_id)
+        return Progress(self._engine.consensus, node_id, next_index)
 
     def stop(self) -> None:
         self.progress = {}
@@ -238,7 +249,8 @@ class Replication:
         if progress.incarnation != frame.incarnation:
             if progress.incarnation is not None:
                 log.warning("node %s came back with another disk", node_id)
-                self.progress[node_id] = progress = Progress(min(progress.next_index, frame.last_index + 1))
+                next_index = min(progress.next_index, frame.last_index + 1)
+                self.progress[node_id] = progress = self._new_progress(node_id, next_index)
             progress.incarnation = frame.incarnation
         progress.answered_at = now
         progress.free_bytes = frame.free_bytes
@@ -259,8 +271,8 @@ class Replication:
             )
         progress.probing = False
         if frame.match_index > progress.match_index:
-            progress.match_index = frame.match_index
             progress.match_round = frame.round
+        self._engine.consensus.acknowledge(node_id, frame.match_index)
         progress.next_index = max(progress.next_index, progress.match_index + 1)
 
     def _disagreed(self, node_id: str, progress: Progress, frame: Appended) -> None:
@@ -306,14 +318,7 @@ class Replication:
             return False
         if self._quorum.size > 1 and all(p.match_index <= commit_index for p in self.progress.values()):
             return False  # as after every append, until the first answer
-        reached = {node: p.match_index for node, p in self._listed()}
-        if engine.journal.durable_term == engine.term and self._quorum.lists_me:
-            reached[engine.node_id] = engine.journal.durable_index
-        index = self._quorum.reached_by_majority(reached)
-        if index <= commit_index or engine.term_at(index) != engine.term:
-            return False
-        engine.advance_commit(index)
-        return True
+        return engine.consensus.advance_commit([node for node, _ in self._listed()])
 
     def confirmed_round(self) -> int:
         """The latest round whose answers prove that a majority still followed this leader when it left."""

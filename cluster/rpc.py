@@ -1,12 +1,7 @@
-"""Append-entries at the receiver: Raft paper, figure 2, "AppendEntries RPC".
+"""Handle AppendEntries on a follower (Raft paper, figure 2).
 
-What the paper says and the library does otherwise: entries are cut off only at a real conflict, never because a frame
-ends before the log does; what is committed is never touched, and a conflict there ends the node; a lower term is
-answered with the own one, so that a deposed leader learns of it; the commit index rises only to what this very frame
-proved to agree with the leader.
-
-A frame may begin below the commit index (late, doubled, or from a leader that probes): what is committed agrees with
-every later leader's log (leader completeness), so a difference there ends the node as well.
+PySyncObj matches and appends the entries (`syncobj/consensus.py`). This module follows the leader, records its clocks
+and builds the response. A request of an earlier term gets the current term in response, so a deposed leader steps down.
 """
 
 from collections.abc import Callable
@@ -77,49 +72,20 @@ class AppendHandler:
             raise InvariantBroken(
                 f"the log ends at {engine.last_index}, but {acknowledged} was acknowledged in term {engine.term}"
             )
-        hint = self._disagreement(frame)
-        if hint is not None:
-            self._answer(node_id, frame.round, success=False, match_index=0, hint=hint)
-        else:
-            match_index = self._take_in(frame)
-            if not frame.quiet:
-                self.acknowledge(node_id, frame.round, match_index)
+        success, next_index = engine.consensus.append_entries(node_id, frame)
+        if not success:
+            self._answer(node_id, frame.round, success=False, match_index=0, hint=self._retry_index(next_index))
+        elif not frame.quiet:
+            self.acknowledge(node_id, frame.round, next_index - 1)
         self._on_news(node_id, frame)
 
-    def _disagreement(self, frame: AppendEntries) -> int | None:
-        """None if the log holds the entry before the frame's first; else the next index worth trying."""
+    def _retry_index(self, index: int) -> int:
+        """Extend PySyncObj's back-off from one conflicting entry to its whole term (paper, end of 5.3)."""
         engine = self._engine
-        if frame.prev_index > engine.last_index:
-            return engine.last_index + 1
-        if frame.prev_index < engine.first_index:
-            return None
-        term = engine.term_at(frame.prev_index)
-        if term == frame.prev_term:
-            return None
-        if frame.prev_index <= engine.commit_index:
-            raise InvariantBroken(
-                f"entry {frame.prev_index} is committed with term {term}, the leader has term {frame.prev_term}"
-            )
-        # Skip the whole term that does not fit: one step back a term, not one an entry (paper, end of 5.3).
-        index = frame.prev_index
-        while index - 1 > engine.commit_index and engine.term_at(index - 1) == term:
-            index -= 1
-        return index
-
-    def _take_in(self, frame: AppendEntries) -> int:
-        """Store what is new. Returns the index up to which the log now agrees with the leader's."""
-        engine = self._engine
-        index = frame.prev_index
-        for term, command in frame.entries:
-            index += 1
-            if index <= engine.last_index:
-                if index < engine.first_index or engine.term_at(index) == term:
-                    continue
-                engine.truncate_from(index)
-            engine.store(index, term, command)
-        commit_index = min(frame.commit_index, index)
-        if commit_index > engine.commit_index:
-            engine.advance_commit(commit_index)
+        if index <= engine.last_index:
+            term = engine.term_at(index)
+            while index - 1 > engine.commit_index and engine.term_at(index - 1) == term:
+                index -= 1
         return index
 
     def acknowledge(self, node_id: str, round_: int, match_index: int) -> None:

@@ -9,9 +9,8 @@ import pytest
 
 from cluster.engine import Engine, Role
 from cluster.fatal import InvariantBroken
-from cluster.ports import Message
-from tests.simulation.disk import Disk, SimulatedJournal
-from tests.simulation.lone import ScriptedTransport, command
+from tests.cluster.engines import elect, make_engine
+from tests.simulation.lone import command
 
 # A changed module must be read before it runs: what of it we use, and what of it stays closed, is written in DESIGN.md.
 REVIEWED = {
@@ -47,71 +46,53 @@ def test_the_library_is_the_one_that_was_reviewed() -> None:
     assert not [path for path in folder.iterdir() if path.is_dir() and path.name != "__pycache__"]
 
 
-class _Deaf:
-    def on_message(self, node_id: str, message: Message) -> None: ...
-    def on_connected(self, node_id: str) -> None: ...
-    def on_disconnected(self, node_id: str) -> None: ...
-
-
-def _engine(records: int = 1, commit_index: int = 1, applied_index: int = 0) -> Engine:
-    disk = Disk.with_genesis(b"genesis")
-    disk.records += [(command(f"o{index}"), index, 1) for index in range(2, records + 1)]
-    disk.commit_index = commit_index
-    return Engine("n1", ["n1", "n2", "n3"], SimulatedJournal(disk), ScriptedTransport("n1"), _Deaf(), applied_index)
-
-
 def test_a_restarted_node_believes_its_own_commit_index_as_far_as_its_log_goes() -> None:
-    assert _engine(5, 3).commit_index == 3
-    assert _engine(5, 9).commit_index == 5
-    assert _engine(5, 0).commit_index == 1
-    assert _engine(5, 3).applied_index == 0
+    assert make_engine(5, 3).commit_index == 3
+    assert make_engine(5, 9).commit_index == 5
+    assert make_engine(5, 0).commit_index == 1
+    assert make_engine(5, 3).applied_index == 0
 
 
 def test_an_empty_journal_is_refused_and_no_entry_is_made_up() -> None:
     with pytest.raises(InvariantBroken, match="genesis"):
-        Engine("n1", ["n1"], SimulatedJournal(Disk()), ScriptedTransport("n1"), _Deaf())
-
-
-def _lead(engine: Engine) -> None:
-    engine.become_candidate()
-    engine.journal.sync()
-    engine.become_leader()
+        make_engine(0)
 
 
 def _forbidden() -> list[Callable[[Engine], object]]:
     def votes_twice(engine: Engine) -> None:
-        engine.vote_for("n2")
-        engine.vote_for("n3")
+        engine._raft.log.setCurrentTerm(engine.term, "n2")
+        engine._raft.log.setCurrentTerm(engine.term, "n3")
 
     def follows_two(engine: Engine) -> None:
         engine.follow("n2")
         engine.follow("n3")
 
     def leads_and_follows(engine: Engine) -> None:
-        _lead(engine)
+        elect(engine)
         engine.follow("n2")
 
     def leads_before_its_vote_is_durable(engine: Engine) -> None:
-        engine.become_candidate()
+        engine.consensus.start_election()
         engine.become_leader()
 
     def counts_an_entry_of_an_earlier_term(engine: Engine) -> None:
-        _lead(engine)
-        engine.advance_commit(5)
+        elect(engine)
+        engine._raft.tick = lambda voters: engine._raft.set_commit_index(5)
+        engine.consensus.advance_commit([])
 
     def has_less_applied_than_before(engine: Engine) -> None:
         engine.apply_committed(lambda index, term, command: None, lambda: True)
         engine.check_order()
-        engine._raft._SyncObj__raftLastApplied -= 1
+        engine.applied_index -= 1
         engine.check_order()
 
     def has_less_committed_than_before(engine: Engine) -> None:
         engine.check_order()
-        engine._raft._SyncObj__raftCommitIndex -= 1
+        engine._raft.commit_index -= 1
         engine.check_order()
 
     def has_more_applied_than_committed(engine: Engine) -> None:
-        engine._raft._SyncObj__raftLastApplied = engine.commit_index + 1
+        engine.applied_index = engine.commit_index + 1
         engine.check_order()
 
     return [
@@ -125,29 +106,28 @@ def _forbidden() -> list[Callable[[Engine], object]]:
         leads_before_its_vote_is_durable,
         lambda engine: engine.become_leader(),
         lambda engine: engine.adopt_term(engine.term),
-        lambda engine: engine.advance_commit(engine.commit_index - 1),
-        lambda engine: engine.advance_commit(engine.last_index + 1),
-        lambda engine: engine.truncate_from(engine.commit_index),
+        lambda engine: engine._raft.set_commit_index(engine.commit_index - 1),
+        lambda engine: engine._raft.set_commit_index(engine.last_index + 1),
         lambda engine: engine.trim_to(engine.applied_index + 1),
         lambda engine: engine.jump_to(engine.commit_index),
         lambda engine: engine.jump_to(engine.last_index + 1),
         lambda engine: engine.append(b"entry"),
-        lambda engine: engine.store(engine.last_index + 2, 1, b"x"),
-        lambda engine: engine.store(engine.last_index + 1, 2, b"x"),
+        lambda engine: engine._raft.log.add(b"x", engine.last_index + 2, 1),
+        lambda engine: engine._raft.log.add(b"x", engine.last_index + 1, 2),
     ]
 
 
 @pytest.mark.parametrize("step", _forbidden())
 def test_what_raft_forbids_is_refused(step: Callable[[Engine], object]) -> None:
     with pytest.raises(InvariantBroken):
-        step(_engine(5, 3))
+        step(make_engine(5, 3))
 
 
 def test_a_node_goes_on_behind_the_entry_of_its_image() -> None:
-    engine = _engine(9, 3, applied_index=6)
+    engine = make_engine(9, 3, applied_index=6)
     assert (engine.applied_index, engine.commit_index) == (6, 6)
     applied: list[int] = []
-    engine.advance_commit(8)
+    engine._raft.set_commit_index(8)
     engine.apply_committed(lambda index, term, command: applied.append(index), lambda: True)
     assert applied == [7, 8]
     engine.trim_to(7)
@@ -161,12 +141,12 @@ def test_a_node_goes_on_behind_the_entry_of_its_image() -> None:
 
 def test_an_image_of_an_entry_that_is_not_in_the_log_is_refused() -> None:
     with pytest.raises(InvariantBroken, match="not in the log"):
-        _engine(5, 3, applied_index=6)
+        make_engine(5, 3, applied_index=6)
 
 
 def test_a_leadership_begins_with_an_entry_of_its_own_term() -> None:
-    engine = _engine(5, 3)
-    _lead(engine)
+    engine = make_engine(5, 3)
+    elect(engine)
     assert engine.role is Role.LEADER
     assert engine.leader_id == "n1"
     assert (engine.term, engine.no_op_index, engine.last_index, engine.last_term) == (2, 6, 6, 2)
@@ -175,7 +155,7 @@ def test_a_leadership_begins_with_an_entry_of_its_own_term() -> None:
 
 
 def test_the_last_entry_that_is_not_applied_is_found_behind_no_ops() -> None:
-    engine = _engine(5, 3)
-    _lead(engine)
+    engine = make_engine(5, 3)
+    elect(engine)
     assert engine.last_entry() == command("o5")[1:]
-    assert _engine(1).last_entry() == b"genesis"
+    assert make_engine(1).last_entry() == b"genesis"

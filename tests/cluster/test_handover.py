@@ -80,7 +80,7 @@ def test_the_target_is_asked_once_it_has_everything() -> None:
         node.core.kick()
         await node.turn()
         assert not [frame for _, frame in node.take() if isinstance(frame, Transfer)]
-        node.core.replication.progress["n2"].match_index = node.core.engine.last_index
+        node.core.engine.consensus.acknowledge("n2", node.core.engine.last_index)
         node.core.handover.turn()
         node.core.handover.turn()
         node.journal.sync()

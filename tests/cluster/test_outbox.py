@@ -74,7 +74,7 @@ def test_a_promise_that_is_not_durable_ends_the_node(to: str, frame: Appended | 
 def test_the_barrier_stands_before_whoever_sends() -> None:
     async def scenario(node: LoneNode) -> None:
         engine = node.core.engine
-        engine.store(2, 1, command("x"))
+        engine.journal.add(command("x"), 2, 1)
         barrier(engine, {"type": "append_entries"})
         barrier(engine, {"type": "pre_vote"})
         for kind in ("appended", "vote", "propose", "read_answer"):

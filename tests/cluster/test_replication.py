@@ -126,7 +126,7 @@ def test_entries_of_an_earlier_term_are_committed_only_with_one_of_the_own_term(
         log_of(node, 5, 1)
         await node.restart()
         replication, engine = node.core.replication, node.core.engine
-        engine.become_candidate()
+        engine.consensus.start_election()
         engine.journal.sync()
         engine.become_leader()
         node.core.leadership.begin(node.loop.now)

@@ -83,7 +83,7 @@ def test_a_leader_that_differs_in_what_is_committed_ends_the_node() -> None:
 def test_a_log_that_got_shorter_than_what_was_acknowledged_ends_the_node() -> None:
     async def scenario(node: LoneNode) -> None:
         await node.tell("n2", node.append(3, (1, 1), [(3, command(f"o{n}")) for n in range(9)]))
-        node.core.engine.truncate_from(8)
+        node.journal.deleteEntriesFrom(7)
         node.journal.sync()
         await node.tell("n2", node.append(3, (7, 3), []))
         assert "10 was acknowledged" in (node.ended or "")

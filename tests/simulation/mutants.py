@@ -9,11 +9,15 @@ from __future__ import annotations
 import argparse
 import sys
 from collections.abc import Callable
+from operator import methodcaller
 from typing import Any
 
 import pytest
+from msgspec import structs
+from pysyncobj import SyncObj
 
 from cluster import install, restart
+from cluster.arrivals import Arrivals
 from cluster.clock import LeaseClock
 from cluster.election import Election
 from cluster.engine import Engine
@@ -21,6 +25,10 @@ from cluster.quorum import Quorum
 from cluster.reads import Reads
 from cluster.replication import Progress, Replication
 from cluster.rpc import AppendHandler
+from cluster.syncobj import log as log_view
+from cluster.syncobj import node as raft_node
+from cluster.syncobj.consensus import Consensus
+from cluster.syncobj.node import Peer, RaftNode
 from tests.simulation.seeds import attempt
 from tests.simulation.transport import SimulatedTransport
 
@@ -32,6 +40,42 @@ def mutant(break_it: Mutant) -> Mutant:
     """Enter it under its name."""
     MUTANTS[break_it.__name__.replace("_", "-")] = break_it
     return break_it
+
+
+# ---------------------------------------------------------------------- guards around PySyncObj
+
+
+def _acknowledged_in_any_term(arrivals, node_id, frame, now, on_appended=Arrivals._on_appended):
+    return on_appended(arrivals, node_id, structs.replace(frame, term=max(frame.term, arrivals._core.engine.term)), now)
+
+
+# Mutant name: (owner, guard, the replacement that leaves PySyncObj's own behaviour).
+UNGUARDED = {
+    "any-disk-votes": (Consensus, "_is_voter", lambda *_: True),
+    "duplicate-votes-count": (Consensus, "_is_first_vote", lambda *_: True),
+    "leads-at-once": (RaftNode, "_SyncObj__onBecomeLeader", SyncObj._SyncObj__onBecomeLeader),
+    "wins-before-the-sync": (Consensus, "_is_term_durable", lambda *_: True),
+    "removed-members-elect": (Consensus, "_is_electorate_current", lambda *_: True),
+    "any-candidate-raises-the-term": (Consensus, "_is_disruptive", lambda *_: False),
+    "repeated-vote-request-refused": (Consensus, "_is_repeated_request", lambda *_: False),
+    "late-entries-truncate": (Consensus, "_skip_stored_entries", lambda _, sent: (sent.prev_index, sent.prev_term)),
+    "late-heartbeats-truncate": (Consensus, "_must_keep_tail", lambda *_: False),
+    "compacted-entries-mismatch": (Consensus, "_is_compacted", lambda *_: False),
+    "commits-an-unverified-tail": (Consensus, "_verified_commit_index", lambda _, sent: sent.commit_index),
+    "reads-the-whole-tail": (log_view, "TAIL_READ_ENTRIES", 1 << 62),
+    "stale-acknowledgements-count": (Arrivals, "_on_appended", _acknowledged_in_any_term),
+    "match-survives-a-lost-disk": (Consensus, "reset_match_index", lambda *_: None),
+    "leader-counts-what-it-has-not-synced": (Consensus, "_is_log_durable", lambda *_: True),
+    "any-disk-acknowledges": (Consensus, "_voter_or_placeholder", lambda _, member, voting: Peer(member)),
+    "removed-node-counts-itself": (
+        Consensus,
+        "_other_members",
+        lambda consensus: consensus._quorum.members.keys() - {consensus._quorum.node_id},
+    ),
+    "library-checks-the-quorum": (raft_node, "CHECK_QUORUM_S", 30.0),
+    "library-applies-entries": (RaftNode, "_SyncObj__applyLogEntries", SyncObj._SyncObj__applyLogEntries),
+}
+MUTANTS |= {name: methodcaller("setattr", *change) for name, change in UNGUARDED.items()}
 
 
 # ---------------------------------------------------------------------- who counts, and who leads
@@ -82,22 +126,7 @@ def commits_entries_of_earlier_terms(patch: pytest.MonkeyPatch) -> None:
         index = replication._quorum.reached_by_majority(reached)
         if index <= engine.commit_index:
             return False
-        engine._raft._SyncObj__raftCommitIndex = index
-        engine.journal.setRaftCommitIndex(index)
-        return True
-
-    patch.setattr(Replication, "advance_commit", advance_commit)
-
-
-@mutant
-def leader_counts_what_it_has_not_synced(patch: pytest.MonkeyPatch) -> None:
-    def advance_commit(replication: Any) -> bool:
-        engine = replication._engine
-        reached = {node: p.match_index for node, p in replication._listed()} | {engine.node_id: engine.last_index}
-        index = replication._quorum.reached_by_majority(reached)
-        if index <= engine.commit_index or engine.term_at(index) != engine.term:
-            return False
-        engine.advance_commit(index)
+        engine._raft.set_commit_index(index)
         return True
 
     patch.setattr(Replication, "advance_commit", advance_commit)
@@ -131,7 +160,9 @@ def match_falls(patch: pytest.MonkeyPatch) -> None:
 
     def agreed(replication: Any, node_id: str, progress: Progress, frame: Any) -> None:
         progress.probing = False
-        progress.match_index, progress.match_round = frame.match_index, frame.round
+        progress.match_round = frame.round
+        progress.consensus.reset_match_index(node_id)
+        progress.consensus.acknowledge(node_id, frame.match_index)
         progress.next_index = progress.match_index + 1
 
     patch.setattr(Replication, "_agreed", agreed)

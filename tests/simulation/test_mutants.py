@@ -7,6 +7,7 @@ import pytest
 from cluster.fatal import InvariantBroken
 from tests.cluster import (
     test_clock,
+    test_consensus,
     test_election,
     test_faults,
     test_handover,
@@ -17,9 +18,30 @@ from tests.cluster import (
     test_rpc,
 )
 from tests.simulation import test_one_way
-from tests.simulation.mutants import MUTANTS
+from tests.simulation.mutants import MUTANTS, UNGUARDED
+from tests.source_files import modules, read
 
 NOTICED_BY: dict[str, Callable[[], None]] = {
+    "any-disk-votes": test_faults.test_f6_one_voter_is_one_vote_and_an_unlisted_disk_none,
+    "duplicate-votes-count": test_faults.test_f6_one_voter_is_one_vote_and_an_unlisted_disk_none,
+    "leads-at-once": test_consensus.test_a_sole_voter_wins_only_after_its_term_is_durable,
+    "wins-before-the-sync": test_consensus.test_a_sole_voter_wins_only_after_its_term_is_durable,
+    "removed-members-elect": test_consensus.test_a_membership_change_voids_the_election,
+    "any-candidate-raises-the-term": test_election.test_a_follower_that_hears_its_leader_refuses_and_keeps_its_term,
+    "repeated-vote-request-refused": test_consensus.test_refusing_a_repeated_request_does_not_free_the_vote,
+    "late-entries-truncate": test_faults.test_f5_a_late_frame_cuts_nothing_off,
+    "late-heartbeats-truncate": test_faults.test_f5_a_late_frame_cuts_nothing_off,
+    "compacted-entries-mismatch": test_rpc.test_a_frame_before_the_first_entry_agrees_and_proves_nothing,
+    "commits-an-unverified-tail": test_rpc.test_the_commit_index_rises_to_what_the_frame_proved_and_never_falls,
+    "reads-the-whole-tail": test_consensus.test_matching_an_old_entry_does_not_read_the_rest_of_the_log,
+    "stale-acknowledgements-count": (
+        test_faults.test_f6_an_acknowledgement_of_an_earlier_term_or_an_unlisted_disk_commits_nothing
+    ),
+    "match-survives-a-lost-disk": test_replication.test_a_node_that_came_back_with_another_disk_starts_anew,
+    "any-disk-acknowledges": test_consensus.test_elections_and_commits_need_a_majority_of_admitted_disks,
+    "removed-node-counts-itself": test_consensus.test_elections_and_commits_need_a_majority_of_admitted_disks,
+    "library-checks-the-quorum": test_consensus.test_the_library_neither_steps_down_nor_pickles_after_an_hour,
+    "library-applies-entries": test_consensus.test_the_library_neither_steps_down_nor_pickles_after_an_hour,
     "unlisted-disks-count": test_faults.test_f6_one_voter_is_one_vote_and_an_unlisted_disk_none,
     "stands-before-it-has-applied": test_election.test_a_request_to_lead_is_forgotten_with_its_term,
     "no-sticky-leader": test_one_way.test_a_follower_that_the_leader_alone_does_not_reach_disturbs_nobody,
@@ -52,6 +74,10 @@ HARMLESS = {"a-replaced-connection-is-heard"}
 
 def test_each_mutant_has_its_test() -> None:
     assert NOTICED_BY.keys() | HARMLESS == MUTANTS.keys()
+
+
+def test_each_guard_around_pysyncobj_has_a_mutant():
+    assert sum(read(path).count("Guard: PySyncObj") for path in modules("cluster")) == len(UNGUARDED)
 
 
 @pytest.mark.parametrize("name", NOTICED_BY)

@@ -1,0 +1,28 @@
+"""An `Engine` on a simulated WAL, without the rest of a node."""
+
+from unittest.mock import Mock
+
+from cluster.engine import Engine
+from cluster.frames import Vote
+from cluster.quorum import Quorum
+from tests.simulation.disk import Disk, SimulatedJournal
+from tests.simulation.lone import INCARNATIONS, ScriptedTransport, command
+
+
+def make_engine(records=1, commit_index=1, applied_index=0, members=INCARNATIONS):
+    """Return the engine of n1, whose log has `records` entries of term 1."""
+    disk = Disk.with_genesis(b"genesis") if records else Disk()
+    disk.records += [(command(f"o{index}"), index, 1) for index in range(2, records + 1)]
+    disk.commit_index = commit_index
+    quorum = Quorum(lambda: members, "n1", INCARNATIONS["n1"])
+    return Engine(quorum, list(INCARNATIONS), SimulatedJournal(disk), ScriptedTransport("n1"), Mock(), applied_index)
+
+
+def elect(engine):
+    """Win an election with the vote of n2, and sync the no-op entry."""
+    engine.consensus.start_election()
+    engine.journal.sync()
+    engine.consensus.count_vote("n2", Vote(engine.term, True, INCARNATIONS["n2"], 0))
+    engine.become_leader()
+    engine.journal.sync()
+    return engine
