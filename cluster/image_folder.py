@@ -17,6 +17,22 @@ CURRENT_FILE = "CURRENT"
 _NAME = re.compile(r"image-[1-9][0-9]{0,17}")
 
 
+def current_name(path: Path) -> str | None:
+    """Return the name of the current snapshot in `path`, or None if there is none. Writes nothing."""
+    file = path / CURRENT_FILE
+    try:
+        name = file.read_text(encoding="ascii").strip()
+    except FileNotFoundError:
+        return None
+    except (OSError, UnicodeDecodeError) as error:
+        raise ImageError(f"{file} cannot be read: {error}") from error
+    if not _NAME.fullmatch(name):
+        raise ImageError(f"{file} is damaged: it names {name[:40]!r}")
+    if not (path / name).is_dir():
+        raise ImageError(f"{file} names {name}, which is gone")
+    return name
+
+
 class DiskImages:
     """`cluster.ports.ImageFolder` on a disk. The directory is made when it is not there."""
 
@@ -30,17 +46,7 @@ class DiskImages:
             raise ImageError(f"{path} cannot be made: {error.strerror}") from error
 
     def current(self) -> str | None:
-        try:
-            name = self._current.read_text(encoding="ascii").strip()
-        except FileNotFoundError:
-            return None
-        except (OSError, UnicodeDecodeError) as error:
-            raise ImageError(f"{self._current} cannot be read: {error}") from error
-        if not _NAME.fullmatch(name):
-            raise ImageError(f"{self._current} is damaged: it names {name[:40]!r}")
-        if not (self.path / name).is_dir():
-            raise ImageError(f"{self._current} names {name}, which is gone")
-        return name
+        return current_name(self.path)
 
     def names(self) -> list[str]:
         return [entry.name for entry in os.scandir(self.path) if _NAME.fullmatch(entry.name)]

@@ -58,8 +58,9 @@ class JournalStore:
         create: bool = False,
         points: failpoints.Failpoints | None = None,
         segment_bytes: int = SEGMENT_BYTES,
+        segments: Segments | None = None,
     ) -> None:
-        """Open the journal in the directory `path` and read all of it.
+        """Open the journal in the directory `path` and read all of it. segments: used in place of its files.
 
         Raises JournalError when it cannot be opened, is damaged, or (without `create`) is not there.
         """
@@ -77,16 +78,15 @@ class JournalStore:
         self.mark: InstallMark | None = None
         self._owner = 0
         self._sequence = 0
-        self._number = self._size = self._offset = (
-            0  # the segment that is written, its size, where the next record goes
-        )
+        # The segment that is written, its size, where the next record goes.
+        self._number = self._size = self._offset = 0
         self._promised = False  # while loading: whether the next segment is known to have a record
         self._own_from = 1  # segments before this one are of the journal of another cluster
         self._begun: tuple[Record, int] | None = None  # what `finish` is for, and its size in bytes
         self._base = 1  # index of the first position
         self._positions = array("Q")  # of the record of each entry
         try:
-            self._segments = Segments(path, segment_bytes)
+            self._segments = segments or Segments(path, segment_bytes)
         except InUse as error:
             raise JournalError(f"the journal in {error}.") from error
         except OSError as error:

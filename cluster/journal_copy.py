@@ -1,0 +1,95 @@
+"""Read a WAL without locking or changing it, by running the node's own recovery on a copy in memory."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+from cluster.journal_records import JournalError, LogEntry
+from cluster.journal_sectors import SECTOR_BYTES
+from cluster.journal_segments import Segments, sizes
+from cluster.journal_store import JournalStore
+
+ATTEMPTS = 10
+
+
+class _CopiedSegments(Segments):
+    """Segments in memory that discard the repairs of recovery. The copy ends with the first truncated file."""
+
+    def __init__(self, path: str) -> None:
+        self._directory = self._written = self._read = None  # closed, so inherited methods cannot open a segment
+        self.sizes = {}
+        self.files: dict[int, Path] = {}
+        self.truncated: tuple[int, int] | None = None  # segment number and length
+        self._data: dict[int, bytes] = {}
+        for number, size in sizes(path).items():
+            self.files[number] = Path(path, f"log-{number}-{size}")
+            data = self.files[number].read_bytes()
+            if len(data) < size:
+                self.truncated = number, len(data)
+                size = len(data) - len(data) % SECTOR_BYTES
+                data = data[:size]
+            self.sizes[number], self._data[number] = size, data
+            if self.truncated:
+                break
+
+    def whole(self, number: int) -> bytes:
+        return self._data[number]
+
+    def read(self, number: int, offset: int, count: int) -> bytes:
+        return self._data[number][offset : offset + count]
+
+    def write(self, number: int, offset: int, data: bytes) -> None:
+        """Leave a torn write in place."""
+
+    def drop_oldest(self, reuse: bool) -> None:
+        """Leave a stale segment in place."""
+
+
+class JournalCopy(JournalStore):
+    """The log up to the first damaged record. damage: describes that record; None if the WAL is intact."""
+
+    def __init__(self, path: str) -> None:
+        self.damage: str | None = None
+        self._copied = _CopiedSegments(path)
+        super().__init__(path, segments=self._copied)
+
+    @property
+    def indexes(self) -> range:
+        """The indexes of the readable entries."""
+        return range(self._base, self._base + len(self._positions))
+
+    def entries(self, first: int, last: int) -> Iterator[LogEntry]:
+        """Yield the readable entries from `first` to `last`, inclusive."""
+        index, end = max(first, self.indexes.start), min(last + 1, self.indexes.stop)
+        while index < end:
+            batch = self.read(index, end - index, 1 << 20)
+            index += len(batch)
+            yield from batch
+
+    def _load(self) -> None:
+        try:
+            super()._load()
+        except JournalError as error:
+            self.damage = str(error)
+        if self._copied.truncated:
+            truncated = self._damaged(*self._copied.truncated, "the file is truncated")
+            self.damage = f"{self.damage or ''} {truncated}".lstrip()
+
+    def _damaged(self, number: int, offset: int, what: str) -> JournalError:
+        return JournalError(f"{self._copied.files[number]} is damaged at offset {offset}: {what}.")
+
+
+def copy_journal(path: str) -> JournalCopy:
+    """Copy the WAL of a stopped or running node. Raises JournalError or OSError.
+
+    A copy that overlaps a write can look damaged, so damage counts only if the next copy has the same.
+    """
+    damage = None
+    for _ in range(ATTEMPTS):
+        try:
+            copy = JournalCopy(path)
+        except FileNotFoundError:  # log compaction removed a segment
+            continue
+        if copy.damage in (None, damage):
+            return copy
+        damage = copy.damage
+    raise JournalError(f"{path} changed during each of {ATTEMPTS} attempts to copy it. Retry, or stop the node.")
