@@ -20,6 +20,7 @@ from api.cli import (
     events,
     explain,
     holders,
+    inspect,
     key,
     node,
     org,
@@ -72,7 +73,7 @@ def parser() -> argparse.ArgumentParser:
         module.register(commands)
     for module in (org, space, key, usage):
         module.register(commands)
-    for module in (node, cluster, config, transfer, bootstrap, backup, restore, recover, certs, completion):
+    for module in (node, cluster, config, transfer, bootstrap, backup, restore, recover, inspect, certs, completion):
         module.register(commands)
     return command
 

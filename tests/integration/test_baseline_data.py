@@ -96,6 +96,21 @@ def command(folder, *arguments):
     return ran.out.strip()
 
 
+def test_inspect_reads_the_data_directory(written):
+    folder, _ = written
+    printed = {"wal": "", "snapshot": ""}
+    for part in printed:
+        for node in ("n1", "n2", "n3"):  # any one node may have lagged at the crash
+            ran = cli(folder, "inspect", part, f"here/{node}/data", "--payloads")
+            assert ran.status == 0 or "no complete snapshot" in ran.err, ran.err
+            assert "<undecodable>" not in ran.out
+            printed[part] += ran.out
+    assert "in the WAL" in printed["wal"]
+    lines = [json.loads(line) for line in printed["snapshot"].splitlines()]
+    claims = [line["record"] for line in lines if line["table"] == "claims"]
+    assert {(claim["key"], claim["lease"]["token"]) for claim in claims} == {("deploy", "<masked>")}
+
+
 def test_up_opens_the_data_directory_and_raises_the_feature_level(written, port):
     folder, variables = written
     with up(folder, port) as started, connect(variables) as rs:

@@ -1,0 +1,80 @@
+"""Which fields `runstate inspect` may print. A field that is not listed here is masked, whatever its type.
+
+Fields are listed by their snake_case name, at any depth. A source is a table or an operation.
+"""
+
+import re
+from enum import Enum, auto
+from functools import lru_cache
+
+from statemachine import registry
+from statemachine.declare import OPERATIONS
+from statemachine.store import TABLES
+from statemachine.types import PAYLOAD_FIELDS
+
+assert registry.PRIMITIVES  # the import fills OPERATIONS and TABLES
+
+
+class Kind(Enum):
+    SECRET = auto()
+    PUBLIC = auto()  # nested fields are classified separately
+    PAYLOAD = auto()  # user data, printed on request
+    BY_NODE = auto()  # a map whose keys are node IDs
+    BINARY = auto()  # public bytes; other bytes are masked, because they may encode a secret
+    JSON = auto()  # an encoded request or response
+    EVENTS = auto()  # an encoded list of events
+
+
+# IDs, times and amounts: all that is printed of a source that this build does not know.
+_ALWAYS_PUBLIC = re.compile(r"id|space|state|(?!.*(token|secret|session)).*_(id|at|ms|seconds|minor)")
+
+_PUBLIC_NAMES = """
+accepted action after agents_at_once aggregate_type allow_overrun amount arrival_key arrived at attempt attempts
+available backlog_limit bounds budgets bytes cancels_as changed charged child_limit condition consumptions
+cooldown_until count count_max counts created cron currency cursor dead_letter deadline deleted depth dry_run
+effective ended ends_as epoch event_count event_days exact expected expected_members feature_level final firings floor
+generation generation_floor grants handed_back has_requirements holder holder_session inbox incarnation
+include_descendants index kind lapses lease leave lengths limit line log lost max_attempts max_bytes max_lapses
+max_outstanding max_records message meter missed mode name named nearly_full needs next_cursor now number
+observation_bytes of operation operations operations_per_month outstanding part parts path payload_bytes pending
+permissions place plan pools position previous_end previous_holder previous_max_outstanding previous_units priority
+quotas rate records recurrence rejected released remaining replaces requirements reservations reserve reserved
+reset_every result_days retention_days retry revoked scale seconds session settings settle_by since skipped slot
+soft_limit spaces spent spread status stored_state suspended target task task_key task_state terms threshold through
+time_zone type uncharged undelivered unheard units units_limit units_total used verdict waiter window_start work_key
+work_limit
+"""
+
+_KINDS = {
+    **dict.fromkeys(_PUBLIC_NAMES.split(), Kind.PUBLIC),
+    **dict.fromkeys((*PAYLOAD_FIELDS, "outcome", "outcome_reason", "error", "last_error", "reason"), Kind.PAYLOAD),
+    **dict.fromkeys(("members", "awaited", "spoken"), Kind.BY_NODE),
+}
+
+# Names whose meaning depends on the source. For example, `key` is a secret in the idempotency table.
+# "claims" covers both the table and the operations `claims.*`.
+_KINDS_BY_SOURCE = {
+    "audit": {"request": Kind.JSON, "answer": Kind.JSON},
+    "barrier_arrivals": {"key": Kind.PUBLIC},
+    "claims": {"key": Kind.PUBLIC},
+    "ended_waiters": {"result": Kind.PUBLIC},
+    "events": {"milestones": Kind.EVENTS, "others": Kind.EVENTS, "data": Kind.PUBLIC, "key": Kind.PUBLIC},
+    "groups": {"outcome": Kind.PUBLIC},
+    "idempotency": {"body": Kind.JSON},
+    "idempotency_acknowledged": {"bits": Kind.BINARY, "session": Kind.SECRET},
+    "key_uses": {"key": Kind.PUBLIC},
+    "keys": {"keys": Kind.PUBLIC},
+    "messages": {"key": Kind.PUBLIC},
+    "once": {"key": Kind.PUBLIC},
+}
+
+
+@lru_cache(maxsize=4096)
+def classify(source: str, field: str) -> Kind:
+    """Return how to print a field, given in snake_case or camelCase."""
+    name = re.sub(r"(?=[A-Z])", "_", field).lower()
+    if _ALWAYS_PUBLIC.fullmatch(name):
+        return Kind.PUBLIC
+    if source not in TABLES and source not in OPERATIONS:
+        return Kind.SECRET
+    return _KINDS_BY_SOURCE.get(source.partition(".")[0], {}).get(name) or _KINDS.get(name, Kind.SECRET)
