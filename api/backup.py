@@ -76,7 +76,7 @@ class BackupStream:
                     await response.write(part)
             await response.end()
         except (BackupError, ConnectionError, TimeoutError) as error:
-            if isinstance(error, BackupError) and not response.begun:
+            if isinstance(error, BackupError) and not call.streaming:
                 raise Refused(UNAVAILABLE, f"no backup can be had from this node: {error}") from None
             why = f"no progress for {STALLED_S:.0f} s" if isinstance(error, TimeoutError) else error
             _log.warning("a backup was broken off: %s", why, extra={"request_id": call.id})

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from aiohttp import StreamReader, web
+from aiohttp.http import HttpProcessingError
 
 from api.call import Call
 from api.limits import BODIES_BYTES, BODY_BYTES, BODY_BYTES_FREE, BODY_SECONDS
@@ -46,7 +47,7 @@ async def read_body(call: Call, content: StreamReader, held: Held) -> bytes:
     if length is not None and int(length) > BODY_BYTES:
         raise _too_long()
     if headers.get("Expect", "").lower() == "100-continue":
-        await call.connection.write(_CONTINUE)
+        call.connection.write(_CONTINUE)
     parts: list[bytes] = []
     size = 0
     try:
@@ -62,8 +63,8 @@ async def read_body(call: Call, content: StreamReader, held: Held) -> bytes:
                 parts.append(part)
     except TimeoutError:
         raise Refused(VALIDATION_FAILED, f"body: did not come within {BODY_SECONDS:g} s") from None
-    except web.RequestPayloadError as error:
-        raise Refused(VALIDATION_FAILED, f"body: is broken: {str(error).splitlines()[0]}") from None
+    except (web.RequestPayloadError, HttpProcessingError):  # their text may quote the request
+        raise Refused(VALIDATION_FAILED, "body: is broken: its chunked encoding is invalid") from None
     return b"".join(parts)
 
 

@@ -13,7 +13,7 @@ from api.limits import IDEMPOTENCY_KEY_CHARACTERS
 from statemachine.errors import VALIDATION_FAILED, Refused
 
 if TYPE_CHECKING:
-    from aiohttp.http import RawRequestMessage
+    from aiohttp import web
 
     from api.connection import Connection
 
@@ -27,6 +27,7 @@ class Call:
     in a batch. started, deadline: loop time in seconds; until the deadline the call may wait for a leader.
     read_index: of the state that the call was judged by at this node, 0 when there was none. waited: on purpose, for
     something to happen. held_bytes: of its body, if it is a large one. request: as it was read, None in a batch.
+    streaming: a streamed response has begun, so no other response is possible.
     """
 
     __slots__ = (
@@ -45,6 +46,7 @@ class Call:
         "request",
         "space",
         "started",
+        "streaming",
         "values",
         "waited",
     )
@@ -73,9 +75,10 @@ class Call:
         self.actor = b""
         self.space = ""
         self.read_index = 0
-        self.request: RawRequestMessage | None = None
+        self.request: web.BaseRequest | None = None
         self.values: list[str] = []
         self.invalid: Refused | None = None
+        self.streaming = False
         self.waited = False
 
     def idempotency(self) -> tuple[str, bytes] | None:

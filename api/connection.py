@@ -1,82 +1,53 @@
-"""One connection of a client: what is asked on it, one after the other, and what is answered.
+"""One client connection: an asyncio protocol that delegates HTTP to aiohttp's server and adds what that lacks.
 
-aiohttp's parser reads the requests, and bodies wait in its streams. The rest is here: its server costs several times as
-much (DESIGN.md has the figures) and tells nobody that a client has gone. One task serves the connection for as long as
-it is there, an answer is one write, and no request has a timer of its own.
-
-Ended are those who only hold a connection: who sends a request's head byte by byte, who does not read the answer, who
-says nothing for long, who comes when there is no room.
+It applies the connection limit, the header timeout, the limits on unread responses and pipelined bytes, and the stall
+watch. It also notifies long polls when their client disconnects.
 """
 
 from __future__ import annotations
 
 import asyncio
-import logging
-from collections import deque
 from collections.abc import Callable
-from contextlib import suppress
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING, cast
 
-from aiohttp import StreamReader, web
-from aiohttp.base_protocol import BaseProtocol
-from aiohttp.http import HttpProcessingError, HttpRequestParser, RawRequestMessage
-from aiohttp.http_exceptions import LineTooLong
-from aiohttp.streams import EMPTY_PAYLOAD
+from aiohttp import web
 
 from api import limits
+from api.http_protocol import HttpProtocol
+from api.read_ahead import ReadAhead
 from api.room import address_of
 from statemachine.errors import VALIDATION_FAILED, Refused
 
 if TYPE_CHECKING:
     from api.connections import Connections
 
-_log = logging.getLogger("runstate.http")
 
-Arrived: TypeAlias = tuple["RawRequestMessage | HttpProcessingError", StreamReader]  # a request, or what is none
-
-
-class Connection(BaseProtocol):
-    """`watch` calls back once when it is lost. known: whoever asked on it has a key that is one."""
+class Connection(asyncio.Protocol):
+    """`watch` registers a callback for the disconnect. known: a request on this connection had a valid API key."""
 
     __slots__ = (
-        "_ahead",
         "_all",
-        "_arrival",
-        "_arrived",
-        "_body",
-        "_head",
-        "_quiet",
-        "_quiet_since",
-        "_serving",
+        "_head_deadline",
+        "_head_timer",
+        "_http",
+        "_loop",
+        "_read_ahead",
+        "_request",
         "_watchers",
         "address",
         "known",
+        "transport",
     )
 
     def __init__(self, all_: Connections) -> None:
-        loop = asyncio.get_running_loop()
-        parser = HttpRequestParser(
-            self,
-            loop,
-            limits.BODY_BYTES_FREE // 2,  # unread are at most twice as many, and then the sender waits
-            max_line_size=limits.LINE_BYTES,
-            max_field_size=limits.HEADER_BYTES,
-            max_headers=limits.HEADERS,
-            payload_exception=web.RequestPayloadError,
-            auto_decompress=False,
-            max_msg_queue_size=limits.PIPELINED,
-        )
-        super().__init__(loop, parser)
         self._all = all_
-        self._ahead = 0  # bytes that came while one was answered and others waited
-        self._arrived: deque[Arrived] = deque()
-        self._arrival: asyncio.Future[None] | None = None  # of the next request, while there is none
-        self._body: StreamReader = EMPTY_PAYLOAD  # of the last request that came, the only one that may not be whole
-        self._head: asyncio.TimerHandle | None = None  # runs while a part of a request's head is there
-        self._quiet: asyncio.TimerHandle | None = None  # looks now and then whether anybody still asks something
-        self._quiet_since = loop.time()
-        self._serving: asyncio.Task[None] | None = None
+        self._loop = asyncio.get_running_loop()
+        self._http: asyncio.Protocol | None = None
+        self._request: web.BaseRequest | None = None  # in progress, or the last one of a closing connection
+        self._head_deadline: float | None = None  # set from the first byte of a request until its handler starts
+        self._head_timer: asyncio.TimerHandle | None = None
         self._watchers: list[Callable[[], None]] = []
+        self.transport: asyncio.Transport | None = None
         self.address = ""
         self.known = False
 
@@ -93,177 +64,115 @@ class Connection(BaseProtocol):
 
     @property
     def quiet(self) -> bool:
-        """Nothing is being answered, and nothing has come that should be."""
-        return self._arrival is not None and not self._arrival.done()
+        """No request is arriving or in progress."""
+        return self._request is None and self._head_deadline is None
 
     @property
     def serving(self) -> asyncio.Task[None] | None:
-        """The task that answers, None when it has ended."""
-        return self._serving
+        """The task that serves the current request, if there is one."""
+        return None if self._request is None else self._request.task
+
+    def close(self) -> None:
+        """Close the connection after sending what is buffered."""
+        if self.transport is not None and not self.lost:
+            self.transport.close()
 
     def drop(self) -> None:
         """End it at once, whatever is under way."""
         if self.transport is not None:
             self.transport.abort()
 
-    async def write(self, data: bytes) -> None:
-        """Send it, and wait until the client has taken most of it. Raises ConnectionError when it has gone."""
-        if self.transport is None or self.transport.is_closing():
-            raise ConnectionResetError("the client has gone")
-        self.transport.write(data)
-        if self._paused:
-            await self._drain_helper()
+    def write(self, data: bytes) -> None:
+        """Send bytes that are not part of an aiohttp response, unless the client has disconnected."""
+        if self.transport is not None and not self.lost:
+            self.transport.write(data)
 
     # ------------------------------------------------------------------ asyncio.Protocol
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        super().connection_made(transport)
+        self.transport = cast("asyncio.Transport", transport)
         self.address = address_of(transport.get_extra_info("peername"))
         refused = self._all.enter(self)
         if refused is not None:
             self._refuse(refused)
             return
-        self._arrival = self._loop.create_future()
-        self._serving = self._loop.create_task(self._serve())
-        self._quiet = self._loop.call_later(limits.IDLE_SECONDS, self._judge_quiet)
+        self._read_ahead = ReadAhead(self.transport)
+        self._http = HttpProtocol(self._serve, self._refuse)
+        self._http.connection_made(transport)
 
     def data_received(self, data: bytes) -> None:
-        parser = self._parser
-        if parser is None or self._all.stall_watch.stood_still():
+        if self._http is None or self._all.stall_watch.stood_still():
             return
-        try:
-            requests, upgraded, rest = parser.feed_data(data)
-        except HttpProcessingError as error:
-            if not self._body.is_eof():
-                self._body.set_exception(web.RequestPayloadError(_reason(error)))
-            requests, upgraded, rest = [(error, EMPTY_PAYLOAD)], False, b""
-        if requests:
-            self._arrived.extend(requests)
-            self._body = requests[-1][1]
-            if self._arrival is not None and not self._arrival.done():
-                self._arrival.set_result(None)
-        elif self._head is None and self.quiet and data.strip(b"\r\n"):  # an empty line before a request is none of it
-            self._head = self._loop.call_later(limits.HEAD_SECONDS, self._judge_head)
-        if self._arrived:
-            if self._arrival is None:
-                self._ahead += len(data)
-            if len(self._arrived) >= limits.PIPELINED - 1 or self._ahead > limits.BODY_BYTES_FREE:
-                self._pause_reading_for_buffer()
-        if upgraded:  # no other protocol is spoken here: what follows is the next request
-            parser.set_upgraded(False)
-            self.data_received(rest)
+        idle = self._request is None
+        ahead = self._request is None or self._request.content.is_eof()
+        if idle and self._head_deadline is None and data.lstrip(b"\r\n"):  # empty lines may precede a request
+            self._head_deadline = self._loop.time() + limits.HEAD_SECONDS
+            if self._head_timer is None:
+                self._head_timer = self._loop.call_at(self._head_deadline, self._check_head)
+        self._http.data_received(data)
+        if ahead:
+            self._read_ahead.received(len(data), idle=idle)
 
-    def resume_reading(self, resume_parser: bool = True) -> None:
-        """Called for every body, though few are ever paused."""
-        if self._reading_paused:
-            super().resume_reading(resume_parser)
+    def eof_received(self) -> bool | None:
+        return None if self._http is None else self._http.eof_received()
 
     def pause_writing(self) -> None:
         """The client reads more slowly than it is answered."""
-        super().pause_writing()
-        if self.transport is not None:
+        if self._http is not None and self.transport is not None:
+            self._http.pause_writing()
             self._all.readers.enter(self, self.transport)
 
     def resume_writing(self) -> None:
-        super().resume_writing()
+        if self._http is not None:
+            self._http.resume_writing()
         self._all.readers.leave(self)
 
-    def connection_lost(self, exc: BaseException | None) -> None:
+    def connection_lost(self, exc: Exception | None) -> None:
         self._all.leave(self)
-        super().connection_lost(exc)
-        self._parser = None  # which knows this connection, and would keep it in memory
-        for timer in (self._head, self._quiet):
-            if timer is not None:
-                timer.cancel()
-        if not self._body.is_eof():
-            self._body.set_exception(ConnectionResetError("the client has gone"))
-        if self._arrival is not None:
-            self._arrival.cancel()  # nobody will ask; a request that came before the end is still answered
+        if self._http is not None:
+            self._http.connection_lost(exc)
+        self.transport = self._http = self._request = None  # breaks the reference cycles
+        if self._head_timer is not None:
+            self._head_timer.cancel()
         watchers, self._watchers = self._watchers, []
         for watcher in watchers:
             watcher()
 
-    # ------------------------------------------------------------------ one request after the other
+    # ------------------------------------------------------------------ requests
 
-    async def _serve(self) -> None:
-        """Answer what comes, until an answer ends the connection."""
-        arrived = self._arrived
-        try:
-            keep_alive = True
-            while keep_alive:
-                if not arrived:
-                    self._quiet_since = self._loop.time()
-                    if self._arrival is None:
-                        self._arrival = self._loop.create_future()
-                    await self._arrival
-                self._arrival = None
-                keep_alive = await self._answer(*arrived.popleft()) and not self.lost
-        except (ConnectionError, asyncio.CancelledError):
-            _log.debug("a connection of %s ended before its answer", self.address)
-        finally:
-            self._serving = None
-            if self.transport is not None:
-                self.transport.close()
+    async def _serve(self, request: web.BaseRequest) -> web.StreamResponse:
+        """Handle a request and send the response. The request is in progress until the client has read most of it."""
+        self._request, self._head_deadline = request, None
+        content = request.content
+        body = content.read_nowait() if content.is_eof() else None
+        self._read_ahead.started(body)
+        response = await self._all.handle(self, request, body)
+        del body  # may be large, and the client slow
+        if response is None:
+            self.close()
+            raise ConnectionAbortedError("the request gets no response")
+        await response.prepare(request)
+        await response.write_eof()
+        if isinstance(response, web.Response):
+            response.body = None  # aiohttp keeps the last response of an idle connection
+        if response.keep_alive:
+            self._request = None
+            self._read_ahead.resume_if_idle()
+        elif content.is_eof():  # otherwise aiohttp first discards the rest, so that the client sees the response
+            self.close()
+        return response
 
-    async def _answer(self, request: RawRequestMessage | HttpProcessingError, body: StreamReader) -> bool:
-        """Whether the connection goes on. By itself, so that nothing of a request is kept until the next one comes."""
-        if self._head is not None:
-            self._head.cancel()
-            self._head = None
-        if isinstance(request, HttpProcessingError):
-            text = f"request: is not valid HTTP: {_reason(request)}"
-            await self.write(self._all.refusal(Refused(VALIDATION_FAILED, text)).data)
-            return False
-        if self._buffer_paused and not self._arrived:
-            self._ahead = 0
-            self._resume_reading_for_buffer()
-            self.data_received(b"")  # what the parser had no room for
-        answer = await self._all.handle(self, request, body)
-        del request  # its headers may be large, and the reader of the answer slow
-        if answer.data:
-            await self.write(answer.data)
-        if not answer.keep_alive:
-            await self._linger(body)
-            return False
-        if self._body is body:
-            self._body = EMPTY_PAYLOAD
-        if self._parser is not None:
-            self._parser.message_consumed()
-        return True
-
-    async def _linger(self, body: StreamReader) -> None:
-        """Read what is left of a body, for a moment: a sender whose connection ends before never sees the answer."""
-        with suppress(TimeoutError, web.RequestPayloadError):
-            async with asyncio.timeout(limits.LINGER_SECONDS):
-                while not body.at_eof():
-                    await body.readany()
-
-    # ------------------------------------------------------------------ who only holds it
-
-    def _judge_quiet(self) -> None:
-        """Of what is asked now the time counts from its answer on, so this timer may come too early, never too late."""
-        left = limits.IDLE_SECONDS
-        if self.quiet:
-            left += self._quiet_since - self._loop.time()
-        if left > 0:
-            self._quiet = self._loop.call_later(left, self._judge_quiet)
-        elif self.transport is not None:
-            self.transport.close()
-
-    def _judge_head(self) -> None:
-        self._head = None
-        if self.quiet:
+    def _check_head(self) -> None:
+        """Enforce the header timeout. Requests share the timer, so it may fire before the current deadline."""
+        self._head_timer = None
+        if self._head_deadline is None:
+            return
+        if self._loop.time() < self._head_deadline:
+            self._head_timer = self._loop.call_at(self._head_deadline, self._check_head)
+        else:
             text = f"request: its headers did not come within {limits.HEAD_SECONDS:g} s"
             self._refuse(Refused(VALIDATION_FAILED, text))
 
-    def _refuse(self, refused: Refused) -> None:
-        if self.transport is not None:
-            self.transport.write(self._all.refusal(refused).data)
-            self.transport.close()
-
-
-def _reason(error: HttpProcessingError) -> str:
-    """What the parser could not read. Never in an answer or a log: the line that was too long, which may hold a key."""
-    if isinstance(error, LineTooLong):
-        return f"the request line or a header has more than {min(limits.LINE_BYTES, limits.HEADER_BYTES)} bytes"
-    return (error.message or "it cannot be read").strip().splitlines()[0].rstrip(":")
+    def _refuse(self, error: Exception) -> None:
+        self.write(self._all.refusal(error))
+        self.close()

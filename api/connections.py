@@ -6,17 +6,17 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from typing import TypeAlias
 
-from aiohttp import StreamReader
-from aiohttp.http import RawRequestMessage
+from aiohttp import web
 
 from api.connection import Connection
+from api.failures import as_refused
 from api.readers import Readers
-from api.respond import Rendered, Responder
+from api.respond import Responder, serialize
 from api.room import Room
 from api.stall import StallWatch
 from statemachine.errors import Refused
 
-Handle: TypeAlias = Callable[[Connection, RawRequestMessage, StreamReader], Awaitable[Rendered]]
+Handle: TypeAlias = Callable[[Connection, web.BaseRequest, bytes | None], Awaitable[web.StreamResponse | None]]
 
 
 class Connections:
@@ -60,8 +60,8 @@ class Connections:
     def close_quiet(self) -> None:
         """End those on which nothing is being answered."""
         for connection in self:
-            if connection.quiet and connection.transport is not None:
-                connection.transport.close()
+            if connection.quiet:
+                connection.close()
 
     async def end(self, seconds: float) -> None:
         """End them all. What is being answered has that long."""
@@ -78,6 +78,7 @@ class Connections:
         for connection in self:
             connection.drop()
 
-    def refusal(self, refused: Refused) -> Rendered:
-        """The response to a request that never became one."""
-        return self._responder.refused(self._request_id(), refused, 0, keep_alive=False)
+    def refusal(self, error: Exception) -> bytes:
+        """Render the response to an error that occurred outside the request handler."""
+        request_id = self._request_id()
+        return serialize(self._responder.refused(request_id, as_refused(error, request_id), 0))

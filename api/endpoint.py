@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from typing import Protocol, TypeAlias
 
 from api.call import Call
@@ -17,12 +18,12 @@ class NoAnswer(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """An answer that the log has no part in. headers: further ones, each line with its end."""
+    """An answer that the log has no part in. headers: further ones."""
 
     status: int
     content_type: str
     body: bytes
-    headers: str = ""
+    headers: Mapping[str, str] = field(default_factory=dict)
 
 
 Result: TypeAlias = Outcome | Page | Streamed  # the last one has been sent already

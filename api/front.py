@@ -12,8 +12,7 @@ import secrets
 from itertools import count
 from time import perf_counter
 
-from aiohttp import HttpVersion10, StreamReader
-from aiohttp.http import RawRequestMessage
+from aiohttp import HttpVersion10, StreamReader, web
 
 from api.auth import Authenticator
 from api.bodies import Held, read_body
@@ -26,7 +25,7 @@ from api.failures import as_refused
 from api.limits import HOLD_SECONDS
 from api.measures import Measures
 from api.nowhere import Nowhere
-from api.respond import UNANSWERED, Rendered, Responder
+from api.respond import Responder
 from api.router import Router
 from api.streamed import Streamed
 from api.urls import segments, split_target
@@ -67,11 +66,16 @@ class Front:
         """An id that no other request of the cluster has."""
         return f"{self._prefix}{next(self._numbers):07x}"
 
-    async def handle(self, connection: Connection, request: RawRequestMessage, content: StreamReader) -> Rendered:
-        """A response to every request, whatever happens. content: its body, as it comes."""
+    async def handle(
+        self, connection: Connection, request: web.BaseRequest, body: bytes | None
+    ) -> web.StreamResponse | None:
+        """Return the response to a request, or None if the connection must close without one.
+
+        body: None if it has not arrived completely. A small body usually arrives with the headers.
+        """
         started, begun = self._now(), perf_counter()
         headers = request.headers
-        path, query = split_target(request.path)
+        path, query = split_target(request.raw_path)
         call = Call(
             self.request_id(),
             request.method,
@@ -84,7 +88,7 @@ class Front:
         )
         call.request = request
         # The parser takes the last trailer behind a chunked body for a header of the next request, a key for instance.
-        last = request.should_close or request.chunked or request.version <= HttpVersion10
+        last = "Transfer-Encoding" in headers or request.version <= HttpVersion10
         keep_alive = not (last or self.draining)
         endpoint = self._find(call)
         code = ""
@@ -92,10 +96,10 @@ class Front:
         try:
             if endpoint.access is not None:
                 call.actor = self._authenticator.actor(headers.get("Authorization"))
-            if content.is_eof():  # the body came together with the headers, as small ones do
-                call.body = content.read_nowait()
+            if body is not None:
+                call.body = body
             else:
-                keep_alive = await self._read_body(call, content) and keep_alive
+                keep_alive = await self._read_body(call, request.content) and keep_alive
             self._callers.admit(call, endpoint)
             if call.body and endpoint.access is not None:
                 await self._guard.admit(call, endpoint.access)
@@ -103,20 +107,17 @@ class Front:
             if isinstance(result, Outcome):
                 code = result.code
             elif isinstance(result, Streamed):
-                self._count(endpoint, result.status, code, call, begun)
-                return UNANSWERED
-            response = self._responder.render(call.id, result, keep_alive=keep_alive, with_body=call.method != "HEAD")
-        except (NoAnswer, ConnectionError):
-            return self._unanswered(connection)
+                self._count(endpoint, result.response.status, code, call, begun)
+                return result.response
+            response = self._responder.render(call.id, result)
         except Exception as error:
-            if connection.lost:
-                return self._unanswered(connection)
+            if isinstance(error, NoAnswer | ConnectionError) or connection.lost:
+                self._count_unanswered(connection)
+                return None
             refused = as_refused(error, call.id)
             code = refused.error.code
-            keep_alive = keep_alive and content.is_eof()  # what nobody reads would stand before the next request
-            response = self._responder.refused(
-                call.id, refused, call.read_index, keep_alive=keep_alive, with_body=call.method != "HEAD"
-            )
+            keep_alive = keep_alive and request.content.is_eof()  # an unread body would delay the next request
+            response = self._responder.refused(call.id, refused, call.read_index)
         finally:
             self.in_flight -= 1
             if call.held_bytes:
@@ -124,7 +125,10 @@ class Front:
             if self._idle is not None and not self.in_flight and not self._idle.done():
                 self._idle.set_result(None)
         self._count(endpoint, response.status, code, call, begun)
-        return response
+        if not keep_alive:
+            response.force_close()
+            response.headers["Connection"] = "close"  # aiohttp omits it for HTTP/1.0
+        return None if call.streaming else response
 
     async def wait_idle(self, seconds: float) -> None:
         """Wait until no request is in flight, at most that long."""
@@ -159,12 +163,11 @@ class Front:
             call.values = values
         return endpoint
 
-    def _unanswered(self, connection: Connection) -> Rendered:
+    def _count_unanswered(self, connection: Connection) -> None:
         if connection.lost:
             self._measures.gone += 1
         else:
             self._measures.unanswered += 1
-        return UNANSWERED
 
     def _count(self, endpoint: Endpoint, status: int, code: str, call: Call, begun: float) -> None:
         self._measures.requests[endpoint.name, status, code] += 1

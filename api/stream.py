@@ -122,10 +122,10 @@ class EventStream:
                         await response.write(_breath(page))
             page = self._ask(call, request)
 
-    def _headers(self, call: Call) -> str:
+    def _headers(self, call: Call) -> dict[str, str]:
         leader_url = self._responder.leader_url()
-        leader = f"X-Raft-Leader: {leader_url}\r\n" if leader_url else ""
-        return f"X-Raft-Index: {call.read_index}/0\r\n{leader}"
+        leader = {"X-Raft-Leader": leader_url} if leader_url else {}
+        return {"X-Raft-Index": f"{call.read_index}/0", **leader}
 
 
 def _event(event: Any) -> bytes:

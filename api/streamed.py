@@ -5,42 +5,34 @@ The connection ends behind each, for whoever breaks one off says so by closing i
 
 from __future__ import annotations
 
-from email.utils import formatdate
+from collections.abc import Mapping
 
-from aiohttp.http import HttpVersion10
+from aiohttp import web
 
 from api.call import Call
 
+SERVER = "runstate"  # aiohttp's default Server header reveals its version and Python's
+
 
 class Streamed:
-    """begun: whether any of it was sent; another answer is no longer possible then."""
+    """A 200 response whose headers are sent with the first part."""
 
-    status = 200
-
-    def __init__(self, call: Call, content_type: str, headers: str = "") -> None:
-        """headers: further ones, each line with its end."""
-        assert call.connection is not None
-        assert call.request is not None
-        self._connection = call.connection
-        self._chunked = call.request.version > HttpVersion10  # which knows no other end than the connection's
-        coding = "Transfer-Encoding: chunked\r\n" if self._chunked else ""
-        self._head = (
-            f"HTTP/1.1 200 OK\r\nContent-Type: {content_type}\r\nCache-Control: no-store\r\nX-Request-Id: {call.id}\r\n"
-            f"{headers}{coding}Connection: close\r\nDate: {formatdate(usegmt=True)}\r\n\r\n"
-        ).encode()
-        self.begun = False
+    def __init__(self, call: Call, content_type: str, headers: Mapping[str, str] | None = None) -> None:
+        self._call = call
+        common = {"Content-Type": content_type, "Cache-Control": "no-store", "X-Request-Id": call.id, "Server": SERVER}
+        self.response = web.StreamResponse(headers={**common, **(headers or {})})
+        self.response.force_close()
 
     async def write(self, part: bytes) -> None:
         """Raises ConnectionError when the client has gone."""
-        assert part, "an empty part would be the last one"
-        await self._send(b"%x\r\n%b\r\n" % (len(part), part) if self._chunked else part)
+        assert self._call.request is not None
+        self._call.streaming = True
+        writer = await self.response.prepare(self._call.request)
+        assert writer is not None, "the response has ended"
+        await self.response.write(part)
+        await writer.drain()  # aiohttp drains only every 64 KiB, but `Readers` assumes that a full buffer does not grow
 
     async def end(self) -> None:
         """Say that this was all. Raises ConnectionError when the client has gone."""
-        await self._send(b"0\r\n\r\n" if self._chunked else b"")
-
-    async def _send(self, data: bytes) -> None:
-        if not self.begun:
-            self.begun = True
-            data = self._head + data
-        await self._connection.write(data)
+        await self.write(b"")  # sends the headers if there was no part
+        await self.response.write_eof()

@@ -5,16 +5,19 @@ from __future__ import annotations
 import asyncio
 import gc
 import json
+import logging
 import re
 import socket
 
 import pytest
-from aiohttp.http import RawRequestMessage
+from aiohttp import web
 
-from api import limits
+from api import bodies, limits
 from api.connection import Connection
 from tests.api.served import Api, served
 from tests.api.test_operations import eventually
+
+QUEUED = 32  # pipelined requests that aiohttp parses ahead
 
 
 def envelope(answer: bytes) -> dict[str, str]:
@@ -43,8 +46,9 @@ def envelope(answer: bytes) -> dict[str, str]:
         b"POST / HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: odd\r\n\r\n",
         b"GET / HTTP/1.1\r\nHost: x\r\n" + b"".join(b"H%d: x\r\n" % i for i in range(limits.HEADERS + 10)) + b"\r\n",
         b"GET /" + b"a" * (limits.LINE_BYTES + 10) + b" HTTP/1.1\r\nHost: x\r\n\r\n",
+        b"GET http://xn--a/ HTTP/1.1\r\nHost: x\r\n\r\n",
     ],
-    ids=range(14),
+    ids=range(15),
 )
 @served
 async def test_what_is_no_http_is_answered_in_the_envelope(api: Api, request_: bytes) -> None:
@@ -187,15 +191,18 @@ async def test_the_kernel_ends_connections_without_a_sign_of_life(api: Api) -> N
 
 
 @served
-async def test_a_body_that_breaks_on_its_way_is_answered_at_once(api: Api) -> None:
+async def test_a_body_that_breaks_on_its_way_is_answered_by_the_body_timeout(
+    api: Api, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(bodies, "BODY_SECONDS", 0.3)
     head = f"POST /v1/spaces/{api.space}/scopes HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {api.key}\r\n"
     reader, writer = await asyncio.open_connection("127.0.0.1", api.port)
-    writer.write(f"{head}Transfer-Encoding: chunked\r\n\r\n".encode())
-    await eventually(lambda: api.server.front.in_flight == 1)
+    writer.write(f"{head}Transfer-Encoding: chunked\r\nExpect: 100-continue\r\n\r\n".encode())
+    await reader.readuntil(b"100 Continue\r\n\r\n")
     writer.write(b"zz\r\n")
     answer = await _ends(reader)
     assert answer.startswith(b"HTTP/1.1 400 "), answer
-    assert envelope(answer)["message"].startswith("body: is broken: ")
+    assert envelope(answer)["message"].startswith("body: ")
     writer.close()
 
 
@@ -221,12 +228,12 @@ async def test_a_long_pipeline_is_answered_whole(api: Api) -> None:
     """Also behind bodies that came in parts, each of which counts as one request that is under way."""
     head = f"PUT /v1/spaces/{api.space}/runs/%d HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {api.key}\r\n"
     reader, writer = await asyncio.open_connection("127.0.0.1", api.port)
-    for number in range(limits.PIPELINED + 1):
+    for number in range(QUEUED + 1):
         writer.write(f"{head % number}Content-Length: 2\r\n\r\n".encode())
         await eventually(lambda: api.server.front.in_flight == 1)
         writer.write(b"{}")
         assert (await reader.readuntil(b"}")).startswith(b"HTTP/1.1 201 ")
-    count = 10 * limits.PIPELINED
+    count = 10 * QUEUED
     writer.write("".join(f"{head % number}Content-Length: 2\r\n\r\n{{}}" for number in range(count)).encode())
     writer.write(b"GET /healthz HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
     answers = re.findall(rb'"name":"(\d+)"', await _ends(reader))
@@ -313,14 +320,17 @@ async def test_an_empty_line_behind_a_body_is_no_request(api: Api, monkeypatch: 
 
 
 @served
-async def test_a_body_that_breaks_before_its_turn_is_answered_at_once(api: Api) -> None:
+async def test_a_body_that_breaks_before_its_turn_is_answered_by_the_body_timeout(
+    api: Api, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(bodies, "BODY_SECONDS", 0.3)
     reader, writer, connection = await _waiting(api, await api.run(), 1000)
     writer.write(post(api, "Transfer-Encoding: chunked") + b"2\r\n{")
-    await eventually(lambda: len(connection._arrived) == 1)
+    await eventually(lambda: connection._read_ahead._bytes > 0)
     writer.write(b"}zz\r\n")
     answers = await _ends(reader)
     assert re.findall(rb"HTTP/1.1 (\d+) ", answers) == [b"200", b"400"]
-    assert b"body: is broken" in answers
+    assert b'"message":"body: ' in answers
     writer.close()
 
 
@@ -328,10 +338,10 @@ async def test_a_body_that_breaks_before_its_turn_is_answered_at_once(api: Api) 
 async def test_what_waits_behind_a_request_takes_little_memory(api: Api) -> None:
     run = await api.run()
     reader, writer, connection = await _waiting(api, run, 30000)
-    large, count = 100_000, 3 * limits.PIPELINED
+    large, count = 100_000, 3 * QUEUED
     writer.write((post(api, f"Content-Length: {large}") + b"{}".ljust(large)) * count)
-    await eventually(lambda: connection._buffer_paused)
-    assert sum(body.total_bytes for _, body in connection._arrived) < 5 * limits.BODY_BYTES_FREE
+    await eventually(lambda: connection.transport is not None and not connection.transport.is_reading())
+    assert connection._read_ahead._bytes < 5 * limits.BODY_BYTES_FREE
     assert (await api.call("POST", f"/scopes/{run}/cancel")).status == 200  # which answers the poll
     writer.write(b"GET /healthz HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
     assert len(re.findall(rb"HTTP/1.1 201 ", await _ends(reader))) == count
@@ -339,14 +349,80 @@ async def test_what_waits_behind_a_request_takes_little_memory(api: Api) -> None
 
 
 @served
-async def test_the_headers_of_a_request_are_not_kept_for_a_slow_reader(api: Api) -> None:
-    """There may be more than a megabyte of them."""
+async def test_read_ahead_stays_bounded_while_a_pipeline_advances(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+    request = post(api, "Content-Length: 100000") + b"{}".ljust(100_000)
+    data_received, first = Connection.data_received, api.replica.machine.index
+    received = most_ahead = 0
+
+    def count(connection: Connection, data: bytes) -> None:
+        nonlocal received, most_ahead
+        received += len(data)
+        most_ahead = max(most_ahead, received - (api.replica.machine.index - first) * len(request))
+        data_received(connection, data)
+
+    monkeypatch.setattr(Connection, "data_received", count)
+    answers = await api.wire(request * 3 * QUEUED + post(api, "Connection: close"))
+    assert answers.count(b"HTTP/1.1 201 ") == 3 * QUEUED + 1
+    assert 0 < most_ahead < 10 * limits.PIPELINED_BYTES  # a few socket reads; aiohttp alone queues 3.2 MB
+
+
+@served
+async def test_a_head_larger_than_the_read_ahead_is_served(api: Api) -> None:
+    headers = "".join(f"H{number}: {'x' * 16_000}\r\n" for number in range(60))
+    assert (await api.wire(post(api, f"{headers}Connection: close"))).startswith(b"HTTP/1.1 201 ")
+
+
+@served
+async def test_answered_requests_are_not_kept_for_a_slow_reader(api: Api) -> None:
+    """Each may have more than a megabyte of headers."""
     _, writer = await asyncio.open_connection("127.0.0.1", api.port, limit=1024)
-    readers = api.server._http.readers
+    writer.write(b"GET /healthz HTTP/1.1\r\nHost: slow\r\n\r\n" * 5)
     writer.write(b"GET /openapi.json HTTP/1.1\r\nHost: slow\r\n\r\n" * 200)
-    await eventually(lambda: readers.bytes > 0)
-    (connection,) = readers._slow
-    requests = [one for one in gc.get_objects() if isinstance(one, RawRequestMessage)]
-    kept = [one for one in requests if one.headers.get("Host") == "slow"]
-    assert len(kept) == len(connection._arrived)
+    await eventually(lambda: api.server._http.readers.bytes > 0)
+    requests = [one for one in gc.get_objects() if type(one) is web.BaseRequest]
+    assert sum(one.headers.get("Host") == "slow" for one in requests) == 1
     writer.close()
+
+
+@served
+async def test_an_idle_connection_keeps_no_response_body(api: Api) -> None:
+    request_id = (await api.request("GET", "/healthz")).headers["X-Request-Id"]
+    responses = [one for one in gc.get_objects() if type(one) is web.Response]
+    assert not any(one.body for one in responses if one.headers.get("X-Request-Id") == request_id)
+
+
+@served
+async def test_headers_do_not_carry_over_to_the_next_request(api: Api) -> None:
+    unkeyed = f"GET /v1/spaces/{api.space}/scopes HTTP/1.1\r\nHost: x\r\n\r\n".encode()
+    keyed = post(api, "Idempotency-Key: first")
+    answers = await api.wire(keyed + keyed + unkeyed + post(api, "Connection: close"))
+    assert re.findall(rb"HTTP/1.1 (\d+) ", answers) == [b"201", b"201", b"401", b"201"]
+    assert answers.count(b"Idempotency-Replayed") == answers.count(b"WWW-Authenticate") == 1
+
+
+@pytest.mark.parametrize(
+    "template",
+    [
+        "KEY\r\n\r\n",
+        "GET /?key=KEY HTTP/x\r\n\r\n",
+        "GET http://[KEY/ HTTP/1.1\r\nHost: x\r\n\r\n",
+        "GET / HTTP/1.1\r\nHost: x\r\nAuthorization Bearer KEY\r\n\r\n",
+        "GET / HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer KEY\x00\r\n\r\n",
+        "POST / HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\nKEY\r\n",
+    ],
+    ids=range(6),
+)
+@served
+async def test_a_key_in_malformed_http_reaches_no_response_or_log(
+    api: Api, caplog: pytest.LogCaptureFixture, template: str
+) -> None:
+    caplog.set_level(logging.DEBUG)
+    answer = await api.wire(template.replace("KEY", api.key).encode())
+    assert envelope(answer)["code"] == "VALIDATION_FAILED"
+    assert api.key not in answer.decode() + caplog.text
+
+
+def test_aiohttp_logs_only_the_type_of_an_exception(caplog: pytest.LogCaptureFixture) -> None:
+    logging.getLogger("runstate.http.aiohttp").error("failed", exc_info=ValueError("rsk_secret"))
+    assert "failed (ValueError)" in caplog.text
+    assert "rsk_secret" not in caplog.text
