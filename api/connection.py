@@ -46,6 +46,7 @@ class Connection(asyncio.Protocol):
         self._request: web.BaseRequest | None = None  # in progress, or the last one of a closing connection
         self._head_deadline: float | None = None  # set from the first byte of a request until its handler starts
         self._head_timer: asyncio.TimerHandle | None = None
+        self._read_ahead = ReadAhead()
         self._watchers: list[Callable[[], None]] = []
         self.transport: asyncio.Transport | None = None
         self.address = ""
@@ -77,6 +78,11 @@ class Connection(asyncio.Protocol):
         if self.transport is not None and not self.lost:
             self.transport.close()
 
+    def close_unanswered(self) -> web.StreamResponse:
+        """Close the connection. Returns the response that aiohttp requires of a handler; it is never sent."""
+        self.close()
+        return web.Response(status=500)
+
     def drop(self) -> None:
         """End it at once, whatever is under way."""
         if self.transport is not None:
@@ -94,10 +100,10 @@ class Connection(asyncio.Protocol):
         self.address = address_of(transport.get_extra_info("peername"))
         refused = self._all.enter(self)
         if refused is not None:
-            self._refuse(refused)
+            self.refuse(refused)
             return
-        self._read_ahead = ReadAhead(self.transport)
-        self._http = HttpProtocol(self._serve, self._refuse)
+        self._read_ahead.transport = self.transport
+        self._http = HttpProtocol(self._all.server, self)
         self._http.connection_made(transport)
 
     def data_received(self, data: bytes) -> None:
@@ -131,7 +137,8 @@ class Connection(asyncio.Protocol):
         self._all.leave(self)
         if self._http is not None:
             self._http.connection_lost(exc)
-        self.transport = self._http = self._request = None  # breaks the reference cycles
+        # A node runs no full garbage collection, so a reference cycle would leak the connection.
+        self.transport = self._read_ahead.transport = self._http = self._request = None
         if self._head_timer is not None:
             self._head_timer.cancel()
         watchers, self._watchers = self._watchers, []
@@ -140,17 +147,17 @@ class Connection(asyncio.Protocol):
 
     # ------------------------------------------------------------------ requests
 
-    async def _serve(self, request: web.BaseRequest) -> web.StreamResponse:
+    async def serve(self, request: web.BaseRequest) -> web.StreamResponse:
         """Handle a request and send the response. The request is in progress until the client has read most of it."""
-        self._request, self._head_deadline = request, None
+        if self.transport is not None:
+            self._request, self._head_deadline = request, None
         content = request.content
         body = content.read_nowait() if content.is_eof() else None
         self._read_ahead.started(body)
         response = await self._all.handle(self, request, body)
         del body  # may be large, and the client slow
         if response is None:
-            self.close()
-            raise ConnectionAbortedError("the request gets no response")
+            return self.close_unanswered()
         await response.prepare(request)
         await response.write_eof()
         if isinstance(response, web.Response):
@@ -171,8 +178,9 @@ class Connection(asyncio.Protocol):
             self._head_timer = self._loop.call_at(self._head_deadline, self._check_head)
         else:
             text = f"request: its headers did not come within {limits.HEAD_SECONDS:g} s"
-            self._refuse(Refused(VALIDATION_FAILED, text))
+            self.refuse(Refused(VALIDATION_FAILED, text))
 
-    def _refuse(self, error: Exception) -> None:
+    def refuse(self, error: Exception) -> None:
+        """Send an error that occurred outside the request handler, and close the connection."""
         self.write(self._all.refusal(error))
         self.close()

@@ -10,6 +10,7 @@ from aiohttp import web
 
 from api.connection import Connection
 from api.failures import as_refused
+from api.http_protocol import make_server
 from api.readers import Readers
 from api.respond import Responder, serialize
 from api.room import Room
@@ -24,6 +25,7 @@ class Connections:
 
     def __init__(self, handle: Handle, responder: Responder, request_id: Callable[[], str], room: Room) -> None:
         self.handle = handle
+        self.server = make_server()
         self._responder = responder
         self._request_id = request_id
         self.room = room

@@ -8,13 +8,16 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-from collections.abc import Awaitable, Callable
-from typing import Any
+from collections.abc import Awaitable
+from typing import TYPE_CHECKING, Any
 
 from aiohttp import web
 
 from api import limits
 from statemachine.errors import VALIDATION_FAILED, Refused
+
+if TYPE_CHECKING:
+    from api.connection import Connection
 
 # The words with which a parser message starts. Quoted input follows a colon, or has other characters.
 _DESCRIPTION = re.compile(r"([A-Z][A-Za-z-]* [A-Za-z '`/,.-]+)(?::|$)")
@@ -30,29 +33,34 @@ _log = logging.getLogger("runstate.http.aiohttp")
 _log.addFilter(_omit_exception_text)
 
 
+def make_server() -> web.Server:
+    """Create the aiohttp server that the connections of one listening socket share."""
+    default_factory = web.Server(_dispatch).request_factory
+
+    def make_request(message: Any, payload: Any, protocol: Any, *others: Any) -> web.BaseRequest:
+        try:
+            return default_factory(message, payload, protocol, *others)
+        except ValueError:  # invalid IDNA in an absolute URL; uncaught, it leaves the connection open and unserved
+            protocol.owner.refuse(_malformed("the host in its URL is invalid"))
+            raise asyncio.CancelledError from None  # ends aiohttp's task for this connection
+
+    return web.Server(_dispatch, request_factory=make_request)
+
+
+def _dispatch(request: web.BaseRequest) -> Awaitable[web.StreamResponse]:
+    protocol = request.protocol
+    assert isinstance(protocol, HttpProtocol)
+    return protocol.owner.serve(request)
+
+
 class HttpProtocol(web.RequestHandler):
-    """The protocol of one connection.
+    """The HTTP protocol of one connection. owner: serves its requests and reports its errors."""
 
-    handler: serves a request, or raises ConnectionError to end the connection without a response.
-    refuse: sends an error in the envelope and closes the connection.
-    """
+    __slots__ = ("owner",)
 
-    __slots__ = ("_refuse",)
-
-    def __init__(
-        self, handler: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]], refuse: Callable[[Exception], None]
-    ) -> None:
-        default_factory = web.Server(handler).request_factory
-
-        def make_request(*arguments: Any) -> web.BaseRequest:
-            try:
-                return default_factory(*arguments)
-            except ValueError:  # invalid IDNA in an absolute URL; uncaught, it leaves the connection open and unserved
-                refuse(Refused(VALIDATION_FAILED, "request: is not valid HTTP: the host in its URL is invalid"))
-                raise asyncio.CancelledError from None  # ends aiohttp's task for this connection
-
+    def __init__(self, server: web.Server, owner: Connection) -> None:
         super().__init__(
-            web.Server(handler, request_factory=make_request),
+            server,
             loop=asyncio.get_running_loop(),
             logger=_log,
             access_log=None,  # type: ignore[arg-type]  # documented, but missing from the annotation
@@ -64,17 +72,21 @@ class HttpProtocol(web.RequestHandler):
             max_headers=limits.HEADERS,
             read_bufsize=limits.BODY_BYTES_FREE // 2,  # aiohttp pauses reading at twice this size
         )
-        self._refuse = refuse
+        self.owner = owner
 
     def handle_error(
         self, request: web.BaseRequest, status: int = 500, exc: BaseException | None = None, message: str | None = None
     ) -> web.StreamResponse:
         """Report malformed HTTP or an exception of the handler, and end the connection."""
         if status == 400:
-            self._refuse(Refused(VALIDATION_FAILED, f"request: is not valid HTTP: {_describe(message or '')}"))
-        elif isinstance(exc, Exception) and not isinstance(exc, ConnectionError):
-            self._refuse(exc)
-        raise ConnectionAbortedError  # as the base method does when it must not send a response
+            self.owner.refuse(_malformed(_describe(message or "")))
+        elif isinstance(exc, Exception) and not self.owner.lost:
+            self.owner.refuse(exc)
+        return self.owner.close_unanswered()
+
+
+def _malformed(reason: str) -> Refused:
+    return Refused(VALIDATION_FAILED, f"request: is not valid HTTP: {reason}")
 
 
 def _describe(message: str) -> str:

@@ -15,12 +15,12 @@ _IDLE_ITERATIONS = 8  # aiohttp starts a queued request within two loop iteratio
 
 
 class ReadAhead:
-    """Pauses and resumes reading from one transport."""
+    """Pauses and resumes reading from `transport`, which is set while the connection is open."""
 
-    __slots__ = ("_bytes", "_countdown", "_transport")
+    __slots__ = ("_bytes", "_countdown", "transport")
 
-    def __init__(self, transport: asyncio.Transport) -> None:
-        self._transport = transport
+    def __init__(self) -> None:
+        self.transport: asyncio.Transport | None = None
         self._bytes = 0
         self._countdown: asyncio.Handle | None = None
 
@@ -57,10 +57,10 @@ class ReadAhead:
             self._reset()
 
     def _pause(self) -> None:
-        if not self._transport.is_closing():
-            self._transport.pause_reading()
+        if self.transport is not None and not self.transport.is_closing():
+            self.transport.pause_reading()
 
     def _reset(self) -> None:
         paused, self._bytes = self._bytes > PIPELINED_BYTES, 0
-        if paused and not self._transport.is_closing():
-            self._transport.resume_reading()
+        if paused and self.transport is not None and not self.transport.is_closing():
+            self.transport.resume_reading()

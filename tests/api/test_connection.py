@@ -426,3 +426,21 @@ def test_aiohttp_logs_only_the_type_of_an_exception(caplog: pytest.LogCaptureFix
     logging.getLogger("runstate.http.aiohttp").error("failed", exc_info=ValueError("rsk_secret"))
     assert "failed (ValueError)" in caplog.text
     assert "rsk_secret" not in caplog.text
+
+
+@pytest.mark.parametrize("path", ["/scopes", "/watch/stream"])
+@served
+async def test_a_closed_connection_is_freed_without_garbage_collection(api: Api, path: str) -> None:
+    """A node never runs a full collection."""
+    head = f"GET /v1/spaces/{api.space}{path} HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {api.key}\r\n\r\n"
+    others = set(api.server._http)
+    gc.disable()
+    try:
+        reader, writer = await asyncio.open_connection("127.0.0.1", api.port)
+        writer.write(head.encode())
+        assert (await reader.readline()).startswith(b"HTTP/1.1 200 ")
+        (identity,) = map(id, set(api.server._http) - others)
+        writer.close()
+        await eventually(lambda: not any(type(one) is Connection and id(one) == identity for one in gc.get_objects()))
+    finally:
+        gc.enable()
