@@ -176,3 +176,25 @@ def test_who_never_ends_the_greeting_makes_room(files: Files) -> None:
             writer.close()
 
     uvloop.run(scenario())
+
+
+def test_malformed_http_over_tls_gets_exactly_one_response(files: Files) -> None:
+    """aiohttp's placeholder response must not follow ours while the TLS connection shuts down."""
+    files.put("127.0.0.1")
+    listening = socket.create_server(("127.0.0.1", 0))
+    port = listening.getsockname()[1]
+
+    async def scenario() -> bytes:
+        server = await serve_http(LocalReplica(), files.config(port), listening=listening)
+        context = ssl.create_default_context(cafile=files.authority.certificate)
+        reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context)
+        try:
+            writer.write(b"GARBAGE\r\n\r\n")
+            return await reader.read()
+        finally:
+            writer.close()
+            await server.stop(1.0)
+
+    answer = uvloop.run(scenario())
+    assert answer.startswith(b"HTTP/1.1 400 ")
+    assert answer.endswith(b"}}")
