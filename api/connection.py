@@ -15,11 +15,33 @@ from aiohttp import web
 from api import limits
 from api.http_protocol import HttpProtocol
 from api.read_ahead import ReadAhead
+from api.respond import Rendered
 from api.room import address_of
 from statemachine.errors import VALIDATION_FAILED, Refused
 
 if TYPE_CHECKING:
     from api.connections import Connections
+
+
+class _Sent(web.StreamResponse):
+    """Tells aiohttp that the response was written already, and whether to keep the connection open."""
+
+    def __init__(self, *, reuse: bool) -> None:
+        super().__init__()
+        self._reuse = reuse
+
+    @property
+    def keep_alive(self) -> bool:
+        return self._reuse
+
+    async def prepare(self, request: web.BaseRequest) -> None:
+        pass
+
+    async def write_eof(self, data: bytes = b"") -> None:
+        pass
+
+
+_SENT = {reuse: _Sent(reuse=reuse) for reuse in (False, True)}
 
 
 class Connection(asyncio.Protocol):
@@ -158,10 +180,10 @@ class Connection(asyncio.Protocol):
         del body  # may be large, and the client slow
         if response is None:
             return self.close_unanswered()
-        await response.prepare(request)
-        await response.write_eof()
-        if isinstance(response, web.Response):
-            response.body = None  # aiohttp keeps the last response of an idle connection
+        if isinstance(response, Rendered):
+            self.write(response.data)
+            response = _SENT[response.keep_alive and not self.lost]
+            await request.writer.drain()
         if response.keep_alive:
             self._request = None
             self._read_ahead.resume_if_idle()

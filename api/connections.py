@@ -12,12 +12,14 @@ from api.connection import Connection
 from api.failures import as_refused
 from api.http_protocol import make_server
 from api.readers import Readers
-from api.respond import Responder, serialize
+from api.respond import Rendered, Responder
 from api.room import Room
 from api.stall import StallWatch
 from statemachine.errors import Refused
 
-Handle: TypeAlias = Callable[[Connection, web.BaseRequest, bytes | None], Awaitable[web.StreamResponse | None]]
+Handle: TypeAlias = Callable[
+    [Connection, web.BaseRequest, bytes | None], Awaitable[Rendered | web.StreamResponse | None]
+]
 
 
 class Connections:
@@ -83,4 +85,4 @@ class Connections:
     def refusal(self, error: Exception) -> bytes:
         """Render the response to an error that occurred outside the request handler."""
         request_id = self._request_id()
-        return serialize(self._responder.refused(request_id, as_refused(error, request_id), 0))
+        return self._responder.refused(request_id, as_refused(error, request_id), 0, keep_alive=False).data

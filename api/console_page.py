@@ -38,14 +38,14 @@ POLICY = "; ".join(
     )
 )
 # A browser keeps the files and asks each time whether they are still these, so that after an upgrade none is old.
-_HEADERS = {
-    "Content-Security-Policy": POLICY,
-    "X-Content-Type-Options": "nosniff",
-    "Referrer-Policy": "no-referrer",
-    "Cross-Origin-Opener-Policy": "same-origin",
-    "Cross-Origin-Resource-Policy": "same-origin",
-    "Cache-Control": "no-cache",
-}
+_HEADERS = (
+    f"Content-Security-Policy: {POLICY}\r\n"
+    "X-Content-Type-Options: nosniff\r\n"
+    "Referrer-Policy: no-referrer\r\n"
+    "Cross-Origin-Opener-Policy: same-origin\r\n"
+    "Cross-Origin-Resource-Policy: same-origin\r\n"
+    "Cache-Control: no-cache\r\n"
+)
 
 
 class ConsolePage:
@@ -58,7 +58,7 @@ class ConsolePage:
             if suffix in CONTENT_TYPES:
                 body = file.read_bytes()
                 tag = f'"{blake2b(body, digest_size=12).hexdigest()}"'
-                page = Page(200, CONTENT_TYPES[suffix], body, {**_HEADERS, "ETag": tag})
+                page = Page(200, CONTENT_TYPES[suffix], body, f"{_HEADERS}ETag: {tag}\r\n")
                 self._pages[file.name] = tag, page
 
     def endpoints(self) -> list[OwnEndpoint]:
@@ -83,7 +83,7 @@ class ConsolePage:
     async def file(self, call: Call) -> Page:
         (name,) = call.values
         if not name:  # `/console/`, where the page would look for its files in the wrong place
-            return Page(308, CONTENT_TYPES["html"], b"", {"Location": "../console"})
+            return Page(308, CONTENT_TYPES["html"], b"", "Location: ../console\r\n")
         return self._answer(call, name)
 
     def _answer(self, call: Call, name: str) -> Page:

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Protocol, TypeAlias
 
 from api.call import Call
@@ -18,12 +17,12 @@ class NoAnswer(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """An answer that the log has no part in. headers: further ones."""
+    """An answer that the log has no part in. headers: further ones, each line with its end."""
 
     status: int
     content_type: str
     body: bytes
-    headers: Mapping[str, str] = field(default_factory=dict)
+    headers: str = ""
 
 
 Result: TypeAlias = Outcome | Page | Streamed  # the last one has been sent already

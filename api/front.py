@@ -25,7 +25,7 @@ from api.failures import as_refused
 from api.limits import HOLD_SECONDS
 from api.measures import Measures
 from api.nowhere import Nowhere
-from api.respond import Responder
+from api.respond import Rendered, Responder
 from api.router import Router
 from api.streamed import Streamed
 from api.urls import segments, split_target
@@ -68,7 +68,7 @@ class Front:
 
     async def handle(
         self, connection: Connection, request: web.BaseRequest, body: bytes | None
-    ) -> web.StreamResponse | None:
+    ) -> Rendered | web.StreamResponse | None:
         """Return the response to a request, or None if the connection must close without one.
 
         body: None if it has not arrived completely. A small body usually arrives with the headers.
@@ -88,7 +88,7 @@ class Front:
         )
         call.request = request
         # The parser takes the last trailer behind a chunked body for a header of the next request, a key for instance.
-        last = "Transfer-Encoding" in headers or request.version <= HttpVersion10
+        last = not request.keep_alive or "Transfer-Encoding" in headers or request.version <= HttpVersion10
         keep_alive = not (last or self.draining)
         endpoint = self._find(call)
         code = ""
@@ -109,7 +109,7 @@ class Front:
             elif isinstance(result, Streamed):
                 self._count(endpoint, result.response.status, code, call, begun)
                 return result.response
-            response = self._responder.render(call.id, result)
+            response = self._responder.render(call.id, result, keep_alive=keep_alive, with_body=call.method != "HEAD")
         except Exception as error:
             if isinstance(error, NoAnswer | ConnectionError) or connection.lost:
                 self._count_unanswered(connection)
@@ -117,7 +117,9 @@ class Front:
             refused = as_refused(error, call.id)
             code = refused.error.code
             keep_alive = keep_alive and request.content.is_eof()  # an unread body would delay the next request
-            response = self._responder.refused(call.id, refused, call.read_index)
+            response = self._responder.refused(
+                call.id, refused, call.read_index, keep_alive=keep_alive, with_body=call.method != "HEAD"
+            )
         finally:
             self.in_flight -= 1
             if call.held_bytes:
@@ -125,9 +127,6 @@ class Front:
             if self._idle is not None and not self.in_flight and not self._idle.done():
                 self._idle.set_result(None)
         self._count(endpoint, response.status, code, call, begun)
-        if not keep_alive:
-            response.force_close()
-            response.headers["Connection"] = "close"  # aiohttp omits it for HTTP/1.0
         return None if call.streaming else response
 
     async def wait_idle(self, seconds: float) -> None:

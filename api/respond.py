@@ -1,23 +1,36 @@
-"""Build the HTTP response for a result: status, headers and the error envelope. `streamed` has the long responses."""
+"""From a result to the bytes on the wire: status, headers, and the envelope of errors.
+
+A response is rendered into one byte string and written at once; only what is long or has no end goes in parts
+(`streamed`).
+"""
 
 from __future__ import annotations
 
 import asyncio
 import json
 from email.utils import formatdate
-
-from aiohttp import web
+from http import HTTPStatus
+from typing import NamedTuple
 
 from api.endpoint import Page
 from api.limits import RETRY_AFTER_SECONDS
 from api.replica import Replica
-from api.streamed import SERVER
 from statemachine.errors import METHOD_NOT_ALLOWED, Refused
 from statemachine.machine import Outcome, refusal
 
 JSON = "application/json"
 RETRY_AFTER_DEFAULT_MS = {429: 1_000, 503: 500}
 _REFRESH_SECONDS = 0.1
+
+_STATUS_LINES = {int(status): f"HTTP/1.1 {int(status)} {status.phrase}\r\n" for status in HTTPStatus}
+
+
+class Rendered(NamedTuple):
+    """A response as bytes. keep_alive: whether the connection goes on behind it."""
+
+    status: int
+    data: bytes
+    keep_alive: bool
 
 
 class Responder:
@@ -28,40 +41,51 @@ class Responder:
         self._replica = replica
         self._time = asyncio.get_running_loop().time
         self._fresh_until = 0.0
-        self._common: dict[str, str] = {}
+        self._tail = ""
 
-    def render(self, request_id: str, result: Outcome | Page) -> web.Response:
-        """Build the response to a request that has a result."""
+    def render(
+        self,
+        request_id: str,
+        result: Outcome | Page,
+        *,
+        extra: str = "",
+        keep_alive: bool = True,
+        with_body: bool = True,
+    ) -> Rendered:
+        """extra: further header lines, each with its line end. with_body: not for HEAD."""
         if self._time() >= self._fresh_until:
             self.look()
-        status, body, wait_ms = result.status, result.body, None
-        headers = {"X-Request-Id": request_id, **self._common}
         if isinstance(result, Page):
-            headers["Content-Type"] = result.content_type
-            headers.update(result.headers)
+            body, about = result.body, f"Content-Type: {result.content_type}\r\n{result.headers}"
+            about += _retry_after(result.status, None)
         else:
-            if body:
-                headers["Content-Type"] = JSON
-            if result.index:
-                headers["X-Raft-Index"] = f"{result.index}/{result.position}"
-            if status < 400:
-                headers["X-Feature-Level"] = str(self._replica.machine.feature_level)
-                if result.replayed:
-                    headers["Idempotency-Replayed"] = "true"
-            else:
-                body, wait_ms = with_request_id(body, request_id), result.retry_after_ms
-        if status >= 400 and (seconds := pause_seconds(status, wait_ms)) is not None:
-            headers["Retry-After"] = f"{seconds:g}"
-        if status == 401:
-            headers["WWW-Authenticate"] = "Bearer"
-        return web.Response(status=status, body=body, headers=headers)
+            body, about = self._of_outcome(request_id, result)
+        length = "" if result.status in (204, 304) else f"Content-Length: {len(body)}\r\n"
+        closing = "" if keep_alive else "Connection: close\r\n"
+        head = (
+            f"{_STATUS_LINES[result.status]}{about}{length}X-Request-Id: {request_id}\r\n"
+            f"{extra}{closing}{self._tail}\r\n"
+        ).encode()
+        return Rendered(result.status, head + body if with_body else head, keep_alive)
 
-    def refused(self, request_id: str, refused: Refused, index: int) -> web.Response:
+    def _of_outcome(self, request_id: str, outcome: Outcome) -> tuple[bytes, str]:
+        about = f"Content-Type: {JSON}\r\n" if outcome.body else ""
+        if outcome.index:
+            about += f"X-Raft-Index: {outcome.index}/{outcome.position}\r\n"
+        if outcome.status < 400:
+            about += f"X-Feature-Level: {self._replica.machine.feature_level}\r\n"
+            return outcome.body, about + "Idempotency-Replayed: true\r\n" if outcome.replayed else about
+        about += _retry_after(outcome.status, outcome.retry_after_ms)
+        if outcome.status == 401:
+            about += "WWW-Authenticate: Bearer\r\n"
+        return with_request_id(outcome.body, request_id), about
+
+    def refused(self, request_id: str, refused: Refused, index: int, **options: bool) -> Rendered:
         """The response to a refusal of this node's own. index: of the state it was judged by, 0 without one."""
-        response = self.render(request_id, refusal(refused, index, 0))
+        extra = ""
         if refused.error is METHOD_NOT_ALLOWED:
-            response.headers["Allow"] = ", ".join(refused.details["allow"])
-        return response
+            extra = f"Allow: {', '.join(refused.details['allow'])}\r\n"
+        return self.render(request_id, refusal(refused, index, 0), extra=extra, **options)
 
     def leader_url(self) -> str | None:
         """Of the node that leads, as of now."""
@@ -70,9 +94,9 @@ class Responder:
     def look(self) -> None:
         """See to it that the next answers tell the leader and the time of now."""
         status = self._replica.status()
-        leader = {"X-Raft-Leader": status.leader_url} if status.leader_url else {}
+        leader = f"X-Raft-Leader: {status.leader_url}\r\n" if status.leader_url else ""
         told_ms = self._replica.machine.told_wall_ms()  # 0 as long as this node has not heard the cluster's time
-        self._common = {**leader, "Date": formatdate(told_ms / 1000 or None, usegmt=True), "Server": SERVER}
+        self._tail = f"{leader}Date: {formatdate(told_ms / 1000 or None, usegmt=True)}\r\n"
         self._fresh_until = self._time() + _REFRESH_SECONDS if leader else 0.0
 
 
@@ -86,12 +110,10 @@ def pause_seconds(status: int, wait_ms: int | None) -> float | None:
     return min(max(wait_ms / 1000, low), high)
 
 
-def serialize(response: web.Response) -> bytes:
-    """Serialize the last response of a connection. aiohttp can send a response only to a request that it has parsed."""
-    assert isinstance(response.body, bytes)
-    headers = {**response.headers, "Content-Length": len(response.body), "Connection": "close"}
-    lines = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
-    return f"HTTP/1.1 {response.status} {response.reason}\r\n{lines}\r\n".encode() + response.body
+def _retry_after(status: int, wait_ms: int | None) -> str:
+    """The header line of that."""
+    seconds = pause_seconds(status, wait_ms)
+    return "" if seconds is None else f"Retry-After: {seconds:g}\r\n"
 
 
 def with_request_id(error_body: bytes, request_id: str) -> bytes:

@@ -385,13 +385,6 @@ async def test_answered_requests_are_not_kept_for_a_slow_reader(api: Api) -> Non
 
 
 @served
-async def test_an_idle_connection_keeps_no_response_body(api: Api) -> None:
-    request_id = (await api.request("GET", "/healthz")).headers["X-Request-Id"]
-    responses = [one for one in gc.get_objects() if type(one) is web.Response]
-    assert not any(one.body for one in responses if one.headers.get("X-Request-Id") == request_id)
-
-
-@served
 async def test_headers_do_not_carry_over_to_the_next_request(api: Api) -> None:
     unkeyed = f"GET /v1/spaces/{api.space}/scopes HTTP/1.1\r\nHost: x\r\n\r\n".encode()
     keyed = post(api, "Idempotency-Key: first")

@@ -5,13 +5,10 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Callable
-from contextlib import closing
 from email.utils import parsedate_to_datetime
 from typing import Any
 
 import pytest
-from aiohttp import web
-from aiohttp.test_utils import RawTestServer
 
 from api.endpoint import Page
 from api.respond import Responder, with_request_id
@@ -28,16 +25,10 @@ from statemachine.machine import Outcome, refusal
 from tests.api.local import LocalReplica
 
 
-def rendered(render: Callable[[Responder], Any], method: str = "GET") -> tuple[str, dict[str, str], bytes]:
-    async def handle(_: web.BaseRequest) -> Any:
-        return render(Responder(LocalReplica(url="http://leader")))
-
+def rendered(render: Callable[[Responder], Any]) -> tuple[str, dict[str, str], bytes]:
     async def scenario() -> bytes:
-        async with RawTestServer(handle) as server:
-            reader, writer = await asyncio.open_connection(server.host, server.port)
-            with closing(writer):
-                writer.write(f"{method} / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n".encode())
-                return await reader.read()
+        data: bytes = render(Responder(LocalReplica(url="http://leader"))).data
+        return data
 
     head, _, body = asyncio.run(scenario()).partition(b"\r\n\r\n")
     status, *lines = head.decode().split("\r\n")
@@ -57,8 +48,6 @@ def test_an_outcome() -> None:
         "X-Raft-Index": "12/3",
         "X-Feature-Level": "2",
         "X-Raft-Leader": "http://leader",
-        "Server": "runstate",
-        "Connection": "close",
     }
 
 
@@ -108,5 +97,5 @@ def test_headers_that_a_status_asks_for() -> None:
 
 def test_closing_and_head() -> None:
     page = Page(200, "text/plain", b"hello")
-    _, headers, body = rendered(lambda responder: responder.render("r", page), "HEAD")
+    _, headers, body = rendered(lambda responder: responder.render("r", page, keep_alive=False, with_body=False))
     assert (headers["Connection"], headers["Content-Length"], body) == ("close", "5", b"")
