@@ -14,6 +14,8 @@ from cluster.ports import LogRecord
 from cluster.quorum import Quorum
 from cluster.syncobj.node import Peer, RaftNode, Role
 
+_SILENT_MEMBER = ""  # not a valid node ID, so it never votes or acknowledges
+
 
 class AppendResult(NamedTuple):
     """Whether the follower's log matched the request, and the index that the leader should send next."""
@@ -36,7 +38,7 @@ class Consensus:
 
     def start_election(self) -> None:
         """Become a candidate in the next term. The caller sends the vote requests."""
-        assert self._node.role != Role.LEADER  # whose tick would apply the commit rule
+        assert self._node.role != Role.LEADER  # a leader's tick would apply the commit rule
         self._electorate = dict(self._quorum.members)
         self._counted_votes.clear()
         self._node.expire_election_timer()
@@ -155,7 +157,7 @@ class Consensus:
     # ------------------------------------------------------------------ leader
 
     def reset_match_index(self, follower_id: str) -> None:
-        """Guard: PySyncObj keeps the match index of a follower that lost its disk, or is not a voter in a new term."""
+        """Guard: PySyncObj keeps the match index of a lost disk, and a non-voter's from an earlier term."""
         self._node.match_indexes[Peer(follower_id)] = 0
 
     def match_index(self, follower_id: str) -> int:
@@ -195,4 +197,4 @@ class Consensus:
         With n members and k responses, the library then requires 1 + k > (n + 2) / 2, which is k > n / 2.
         """
         members = self._quorum.members.keys()
-        return members - {self._quorum.node_id} if self._quorum.lists_me else members | {""}
+        return members - {self._quorum.node_id} if self._quorum.lists_me else members | {_SILENT_MEMBER}
