@@ -14,8 +14,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import overload
 
-from pysyncobj.journal import Journal as RaftJournal
-
 from cluster.failpoints import Failpoints
 from cluster.journal_creation import begin_journal
 from cluster.journal_records import (
@@ -37,7 +35,7 @@ __all__ = ["ENTRY_COMMAND", "FORMAT", "InstallMark", "Journal", "JournalError", 
 WINDOW_BYTES = 32 << 20
 
 
-class Journal(RaftJournal):  # type: ignore[misc]
+class Journal:
     """The journal of one node. Not thread-safe."""
 
     def __init__(
@@ -361,5 +359,3 @@ class Journal(RaftJournal):  # type: ignore[misc]
     def close(self) -> None:
         """Close the file. What was not synced was promised to nobody and is dropped."""
         self._store.close()
-
-    _destroy = close

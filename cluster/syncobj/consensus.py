@@ -12,6 +12,7 @@ from cluster.fatal import InvariantBroken
 from cluster.frames import AppendEntries, RequestVote, Vote
 from cluster.ports import LogRecord
 from cluster.quorum import Quorum
+from cluster.restart import holds
 from cluster.syncobj.node import Peer, RaftNode, Role
 
 _SILENT_MEMBER = ""  # not a valid node ID, so it never votes or acknowledges
@@ -134,13 +135,11 @@ class Consensus:
         """
         index, term = request.prev_index, request.prev_term
         for next_term, _ in request.entries:
-            if not (self._is_compacted(index) or (self._holds(index + 1, next_term) and self._holds(index, term))):
+            stored = holds(self._wal, index + 1, next_term) and holds(self._wal, index, term)
+            if not (stored or self._is_compacted(index)):
                 break
             index, term = index + 1, next_term
         return index, term
-
-    def _holds(self, index: int, term: int) -> bool:
-        return self._wal.first_index <= index <= self._wal.last_index and self._wal.term_at(index) == term
 
     def _is_compacted(self, index: int) -> bool:
         """Guard: PySyncObj takes a compacted entry for a mismatch. It was committed, so it matches the leader's."""

@@ -8,8 +8,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
-from pysyncobj.journal import Journal as RaftJournal
-
 from cluster.journal_records import InstallMark
 from cluster.lives import Met
 from cluster.ports import LogRecord
@@ -109,7 +107,7 @@ class SimulatedSpace:
         self.disk.ballast_bytes = 0
 
 
-class SimulatedJournal(RaftJournal):  # type: ignore[misc]
+class SimulatedJournal:
     """The interface of `cluster.journal.Journal` over a Disk. Opening it again is what a restart does."""
 
     def __init__(self, disk: Disk) -> None:
