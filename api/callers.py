@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterable
 from api.call import Call
 from api.endpoint import Endpoint
 from api.limits import ClientLimits
-from api.operations import OperationEndpoint
 from statemachine.entry import OPERATOR
 from statemachine.errors import RATE_LIMITED, SERVICE_RATE_LIMITED, Refused
 from statemachine.keys import ApiKey
@@ -121,4 +120,4 @@ def _is_free(endpoint: Endpoint) -> bool:
     """Whether it is never refused for a rate. A batch is not, but each of its operations by itself."""
     if endpoint.access is None or endpoint.name == "batch":
         return True
-    return isinstance(endpoint, OperationEndpoint) and endpoint.declared.urgent
+    return endpoint.rate_limit_exempt

@@ -28,7 +28,7 @@ INCARNATION = 7
 MOMENTS_MAX = 10_000  # that `advance` stops at; beyond them, all that is due happens at the end
 PAUSE_MS = 1
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("api.memory_replica")
 
 
 class Clocks:

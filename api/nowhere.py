@@ -25,6 +25,7 @@ class _Nowhere:
     name = NAME
     method = ""
     template = ""
+    rate_limit_exempt = False
 
     def __init__(self, access: Access | None, gate: Gate, why: Refused) -> None:
         self.access = access

@@ -44,6 +44,7 @@ class OperationEndpoint:
         self.method = declared.method
         self.template = PREFIXES[declared.access] + declared.path
         self.access: Access | None = declared.access
+        self.rate_limit_exempt = declared.urgent
         self.door = door(declared)
         self._writes = writes
         self._payload_bytes_max = payload_bytes_max

@@ -35,6 +35,7 @@ class OwnEndpoint:
     response: type[msgspec.Struct] | None = None
     content_type: str = JSON
     errors: tuple[ErrorCode, ...] = ()
+    rate_limit_exempt: bool = False
 
     async def answer(self, call: Call) -> Result:
         return await self.respond(call)

@@ -38,6 +38,8 @@ def _door(declared: Query) -> QueryDoor:
 class QueryEndpoint:
     """One declared query behind its path."""
 
+    rate_limit_exempt = False
+
     def __init__(self, declared: Query, writes: Writes) -> None:
         self.declared = declared
         self.name = declared.name

@@ -13,8 +13,8 @@ from chaos.field import Field, fault
 from chaos.nodes import BreakableCluster
 from tests.api.cli_cluster import reach, run
 from tests.integration.cluster import SMALL_DISK, Node
+from tests.integration.tmpfs import MIB, clear, fill
 from tests.integration.waiting import eventually
-from tests.small_disk import MIB, clear, fill
 
 HOUR_MS = 3_600_000
 STOPS_SECONDS = 20

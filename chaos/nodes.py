@@ -8,12 +8,10 @@ from collections.abc import Mapping
 from pathlib import Path
 from types import TracebackType
 
-import pytest
-
 from chaos.background import Background
 from chaos.proxy import Link, Way
 from tests.integration.cluster import Cluster, Node
-from tests.small_disk import MIB, small_disk
+from tests.integration.tmpfs import MIB, MountError, small_disk
 
 DISK_MIB = 384
 
@@ -41,7 +39,7 @@ class BreakableCluster(Cluster):
         try:
             for node in self.nodes:
                 self._disks.enter_context(small_disk(node.data, DISK_MIB * MIB))
-        except pytest.skip.Exception:
+        except MountError:
             return False
         return True
 

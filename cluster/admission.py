@@ -14,7 +14,7 @@ from cluster.replication import Replication
 from statemachine.admission import list_node_operation
 from statemachine.machine import Machine
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("cluster.admission")
 
 
 class Admission:

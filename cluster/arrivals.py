@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 
 from cluster import frames
 from cluster.fatal import Fatal
+from cluster.frames import Handler
 from cluster.lives import START_EMPTY
 from cluster.ports import Clocks, LivesPort
-from cluster.reception import Handler
 
 if TYPE_CHECKING:
     from cluster.core import Core

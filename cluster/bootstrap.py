@@ -35,7 +35,7 @@ from cluster.peer_certificates import PeerCertificates
 from cluster.peer_listener import listen_for_peers, renew_certificates
 from statemachine.entry import genesis_entry
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("cluster.bootstrap")
 
 BOOTSTRAP_SECONDS = 30.0
 _REQUEST_SECONDS = 2.0

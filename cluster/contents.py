@@ -21,7 +21,7 @@ from statemachine.membership import IMAGE_HERE
 
 REMEMBERED = 8  # marks that digests may still come for
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("cluster.contents")
 
 
 class Contents:

@@ -51,7 +51,7 @@ COMMITTED = failpoints.declare("leader.committed", "the leader has committed an 
 
 LONG_TURN_S = 0.1
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("cluster.core")
 
 
 class Core:

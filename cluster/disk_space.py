@@ -33,7 +33,7 @@ LOOK_S = 1.0
 BALLAST_AGAIN_S = 60.0  # after one that could not be made
 MIB = 1 << 20
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("cluster.disk_space")
 
 
 class NoDiskSpace(DataDirectoryError):

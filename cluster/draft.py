@@ -17,7 +17,7 @@ from cluster.frames import Install
 from cluster.image import Image
 from cluster.image_loading import drop_store, load_image
 from cluster.image_records import ImageError, ImageMeta
-from cluster.journal_records import InstallMark
+from cluster.ports import InstallMark
 from cluster.restart import ImageGround
 from cluster.tasks import Tasks
 from statemachine.store import Store

@@ -29,7 +29,7 @@ from cluster.quorum import Quorum
 
 APPLIES_S = 0.01  # a node that has not applied what is committed looks again after so long
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("cluster.election")
 
 
 class Election:

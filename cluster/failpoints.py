@@ -21,7 +21,7 @@ POINTS: dict[str, str] = {}  # name of every declared point -> what is about to 
 
 Action = Callable[[str], object]
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("cluster.failpoints")
 
 
 def declare(name: str, meaning: str) -> str:

@@ -19,7 +19,7 @@ T = TypeVar("T")
 EXIT_STATUS = 70  # EX_SOFTWARE of sysexits.h: an internal error was detected
 SYNC_HANGS_S = 5.0
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("cluster.fatal")
 
 
 class InvariantBroken(Exception):

@@ -5,11 +5,15 @@ Names and meanings follow figure 2 of the Raft paper (Ongaro and Ousterhout, 201
 9.6 of Ongaro's thesis. Every answer tells the answerer's own term, so that a sender that fell behind learns of it.
 """
 
-from typing import TypeAlias, cast
+from collections.abc import Callable
+from typing import Any, TypeAlias, cast
 
 import msgspec
 
 from cluster.ports import Message
+
+# (sender, frame, monotonic reading) -> whether that changed nothing that a turn would act upon
+Handler: TypeAlias = Callable[[str, Any, float], bool | None]
 
 
 class Frame(msgspec.Struct, frozen=True, tag_field="type", gc=False):

@@ -14,7 +14,7 @@ from cluster.disk_space import DiskMarks, LocalDisk, prepare
 from cluster.failpoints import Failpoints
 from cluster.fatal import Fatal, SyncWatch, fatal
 from cluster.hello import PROTOCOL, PeerInfo
-from cluster.identity import DataDirectory, open_data_directory
+from cluster.identity import IMAGE_FOLDER, DataDirectory, open_data_directory
 from cluster.image_folder import DiskImages
 from cluster.image_limits import ImageLimits
 from cluster.journal import FORMAT, Journal
@@ -26,8 +26,6 @@ from cluster.restart import ImageGround
 from cluster.transport import PeerTransport
 from cluster.worker import DiskThread
 from statemachine.entry import FEATURE_LEVEL
-
-IMAGE_FOLDER = "image"
 
 
 @dataclass

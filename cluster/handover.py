@@ -14,7 +14,7 @@ from cluster.intake import Intake
 from cluster.outbox import Outbox
 from cluster.replication import Replication
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("cluster.handover")
 
 
 class Handover:

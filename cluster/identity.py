@@ -31,6 +31,7 @@ from statemachine.membership import Genesis
 IDENTITY_FILE = "identity.json"
 LOCK_FILE = "lock"
 JOURNAL_FOLDER = "journal"
+IMAGE_FOLDER = "image"
 _CHECKSUM = "checksum"  # its name in the file; over everything else there
 LIVES_MAX = 256  # so many of the latest starts are kept
 

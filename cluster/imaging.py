@@ -11,6 +11,7 @@ from cluster import frames
 from cluster.contents import Contents
 from cluster.engine import Engine
 from cluster.fatal import Fatal
+from cluster.frames import Handler
 from cluster.image import Image
 from cluster.image_records import ImageMeta
 from cluster.image_writer import ImageWriter
@@ -20,7 +21,6 @@ from cluster.metrics import Metrics
 from cluster.outbox import Outbox
 from cluster.ports import Clocks
 from cluster.quorum import Quorum
-from cluster.reception import Handler
 from cluster.replication import Replication
 from cluster.restart import ImageGround
 from cluster.rpc import AppendHandler

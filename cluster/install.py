@@ -27,8 +27,8 @@ from cluster.image import Image
 from cluster.image_loading import drop_store
 from cluster.image_records import ImageError, ImageMeta, decode_meta
 from cluster.image_writer import ImageWriter
-from cluster.journal_records import InstallMark
 from cluster.outbox import Outbox
+from cluster.ports import InstallMark
 from cluster.restart import ImageGround, begin_log, holds, next_name
 from cluster.rpc import AppendHandler
 from cluster.tasks import Tasks
@@ -38,7 +38,7 @@ LOADED = failpoints.declare("install.loaded", "the new image is loaded; the dire
 SWITCHED = failpoints.declare("install.switched", "the new image is the current one; the log does not follow it yet")
 REPLACED = failpoints.declare("install.replaced", "the log follows the new image; the old one is about to be removed")
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("cluster.install")
 
 
 class Installer:

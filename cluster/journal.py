@@ -19,7 +19,6 @@ from cluster.journal_creation import begin_journal
 from cluster.journal_records import (
     ENTRY_COMMAND,
     FORMAT,
-    InstallMark,
     JournalError,
     JournalIdentity,
     JournalState,
@@ -29,8 +28,9 @@ from cluster.journal_records import (
 from cluster.journal_segments import SEGMENT_BYTES
 from cluster.journal_store import JournalStore
 from cluster.journal_window import NO_BOUND, Window, within
+from cluster.ports import InstallMark
 
-__all__ = ["ENTRY_COMMAND", "FORMAT", "InstallMark", "Journal", "JournalError", "JournalIdentity", "LogEntry"]
+__all__ = ["ENTRY_COMMAND", "FORMAT", "Journal", "JournalError", "JournalIdentity", "LogEntry"]
 
 WINDOW_BYTES = 32 << 20
 

@@ -5,6 +5,8 @@ from collections.abc import Sequence
 
 import msgspec
 
+from cluster.ports import InstallMark
+
 FORMAT = 2
 
 # PySyncObj reads the first byte of a command as its type. Ours has one type for ever (its own number commands by
@@ -58,20 +60,6 @@ class JournalState(msgspec.Struct, frozen=True, array_like=True):
     first_index: int = 1
     last_index: int = 0
     last_term: int = 0
-
-
-class InstallMark(msgspec.Struct, frozen=True, array_like=True):
-    """An image from the leader is being installed: which one, and what the log begins with once it is.
-
-    index, term, command: the entry that the image ends with. content: the content digest of the image. folder: the
-    name of the directory that it is put into.
-    """
-
-    index: int
-    term: int
-    command: bytes
-    content: bytes
-    folder: str
 
 
 class SegmentHead(msgspec.Struct, frozen=True, array_like=True):

@@ -23,7 +23,6 @@ from cluster import failpoints, journal_sectors
 from cluster.journal_records import (
     FORMAT,
     START_EMPTY,
-    InstallMark,
     JournalError,
     JournalIdentity,
     JournalState,
@@ -35,6 +34,7 @@ from cluster.journal_records import (
 )
 from cluster.journal_sectors import SECTOR_BYTES, Damaged
 from cluster.journal_segments import SEGMENT_BYTES, InUse, Segments, has_former_journal, sizes
+from cluster.ports import InstallMark
 
 BEFORE_COMMIT = failpoints.declare("journal.before_commit", "a transaction is about to be written and synced")
 AFTER_COMMIT = failpoints.declare("journal.after_commit", "a transaction is durable, nobody has been told")

@@ -34,7 +34,7 @@ START_EMPTY = (
 # Of these the term was durable at their sender before they left.
 PROMISES = frozenset(("append_entries", "appended", "vote"))
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("cluster.lives")
 
 
 class Met(msgspec.Struct, frozen=True):

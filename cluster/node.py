@@ -32,7 +32,7 @@ from statemachine.machine import Applied, Machine, Outcome
 
 __all__ = ["Exhausted", "HandoverRefused", "MemberStatus", "NodeStatus", "OutcomeUnknown", "Replica", "Unavailable"]
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("cluster.node")
 
 
 class Ground(Protocol):

@@ -15,7 +15,7 @@ from cluster.certs import CertificateError, peer_contexts, prove
 from cluster.config import NodeConfig
 from cluster.watched_files import WatchedFiles
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("cluster.peer_certificates")
 
 
 class PeerCertificates:

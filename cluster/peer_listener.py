@@ -16,7 +16,7 @@ from cluster.peer_addresses import TransportError, peer_address
 from cluster.peer_certificates import PeerCertificates
 from cluster.watched_files import LOOK_SECONDS
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("cluster.peer_listener")
 
 # From the connection to the end of the TLS handshake. Until then nobody else counts a connection, and each is an open
 # file; a member that dials waits for a second.

@@ -11,12 +11,27 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from typing import Any, Protocol, TypeAlias, TypeVar
 
+import msgspec
+
 from cluster import failpoints
-from cluster.journal_records import InstallMark
 
 T = TypeVar("T")
 LogRecord: TypeAlias = tuple[bytes, int, int]  # (command, index, term), as the Raft library has it
 Message: TypeAlias = dict[str, Any]
+
+
+class InstallMark(msgspec.Struct, frozen=True, array_like=True):
+    """An image from the leader is being installed: which one, and what the log begins with once it is.
+
+    index, term, command: the entry that the image ends with. content: the content digest of the image. folder: the
+    name of the directory that it is put into.
+    """
+
+    index: int
+    term: int
+    command: bytes
+    content: bytes
+    folder: str
 
 
 class JournalPort(Protocol):
@@ -188,7 +203,7 @@ class TransportPort(Protocol):
     async def close(self) -> None: ...
 
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("cluster.ports")
 
 WALL_CLOCK = failpoints.declare("clock.wall", "the wall clock is about to be read; it can be stepped")
 

@@ -11,11 +11,10 @@ import logging
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from typing import Any, TypeAlias
 
 from cluster import failpoints, frames
 from cluster.fatal import Fatal, guarded
-from cluster.frames import AnyFrame, Frame
+from cluster.frames import AnyFrame, Frame, Handler
 from cluster.metrics import Metrics
 from cluster.ports import Clocks, Message
 
@@ -29,10 +28,8 @@ RECEIVED = {
     for kind in sorted(str(frame.__struct_config__.tag) for frame in frames.AnyFrame.__args__)
 }
 
-# (sender, frame, monotonic reading) -> whether that changed nothing that a turn would act upon
-Handler: TypeAlias = Callable[[str, Any, float], bool | None]
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("cluster.reception")
 
 
 class Reception:

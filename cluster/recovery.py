@@ -25,8 +25,7 @@ import msgspec
 from cluster import failpoints
 from cluster.engine import ENTRY, NO_OP
 from cluster.fatal import fatal
-from cluster.ground import IMAGE_FOLDER
-from cluster.identity import IDENTITY_FILE, DataDirectory, DataDirectoryError, open_data_directory
+from cluster.identity import IDENTITY_FILE, IMAGE_FOLDER, DataDirectory, DataDirectoryError, open_data_directory
 from cluster.image_folder import DiskImages
 from cluster.image_records import META_KEY, ImageError, decode_meta, encode_meta
 from cluster.journal import Journal, JournalError

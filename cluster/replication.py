@@ -35,7 +35,7 @@ FRAME_ENTRIES = 4096
 NEWS_S = 0.005  # so long the news of a commit may wait for entries to travel with
 FRAME_BYTES = 1 << 20  # of entries in one frame; an entry above it goes alone
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("cluster.replication")
 
 
 # Of all members, and why no new work is taken; see AppendEntries.

@@ -15,8 +15,8 @@ from cluster.image import Image
 from cluster.image_limits import ImageLimits
 from cluster.image_loading import load_image
 from cluster.image_records import ImageError, LaterImage
-from cluster.journal_records import START_EMPTY, InstallMark, JournalIdentity
-from cluster.ports import ImageFolder, JournalPort, Worker
+from cluster.journal_records import START_EMPTY, JournalIdentity
+from cluster.ports import ImageFolder, InstallMark, JournalPort, Worker
 from statemachine.machine import Machine
 
 

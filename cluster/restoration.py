@@ -25,8 +25,7 @@ from cluster.archive import Archive
 from cluster.backup_contents import machine_of
 from cluster.backup_file import BackupError, Head, Source
 from cluster.filesystem import make_directory, sync_directory
-from cluster.ground import IMAGE_FOLDER
-from cluster.identity import JOURNAL_FOLDER, DataDirectory, DataDirectoryError, open_data_directory
+from cluster.identity import IMAGE_FOLDER, JOURNAL_FOLDER, DataDirectory, DataDirectoryError, open_data_directory
 from cluster.image import Image
 from cluster.image_folder import DiskImages
 from cluster.image_records import ImageError, ImageMeta, seal
@@ -44,7 +43,7 @@ DRAFT_FOLDER = "restoring"
 RECORDS_AT_ONCE = 4096
 CLOCK_OFF_MS = 10_000
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("cluster.restoration")
 
 LOADED = failpoints.declare("restore.loaded", "a backup is read; nothing of the new cluster is written yet")
 WRITTEN = failpoints.declare("restore.written", "image and journal of the new cluster are durable, not in place yet")

@@ -43,7 +43,7 @@ _BACKUP, _DRAFT = ".backup", ".unfinished"
 _NAME = re.compile(rf"runstate-(\d{{8}}T\d{{6}}Z)-([A-Za-z0-9_-]+)-([0-9a-f]{{8}})({_BACKUP}|{_DRAFT})")
 _TIME = "%Y%m%dT%H%M%SZ"
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("cluster.scheduled_backups")
 
 
 class Backed(Protocol):

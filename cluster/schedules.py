@@ -23,7 +23,7 @@ TOLD = failpoints.declare(
     "leader.schedule", "the leader has put next times of timers into its log, unsynced and unsent"
 )
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("cluster.schedules")
 
 
 class Log(Protocol):

@@ -27,7 +27,7 @@ from cluster.replication import Replication
 
 CHUNK = failpoints.declare("transfer.chunk", "the leader is about to read a chunk of an image for a follower")
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("cluster.transfers")
 
 _encode = msgspec.msgpack.Encoder().encode
 

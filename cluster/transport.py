@@ -32,7 +32,7 @@ from cluster.ports import Message
 
 __all__ = ["PeerInfo", "PeerTransport", "TransportError"]
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("cluster.transport")
 
 BUFFER_MAX_BYTES = 32 << 20
 STRANGER_FRAME_BYTES = 64 << 10  # before a hello was accepted

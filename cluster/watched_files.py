@@ -10,7 +10,7 @@ from pathlib import Path
 
 LOOK_SECONDS = 2.0
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("cluster.watched_files")
 
 _Stamp = tuple[tuple[int, int, int] | None, ...]
 

@@ -13,7 +13,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from statemachine import arrivals, mailboxes, messages, tasks
+from statemachine import arrivals, backlog, mailboxes, messages
 from statemachine.context import Context, View
 from statemachine.dead_letters import Reason
 from statemachine.declare import operation, query
@@ -89,7 +89,7 @@ def _cause(reason: str, dead: list[Message]) -> Cause:
     "POST /mailboxes/{mailboxId}/dead/requeue",
     audited=True,
     errors=(NOT_FOUND, BACKLOG_FULL),
-    events=("message.requeued", *tasks.SWEPT_EVENTS),
+    events=("message.requeued", *backlog.SWEPT_EVENTS),
 )
 def requeue_many(context: Context, request: ManyDead) -> ManyChanged:
     """Let dead messages of a cause go through their mailbox again, at the end of the line, with all attempts anew.
@@ -103,7 +103,7 @@ def requeue_many(context: Context, request: ManyDead) -> ManyChanged:
         over = message.deadline_ms is not None and message.deadline_ms <= context.wall_now_ms
         if over or pending_reason(context, message) is not None:
             return False
-        tasks.require_room(context, mailbox, 0)
+        backlog.require_room(context, mailbox, 0)
         arrivals.requeue(context, message)
         return True
 

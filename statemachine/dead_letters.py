@@ -6,7 +6,7 @@ from typing import Annotated, TypeAlias
 
 from msgspec import UNSET, Meta, Raw, UnsetType
 
-from statemachine import arrivals, mailboxes, messages, tasks
+from statemachine import arrivals, backlog, mailboxes, messages
 from statemachine.context import Context, View
 from statemachine.declare import operation, query
 from statemachine.errors import BACKLOG_FULL, CONFLICT, NOT_FOUND, Refused
@@ -88,7 +88,7 @@ def list_dead(view: View, request: ListDead) -> DeadMessages:
     "POST /messages/{messageId}/requeue",
     audited=True,
     errors=(NOT_FOUND, CONFLICT, BACKLOG_FULL),
-    events=("message.lapsed", "message.dead", "message.requeued", *tasks.SWEPT_EVENTS),
+    events=("message.lapsed", "message.dead", "message.requeued", *backlog.SWEPT_EVENTS),
 )
 def requeue(context: Context, request: OneDead) -> DeadMessageState:
     """Let a dead message go through its mailbox again, at the end of the line, with all its attempts anew.
@@ -100,7 +100,7 @@ def requeue(context: Context, request: OneDead) -> DeadMessageState:
         raise Refused(CONFLICT, f"message {message.id} cannot be requeued: its run has ended")
     if message.deadline_ms is not None and message.deadline_ms <= context.wall_now_ms:
         raise Refused(CONFLICT, f"message {message.id} cannot be requeued: its deadline has passed")
-    tasks.require_room(context, mailboxes.find(context, message.mailbox_id), 0)
+    backlog.require_room(context, mailboxes.find(context, message.mailbox_id), 0)
     return DeadMessageState(message.id, arrivals.requeue(context, message).state)
 
 

@@ -13,7 +13,7 @@ from typing import Annotated, Any, TypeAlias
 
 from msgspec import Meta
 
-from statemachine import group_members, groups, mailboxes, messages, new_runs, scopes, tasks
+from statemachine import backlog, group_members, groups, mailboxes, messages, new_runs, scopes, tasks
 from statemachine.context import Context, View
 from statemachine.declare import operation, query
 from statemachine.errors import (
@@ -26,10 +26,11 @@ from statemachine.errors import (
     VALIDATION_FAILED,
     Refused,
 )
-from statemachine.group_records import DECIDED, FINALIZED, N_ACCEPTED, OPEN, Group, seen
+from statemachine.group_records import FINALIZED, N_ACCEPTED, OPEN, Group, seen
 from statemachine.group_views import Condition, GroupView, State, group_view
 from statemachine.groups import MEMBERS_MAX
 from statemachine.mailboxes import MAILBOXES
+from statemachine.messages import DECIDED
 from statemachine.requirements import LATER_FIELDS, Requirements
 from statemachine.scopes import SCOPES
 from statemachine.store import Topic
@@ -162,7 +163,7 @@ def _require_sound(request: CreateGroup) -> None:
         "task.submitted",
         "group.joined",
         "group.sealed",
-        *dict.fromkeys((*tasks.SWEPT_EVENTS, *tasks.ENDED_EVENTS)),
+        *dict.fromkeys((*backlog.SWEPT_EVENTS, *tasks.ENDED_EVENTS)),
     ),
     later_fields=LATER_FIELDS,
 )

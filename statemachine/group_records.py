@@ -36,9 +36,6 @@ event_types(
     group_finalized="a group was decided; outcome, reason: how and why",
 )
 
-DECIDED = ("group.finalized", "scope.completed")  # what a decision tells
-TOLD_OF_END = ("group.rejected", *DECIDED)  # what the end of a task may bring about in its groups
-
 
 class Group(Record, frozen=True):
     """scope_id: of the gate. parent_id: of the run above it, None for a gate that is a root. expected: members that

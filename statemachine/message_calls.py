@@ -14,7 +14,7 @@ from hashlib import blake2b
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from statemachine import arrivals, deliveries, leases, mailboxes, messages, scopes, tasks
+from statemachine import arrivals, backlog, deliveries, leases, mailboxes, messages, scopes
 from statemachine.context import Context, View
 from statemachine.declare import operation
 from statemachine.errors import (
@@ -26,11 +26,10 @@ from statemachine.errors import (
     STALE_CLAIM,
     Refused,
 )
-from statemachine.group_records import TOLD_OF_END
 from statemachine.message_records import BY_KEY, CANCELLED, EXPIRED, LEASED, Message
 from statemachine.message_states import Ending, pending_reason, seen
 from statemachine.message_views import told
-from statemachine.messages import MESSAGES
+from statemachine.messages import MESSAGES, TOLD_OF_END
 from statemachine.types import (
     Answer,
     DelaySeconds,
@@ -127,7 +126,7 @@ class MessageRenewed(Answer, frozen=True):
     "messages.send",
     "POST /mailboxes/{mailboxId}/messages",
     errors=(NOT_FOUND, SCOPE_CANCELLED, DEADLINE_EXCEEDED, BACKLOG_FULL),
-    events=("message.sent", *tasks.SWEPT_EVENTS),
+    events=("message.sent", *backlog.SWEPT_EVENTS),
 )
 def send(context: Context, request: SendMessage) -> MessageSent:
     """Put a message into a mailbox, in a run. One that has the work key already is answered as it is.
@@ -142,7 +141,7 @@ def send(context: Context, request: SendMessage) -> MessageSent:
         if found is not None:
             messages.note_use(context, found)
             return MessageSent(found.id, seen(context, found).state, created=False)
-    tasks.make_room(context, mailbox, scope, request.priority)
+    backlog.make_room(context, mailbox, scope, request.priority)
     message = arrivals.add(
         context,
         mailbox,

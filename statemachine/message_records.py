@@ -27,6 +27,10 @@ EXPIRED = "EXPIRED"
 TASK_ENDS = frozenset({SUCCEEDED, FAILED, CANCELLED, EXPIRED})
 MESSAGE_ENDS = frozenset({COMPLETED, DISCARDED, CANCELLED, EXPIRED})
 
+PENDING = "PENDING"
+RUNNING = "RUNNING"
+SHOWN = {READY: PENDING, DELAYED: PENDING, LEASED: RUNNING}  # other states are shown as they are
+
 RESULT_BYTES = 4_096  # that every unsettled task counts for beside its own, since a result may come
 
 PLAIN = ""  # what a plain message wants in an admission: it is none

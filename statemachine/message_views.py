@@ -8,9 +8,8 @@ from statemachine import messages
 from statemachine.context import View
 from statemachine.declare import query
 from statemachine.errors import NOT_FOUND
-from statemachine.message_records import DEAD, LEASED, UNSETTLED, Message
+from statemachine.message_records import DEAD, LEASED, SHOWN, UNSETTLED, Message
 from statemachine.message_states import Ending, seen
-from statemachine.task_views import SHOWN
 from statemachine.types import Answer, Id, Request, time_text
 
 

@@ -54,6 +54,9 @@ from statemachine.store import Due, Table, Topic
 KEPT_MS = 5 * 60_000  # wall time for which a plain message without a key is known after its end
 TOGETHER_MS = 10_000  # what ends within it is forgotten at one time, and so stands in one slot of what is due
 
+DECIDED = ("group.finalized", "scope.completed")  # what a decision tells
+TOLD_OF_END = ("group.rejected", *DECIDED)  # what the end of a task may bring about in its groups
+
 Ended = Callable[[Context, Message], None]
 # Replicas must agree on this order: the hook of groups branches on how many records the entry has changed so far.
 TASK_ENDED_ORDER = ("subscriptions", "groups")

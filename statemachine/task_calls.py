@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from statemachine import mailboxes, messages, scopes, subscriptions, tasks
+from statemachine import backlog, mailboxes, messages, scopes, subscriptions, tasks
 from statemachine.context import Context, View
 from statemachine.declare import operation, query
 from statemachine.errors import (
@@ -20,6 +20,7 @@ from statemachine.errors import (
     Refused,
 )
 from statemachine.message_records import (
+    RUNNING,
     TASK_ENDS,
     TASKS_IN_MAILBOX,
     TASKS_IN_SCOPE,
@@ -32,7 +33,7 @@ from statemachine.messages import MESSAGES
 from statemachine.paging import page
 from statemachine.requirements import LATER_FIELDS, Requirements
 from statemachine.store import Topic
-from statemachine.task_views import RUNNING, State, TaskAwaited, TaskView, state_of, task_view
+from statemachine.task_views import State, TaskAwaited, TaskView, state_of, task_view
 from statemachine.types import (
     LIST_LIMIT_DEFAULT,
     NULL,
@@ -130,7 +131,7 @@ class Tasks(Answer, frozen=True):
     "POST /tasks",
     repeatable=True,
     errors=(NOT_FOUND, CONFLICT, SCOPE_CANCELLED, DEADLINE_EXCEEDED, BACKLOG_FULL, RESOURCE_EXHAUSTED),
-    events=("task.submitted", "task.subscribed", *tasks.SWEPT_EVENTS),
+    events=("task.submitted", "task.subscribed", *backlog.SWEPT_EVENTS),
     later_fields=LATER_FIELDS,
 )
 def submit(context: Context, request: SubmitTask) -> TaskSubmitted:

@@ -16,14 +16,15 @@ from statemachine.message_records import (
     EXPIRED,
     FAILED,
     LEASED,
+    PENDING,
     READY,
+    RUNNING,
     SUCCEEDED,
     TASK_ENDS,
     TASKS_COUNTED,
 )
 from statemachine.messages import MESSAGES
 from statemachine.scopes import ACTIVE, ENDED_IN_SPACE, SCOPES, TEARDOWNS, Scope
-from statemachine.task_views import PENDING, RUNNING
 
 UNSWEPT_MAX = 1_000
 ENDS = (SUCCEEDED, FAILED, CANCELLED, EXPIRED)

@@ -8,14 +8,11 @@ from msgspec import UNSET, Raw, UnsetType
 
 from statemachine import requirement_views, subscriptions, work_limits
 from statemachine.context import View
-from statemachine.message_records import DELAYED, LEASED, READY, SUCCEEDED, TASK_ENDS, Message
+from statemachine.message_records import DELAYED, LEASED, SHOWN, SUCCEEDED, TASK_ENDS, Message
 from statemachine.message_states import Ending, seen
 from statemachine.requirement_views import RequirementsView
 from statemachine.types import NULL, Answer, time_text
 
-PENDING = "PENDING"
-RUNNING = "RUNNING"
-SHOWN = {READY: PENDING, DELAYED: PENDING, LEASED: RUNNING}  # other states are shown as they are
 State: TypeAlias = Literal["PENDING", "RUNNING", "SUCCEEDED", "FAILED", "CANCELLED", "EXPIRED"]
 
 

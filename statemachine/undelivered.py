@@ -20,11 +20,10 @@ from statemachine import idempotency, leases, messages, reservations, spaces
 from statemachine.context import Context
 from statemachine.declare import operation
 from statemachine.errors import STALE_CLAIM
-from statemachine.group_records import TOLD_OF_END
 from statemachine.message_calls import FREED
 from statemachine.message_records import CANCELLED, LEASED, UNDELIVERED
 from statemachine.message_states import RETRIED, emit, pending_reason, seen
-from statemachine.messages import MESSAGES
+from statemachine.messages import MESSAGES, TOLD_OF_END
 from statemachine.reservation_records import ACTIVE
 from statemachine.types import Answer, Id, Request, Token
 

@@ -101,7 +101,7 @@ def _wal(arguments: argparse.Namespace) -> Iterator[dict[str, Any]]:
 
 def _snapshot(arguments: argparse.Namespace) -> Iterator[dict[str, Any]]:
     from api.cli.inspect_decoding import describe_record
-    from cluster.ground import IMAGE_FOLDER
+    from cluster.identity import IMAGE_FOLDER
     from cluster.image_copy import read_records
     from statemachine.store import TABLES
 

@@ -7,7 +7,7 @@ import argparse
 import asyncio
 from typing import TYPE_CHECKING
 
-from api.cli.backup import opened
+from api.cli.backup_io import opened
 from api.cli.failure import CommandError
 from api.cli.logs import log_to_stderr
 from api.cli.node_options import add_node_options, node_config

@@ -97,7 +97,7 @@ def _export(arguments: argparse.Namespace) -> int:
 
 
 def _import(arguments: argparse.Namespace) -> int:
-    from api.cli.backup import file_at
+    from api.cli.backup_io import file_at
     from api.cli.space_import import Importer
 
     importer = Importer(find_connection(arguments), file_at(arguments.file), arguments.name)

@@ -6,7 +6,7 @@ from typing import BinaryIO, cast
 
 import msgspec
 
-from api.cli.backup import STDOUT, file_at, opened, take_backup, whole_file
+from api.cli.backup_io import STDOUT, file_at, opened, take_backup, whole_file
 from api.cli.connection import Connection
 from api.cli.failure import EXIT_USAGE, CommandError
 

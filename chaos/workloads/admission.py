@@ -15,7 +15,7 @@ from chaos.workloads.worker import Worker, major
 from runstate import TimeoutError
 from runstate.handles.mailboxes import MailboxRef
 from runstate.handles.reservations import BudgetReservation
-from tests.clients.ceilings import Hold, most
+from tests.integration.concurrency import Hold, most
 
 MAILBOX, POOL, QUOTA, BUDGET, WORK_LIMIT = "pages", "tabs", "fetches", "crawl", "crawling"
 SLOTS, UNITS, WINDOW_SECONDS, OUTSTANDING = 2, 20, 4, 3

@@ -12,7 +12,7 @@ from chaos.evidence import Evidence
 from chaos.workloads.worker import Worker, major
 from runstate import BudgetExceededError
 from runstate.handles.reservations import BudgetReservation
-from tests.clients.ceilings import NEVER_NS, Hold, most
+from tests.integration.concurrency import NEVER_NS, Hold, most
 
 LIMIT_MINOR, RESERVED_MINOR = 500, 40
 

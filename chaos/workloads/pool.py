@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from chaos.evidence import Evidence
 from chaos.history import Fact
 from chaos.workloads.worker import Worker
-from tests.clients.ceilings import Hold, most
+from tests.integration.concurrency import Hold, most
 
 NAME, CAPACITY, LEASE_SECONDS = "browsers", 3, 4
 

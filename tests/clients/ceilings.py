@@ -6,22 +6,11 @@ may be less than it took: {"spent": how many it keeps for good}.
 """
 
 from collections.abc import Iterable
-from dataclasses import dataclass
 
 from tests.clients.program import ClientProgram
+from tests.integration.concurrency import Hold
 
 LEASE_NS = 5_000_000_000  # of every hold that a worker of these tests does not give back
-NEVER_NS = 2**63
-
-
-@dataclass(frozen=True)
-class Hold:
-    """A stretch in which a worker surely held units; from its end on it has as many as it spent of them."""
-
-    took: int
-    gave: int
-    units: int
-    spent: int = 0
 
 
 def holds(program: ClientProgram, lease_ns: int = LEASE_NS) -> list[Hold]:
@@ -41,13 +30,3 @@ def holds(program: ClientProgram, lease_ns: int = LEASE_NS) -> list[Hold]:
 
 def all_holds(programs: Iterable[ClientProgram], lease_ns: int = LEASE_NS) -> list[Hold]:
     return [hold for program in programs for hold in holds(program, lease_ns)]
-
-
-def most(found: Iterable[Hold]) -> int:
-    """The largest number of units that were held or spent at once."""
-    steps = sorted(step for hold in found for step in ((hold.took, hold.units), (hold.gave, hold.spent - hold.units)))
-    had = highest = 0
-    for _, units in steps:
-        had += units
-        highest = max(highest, had)
-    return highest

@@ -10,11 +10,12 @@ from typing import Any
 
 import pytest
 
-from tests.clients.ceilings import NEVER_NS, all_holds, most
+from tests.clients.ceilings import all_holds
 from tests.clients.crowd import Crowd
 from tests.clients.looking import events, row
 from tests.clients.program import ClientProgram
 from tests.integration.cluster import Cluster, Node, Space
+from tests.integration.concurrency import NEVER_NS, most
 from tests.statemachine.ledger import Ledger
 
 _names = count()

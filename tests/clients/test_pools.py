@@ -8,12 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.clients.ceilings import LEASE_NS, all_holds, holds, most
+from tests.clients.ceilings import LEASE_NS, all_holds, holds
 from tests.clients.crowd import Crowd
 from tests.clients.looking import events, process_of, row
 from tests.clients.program import ClientProgram
 from tests.clients.released import OURS
 from tests.integration.cluster import Cluster, Node, Space
+from tests.integration.concurrency import most
 from tests.integration.waiting import eventually
 
 _names = count()

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from tests.clients.ceilings import all_holds, most
+from tests.clients.ceilings import all_holds
 from tests.clients.crowd import Crowd
 from tests.clients.jobs import (
     ENDS,
@@ -30,6 +30,7 @@ from tests.clients.program import ClientProgram
 from tests.clients.released import OURS
 from tests.clients.task_log import deliveries, refused_late
 from tests.integration.cluster import Cluster, Node, Space
+from tests.integration.concurrency import most
 from tests.integration.log import Replay, committed_log
 from tests.integration.waiting import eventually
 from tests.statemachine.ledger import Ledger

@@ -1,16 +1,11 @@
 """What tests of connections share: both event loops, ports, and waiting for what other coroutines do."""
 
 import asyncio
-import atexit
-from collections.abc import Callable, Coroutine, Iterator
-from functools import cache
-from itertools import cycle
+from collections.abc import Callable, Coroutine
 from typing import Any
 
 import pytest
 import uvloop
-
-from tests.integration.blocks import HOST, PortBlock
 
 
 class AsyncioLoop(asyncio.SelectorEventLoop):
@@ -51,18 +46,3 @@ async def until(condition: Callable[[], object], seconds: float = 10) -> None:
     async with asyncio.timeout(seconds):
         while not condition():
             await asyncio.sleep(0.002)
-
-
-def free_addresses(count: int) -> list[str]:
-    """Loopback addresses that neither another test process nor an outgoing connection can take."""
-    ports = _reserved_ports()
-    return [f"{HOST}:{next(ports)}" for _ in range(count)]
-
-
-@cache
-def _reserved_ports() -> Iterator[int]:
-    """The ports of this process, in rotation. There are more than any one test uses."""
-    blocks = [PortBlock() for _ in range(5)]
-    for block in blocks:
-        atexit.register(block.close)
-    return cycle(port for block in blocks for port in block.ports)

@@ -27,8 +27,9 @@ from cluster.recovery import recover_cluster
 from cluster.transport import PeerTransport
 from statemachine.entry import genesis_entry
 from tests.cluster.certificates import Authority
-from tests.cluster.loops import LOOPS, AsyncioLoop, LoopFactory, free_addresses, run, until
+from tests.cluster.loops import LOOPS, AsyncioLoop, LoopFactory, run, until
 from tests.cluster.test_transport import Raw
+from tests.integration.blocks import free_addresses
 
 both_loops = pytest.mark.parametrize("loop", LOOPS)
 

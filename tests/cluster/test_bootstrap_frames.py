@@ -10,7 +10,8 @@ from cluster.framing import encode_frame
 from cluster.hello import PROTOCOL
 from cluster.identity import open_data_directory
 from statemachine.entry import genesis_entry
-from tests.cluster.loops import AsyncioLoop, free_addresses, run
+from tests.cluster.loops import AsyncioLoop, run
+from tests.integration.blocks import free_addresses
 
 
 def test_answers_are_none_to_what_they_do_not_know(tmp_path: Path) -> None:

@@ -13,8 +13,9 @@ from cluster.image_records import ImageError
 from cluster.journal import Journal, JournalError, JournalIdentity
 from statemachine.entry import decode_entry, encode_entry, genesis_entry
 from statemachine.machine import Machine
+from tests.integration.tmpfs import MIB, clear, fill, free_bytes
 from tests.simulation.cluster import SimulatedCluster
-from tests.small_disk import MIB, clear, fill, free_bytes, needs_root, small_disk
+from tests.small_disk import needs_root, small_disk
 
 pytestmark = [pytest.mark.slow, needs_root]
 

@@ -17,7 +17,8 @@ from cluster.identity import DataDirectoryError
 from cluster.journal import Journal
 from cluster.journal_sync import FLUSH
 from cluster.node import OutcomeUnknown, Replica, Unavailable
-from tests.cluster.loops import LOOPS, AsyncioLoop, LoopFactory, free_addresses, run, until
+from tests.cluster.loops import LOOPS, AsyncioLoop, LoopFactory, run, until
+from tests.integration.blocks import free_addresses
 from tests.simulation.cluster import SimulatedCluster
 
 

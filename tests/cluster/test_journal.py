@@ -12,10 +12,11 @@ import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from cluster.journal import InstallMark, Journal, JournalError, JournalIdentity, LogEntry
+from cluster.journal import Journal, JournalError, JournalIdentity, LogEntry
 from cluster.journal_creation import GENESIS_TERM
 from cluster.journal_segments import sizes
 from cluster.journal_store import AFTER_COMMIT, BEFORE_COMMIT, DROPPED_SEGMENTS
+from cluster.ports import InstallMark
 
 IDENTITY = JournalIdentity("cluster-a", "n1", 4711)
 

@@ -6,7 +6,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.journal_records import (
-    InstallMark,
     JournalError,
     JournalIdentity,
     JournalState,
@@ -15,6 +14,7 @@ from cluster.journal_records import (
     decode_record,
     encode_record,
 )
+from cluster.ports import InstallMark
 
 NUMBER = st.integers(0, 2**63 - 1)
 ENTRY = st.tuples(st.binary(max_size=50), NUMBER, NUMBER)

@@ -15,8 +15,9 @@ from cluster.certs import certified
 from cluster.peer_addresses import TransportError
 from cluster.peer_listener import PeerListener, listen_for_peers, renew_certificates
 from tests.cluster.certificates import Authority
-from tests.cluster.loops import LOOPS, AsyncioLoop, LoopFactory, free_addresses, run, until
+from tests.cluster.loops import LOOPS, AsyncioLoop, LoopFactory, run, until
 from tests.cluster.test_peer_certificates import Files
+from tests.integration.blocks import free_addresses
 
 both_loops = pytest.mark.parametrize("loop", LOOPS)
 

@@ -10,8 +10,9 @@ import pytest
 
 from cluster.failpoints import Failpoints
 from cluster.identity import DataDirectoryError, open_data_directory
-from cluster.journal import FORMAT, InstallMark, Journal
+from cluster.journal import FORMAT, Journal
 from cluster.journal_store import AFTER_COMMIT, BEFORE_COMMIT
+from cluster.ports import InstallMark
 from cluster.recovery import CHECKED, ENDED, OWNED, PLANNED, LastCopy, RecoveryError, look_at, recover_cluster
 from cluster.restart import ImageGround, recover
 from cluster.worker import DiskThread

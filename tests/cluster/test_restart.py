@@ -11,7 +11,8 @@ from cluster.image import Image
 from cluster.image_file import LmdbFile
 from cluster.image_folder import CURRENT_FILE, DiskImages
 from cluster.image_records import ImageError
-from cluster.journal import InstallMark, Journal
+from cluster.journal import Journal
+from cluster.ports import InstallMark
 from cluster.restart import ImageGround, next_name, recover
 from cluster.worker import DiskThread
 from statemachine.machine import Machine

@@ -24,7 +24,8 @@ from cluster.status import NodeStatus, nothing_known
 from statemachine.image_state import content_of
 from statemachine.machine import Machine
 from tests.cluster.imaged import history, run
-from tests.small_disk import MIB, fill, free_bytes, needs_root, small_disk
+from tests.integration.tmpfs import MIB, fill, free_bytes
+from tests.small_disk import needs_root, small_disk
 
 HOUR_S = 3600.0
 T0 = 1_800_000_000.0

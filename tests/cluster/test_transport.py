@@ -17,7 +17,8 @@ from cluster.hello import PROTOCOL, REFUSED, hello_frame
 from cluster.peer_certificates import PeerCertificates
 from cluster.transport import PeerInfo, PeerTransport, TransportError, silence_seconds
 from tests.cluster.certificates import Authority
-from tests.cluster.loops import LOOPS, AsyncioLoop, LoopFactory, free_addresses, run, until
+from tests.cluster.loops import LOOPS, AsyncioLoop, LoopFactory, run, until
+from tests.integration.blocks import free_addresses
 
 
 def info(node_id: str, /, **changes: Any) -> PeerInfo:

@@ -4,8 +4,12 @@ A block is ten ports. Its first port is kept bound as long as the block is in us
 that, also another pytest run. Blocks lie below the range from which the kernel takes ports of outgoing connections.
 """
 
+import atexit
 import os
 import socket
+from collections.abc import Iterator
+from functools import cache
+from itertools import cycle
 from types import TracebackType
 
 HOST = "127.0.0.1"
@@ -65,3 +69,18 @@ def _is_free(port: int) -> bool:
         return False
     probe.close()
     return True
+
+
+def free_addresses(count: int) -> list[str]:
+    """Loopback addresses that neither another test process nor an outgoing connection can take."""
+    ports = _reserved_ports()
+    return [f"{HOST}:{next(ports)}" for _ in range(count)]
+
+
+@cache
+def _reserved_ports() -> Iterator[int]:
+    """The ports of this process, in rotation. There are more than any one test uses."""
+    blocks = [PortBlock() for _ in range(5)]
+    for block in blocks:
+        atexit.register(block.close)
+    return cycle(port for block in blocks for port in block.ports)

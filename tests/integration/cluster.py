@@ -13,8 +13,7 @@ from types import TracebackType
 from typing import Any
 from urllib.request import urlopen
 
-from tests.cluster.loops import free_addresses
-from tests.integration.blocks import HOST, PortBlock
+from tests.integration.blocks import HOST, PortBlock, free_addresses
 from tests.integration.calls import NoAnswer, Reply, call
 from tests.integration.nursery import Nursery, nursery
 from tests.integration.processes import Program

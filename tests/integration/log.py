@@ -21,8 +21,8 @@ from statemachine.declare import OPERATIONS
 from statemachine.entry import decode_entry, decode_operation
 from statemachine.machine import Machine
 from tests.integration.cluster import Cluster, Node
+from tests.integration.events import all_events
 from tests.integration.load.record import Request
-from tests.statemachine.state import all_events
 
 _SLICE = 500
 _NOT_IN_THE_LOG = (204, 503, 507)  # nothing was there to be handed out; no leader; no disk space

@@ -12,8 +12,9 @@ import pytest
 from tests.integration.cluster import Cluster, Node, Space
 from tests.integration.load.start import Load
 from tests.integration.proof import prove
+from tests.integration.tmpfs import MIB, clear, fill
 from tests.integration.waiting import eventually
-from tests.small_disk import MIB, clear, fill, needs_root, small_disk
+from tests.small_disk import needs_root, small_disk
 
 DISK_MIB = 160
 LOW, BALLAST, STOP, SIZE = 64, 40, 20, 16

@@ -13,7 +13,7 @@ import pytest
 from cluster.identity import open_data_directory
 from statemachine.entry import genesis_entry
 from tests.api.cli_cluster import Ran, reach, run
-from tests.cluster.loops import free_addresses
+from tests.integration.blocks import free_addresses
 from tests.integration.cluster import Cluster, Node, Space, tree_environ
 from tests.integration.processes import Program
 from tests.integration.waiting import eventually

@@ -8,9 +8,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
-from cluster.journal_records import InstallMark
 from cluster.lives import Met
-from cluster.ports import LogRecord
+from cluster.ports import InstallMark, LogRecord
 
 
 @dataclass

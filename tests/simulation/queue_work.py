@@ -16,8 +16,8 @@ from typing import Any
 
 from statemachine.message_states import TASK_EVENTS
 from statemachine.store import Store
+from tests.integration.events import all_events
 from tests.simulation.asking import Asking
-from tests.statemachine.state import all_events
 
 UNITS = 2  # of the pool that every task needs one of
 LEASES_S = (1, 1, 2, 5)

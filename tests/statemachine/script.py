@@ -28,9 +28,9 @@ import msgspec
 from statemachine.declare import OPERATIONS, QUERIES
 from statemachine.entry import OPERATOR
 from statemachine.events import events_after
+from tests.integration.events import all_events
 from tests.statemachine.driver import WALL_START_MS, Driver, Result
 from tests.statemachine.notation import Names, arguments, fields, rows, span_ms, span_text, written
-from tests.statemachine.state import all_events
 
 _CALL = re.compile(r"(?:\$(?P<name>\w+) = )?(?P<call>[a-z-]+(?:\.[a-z-]+)?)(?: (?P<arguments>.*))?")
 _AGAIN = re.compile(r"(?:\$(?P<name>\w+) = )?(?P<call>take|leave) (?P<waiting>\$\w+)")

@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from typing import Any
 
 from statemachine.due import DueItems
-from statemachine.events import EVENTS, Event, events_after
 from statemachine.indexes import OrderedIndex, UniqueIndex
 from statemachine.rising import RisingList
 from statemachine.shelves import ShelfIndex
@@ -18,12 +17,6 @@ def snapshot(store: Store) -> dict[str, Any]:
     state: dict[str, Any] = {f"records {rows.table.name}": dict(rows._records) for rows in store._rows.values()}
     state.update(derived(store))
     return state
-
-
-def all_events(store: Store) -> list[Event]:
-    """Of all spaces; those of one are in their order."""
-    spaces = sorted({chunk.space for chunk in store.rows(EVENTS).all()})
-    return [event for space in spaces for event in events_after(store, space)]
 
 
 def derived(store: Store) -> dict[str, Any]:

@@ -18,8 +18,8 @@ from statemachine.events import (
     floor,
     milestones_before,
 )
+from tests.integration.events import all_events
 from tests.statemachine.driver import Driver
-from tests.statemachine.state import all_events
 
 
 @pytest.fixture

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from statemachine.leases import OBSERVATION_TOLD_BYTES_MAX
+from tests.integration.events import all_events
 from tests.statemachine.driver import Driver, Result
-from tests.statemachine.state import all_events
 
 
 @pytest.fixture

@@ -21,10 +21,11 @@ from runstate import (
     TimeoutError,
     ValidationError,
 )
-from tests.clients.ceilings import all_holds, most
+from tests.clients.ceilings import all_holds
 from tests.clients.crowd import Crowd
 from tests.clients.program import ClientProgram
 from tests.integration.cluster import Cluster, Space
+from tests.integration.concurrency import most
 from tests.integration.waiting import eventually
 from tests.sdk.settings import options
 

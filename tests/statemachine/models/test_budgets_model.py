@@ -16,8 +16,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from statemachine.types import time_text
+from tests.integration.events import all_events
 from tests.statemachine.driver import Driver, Result
-from tests.statemachine.state import all_events
 
 DAY_MS = 86_400_000
 HUGE = 9_223_372_036_854_775_807

@@ -16,9 +16,9 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from statemachine.types import time_text
+from tests.integration.events import all_events
 from tests.statemachine.driver import Driver
 from tests.statemachine.result import Result
-from tests.statemachine.state import all_events
 
 ENDS = ("SUCCEEDED", "FAILED", "CANCELLED", "EXPIRED")
 LEASE_SECONDS, LEASE_MS = 7, 7_000

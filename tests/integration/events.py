@@ -1,0 +1,10 @@
+"""Read the retained events of a state machine."""
+
+from statemachine.events import EVENTS, Event, events_after
+from statemachine.store import Store
+
+
+def all_events(store: Store) -> list[Event]:
+    """Of all spaces; those of one are in their order."""
+    spaces = sorted({chunk.space for chunk in store.rows(EVENTS).all()})
+    return [event for space in spaces for event in events_after(store, space)]
