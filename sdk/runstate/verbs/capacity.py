@@ -1,127 +1,118 @@
-"""The verbs for what all workers share: `limit` and `take` for rates, `slots` for how many at once."""
+"""`slots`: so many at once, for all workers. A slot is held while a function or a block runs, and then given back."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any, overload
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from dataclasses import replace
+from types import TracebackType
+from typing import Any
 
-from runstate.loop import awaited, waited
-from runstate.units import Duration, Per
-from runstate.verbs.limits import Limit
-from runstate.verbs.runs import Verbs
-from runstate.verbs.slots import Slots
-from runstate.verbs.turns import F
+from runstate.handles.blocks import Entered
+from runstate.handles.leasing import Held, let_go
+from runstate.handles.named import Which, named
+from runstate.handles.slots import hold_slots
+from runstate.keys import check_name
+from runstate.signals import AnyOf
+from runstate.units import Duration, check_count, parse_duration
+from runstate.verbs.context import RunContext
+from runstate.verbs.once import lease_seconds
+from runstate.verbs.runs import Run
+from runstate.verbs.turns import F, Known, Turn, check_function, in_turn, in_turn_async, wrapped
+
+TIMEOUT_SECONDS = 60.0
 
 
-class CapacityVerbs(Verbs):
-    """A part of `Runstate`."""
+def pool_settings(most: int | None) -> dict[str, int]:
+    """Of a pool that is declared, {} of one that is only looked up. Raises ConfigError."""
+    return {} if most is None else {"units": check_count(most, "max")}
 
-    @overload
-    def limit(
+
+class Slots:
+    """Slots of a pool, held while work runs: a decorator for functions of both colours, and a `with` or `async with`
+    block, which gives the context of the work."""
+
+    def __init__(
         self,
+        run: Run,
         name: str,
-        fn: F,
-        *,
-        max: int | None = ...,
-        per: Per | None = ...,
-        units: int | None = ...,
-        timeout: Duration | None = ...,
-    ) -> F: ...
-
-    @overload
-    def limit(
-        self,
-        name: str,
-        fn: None = None,
-        *,
-        max: int | None = ...,
-        per: Per | None = ...,
-        units: int | None = ...,
-        timeout: Duration | None = ...,
-    ) -> Callable[[F], F]: ...
-
-    def limit(
-        self,
-        name: str,
-        fn: Callable[..., Any] | None = None,
-        *,
-        max: int | None = None,
-        per: Per | None = None,
-        units: int | None = None,
-        timeout: Duration | None = None,
-    ) -> Any:
-        """Take units of a shared quota before each call of a function.
-
-            @runstate.limit("search", max=60, per="minute")
-            def search(query: str) -> list: ...
-
-        max, per: declare the quota: so many units in each "second", "minute", "hour", "day" or duration of whole
-        seconds. Without them it must be there. ConflictError says what differs from the one that is there.
-        units: for each call, 1 by default.
-        timeout: for which a call waits in the quota's line, 60 s by default; then it raises TimeoutError.
-        """
-        limit = Limit.of(self._run, name, units, timeout, max, per)
-        return limit.before if fn is None else limit.before(fn)
-
-    def take(self, name: str, *, units: int | None = None, timeout: Duration | None = None) -> None:
-        """Take units of a quota that is there, without a function. Arguments as of `limit`."""
-        limit = Limit.of(self._run, name, units, timeout)
-        with self._run.working():
-            waited(limit.take())
-
-    async def atake(self, name: str, *, units: int | None = None, timeout: Duration | None = None) -> None:
-        """As `take`."""
-        limit = Limit.of(self._run, name, units, timeout)
-        with self._run.working():
-            await awaited(limit.take())
-
-    @overload
-    def slots(
-        self,
-        name: str,
-        fn: F,
-        *,
-        max: int | None = ...,
-        units: int | None = ...,
-        timeout: Duration | None = ...,
-        lease: Duration | None = ...,
-    ) -> F: ...
-
-    @overload
-    def slots(
-        self,
-        name: str,
-        fn: None = None,
-        *,
-        max: int | None = ...,
-        units: int | None = ...,
-        timeout: Duration | None = ...,
-        lease: Duration | None = ...,
-    ) -> Slots: ...
-
-    def slots(
-        self,
-        name: str,
-        fn: Callable[..., Any] | None = None,
-        *,
-        max: int | None = None,
+        most: int | None = None,
         units: int | None = None,
         timeout: Duration | None = None,
         lease: Duration | None = None,
-    ) -> Any:
-        """Hold a slot while a function or a block runs, so that at most `max` do at once, whoever runs them.
+    ) -> None:
+        """As `Runstate.slots`. Raises ConfigError."""
+        self.name = check_name(name, "slots")
+        self._run = run
+        self._settings = pool_settings(most)
+        self._units = check_count(1 if units is None else units, "units")
+        self._timeout_ms = 1000 * (TIMEOUT_SECONDS if timeout is None else parse_duration(timeout, "timeout"))
+        self._lease_seconds = lease_seconds(lease)
+        self._blocks = Entered[AbstractContextManager[RunContext]]()
+        self._async_blocks = Entered[AbstractAsyncContextManager[RunContext]]()
 
-            @runstate.slots("browser", max=5)
-            def render(url: str) -> str: ...
+    async def hold(self) -> Held:
+        """Once. On the private loop."""
+        space, run = self._run.space, await self._run.join()
+        pool = await named(space, "permits", self.name, self._settings)
+        return await hold_slots(
+            space,
+            run.id,
+            Which("permits", self.name, pool["id"]),
+            self._units,
+            lease_seconds=self._lease_seconds,
+            wait=True,
+            timeout_ms=self._timeout_ms,
+        )
 
-            with runstate.slots("browser"): ...
+    def __call__(self, function: F) -> F:
+        """The function, with slots held during each call."""
+        check_function(function, "slots")
+        return wrapped(self._run, function, lambda args, kwargs: _Holding(self._run, self))
 
-        max: declares the pool of slots. Without it the pool must be there. ConflictError: it has another number.
-        units: slots for each call, 1 by default.
-        timeout: for which a call waits in the pool's line, 60 s by default; then it raises TimeoutError.
-        lease: after which the slots of a process that died are free, 30 s by default.
+    def __reduce__(self) -> tuple[Any, ...]:
+        most, timeout = self._settings.get("units"), self._timeout_ms / 1000
+        return type(self), (self._run, self.name, most, self._units, timeout, self._lease_seconds)
 
-        When a slot is lost, `context().signal` is set, asynchronous work is cancelled, and LeaseLostError is raised.
-        """
-        slots = Slots(self._run, name, max, units, timeout, lease)
-        return slots if fn is None else slots(fn)
+    def __enter__(self) -> RunContext:
+        block = in_turn(self._run, _Holding(self._run, self))
+        context = block.__enter__()
+        self._blocks.push(block)
+        return context
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self._blocks.pop().__exit__(kind, error, traceback)
+
+    async def __aenter__(self) -> RunContext:
+        block = in_turn_async(self._run, _Holding(self._run, self))
+        context = await block.__aenter__()
+        self._async_blocks.push(block)
+        return context
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        await self._async_blocks.pop().__aexit__(kind, error, traceback)
+
+
+class _Holding(Turn):
+    _held: Held
+
+    def __init__(self, run: Run, slots: Slots) -> None:
+        self._run = run
+        self._slots = slots
+
+    async def begin(self) -> Known | None:
+        around = await self._run.context()
+        self._held = await self._slots.hold()
+        self.hold = self._held.hold
+        self.context = replace(around, signal=AnyOf([self.hold.signal, around.signal]))
+        return None
+
+    async def end(self, value: Any) -> Any:
+        await let_go(self._held)
+        return value
+
+    async def fail(self, error: BaseException) -> None:
+        await let_go(self._held)
