@@ -6,15 +6,15 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from cluster.backup_file import Reader
-from cluster.engine import ENTRY
-from statemachine.entry import decode_entry
-from statemachine.image_state import content_of
-from statemachine.machine import Machine
-from tests.api.cli_cluster import reach, run
-from tests.integration.cluster import Cluster
-from tests.integration.load.record import Request
-from tests.integration.log import committed_log
+from chaos.harness.cli import reach, run
+from chaos.harness.cluster import Cluster
+from chaos.harness.committed_log import committed_log
+from chaos.harness.load.record import Request
+from runstate_cluster.backup.format import Reader
+from runstate_cluster.raft.state import ENTRY
+from runstate_statemachine.machine import Machine
+from runstate_statemachine.schema.log_entry import decode_entry
+from runstate_statemachine.store.snapshot import content_of
 
 
 def _taken(cluster: Cluster) -> list[Path]:

@@ -11,16 +11,22 @@ from typing import Any
 
 import msgspec
 
-from api import cli
-from api.waiting import Hub
-from cluster.durability import Durability
-from cluster.journal import Journal
-from cluster.replication import Replication
-from statemachine import groups, idempotency, leases, messages, pools, settlements, timers
-from statemachine.context import Context, View
-from statemachine.leases import Lease
-from statemachine.message_records import Message
-from statemachine.watch import Filter
+from runstate_api import cli
+from runstate_api.longpoll.watchers import Hub
+from runstate_cluster.raft.replication import Replication
+from runstate_cluster.replica.sync_policy import Durability
+from runstate_cluster.wal.log import Journal
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.diagnostics.watch import Filter
+from runstate_statemachine.idempotency import state as idempotency
+from runstate_statemachine.leasing import leases
+from runstate_statemachine.leasing.leases import Lease
+from runstate_statemachine.primitives.budgets import reservations
+from runstate_statemachine.primitives.groups import state as groups
+from runstate_statemachine.primitives.pools import state as pools
+from runstate_statemachine.primitives.queues import lifecycle
+from runstate_statemachine.primitives.queues.records import Message
+from runstate_statemachine.primitives.timers import state as timers
 
 SYNCED = 1_000  # one turn of so many, where a sync is skipped
 
@@ -110,7 +116,7 @@ def hand_out_after_cancel() -> None:
     def cancel(context: Context, task: Message, reason: str) -> Message:
         return msgspec.structs.replace(task, state="CANCELLED")
 
-    replace(messages, "cancel", lambda old: cancel)
+    replace(lifecycle, "cancel", lambda old: cancel)
 
 
 @bug
@@ -125,10 +131,10 @@ def charge_twice() -> None:
 
     def make(recall: Callable[..., Any]) -> Callable[..., Any]:
         return lambda view, reservation_id, action, work_key: (
-            None if action == settlements.SETTLE else recall(view, reservation_id, action, work_key)
+            None if action == reservations.SETTLE else recall(view, reservation_id, action, work_key)
         )
 
-    replace(settlements, "recall", make)
+    replace(reservations, "recall", make)
 
 
 @bug

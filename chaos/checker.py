@@ -12,13 +12,13 @@ from functools import partial
 
 from chaos import backups
 from chaos.evidence import Evidence
+from chaos.harness import final_checks, history_checks, task_checks
+from chaos.harness.cluster import Cluster, Space
+from chaos.harness.committed_log import Replay, committed_log
+from chaos.harness.load.record import Request
 from chaos.linearizability import claims_are_linearizable
 from chaos.recount import Recount
 from chaos.workloads.table import PROMISES, only_explained_errors, work_goes_on
-from tests.integration import judge, judge_tasks, proof
-from tests.integration.cluster import Cluster, Space
-from tests.integration.load.record import Request
-from tests.integration.log import Replay, committed_log
 
 SHOWN = 20  # violations of one promise
 SHOWN_CHARACTERS = 2_000
@@ -61,24 +61,29 @@ def users_verdicts(evidence: Evidence) -> Iterator[Verdict]:
 
 def requests_verdicts(requests: list[Request]) -> Iterator[Verdict]:
     """By what single requests were answered."""
-    yield verdict("every request has an answer that may be", lambda: judge.no_unexpected_answers(requests, TOLERATED))
-    yield verdict("a claim has one owner, request by request", lambda: judge.claims_have_one_owner(requests))
+    yield verdict(
+        "every request has an answer that may be", lambda: history_checks.no_unexpected_answers(requests, TOLERATED)
+    )
+    yield verdict("a claim has one owner, request by request", lambda: history_checks.claims_have_one_owner(requests))
     yield verdict("some order explains all answers about a key", lambda: claims_are_linearizable(requests))
-    yield verdict("a read shows what was written before", lambda: judge.reads_see_what_was_written(requests))
-    yield verdict("a key is run by one, request by request", lambda: judge.once_has_one_result(requests))
-    yield verdict("a task is in one hand at a time", lambda: judge_tasks.tasks_have_one_result(requests))
-    yield verdict("the log's order is that of real time", lambda: judge.log_order_respects_real_time(requests))
+    yield verdict("a read shows what was written before", lambda: history_checks.reads_see_what_was_written(requests))
+    yield verdict("a key is run by one, request by request", lambda: history_checks.once_has_one_result(requests))
+    yield verdict("a task is in one hand at a time", lambda: task_checks.tasks_have_one_result(requests))
+    yield verdict("the log's order is that of real time", lambda: history_checks.log_order_respects_real_time(requests))
 
 
 def nodes_verdicts(cluster: Cluster, space: Space, scope_id: str, requests: list[Request]) -> Iterator[Verdict]:
     """By what the nodes say of the requests, and at last by their log. Stops them. space: of the requests."""
     yield verdict(
         "a repeat gets the first answer, through every node",
-        lambda: proof.repeats_get_the_first_answer(cluster, space, requests),
+        lambda: final_checks.repeats_get_the_first_answer(cluster, space, requests),
     )
-    yield verdict("a spent token opens nothing", lambda: proof.spent_tokens_open_nothing(cluster, space, requests))
     yield verdict(
-        "what was acknowledged is there, once", lambda: proof.scopes_are_there_once(cluster, space, scope_id, requests)
+        "a spent token opens nothing", lambda: final_checks.spent_tokens_open_nothing(cluster, space, requests)
+    )
+    yield verdict(
+        "what was acknowledged is there, once",
+        lambda: final_checks.scopes_are_there_once(cluster, space, scope_id, requests),
     )
     yield verdict("all nodes have one state", lambda: _one_state(cluster))
     yield verdict("nodes end when they are asked to", cluster.stop)

@@ -6,10 +6,11 @@ import sys
 from pathlib import Path
 from types import TracebackType
 
+from chaos.harness.builds import tree_environ
+from chaos.harness.cluster import Space
+from chaos.harness.processes import Program
 from chaos.history import Fact, read_diary
 from chaos.workloads.worker import diary_of
-from tests.integration.cluster import Space, tree_environ
-from tests.integration.processes import Program
 
 ENDS_SECONDS = 60.0  # a round that has begun comes to its end first
 

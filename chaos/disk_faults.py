@@ -10,11 +10,11 @@ from pathlib import Path
 
 from chaos import backups
 from chaos.field import Field, fault
+from chaos.harness.cli import reach, run
+from chaos.harness.cluster import SMALL_DISK, Node
+from chaos.harness.tmpfs import MIB, clear, fill
+from chaos.harness.waiting import eventually
 from chaos.nodes import BreakableCluster
-from tests.api.cli_cluster import reach, run
-from tests.integration.cluster import SMALL_DISK, Node
-from tests.integration.tmpfs import MIB, clear, fill
-from tests.integration.waiting import eventually
 
 HOUR_MS = 3_600_000
 STOPS_SECONDS = 20

@@ -9,9 +9,9 @@ from contextlib import contextmanager
 
 from chaos.disk_faults import NEED_DISKS
 from chaos.field import FAULTS, Field, fault
+from chaos.harness.cluster import Node
 from chaos.nodes import BreakableCluster
 from chaos.proxy import Way
-from tests.integration.cluster import Node
 
 __all__ = ["FAULTS", "NEED_DISKS"]
 

@@ -6,8 +6,8 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 
 from chaos.crew import Crew
+from chaos.harness.cluster import Node
 from chaos.nodes import BreakableCluster
-from tests.integration.cluster import Node
 
 
 @dataclass(frozen=True)

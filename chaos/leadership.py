@@ -5,7 +5,7 @@ import time
 from types import TracebackType
 from typing import NamedTuple
 
-from tests.integration.cluster import Cluster, Node
+from chaos.harness.cluster import Cluster, Node
 
 LOOKS_SECONDS = 0.3
 

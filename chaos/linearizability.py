@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
-from tests.integration.load.record import Request
+from chaos.harness.load.record import Request
 
 S = TypeVar("S")
 

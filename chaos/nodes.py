@@ -9,9 +9,9 @@ from pathlib import Path
 from types import TracebackType
 
 from chaos.background import Background
+from chaos.harness.cluster import Cluster, Node
+from chaos.harness.tmpfs import MIB, MountError, small_disk
 from chaos.proxy import Link, Way
-from tests.integration.cluster import Cluster, Node
-from tests.integration.tmpfs import MIB, MountError, small_disk
 
 DISK_MIB = 384
 

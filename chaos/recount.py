@@ -7,14 +7,14 @@ state as it was at every second of the log.
 from collections import Counter
 from collections.abc import Iterator
 
-from statemachine import scopes
-from statemachine.entry import SYSTEM
-from statemachine.machine import Machine
-from statemachine.mailboxes import MAILBOXES
-from statemachine.message_counts import Counts, counts
-from statemachine.message_records import DEAD, DELAYED, LEASED, READY
-from statemachine.messages import MESSAGES
-from statemachine.scopes import SCOPES
+from runstate_statemachine.machine import Machine
+from runstate_statemachine.primitives.queues.counts import Counts, counts
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.queues.records import DEAD, DELAYED, LEASED, READY
+from runstate_statemachine.primitives.queues.state import MAILBOXES
+from runstate_statemachine.runs import state as runs
+from runstate_statemachine.runs.state import SCOPES
+from runstate_statemachine.schema.log_entry import SYSTEM
 
 
 class Recount:
@@ -36,7 +36,7 @@ def miscounted(machine: Machine) -> Iterator[str]:
     there: Counter[tuple[str, str]] = Counter()
     for message in view.rows(MESSAGES).all():
         scope = view.rows(SCOPES).get(message.scope_id)
-        over = scope is None or scopes.effective(view, scope) != scopes.ACTIVE
+        over = scope is None or runs.effective(view, scope) != runs.ACTIVE
         if not (over and message.state in (READY, DELAYED)):  # pending work of a run that has ended is none
             there[message.mailbox_id, message.state] += 1
     for mailbox in view.rows(MAILBOXES).all():

@@ -18,13 +18,13 @@ from chaos.evidence import Evidence
 from chaos.faults import FAULTS, NEED_DISKS
 from chaos.field import Field
 from chaos.guard import Guard
+from chaos.harness.cluster import Space
+from chaos.harness.load.record import Request
+from chaos.harness.load.start import Load
 from chaos.history import History
 from chaos.leadership import Leadership, Seen
 from chaos.nodes import BreakableCluster
 from chaos.workloads.table import CALM_SECONDS
-from tests.integration.cluster import Space
-from tests.integration.load.record import Request
-from tests.integration.load.start import Load
 
 WORKERS, LOADS = 3, 2
 AT_WORK = 60  # answers before anything is broken

@@ -17,10 +17,10 @@ from urllib.request import urlopen
 import psutil
 from prometheus_client.parser import text_string_to_metric_families
 
-from api.cli.calls import new_key, operator_call
-from api.cli.connection import Connection
 from chaos.soak_traffic import send_traffic
 from ops.bench.cluster import BenchCluster, local_cluster
+from runstate_api.cli.client.http import new_key, operator_call
+from runstate_api.cli.client.settings import Connection
 
 SPACES = ("first", "second")
 PROGRESS_SECONDS = 60

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.integration.cluster import Cluster
+from chaos.harness.cluster import Cluster
 
 pytest_plugins = ["tests.tiers"]
 

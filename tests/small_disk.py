@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration import tmpfs
+from chaos.harness import tmpfs
 
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount the small file systems that fill up")
 

@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-import cluster
-from cluster.failpoints import POINTS
-from cluster.reception import RECEIVED
+import runstate_cluster
+from runstate_cluster.replica.inbox import RECEIVED
+from runstate_cluster.runtime.failpoints import POINTS
 from tests.simulation.cluster import SimulatedCluster, simulate
 from tests.simulation.trouble import Trouble
 from tests.source_files import parse
@@ -23,7 +23,10 @@ from tests.source_files import parse
 TESTS = Path(__file__).resolve().parent
 ROOT = TESTS.parent
 STOPS_THE_NODE = {"self._tell_and_end", "self._end_for_ever"}
-MODULES = [importlib.import_module(f"cluster.{found.name}") for found in pkgutil.iter_modules(cluster.__path__)]
+MODULES = [
+    importlib.import_module(found.name)
+    for found in pkgutil.walk_packages(runstate_cluster.__path__, "runstate_cluster.")
+]
 
 
 @dataclass
@@ -83,7 +86,7 @@ def _is_used(point: str) -> bool:
 def _uses(file: Said, point: str, names: set[tuple[str, str]], kinds: set[str]) -> bool:
     if file.imports & names or any(point in text for text in file.texts):
         return True
-    received = bool(kinds) and ("cluster.reception", "RECEIVED") in file.imports
+    received = bool(kinds) and ("runstate_cluster.replica.inbox", "RECEIVED") in file.imports
     return received and (bool(kinds & file.texts) or "RECEIVED" in file.arguments)
 
 

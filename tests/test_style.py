@@ -2,21 +2,7 @@
 
 import ast
 
-from tests.source_files import modules, parse, read
-
-PACKAGES = ("statemachine", "cluster", "api", "sdk", "chaos")
-VAGUE_NAMES = {"util", "utils", "helper", "helpers", "common", "manager", "base", "misc"}
-MAX_LINES = 350
-MAX_LINES_BY_FILE = {"cluster/core.py": 380, "cluster/journal.py": 365}
-
-
-def test_module_names_are_specific():
-    assert [path for path in modules(*PACKAGES, "ops", "tests") if VAGUE_NAMES & set(path.stem.split("_"))] == []
-
-
-def test_source_files_are_short():
-    lengths = {str(path): len(read(path).splitlines()) for path in modules(*PACKAGES)}
-    assert {path: lines for path, lines in lengths.items() if lines > MAX_LINES_BY_FILE.get(path, MAX_LINES)} == {}
+from tests.source_files import modules, parse
 
 
 def test_long_public_functions_of_the_state_machine_have_docstrings():

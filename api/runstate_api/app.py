@@ -7,42 +7,40 @@ import socket
 from dataclasses import fields
 from typing import NoReturn
 
-from api.admin import Admin
-from api.auth import Authenticator
-from api.backup import BackupStream
-from api.batch import Batches
-from api.body_guard import BodyGuard
-from api.callers import Callers
-from api.cluster_troubles import AttentionEndpoint
-from api.connections import Connections
-from api.console_page import ConsolePage
-from api.credentials import Credentials, credentials_of
-from api.endpoint import Endpoint
-from api.front import Front
-from api.gate import Gate
-from api.health import Health
-from api.key_uses import keep_telling_uses
-from api.limits import FAREWELL_SECONDS, ClientLimits
-from api.listening import Listening, listen
-from api.measures import Measures
-from api.metrics import Counts, MetricsPage
-from api.nowhere import Nowhere
-from api.open_files import connections_allowed
-from api.openapi import OpenApiPages
-from api.operations import OperationEndpoint
-from api.plans import Plans
-from api.queries import QueryEndpoint
-from api.replica import Replica
-from api.respond import Responder
-from api.room import Room
-from api.router import Router
-from api.stream import EventStream
-from api.waiting import Hub
-from api.wellness import Wellness
-from api.writes import Writes
-from cluster.addresses import parse_address
-from cluster.config import NodeConfig
-from statemachine.declare import OPERATIONS, QUERIES
+from runstate_api.auth.authentication import Authenticator
+from runstate_api.auth.authorization import Gate
+from runstate_api.auth.credentials import Credentials, credentials_of
+from runstate_api.auth.key_last_used import keep_telling_uses
+from runstate_api.auth.rate_limits import Callers
+from runstate_api.core.counters import Measures
+from runstate_api.core.limits import FAREWELL_SECONDS, ClientLimits
+from runstate_api.core.replica import Replica
+from runstate_api.dispatch.batch import Batches
+from runstate_api.dispatch.body_guard import BodyGuard
+from runstate_api.dispatch.not_found import Nowhere
+from runstate_api.dispatch.operations import OperationEndpoint
+from runstate_api.dispatch.proposals import Writes
+from runstate_api.dispatch.queries import QueryEndpoint
+from runstate_api.endpoints.admin import Admin
+from runstate_api.endpoints.backup import BackupStream
+from runstate_api.endpoints.cluster_health import AttentionEndpoint, Wellness
+from runstate_api.endpoints.console import ConsolePage
+from runstate_api.endpoints.event_stream import EventStream
+from runstate_api.endpoints.probes import Health
+from runstate_api.handler import Front
+from runstate_api.http.connection import Connections
+from runstate_api.http.connection_limits import Room, connections_allowed
+from runstate_api.http.endpoint import Endpoint
+from runstate_api.http.listener import Listening, listen
+from runstate_api.http.response import Responder
+from runstate_api.http.router import Router
+from runstate_api.longpoll.watchers import Hub
+from runstate_api.metrics.endpoint import Counts, MetricsPage
+from runstate_api.openapi.document import OpenApiPages
+from runstate_api.validation.plan_limits import Plans
+from runstate_cluster.config.addresses import parse_address
+from runstate_cluster.config.node_config import NodeConfig
+from runstate_statemachine.core.declarations import OPERATIONS, QUERIES
 
 CLOSE_SECONDS = 1.0
 

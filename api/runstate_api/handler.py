@@ -14,24 +14,24 @@ from time import perf_counter
 
 from aiohttp import HttpVersion10, StreamReader, web
 
-from api.auth import Authenticator
-from api.bodies import Held, read_body
-from api.body_guard import BodyGuard
-from api.call import Call
-from api.callers import Callers
-from api.connection import Connection
-from api.endpoint import Endpoint, NoAnswer
-from api.failures import as_refused
-from api.limits import HOLD_SECONDS
-from api.measures import Measures
-from api.nowhere import Nowhere
-from api.respond import Rendered, Responder
-from api.router import Router
-from api.streamed import Streamed
-from api.urls import segments, split_target
-from statemachine.declare import Access
-from statemachine.errors import Refused
-from statemachine.machine import Outcome
+from runstate_api.auth.authentication import Authenticator
+from runstate_api.auth.rate_limits import Callers
+from runstate_api.core.counters import Measures
+from runstate_api.core.error_mapping import as_refused
+from runstate_api.core.limits import HOLD_SECONDS
+from runstate_api.dispatch.body_guard import BodyGuard
+from runstate_api.dispatch.not_found import Nowhere
+from runstate_api.http.body import Held, read_body
+from runstate_api.http.connection import Connection
+from runstate_api.http.endpoint import Endpoint, NoAnswer
+from runstate_api.http.request import Call
+from runstate_api.http.response import Rendered, Responder
+from runstate_api.http.router import Router
+from runstate_api.http.streaming import Streamed
+from runstate_api.http.urls import segments, split_target
+from runstate_statemachine.core.declarations import Access
+from runstate_statemachine.machine import Outcome
+from runstate_statemachine.schema.errors import Refused
 
 _log = logging.getLogger("runstate.http")
 

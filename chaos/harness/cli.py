@@ -5,7 +5,8 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.integration.cluster import Cluster, tree_environ
+from chaos.harness.builds import tree_environ
+from chaos.harness.cluster import Cluster
 
 COMMAND_SECONDS = 60
 
@@ -22,7 +23,7 @@ class Ran:
 def run(folder: Path, *arguments: str, environ: dict[str, str] | None = None) -> Ran:
     """One `runstate` command in that folder, without anything of the developer's own settings."""
     ran = subprocess.run(
-        [sys.executable, "-m", "api.cli", *arguments],
+        [sys.executable, "-m", "runstate_api.cli", *arguments],
         cwd=folder,
         env={**tree_environ(), **(environ or {})},
         capture_output=True,

@@ -13,18 +13,16 @@ from types import TracebackType
 from typing import Any
 from urllib.request import urlopen
 
-from tests.integration.blocks import HOST, PortBlock, free_addresses
-from tests.integration.calls import NoAnswer, Reply, call
-from tests.integration.nursery import Nursery, nursery
-from tests.integration.processes import Program
-from tests.integration.waiting import eventually
+from chaos.harness.builds import ROOT, cli_module, tree_environ
+from chaos.harness.fork_server import Nursery, nursery
+from chaos.harness.http import NoAnswer, Reply, call
+from chaos.harness.ports import HOST, PortBlock, free_addresses
+from chaos.harness.processes import Program
+from chaos.harness.waiting import eventually
 
-ROOT = Path(__file__).parents[2]
 OPERATOR_KEY = "rsop_of-the-integration-tests"
 READY_SECONDS = 90.0
 SMALL_DISK = {"disk_low_mib": 64, "disk_ballast_mib": 32, "disk_stop_mib": 16, "ballast_size_mib": 8}
-# aiohttp and httpx parse the public CA bundle at startup, which takes 0.1 s in every process. No test needs it.
-NO_PUBLIC_CAS = {"SSL_CERT_FILE": "", "SSL_CERT_DIR": os.devnull}
 _LOOK_SECONDS = 1.0
 _READ_SECONDS = 20.0  # a node that does much else answers late
 
@@ -32,7 +30,7 @@ _READ_SECONDS = 20.0  # a node that does much else answers late
 class Node:
     """One member: where it is, its process while it has one, and what it answers."""
 
-    command: Sequence[str] = ("-m", "api.cli")  # what Python runs
+    command: Sequence[str] = ("-m", "runstate_api.cli")  # what Python runs
     tree: Path = ROOT  # the build that it is of; counts from its next start on
     by_fork = True  # born in a nursery, if these two are as they stand here
     supervised = True  # leaves some signals to whoever started it
@@ -111,7 +109,7 @@ class Cluster:
         self.directory = directory
         self.programs: list[Program] = []  # others that work with it, for the report of a failed test
         directory.mkdir(parents=True, exist_ok=True)
-        self.archive = directory / "archive"  # every committed entry of every node, for `tests.integration.log`
+        self.archive = directory / "archive"  # every committed entry of every node, for `chaos.harness.committed_log`
         self._block = PortBlock()
         (directory / "operator.key").write_text(OPERATOR_KEY)
         ports, peer_ports = self._block.ports[:count], self._block.ports[count : 2 * count]
@@ -184,7 +182,7 @@ class Cluster:
         first = self.nodes[0]
         program = Program(
             "bootstrap",
-            [sys.executable, "-m", "api.cli", "bootstrap", "--config", str(first.config_path)],
+            [sys.executable, "-m", cli_module(first.tree), "bootstrap", "--config", str(first.config_path)],
             self.directory / "bootstrap.log",
             environ=tree_environ(first.tree),
             nursery=first.nursery,
@@ -347,10 +345,3 @@ class Space:
 def _success(reply: Reply) -> dict[str, Any]:
     assert reply.status < 300, reply
     return reply.body
-
-
-def tree_environ(tree: Path = ROOT) -> dict[str, str]:
-    """For our own processes: without settings of the developer's shell, and with the packages of this build's tree."""
-    environ = {name: value for name, value in os.environ.items() if not name.startswith("RUNSTATE_")}
-    environ["PYTHONPATH"] = str(tree)
-    return environ | NO_PUBLIC_CAS

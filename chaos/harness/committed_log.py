@@ -14,15 +14,15 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import pairwise
 from typing import Any, NamedTuple
 
-from cluster.archive import read_archive
-from cluster.engine import ENTRY
-from cluster.journal import Journal, LogEntry
-from statemachine.declare import OPERATIONS
-from statemachine.entry import decode_entry, decode_operation
-from statemachine.machine import Machine
-from tests.integration.cluster import Cluster, Node
-from tests.integration.events import all_events
-from tests.integration.load.record import Request
+from chaos.harness.cluster import Cluster, Node
+from chaos.harness.events import all_events
+from chaos.harness.load.record import Request
+from runstate_cluster.raft.state import ENTRY
+from runstate_cluster.wal.archive import read_archive
+from runstate_cluster.wal.log import Journal, LogEntry
+from runstate_statemachine.core.declarations import OPERATIONS
+from runstate_statemachine.machine import Machine
+from runstate_statemachine.schema.log_entry import decode_entry, decode_operation
 
 _SLICE = 500
 _NOT_IN_THE_LOG = (204, 503, 507)  # nothing was there to be handed out; no leader; no disk space

@@ -1,7 +1,7 @@
 """Read the retained events of a state machine."""
 
-from statemachine.events import EVENTS, Event, events_after
-from statemachine.store import Store
+from runstate_statemachine.core.events import EVENTS, Event, events_after
+from runstate_statemachine.store.tables import Store
 
 
 def all_events(store: Store) -> list[Event]:

@@ -8,10 +8,10 @@ from collections.abc import Collection
 from itertools import pairwise
 from typing import Any
 
-from tests.integration.cluster import Cluster, Node, Space
-from tests.integration.judge import judge
-from tests.integration.load.record import Request
-from tests.integration.log import Replay, committed_log
+from chaos.harness.cluster import Cluster, Node, Space
+from chaos.harness.committed_log import Replay, committed_log
+from chaos.harness.history_checks import judge
+from chaos.harness.load.record import Request
 
 SAMPLES = 12
 

@@ -24,8 +24,15 @@ from pathlib import Path
 from runpy import run_module
 from typing import IO
 
-LOADED = ("uvloop", "api.cli", "api.app", "cluster.node")  # what `runstate node` imports once it runs
-_TIED = Path(__file__).with_name("tied.py")
+from chaos.harness.builds import tree_environ
+
+LOADED = (
+    "uvloop",
+    "runstate_api.cli",
+    "runstate_api.app",
+    "runstate_cluster.node",
+)  # what `runstate node` imports once it runs
+_TIED = Path(__file__).with_name("die_with_parent.py")
 _REQUEST_BYTES = 200_000
 
 
@@ -66,9 +73,9 @@ class Nursery:
     def __init__(self, environ: Mapping[str, str]) -> None:
         self._asks, told = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with told:
-            command = [sys.executable, "-m", "tests.integration.nursery"]
+            command = [sys.executable, "-m", "chaos.harness.fork_server"]
             self._process = subprocess.Popen(
-                [sys.executable, "-IS", str(_TIED), str(os.getpid()), *command], stdin=told, env=dict(environ)
+                [sys.executable, "-IS", str(_TIED), str(os.getpid()), *command], stdin=told.fileno(), env=dict(environ)
             )
         self.pid = self._process.pid
         atexit.register(self._close)
@@ -91,16 +98,14 @@ class Nursery:
 @cache
 def nursery(member: str) -> Nursery:
     """That of a member of clusters, for as long as this process lives."""
-    from tests.integration.cluster import tree_environ
-
     return Nursery(tree_environ())
 
 
 def main() -> int:
     """In the nursery: give birth whenever told to, and tell each one's end."""
-    from api.cli.parent import die_with
-    from api.operations import door
-    from statemachine.declare import OPERATIONS
+    from runstate_api.cli.node.parent_watch import die_with
+    from runstate_api.dispatch.operations import door
+    from runstate_statemachine.core.declarations import OPERATIONS
 
     for module in LOADED:
         import_module(module)
@@ -112,8 +117,8 @@ def main() -> int:
     asked, own_pid = socket.socket(fileno=0), os.getpid()
     living: dict[int, tuple[int, int]] = {}  # by a descriptor that tells of its end: who, and where to say it
     while True:
-        for ready in select.select([asked, *living], [], [])[0]:
-            if ready is not asked:
+        for ready in select.select([asked.fileno(), *living], [], [])[0]:
+            if ready != asked.fileno():
                 pid, tells = living.pop(ready)
                 status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
                 with suppress(BrokenPipeError):  # nobody wants to know

@@ -10,8 +10,8 @@ from collections.abc import Collection, Iterable
 from itertools import pairwise
 from typing import Any
 
-from tests.integration.judge_tasks import returned_before, tasks_have_one_result
-from tests.integration.load.record import Request
+from chaos.harness.load.record import Request
+from chaos.harness.task_checks import returned_before, tasks_have_one_result
 
 
 def judge(requests: list[Request], tolerated: Collection[str] = ()) -> None:

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import psutil
 
-from tests.integration.nursery import Born, Nursery
-from tests.integration.waiting import eventually
+from chaos.harness.fork_server import Born, Nursery
+from chaos.harness.waiting import eventually
 
-_TIED = Path(__file__).with_name("tied.py")
+_TIED = Path(__file__).with_name("die_with_parent.py")
 _ENDS_SECONDS = 60.0
 
 

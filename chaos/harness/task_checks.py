@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from itertools import pairwise
 from typing import Any
 
-from tests.integration.load.record import Request
+from chaos.harness.load.record import Request
 
 
 def returned_before(one: Request) -> bool:

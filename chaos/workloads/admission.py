@@ -10,12 +10,12 @@ from collections import defaultdict
 from collections.abc import Iterator
 
 from chaos.evidence import Evidence
+from chaos.harness.concurrency import Hold, most
 from chaos.workloads import budget, pool, quota
 from chaos.workloads.worker import Worker, major
 from runstate import TimeoutError
 from runstate.handles.mailboxes import MailboxRef
 from runstate.handles.reservations import BudgetReservation
-from tests.integration.concurrency import Hold, most
 
 MAILBOX, POOL, QUOTA, BUDGET, WORK_LIMIT = "pages", "tabs", "fetches", "crawl", "crawling"
 SLOTS, UNITS, WINDOW_SECONDS, OUTSTANDING = 2, 20, 4, 3

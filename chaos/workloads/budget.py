@@ -9,10 +9,10 @@ from collections import defaultdict
 from collections.abc import Iterator
 
 from chaos.evidence import Evidence
+from chaos.harness.concurrency import NEVER_NS, Hold, most
 from chaos.workloads.worker import Worker, major
 from runstate import BudgetExceededError
 from runstate.handles.reservations import BudgetReservation
-from tests.integration.concurrency import NEVER_NS, Hold, most
 
 LIMIT_MINOR, RESERVED_MINOR = 500, 40
 

@@ -9,9 +9,9 @@ import time
 from collections.abc import Iterable, Iterator
 
 from chaos.evidence import Evidence
+from chaos.harness.concurrency import Hold, most
 from chaos.history import Fact
 from chaos.workloads.worker import Worker
-from tests.integration.concurrency import Hold, most
 
 NAME, CAPACITY, LEASE_SECONDS = "browsers", 3, 4
 

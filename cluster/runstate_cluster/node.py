@@ -12,23 +12,23 @@ import secrets
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from typing import Any, Protocol
 
-from cluster import status
-from cluster.archive import Archive
-from cluster.backups import back_up
-from cluster.config import NodeConfig
-from cluster.core import Core
-from cluster.defects import Defects
-from cluster.failpoints import Failpoints
-from cluster.fatal import Fatal, fatal
-from cluster.ground import open_ground
-from cluster.handover_requests import HandoverRefused
-from cluster.metrics import Metrics
-from cluster.ports import Clocks, DiskPort, JournalPort, SyncPort, SystemClocks, TransportPort
-from cluster.proposer import Exhausted, OutcomeUnknown, Unavailable
-from cluster.restart import ImageGround, recover
-from cluster.scheduled_backups import ScheduledBackups
-from cluster.status import MemberStatus, NodeStatus
-from statemachine.machine import Applied, Machine, Outcome
+from runstate_cluster.backup.create import back_up
+from runstate_cluster.backup.scheduler import ScheduledBackups
+from runstate_cluster.config.node_config import NodeConfig
+from runstate_cluster.raft.leadership_transfer import HandoverRefused
+from runstate_cluster.raft.proposer import Exhausted, OutcomeUnknown, Unavailable
+from runstate_cluster.replica import status
+from runstate_cluster.replica.loop import Core
+from runstate_cluster.replica.status import MemberStatus, NodeStatus
+from runstate_cluster.resources import open_ground
+from runstate_cluster.runtime.failpoints import Failpoints
+from runstate_cluster.runtime.fatal import Fatal, fatal
+from runstate_cluster.runtime.interfaces import Clocks, DiskPort, JournalPort, SyncPort, SystemClocks, TransportPort
+from runstate_cluster.runtime.log_throttle import Defects
+from runstate_cluster.runtime.metrics import Metrics
+from runstate_cluster.storage.crash_recovery import ImageGround, recover
+from runstate_cluster.wal.archive import Archive
+from runstate_statemachine.machine import Applied, Machine, Outcome
 
 __all__ = ["Exhausted", "HandoverRefused", "MemberStatus", "NodeStatus", "OutcomeUnknown", "Replica", "Unavailable"]
 
@@ -57,7 +57,7 @@ class Replica:
     """One node of the cluster. `start` it once, `stop` it once; in between everything may be called at any time.
 
     ground: opens journal and connections, waiting until the cluster was bootstrapped. clocks, rng, end: replaced in
-    simulations, see `cluster.ports` and `cluster.fatal`.
+    simulations, see `runstate_cluster.runtime.interfaces` and `runstate_cluster.runtime.fatal`.
     """
 
     def __init__(
@@ -174,7 +174,7 @@ class Replica:
     async def propose(self, operation: bytes, *, urgent: bool, deadline: float) -> Outcome:
         """Have one operation applied, and return the outcome that this node's own machine computed.
 
-        operation: of `statemachine.entry.encode_operation`. urgent: it goes before others (renewals, hand-backs).
+        operation: of `runstate_statemachine.schema.log_entry.encode_operation`. urgent: it goes before others (renewals, hand-backs).
         deadline: `loop.time()` until which it is retried while it is known to be unapplied. When this returns, this
         node's state has the write. Raises Unavailable (definitely not applied), OutcomeUnknown (the deadline passed
         while it was on its way: it may yet be applied), ValueError (over 2 MiB). Exhausted is an Unavailable.
@@ -206,7 +206,7 @@ class Replica:
         return await future
 
     async def backup(self, deadline: float) -> AsyncGenerator[bytes, None]:
-        """A backup of the state at least as new as the moment of the call (`cluster.backups`); to be closed.
+        """A backup of the state at least as new as the moment of the call (`runstate_cluster.backup.create`); to be closed.
 
         deadline: `loop.time()`, until which this node must have come so far. Raises Unavailable.
         """

@@ -7,25 +7,25 @@ cluster was not begun yet waits here for its genesis.
 import os
 from dataclasses import dataclass
 
-from cluster.bootstrap import await_genesis
-from cluster.bootstrap_frames import Answers
-from cluster.config import NodeConfig
-from cluster.disk_space import DiskMarks, LocalDisk, prepare
-from cluster.failpoints import Failpoints
-from cluster.fatal import Fatal, SyncWatch, fatal
-from cluster.hello import PROTOCOL, PeerInfo
-from cluster.identity import IMAGE_FOLDER, DataDirectory, open_data_directory
-from cluster.image_folder import DiskImages
-from cluster.image_limits import ImageLimits
-from cluster.journal import FORMAT, Journal
-from cluster.journal_sync import JournalSync
-from cluster.lives import PeerLives
-from cluster.peer_certificates import certificates_of
-from cluster.release import release
-from cluster.restart import ImageGround
-from cluster.transport import PeerTransport
-from cluster.worker import DiskThread
-from statemachine.entry import FEATURE_LEVEL
+from runstate_cluster.bootstrap.genesis import await_genesis
+from runstate_cluster.bootstrap.protocol import Answers
+from runstate_cluster.config.node_config import NodeConfig
+from runstate_cluster.replica.disk_monitor import DiskMarks, LocalDisk, prepare
+from runstate_cluster.runtime.disk_thread import DiskThread
+from runstate_cluster.runtime.failpoints import Failpoints
+from runstate_cluster.runtime.fatal import Fatal, SyncWatch, fatal
+from runstate_cluster.runtime.version import release
+from runstate_cluster.storage.crash_recovery import ImageGround
+from runstate_cluster.storage.data_directory import IMAGE_FOLDER, DataDirectory, open_data_directory
+from runstate_cluster.storage.snapshot_directory import DiskImages
+from runstate_cluster.storage.snapshot_settings import ImageLimits
+from runstate_cluster.tls.reloader import certificates_of
+from runstate_cluster.transport.handshake import PROTOCOL, PeerInfo
+from runstate_cluster.transport.peers import PeerTransport
+from runstate_cluster.transport.rollback_detection import PeerLives
+from runstate_cluster.wal.log import FORMAT, Journal
+from runstate_cluster.wal.syncer import JournalSync
+from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 
 
 @dataclass

@@ -17,12 +17,12 @@ from dataclasses import dataclass
 
 import httpx
 
-from api.cli.table import table
 from ops.bench.cluster import BenchCluster, local_cluster
 from ops.bench.connection import Connection
 from ops.bench.measure import Row, measure
 from ops.bench.works import Operation, expect
 from runstate import AsyncRunstate, ClaimLease
+from runstate_api.cli.core.table import table
 
 NODES = 3
 CALLS = 16

@@ -17,8 +17,8 @@ from urllib.parse import urlsplit
 
 import psutil
 
-from api.cli.environment_file import API_KEY, ENDPOINTS, SPACE_ID, read_environment_file
-from api.cli.local_cluster import free_block
+from runstate_api.cli.client.env_file import API_KEY, ENDPOINTS, SPACE_ID, read_environment_file
+from runstate_api.cli.local.directory import free_block
 
 READY_SECONDS = 60.0
 _LOOK_AGAIN_SECONDS = 0.02
@@ -112,7 +112,7 @@ def local_cluster(nodes: int) -> Iterator[BenchCluster]:
     assert port is not None
     with tempfile.TemporaryDirectory(prefix="bench-", dir=BUILD) as folder:
         data = Path(folder) / "data"
-        command = [sys.executable, "-P", "-m", "api.cli", "up", "--data", str(data), "--port", str(port)]
+        command = [sys.executable, "-P", "-m", "runstate_api.cli", "up", "--data", str(data), "--port", str(port)]
         with (Path(folder) / "up.log").open("wb") as log:
             process = subprocess.Popen([*command, "--nodes", str(nodes)], stdout=log, stderr=log, cwd=folder)
         try:

@@ -17,9 +17,9 @@ from dataclasses import dataclass
 from hashlib import sha256
 from typing import Any
 
-from statemachine.budget_views import OneBudget
-from statemachine.entry import OPERATOR, decode_entry, encode_entry, encode_operation, genesis_entry
-from statemachine.machine import Machine
+from runstate_statemachine.machine import Machine
+from runstate_statemachine.primitives.budgets.handlers import OneBudget
+from runstate_statemachine.schema.log_entry import OPERATOR, decode_entry, encode_entry, encode_operation, genesis_entry
 
 DIME = 10  # minor units
 COUNT = 1_000_000

@@ -11,8 +11,8 @@ from typing import Any
 
 import msgspec
 
-from api.cli.table import table
 from ops.bench.measure import Row
+from runstate_api.cli.core.table import table
 
 
 class Figure(msgspec.Struct, frozen=True, omit_defaults=True, rename="camel"):

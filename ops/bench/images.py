@@ -20,19 +20,19 @@ from pathlib import Path
 
 import uvloop
 
-from api.cli.local_cluster import free_block
-from cluster.collector import calm_collector
-from cluster.identity import open_data_directory
-from cluster.image import Image
-from cluster.image_folder import DiskImages
-from cluster.journal import Journal, JournalIdentity
-from cluster.worker import DiskThread
-from statemachine.entry import decode_entry, genesis_entry
-from statemachine.image_state import Frozen
-from statemachine.leases import Lease
-from statemachine.machine import Machine
-from statemachine.message_records import SUCCEEDED, Message, id_of
-from statemachine.messages import MESSAGES
+from runstate_api.cli.local.directory import free_block
+from runstate_cluster.runtime.disk_thread import DiskThread
+from runstate_cluster.runtime.gc_tuning import calm_collector
+from runstate_cluster.storage.data_directory import open_data_directory
+from runstate_cluster.storage.snapshot import Image
+from runstate_cluster.storage.snapshot_directory import DiskImages
+from runstate_cluster.wal.log import Journal, JournalIdentity
+from runstate_statemachine.leasing.leases import Lease
+from runstate_statemachine.machine import Machine
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.queues.records import SUCCEEDED, Message, id_of
+from runstate_statemachine.schema.log_entry import decode_entry, genesis_entry
+from runstate_statemachine.store.snapshot import Frozen
 
 NODES = ("n1", "n2", "n3")
 FIRST_INDEX = 10  # of the log of those that have the image; an empty node needs more than that
@@ -169,7 +169,9 @@ class Prepared:
         }
         flags = [part for option in options.items() for part in option]
         with (self.folder / f"{name}.log").open("ab") as log:
-            return subprocess.Popen([sys.executable, "-P", "-m", "api.cli", "node", *flags], stdout=log, stderr=log)
+            return subprocess.Popen(
+                [sys.executable, "-P", "-m", "runstate_api.cli", "node", *flags], stdout=log, stderr=log
+            )
 
     def wait_ready(self, name: str) -> float:
         """Returns when, by time.perf_counter."""

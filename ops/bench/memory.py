@@ -15,11 +15,11 @@ from typing import Any
 
 import msgspec
 
-from api.cli.table import table
 from ops.bench.parts import finished
 from ops.bench.replica import Replica
-from statemachine.machine import Machine
-from statemachine.store import Rows
+from runstate_api.cli.core.table import table
+from runstate_statemachine.machine import Machine
+from runstate_statemachine.store.tables import Rows
 
 ALLOCATED = 16  # bytes: objects take a multiple of it
 

@@ -18,12 +18,12 @@ from itertools import count
 import psutil
 import uvloop
 
-from api.cli.table import table
 from ops.bench.cluster import BenchCluster, Node, local_cluster
 from ops.bench.connection import Connection
 from ops.bench.measure import Row, measure
 from ops.bench.turns import Opened, Side
 from ops.bench.works import Operation, Place, expect, json_bytes
+from runstate_api.cli.core.table import table
 
 NODES = 3
 WORKERS = (16, 64)

@@ -11,8 +11,8 @@ from hashlib import sha256
 from itertools import count
 from typing import Any
 
-from statemachine.entry import OPERATOR, decode_entry, encode_entry, encode_operation, genesis_entry
-from statemachine.machine import Machine, Outcome
+from runstate_statemachine.machine import Machine, Outcome
+from runstate_statemachine.schema.log_entry import OPERATOR, decode_entry, encode_entry, encode_operation, genesis_entry
 
 AT_ONCE = 32  # operations in an entry, as they come under load
 _WALL_MS = 1_767_225_600_000

@@ -17,12 +17,12 @@ from itertools import count
 import psutil
 import uvloop
 
-from api.cli.table import table
 from ops.bench import machine
 from ops.bench.cluster import BenchCluster, local_cluster
 from ops.bench.connection import Connection
 from ops.bench.queues import Queue, open_queue
 from ops.bench.works import Operation, expect, json_bytes, once_pair, put_run
+from runstate_api.cli.core.table import table
 
 IN_FLIGHT = 16
 SETTLE_SECONDS = 2.0  # for the images that are written behind

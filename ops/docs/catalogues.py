@@ -8,36 +8,31 @@ from itertools import groupby
 from pathlib import Path
 from textwrap import dedent
 
-import statemachine.registry
-from api import limits as http
+import runstate_statemachine.registry
 from ops.docs.generated import NOTE
 from runstate.codes import CODES
-from statemachine import (
-    allowances,
-    audit,
-    barriers,
-    budgets,
-    deliveries,
-    groups,
-    idempotency,
-    keys,
-    mailboxes,
-    messages,
-    pool_settings,
-    recurrence,
-    reservations,
-    scopes,
-    selection,
-    spaces,
-    subscriptions,
-    timers,
-    types,
-    work_limits,
-)
-from statemachine.declare import EVENT_TYPES
-from statemachine.errors import ERRORS, Retry
+from runstate_api.core import limits as http
+from runstate_statemachine.core import audit
+from runstate_statemachine.core.declarations import EVENT_TYPES
+from runstate_statemachine.idempotency import state as idempotency
+from runstate_statemachine.primitives.barriers import state as barriers
+from runstate_statemachine.primitives.budgets import reservations
+from runstate_statemachine.primitives.budgets import state as budgets
+from runstate_statemachine.primitives.groups import state as groups
+from runstate_statemachine.primitives.pools import handlers as pool_handlers
+from runstate_statemachine.primitives.queues import deliveries, dispatch, lifecycle
+from runstate_statemachine.primitives.queues import state as queues
+from runstate_statemachine.primitives.quotas import state as quotas
+from runstate_statemachine.primitives.tasks import subscriptions
+from runstate_statemachine.primitives.timers import recurrence
+from runstate_statemachine.primitives.timers import state as timers
+from runstate_statemachine.primitives.work_limits import state as work_limits
+from runstate_statemachine.runs import state as runs
+from runstate_statemachine.schema import types
+from runstate_statemachine.schema.errors import ERRORS, Retry
+from runstate_statemachine.tenancy import api_keys, spaces
 
-assert statemachine.registry  # declares all events
+assert runstate_statemachine.registry  # declares all events
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 
@@ -67,7 +62,7 @@ THINGS = {
 
 
 def error_codes() -> str:
-    """From `statemachine/errors.py`, with what the Python client raises."""
+    """From `statemachine/runstate_statemachine/schema/errors.py`, with what the Python client raises."""
     lines = [
         NOTE,
         "# Error codes",
@@ -115,9 +110,9 @@ def limits() -> str:
             "bytes \\*": f"{space.max_bytes >> 30} GiB",
             "events \\*": f"{space.event_count:,}, and {space.event_days} days",
             "results of `once` in a run that never ends \\*": f"{space.result_days} days after their last use",
-            "runs that ended, with all that was in them": f"{scopes.KEPT_MS // day} days",
+            "runs that ended, with all that was in them": f"{runs.KEPT_MS // day} days",
             "answers by idempotency key": f"{idempotency.KEPT_MS // minute} minutes",
-            "plain messages after their end": f"{messages.KEPT_MS // minute} minutes",
+            "plain messages after their end": f"{lifecycle.KEPT_MS // minute} minutes",
             "settled and voided reservations": f"{reservations.ENDED_KEPT_MS // day} days",
             "firings that nobody acks": f"{timers.FIRED_MS // day} days",
             "audit record": f"{audit.KEPT_MS // day} days",
@@ -126,17 +121,17 @@ def limits() -> str:
             "a lease": f"1 s to 1 hour, renewed as often as you like; {types.LEASE_SECONDS_DEFAULT} s by default",
             "holding one thing without a break \\*": f"{space.max_hold_seconds // 3600} hours",
             "holders of a `once` key that vanish in a row, until it has failed \\*": f"{space.max_lapses}",
-            "attempts of a task, unless its mailbox says otherwise": f"{mailboxes.ATTEMPTS_DEFAULT}",
+            "attempts of a task, unless its mailbox says otherwise": f"{queues.ATTEMPTS_DEFAULT}",
             "pause between attempts that doubles each time": f"{deliveries.RETRY_MS_MAX // hour} hour at most",
         },
         "Of how many there may be": {
-            "runs above each other": f"{scopes.DEPTH_MAX}",
+            "runs above each other": f"{runs.DEPTH_MAX}",
             "mailboxes, pools, quotas, budgets, work limits in a space": f"{_common(10_000)} of each",
-            "API keys in a space": f"{keys.KEYS_MAX:,}",
+            "API keys in a space": f"{api_keys.KEYS_MAX:,}",
             "tasks in a group; groups that a task is in": f"{groups.MEMBERS_MAX:,}; {groups.GROUPS_MAX}",
             "who a barrier waits for": f"{barriers.TARGET_MAX:,}",
             "subscribers of a task": f"{subscriptions.SUBSCRIBERS_MAX:,}",
-            "different needs of the tasks in one mailbox": f"{selection.SHELVES_MAX:,}",
+            "different needs of the tasks in one mailbox": f"{dispatch.SHELVES_MAX:,}",
             "firings of one timer that wait for an ack": f"{recurrence.CATCH_UP_MAX}",
             "parts in which a reservation is settled": f"{reservations.PARTS_MAX:,}",
         },
@@ -150,9 +145,9 @@ def limits() -> str:
 
 def _common(bound: int) -> str:
     of_each = (
-        mailboxes.MAILBOXES_MAX,
-        pool_settings.POOLS_MAX,
-        allowances.ROWS_MAX,
+        queues.MAILBOXES_MAX,
+        pool_handlers.POOLS_MAX,
+        quotas.ROWS_MAX,
         budgets.BUDGETS_MAX,
         work_limits.LIMITS_MAX,
     )

@@ -15,10 +15,11 @@ from typing import Any, is_typeddict
 import runstate
 import runstate.testing
 from ops.docs.generated import NOTE
-from runstate import codes, config, errors, holds, signals, units
+from runstate import codes, config, errors, signals, units
+from runstate._operations import acquire, charges, event_stream
+from runstate._session import lease
 from runstate.handles import (
     barriers,
-    bills,
     budgets,
     claims,
     clients,
@@ -26,7 +27,6 @@ from runstate.handles import (
     diagnostics,
     events,
     groups,
-    leasing,
     mailbox_settings,
     mailboxes,
     pools,
@@ -34,7 +34,6 @@ from runstate.handles import (
     requirements,
     reservations,
     scopes,
-    streams,
     tasks,
     timers,
     work_limits,
@@ -46,11 +45,11 @@ SECTIONS: dict[str, Sequence[ModuleType]] = {
     "What verbs give": [context, signals, queues, jobs, watching],
     "Clients": [clients, config],
     "Runs": [scopes],
-    "Leases": [holds, leasing],
+    "Leases": [lease, acquire],
     "Claims": [claims],
     "Quotas": [quotas],
     "Pools": [pools],
-    "Budgets": [budgets, reservations, bills],
+    "Budgets": [budgets, reservations, charges],
     "Mailboxes": [mailboxes, mailbox_settings, requirements],
     "Tasks": [tasks],
     "Deliveries": [deliveries],
@@ -58,7 +57,7 @@ SECTIONS: dict[str, Sequence[ModuleType]] = {
     "Barriers": [barriers],
     "Timers": [timers],
     "Work limits": [work_limits],
-    "Events": [events, streams],
+    "Events": [events, event_stream],
     "Who works and who waits": [diagnostics],
     "Durations and money": [units],
     "Errors": [errors, codes],

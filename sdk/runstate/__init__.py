@@ -19,6 +19,7 @@ Importing it, and making a client, sends nothing.
 
 import logging as _logging
 
+from runstate._operations.charges import report_cost
 from runstate.client import Runstate
 from runstate.codes import map_error
 from runstate.config import Config, resolve_config
@@ -51,7 +52,6 @@ from runstate.errors import (
     is_runstate_error,
 )
 from runstate.handles.barriers import BarrierHandle, BarriersAPI, BlockingBarrierHandle
-from runstate.handles.bills import report_cost
 from runstate.handles.budgets import BlockingBudgetRef, BudgetRef, BudgetsAPI
 from runstate.handles.claims import BlockingClaimLease, BlockingClaimRef, ClaimLease, ClaimRef
 from runstate.handles.clients import AsyncRunstate

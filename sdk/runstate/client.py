@@ -8,21 +8,21 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any, TypeVar, overload
 
+from runstate._runtime.loop import awaited, waited
+from runstate._session.session import Space
 from runstate.config import Options
-from runstate.core import Space
 from runstate.handles.clients import BlockingHandles
-from runstate.loop import awaited, waited
 from runstate.units import Duration
 from runstate.verbs import context as contexts
 from runstate.verbs.budget import BudgetVerbs
 from runstate.verbs.capacity import CapacityVerbs
 from runstate.verbs.context import RunContext
 from runstate.verbs.once import once
+from runstate.verbs.queue_decorators import WorkVerbs
 from runstate.verbs.runs import Run
 from runstate.verbs.setup import SetupVerbs
 from runstate.verbs.timing import TimingVerbs
 from runstate.verbs.watching import WatchVerbs
-from runstate.verbs.working import WorkVerbs
 
 F = TypeVar("F", bound=Callable[..., Any])
 

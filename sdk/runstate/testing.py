@@ -38,10 +38,10 @@ from itertools import count
 from typing import Any
 
 import runstate
-from runstate.core import Core, cores
+from runstate._runtime.loop import waited
+from runstate._session.session import Core, cores
 from runstate.errors import ConfigError
 from runstate.handles.clients import AsyncRunstate
-from runstate.loop import waited
 from runstate.units import Duration, check_count, parse_duration
 
 __all__ = ["Server", "server"]
@@ -145,14 +145,14 @@ def _set_environ(values: Mapping[str, str | None]) -> None:
 
 
 class _Host:
-    """The process that all servers of this one live in. See `api.memory_server` for what is said to it."""
+    """The process that all servers of this one live in. See `runstate_api.testing.server` for what is said to it."""
 
     def __init__(self) -> None:
         self.owner = os.getpid()
         self._lock = threading.Lock()
         self._numbers = count(1)
         # It finds what is installed and nothing of the project, which may well have a package named `api` too.
-        command = [sys.executable, "-E", "-P", "-m", "api.memory_server"]
+        command = [sys.executable, "-E", "-P", "-m", "runstate_api.testing.server"]
         self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         atexit.register(self._end)
 

@@ -14,19 +14,24 @@ from typing import Any
 
 import msgspec
 
-from statemachine import audit, events, idempotency, image_state, registry, spaces, stored_payloads
-from statemachine.authorize import identify, permit
-from statemachine.cluster_record import Awaited, cluster, level_of, numbered
-from statemachine.context import Context, View
-from statemachine.declare import QUERIES, WORK_OR_READ, Access, Offer, Operation, reader
-from statemachine.entry import SYSTEM, Command, Entry, decode_operation
-from statemachine.errors import INTERNAL, UNAVAILABLE, VALIDATION_FAILED, Refused
-from statemachine.feature_level import had, require_fields
-from statemachine.image_state import Frozen, Values
-from statemachine.keys import ApiKey
-from statemachine.operation_counts import Done
-from statemachine.store import DUE_KINDS, Packed, Store, Topic
-from statemachine.types import Answer
+from runstate_statemachine import registry
+from runstate_statemachine.core import audit, events
+from runstate_statemachine.core.cluster_record import Awaited, cluster, level_of, numbered
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import QUERIES, WORK_OR_READ, Access, Offer, Operation, reader
+from runstate_statemachine.idempotency import state as idempotency
+from runstate_statemachine.membership.feature_level import had, require_fields
+from runstate_statemachine.primitives.queues import stored_payloads
+from runstate_statemachine.schema.errors import INTERNAL, UNAVAILABLE, VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.log_entry import SYSTEM, Command, Entry, decode_operation
+from runstate_statemachine.schema.types import Answer
+from runstate_statemachine.store import snapshot
+from runstate_statemachine.store.snapshot import Frozen, Values
+from runstate_statemachine.store.tables import DUE_KINDS, Packed, Store, Topic
+from runstate_statemachine.tenancy import spaces
+from runstate_statemachine.tenancy.api_keys import ApiKey
+from runstate_statemachine.tenancy.authorization import identify, permit
+from runstate_statemachine.tenancy.metering import Done
 
 SWEPT_MAX = 256  # live due items of one clock that one entry works off
 CHANGED_MAX = 16_384  # changes of records after which a sweep stops early, for one item may change a thousand
@@ -286,7 +291,7 @@ class Machine:
         """What an image of the machine has besides its records."""
         level = self.feature_level
         return Values(
-            image_state.format_of(level),
+            snapshot.format_of(level),
             level,
             self.cluster_id,
             self.index,

@@ -2,152 +2,118 @@
 
 from __future__ import annotations
 
-from statemachine import (
-    admission,
-    allowance_calls,
-    allowance_waiters,
-    allowances,
-    attention,
-    audit,
-    barrier_calls,
-    barriers,
-    budget_calls,
-    budget_views,
-    budgets,
-    claims,
-    dead_causes,
-    dead_letters,
-    endings,
-    events,
-    explain,
-    feature_level,
-    grants,
-    group_calls,
-    group_members,
-    group_tellings,
-    group_verdicts,
-    groups,
-    history,
-    idempotency,
-    key_rotation,
-    keys,
-    line_clearing,
-    lines,
-    mailbox_calls,
-    mailboxes,
-    membership,
-    message_calls,
-    message_views,
-    messages,
-    once,
-    organizations,
-    owners,
-    ownership,
-    paces,
-    permit_acquisitions,
-    permit_waiters,
-    permits,
-    pool_settings,
-    pools,
-    queue_views,
-    receive,
-    reservation_calls,
-    reservations,
-    restoration,
-    results,
-    runs,
-    schedules,
-    scopes,
-    settlements,
-    space_deletion,
-    spaces,
-    subscriptions,
-    task_admission,
-    task_calls,
-    timer_arming,
-    timer_calls,
-    timers,
-    undelivered,
-    usage_views,
-    views,
-    waits,
-    watch,
-    whoami,
-    work_limit_calls,
-    work_limits,
-)
+from runstate_statemachine.core import audit, events
+from runstate_statemachine.diagnostics import alerts, explain, history, queue_stats, run_overview, waiters, watch
+from runstate_statemachine.idempotency import state as idempotency
+from runstate_statemachine.leasing import wait_queue, waiter_outcomes
+from runstate_statemachine.membership import feature_level, genesis, replacement, restore
+from runstate_statemachine.primitives.barriers import handlers as barrier_handlers
+from runstate_statemachine.primitives.barriers import state as barriers
+from runstate_statemachine.primitives.budgets import handlers as budget_handlers
+from runstate_statemachine.primitives.budgets import reservation_handlers, reservations
+from runstate_statemachine.primitives.budgets import state as budgets
+from runstate_statemachine.primitives.claims import handlers as claim_handlers
+from runstate_statemachine.primitives.claims import state as claims
+from runstate_statemachine.primitives.groups import handlers as group_handlers
+from runstate_statemachine.primitives.groups import members as group_members
+from runstate_statemachine.primitives.groups import notifications
+from runstate_statemachine.primitives.groups import state as groups
+from runstate_statemachine.primitives.once import handlers as once_handlers
+from runstate_statemachine.primitives.once import state as once
+from runstate_statemachine.primitives.pools import grant_handlers
+from runstate_statemachine.primitives.pools import handlers as pool_handlers
+from runstate_statemachine.primitives.pools import state as pools
+from runstate_statemachine.primitives.pools import waiter_handlers as pool_waiter_handlers
+from runstate_statemachine.primitives.queues import activity as queue_activity
+from runstate_statemachine.primitives.queues import dead_letters, lifecycle, message_handlers, receive_handlers
+from runstate_statemachine.primitives.queues import handlers as queue_handlers
+from runstate_statemachine.primitives.queues import state as queues
+from runstate_statemachine.primitives.quotas import handlers as quota_handlers
+from runstate_statemachine.primitives.quotas import state as quotas
+from runstate_statemachine.primitives.quotas import waiter_handlers
+from runstate_statemachine.primitives.tasks import admission, subscriptions
+from runstate_statemachine.primitives.tasks import handlers as task_handlers
+from runstate_statemachine.primitives.timers import cron_scheduling
+from runstate_statemachine.primitives.timers import handlers as timer_handlers
+from runstate_statemachine.primitives.timers import state as timers
+from runstate_statemachine.primitives.work_limits import handlers as work_limit_handlers
+from runstate_statemachine.primitives.work_limits import state as work_limits
+from runstate_statemachine.runs import handlers as run_handlers
+from runstate_statemachine.runs import space_deletion
+from runstate_statemachine.runs import state as runs
+from runstate_statemachine.tenancy import api_keys, organizations, spaces, usage, whoami
 
 PRIMITIVES = (
-    membership,
-    admission,
-    restoration,
+    genesis,
+    replacement,
+    restore,
     feature_level,
     organizations,
     spaces,
     space_deletion,
-    key_rotation,
-    keys,
+    api_keys,
+    api_keys,
     audit,
     events,
     idempotency,
-    scopes,
     runs,
-    endings,
-    line_clearing,
-    lines,
-    ownership,
+    run_handlers,
+    waiter_outcomes,
+    wait_queue,
+    wait_queue,
     claims,
-    owners,
-    results,
+    claim_handlers,
+    claim_handlers,
     once,
-    allowances,
-    allowance_calls,
-    allowance_waiters,
+    once_handlers,
+    quotas,
+    quota_handlers,
+    waiter_handlers,
     pools,
-    permits,
-    pool_settings,
-    permit_acquisitions,
-    grants,
-    permit_waiters,
+    pools,
+    pool_handlers,
+    grant_handlers,
+    grant_handlers,
+    pool_waiter_handlers,
     budgets,
-    settlements,
     reservations,
-    budget_calls,
-    budget_views,
-    reservation_calls,
+    reservations,
+    budget_handlers,
+    budget_handlers,
+    reservation_handlers,
     barriers,
-    barrier_calls,
+    barrier_handlers,
     work_limits,
-    work_limit_calls,
-    mailboxes,
-    mailbox_calls,
-    paces,
-    messages,
-    message_calls,
-    message_views,
-    undelivered,
-    receive,
+    work_limit_handlers,
+    queues,
+    queue_handlers,
+    queue_activity,
+    lifecycle,
+    message_handlers,
+    message_handlers,
+    receive_handlers,
+    receive_handlers,
     dead_letters,
-    dead_causes,
+    dead_letters,
     subscriptions,
-    task_calls,
-    task_admission,
+    task_handlers,
+    admission,
     groups,
     group_members,
-    group_tellings,
-    group_calls,
-    group_verdicts,
+    notifications,
+    group_handlers,
+    group_handlers,
     timers,
-    timer_arming,
-    timer_calls,
-    schedules,
-    waits,
-    views,
+    timer_handlers,
+    timer_handlers,
+    cron_scheduling,
+    waiters,
+    run_overview,
     explain,
-    queue_views,
-    attention,
+    queue_stats,
+    alerts,
     watch,
     history,
     whoami,
-    usage_views,
+    usage,
 )

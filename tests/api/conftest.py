@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 import runstate.testing
-from tests.api.cli_space import Space
+from tests.api.support.cli_space import Space
 
 
 @pytest.fixture

@@ -10,13 +10,13 @@ import aiohttp
 import pytest
 import uvloop
 
-from api.app import serve_http
-from api.credentials import KeyFileError
-from api.limits import FAREWELL_SECONDS
-from cluster.config import NodeConfig
-from tests.api.local import LocalReplica
-from tests.api.served import Api, served
-from tests.api.test_operations import eventually
+from runstate_api.app import serve_http
+from runstate_api.auth.credentials import KeyFileError
+from runstate_api.core.limits import FAREWELL_SECONDS
+from runstate_cluster.config.node_config import NodeConfig
+from tests.api.dispatch.test_operations import eventually
+from tests.api.support.replica import LocalReplica
+from tests.api.support.server import Api, served
 
 
 def free_port() -> int:

@@ -8,10 +8,10 @@ import re
 
 import pytest
 
-from api.call import Call
-from api.limits import BODY_BYTES
-from api.own import OwnEndpoint
-from tests.api.served import OPERATOR_KEY, Api, served, serving
+from runstate_api.core.limits import BODY_BYTES
+from runstate_api.http.node_endpoint import OwnEndpoint
+from runstate_api.http.request import Call
+from tests.api.support.server import OPERATOR_KEY, Api, served, serving
 
 CLAIM = {"key": "k", "holder": "h", "holderSession": "s"}
 

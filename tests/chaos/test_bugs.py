@@ -6,17 +6,17 @@ import sys
 import pytest
 
 from chaos.bugs import BUGS
-from tests.integration.cluster import tree_environ
+from chaos.harness.builds import tree_environ
 
 pytestmark = pytest.mark.slow
 
 CHANGED = """
 import gc, sys
-import statemachine.machine, api.cli.node
+import runstate_statemachine.machine, runstate_api.cli.node.serve
 from chaos.bugs import BUGS
 
 def functions():
-    modules = [m for n, m in sys.modules.items() if n.split(".")[0] in ("api", "cluster", "statemachine")]
+    modules = [m for n, m in sys.modules.items() if n.startswith("runstate_")]
     places = modules + [v for m in modules for v in vars(m).values() if isinstance(v, type)]
     return {(id(place), name): value for place in places for name, value in vars(place).items() if callable(value)}
 

@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
-from tests.integration.judge import judge
-from tests.integration.load.record import Request
+from chaos.harness.history_checks import judge
+from chaos.harness.load.record import Request
 
 A, B = "a", "b"
 

@@ -7,9 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from chaos.harness.load.record import Request
 from chaos.linearizability import Operation, claims_are_linearizable, stuck_at
-from tests.integration.load.record import Request
-from tests.integration.test_judge import STALE, A, B, acquired, released, request
+from tests.chaos.test_history_checks import STALE, A, B, acquired, released, request
 
 HELD = {"error": {"code": "CLAIM_HELD", "message": "m", "requestId": "r"}}
 

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from chaos.recount import Recount
-from statemachine.message_records import IN_STATE, READY
-from statemachine.messages import MESSAGES
-from tests.statemachine.driver import Driver
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.queues.records import IN_STATE, READY
+from tests.statemachine.support.driver import Driver
 
 
 def test_a_sum_that_is_wrong_is_told() -> None:

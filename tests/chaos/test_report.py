@@ -5,11 +5,11 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 from chaos.checker import Verdict, verdict
+from chaos.harness.load.record import Request
 from chaos.history import Fact, History
 from chaos.leadership import Seen
 from chaos.report import picture, summary, write_report
 from chaos.run import Outcome, Plan, Struck
-from tests.integration.load.record import Request
 
 SECOND = 10**9
 

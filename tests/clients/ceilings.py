@@ -7,8 +7,8 @@ may be less than it took: {"spent": how many it keeps for good}.
 
 from collections.abc import Iterable
 
+from chaos.harness.concurrency import Hold
 from tests.clients.program import ClientProgram
-from tests.integration.concurrency import Hold
 
 LEASE_NS = 5_000_000_000  # of every hold that a worker of these tests does not give back
 

@@ -2,8 +2,8 @@
 
 import pytest
 
+from chaos.harness.cluster import Cluster, Space
 from tests.clients.released import VERSIONS, installed
-from tests.integration.cluster import Cluster, Space
 from tests.integration.conftest import pytest_runtest_makereport as pytest_runtest_makereport
 
 

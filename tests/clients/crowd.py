@@ -7,9 +7,9 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
+from chaos.harness.cluster import Node, Space
+from chaos.harness.waiting import eventually
 from tests.clients.program import ClientProgram
-from tests.integration.cluster import Node, Space
-from tests.integration.waiting import eventually
 
 PROGRESS_SECONDS = 90.0
 

@@ -6,9 +6,9 @@ A worker says {"began": number, "attempt": of it, "by": its process, "key": the 
 from collections.abc import Iterable, Mapping
 from typing import Any, TypeAlias
 
+from chaos.harness.cluster import Node, Space
 from tests.clients.looking import events, process_of, row
 from tests.clients.program import ClientProgram
-from tests.integration.cluster import Node, Space
 
 ENDS = ("task.succeeded", "task.failed", "task.cancelled", "task.expired")
 

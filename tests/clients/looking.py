@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from typing import Any
 from urllib.parse import quote
 
-from tests.integration.cluster import Node, Space
+from chaos.harness.cluster import Node, Space
 
 PAGE = 1_000
 

@@ -7,10 +7,11 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
+from chaos.harness.builds import NO_PUBLIC_CAS
+from chaos.harness.cluster import Node, Space
+from chaos.harness.processes import Program
+from chaos.harness.waiting import eventually
 from tests.clients.released import python_path
-from tests.integration.cluster import NO_PUBLIC_CAS, Node, Space
-from tests.integration.processes import Program
-from tests.integration.waiting import eventually
 
 _PROGRAMS = Path(__file__).with_name("programs")
 STARTS_SECONDS = 60.0

@@ -3,7 +3,7 @@
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 
-from tests.integration.log import Decided, Replay
+from chaos.harness.committed_log import Decided, Replay
 
 HAND_OUTS = ("tasks.admit", "messages.receive")
 HAND_BACKS = ("messages.complete", "messages.nack")

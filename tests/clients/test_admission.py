@@ -12,14 +12,14 @@ from pathlib import Path
 
 import pytest
 
-from statemachine.types import time_ms
+from chaos.harness.cluster import Cluster
+from chaos.harness.concurrency import Hold, most
+from runstate_statemachine.schema.types import time_ms
 from tests.clients.ceilings import all_holds, holds
 from tests.clients.crowd import Crowd
 from tests.clients.jobs import lives, require_sound, require_told_truly, said
 from tests.clients.looking import events, row
 from tests.clients.program import ClientProgram
-from tests.integration.cluster import Cluster
-from tests.integration.concurrency import Hold, most
 
 BROWSERS, OUTSTANDING, UNITS, WINDOW_SECONDS = 2, 3, 3, 2
 LEASE_SECONDS = 5

@@ -7,10 +7,10 @@ from urllib.parse import quote
 
 import pytest
 
+from chaos.harness.cluster import Cluster, Space
 from tests.clients.crowd import Crowd
 from tests.clients.looking import events
 from tests.clients.program import ClientProgram
-from tests.integration.cluster import Cluster, Space
 
 ROUNDS = 60
 

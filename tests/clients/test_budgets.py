@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 
+from chaos.harness.cluster import Cluster, Node, Space
+from chaos.harness.concurrency import NEVER_NS, most
 from tests.clients.ceilings import all_holds
 from tests.clients.crowd import Crowd
 from tests.clients.looking import events, row
 from tests.clients.program import ClientProgram
-from tests.integration.cluster import Cluster, Node, Space
-from tests.integration.concurrency import NEVER_NS, most
-from tests.statemachine.ledger import Ledger
+from tests.statemachine.support.ledger import Ledger
 
 _names = count()
 

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
+from chaos.harness.cluster import Cluster, Space
 from tests.clients.program import ClientProgram
-from tests.integration.cluster import Cluster, Space
 
 versions = pytest.mark.parametrize("version", ["0.1.1", "0.2.0"])
 # For faults. Both releases have the same claim and lease modules.

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
+from chaos.harness.cluster import Cluster, Node, Space
 from tests.clients.crowd import Crowd
 from tests.clients.jobs import ENDS, Lives, lives, require_sound, said
 from tests.clients.looking import events
 from tests.clients.program import ClientProgram
-from tests.integration.cluster import Cluster, Node, Space
 
 LEASE = {"lease": "5s"}  # the shortest that the client asks for; a third of it on, a worker hears of its loss
 

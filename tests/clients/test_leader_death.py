@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from chaos.harness.cluster import Cluster, Space
 from tests.clients.crowd import Crowd
-from tests.integration.cluster import Cluster, Space
 
 ROUNDS = 3
 

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
+from chaos.harness.cluster import Cluster, Space
+from chaos.harness.concurrency import most
 from tests.clients.ceilings import all_holds
 from tests.clients.crowd import Crowd
 from tests.clients.jobs import said
 from tests.clients.looking import row
 from tests.clients.program import ClientProgram
-from tests.integration.cluster import Cluster, Space
-from tests.integration.concurrency import most
 
 versions = pytest.mark.parametrize("version", ["0.1.1", "0.2.0"])
 

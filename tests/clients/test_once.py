@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from chaos.harness.cluster import Cluster, Space
+from chaos.harness.waiting import eventually
 from tests.clients.program import ClientProgram
-from tests.integration.cluster import Cluster, Space
-from tests.integration.waiting import eventually
 
 VERSION = "0.3.0"
 _names = count()

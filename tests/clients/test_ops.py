@@ -10,11 +10,11 @@ from urllib.parse import quote
 
 import pytest
 
+from chaos.harness.cluster import Cluster, Space
+from chaos.harness.waiting import eventually
 from tests.clients.crowd import Crowd
 from tests.clients.looking import process_of, row
 from tests.clients.program import ClientProgram
-from tests.integration.cluster import Cluster, Space
-from tests.integration.waiting import eventually
 
 _names = count()
 

@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
+from chaos.harness.cluster import Cluster, Space
 from tests.clients.program import ClientProgram
-from tests.integration.cluster import Cluster, Space
 
 
 def planned(cluster: Cluster, **plan: int) -> tuple[Space, str]:

@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
+from chaos.harness.cluster import Cluster, Node, Space
+from chaos.harness.concurrency import most
+from chaos.harness.waiting import eventually
 from tests.clients.ceilings import LEASE_NS, all_holds, holds
 from tests.clients.crowd import Crowd
 from tests.clients.looking import events, process_of, row
 from tests.clients.program import ClientProgram
 from tests.clients.released import OURS
-from tests.integration.cluster import Cluster, Node, Space
-from tests.integration.concurrency import most
-from tests.integration.waiting import eventually
 
 _names = count()
 

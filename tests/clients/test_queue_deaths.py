@@ -14,6 +14,10 @@ from typing import Any
 
 import pytest
 
+from chaos.harness.cluster import Cluster, Node, Space
+from chaos.harness.committed_log import Replay, committed_log
+from chaos.harness.concurrency import most
+from chaos.harness.waiting import eventually
 from tests.clients.ceilings import all_holds
 from tests.clients.crowd import Crowd
 from tests.clients.jobs import (
@@ -29,11 +33,7 @@ from tests.clients.looking import events, named, process_of, row
 from tests.clients.program import ClientProgram
 from tests.clients.released import OURS
 from tests.clients.task_log import deliveries, refused_late
-from tests.integration.cluster import Cluster, Node, Space
-from tests.integration.concurrency import most
-from tests.integration.log import Replay, committed_log
-from tests.integration.waiting import eventually
-from tests.statemachine.ledger import Ledger
+from tests.statemachine.support.ledger import Ledger
 
 LEASE = "5s"  # the shortest that the client asks for
 DIED = 77  # the exit status of a worker whose job ends it

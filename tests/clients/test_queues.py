@@ -8,15 +8,15 @@ from typing import Any
 
 import pytest
 
+from chaos.harness.cluster import Cluster, Node, Space
+from chaos.harness.concurrency import most
 from tests.clients.ceilings import all_holds
 from tests.clients.crowd import Crowd
 from tests.clients.jobs import by_key, lives, require_result, require_sound, require_told_truly, said
 from tests.clients.looking import events, named, process_of, row
 from tests.clients.program import ClientProgram
 from tests.clients.released import OURS
-from tests.integration.cluster import Cluster, Node, Space
-from tests.integration.concurrency import most
-from tests.statemachine.ledger import Ledger
+from tests.statemachine.support.ledger import Ledger
 
 _names = count()
 

@@ -12,12 +12,12 @@ from typing import Any
 
 import pytest
 
-from statemachine.types import time_ms
+from chaos.harness.cluster import Cluster, Space
+from chaos.harness.waiting import eventually
+from runstate_statemachine.schema.types import time_ms
 from tests.clients.crowd import Crowd
 from tests.clients.looking import events, process_of, row
 from tests.clients.program import ClientProgram
-from tests.integration.cluster import Cluster, Space
-from tests.integration.waiting import eventually
 
 WINDOW_MS = 1_000
 BEHIND_MS = 1_500  # the cluster's time behind the machine's, at most; a node steps forward from 1,000 on

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.api.cli_cluster import reach, run
+from chaos.harness.cli import reach, run
+from chaos.harness.cluster import Cluster, Node, Space
+from chaos.harness.waiting import eventually
 from tests.clients.program import ClientProgram
-from tests.integration.cluster import Cluster, Node, Space
-from tests.integration.waiting import eventually
 
 
 def begin(space: Space, node: Node, scope_id: str, key: str) -> dict[str, str]:

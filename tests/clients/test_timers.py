@@ -12,11 +12,11 @@ from urllib.parse import quote
 
 import pytest
 
+from chaos.harness.cluster import Cluster, Node, Space
+from chaos.harness.waiting import eventually
 from tests.clients.crowd import Crowd
 from tests.clients.looking import events
 from tests.clients.program import ClientProgram
-from tests.integration.cluster import Cluster, Node, Space
-from tests.integration.waiting import eventually
 
 _names = count()
 

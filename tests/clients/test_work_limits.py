@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
+from chaos.harness.cluster import Cluster
 from tests.clients.program import ClientProgram
-from tests.integration.cluster import Cluster
 
 
 @pytest.mark.parametrize("version", ["0.1.1", "0.2.0"])

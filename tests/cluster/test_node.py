@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from cluster.engine import Role
-from cluster.node import Replica, Unavailable
-from statemachine.machine import Applied
+from runstate_cluster.node import Replica, Unavailable
+from runstate_cluster.raft.state import Role
+from runstate_statemachine.machine import Applied
 from tests.simulation.cluster import SimulatedCluster, simulate
 from tests.simulation.lone import LoneNode, alone
 

@@ -9,16 +9,16 @@ from typing import NoReturn
 import msgspec
 import pytest
 
-from cluster.archive import read_archive
-from cluster.bootstrap import bootstrap
-from cluster.config import NodeConfig
-from cluster.ground import NodeGround, open_ground
-from cluster.identity import DataDirectoryError
-from cluster.journal import Journal
-from cluster.journal_sync import FLUSH
-from cluster.node import OutcomeUnknown, Replica, Unavailable
-from tests.cluster.loops import LOOPS, AsyncioLoop, LoopFactory, run, until
-from tests.integration.blocks import free_addresses
+from chaos.harness.ports import free_addresses
+from runstate_cluster.bootstrap.genesis import bootstrap
+from runstate_cluster.config.node_config import NodeConfig
+from runstate_cluster.node import OutcomeUnknown, Replica, Unavailable
+from runstate_cluster.resources import NodeGround, open_ground
+from runstate_cluster.storage.data_directory import DataDirectoryError
+from runstate_cluster.wal.archive import read_archive
+from runstate_cluster.wal.log import Journal
+from runstate_cluster.wal.syncer import FLUSH
+from tests.cluster.support.loops import LOOPS, AsyncioLoop, LoopFactory, run, until
 from tests.simulation.cluster import SimulatedCluster
 
 

@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Browser, sync_playwright
 
+from chaos.harness.cluster import Cluster, Space
 from tests.console.screen import Screen, browser_path, launch, screen
 from tests.console.swarm import Swarm, make_swarm
-from tests.integration.cluster import Cluster, Space
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

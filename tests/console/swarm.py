@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from tests.integration.waiting import eventually
+from chaos.harness.waiting import eventually
 
 Do = Callable[..., dict[str, Any]]  # (method, path, body) → the body of a success
 HELD_SECONDS = 3600

@@ -2,9 +2,9 @@
 
 from playwright.sync_api import Browser, Request, expect
 
+from chaos.harness.cluster import Cluster, Space
 from tests.console.screen import Screen, screen
 from tests.console.swarm import CAUSE, Swarm
-from tests.integration.cluster import Cluster, Space
 
 
 def test_a_run_is_cancelled_after_its_name_was_typed(console: Screen, swarm: Swarm) -> None:

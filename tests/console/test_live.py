@@ -2,9 +2,9 @@
 
 from playwright.sync_api import Browser, expect
 
+from chaos.harness.cluster import Cluster, Space
 from tests.console.screen import Screen, screen
 from tests.console.swarm import Swarm
-from tests.integration.cluster import Cluster, Space
 
 
 def test_a_view_follows_what_happens(console: Screen, swarm: Swarm) -> None:

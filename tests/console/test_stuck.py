@@ -3,9 +3,9 @@
 from playwright.sync_api import Browser, expect
 
 import runstate.testing
+from chaos.harness.http import call
 from tests.console.screen import screen
 from tests.console.swarm import Swarm
-from tests.integration.calls import call
 
 
 def test_a_task_that_takes_far_too_long_is_told_everywhere(browser: Browser) -> None:

@@ -3,10 +3,10 @@
 import pytest
 from playwright.sync_api import Browser, expect
 
+from chaos.harness.cluster import OPERATOR_KEY, Cluster, Space
 from tests.console.conftest import swarm_in
 from tests.console.screen import Screen, screen
 from tests.console.swarm import CAUSE, Swarm
-from tests.integration.cluster import OPERATOR_KEY, Cluster, Space
 
 # A view, by names of the swarm, and what must stand in it.
 VIEWS: dict[str, list[str]] = {

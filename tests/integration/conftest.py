@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster import Cluster, Space
+from chaos.harness.cluster import Cluster, Space
 
 
 @pytest.fixture

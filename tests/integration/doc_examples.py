@@ -16,8 +16,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.integration.cluster import NO_PUBLIC_CAS
-from tests.integration.processes import Program
+from chaos.harness.builds import NO_PUBLIC_CAS
+from chaos.harness.processes import Program
 
 _PARTS = re.compile(
     r"^(?:#+ (?P<title>[^\n]+)"

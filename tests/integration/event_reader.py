@@ -7,8 +7,8 @@ from itertools import count
 from types import TracebackType
 from urllib.parse import urlsplit
 
-from tests.integration.calls import NoAnswer
-from tests.integration.cluster import Node, Space
+from chaos.harness.cluster import Node, Space
+from chaos.harness.http import NoAnswer
 
 SILENCE_SECONDS = 30.0  # a node says something every ten
 

@@ -1,6 +1,6 @@
 """`runstate` of a build that is newer than this one: it knows the next feature level, and what came with that.
 
-Run in place of `api.cli`, so that an upgrade can be tried without waiting for one: a new operation with records of its
+Run in place of `runstate_api.cli`, so that an upgrade can be tried without waiting for one: a new operation with records of its
 own, and a run that says something else when it is joined.
 """
 
@@ -11,17 +11,26 @@ from dataclasses import replace
 
 import msgspec
 
-from statemachine import entry, image_state
+from runstate_statemachine.schema import log_entry
+from runstate_statemachine.store import snapshot
 
-NEXT = entry.FEATURE_LEVEL + 1
-image_state.FORMATS[NEXT] = image_state.FORMATS[entry.FEATURE_LEVEL]
-entry.FEATURE_LEVEL = NEXT
+NEXT = log_entry.FEATURE_LEVEL + 1
+snapshot.FORMATS[NEXT] = snapshot.FORMATS[log_entry.FEATURE_LEVEL]
+log_entry.FEATURE_LEVEL = NEXT
 
-from statemachine import registry  # noqa: E402
-from statemachine.context import Context  # noqa: E402
-from statemachine.declare import OPERATIONS, operation  # noqa: E402
-from statemachine.store import Table  # noqa: E402
-from statemachine.types import Answer, Name, Record, Request  # noqa: E402
+from runstate_statemachine import registry  # noqa: E402
+from runstate_statemachine.core.context import Context  # noqa: E402
+from runstate_statemachine.core.declarations import (  # noqa: E402
+    OPERATIONS,
+    operation,
+)
+from runstate_statemachine.schema.types import (  # noqa: E402
+    Answer,
+    Name,
+    Record,
+    Request,
+)
+from runstate_statemachine.store.tables import Table  # noqa: E402
 
 
 class Greeting(Record, frozen=True):
@@ -52,7 +61,7 @@ def greet(context: Context, request: Greet) -> Greeted:
 
 
 def main() -> int:
-    from api.cli import main as runstate
+    from runstate_api.cli import main as runstate
 
     assert registry.PRIMITIVES
     declared = OPERATIONS["scopes.create"]

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.integration.cluster import Cluster
+from chaos.harness.cluster import Cluster
 
 
 @pytest.fixture

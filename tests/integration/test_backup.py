@@ -14,15 +14,16 @@ from typing import Any
 
 import pytest
 
-from cluster.backup_file import Reader
-from statemachine.entry import decode_entry
-from statemachine.image_state import content_of
-from statemachine.machine import Machine
-from tests.integration.cluster import Cluster, Node, Space, tree_environ
-from tests.integration.load.record import Request
-from tests.integration.load.start import Load
-from tests.integration.log import committed_log
-from tests.integration.waiting import eventually
+from chaos.harness.builds import tree_environ
+from chaos.harness.cluster import Cluster, Node, Space
+from chaos.harness.committed_log import committed_log
+from chaos.harness.load.record import Request
+from chaos.harness.load.start import Load
+from chaos.harness.waiting import eventually
+from runstate_cluster.backup.format import Reader
+from runstate_statemachine.machine import Machine
+from runstate_statemachine.schema.log_entry import decode_entry
+from runstate_statemachine.store.snapshot import content_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -30,7 +31,7 @@ LEASE_SECONDS = 3600
 
 
 def runstate(*arguments: str | Path, status: int = 0) -> str:
-    command = [sys.executable, "-m", "api.cli", *map(str, arguments)]
+    command = [sys.executable, "-m", "runstate_api.cli", *map(str, arguments)]
     ran = subprocess.run(command, capture_output=True, text=True, timeout=120, env=tree_environ())
     assert ran.returncode == status, ran.stdout + ran.stderr
     return ran.stdout + ran.stderr
@@ -165,7 +166,7 @@ def test_a_node_takes_backups_by_itself(alone: Space) -> None:
 
 
 def test_one_flipped_bit_and_nothing_is_restored(lost: Lost, tmp_path: Path) -> None:
-    """What else can be wrong with a file is in `tests/cluster/test_backup_file.py`."""
+    """What else can be wrong with a file is in `tests/cluster/backup/test_format.py`."""
     flipped = bytearray(lost.file.read_bytes())
     flipped[len(flipped) // 2] ^= 1
     (tmp_path / "flipped").write_bytes(flipped)

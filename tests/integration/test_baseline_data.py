@@ -10,11 +10,11 @@ import sys
 
 import pytest
 
+from chaos.harness.builds import cli_module, tree_environ
+from chaos.harness.cli import run as cli
+from chaos.harness.ports import PortBlock
 from runstate import ConflictError, Runstate
-from tests.api.cli_cluster import run as cli
 from tests.earlier_build import unpack
-from tests.integration.blocks import PortBlock
-from tests.integration.cluster import tree_environ
 from tests.integration.test_up import up
 
 pytestmark = pytest.mark.slow
@@ -58,8 +58,8 @@ def written(tmp_path_factory, port):
         environ = {**tree_environ(), **variables, "PYTHONPATH": f"{baseline}:{baseline}/sdk"}
         for arguments in (
             ("-c", WRITE),
-            ("-m", "api.cli", "space", "export", variables["RUNSTATE_SPACE_ID"], "export", "--data", "here"),
-            ("-m", "api.cli", "backup", "backup", "--data", "here"),
+            ("-m", cli_module(baseline), "space", "export", variables["RUNSTATE_SPACE_ID"], "export", "--data", "here"),
+            ("-m", cli_module(baseline), "backup", "backup", "--data", "here"),
             ("-c", WRITE_AFTER_SNAPSHOT),
         ):
             subprocess.run([sys.executable, *arguments], cwd=folder, env=environ, check=True, timeout=60)

@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster import Cluster, Space
+from chaos.harness.cluster import Cluster, Space
+from chaos.harness.committed_log import images_installed
+from chaos.harness.final_checks import events_are_the_same
+from chaos.harness.load.start import Load
+from chaos.harness.waiting import eventually
 from tests.integration.event_reader import EventReader
-from tests.integration.load.start import Load
-from tests.integration.log import images_installed
-from tests.integration.proof import events_are_the_same
 from tests.integration.test_kill import SHORT_LOG, wait_for_images
-from tests.integration.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 

@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from tests.integration.cluster import Cluster, Node, Space
-from tests.integration.load.start import Load
-from tests.integration.proof import prove
-from tests.integration.tmpfs import MIB, clear, fill
-from tests.integration.waiting import eventually
+from chaos.harness.cluster import Cluster, Node, Space
+from chaos.harness.final_checks import prove
+from chaos.harness.load.start import Load
+from chaos.harness.tmpfs import MIB, clear, fill
+from chaos.harness.waiting import eventually
 from tests.small_disk import needs_root, small_disk
 
 DISK_MIB = 160

@@ -4,9 +4,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.integration.calls import Reply
-from tests.integration.cluster import Cluster, Space
-from tests.integration.standing import cluster as cluster
+from chaos.harness.cluster import Cluster, Space
+from chaos.harness.http import Reply
+from tests.integration.shared import cluster as cluster
 
 AT_ONCE = 48
 

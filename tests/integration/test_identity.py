@@ -1,6 +1,6 @@
 """Disks that are not what they should be, under real nodes: nothing is lost, and each says what to do.
 
-How a lost disk is replaced is in `tests/api/test_cli_admit.py`, how the last copy goes on in `test_cli_recover.py`.
+How a lost disk is replaced is in `tests/api/cli/node/test_admit.py`, how the last copy goes on in `test_cli_recover.py`.
 """
 
 import shutil
@@ -10,13 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from cluster.identity import open_data_directory
-from statemachine.entry import genesis_entry
-from tests.api.cli_cluster import Ran, reach, run
-from tests.integration.blocks import free_addresses
-from tests.integration.cluster import Cluster, Node, Space, tree_environ
-from tests.integration.processes import Program
-from tests.integration.waiting import eventually
+from chaos.harness.builds import tree_environ
+from chaos.harness.cli import Ran, reach, run
+from chaos.harness.cluster import Cluster, Node, Space
+from chaos.harness.ports import free_addresses
+from chaos.harness.processes import Program
+from chaos.harness.waiting import eventually
+from runstate_cluster.storage.data_directory import open_data_directory
+from runstate_statemachine.schema.log_entry import genesis_entry
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -203,7 +204,7 @@ def test_two_processes_on_one_directory(cluster: Cluster, space: Space, tmp_path
     node = cluster.nodes[0]
     (listen,) = free_addresses(1)
     config = str(node.config_path)
-    command = [sys.executable, "-m", "api.cli", "node", "--config", config, "--listen", listen]
+    command = [sys.executable, "-m", "runstate_api.cli", "node", "--config", config, "--listen", listen]
     second = Program("second", command, tmp_path / "second.log", environ=tree_environ())
     try:
         assert second.wait(20) == 70

@@ -11,11 +11,11 @@ from typing import Any
 import aiohttp
 import pytest
 
-from cluster.engine import ENTRY
-from statemachine.entry import decode_entry, decode_operation
-from tests.integration.cluster import Cluster, Node, Space
-from tests.integration.log import committed_log
-from tests.integration.waiting import eventually
+from chaos.harness.cluster import Cluster, Node, Space
+from chaos.harness.committed_log import committed_log
+from chaos.harness.waiting import eventually
+from runstate_cluster.raft.state import ENTRY
+from runstate_statemachine.schema.log_entry import decode_entry, decode_operation
 
 pytestmark = pytest.mark.slow
 

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster import Cluster, Node, Space
-from tests.integration.load.start import Load
-from tests.integration.log import images_installed
-from tests.integration.proof import prove
-from tests.integration.waiting import eventually
+from chaos.harness.cluster import Cluster, Node, Space
+from chaos.harness.committed_log import images_installed
+from chaos.harness.final_checks import prove
+from chaos.harness.load.start import Load
+from chaos.harness.waiting import eventually
 
 pytestmark = pytest.mark.timeout(600)
 

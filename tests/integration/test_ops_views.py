@@ -4,9 +4,9 @@ from typing import Any
 
 import pytest
 
-from tests.integration.cluster import Cluster, Space
-from tests.integration.standing import cluster as cluster
-from tests.integration.waiting import eventually
+from chaos.harness.cluster import Cluster, Space
+from chaos.harness.waiting import eventually
+from tests.integration.shared import cluster as cluster
 
 pytestmark = pytest.mark.slow
 

@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from tests.integration.calls import OpenConnection, Reply
-from tests.integration.cluster import Cluster, Node, Space
-from tests.integration.log import Replay, committed_log
+from chaos.harness.cluster import Cluster, Node, Space
+from chaos.harness.committed_log import Replay, committed_log
+from chaos.harness.http import OpenConnection, Reply
+from chaos.harness.waiting import eventually
 from tests.integration.test_idle import waiting
-from tests.integration.waiting import eventually
 
 pytestmark = pytest.mark.slow
 

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from tests.integration.calls import NoAnswer, OpenConnection, Reply
-from tests.integration.cluster import Cluster, Node, Space
-from tests.integration.standing import cluster as cluster
-from tests.integration.waiting import eventually
+from chaos.harness.cluster import Cluster, Node, Space
+from chaos.harness.http import NoAnswer, OpenConnection, Reply
+from chaos.harness.waiting import eventually
+from tests.integration.shared import cluster as cluster
 
 pytestmark = pytest.mark.slow
 

@@ -4,8 +4,8 @@ from concurrent.futures import ThreadPoolExecutor
 from threading import Lock
 from time import sleep
 
-from tests.integration.calls import Reply
-from tests.integration.cluster import Cluster
+from chaos.harness.cluster import Cluster
+from chaos.harness.http import Reply
 
 ASKED, ALLOWED = 60, 25
 TASKS = 30

@@ -12,14 +12,14 @@ from urllib.request import urlopen
 
 import pytest
 
+from chaos.harness.cluster import Cluster, Space
+from chaos.harness.ports import HOST, PortBlock
+from chaos.harness.processes import Program
+from chaos.harness.waiting import eventually
 from ops.grafana.dashboards import CLUSTER, WORK
 from ops.grafana.panels import METRIC
-from tests.cluster.certificates import Authority
-from tests.integration.blocks import HOST, PortBlock
-from tests.integration.cluster import Cluster, Space
-from tests.integration.processes import Program
+from tests.cluster.support.certificates import Authority
 from tests.integration.test_tls import Encrypted
-from tests.integration.waiting import eventually
 
 PROGRAM = shutil.which("prometheus")
 pytestmark = [

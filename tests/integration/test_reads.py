@@ -2,8 +2,8 @@
 
 from itertools import permutations
 
-from tests.integration.cluster import Cluster, Space
-from tests.integration.standing import cluster as cluster
+from chaos.harness.cluster import Cluster, Space
+from tests.integration.shared import cluster as cluster
 
 
 def test_a_write_through_one_node_is_seen_through_another_at_once(cluster: Cluster, space: Space) -> None:

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.api.cli_cluster import reach, run
-from tests.integration.cluster import Cluster, Node
-from tests.integration.load.start import Load
-from tests.integration.proof import prove
+from chaos.harness.cli import reach, run
+from chaos.harness.cluster import Cluster, Node
+from chaos.harness.final_checks import prove
+from chaos.harness.load.start import Load
 from tests.integration.test_identity import ends, says
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]

@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster import Cluster, Space
-from tests.integration.judge import judge
-from tests.integration.load.start import Load
-from tests.integration.log import Replay, committed_log
+from chaos.harness.cluster import Cluster, Space
+from chaos.harness.committed_log import Replay, committed_log
+from chaos.harness.history_checks import judge
+from chaos.harness.load.start import Load
 
 pytestmark = pytest.mark.slow
 

@@ -13,12 +13,12 @@ from urllib.request import Request, urlopen
 
 import pytest
 
-from tests.api.cli_cluster import run
+from chaos.harness.cli import run
+from chaos.harness.cluster import OPERATOR_KEY, Cluster, Space
+from chaos.harness.http import call
 from tests.clients.program import ClientProgram
 from tests.clients.released import OURS
-from tests.cluster.certificates import Authority
-from tests.integration.calls import call
-from tests.integration.cluster import OPERATOR_KEY, Cluster, Space
+from tests.cluster.support.certificates import Authority
 
 pytestmark = pytest.mark.slow
 

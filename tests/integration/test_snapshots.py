@@ -6,21 +6,20 @@ from pathlib import Path
 
 import pytest
 
-from cluster import image
-from cluster.draft import FILLED, FILLING, MARKED, SYNCED
-from cluster.image import Image
-from cluster.image_folder import DiskImages
-from cluster.install import LOADED, REPLACED, SWITCHED
-from cluster.journal import Journal
-from statemachine.entry import decode_entry
-from statemachine.machine import Machine
-from tests.cluster.imaged import loaded
-from tests.integration.cluster import Cluster, Node, Space
-from tests.integration.load.start import Load
-from tests.integration.log import ENTRY, committed_log, images_installed
-from tests.integration.proof import prove
+from chaos.harness.cluster import Cluster, Node, Space
+from chaos.harness.committed_log import ENTRY, committed_log, images_installed
+from chaos.harness.final_checks import prove
+from chaos.harness.load.start import Load
+from chaos.harness.waiting import eventually
+from runstate_cluster.snapshotting.installer import FILLED, FILLING, LOADED, MARKED, REPLACED, SWITCHED, SYNCED
+from runstate_cluster.storage import snapshot
+from runstate_cluster.storage.snapshot import Image
+from runstate_cluster.storage.snapshot_directory import DiskImages
+from runstate_cluster.wal.log import Journal
+from runstate_statemachine.machine import Machine
+from runstate_statemachine.schema.log_entry import decode_entry
+from tests.cluster.support.snapshots import loaded
 from tests.integration.test_kill import SHORT_LOG, wait_for_images
-from tests.integration.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -80,7 +79,7 @@ def test_killed_at_every_step_of_an_install_it_catches_up_and_loses_nothing(
 def test_all_nodes_killed_around_a_save_start_again_from_their_images(
     cluster: Cluster, space: Space, tmp_path: Path
 ) -> None:
-    points = [f"{image.BEFORE_COMMIT}=kill@3", f"{image.AFTER_COMMIT}=kill@2", f"{image.RECORD}=kill@150"]
+    points = [f"{snapshot.BEFORE_COMMIT}=kill@3", f"{snapshot.AFTER_COMMIT}=kill@2", f"{snapshot.RECORD}=kill@150"]
     with Load(space, tmp_path / "load") as load:
         for turn in range(3):
             for node in cluster.nodes:

@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster import Cluster, Node, Space
-from tests.integration.load.start import Load
-from tests.integration.proof import prove
-from tests.integration.waiting import eventually
+from chaos.harness.cluster import Cluster, Node, Space
+from chaos.harness.final_checks import prove
+from chaos.harness.load.start import Load
+from chaos.harness.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 

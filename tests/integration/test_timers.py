@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from tests.integration.cluster import Cluster, Node, Space
-from tests.integration.waiting import eventually
+from chaos.harness.cluster import Cluster, Node, Space
+from chaos.harness.waiting import eventually
 
 pytestmark = pytest.mark.slow
 

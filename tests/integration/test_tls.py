@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from cluster.certs import peer_contexts
-from cluster.framing import FrameReader, encode_frame
-from cluster.hello import PROTOCOL, REFUSED, PeerInfo, hello_frame
-from cluster.journal import FORMAT
-from tests.cluster.certificates import Authority
-from tests.integration.blocks import HOST
-from tests.integration.cluster import Cluster, Node, Space
-from tests.integration.waiting import eventually
+from chaos.harness.cluster import Cluster, Node, Space
+from chaos.harness.ports import HOST
+from chaos.harness.waiting import eventually
+from runstate_cluster.tls.contexts import peer_contexts
+from runstate_cluster.transport.framing import FrameReader, encode_frame
+from runstate_cluster.transport.handshake import PROTOCOL, REFUSED, PeerInfo, hello_frame
+from runstate_cluster.wal.log import FORMAT
+from tests.cluster.support.certificates import Authority
 
 pytestmark = pytest.mark.slow
 

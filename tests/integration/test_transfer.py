@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster import Cluster, Space
-from tests.integration.load.start import Load
-from tests.integration.proof import prove
+from chaos.harness.cluster import Cluster, Space
+from chaos.harness.final_checks import prove
+from chaos.harness.load.start import Load
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 

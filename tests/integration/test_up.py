@@ -16,13 +16,13 @@ from typing import Any
 import psutil
 import pytest
 
-from api.cli.recover import ACCEPT_FLAG
-from tests.api.cli_cluster import run as cli
-from tests.integration.blocks import HOST, PortBlock
-from tests.integration.calls import NoAnswer, call
-from tests.integration.cluster import ROOT, tree_environ
-from tests.integration.processes import Program
-from tests.integration.waiting import eventually
+from chaos.harness.builds import ROOT, cli_module, tree_environ
+from chaos.harness.cli import run as cli
+from chaos.harness.http import NoAnswer, call
+from chaos.harness.ports import HOST, PortBlock
+from chaos.harness.processes import Program
+from chaos.harness.waiting import eventually
+from runstate_api.cli.node.recover import ACCEPT_FLAG
 
 pytestmark = pytest.mark.slow
 
@@ -33,7 +33,7 @@ class Up:
     """One `runstate up` in a process group of its own, as a shell would start it."""
 
     def __init__(self, folder: Path, port: int, *arguments: str, tree: Path = ROOT) -> None:
-        command = [sys.executable, "-m", "api.cli", "up", "--data", "here", "--port", str(port), *arguments]
+        command = [sys.executable, "-m", cli_module(tree), "up", "--data", "here", "--port", str(port), *arguments]
         self.data = folder / "here"
         self.program = Program(
             "up", command, folder / "up.log", environ=tree_environ(tree), directory=folder, group=True

@@ -8,11 +8,12 @@ from typing import NamedTuple
 
 import pytest
 
+from chaos.harness.builds import ROOT, cli_module
+from chaos.harness.cluster import Cluster, Node
+from chaos.harness.final_checks import prove
+from chaos.harness.load.start import Load
+from chaos.harness.waiting import eventually
 from tests.earlier_build import unpack
-from tests.integration.cluster import ROOT, Cluster, Node
-from tests.integration.load.start import Load
-from tests.integration.proof import prove
-from tests.integration.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -46,6 +47,10 @@ def give(cluster: Cluster, node: Node, build: Build) -> None:
     cluster.restart([node])
 
 
+def supported_levels(cluster: Cluster) -> list[int | None]:
+    return [member["featureLevel"] for member in cluster.leader().operate("GET", "/cluster").body["members"]]
+
+
 def upgrade_under_load(cluster: Cluster, folder: Path, old: Build, new: Build) -> None:
     """There, halfway back and there again. Nothing is lost, nothing happens twice. Ends with the cluster stopped."""
     space = cluster.space()
@@ -63,8 +68,11 @@ def upgrade_under_load(cluster: Cluster, folder: Path, old: Build, new: Build) -
 
 
 def test_this_release_takes_over_from_the_one_before(begun: Callable[[Build], Cluster], tmp_path: Path) -> None:
-    earlier = Build(unpack(tmp_path / "earlier"))
+    tree = unpack(tmp_path / "earlier")
+    earlier = Build(tree, ("-m", cli_module(tree)))
     cluster = begun(earlier)
+    # The nodes really run the baseline: no later build is limited to feature level 1.
+    eventually(lambda: supported_levels(cluster) == [1, 1, 1], within_seconds=30, what="three baseline nodes")
     upgrade_under_load(cluster, tmp_path / "load", earlier, THIS)
     cluster.restart(cluster.nodes)
     space, leader = cluster.space("new"), cluster.leader()

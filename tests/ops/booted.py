@@ -7,7 +7,7 @@ neither set the clock nor restart the machine. The network is that of the test.
 import subprocess
 from pathlib import Path
 
-from tests.integration.waiting import eventually
+from chaos.harness.waiting import eventually
 from tests.ops.built import ROOT, Image
 
 SYSTEMD = Path("/lib/systemd/systemd")

@@ -9,7 +9,7 @@ import compose_spec
 import pytest
 import yaml
 
-from cluster.config import load
+from runstate_cluster.config.node_config import load
 
 FOLDER = Path(__file__).resolve().parents[2] / "ops"
 COMPOSE: dict[str, Any] = yaml.safe_load((FOLDER / "compose.yaml").read_text(encoding="utf-8"))

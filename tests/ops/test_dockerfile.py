@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.blocks import PortBlock
-from tests.integration.processes import Program
-from tests.integration.waiting import eventually
+from chaos.harness.ports import PortBlock
+from chaos.harness.processes import Program
+from chaos.harness.waiting import eventually
 from tests.ops.booted import Booted
 from tests.ops.built import DOCKERFILE, Image, can_build
 from tests.ops.test_systemd import FOLDER, NODE, needs_systemd

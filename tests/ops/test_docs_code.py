@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from chaos.harness.cluster import OPERATOR_KEY, Cluster
 from ops.docs import pages
-from tests.integration.cluster import OPERATOR_KEY, Cluster
-from tests.integration.written import Block, reader, run, sections
+from tests.integration.doc_examples import Block, reader, run, sections
 from tests.sdk.pythons import SDK
 
 NOT_RUN_MAX = 3  # blocks that cannot run here, on all pages together

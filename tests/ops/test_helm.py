@@ -11,10 +11,11 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from tests.api.cli_cluster import run
-from tests.integration.blocks import PortBlock
-from tests.integration.cluster import SMALL_DISK, tree_environ
-from tests.integration.processes import Program
+from chaos.harness.builds import tree_environ
+from chaos.harness.cli import run
+from chaos.harness.cluster import SMALL_DISK
+from chaos.harness.ports import PortBlock
+from chaos.harness.processes import Program
 
 CHART = Path(__file__).resolve().parents[2] / "ops" / "helm"
 KUBERNETES = ("1.27", "1.37")  # the oldest that the chart allows, and the newest whose schemas are here
@@ -131,7 +132,7 @@ def test_its_pods_become_a_cluster(tmp_path: Path, ports: list[int]) -> None:
     programs: list[Program] = []
     try:
         for pod in pods:
-            command = [sys.executable, "-m", "api.cli", "node"]
+            command = [sys.executable, "-m", "runstate_api.cli", "node"]
             environ = {**tree_environ(), **here(node, pod)}
             programs.append(Program(pod, command, tmp_path / f"{pod}.log", environ=environ))
         first = run(tmp_path, *bootstrap["args"], environ=here(bootstrap, pods[0]))

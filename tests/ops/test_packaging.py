@@ -10,14 +10,19 @@ from pathlib import Path
 
 import pytest
 
+from chaos.harness.ports import PortBlock
+from chaos.harness.processes import Program
+from chaos.harness.waiting import eventually
 from runstate.version import __version__
-from tests.integration.blocks import PortBlock
-from tests.integration.processes import Program
-from tests.integration.waiting import eventually
 
 ROOT = Path(__file__).resolve().parents[2]
-PACKAGES = {"statemachine": ROOT, "cluster": ROOT, "api": ROOT, "runstate": ROOT / "sdk"}  # and the folder of each
-NEEDS_AN_EXTRA = {"cluster.authority"}  # `certs`, which nothing that runs needs
+PACKAGES = {  # each with its source root
+    "runstate_statemachine": ROOT / "statemachine",
+    "runstate_cluster": ROOT / "cluster",
+    "runstate_api": ROOT / "api",
+    "runstate": ROOT / "sdk",
+}
+NEEDS_AN_EXTRA = {"runstate_cluster.tls.ca"}  # `certs`, which nothing that runs needs
 
 # Nobody runs these; they explain the source to whoever reads it.
 NOT_SHIPPED = {".md", ".pyc"}
@@ -51,14 +56,19 @@ def shipped(package: Path) -> set[str]:
 
 
 @pytest.fixture(scope="module")
-def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    # From a copy: a build leaves folders behind, and a later one would take stale files from them.
+def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    # A copy: a build leaves folders behind, and a later one would take stale files from them.
     source = tmp_path_factory.mktemp("source")
     for package, folder in PACKAGES.items():
         target = source / folder.relative_to(ROOT) / package
         shutil.copytree(folder / package, target, ignore=shutil.ignore_patterns("__pycache__"))
     for name in ("pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, source / name)
+    return source
+
+
+@pytest.fixture(scope="module")
+def wheel(source: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     built = tmp_path_factory.mktemp("built")
     run([sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", "--wheel-dir", built, source], built)
     (wheel,) = built.glob("runstate_cluster-*.whl")
@@ -71,8 +81,8 @@ def binaries(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return install(wheel, tmp_path_factory.mktemp("environment"))
 
 
-def install(wheel: Path, folder: Path) -> Path:
-    """Install the wheel into a new environment in the folder, and return its `bin`."""
+def install(wheel: Path | str, folder: Path) -> Path:
+    """Install the wheel or URL into a new environment in the folder, and return its `bin`."""
     run([sys.executable, "-m", "venv", "--without-pip", "venv"], folder)
     run([sys.executable, "-m", "pip", "--python", "venv", "install", "--quiet", "--no-compile", wheel], folder)
     return folder / "venv" / "bin"
@@ -101,9 +111,9 @@ def test_every_installed_module_can_be_imported(binaries: Path, tmp_path: Path) 
         }
         - NEEDS_AN_EXTRA
     )
-    code = f"import importlib, api\nfor name in {modules!r}: importlib.import_module(name)\nprint(api.__file__)"
+    code = f"import importlib\nfor name in {modules!r}: print(importlib.import_module(name).__file__)"
     where = run([binaries / "python", "-P", "-c", code], tmp_path)
-    assert not where.startswith(str(ROOT))
+    assert {Path(file).is_relative_to(binaries.parent) for file in where.splitlines()} == {True}
 
 
 def test_a_cluster_runs_from_the_installed_command(binaries: Path, tmp_path: Path) -> None:
@@ -119,18 +129,39 @@ def test_a_cluster_runs_from_the_installed_command(binaries: Path, tmp_path: Pat
             up.close()
 
 
-def test_tests_have_a_server_also_where_a_project_has_packages_of_the_same_names(
-    binaries: Path, tmp_path: Path
+def test_the_wheel_installs_only_names_that_start_with_runstate(wheel: Path) -> None:
+    with zipfile.ZipFile(wheel) as archive:
+        assert [name for name in archive.namelist() if not name.startswith("runstate")] == []
+
+
+@pytest.fixture(scope="module")
+def binaries_from_git(source: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The `bin` of a fresh environment that was installed from a git URL."""
+    git = ["git", "-c", "user.name=test", "-c", "user.email=test@example.invalid", "-c", "commit.gpgsign=false"]
+    for arguments in (["init", "--quiet"], ["add", "."], ["commit", "--quiet", "--message", "source"]):
+        run([*git, *arguments], source)
+    return install(f"git+{source.as_uri()}", tmp_path_factory.mktemp("from_git"))
+
+
+@pytest.mark.parametrize("installed", ["binaries", "binaries_from_git"])
+@pytest.mark.parametrize("regular_packages", [True, False])
+def test_a_project_keeps_its_own_api_cluster_and_statemachine_packages(
+    request: pytest.FixtureRequest, tmp_path: Path, installed: str, regular_packages: bool
 ) -> None:
-    for package in PACKAGES.keys() - {"runstate"}:
+    binaries = request.getfixturevalue(installed)
+    for package in ("api", "cluster", "statemachine"):
         (tmp_path / package).mkdir()
-        (tmp_path / package / "__init__.py").write_text("mine = True")
+        (tmp_path / package / "routes.py").write_text("mine = True")
+        if regular_packages:
+            (tmp_path / package / "__init__.py").touch()
     program = """
-import api, runstate.testing
+import api.routes, cluster.routes, statemachine.routes, runstate.testing
 with runstate.testing.server():
-    print(api.mine, runstate.once(lambda: "done", name="x")())
+    print(api.routes.mine, runstate.once(lambda: "done", name="x")())
 """
     assert run([binaries / "python", "-W", "error", "-c", program], tmp_path) == "True done\n"
+    version = run(["env", "PYTHONPATH=.", binaries / "runstate", "--version"], tmp_path)
+    assert version == f"runstate {__version__}\n"
 
 
 def test_the_client_alone_is_a_wheel_that_needs_nothing_of_the_cluster(tmp_path: Path) -> None:

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from chaos.harness.cluster import Cluster, Node, Space
 from runstate.testing import Server, server
-from tests.integration.cluster import Cluster, Node, Space
 from tests.integration.conftest import pytest_runtest_makereport as pytest_runtest_makereport
 
 

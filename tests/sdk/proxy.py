@@ -7,7 +7,7 @@ from types import TracebackType
 from typing import Any
 from urllib.parse import urlsplit
 
-from tests.integration.blocks import HOST
+from chaos.harness.ports import HOST
 
 
 class Proxy:

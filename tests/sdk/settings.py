@@ -4,8 +4,8 @@ import asyncio
 from collections.abc import Sequence
 from typing import Any
 
+from chaos.harness.cluster import Space
 from runstate import AsyncRunstate
-from tests.integration.cluster import Space
 
 
 def options(space: Space, endpoints: Sequence[str] | None = None, **more: Any) -> dict[str, Any]:

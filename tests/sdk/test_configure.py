@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
+from chaos.harness.cluster import Cluster, Space
 from runstate import Runstate
 from tests.clients.looking import row
-from tests.integration.cluster import Cluster, Space
 from tests.sdk.settings import options
 
 

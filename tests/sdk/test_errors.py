@@ -8,7 +8,7 @@ import pytest
 import runstate
 from runstate import errors
 from runstate.codes import CODES, map_error
-from statemachine.errors import ERRORS, Retry
+from runstate_statemachine.schema.errors import ERRORS, Retry
 from tests.sdk.released import answers
 
 

@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster import Space, tree_environ
-from tests.integration.processes import Program
-from tests.integration.waiting import eventually
+from chaos.harness.builds import tree_environ
+from chaos.harness.cluster import Space
+from chaos.harness.processes import Program
+from chaos.harness.waiting import eventually
 from tests.sdk.pythons import SDK
 
 pytestmark = pytest.mark.slow

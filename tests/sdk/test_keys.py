@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from runstate import ConfigError
-from runstate.definitions import define
-from runstate.fingerprints import Fingerprint, fingerprint
+from runstate._runtime.definitions import define
+from runstate._runtime.fingerprints import Fingerprint, fingerprint
 from runstate.keys import canonical_json, check_name, hash_args, js_number, work_key
 from tests.sdk.released import answers, ours
 

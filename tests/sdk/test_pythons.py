@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster import Space
+from chaos.harness.cluster import Space
 from tests.sdk.pythons import RELEASES, SDK, environment, found
 
 LIFE = Path(__file__).with_name("programs") / "life.py"

@@ -13,12 +13,12 @@ from pathlib import Path
 import pytest
 
 import runstate
+from chaos.harness.builds import tree_environ
+from chaos.harness.ports import PortBlock
+from chaos.harness.processes import Program
+from chaos.harness.waiting import eventually
 from runstate.testing import Server
-from tests.integration.blocks import PortBlock
-from tests.integration.cluster import tree_environ
-from tests.integration.processes import Program
-from tests.integration.waiting import eventually
-from tests.integration.written import Block, reader, run, sections
+from tests.integration.doc_examples import Block, reader, run, sections
 from tests.sdk.pythons import SDK
 
 README = SDK / "README.md"
@@ -56,7 +56,7 @@ def test_who_follows_its_beginning_succeeds(tmp_path: Path) -> None:
     (tmp_path / research.file).write_text(research.text)
     clean = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "RUNSTATE"))}
     with PortBlock() as block:
-        command = [sys.executable, "-m", "api.cli", "up", "--port", str(block.ports[0])]
+        command = [sys.executable, "-m", "runstate_api.cli", "up", "--port", str(block.ports[0])]
         cluster = Program("up", command, tmp_path / "up.log", environ=tree_environ(), directory=tmp_path)
         try:
             for commands in (install, run_twice):

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from runstate import StoppedError
-from runstate.blocking import blocking
+from runstate._runtime.shutdown import asked_to_end
+from runstate._runtime.sync_bridge import blocking
 from runstate.signals import Flag
-from runstate.stops import asked_to_end
 
 
 def test_a_signal_may_be_set_by_a_handler_that_interrupts_whoever_uses_it() -> None:

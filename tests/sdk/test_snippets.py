@@ -15,9 +15,9 @@ import pytest
 
 import runstate
 import runstate.testing
+from chaos.harness.waiting import eventually
 from runstate import AsyncRunstate, Runstate
 from runstate.testing import Server
-from tests.integration.waiting import eventually
 
 SNIPPETS = Path(__file__).with_name("snippets")
 

@@ -11,8 +11,8 @@ import pytest
 
 import runstate
 import runstate.testing
+from chaos.harness.waiting import eventually
 from runstate import ConfigError, LeaseLostError
-from tests.integration.waiting import eventually
 
 
 @pytest.fixture

@@ -8,10 +8,10 @@ import random
 from base64 import b64encode
 from typing import Any
 
-from cluster.node import OutcomeUnknown, Unavailable
-from statemachine.declare import OPERATIONS
-from statemachine.entry import OPERATOR, Idempotency, encode_operation
-from statemachine.machine import Outcome
+from runstate_cluster.node import OutcomeUnknown, Unavailable
+from runstate_statemachine.core.declarations import OPERATIONS
+from runstate_statemachine.machine import Outcome
+from runstate_statemachine.schema.log_entry import OPERATOR, Idempotency, encode_operation
 from tests.simulation.cluster import SimulatedCluster
 
 ACTOR = bytes(32)  # of the one API key

@@ -1,6 +1,6 @@
 """Several real nodes in one process, over a simulated network, disks and clocks, with the invariants watched.
 
-Everything follows from the seed. A node is a whole `Replica`; only what `cluster.ports` names is simulated.
+Everything follows from the seed. A node is a whole `Replica`; only what `runstate_cluster.runtime.interfaces` names is simulated.
 """
 
 import asyncio
@@ -11,14 +11,20 @@ from collections.abc import Callable, Coroutine, Iterable, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
-from cluster.config import NodeConfig
-from cluster.engine import ENTRY
-from cluster.image_limits import ImageLimits
-from cluster.node import OutcomeUnknown, Unavailable
-from cluster.ports import LogRecord, Message
-from statemachine.entry import OPERATOR, decode_entry, decode_operation, encode_operation, genesis_entry
-from statemachine.image_state import content_of
-from statemachine.machine import Outcome
+from runstate_cluster.config.node_config import NodeConfig
+from runstate_cluster.node import OutcomeUnknown, Unavailable
+from runstate_cluster.raft.state import ENTRY
+from runstate_cluster.runtime.interfaces import LogRecord, Message
+from runstate_cluster.storage.snapshot_settings import ImageLimits
+from runstate_statemachine.machine import Outcome
+from runstate_statemachine.schema.log_entry import (
+    OPERATOR,
+    decode_entry,
+    decode_operation,
+    encode_operation,
+    genesis_entry,
+)
+from runstate_statemachine.store.snapshot import content_of
 from tests.simulation.clocks import WALL_MS, SimulatedClocks
 from tests.simulation.disk import Disk
 from tests.simulation.history import History

@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
-from cluster.lives import Met
-from cluster.ports import InstallMark, LogRecord
+from runstate_cluster.runtime.interfaces import InstallMark, LogRecord
+from runstate_cluster.transport.rollback_detection import Met
 
 
 @dataclass
@@ -19,7 +19,7 @@ class Disk:
     passed: called before and after whatever becomes durable (of the journal and of images), with its name. It may
     raise, as a process that is killed there does nothing more. takes_s: the seconds that the next sync of the journal
     takes. drafts: of images that are not the current one, what was written and not synced. lives, met, condemned: what
-    `cluster.lives` keeps in a data directory.
+    `runstate_cluster.transport.rollback_detection` keeps in a data directory.
     """
 
     records: list[LogRecord] = field(default_factory=list)
@@ -79,7 +79,7 @@ class Disk:
 
 @dataclass
 class SimulatedSpace:
-    """`cluster.ports.DiskPort` over a Disk. size: of a ballast."""
+    """`runstate_cluster.runtime.interfaces.DiskPort` over a Disk. size: of a ballast."""
 
     disk: Disk
     size: int = 256 << 20
@@ -107,7 +107,7 @@ class SimulatedSpace:
 
 
 class SimulatedJournal:
-    """The interface of `cluster.journal.Journal` over a Disk. Opening it again is what a restart does."""
+    """The interface of `runstate_cluster.wal.log.Journal` over a Disk. Opening it again is what a restart does."""
 
     def __init__(self, disk: Disk) -> None:
         self.disk = disk

@@ -10,8 +10,8 @@ import asyncio
 import contextlib
 import json
 
-from cluster.node import OutcomeUnknown, Unavailable
-from statemachine.entry import OPERATOR, encode_operation
+from runstate_cluster.node import OutcomeUnknown, Unavailable
+from runstate_statemachine.schema.log_entry import OPERATOR, encode_operation
 from tests.simulation.cluster import SimulatedCluster
 from tests.simulation.disk import Disk
 from tests.simulation.faults import Faults, Kind
@@ -72,7 +72,7 @@ class Replacement(Faults):
     def put_back(self) -> bool:
         """Copies a disk, or puts a copy back that all others can tell: they have met a later life of its node.
 
-        What nobody has met nobody can tell; that limit is stated in `cluster/lives.py`.
+        What nobody has met nobody can tell; that limit is stated in `cluster/runstate_cluster/transport/rollback_detection.py`.
         """
         if not self.idle:
             return False

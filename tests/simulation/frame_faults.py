@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cluster.reception import RECEIVED
+from runstate_cluster.replica.inbox import RECEIVED
 from tests.simulation.faults import Faults, Kind
 
 WORDS = {"drop": "frame lost", "double": "frame doubled", "late": "frame late"}

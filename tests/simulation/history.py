@@ -10,10 +10,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from cluster.engine import ENTRY
-from cluster.ports import LogRecord
-from statemachine.entry import decode_entry, decode_operation
-from statemachine.machine import Machine, Outcome
+from runstate_cluster.raft.state import ENTRY
+from runstate_cluster.runtime.interfaces import LogRecord
+from runstate_statemachine.machine import Machine, Outcome
+from runstate_statemachine.schema.log_entry import decode_entry, decode_operation
 
 
 class History:

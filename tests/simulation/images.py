@@ -13,9 +13,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
-from cluster.fatal import Fatal, guarded
-from cluster.image_records import META_KEY, ImageError
-from cluster.ports import ImageSnapshot, ImageTransaction
+from runstate_cluster.runtime.fatal import Fatal, guarded
+from runstate_cluster.runtime.interfaces import ImageSnapshot, ImageTransaction
+from runstate_cluster.storage.snapshot_format import META_KEY, ImageError
 from tests.simulation.disk import Disk
 from tests.simulation.virtual_loop import NodeEnded
 
@@ -25,7 +25,7 @@ Records = dict[bytes, bytes]
 
 
 class SimulatedImages:
-    """`cluster.ports.ImageFolder` over a Disk. Opening it again is what a restart does."""
+    """`runstate_cluster.runtime.interfaces.ImageFolder` over a Disk. Opening it again is what a restart does."""
 
     def __init__(self, disk: Disk) -> None:
         self.disk = disk
@@ -122,7 +122,7 @@ class _Snapshot:
 
 
 class SimulatedThread:
-    """`cluster.ports.Worker`. takes_s: bounds of the time that a job takes. when_awake: calls at once, or when the
+    """`runstate_cluster.runtime.interfaces.Worker`. takes_s: bounds of the time that a job takes. when_awake: calls at once, or when the
     process does not stand still any more.
     """
 

@@ -11,19 +11,19 @@ from typing import Any, NoReturn, TypeVar
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
-from cluster import frames
-from cluster.config import NodeConfig
-from cluster.core import Core
-from cluster.fatal import Fatal, guarded
-from cluster.frames import AnyFrame, Appended, AppendEntries, PreVote, PreVoteAnswer, RequestVote, Vote
-from cluster.hello import PeerInfo
-from cluster.image_limits import ImageLimits
-from cluster.journal_records import JournalIdentity
-from cluster.lives import PeerLives
-from cluster.node import Replica
-from cluster.ports import Message
-from cluster.restart import ImageGround
-from statemachine.entry import OPERATOR, encode_entry, encode_operation, genesis_entry
+from runstate_cluster.config.node_config import NodeConfig
+from runstate_cluster.node import Replica
+from runstate_cluster.raft import messages
+from runstate_cluster.raft.messages import AnyFrame, Appended, AppendEntries, PreVote, PreVoteAnswer, RequestVote, Vote
+from runstate_cluster.replica.loop import Core
+from runstate_cluster.runtime.fatal import Fatal, guarded
+from runstate_cluster.runtime.interfaces import Message
+from runstate_cluster.storage.crash_recovery import ImageGround
+from runstate_cluster.storage.snapshot_settings import ImageLimits
+from runstate_cluster.transport.handshake import PeerInfo
+from runstate_cluster.transport.rollback_detection import PeerLives
+from runstate_cluster.wal.records import JournalIdentity
+from runstate_statemachine.schema.log_entry import OPERATOR, encode_entry, encode_operation, genesis_entry
 from tests.simulation.cluster import ELECTION_TIMEOUT_MS, WALL_MS, SimulatedClocks
 from tests.simulation.disk import Disk, SimulatedJournal, SimulatedSpace
 from tests.simulation.images import SimulatedImages, SimulatedThread
@@ -84,7 +84,7 @@ class ScriptedTransport(Transport):  # type: ignore[misc]
 
 
 class ScriptedSyncs:
-    """`cluster.ports.SyncPort` without a wait. behind: flush behind the loop whenever asked to, until `finish`."""
+    """`runstate_cluster.runtime.interfaces.SyncPort` without a wait. behind: flush behind the loop whenever asked to, until `finish`."""
 
     def __init__(self, journal: SimulatedJournal, guard: Callable[[Callable[[], None]], None]) -> None:
         self._journal = journal
@@ -197,7 +197,7 @@ class LoneNode:
 
     def give(self, sender: str, frame: AnyFrame | Message) -> None:
         """A frame arrives; the turn that it kicks comes with the next `turn`."""
-        message = frame if isinstance(frame, dict) else frames.encode(frame)
+        message = frame if isinstance(frame, dict) else messages.encode(frame)
         try:
             self.transport._onMessageReceived(self.transport.nodes[sender], message)
         except NodeEnded:
@@ -217,7 +217,7 @@ class LoneNode:
 
     def take(self) -> list[tuple[str, AnyFrame]]:
         """What was sent since the last time."""
-        sent = [(to, frames.decode(message)) for to, message in self.transport.sent]
+        sent = [(to, messages.decode(message)) for to, message in self.transport.sent]
         self.transport.sent.clear()
         return sent
 

@@ -16,19 +16,20 @@ import pytest
 from msgspec import structs
 from pysyncobj import SyncObj
 
-from cluster import install, restart
-from cluster.arrivals import Arrivals
-from cluster.clock import LeaseClock
-from cluster.election import Election
-from cluster.engine import Engine
-from cluster.quorum import Quorum
-from cluster.reads import Reads
-from cluster.replication import Progress, Replication
-from cluster.rpc import AppendHandler
-from cluster.syncobj import log as log_view
-from cluster.syncobj import node as raft_node
-from cluster.syncobj.consensus import Consensus
-from cluster.syncobj.node import Peer, RaftNode
+from runstate_cluster.raft.clocks import LeaseClock
+from runstate_cluster.raft.election import Election
+from runstate_cluster.raft.follower import AppendHandler
+from runstate_cluster.raft.quorum import Quorum
+from runstate_cluster.raft.read_index import Reads
+from runstate_cluster.raft.replication import Progress, Replication
+from runstate_cluster.raft.state import Engine
+from runstate_cluster.raft.syncobj import log as log_view
+from runstate_cluster.raft.syncobj import node as raft_node
+from runstate_cluster.raft.syncobj.consensus import Consensus
+from runstate_cluster.raft.syncobj.node import Peer, RaftNode
+from runstate_cluster.replica.dispatch import Arrivals
+from runstate_cluster.snapshotting import installer as snapshotting_installer
+from runstate_cluster.storage import crash_recovery
 from tests.simulation.seeds import attempt
 from tests.simulation.transport import SimulatedTransport
 
@@ -174,16 +175,16 @@ def match_falls(patch: pytest.MonkeyPatch) -> None:
 @mutant
 def installs_below_what_is_committed(patch: pytest.MonkeyPatch) -> None:
     """An image is taken whatever this node has already."""
-    on_install = install.Installer.on_install
+    on_install = snapshotting_installer.Installer.on_install
 
     def taken(installer: Any, node_id: str, frame: Any, now: float) -> None:
         engine = installer._engine
         with pytest.MonkeyPatch.context() as meanwhile:
             meanwhile.setattr(Engine, "commit_index", property(lambda one: -1 if one is engine else 0))
-            meanwhile.setattr(install, "holds", lambda *_: False)
+            meanwhile.setattr(snapshotting_installer, "holds", lambda *_: False)
             on_install(installer, node_id, frame, now)
 
-    patch.setattr(install.Installer, "on_install", taken)
+    patch.setattr(snapshotting_installer.Installer, "on_install", taken)
 
 
 @mutant
@@ -194,9 +195,9 @@ def an_install_clears_a_log_that_holds_its_entry(patch: pytest.MonkeyPatch) -> N
         journal.clear()
         journal.add(mark.command, mark.index, mark.term)
 
-    patch.setattr(install, "holds", lambda *_: False)
-    patch.setattr(install, "begin_log", begin_log)
-    patch.setattr(restart, "begin_log", begin_log)
+    patch.setattr(snapshotting_installer, "holds", lambda *_: False)
+    patch.setattr(snapshotting_installer, "begin_log", begin_log)
+    patch.setattr(crash_recovery, "begin_log", begin_log)
 
 
 # ---------------------------------------------------------------------- reads and connections
@@ -252,7 +253,7 @@ def lease_time_begins_at_zero(patch: pytest.MonkeyPatch) -> None:
 @mutant
 def no_standstill(patch: pytest.MonkeyPatch) -> None:
     """Lease time runs from the first moment of a leadership, before anybody could renew."""
-    patch.setattr("cluster.clock.STANDSTILL_S", 0.0)
+    patch.setattr("runstate_cluster.raft.clocks.STANDSTILL_S", 0.0)
 
 
 @mutant

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from cluster.ports import Message
+from runstate_cluster.runtime.interfaces import Message
 
 if TYPE_CHECKING:
     from tests.simulation.transport import SimulatedTransport

@@ -9,13 +9,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from cluster.config import NodeConfig
-from cluster.core import Core
-from cluster.fatal import SYNC_HANGS_S, Fatal, guarded
-from cluster.journal_records import JournalIdentity
-from cluster.node import Replica
-from cluster.pulse import Pulse
-from cluster.restart import ImageGround
+from runstate_cluster.config.node_config import NodeConfig
+from runstate_cluster.node import Replica
+from runstate_cluster.replica.loop import Core
+from runstate_cluster.replica.ticker import Pulse
+from runstate_cluster.runtime.fatal import SYNC_HANGS_S, Fatal, guarded
+from runstate_cluster.storage.crash_recovery import ImageGround
+from runstate_cluster.wal.records import JournalIdentity
 from tests.simulation.clocks import SimulatedClocks
 from tests.simulation.disk import Disk, SimulatedJournal, SimulatedSpace
 from tests.simulation.images import SimulatedImages, SimulatedThread
@@ -46,7 +46,7 @@ class SimulatedGround:
 
 @dataclass
 class SimulatedSyncs:
-    """`cluster.ports.SyncPort` over a node's disk."""
+    """`runstate_cluster.runtime.interfaces.SyncPort` over a node's disk."""
 
     node: SimulatedNode
     journal: SimulatedJournal

@@ -14,9 +14,9 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any
 
-from statemachine.message_states import TASK_EVENTS
-from statemachine.store import Store
-from tests.integration.events import all_events
+from chaos.harness.events import all_events
+from runstate_statemachine.primitives.queues.records import TASK_EVENTS
+from runstate_statemachine.store.tables import Store
 from tests.simulation.asking import Asking
 
 UNITS = 2  # of the pool that every task needs one of

@@ -13,8 +13,8 @@ from collections import Counter
 from dataclasses import dataclass
 from types import FrameType
 
-from cluster.image_limits import ImageLimits
-from cluster.node import OutcomeUnknown, Unavailable
+from runstate_cluster.node import OutcomeUnknown, Unavailable
+from runstate_cluster.storage.snapshot_settings import ImageLimits
 from tests.simulation.cluster import SimulatedCluster, simulate
 from tests.simulation.trouble import Trouble
 from tests.simulation.work import Workers

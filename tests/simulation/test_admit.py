@@ -6,8 +6,8 @@ from functools import partial
 
 import pytest
 
-from cluster.node import OutcomeUnknown
-from statemachine.entry import OPERATOR, encode_operation
+from runstate_cluster.node import OutcomeUnknown
+from runstate_statemachine.schema.log_entry import OPERATOR, encode_operation
 from tests.simulation.cluster import SimulatedCluster, SimulatedNode, simulate
 from tests.simulation.disk import Disk
 

@@ -7,7 +7,7 @@ import contextlib
 
 import pytest
 
-from cluster.node import OutcomeUnknown, Unavailable
+from runstate_cluster.node import OutcomeUnknown, Unavailable
 from tests.simulation.cluster import SimulatedCluster, SimulatedNode, simulate
 from tests.simulation.disk import Disk
 from tests.simulation.test_random import EARLY

@@ -8,7 +8,7 @@ import random
 
 import pytest
 
-from statemachine.ownership import CLAIMS, HELD
+from runstate_statemachine.primitives.claims.state import CLAIMS, HELD
 from tests.simulation.asking import Asking
 from tests.simulation.cluster import SimulatedCluster, simulate
 from tests.simulation.faults import awake

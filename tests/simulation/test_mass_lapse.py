@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
-from cluster.intake import ENTRY_OPERATIONS, IN_FLIGHT
-from statemachine.entry import OPERATOR, encode_operation
-from statemachine.machine import Applied
-from statemachine.ownership import CLAIMS, HELD_IN_SCOPE
+from runstate_cluster.raft.proposal_queue import ENTRY_OPERATIONS, IN_FLIGHT
+from runstate_statemachine.machine import Applied
+from runstate_statemachine.primitives.claims.state import CLAIMS, HELD_IN_SCOPE
+from runstate_statemachine.schema.log_entry import OPERATOR, encode_operation
 from tests.simulation.cluster import SimulatedCluster, SimulatedNode, simulate
 
 pytestmark = pytest.mark.slow

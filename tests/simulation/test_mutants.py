@@ -4,19 +4,19 @@ from collections.abc import Callable
 
 import pytest
 
-from cluster.fatal import InvariantBroken
-from tests.cluster import (
-    test_clock,
+from runstate_cluster.runtime.fatal import InvariantBroken
+from tests.cluster.raft import (
+    test_clocks,
     test_consensus,
     test_election,
     test_faults,
-    test_handover,
-    test_install,
-    test_leadership,
-    test_reads,
+    test_follower,
+    test_leadership_transfer,
+    test_read_index,
     test_replication,
-    test_rpc,
 )
+from tests.cluster.replica import test_leadership
+from tests.cluster.snapshotting import test_installer
 from tests.simulation import test_one_way
 from tests.simulation.mutants import MUTANTS, UNGUARDED
 from tests.source_files import modules, read
@@ -31,8 +31,8 @@ NOTICED_BY: dict[str, Callable[[], None]] = {
     "repeated-vote-request-refused": test_consensus.test_refusing_a_repeated_request_does_not_free_the_vote,
     "late-entries-truncate": test_faults.test_f5_a_late_frame_cuts_nothing_off,
     "late-heartbeats-truncate": test_faults.test_f5_a_late_frame_cuts_nothing_off,
-    "compacted-entries-mismatch": test_rpc.test_a_frame_before_the_first_entry_agrees_and_proves_nothing,
-    "commits-an-unverified-tail": test_rpc.test_the_commit_index_rises_to_what_the_frame_proved_and_never_falls,
+    "compacted-entries-mismatch": test_follower.test_a_frame_before_the_first_entry_agrees_and_proves_nothing,
+    "commits-an-unverified-tail": test_follower.test_the_commit_index_rises_to_what_the_frame_proved_and_never_falls,
     "reads-the-whole-tail": test_consensus.test_matching_an_old_entry_does_not_read_the_rest_of_the_log,
     "stale-acknowledgements-count": (
         test_faults.test_f6_an_acknowledgement_of_an_earlier_term_or_an_unlisted_disk_commits_nothing
@@ -46,7 +46,7 @@ NOTICED_BY: dict[str, Callable[[], None]] = {
     "stands-before-it-has-applied": test_election.test_a_request_to_lead_is_forgotten_with_its_term,
     "no-sticky-leader": test_one_way.test_a_follower_that_the_leader_alone_does_not_reach_disturbs_nobody,
     "no-check-quorum": test_election.test_a_leader_that_no_majority_answers_steps_down_in_one_election_timeout,
-    "hands-over-to-one-that-lags": test_handover.test_the_target_is_asked_once_it_has_everything,
+    "hands-over-to-one-that-lags": test_leadership_transfer.test_the_target_is_asked_once_it_has_everything,
     "commits-entries-of-earlier-terms": (
         test_replication.test_entries_of_an_earlier_term_are_committed_only_with_one_of_the_own_term
     ),
@@ -55,17 +55,19 @@ NOTICED_BY: dict[str, Callable[[], None]] = {
     "late-refusals-expel": test_faults.test_f4_a_late_refusal_below_match_is_ignored,
     "match-falls": test_replication.test_a_late_acknowledgement_takes_nothing_back,
     "installs-below-what-is-committed": (
-        test_install.test_an_image_at_or_below_the_commit_index_is_answered_with_what_it_has
+        test_installer.test_an_image_at_or_below_the_commit_index_is_answered_with_what_it_has
     ),
     "an-install-clears-a-log-that-holds-its-entry": (
-        test_install.test_a_log_that_holds_the_last_entry_of_the_image_keeps_everything
+        test_installer.test_a_log_that_holds_the_last_entry_of_the_image_keeps_everything
     ),
-    "rounds-of-another-term-count": (test_rpc.test_the_answer_to_an_earlier_term_counts_for_no_round_of_a_later_one),
-    "numbers-of-reads-begin-at-zero": test_reads.test_the_answer_to_a_process_that_has_ended_is_none_for_the_next,
+    "rounds-of-another-term-count": (
+        test_follower.test_the_answer_to_an_earlier_term_counts_for_no_round_of_a_later_one
+    ),
+    "numbers-of-reads-begin-at-zero": test_read_index.test_the_answer_to_a_process_that_has_ended_is_none_for_the_next,
     "lease-time-begins-at-zero": (
-        test_clock.test_a_new_leader_starts_at_the_larger_of_log_and_heartbeat_and_waits_a_second
+        test_clocks.test_a_new_leader_starts_at_the_larger_of_log_and_heartbeat_and_waits_a_second
     ),
-    "no-standstill": test_clock.test_a_new_leader_starts_at_the_larger_of_log_and_heartbeat_and_waits_a_second,
+    "no-standstill": test_clocks.test_a_new_leader_starts_at_the_larger_of_log_and_heartbeat_and_waits_a_second,
     "lease-time-runs-while-the-leader-sleeps": test_leadership.test_no_lease_runs_out_while_all_nodes_stand_still,
 }
 # What the core bears: rounds, numbers and terms tell old frames from new ones, whatever connection they came on.

@@ -7,15 +7,15 @@ from collections.abc import Callable, Mapping
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
-from cluster.hello import PeerInfo
-from cluster.lives import PROMISES, PeerLives
-from cluster.ports import Message
+from runstate_cluster.runtime.interfaces import Message
+from runstate_cluster.transport.handshake import PeerInfo
+from runstate_cluster.transport.rollback_detection import PROMISES, PeerLives
 from tests.simulation.disk import Disk
 from tests.simulation.network import Connection, Network
 
 
 class SimulatedTransport(Transport):  # type: ignore[misc]
-    """In the place of `cluster.transport.PeerTransport`. end: ends the node."""
+    """In the place of `runstate_cluster.transport.peers.PeerTransport`. end: ends the node."""
 
     def __init__(
         self,

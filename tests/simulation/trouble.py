@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import random
 
-from cluster.disk_space import LOOK_S
+from runstate_cluster.replica.disk_monitor import LOOK_S
 from tests.simulation.cluster import SimulatedCluster
 from tests.simulation.disk_faults import Replacement
 from tests.simulation.faults import ENDS, ClockFaults, DiskFaults, Faults, LinkFaults, ProcessFaults, awake

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any
 
-from statemachine.machine import Outcome
+from runstate_statemachine.machine import Outcome
 from tests.simulation.asking import Asking
 from tests.simulation.cluster import SimulatedCluster
 from tests.simulation.queue_work import QueueWork

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.statemachine.driver import Driver
-from tests.statemachine.specimens import declared
+from tests.statemachine.support.driver import Driver
+from tests.statemachine.support.specimens import declared
 
 
 @pytest.fixture

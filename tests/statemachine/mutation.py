@@ -29,7 +29,7 @@ import pytest
 from hypothesis import settings
 
 HERE = Path(__file__).parent
-SOURCE = HERE.parents[1] / "statemachine"
+SOURCE = HERE.parents[1] / "statemachine" / "runstate_statemachine"
 ENDS_SECONDS = 300  # of the processor: a mutant that needs more has been noticed, it runs for ever
 TESTED_SECONDS = 6.0  # of tests for one mutant, as long as they take without it
 EXAMPLES = 15  # that hypothesis draws
@@ -37,18 +37,12 @@ EXAMPLES = 15  # that hypothesis draws
 PYTEST = ["-x", "-q", "-p", "no:cacheprovider", "--no-header", "--hypothesis-profile=mutation"]
 PYTEST += ["-W", "ignore::pytest.PytestAssertRewriteWarning"]  # hypothesis is imported here already
 
-# Where the tests of a module have other names than it.
+# Words in the names of the golden scripts and models of a package, where they differ from the package's name.
 TESTS = {
-    "leases": "lease claim owner restoration",
-    "claims": "claim owner",
-    "once": "once result",
-    "permits": "permit pool admission",
-    "pools": "pool permit",
-    "budgets": "budget overspending reservation",
-    "settlements": "reservation budgets_work_keys budgets_overrun",
-    "reservations": "reservation budget overspending",
-    "ownership": "owner claim",
-    "results": "result once",
+    "leasing": "claim pool quota",
+    "queues": "message mailbox admission",
+    "pools": "pool admission",
+    "runs": "run scope",
 }
 OTHER: dict[type, type] = {
     ast.Lt: ast.LtE,
@@ -155,13 +149,15 @@ def in_a_fork(work: Callable[[], int]) -> int:
 
 
 def selected(module: str) -> list[str]:
-    words = TESTS.get(module, module.rstrip("s")).split()
-    files = [path for path in sorted(HERE.rglob("test_*.py")) if any(word in path.stem for word in words)]
+    package = Path(*module.split(".")).parent
+    words = TESTS.get(package.name, package.name.rstrip("s") or module).split()
+    models = [path for path in sorted(HERE.glob("models/test_*.py")) if any(word in path.stem for word in words)]
+    files = [*sorted((HERE / package).glob("test_*.py")), *models]
     scripts = [
         path.stem for path in sorted((HERE / "scripts").glob("*.txt")) if any(word in path.stem for word in words)
     ]
     chosen = [f"{HERE / 'test_scripts.py'}::test_script[{name}]" for name in scripts]
-    return [*chosen, *map(str, sorted(files, key=lambda path: path.parent != HERE))]
+    return [*chosen, *map(str, files)]
 
 
 class Calls:
@@ -216,7 +212,7 @@ def chosen(seen: dict[str, tuple[float, list[int]]], lines: set[int]) -> list[st
 
 def notices(name: str, sample: int, seed: int) -> None:
     """Try the mutants of one module, and print who survives."""
-    path, tests = SOURCE / f"{name}.py", selected(name)
+    path, tests = SOURCE / f"{name.replace('.', '/')}.py", selected(name)
     settings.register_profile("mutation", max_examples=EXAMPLES, deadline=None, database=None)
     pytest.main([*PYTEST, "--collect-only", "-qq", *tests])  # so that forks need not import them
     source = path.read_text()
@@ -229,19 +225,21 @@ def notices(name: str, sample: int, seed: int) -> None:
         against = chosen(seen, {before.co_firstlineno for before, _ in pairs(old, new)})
 
         def run(new: CodeType = new, against: list[str] = against) -> int:
-            assert exchange(f"statemachine.{name}", old, new)
+            assert exchange(f"runstate_statemachine.{name}", old, new)
             return int(pytest.main([*PYTEST, *against]))
 
         if not against or in_a_fork(run) == 0:
             survivors += 1
-            print(f"  survives {len(against)} tests  {name}.py:{told:.200}", flush=True)
+            print(f"  survives {len(against)} tests  {path.name}:{told:.200}", flush=True)
     print(f"{name}: {len(found) - survivors} of {len(found)} noticed", flush=True)
 
 
 def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.statemachine.mutation", description=__doc__)
-    known = sorted(path.stem for path in SOURCE.glob("[a-z]*.py"))
-    parser.add_argument("modules", nargs="+", choices=known, metavar="MODULE", help="of statemachine/")
+    known = sorted(".".join(path.relative_to(SOURCE).with_suffix("").parts) for path in SOURCE.rglob("[a-z]*.py"))
+    parser.add_argument(
+        "modules", nargs="+", choices=known, metavar="MODULE", help="for example primitives.claims.state"
+    )
     parser.add_argument("--sample", type=int, default=0, help="so many of each module, by the seed; default: all")
     parser.add_argument("--seed", type=int, default=1)
     options = parser.parse_args(arguments)

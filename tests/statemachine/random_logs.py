@@ -8,14 +8,14 @@ from __future__ import annotations
 import sys
 from base64 import b64encode
 
-from statemachine import entry
-from tests.statemachine.test_properties import happen
+from runstate_statemachine.schema import log_entry
+from tests.statemachine.invariants.test_properties import happen
 
 STEPS = 60
 
 
 def main(level: str, *seeds: str) -> None:
-    entry.FEATURE_LEVEL = int(level)
+    log_entry.FEATURE_LEVEL = int(level)
     logs = [[b64encode(data) for _, data in happen(int(seed), STEPS).log] for seed in seeds]
     sys.stdout.buffer.write(b"\n\n".join(map(b"\n".join, logs)))
 

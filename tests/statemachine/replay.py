@@ -1,7 +1,7 @@
 """Runs a log from standard input through a machine and prints what came of it, for a process of its own.
 
 One entry a line, in base64; an empty line begins another log. Prints, for each log, the chain digest and the content
-digest. This file also runs against the packages of the baseline build.
+digest. It replays with the build in the current directory, which may be the baseline; `--source` prints its path.
 """
 
 from __future__ import annotations
@@ -9,10 +9,16 @@ from __future__ import annotations
 import sys
 from base64 import b64decode
 from collections.abc import Iterable
+from pathlib import Path
 
-from statemachine.entry import decode_entry
-from statemachine.image_state import content_of
-from statemachine.machine import Machine
+if Path("statemachine/machine.py").exists():  # the baseline; today's names would import the installed current build
+    from statemachine.entry import decode_entry
+    from statemachine.image_state import content_of
+    from statemachine.machine import Machine
+else:
+    from runstate_statemachine.machine import Machine
+    from runstate_statemachine.schema.log_entry import decode_entry
+    from runstate_statemachine.store.snapshot import content_of
 
 
 def digests(log: Iterable[bytes]) -> str:
@@ -24,5 +30,8 @@ def digests(log: Iterable[bytes]) -> str:
 
 
 if __name__ == "__main__":
+    if sys.argv[1:] == ["--source"]:
+        print(sys.modules[Machine.__module__].__file__)
+        sys.exit()
     for log in sys.stdin.buffer.read().split(b"\n\n"):
         print(digests(map(b64decode, log.splitlines())))

@@ -6,13 +6,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from statemachine import events, idempotency, scopes
-from statemachine.entry import SYSTEM, FormatError
-from statemachine.events import events_after
-from statemachine.machine import CHANGED_MAX, SWEPT_MAX, Machine
-from tests.statemachine.driver import WALL_START_MS, Driver
-from tests.statemachine.specimens import Specimen
-from tests.statemachine.state import differences, snapshot
+from runstate_statemachine.core import events
+from runstate_statemachine.core.events import events_after
+from runstate_statemachine.idempotency import state as idempotency
+from runstate_statemachine.machine import CHANGED_MAX, SWEPT_MAX, Machine
+from runstate_statemachine.runs import state as run_state
+from runstate_statemachine.schema.log_entry import SYSTEM, FormatError
+from tests.statemachine.support.driver import WALL_START_MS, Driver
+from tests.statemachine.support.specimens import Specimen
+from tests.statemachine.support.state import differences, snapshot
 
 
 @pytest.fixture
@@ -224,7 +226,7 @@ def test_a_sweep_stops_early_when_it_changes_much(
     driver: Driver, specimens: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert CHANGED_MAX > SWEPT_MAX
-    monkeypatch.setattr("statemachine.machine.CHANGED_MAX", 2)
+    monkeypatch.setattr("runstate_statemachine.machine.CHANGED_MAX", 2)
     for number in range(5):
         driver.write(specimens.table, Specimen(id=f"s{number}", space=driver.space, lease_at_ms=10))
     driver.apply(lease_ms=10)  # each is one change
@@ -236,7 +238,7 @@ def test_a_sweep_stops_early_when_it_changes_much(
 def test_each_clock_has_its_own_measure_of_changes(
     driver: Driver, specimens: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("statemachine.machine.CHANGED_MAX", 2)
+    monkeypatch.setattr("runstate_statemachine.machine.CHANGED_MAX", 2)
     for number in range(3):
         driver.write(specimens.table, Specimen(id=f"l{number}", space=driver.space, lease_at_ms=10))
         driver.write(specimens.table, Specimen(id=f"w{number}", space=driver.space, wall_at_ms=WALL_START_MS + 10))
@@ -294,7 +296,7 @@ def test_numbers_that_outcomes_follow_from_are_those_of_this_feature_level() -> 
     """Another number makes other outcomes: a node of another build must not have it before the level is raised."""
     assert (SWEPT_MAX, CHANGED_MAX) == (256, 16_384)
     assert (idempotency.KEPT_MS, idempotency.KEPT_AT_LEAST_MS, idempotency.BYTES_MAX) == (900_000, 120_000, 2**28)
-    assert (events.TRIM, scopes.DEPTH_MAX, scopes.KEPT_MS) == (256, 64, 604_800_000)
+    assert (events.TRIM, run_state.DEPTH_MAX, run_state.KEPT_MS) == (256, 64, 604_800_000)
 
 
 # ---------------------------------------------------------------------- chain

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.statemachine.script import Script
-from tests.statemachine.state import underestimated
+from tests.statemachine.support.script import Script
+from tests.statemachine.support.state import underestimated
 
 SCRIPTS = sorted((Path(__file__).parent / "scripts").glob("*.txt"))
 

@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from statemachine.entry import decode_entry, decode_operation
+from chaos.harness.builds import ROOT, tree_environ
+from runstate_statemachine.schema.log_entry import decode_entry, decode_operation
 from tests.earlier_build import unpack
-from tests.integration.cluster import ROOT, tree_environ
 
 pytestmark = pytest.mark.slow
 
@@ -23,6 +23,7 @@ WHAT_TO_DO = "Put the change behind a feature level (statemachine/DESIGN.md, Cha
 SEEDS = ("1", "2", "3", "4", "5", "6")
 RANDOM_LOGS = ("-m", "tests.statemachine.random_logs")
 REPLAY = str(Path(__file__).with_name("replay.py"))
+# Runs in the baseline, so it uses the module names of that build.
 SCRIPT_LOGS = r"""
 import base64, pathlib, sys
 from tests.statemachine.script import Driver, Script
@@ -71,6 +72,11 @@ def test_two_builds_come_to_the_same_state(earlier: Path, proposed_by: str) -> N
 def test_golden_scripts_of_the_baseline_replay_to_the_same_state(earlier: Path) -> None:
     scripts = sorted(map(str, earlier.glob("tests/statemachine/scripts/*.txt")))
     compare(earlier, run(earlier, "-c", SCRIPT_LOGS, *scripts), len(scripts))
+
+
+def test_each_side_of_the_comparison_runs_its_own_build(earlier: Path) -> None:
+    for tree in (earlier, ROOT):
+        assert Path(run(tree, REPLAY, "--source").decode().strip()).is_relative_to(tree)
 
 
 def compare(earlier: Path, logs: bytes, count: int) -> None:

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from hashlib import sha256
 
-from api.credentials import Credentials
-from statemachine.entry import OPERATOR
-from statemachine.errors import UNAUTHENTICATED, Refused
+from runstate_api.auth.credentials import Credentials
+from runstate_statemachine.schema.errors import UNAUTHENTICATED, Refused
+from runstate_statemachine.schema.log_entry import OPERATOR
 
 
 class Authenticator:

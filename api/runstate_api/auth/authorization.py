@@ -6,14 +6,14 @@ apply as well, but as an entry in every node's log, so that callers without a ke
 
 from __future__ import annotations
 
-from api.call import Call
-from api.replica import Replica
-from statemachine import stored_payloads
-from statemachine.authorize import identify, permit
-from statemachine.declare import QUERIES, Operation, Query
-from statemachine.errors import Refused
-from statemachine.keys import ApiKey
-from statemachine.machine import Outcome
+from runstate_api.core.replica import Replica
+from runstate_api.http.request import Call
+from runstate_statemachine.core.declarations import QUERIES, Operation, Query
+from runstate_statemachine.machine import Outcome
+from runstate_statemachine.primitives.queues import stored_payloads
+from runstate_statemachine.schema.errors import Refused
+from runstate_statemachine.tenancy.api_keys import ApiKey
+from runstate_statemachine.tenancy.authorization import identify, permit
 
 
 class Gate:

@@ -13,9 +13,9 @@ from hashlib import sha256
 from pathlib import Path
 from typing import NoReturn
 
-from api.https import HttpsCertificate, https_of
-from cluster.config import NodeConfig
-from cluster.watched_files import LOOK_SECONDS, WatchedFiles
+from runstate_api.http.tls import HttpsCertificate, https_of
+from runstate_cluster.config.node_config import NodeConfig
+from runstate_cluster.runtime.file_watcher import LOOK_SECONDS, WatchedFiles
 
 KEY_CHARACTERS_MIN = 16
 KEY_CHARACTERS_MAX = 1024

@@ -8,12 +8,12 @@ from __future__ import annotations
 import asyncio
 from typing import NoReturn
 
-from api.callers import Callers
-from api.limits import HOLD_SECONDS
-from api.replica import OutcomeUnknown, Replica, Unavailable
-from statemachine.entry import SYSTEM
-from statemachine.key_uses import is_noted
-from statemachine.keys import USES_MAX, uses_operation
+from runstate_api.auth.rate_limits import Callers
+from runstate_api.core.limits import HOLD_SECONDS
+from runstate_api.core.replica import OutcomeUnknown, Replica, Unavailable
+from runstate_statemachine.schema.log_entry import SYSTEM
+from runstate_statemachine.tenancy.api_keys import USES_MAX, uses_operation
+from runstate_statemachine.tenancy.key_last_used import is_noted
 
 PAUSE_SECONDS = 60.0
 

@@ -11,12 +11,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from api.call import Call
-from api.endpoint import Endpoint
-from api.limits import ClientLimits
-from statemachine.entry import OPERATOR
-from statemachine.errors import RATE_LIMITED, SERVICE_RATE_LIMITED, Refused
-from statemachine.keys import ApiKey
+from runstate_api.core.limits import ClientLimits
+from runstate_api.http.endpoint import Endpoint
+from runstate_api.http.request import Call
+from runstate_statemachine.schema.errors import RATE_LIMITED, SERVICE_RATE_LIMITED, Refused
+from runstate_statemachine.schema.log_entry import OPERATOR
+from runstate_statemachine.tenancy.api_keys import ApiKey
 
 WINDOW_SECONDS = 5.0
 

@@ -10,35 +10,14 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import Any, NoReturn
 
-from api.cli import (
-    backup,
-    bootstrap,
-    certs,
-    cluster,
-    completion,
-    config,
-    events,
-    explain,
-    holders,
-    inspect,
-    key,
-    node,
-    org,
-    queues,
-    recover,
-    restore,
-    runs,
-    space,
-    status,
-    tail,
-    tasks,
-    top,
-    transfer,
-    up,
-    usage,
-    waits,
-)
-from api.cli.failure import EXIT_FAILED, EXIT_USAGE, CommandError
+from runstate_api.cli import completion
+from runstate_api.cli.admin import backup, cluster, key, org, status, transfer, usage
+from runstate_api.cli.core.errors import EXIT_FAILED, EXIT_USAGE, CommandError
+from runstate_api.cli.inspect import command as inspect_command
+from runstate_api.cli.local import up
+from runstate_api.cli.node import bootstrap, certs, config, recover, restore, serve
+from runstate_api.cli.observe import events, explain, holders, queues, runs, tail, tasks, top, waits
+from runstate_api.cli.spaces import commands as space_commands
 
 
 class _Parser(argparse.ArgumentParser):
@@ -71,9 +50,21 @@ def parser() -> argparse.ArgumentParser:
     commands = command.add_subparsers(metavar="COMMAND", required=True)
     for module in (up, status, runs, tasks, queues, holders, waits, events, explain, tail, top):
         module.register(commands)
-    for module in (org, space, key, usage):
+    for module in (org, space_commands, key, usage):
         module.register(commands)
-    for module in (node, cluster, config, transfer, bootstrap, backup, restore, recover, inspect, certs, completion):
+    for module in (
+        serve,
+        cluster,
+        config,
+        transfer,
+        bootstrap,
+        backup,
+        restore,
+        recover,
+        inspect_command,
+        certs,
+        completion,
+    ):
         module.register(commands)
     return command
 

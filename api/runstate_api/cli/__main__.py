@@ -1,7 +1,7 @@
-"""`python -m api.cli` is the `runstate` command."""
+"""`python -m runstate_api.cli` is the `runstate` command."""
 
 import sys
 
-from api.cli import main
+from runstate_api.cli import main
 
 sys.exit(main())

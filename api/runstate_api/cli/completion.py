@@ -1,13 +1,23 @@
-"""What bash, zsh and fish read to complete the words of a command line.
+"""`runstate completion SHELL`: prints what a shell needs to complete commands, flags and their values.
+
+It is made from the parsers, so it knows whatever they know, and a shell that has read it asks nobody: Tab answers at
+once. The text for each shell is in `shells`.
+
+What bash, zsh and fish read to complete the words of a command line.
 
 Each script finds the command that the words so far have named, then offers the words that may follow it, or the values
 of the flag before the cursor.
 """
 
+import argparse
 import shlex
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING
 
 import msgspec
+
+if TYPE_CHECKING:
+    from runstate_api.cli.core.types import Commands
 
 
 class Word(msgspec.Struct, frozen=True):
@@ -159,3 +169,53 @@ def _fish_word(name: str) -> str:
     if name.startswith("--"):
         return f"-l {name[2:]}"
     return f"-s {name[1:]}" if name.startswith("-") else f"-a {_fish(name)}"
+
+
+SCRIPTS = {"bash": bash, "zsh": zsh, "fish": fish}
+
+# What the values of a flag are, by the word that stands for them in its help.
+FILES = {"PATH": "file", "DIR": "folder"}
+
+
+def register(commands: "Commands") -> None:
+    completion = commands.add_parser(
+        "completion",
+        help="print completion for a shell",
+        description='For this shell alone: `eval "$(runstate completion bash)"`, the same for zsh, and for fish '
+        "`runstate completion fish | source`. For all that follow, put that line into ~/.bashrc, ~/.zshrc (behind "
+        "`compinit`) or ~/.config/fish/config.fish.",
+    )
+    completion.add_argument("shell", metavar="SHELL", choices=tuple(SCRIPTS), help=", ".join(SCRIPTS))
+    completion.set_defaults(run=_run)
+
+
+def _run(arguments: argparse.Namespace) -> int:
+    from runstate_api.cli import parser  # which imports this module
+
+    print(SCRIPTS[arguments.shell](list(commands("runstate", parser()))), end="")
+    return 0
+
+
+def commands(name: str, parser: argparse.ArgumentParser) -> Iterator[Command]:
+    """The command of that parser, and all below it. name: with the words before it."""
+    below: dict[str, argparse.ArgumentParser] = {}
+    words: list[Word] = []
+    for action in parser._actions:
+        if isinstance(action, argparse._SubParsersAction):
+            below |= action.choices
+            words += [Word((choice.dest,), _said(choice)) for choice in action._choices_actions]
+        elif action.option_strings:
+            takes = action.nargs != 0 and not isinstance(action, argparse.BooleanOptionalAction)
+            values = tuple(map(str, action.choices or ()))
+            kind = FILES.get(str(action.metavar), "") if takes else ""
+            words.append(Word(tuple(action.option_strings), _said(action), takes, values, kind))
+        else:
+            words += [Word((str(value),), "") for value in action.choices or ()]
+    yield Command(name, tuple(words))
+    for word, inner in below.items():
+        yield from commands(f"{name} {word}", inner)
+
+
+def _said(action: argparse.Action) -> str:
+    """The help of a flag or command, without what only makes sense below others."""
+    return (action.help or "").replace("%(default)s", str(action.default)).partition(" [RUNSTATE_")[0]

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-from cluster.metrics import Histogram
+from runstate_cluster.runtime.metrics import Histogram
 
 
 class Measures:

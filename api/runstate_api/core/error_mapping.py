@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import logging
 
-from api.replica import Exhausted, Unavailable
-from statemachine.errors import INTERNAL, RESOURCE_EXHAUSTED, UNAVAILABLE, Refused
+from runstate_api.core.replica import Exhausted, Unavailable
+from runstate_statemachine.schema.errors import INTERNAL, RESOURCE_EXHAUSTED, UNAVAILABLE, Refused
 
 _log = logging.getLogger("runstate.http")
 

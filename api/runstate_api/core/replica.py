@@ -1,4 +1,4 @@
-"""What the HTTP front needs of the node behind it. `cluster.node.Replica` is the one that serves.
+"""What the HTTP front needs of the node behind it. `runstate_cluster.node.Replica` is the one that serves.
 
 All of it is called on the node's event loop. Deadlines are `loop.time()` seconds.
 """
@@ -8,11 +8,11 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Callable, Sequence
 from typing import Protocol
 
-from cluster.backup_file import BackupError
-from cluster.handover_requests import HandoverRefused
-from cluster.metrics import Metrics
-from cluster.proposer import Exhausted, OutcomeUnknown, Unavailable
-from statemachine.machine import Applied, Machine, Outcome
+from runstate_cluster.backup.format import BackupError
+from runstate_cluster.raft.leadership_transfer import HandoverRefused
+from runstate_cluster.raft.proposer import Exhausted, OutcomeUnknown, Unavailable
+from runstate_cluster.runtime.metrics import Metrics
+from runstate_statemachine.machine import Applied, Machine, Outcome
 
 
 class MemberStatus(Protocol):

@@ -12,26 +12,25 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import UNSET, Meta, Raw, UnsetType
 
-from api.body_guard import BodyGuard
-from api.call import Call
-from api.callers import Callers
-from api.damage import decode_body
-from api.endpoint import Endpoint, NoAnswer
-from api.failures import as_refused
-from api.gate import Gate
-from api.limits import BATCH_OPERATIONS, PARSE_BYTES
-from api.measures import Measures
-from api.nowhere import Nowhere, stand_in
-from api.operations import OperationEndpoint
-from api.own import OwnEndpoint
-from api.phrases import bounds
-from api.replica import Replica
-from api.respond import pause_seconds, with_request_id
-from api.router import PREFIXES, Router
-from api.urls import segments, split_target
-from statemachine.declare import Access
-from statemachine.errors import VALIDATION_FAILED, Refused
-from statemachine.machine import Outcome, refusal
+from runstate_api.auth.authorization import Gate
+from runstate_api.auth.rate_limits import Callers
+from runstate_api.core.counters import Measures
+from runstate_api.core.error_mapping import as_refused
+from runstate_api.core.limits import BATCH_OPERATIONS, PARSE_BYTES
+from runstate_api.core.replica import Replica
+from runstate_api.dispatch.body_guard import BodyGuard
+from runstate_api.dispatch.not_found import Nowhere, stand_in
+from runstate_api.dispatch.operations import OperationEndpoint
+from runstate_api.http.endpoint import Endpoint, NoAnswer
+from runstate_api.http.node_endpoint import OwnEndpoint
+from runstate_api.http.request import Call
+from runstate_api.http.response import pause_seconds, with_request_id
+from runstate_api.http.router import PREFIXES, Router
+from runstate_api.http.urls import segments, split_target
+from runstate_api.validation.error_messages import bounds, decode_body
+from runstate_statemachine.core.declarations import Access
+from runstate_statemachine.machine import Outcome, refusal
+from runstate_statemachine.schema.errors import VALIDATION_FAILED, Refused
 
 
 class BatchItem(msgspec.Struct, frozen=True, rename="camel", forbid_unknown_fields=True):

@@ -9,14 +9,14 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 
-from api.call import Call
-from api.gate import Gate
-from api.limits import PARSE_BYTES, PARSE_BYTES_FREE
-from api.nowhere import stand_in
-from api.replica import Replica
-from statemachine.authorize import identify
-from statemachine.declare import Access
-from statemachine.errors import SPACE_SUSPENDED, Refused
+from runstate_api.auth.authorization import Gate
+from runstate_api.core.limits import PARSE_BYTES, PARSE_BYTES_FREE
+from runstate_api.core.replica import Replica
+from runstate_api.dispatch.not_found import stand_in
+from runstate_api.http.request import Call
+from runstate_statemachine.core.declarations import Access
+from runstate_statemachine.schema.errors import SPACE_SUSPENDED, Refused
+from runstate_statemachine.tenancy.authorization import identify
 
 
 class BodyGuard:

@@ -7,14 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from api.call import Call
-from api.endpoint import Endpoint, Result
-from api.gate import Gate
-from api.replica import Replica
-from api.router import Router, access_of
-from statemachine.declare import NONE, Access, Query
-from statemachine.errors import METHOD_NOT_ALLOWED, NOT_FOUND, Refused
-from statemachine.types import Answer, Request
+from runstate_api.auth.authorization import Gate
+from runstate_api.core.replica import Replica
+from runstate_api.http.endpoint import Endpoint, Result
+from runstate_api.http.request import Call
+from runstate_api.http.router import Router, access_of
+from runstate_statemachine.core.declarations import NONE, Access, Query
+from runstate_statemachine.schema.errors import METHOD_NOT_ALLOWED, NOT_FOUND, Refused
+from runstate_statemachine.schema.types import Answer, Request
 
 NAME = "nowhere"
 

@@ -7,20 +7,20 @@ from time import perf_counter
 
 import msgspec
 
-from api.call import Call
-from api.endpoint import NoAnswer
-from api.gate import Gate
-from api.in_flight import InFlight
-from api.limits import HOLD_SECONDS, OPERATION_MS
-from api.measures import Measures
-from api.parking import Parking
-from api.replica import OutcomeUnknown, Replica
-from api.waiting import Hub
-from statemachine.declare import Operation
-from statemachine.entry import encode_operation
-from statemachine.errors import UNAVAILABLE, Refused
-from statemachine.machine import Outcome, refusal
-from statemachine.types import Request
+from runstate_api.auth.authorization import Gate
+from runstate_api.core.counters import Measures
+from runstate_api.core.limits import HOLD_SECONDS, OPERATION_MS
+from runstate_api.core.replica import OutcomeUnknown, Replica
+from runstate_api.http.endpoint import NoAnswer
+from runstate_api.http.request import Call
+from runstate_api.longpoll.in_flight import InFlight
+from runstate_api.longpoll.parking import Parking
+from runstate_api.longpoll.watchers import Hub
+from runstate_statemachine.core.declarations import Operation
+from runstate_statemachine.machine import Outcome, refusal
+from runstate_statemachine.schema.errors import UNAVAILABLE, Refused
+from runstate_statemachine.schema.log_entry import encode_operation
+from runstate_statemachine.schema.types import Request
 
 
 class Writes:

@@ -14,17 +14,17 @@ from typing import Any
 
 import msgspec
 
-from api.call import Call
-from api.endpoint import NoAnswer
-from api.presence import Presence
-from api.requests import QueryDoor
-from api.router import PREFIXES, fields_of
-from api.standing import confirm_pool_waiter
-from api.waiting import Over
-from api.writes import Writes
-from statemachine.declare import Access, Query
-from statemachine.errors import Refused
-from statemachine.machine import Outcome
+from runstate_api.dispatch.operations import confirm_pool_waiter
+from runstate_api.dispatch.proposals import Writes
+from runstate_api.http.endpoint import NoAnswer
+from runstate_api.http.request import Call
+from runstate_api.http.router import PREFIXES, fields_of
+from runstate_api.longpoll.client_presence import Presence
+from runstate_api.longpoll.watchers import Over
+from runstate_api.validation.decoders import QueryDoor
+from runstate_statemachine.core.declarations import Access, Query
+from runstate_statemachine.machine import Outcome
+from runstate_statemachine.schema.errors import Refused
 
 _encode = msgspec.json.Encoder().encode
 

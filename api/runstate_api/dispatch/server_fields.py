@@ -15,13 +15,13 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from hashlib import sha256
 
-from api.call import Call
-from api.replica import Replica
-from cluster import cron
-from statemachine.declare import Operation
-from statemachine.errors import UNAVAILABLE, VALIDATION_FAILED, Refused
-from statemachine.machine import Outcome
-from statemachine.recurrence import ZONE_DEFAULT
+from runstate_api.core.replica import Replica
+from runstate_api.http.request import Call
+from runstate_cluster.replica import cron
+from runstate_statemachine.core.declarations import Operation
+from runstate_statemachine.machine import Outcome
+from runstate_statemachine.primitives.timers.recurrence import ZONE_DEFAULT
+from runstate_statemachine.schema.errors import UNAVAILABLE, VALIDATION_FAILED, Refused
 
 SECRET_BYTES = 32
 SECRET_PREFIX = "rsk_"

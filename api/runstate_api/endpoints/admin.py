@@ -7,20 +7,19 @@ from __future__ import annotations
 
 import msgspec
 
-from api.call import Call
-from api.damage import decode_body
-from api.endpoint import Page
-from api.gate import Gate
-from api.nowhere import stand_in
-from api.own import OwnEndpoint
-from api.phrases import bounds
-from api.replica import HandoverRefused, Replica
-from api.respond import JSON
-from api.wellness import state_of
-from statemachine.declare import Access
-from statemachine.entry import OPERATOR
-from statemachine.errors import CONFLICT, NOT_FOUND, UNAVAILABLE, VALIDATION_FAILED, Refused
-from statemachine.types import Id, Request, time_text
+from runstate_api.auth.authorization import Gate
+from runstate_api.core.replica import HandoverRefused, Replica
+from runstate_api.dispatch.not_found import stand_in
+from runstate_api.endpoints.cluster_health import state_of
+from runstate_api.http.endpoint import Page
+from runstate_api.http.node_endpoint import OwnEndpoint
+from runstate_api.http.request import Call
+from runstate_api.http.response import JSON
+from runstate_api.validation.error_messages import bounds, decode_body
+from runstate_statemachine.core.declarations import Access
+from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, UNAVAILABLE, VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.log_entry import OPERATOR
+from runstate_statemachine.schema.types import Id, Request, time_text
 
 
 class MemberView(msgspec.Struct, frozen=True, rename="camel"):

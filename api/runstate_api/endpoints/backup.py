@@ -1,7 +1,7 @@
 """The backup of a cluster over HTTP: one long answer that goes as fast as its reader takes it.
 
 An answer that cannot be ended as it should is broken off, and so is one whose reader stands still; the bytes say
-themselves whether they are whole (`cluster.backup_file`).
+themselves whether they are whole (`runstate_cluster.backup.format`).
 """
 
 from __future__ import annotations
@@ -11,17 +11,17 @@ import logging
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 
-from api.call import Call
-from api.endpoint import NoAnswer, Page, Result
-from api.gate import Gate
-from api.nowhere import stand_in
-from api.own import OwnEndpoint
-from api.replica import BackupError, Replica
-from api.streamed import Streamed
-from cluster.backups import STALLED_S
-from statemachine.declare import Access
-from statemachine.entry import OPERATOR
-from statemachine.errors import SERVICE_RATE_LIMITED, UNAVAILABLE, Refused
+from runstate_api.auth.authorization import Gate
+from runstate_api.core.replica import BackupError, Replica
+from runstate_api.dispatch.not_found import stand_in
+from runstate_api.http.endpoint import NoAnswer, Page, Result
+from runstate_api.http.node_endpoint import OwnEndpoint
+from runstate_api.http.request import Call
+from runstate_api.http.streaming import Streamed
+from runstate_cluster.backup.create import STALLED_S
+from runstate_statemachine.core.declarations import Access
+from runstate_statemachine.schema.errors import SERVICE_RATE_LIMITED, UNAVAILABLE, Refused
+from runstate_statemachine.schema.log_entry import OPERATOR
 
 OCTETS = "application/octet-stream"
 AT_ONCE = 2

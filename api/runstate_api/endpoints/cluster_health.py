@@ -3,27 +3,37 @@
 It is this node's own view, and is told without a leader too, for that is when people ask. Then a key is accepted by
 what this node knew last; one that this node does not know waits for a leader like any other call, so that nobody is
 ever refused by a state that is not confirmed.
+
+What needs a person, with what no state knows: that the cluster is short of a node or of disk space.
+
+The machine judges the space (`runstate_statemachine.diagnostics.alerts`), this node adds what it sees of the others, first, for it
+concerns everybody. So the console, the command line and whoever asks the API say the same.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
+from collections.abc import Iterator
 from dataclasses import replace
-from typing import Literal, TypeAlias
+from typing import Any, Literal, TypeAlias
 
 import msgspec
 
-from api.call import Call
-from api.endpoint import Page
-from api.gate import Gate
-from api.nowhere import stand_in
-from api.own import OwnEndpoint
-from api.replica import MemberStatus, Replica, Status, Unavailable
-from api.respond import JSON
-from api.router import PREFIXES
-from statemachine.authorize import identify, permit
-from statemachine.declare import READ, Access
-from statemachine.errors import Refused
+from runstate_api.auth.authorization import Gate
+from runstate_api.core.replica import MemberStatus, Replica, Status, Unavailable
+from runstate_api.dispatch.not_found import stand_in
+from runstate_api.dispatch.queries import QueryEndpoint
+from runstate_api.http.endpoint import Page
+from runstate_api.http.node_endpoint import OwnEndpoint
+from runstate_api.http.request import Call
+from runstate_api.http.response import JSON
+from runstate_api.http.router import PREFIXES
+from runstate_statemachine.core.declarations import READ, Access
+from runstate_statemachine.diagnostics.alert_types import Trouble, many
+from runstate_statemachine.diagnostics.alerts import Attention
+from runstate_statemachine.schema.errors import Refused
+from runstate_statemachine.tenancy.authorization import identify, permit
 
 CONFIRMED_SECONDS = 1.0  # for which a key that this node knows waits for a leader to confirm it
 
@@ -123,3 +133,34 @@ def state_of(member: MemberStatus, status: Status) -> State:
     if member.id == status.node_id:
         return "candidate" if status.role == "candidate" else "follower"
     return "follower" if member.connected else "unreachable"
+
+
+class AttentionEndpoint(QueryEndpoint):
+    """`ops.attention`, behind its path."""
+
+    def _ask(self, call: Call, request: Any) -> Attention:
+        answer: Attention = super()._ask(call, request)
+        found = list(troubles(health_of(self._replica)))
+        counts = dict(Counter[str](one.kind for one in found))
+        return msgspec.structs.replace(
+            answer, attention=[*found, *answer.attention], counts={**counts, **answer.counts}
+        )
+
+
+def troubles(health: ClusterHealth) -> Iterator[Trouble]:
+    """What needs a person of the cluster, as one of its nodes sees it."""
+    if health.refuses_new_work:
+        text = "The disks of the cluster are nearly full: new work is refused, renewals and hand-backs go on."
+        yield Trouble(kind="DISK", severity="bad", id=health.leader or "", name=health.leader or "", message=text)
+    left = many(health.may_lose, "more node")
+    rest = f"It goes on when {left} {'is' if health.may_lose == 1 else 'are'} lost."
+    if not health.may_lose:
+        rest = "When one more node is lost, nothing is answered until it is back."
+    for member in health.members:
+        if member.state == "unreachable":
+            text = f"The node {member.id!r} of the cluster is not reached. {rest}"
+        elif member.counts is False:
+            text = f"The node {member.id!r} lost its disk and does not count until it is admitted. {rest}"
+        else:
+            continue
+        yield Trouble(kind="NODE", severity="warn", id=member.id, name=member.id, message=text)

@@ -10,10 +10,10 @@ from __future__ import annotations
 from hashlib import blake2b
 from importlib.resources import files
 
-from api.call import Call
-from api.endpoint import Page
-from api.own import OwnEndpoint
-from statemachine.errors import NOT_FOUND, Refused
+from runstate_api.http.endpoint import Page
+from runstate_api.http.node_endpoint import OwnEndpoint
+from runstate_api.http.request import Call
+from runstate_statemachine.schema.errors import NOT_FOUND, Refused
 
 PAGE = "index.html"
 CONTENT_TYPES = {
@@ -53,7 +53,7 @@ class ConsolePage:
 
     def __init__(self) -> None:
         self._pages: dict[str, tuple[str, Page]] = {}
-        for file in files("api").joinpath("console").iterdir():
+        for file in files("runstate_api").joinpath("console").iterdir():
             _, _, suffix = file.name.rpartition(".")
             if suffix in CONTENT_TYPES:
                 body = file.read_bytes()

@@ -13,22 +13,22 @@ from typing import Any
 
 import msgspec
 
-from api.call import Call
-from api.endpoint import NoAnswer, Page, Result
-from api.failures import as_refused
-from api.gate import Gate
-from api.own import OwnEndpoint
-from api.presence import Presence
-from api.replica import Replica
-from api.requests import QueryDoor
-from api.respond import Responder, with_request_id
-from api.router import PREFIXES
-from api.streamed import Streamed
-from api.waiting import Hub, Over
-from statemachine.declare import QUERIES, Access, Query
-from statemachine.errors import Refused
-from statemachine.machine import refusal
-from statemachine.watch import EventPage, WatchEvents
+from runstate_api.auth.authorization import Gate
+from runstate_api.core.error_mapping import as_refused
+from runstate_api.core.replica import Replica
+from runstate_api.http.endpoint import NoAnswer, Page, Result
+from runstate_api.http.node_endpoint import OwnEndpoint
+from runstate_api.http.request import Call
+from runstate_api.http.response import Responder, with_request_id
+from runstate_api.http.router import PREFIXES
+from runstate_api.http.streaming import Streamed
+from runstate_api.longpoll.client_presence import Presence
+from runstate_api.longpoll.watchers import Hub, Over
+from runstate_api.validation.decoders import QueryDoor
+from runstate_statemachine.core.declarations import QUERIES, Access, Query
+from runstate_statemachine.diagnostics.watch import EventPage, WatchEvents
+from runstate_statemachine.machine import refusal
+from runstate_statemachine.schema.errors import Refused
 
 EVENT_STREAM = "text/event-stream"
 BREATH_SECONDS = 10.0  # between two signs of life; balancers cut connections that say nothing for long

@@ -7,13 +7,13 @@ from collections.abc import Callable
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from api.call import Call
-from api.endpoint import Page
-from api.own import OwnEndpoint
-from api.replica import Replica
-from api.respond import JSON, with_request_id
-from statemachine.errors import UNAVAILABLE, Refused
-from statemachine.machine import refusal
+from runstate_api.core.replica import Replica
+from runstate_api.http.endpoint import Page
+from runstate_api.http.node_endpoint import OwnEndpoint
+from runstate_api.http.request import Call
+from runstate_api.http.response import JSON, with_request_id
+from runstate_statemachine.machine import refusal
+from runstate_statemachine.schema.errors import UNAVAILABLE, Refused
 
 
 class Alive(msgspec.Struct, frozen=True, rename="camel"):

@@ -7,9 +7,9 @@ import asyncio
 from aiohttp import StreamReader, web
 from aiohttp.http import HttpProcessingError
 
-from api.call import Call
-from api.limits import BODIES_BYTES, BODY_BYTES, BODY_BYTES_FREE, BODY_SECONDS
-from statemachine.errors import SERVICE_RATE_LIMITED, VALIDATION_FAILED, Refused
+from runstate_api.core.limits import BODIES_BYTES, BODY_BYTES, BODY_BYTES_FREE, BODY_SECONDS
+from runstate_api.http.request import Call
+from runstate_statemachine.schema.errors import SERVICE_RATE_LIMITED, VALIDATION_FAILED, Refused
 
 _CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
 

@@ -2,18 +2,22 @@
 
 Whoever has shown a key that opens something stays. Of the others the oldest makes room for who comes, so that a flood
 of connections that say nothing, or nothing useful, keeps no worker from renewing its leases.
+
+How many connections this process may hold: one open file each, and some left for everything else.
 """
 
 from __future__ import annotations
 
 import ipaddress
+import resource
 from collections import OrderedDict
 from typing import TYPE_CHECKING
 
-from statemachine.errors import SERVICE_RATE_LIMITED, Refused
+from runstate_api.core.limits import CONNECTIONS, GREETINGS
+from runstate_statemachine.schema.errors import SERVICE_RATE_LIMITED, Refused
 
 if TYPE_CHECKING:
-    from api.connection import Connection
+    from runstate_api.http.connection import Connection
 
 RETRY_MS = 1_000
 
@@ -80,3 +84,19 @@ def address_of(peer: object) -> str:
     if address.ipv4_mapped is not None:
         return str(address.ipv4_mapped)
     return str(ipaddress.IPv6Network((int(address) >> 64 << 64, 64)))
+
+
+RESERVED = 256 + GREETINGS  # journal, connections of other members, listening sockets, standard streams; greetings
+
+
+def connections_allowed(most: int = CONNECTIONS) -> int:
+    """Raise the soft limit on open files as far as the hard one allows, and return how many connections fit.
+
+    most: connections that are wanted.
+    """
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = most + RESERVED
+    if soft != resource.RLIM_INFINITY and soft < wanted:
+        soft = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+    return most if soft == resource.RLIM_INFINITY else max(1, min(most, soft - RESERVED))

@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Protocol, TypeAlias
 
-from api.call import Call
-from api.streamed import Streamed
-from statemachine.declare import Access
-from statemachine.machine import Outcome
+from runstate_api.http.request import Call
+from runstate_api.http.streaming import Streamed
+from runstate_statemachine.core.declarations import Access
+from runstate_statemachine.machine import Outcome
 
 
 class NoAnswer(Exception):

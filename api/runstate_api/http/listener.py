@@ -15,7 +15,7 @@ import ssl
 from collections.abc import Callable
 from typing import Any
 
-from api.limits import GREETING_SECONDS, GREETINGS, SILENCE_SECONDS
+from runstate_api.core.limits import GREETING_SECONDS, GREETINGS, SILENCE_SECONDS
 
 BACKLOG = 1024
 NO_FILE_LEFT_SECONDS = 0.2

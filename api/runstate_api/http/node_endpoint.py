@@ -7,12 +7,12 @@ from dataclasses import dataclass
 
 import msgspec
 
-from api.call import Call
-from api.endpoint import Result
-from api.respond import JSON
-from statemachine.declare import Access
-from statemachine.errors import ErrorCode
-from statemachine.types import Request
+from runstate_api.http.endpoint import Result
+from runstate_api.http.request import Call
+from runstate_api.http.response import JSON
+from runstate_statemachine.core.declarations import Access
+from runstate_statemachine.schema.errors import ErrorCode
+from runstate_statemachine.schema.types import Request
 
 
 @dataclass(frozen=True, slots=True)

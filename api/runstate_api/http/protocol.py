@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Any
 
 from aiohttp import web
 
-from api import limits
-from statemachine.errors import VALIDATION_FAILED, Refused
+from runstate_api.core import limits
+from runstate_statemachine.schema.errors import VALIDATION_FAILED, Refused
 
 if TYPE_CHECKING:
-    from api.connection import Connection
+    from runstate_api.http.connection import Connection
 
 # The words with which a parser message starts. Quoted input follows a colon, or has other characters.
 _DESCRIPTION = re.compile(r"([A-Z][A-Za-z-]* [A-Za-z '`/,.-]+)(?::|$)")

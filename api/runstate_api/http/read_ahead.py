@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 
-from api.limits import PIPELINED_BYTES
+from runstate_api.core.limits import PIPELINED_BYTES
 
 _HEAD_BYTES = 4096  # assumed size of a request's head
 _IDLE_ITERATIONS = 8  # aiohttp starts a queued request within two loop iterations, so after these its queue is empty

@@ -9,13 +9,13 @@ from __future__ import annotations
 from hashlib import blake2b
 from typing import TYPE_CHECKING
 
-from api.limits import IDEMPOTENCY_KEY_CHARACTERS
-from statemachine.errors import VALIDATION_FAILED, Refused
+from runstate_api.core.limits import IDEMPOTENCY_KEY_CHARACTERS
+from runstate_statemachine.schema.errors import VALIDATION_FAILED, Refused
 
 if TYPE_CHECKING:
     from aiohttp import web
 
-    from api.connection import Connection
+    from runstate_api.http.connection import Connection
 
 FINGERPRINT_BYTES = 16
 

@@ -12,11 +12,11 @@ from email.utils import formatdate
 from http import HTTPStatus
 from typing import NamedTuple
 
-from api.endpoint import Page
-from api.limits import RETRY_AFTER_SECONDS
-from api.replica import Replica
-from statemachine.errors import METHOD_NOT_ALLOWED, Refused
-from statemachine.machine import Outcome, refusal
+from runstate_api.core.limits import RETRY_AFTER_SECONDS
+from runstate_api.core.replica import Replica
+from runstate_api.http.endpoint import Page
+from runstate_statemachine.machine import Outcome, refusal
+from runstate_statemachine.schema.errors import METHOD_NOT_ALLOWED, Refused
 
 JSON = "application/json"
 RETRY_AFTER_DEFAULT_MS = {429: 1_000, 503: 500}

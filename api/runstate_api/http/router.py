@@ -10,8 +10,8 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
-from api.endpoint import Endpoint
-from statemachine.declare import Access
+from runstate_api.http.endpoint import Endpoint
+from runstate_statemachine.core.declarations import Access
 
 PREFIXES = {Access.SPACE: "/v1/spaces/{spaceId}", Access.KEY: "/v1", Access.OPERATOR: "/admin/v1"}
 

@@ -10,10 +10,10 @@ import asyncio
 from collections import OrderedDict
 from typing import TYPE_CHECKING
 
-from api import limits
+from runstate_api.core import limits
 
 if TYPE_CHECKING:
-    from api.connection import Connection
+    from runstate_api.http.connection import Connection
 
 
 class Readers:

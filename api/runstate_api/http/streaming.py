@@ -9,7 +9,7 @@ from collections.abc import Mapping
 
 from aiohttp import web
 
-from api.call import Call
+from runstate_api.http.request import Call
 
 SERVER = "runstate"  # aiohttp's default Server header reveals its version and Python's
 

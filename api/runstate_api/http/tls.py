@@ -10,11 +10,11 @@ import logging
 import ssl
 from pathlib import Path
 
-from cluster.addresses import parse_url
-from cluster.certs import CertificateError, prove, reason
-from cluster.config import NodeConfig
-from cluster.peer_certificates import day
-from cluster.watched_files import WatchedFiles
+from runstate_cluster.config.addresses import parse_url
+from runstate_cluster.config.node_config import NodeConfig
+from runstate_cluster.runtime.file_watcher import WatchedFiles
+from runstate_cluster.tls.contexts import CertificateError, prove, reason
+from runstate_cluster.tls.reloader import day
 
 log = logging.getLogger("runstate.http")
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from urllib.parse import unquote_to_bytes
 
-from statemachine.errors import VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.errors import VALIDATION_FAILED, Refused
 
 _SHOWN_MAX = 100  # characters of a caller's own text in a message
 _BROKEN = re.compile(r"%(?![0-9A-Fa-f]{2})")

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from api.connection import Connection
+from runstate_api.http.connection import Connection
 
 
 class Presence:

@@ -13,9 +13,9 @@ from contextlib import closing, contextmanager
 from types import TracebackType
 from typing import TypeAlias
 
-from api.connection import Connection
-from api.limits import GRACE_SECONDS
-from api.presence import Presence
+from runstate_api.core.limits import GRACE_SECONDS
+from runstate_api.http.connection import Connection
+from runstate_api.longpoll.client_presence import Presence
 
 
 class Running:

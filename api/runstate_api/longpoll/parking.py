@@ -9,17 +9,16 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Hashable
 
-from api.call import Call
-from api.contention import Contention
-from api.crowds import Crowd, Place
-from api.endpoint import NoAnswer
-from api.in_flight import Running, attended
-from api.measures import Measures
-from api.replica import Replica
-from api.waiting import Hub, Over
-from statemachine.declare import Operation
-from statemachine.machine import Outcome
-from statemachine.types import Request
+from runstate_api.core.counters import Measures
+from runstate_api.core.replica import Replica
+from runstate_api.http.endpoint import NoAnswer
+from runstate_api.http.request import Call
+from runstate_api.longpoll.in_flight import Running, attended
+from runstate_api.longpoll.waiter_groups import Contention, Crowd, Place
+from runstate_api.longpoll.watchers import Hub, Over
+from runstate_statemachine.core.declarations import Operation
+from runstate_statemachine.machine import Outcome
+from runstate_statemachine.schema.types import Request
 
 NOTHING = 204
 

@@ -7,23 +7,65 @@ are not done: one new message wakes one request, ten in one entry wake ten.
 No wake is lost: whatever becomes of one that was woken (served, refused, in vain, gone), the crowd looks again. So when
 nobody is under way, nobody waits for what is there. A look and the registration of what it depended on are one step of
 the loop, so nothing can be applied in between. What other crowds may take as well is asked for once: see `contention`.
+
+What several crowds take from: the units of a pool, say, that tasks of many runs need.
+
+Each crowd judges for itself what is there for it, so one unit that comes free is there for all of them at once. Those
+who were woken for it count here until they are done, and a crowd that would wake more than it can be given to is held
+back until then: one unit is asked for once at this node, however many runs wait for it.
 """
 
 from __future__ import annotations
 
 import asyncio
 from bisect import bisect_left, insort
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Sequence
 from itertools import count
 from operator import attrgetter
 
-from api.contention import Contention
-from api.replica import Replica
-from api.waiting import Hub, Poll
-from statemachine.declare import Offer
-from statemachine.errors import Refused
-from statemachine.store import Topic
-from statemachine.types import Request
+from runstate_api.core.replica import Replica
+from runstate_api.longpoll.watchers import Hub, Poll, Sleeper
+from runstate_statemachine.core.declarations import Offer
+from runstate_statemachine.schema.errors import Refused
+from runstate_statemachine.schema.types import Request
+from runstate_statemachine.store.tables import Topic
+
+
+class Contention:
+    """Who was woken for what at one node, and who is held back."""
+
+    def __init__(self) -> None:
+        self._taking: Counter[Topic] = Counter()
+        self._held_back: dict[Topic, dict[Sleeper, None]] = {}  # in order
+
+    def room(self, shared: Sequence[tuple[Topic, int]], wanted: int, sleeper: Sleeper) -> int:
+        """How many of those wanted may be woken now. shared: as of `declare.Offer`.
+
+        sleeper: woken when there may be room for more.
+        """
+        scarcest, least = None, wanted
+        for thing, times in shared:
+            left = max(times - self._taking[thing], 0)
+            if left < least:
+                scarcest, least = thing, left
+        if scarcest is not None and self._taking[scarcest]:  # else nobody but its own are under way
+            self._held_back.setdefault(scarcest, {})[sleeper] = None
+        return least
+
+    def begin(self, things: Sequence[Topic]) -> None:
+        """Somebody was woken who is about to take some of each."""
+        self._taking.update(things)
+
+    def end(self, things: Sequence[Topic]) -> None:
+        """That one is done, with or without."""
+        for thing in things:
+            self._taking[thing] -= 1
+            if not self._taking[thing]:
+                del self._taking[thing]
+            for sleeper in self._held_back.pop(thing, ()):
+                sleeper.wake()
+
 
 # Between two proposals in vain of one crowd although nothing was touched: the first pause, and the longest. An offer
 # that the machine does not keep must not fill the log.

@@ -18,11 +18,11 @@ from contextlib import contextmanager
 from enum import Enum
 from typing import Protocol
 
-from api.presence import Presence
-from api.replica import Replica
-from statemachine.errors import RATE_LIMITED, Refused
-from statemachine.machine import Applied
-from statemachine.store import Topic
+from runstate_api.core.replica import Replica
+from runstate_api.longpoll.client_presence import Presence
+from runstate_statemachine.machine import Applied
+from runstate_statemachine.schema.errors import RATE_LIMITED, Refused
+from runstate_statemachine.store.tables import Topic
 
 REMEMBERED = 64  # entries; a caller learns its outcome a few entries later at most
 

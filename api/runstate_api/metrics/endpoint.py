@@ -1,6 +1,6 @@
 """`/metrics`: what the node counts, in the text format of Prometheus.
 
-The hot path counts in plain numbers (`measures`, `cluster.metrics`); they get names, help and labels only when they are
+The hot path counts in plain numbers (`measures`, `runstate_cluster.runtime.metrics`); they get names, help and labels only when they are
 asked for. Names are part of the interface: dashboards and alerts read them.
 
 Anybody who reaches the node may ask, and is told nothing that users have named. With `metrics_key_file` the page wants
@@ -16,18 +16,18 @@ from prometheus_client import CollectorRegistry, ProcessCollector, generate_late
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from api.auth import Authenticator
-from api.call import Call
-from api.credentials import Credentials
-from api.endpoint import Page
-from api.https import HttpsCertificate
-from api.level_metrics import LevelMetrics
-from api.machine_metrics import MachineMetrics
-from api.measures import Measures
-from api.own import OwnEndpoint
-from api.raft_metrics import buckets, histogram, raft
-from api.replica import Replica
-from statemachine.errors import UNAUTHENTICATED, Refused
+from runstate_api.auth.authentication import Authenticator
+from runstate_api.auth.credentials import Credentials
+from runstate_api.core.counters import Measures
+from runstate_api.core.replica import Replica
+from runstate_api.http.endpoint import Page
+from runstate_api.http.node_endpoint import OwnEndpoint
+from runstate_api.http.request import Call
+from runstate_api.http.tls import HttpsCertificate
+from runstate_api.metrics.raft import buckets, histogram, raft
+from runstate_api.metrics.state_machine import MachineMetrics
+from runstate_api.metrics.utilization import LevelMetrics
+from runstate_statemachine.schema.errors import UNAUTHENTICATED, Refused
 
 TEXT_FORMAT = "text/plain; version=0.0.4; charset=utf-8"
 

@@ -1,4 +1,4 @@
-"""The counters of the Raft core (`cluster.metrics`) with the names, help and labels that Prometheus gets."""
+"""The counters of the Raft core (`runstate_cluster.runtime.metrics`) with the names, help and labels that Prometheus gets."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import fields
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 
-from cluster.metrics import Histogram, Metrics
+from runstate_cluster.runtime.metrics import Histogram, Metrics
 
 # Everything else there is a counter.
 GAUGES = {

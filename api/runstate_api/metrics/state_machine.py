@@ -11,12 +11,12 @@ from collections.abc import Iterator
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
-from api.replica import Replica
-from statemachine.declare import EVENT_TYPES
-from statemachine.errors import ERRORS
-from statemachine.machine import Applied
-from statemachine.spaces import SPACES
-from statemachine.store import TABLES, Store
+from runstate_api.core.replica import Replica
+from runstate_statemachine.core.declarations import EVENT_TYPES
+from runstate_statemachine.machine import Applied
+from runstate_statemachine.schema.errors import ERRORS
+from runstate_statemachine.store.tables import TABLES, Store
+from runstate_statemachine.tenancy.spaces import SPACES
 
 SPACES_MAX = 20  # whose events are counted apart: the first ones, for a counter must not change its labels
 SPACE_LABELS = ("space_id", "space")

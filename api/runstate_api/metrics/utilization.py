@@ -17,12 +17,12 @@ from itertools import islice
 
 from prometheus_client.core import GaugeMetricFamily, Metric
 
-from api.machine_metrics import SPACE_LABELS
-from api.replica import Replica
-from statemachine import levels
-from statemachine.entry import SYSTEM
-from statemachine.levels import Level
-from statemachine.spaces import SPACES
+from runstate_api.core.replica import Replica
+from runstate_api.metrics.state_machine import SPACE_LABELS
+from runstate_statemachine.diagnostics import utilization
+from runstate_statemachine.diagnostics.utilization import Level
+from runstate_statemachine.schema.log_entry import SYSTEM
+from runstate_statemachine.tenancy.spaces import SPACES
 
 ORGANIZATION_LABELS = ("organization_id", "organization")
 NAMED_MAX = 50
@@ -34,7 +34,7 @@ EVERY_S = 10.0
 
 @dataclass(frozen=True, slots=True)
 class Family:
-    """One metric. kind, amount: of `statemachine.levels`. scale: what the amount is divided by.
+    """One metric. kind, amount: of `runstate_statemachine.diagnostics.utilization`. scale: what the amount is divided by.
 
     others: "sum" or "highest", how those that are not named are told as one; None for not at all.
     """
@@ -125,14 +125,14 @@ class LevelMetrics:
         seen, now = 0, partial(self._replica.machine.view, "", SYSTEM)
         found = {
             kind: Largest(self._named_max)
-            for kind in (levels.ORGANIZATION, levels.SPACE, *(kind.name for kind in levels.KINDS))
+            for kind in (utilization.ORGANIZATION, utilization.SPACE, *(kind.name for kind in utilization.KINDS))
         }
-        for kind, level in islice(levels.look(now), THINGS_MAX):
+        for kind, level in islice(utilization.look(now), THINGS_MAX):
             found[kind].add(level)
             seen += 1
             if seen % SLICE == 0:
                 await asyncio.sleep(PAUSE_S)
-        self._found, self._left_out = found, max(0, levels.count(now()) - seen)
+        self._found, self._left_out = found, max(0, utilization.count(now()) - seen)
 
     def collect(self) -> Iterator[Metric]:
         if not self._found or not self._replica.metrics.is_leader:
@@ -148,13 +148,13 @@ class LevelMetrics:
     def _gauge(self, family: Family, found: Largest) -> Metric:
         money, spaces = family.others is None, self._replica.machine.store.rows(SPACES)
         labels = (*SPACE_LABELS, *([] if family.kind == "space" else [family.kind]), *(["currency"] if money else []))
-        if family.kind == levels.ORGANIZATION:
+        if family.kind == utilization.ORGANIZATION:
             labels = ORGANIZATION_LABELS
         gauge = GaugeMetricFamily(f"runstate_{family.name}", family.about, labels=labels)
         for level in found.named():
             space = spaces.get(level.space)
             values = (level.space, "" if space is None else space.name, level.name, level.currency)
-            if family.kind == levels.ORGANIZATION:
+            if family.kind == utilization.ORGANIZATION:
                 values = (level.space, level.name, "", "")
             scale = 10**level.digits if money else family.scale
             gauge.add_metric(values[: len(labels)], level.amounts[family.amount] / scale)

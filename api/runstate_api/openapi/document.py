@@ -11,19 +11,19 @@ import json
 from collections.abc import Iterable
 from typing import Any
 
-from api.call import Call
-from api.endpoint import Endpoint, Page
-from api.operations import OperationEndpoint
-from api.own import OwnEndpoint
-from api.queries import QueryEndpoint
-from api.requests import OperationDoor
-from api.respond import JSON
-from api.router import fields_of
-from api.schemas import Described, Schemas
-from api.yaml_text import yaml_text
-from statemachine import errors
-from statemachine.declare import EVENT_TYPES, OPERATIONS, Access, Operation, Query
-from statemachine.errors import ErrorCode
+from runstate_api.dispatch.operations import OperationEndpoint
+from runstate_api.dispatch.queries import QueryEndpoint
+from runstate_api.http.endpoint import Endpoint, Page
+from runstate_api.http.node_endpoint import OwnEndpoint
+from runstate_api.http.request import Call
+from runstate_api.http.response import JSON
+from runstate_api.http.router import fields_of
+from runstate_api.openapi.schemas import Described, Schemas
+from runstate_api.openapi.yaml_writer import yaml_text
+from runstate_api.validation.decoders import OperationDoor
+from runstate_statemachine.core.declarations import EVENT_TYPES, OPERATIONS, Access, Operation, Query
+from runstate_statemachine.schema import errors
+from runstate_statemachine.schema.errors import ErrorCode
 
 YAML = "application/yaml"
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from api.shapes import part
+from runstate_api.validation.request_types import part
 
 _REF = "#/components/schemas/{name}"
 

@@ -1,6 +1,6 @@
 """A replica without a cluster and without a disk: the real machine behind a log of one, for tests of what stands above.
 
-It keeps the promises of `api.replica.Replica` as a node does: what is proposed in one turn becomes one entry, and a
+It keeps the promises of `runstate_api.core.replica.Replica` as a node does: what is proposed in one turn becomes one entry, and a
 caller learns its outcome a moment after it was applied. What falls due (leases that lapse, timers, deadlines) is worked
 off at its time, as a leader does it. What is in here ends with the process.
 """
@@ -14,14 +14,14 @@ import time
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from dataclasses import dataclass
 
-from api.replica import HandoverRefused, OutcomeUnknown
-from cluster.backups import back_up_machine
-from cluster.defects import Defects
-from cluster.failpoints import Failpoints
-from cluster.metrics import Metrics
-from cluster.schedules import Schedules
-from statemachine.entry import FEATURE_LEVEL, decode_entry, encode_entry, genesis_entry
-from statemachine.machine import Applied, Machine, Outcome
+from runstate_api.core.replica import HandoverRefused, OutcomeUnknown
+from runstate_cluster.backup.create import back_up_machine
+from runstate_cluster.replica.cron_scheduler import Schedules
+from runstate_cluster.runtime.failpoints import Failpoints
+from runstate_cluster.runtime.log_throttle import Defects
+from runstate_cluster.runtime.metrics import Metrics
+from runstate_statemachine.machine import Applied, Machine, Outcome
+from runstate_statemachine.schema.log_entry import FEATURE_LEVEL, decode_entry, encode_entry, genesis_entry
 
 NODE = "n1"
 INCARNATION = 7
@@ -54,7 +54,7 @@ class Clocks:
 
 @dataclass(frozen=True)
 class MemoryMember:
-    """As `api.replica.MemberStatus`."""
+    """As `runstate_api.core.replica.MemberStatus`."""
 
     id: str
     match_index: int | None
@@ -72,7 +72,7 @@ class MemoryMember:
 
 @dataclass(frozen=True)
 class MemoryStatus:
-    """As `api.replica.Status`."""
+    """As `runstate_api.core.replica.Status`."""
 
     node_id: str
     role: str

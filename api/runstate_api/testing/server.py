@@ -28,9 +28,9 @@ from typing import Any
 
 import uvloop
 
-from api.app import HttpServer
-from api.memory_replica import Clocks, MemoryReplica
-from statemachine.entry import OPERATOR, encode_operation
+from runstate_api.app import HttpServer
+from runstate_api.testing.replica import Clocks, MemoryReplica
+from runstate_statemachine.schema.log_entry import OPERATOR, encode_operation
 
 SECRET_BYTES = 32
 

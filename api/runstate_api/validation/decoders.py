@@ -14,14 +14,13 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec import UNSET, Raw
 
-from api.damage import decode_body
-from api.payloads import compacted
-from api.phrases import bounds, sentence
-from api.shapes import WAITS, base_types, part, payload_paths
-from api.urls import parameters
-from statemachine.declare import Operation, Query
-from statemachine.errors import VALIDATION_FAILED, Refused
-from statemachine.types import NULL, PAYLOAD_BYTES_MAX
+from runstate_api.http.urls import parameters
+from runstate_api.validation.error_messages import bounds, decode_body, sentence
+from runstate_api.validation.payloads import compacted
+from runstate_api.validation.request_types import WAITS, base_types, part, payload_paths
+from runstate_statemachine.core.declarations import Operation, Query
+from runstate_statemachine.schema.errors import VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.types import NULL, PAYLOAD_BYTES_MAX
 
 _INTEGER = re.compile(r"-?[0-9]{1,4000}", re.ASCII)
 _BOOLEANS = {"true": True, "false": False}

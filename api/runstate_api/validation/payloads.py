@@ -10,9 +10,9 @@ import re
 
 import msgspec
 
-from api.limits import NESTING
-from statemachine.errors import VALIDATION_FAILED, Refused
-from statemachine.types import PAYLOAD_BYTES_MAX
+from runstate_api.core.limits import NESTING
+from runstate_statemachine.schema.errors import VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.types import PAYLOAD_BYTES_MAX
 
 _STRING = re.compile(rb'"(?:[^"\\]|\\.)*+"')
 _SAVED_BYTES_MAX = 5  # by unescaping one escape

@@ -6,10 +6,10 @@ the bound was just lowered arrived before that bound was in force everywhere.
 
 from __future__ import annotations
 
-from api.replica import Replica
-from statemachine.organizations import ORGANIZATIONS
-from statemachine.spaces import SPACES
-from statemachine.types import PAYLOAD_BYTES_MAX
+from runstate_api.core.replica import Replica
+from runstate_statemachine.schema.types import PAYLOAD_BYTES_MAX
+from runstate_statemachine.tenancy.organizations import ORGANIZATIONS
+from runstate_statemachine.tenancy.spaces import SPACES
 
 
 class Plans:

@@ -18,7 +18,7 @@ import msgspec
 from msgspec import UNSET, Raw, UnsetType
 from msgspec.structs import FieldInfo
 
-from statemachine.types import PAYLOAD_FIELDS, WAIT_MS_MAX
+from runstate_statemachine.schema.types import PAYLOAD_FIELDS, WAIT_MS_MAX
 
 Path = tuple[str, ...]
 WAITS = {"wait_ms": WAIT_MS_MAX, "wait_seconds": WAIT_MS_MAX // 1000}  # clamped, never refused

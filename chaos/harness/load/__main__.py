@@ -1,4 +1,4 @@
-"""`python -m tests.integration.load NAME SCOPE RECORDS [--…]`: load until SIGTERM, then end what was begun.
+"""`python -m chaos.harness.load NAME SCOPE RECORDS [--…]`: load until SIGTERM, then end what was begun.
 
 The cluster comes from the environment, as for every program: RUNSTATE_ENDPOINTS, RUNSTATE_SPACE_ID, RUNSTATE_API_KEY.
 Exit status 0 when every keyed request and read had an answer, however long the cluster was hurt; else a traceback.
@@ -12,10 +12,10 @@ import signal
 
 import aiohttp
 
-from api.limits import FAREWELL_SECONDS
-from tests.integration.load.client import ATTEMPT_SECONDS, Client
-from tests.integration.load.pace import BURST_SIGNAL, Pace
-from tests.integration.load.work import KINDS, repeat
+from chaos.harness.load.client import ATTEMPT_SECONDS, Client
+from chaos.harness.load.pace import BURST_SIGNAL, Pace
+from chaos.harness.load.work import KINDS, repeat
+from runstate_api.core.limits import FAREWELL_SECONDS
 
 
 async def run(arguments: argparse.Namespace, records: int) -> None:

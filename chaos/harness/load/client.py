@@ -15,7 +15,7 @@ from typing import Any
 
 import aiohttp
 
-from tests.integration.load.record import Request, encode_line
+from chaos.harness.load.record import Request, encode_line
 
 # A node without a leader holds a request for up to 8 s.
 ATTEMPT_SECONDS = 12.0

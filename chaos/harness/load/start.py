@@ -5,11 +5,12 @@ import sys
 from pathlib import Path
 from types import TracebackType
 
-from tests.integration.cluster import Space, tree_environ
-from tests.integration.load.pace import BURST_SIGNAL
-from tests.integration.load.record import Request, read_records
-from tests.integration.processes import Program
-from tests.integration.waiting import eventually
+from chaos.harness.builds import tree_environ
+from chaos.harness.cluster import Space
+from chaos.harness.load.pace import BURST_SIGNAL
+from chaos.harness.load.record import Request, read_records
+from chaos.harness.processes import Program
+from chaos.harness.waiting import eventually
 
 # A request that began before the end may be held for 8 s, and be repeated.
 _ENDS_SECONDS = 50.0
@@ -40,7 +41,7 @@ class Load:
         self.programs = [
             Program(
                 path.stem,
-                [sys.executable, "-m", "tests.integration.load", path.stem, self.scope_id, str(path), *options],
+                [sys.executable, "-m", "chaos.harness.load", path.stem, self.scope_id, str(path), *options],
                 directory / f"{path.stem}.log",
                 environ={**tree_environ(), **space.environ()},
                 nursery=space.cluster.nodes[0].nursery,

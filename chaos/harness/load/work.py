@@ -9,8 +9,8 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 from urllib.parse import quote
 
-from tests.integration.load.client import Client
-from tests.integration.load.pace import Pace
+from chaos.harness.load.client import Client
+from chaos.harness.load.pace import Pace
 
 LOCKS = 8
 LEASE_SECONDS = 600

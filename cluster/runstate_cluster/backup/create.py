@@ -12,14 +12,14 @@ import asyncio
 from collections.abc import AsyncGenerator, Iterator
 from functools import partial
 
-from cluster import failpoints
-from cluster.backup_file import BackupError, Writer, head_of
-from cluster.image_records import ImageError, seal
-from cluster.imaging import Imaging
-from cluster.ports import ImageSnapshot
-from cluster.restart import ImageGround
-from statemachine.image_state import Content, content_of, records_of
-from statemachine.machine import Machine
+from runstate_cluster.backup.format import BackupError, Writer, head_of
+from runstate_cluster.runtime import failpoints
+from runstate_cluster.runtime.interfaces import ImageSnapshot
+from runstate_cluster.snapshotting.coordinator import Imaging
+from runstate_cluster.storage.crash_recovery import ImageGround
+from runstate_cluster.storage.snapshot_format import ImageError, seal
+from runstate_statemachine.machine import Machine
+from runstate_statemachine.store.snapshot import Content, content_of, records_of
 
 PART = failpoints.declare("backup.part", "a part of a backup is about to be read")
 STALLED_S = 30.0

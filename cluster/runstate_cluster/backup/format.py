@@ -16,9 +16,9 @@ from typing import Protocol
 
 import msgspec
 
-from cluster.image_records import data_of, hash_of
-from statemachine.image_state import Content, ImageStateError, Values, check_values, record_hash
-from statemachine.types import time_text
+from runstate_cluster.storage.snapshot_format import data_of, hash_of
+from runstate_statemachine.schema.types import time_text
+from runstate_statemachine.store.snapshot import Content, ImageStateError, Values, check_values, record_hash
 
 FORMAT = 1
 FRAME_BYTES_MAX = 8 << 20  # a record has at most some MiB, and a chunk ends with the one that fills it

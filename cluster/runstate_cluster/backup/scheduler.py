@@ -25,13 +25,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO, Protocol, TypeVar
 
-from cluster.backup_file import BackupError
-from cluster.backups import STALLED_S
-from cluster.config import NodeConfig
-from cluster.filesystem import free_bytes, sync_directory
-from cluster.metrics import Metrics
-from cluster.proposer import Unavailable
-from cluster.status import NodeStatus
+from runstate_cluster.backup.create import STALLED_S
+from runstate_cluster.backup.format import BackupError
+from runstate_cluster.config.node_config import NodeConfig
+from runstate_cluster.raft.proposer import Unavailable
+from runstate_cluster.replica.status import NodeStatus
+from runstate_cluster.runtime.filesystem import free_bytes, sync_directory
+from runstate_cluster.runtime.metrics import Metrics
 
 T = TypeVar("T")
 

@@ -10,12 +10,12 @@ from typing import Any
 
 import msgspec
 
-from cluster.backup_file import BackupError, Head, Reader, Source
-from statemachine.image_state import ImageStateError, Loader
-from statemachine.machine import Machine
-from statemachine.registry import PRIMITIVES
-from statemachine.spaces import SPACES
-from statemachine.store import TABLES, Table
+from runstate_cluster.backup.format import BackupError, Head, Reader, Source
+from runstate_statemachine.machine import Machine
+from runstate_statemachine.registry import PRIMITIVES
+from runstate_statemachine.store.snapshot import ImageStateError, Loader
+from runstate_statemachine.store.tables import TABLES, Table
+from runstate_statemachine.tenancy.spaces import SPACES
 
 assert PRIMITIVES  # with them every table is declared
 

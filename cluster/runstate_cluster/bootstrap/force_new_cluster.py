@@ -22,21 +22,27 @@ from pathlib import Path
 import lmdb
 import msgspec
 
-from cluster import failpoints
-from cluster.engine import ENTRY, NO_OP
-from cluster.fatal import fatal
-from cluster.identity import IDENTITY_FILE, IMAGE_FOLDER, DataDirectory, DataDirectoryError, open_data_directory
-from cluster.image_folder import DiskImages
-from cluster.image_records import META_KEY, ImageError, decode_meta, encode_meta
-from cluster.journal import Journal, JournalError
-from cluster.journal_records import JournalIdentity, JournalState, LogEntry
-from cluster.journal_store import JournalStore
-from cluster.restart import ImageGround, recover
-from cluster.worker import DiskThread
-from statemachine.admission import recover_operation
-from statemachine.cluster_record import cluster
-from statemachine.entry import FormatError, decode_entry, encode_entry
-from statemachine.machine import Machine
+from runstate_cluster.raft.state import ENTRY, NO_OP
+from runstate_cluster.runtime import failpoints
+from runstate_cluster.runtime.disk_thread import DiskThread
+from runstate_cluster.runtime.fatal import fatal
+from runstate_cluster.storage.crash_recovery import ImageGround, recover
+from runstate_cluster.storage.data_directory import (
+    IDENTITY_FILE,
+    IMAGE_FOLDER,
+    DataDirectory,
+    DataDirectoryError,
+    open_data_directory,
+)
+from runstate_cluster.storage.snapshot_directory import DiskImages
+from runstate_cluster.storage.snapshot_format import META_KEY, ImageError, decode_meta, encode_meta
+from runstate_cluster.wal.log import Journal, JournalError
+from runstate_cluster.wal.records import JournalIdentity, JournalState, LogEntry
+from runstate_cluster.wal.store import JournalStore
+from runstate_statemachine.core.cluster_record import cluster
+from runstate_statemachine.machine import Machine
+from runstate_statemachine.membership.replacement import recover_operation
+from runstate_statemachine.schema.log_entry import FormatError, decode_entry, encode_entry
 
 READ_ENTRIES = 64
 READ_BYTES = 1 << 20

@@ -15,7 +15,7 @@ import ssl
 import time
 from collections.abc import Mapping
 
-from cluster.bootstrap_frames import (
+from runstate_cluster.bootstrap.protocol import (
     FRAME_MAX_BYTES,
     WRITTEN,
     Answers,
@@ -25,15 +25,15 @@ from cluster.bootstrap_frames import (
     ask_standing,
     deliver_genesis,
 )
-from cluster.complaints import Complaints
-from cluster.config import NodeConfig
-from cluster.connection import OTHER_SIDE_CLOSED, Connection
-from cluster.framing import encode_frame
-from cluster.hello import HELLO, refusal_frame
-from cluster.identity import DataDirectory, DataDirectoryError, read_genesis
-from cluster.peer_certificates import PeerCertificates
-from cluster.peer_listener import listen_for_peers, renew_certificates
-from statemachine.entry import genesis_entry
+from runstate_cluster.config.node_config import NodeConfig
+from runstate_cluster.runtime.log_throttle import Complaints
+from runstate_cluster.storage.data_directory import DataDirectory, DataDirectoryError, read_genesis
+from runstate_cluster.tls.reloader import PeerCertificates
+from runstate_cluster.transport.connection import OTHER_SIDE_CLOSED, Connection
+from runstate_cluster.transport.framing import encode_frame
+from runstate_cluster.transport.handshake import HELLO, refusal_frame
+from runstate_cluster.transport.listener import listen_for_peers, renew_certificates
+from runstate_statemachine.schema.log_entry import genesis_entry
 
 log = logging.getLogger("cluster.bootstrap")
 
@@ -171,7 +171,7 @@ async def await_genesis(
 
 
 class _Waiting:
-    """The connections of a node without a journal; owner of each, see `cluster.connection`."""
+    """The connections of a node without a journal; owner of each, see `runstate_cluster.transport.connection`."""
 
     def __init__(self, config: NodeConfig, directory: DataDirectory) -> None:
         self._members = config.peers.keys()

@@ -10,12 +10,12 @@ from collections.abc import Collection
 
 import msgspec
 
-from cluster.addresses import parse_address
-from cluster.certs import certified
-from cluster.framing import LENGTH_BYTES, FramingError, body_length, decode_body, encode_frame
-from cluster.hello import PROTOCOL, refusal_frame, refusal_reason
-from cluster.identity import DataDirectory, DataDirectoryError, read_genesis
-from cluster.journal import JournalError
+from runstate_cluster.config.addresses import parse_address
+from runstate_cluster.storage.data_directory import DataDirectory, DataDirectoryError, read_genesis
+from runstate_cluster.tls.contexts import certified
+from runstate_cluster.transport.framing import LENGTH_BYTES, FramingError, body_length, decode_body, encode_frame
+from runstate_cluster.transport.handshake import PROTOCOL, refusal_frame, refusal_reason
+from runstate_cluster.wal.log import JournalError
 
 FRAME_MAX_BYTES = 64 << 10
 WRITTEN = ["written"]

@@ -1,7 +1,7 @@
 """A new cluster made of a backup, on the empty data directory of its first node, while no node runs there.
 
 The whole backup is read and checked, and becomes a machine again. One entry is put behind it, `cluster.restore`, which
-gives the cluster its new id, its members and its epoch, and ends all leases (`statemachine.restoration`). What comes of
+gives the cluster its new id, its members and its epoch, and ends all leases (`runstate_statemachine.membership.restore`). What comes of
 that is written as a node would have it: an image, and a log that begins with this entry. The other members start with
 empty directories and get the image; they count once they have it, as after a recovery of a last copy.
 
@@ -20,24 +20,30 @@ from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
 
-from cluster import failpoints
-from cluster.archive import Archive
-from cluster.backup_contents import machine_of
-from cluster.backup_file import BackupError, Head, Source
-from cluster.filesystem import make_directory, sync_directory
-from cluster.identity import IMAGE_FOLDER, JOURNAL_FOLDER, DataDirectory, DataDirectoryError, open_data_directory
-from cluster.image import Image
-from cluster.image_folder import DiskImages
-from cluster.image_records import ImageError, ImageMeta, seal
-from cluster.journal import FORMAT
-from cluster.journal_records import ENTRY_COMMAND, JournalError, JournalIdentity, JournalState
-from cluster.journal_store import JournalStore
-from cluster.recovery import LastCopy, RecoveryError, look_at
-from statemachine.entry import decode_entry, encode_entry, genesis_entry
-from statemachine.image_state import Content, records_of
-from statemachine.machine import Machine
-from statemachine.restoration import Restore, restore_operation
-from statemachine.types import time_text
+from runstate_cluster.backup.format import BackupError, Head, Source
+from runstate_cluster.backup.verify import machine_of
+from runstate_cluster.bootstrap.force_new_cluster import LastCopy, RecoveryError, look_at
+from runstate_cluster.runtime import failpoints
+from runstate_cluster.runtime.filesystem import make_directory, sync_directory
+from runstate_cluster.storage.data_directory import (
+    IMAGE_FOLDER,
+    JOURNAL_FOLDER,
+    DataDirectory,
+    DataDirectoryError,
+    open_data_directory,
+)
+from runstate_cluster.storage.snapshot import Image
+from runstate_cluster.storage.snapshot_directory import DiskImages
+from runstate_cluster.storage.snapshot_format import ImageError, ImageMeta, seal
+from runstate_cluster.wal.archive import Archive
+from runstate_cluster.wal.log import FORMAT
+from runstate_cluster.wal.records import ENTRY_COMMAND, JournalError, JournalIdentity, JournalState
+from runstate_cluster.wal.store import JournalStore
+from runstate_statemachine.machine import Machine
+from runstate_statemachine.membership.restore import Restore, restore_operation
+from runstate_statemachine.schema.log_entry import decode_entry, encode_entry, genesis_entry
+from runstate_statemachine.schema.types import time_text
+from runstate_statemachine.store.snapshot import Content, records_of
 
 DRAFT_FOLDER = "restoring"
 RECORDS_AT_ONCE = 4096

@@ -1,6 +1,6 @@
 """One option of a node, and how its value is read from a file, the environment or a flag.
 
-What the options are is declared in `cluster.config`; this file knows only their types. A text says the same wherever it
+What the options are is declared in `runstate_cluster.config.node_config`; this file knows only their types. A text says the same wherever it
 stands, and what does not fit is told with the option, its value and where that came from.
 """
 

@@ -14,8 +14,8 @@ Without such a majority it runs on and raises an alarm. So one bad clock can nei
 
 from collections.abc import Mapping
 
-from cluster.fatal import InvariantBroken
-from cluster.quorum import Quorum
+from runstate_cluster.raft.quorum import Quorum
+from runstate_cluster.runtime.fatal import InvariantBroken
 
 STANDSTILL_S = 1.0
 AGREEMENT_MS = 2_000

@@ -20,12 +20,12 @@ import logging
 import random
 from collections.abc import Callable
 
-from cluster.engine import Engine
-from cluster.frames import PreVote, PreVoteAnswer, RequestVote, Transfer, Vote
-from cluster.metrics import Metrics
-from cluster.outbox import Outbox
-from cluster.ports import Clocks
-from cluster.quorum import Quorum
+from runstate_cluster.raft.messages import PreVote, PreVoteAnswer, RequestVote, Transfer, Vote
+from runstate_cluster.raft.outbox import Outbox
+from runstate_cluster.raft.quorum import Quorum
+from runstate_cluster.raft.state import Engine
+from runstate_cluster.runtime.interfaces import Clocks
+from runstate_cluster.runtime.metrics import Metrics
 
 APPLIES_S = 0.01  # a node that has not applied what is committed looks again after so long
 

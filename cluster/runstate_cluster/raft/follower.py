@@ -6,14 +6,14 @@ and builds the response. A request of an earlier term gets the current term in r
 
 from collections.abc import Callable
 
-from cluster.clock import LeaseClock, WallClock
-from cluster.election import Election
-from cluster.engine import Engine
-from cluster.fatal import InvariantBroken
-from cluster.frames import Appended, AppendEntries
-from cluster.outbox import Outbox
-from cluster.ports import Clocks
-from cluster.quorum import Quorum
+from runstate_cluster.raft.clocks import LeaseClock, WallClock
+from runstate_cluster.raft.election import Election
+from runstate_cluster.raft.messages import Appended, AppendEntries
+from runstate_cluster.raft.outbox import Outbox
+from runstate_cluster.raft.quorum import Quorum
+from runstate_cluster.raft.state import Engine
+from runstate_cluster.runtime.fatal import InvariantBroken
+from runstate_cluster.runtime.interfaces import Clocks
 
 
 class AppendHandler:

@@ -10,7 +10,7 @@ from typing import Any, TypeAlias, cast
 
 import msgspec
 
-from cluster.ports import Message
+from runstate_cluster.runtime.interfaces import Message
 
 # (sender, frame, monotonic reading) -> whether that changed nothing that a turn would act upon
 Handler: TypeAlias = Callable[[str, Any, float], bool | None]

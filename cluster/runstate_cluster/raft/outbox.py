@@ -10,11 +10,11 @@ earlier term that was still waiting when the term rose is dropped; a lost messag
 
 from msgspec import structs
 
-from cluster import frames
-from cluster.engine import Engine
-from cluster.fatal import InvariantBroken
-from cluster.frames import AnyFrame, Appended, RequestVote, Vote
-from cluster.ports import Message
+from runstate_cluster.raft import messages
+from runstate_cluster.raft.messages import AnyFrame, Appended, RequestVote, Vote
+from runstate_cluster.raft.state import Engine
+from runstate_cluster.runtime.fatal import InvariantBroken
+from runstate_cluster.runtime.interfaces import Message
 
 
 class Outbox:
@@ -27,7 +27,7 @@ class Outbox:
 
     def send_now(self, node_id: str, frame: AnyFrame) -> bool:
         """For frames that need no barrier. Returns whether it is on its way."""
-        return self._engine.send(node_id, frames.encode(frame))
+        return self._engine.send(node_id, messages.encode(frame))
 
     def put(self, node_id: str, frame: AnyFrame) -> None:
         """Send after the sync of this turn."""
@@ -54,7 +54,7 @@ class Outbox:
         waiting, self._waiting = self._waiting, []
         for node_id, frame in waiting:
             if self._still_true(node_id, frame):
-                self._engine.send(node_id, frames.encode(frame))
+                self._engine.send(node_id, messages.encode(frame))
 
     def _still_true(self, node_id: str, frame: AnyFrame) -> bool:
         """Whether the frame may leave. Raises InvariantBroken if it says more than is durable."""
@@ -76,5 +76,5 @@ class Outbox:
 
 def barrier(engine: Engine, message: Message) -> None:
     """The last check before a message leaves, whoever sends it: given to the transport as its `before_send`."""
-    if engine.journal.dirty and message["type"] not in frames.UNBOUND:
+    if engine.journal.dirty and message["type"] not in messages.UNBOUND:
         raise InvariantBroken(f"a {message['type']} frame would leave before the journal is synced")

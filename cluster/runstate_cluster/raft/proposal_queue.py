@@ -13,13 +13,13 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from cluster.clock import LeaseClock, WallClock
-from cluster.engine import Engine
-from cluster.frames import Propose, Refused
-from cluster.metrics import Metrics
-from cluster.outbox import Outbox
-from cluster.ports import Clocks
-from statemachine.entry import Origin, encode_entry
+from runstate_cluster.raft.clocks import LeaseClock, WallClock
+from runstate_cluster.raft.messages import Propose, Refused
+from runstate_cluster.raft.outbox import Outbox
+from runstate_cluster.raft.state import Engine
+from runstate_cluster.runtime.interfaces import Clocks
+from runstate_cluster.runtime.metrics import Metrics
+from runstate_statemachine.schema.log_entry import Origin, encode_entry
 
 ENTRY_OPERATIONS = 512
 ENTRY_BYTES = 256 << 10

@@ -5,7 +5,7 @@ and the next sequence number. There is no answer frame for success: every node a
 outcome is the one that this node's own machine computes when it applies the entry.
 
 Why an operation is never executed twice nor reported wrongly: an operation tagged with term T is appended by the
-leader of T in T, or never, and at most once (`cluster.intake`); terms in the log never go down. So once this node has
+leader of T in T, or never, and at most once (`runstate_cluster.raft.proposal_queue`); terms in the log never go down. So once this node has
 applied an entry of a later term without having met the operation, it is in no log that will ever be committed, and may
 be proposed again under a new tag. The no-op of the next leader is enough for that.
 
@@ -21,18 +21,18 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from itertools import chain
 
-from cluster.engine import Engine
-from cluster.frames import Propose, Refused
-from cluster.intake import NOT_LEADER, Intake, Room
-from cluster.metrics import Metrics
-from cluster.outbox import Outbox
-from statemachine.entry import Origin
-from statemachine.machine import Outcome
+from runstate_cluster.raft.messages import Propose, Refused
+from runstate_cluster.raft.outbox import Outbox
+from runstate_cluster.raft.proposal_queue import NOT_LEADER, Intake, Room
+from runstate_cluster.raft.state import Engine
+from runstate_cluster.runtime.metrics import Metrics
+from runstate_statemachine.machine import Outcome
+from runstate_statemachine.schema.log_entry import Origin
 
 OPERATION_BYTES = 2 << 20
 HELD_OPERATIONS = 16_384
 HELD_BYTES = 64 << 20
-SENT_OPERATIONS = 9_000  # on their way to the leader; three nodes' fit into `cluster.intake`
+SENT_OPERATIONS = 9_000  # on their way to the leader; three nodes' fit into `runstate_cluster.raft.proposal_queue`
 SENT_BYTES = 18 << 20  # and with their frames into what a connection may hold
 FRAME_BYTES = 4 << 20  # of operations in one frame to the leader
 

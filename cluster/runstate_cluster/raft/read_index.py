@@ -16,12 +16,12 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from cluster.engine import Engine
-from cluster.frames import ReadAnswer, ReadIndex
-from cluster.metrics import Metrics
-from cluster.outbox import Outbox
-from cluster.proposer import Unavailable
-from cluster.replication import Replication
+from runstate_cluster.raft.messages import ReadAnswer, ReadIndex
+from runstate_cluster.raft.outbox import Outbox
+from runstate_cluster.raft.proposer import Unavailable
+from runstate_cluster.raft.replication import Replication
+from runstate_cluster.raft.state import Engine
+from runstate_cluster.runtime.metrics import Metrics
 
 ASK_AGAIN_S = 0.5
 

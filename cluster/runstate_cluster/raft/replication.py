@@ -19,13 +19,13 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
-from cluster import failpoints
-from cluster.engine import GENESIS_INDEX, Engine
-from cluster.fatal import InvariantBroken
-from cluster.frames import Appended, AppendEntries, Expelled
-from cluster.outbox import Outbox
-from cluster.quorum import Quorum
-from cluster.syncobj.consensus import Consensus
+from runstate_cluster.raft.messages import Appended, AppendEntries, Expelled
+from runstate_cluster.raft.outbox import Outbox
+from runstate_cluster.raft.quorum import Quorum
+from runstate_cluster.raft.state import GENESIS_INDEX, Engine
+from runstate_cluster.raft.syncobj.consensus import Consensus
+from runstate_cluster.runtime import failpoints
+from runstate_cluster.runtime.fatal import InvariantBroken
 
 SENT = failpoints.declare("leader.sent", "entries have left for one follower, not for the others")
 

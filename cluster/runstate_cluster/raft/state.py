@@ -12,14 +12,14 @@ from typing import Protocol
 
 from pysyncobj.node import Node
 
-from cluster.fatal import InvariantBroken
-from cluster.metrics import Metrics
-from cluster.ports import JournalPort, LogRecord, Message, TransportPort
-from cluster.quorum import Quorum
-from cluster.syncobj.consensus import Consensus
-from cluster.syncobj.log import LogView
-from cluster.syncobj.node import Peer, RaftNode
-from cluster.syncobj.node import Role as Role
+from runstate_cluster.raft.quorum import Quorum
+from runstate_cluster.raft.syncobj.consensus import Consensus
+from runstate_cluster.raft.syncobj.log import LogView
+from runstate_cluster.raft.syncobj.node import Peer, RaftNode
+from runstate_cluster.raft.syncobj.node import Role as Role
+from runstate_cluster.runtime.fatal import InvariantBroken
+from runstate_cluster.runtime.interfaces import JournalPort, LogRecord, Message, TransportPort
+from runstate_cluster.runtime.metrics import Metrics
 
 NO_OP = 0x01  # PySyncObj's own command type: the first entry of a leadership
 ENTRY = 0x20  # our only command type, for ever: what follows is an entry of statemachine.entry

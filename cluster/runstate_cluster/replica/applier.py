@@ -6,18 +6,18 @@ subscriber ends the node before anything else leaves it; the command is applied 
 
 from collections.abc import Callable, Sequence
 
-from cluster import failpoints
-from cluster.archive import Archive
-from cluster.digests import Digests
-from cluster.duties import Duties
-from cluster.engine import ENTRY, NO_OP, Engine
-from cluster.fatal import InvariantBroken
-from cluster.metrics import Metrics
-from cluster.ports import Clocks
-from cluster.proposer import Proposer
-from statemachine.entry import decode_entry
-from statemachine.machine import Applied, Machine
-from statemachine.membership import IMAGE_HERE
+from runstate_cluster.raft.proposer import Proposer
+from runstate_cluster.raft.state import ENTRY, NO_OP, Engine
+from runstate_cluster.replica.deadline_proposer import Duties
+from runstate_cluster.replica.divergence_check import Digests
+from runstate_cluster.runtime import failpoints
+from runstate_cluster.runtime.fatal import InvariantBroken
+from runstate_cluster.runtime.interfaces import Clocks
+from runstate_cluster.runtime.metrics import Metrics
+from runstate_cluster.wal.archive import Archive
+from runstate_statemachine.machine import Applied, Machine
+from runstate_statemachine.membership.genesis import IMAGE_HERE
+from runstate_statemachine.schema.log_entry import decode_entry
 
 BEFORE_APPLY = failpoints.declare("apply.before", "a committed entry is about to be applied")
 AFTER_APPLY = failpoints.declare("apply.after", "an entry is applied, its callers have not been told")

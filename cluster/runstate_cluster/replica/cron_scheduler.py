@@ -1,6 +1,6 @@
 """The leader's part in timers with a cron line: it works out when they come next and says so in the log.
 
-Which timers ask is in the machine's state (`statemachine.schedules`), so a new leader sees what the one before did not
+Which timers ask is in the machine's state (`runstate_statemachine.primitives.timers.cron_scheduling`), so a new leader sees what the one before did not
 say. At most one entry of next times is on its way, and each answer names the question: what two leaders say, or one
 says twice, counts once. A few at a time, for the work is done on the loop.
 
@@ -12,9 +12,10 @@ import logging
 from itertools import islice
 from typing import Protocol
 
-from cluster import cron, failpoints
-from statemachine.machine import Machine
-from statemachine.schedules import asking, schedule_operation
+from runstate_cluster.replica import cron
+from runstate_cluster.runtime import failpoints
+from runstate_statemachine.machine import Machine
+from runstate_statemachine.primitives.timers.cron_scheduling import asking, schedule_operation
 
 AT_ONCE = 32  # next times in one entry; each takes some 0.1 ms to work out, a line of rare days 10 ms
 AGAIN_S = 60.0  # until a line that could not be read is looked at again
@@ -27,7 +28,7 @@ log = logging.getLogger("cluster.schedules")
 
 
 class Log(Protocol):
-    """What `cluster.intake.Intake` is to this."""
+    """What `runstate_cluster.raft.proposal_queue.Intake` is to this."""
 
     paused: bool
 

@@ -1,5 +1,5 @@
 """What the leader does without being asked: it proposes an entry when the machine has due work, and next times of
-timers when some ask for them (`cluster.schedules`).
+timers when some ask for them (`runstate_cluster.replica.cron_scheduler`).
 
 The machine works off what is due at every entry; when nothing else is on its way, the leader proposes an empty one at
 the moment the earliest item is reached. At most one such entry is outstanding. If one changed nothing although work was
@@ -8,12 +8,12 @@ due, a defect stands in the way: the pause doubles up to a second, and an alarm 
 
 from collections.abc import Callable
 
-from cluster.clock import LeaseClock, WallClock
-from cluster.failpoints import Failpoints
-from cluster.intake import Intake
-from cluster.metrics import Metrics
-from cluster.schedules import Schedules
-from statemachine.machine import Applied, Machine
+from runstate_cluster.raft.clocks import LeaseClock, WallClock
+from runstate_cluster.raft.proposal_queue import Intake
+from runstate_cluster.replica.cron_scheduler import Schedules
+from runstate_cluster.runtime.failpoints import Failpoints
+from runstate_cluster.runtime.metrics import Metrics
+from runstate_statemachine.machine import Applied, Machine
 
 FIRST_PAUSE_S = 0.01
 LONGEST_PAUSE_S = 1.0

@@ -17,16 +17,16 @@ import logging
 from dataclasses import dataclass
 from pathlib import Path
 
-from cluster.config import NodeConfig
-from cluster.engine import Engine
-from cluster.fatal import Fatal
-from cluster.filesystem import free_bytes, preallocate
-from cluster.identity import DataDirectoryError
-from cluster.intake import Intake
-from cluster.metrics import Metrics
-from cluster.ports import DiskPort, Worker
-from cluster.quorum import Quorum
-from cluster.replication import Replication
+from runstate_cluster.config.node_config import NodeConfig
+from runstate_cluster.raft.proposal_queue import Intake
+from runstate_cluster.raft.quorum import Quorum
+from runstate_cluster.raft.replication import Replication
+from runstate_cluster.raft.state import Engine
+from runstate_cluster.runtime.fatal import Fatal
+from runstate_cluster.runtime.filesystem import free_bytes, preallocate
+from runstate_cluster.runtime.interfaces import DiskPort, Worker
+from runstate_cluster.runtime.metrics import Metrics
+from runstate_cluster.storage.data_directory import DataDirectoryError
 
 BALLAST_FILE = "ballast"
 LOOK_S = 1.0
@@ -60,7 +60,7 @@ class DiskMarks:
 
 
 class LocalDisk:
-    """`cluster.ports.DiskPort` of a data directory."""
+    """`runstate_cluster.runtime.interfaces.DiskPort` of a data directory."""
 
     def __init__(self, path: Path, ballast_bytes: int) -> None:
         self.path = path

@@ -7,14 +7,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from cluster import frames
-from cluster.fatal import Fatal
-from cluster.frames import Handler
-from cluster.lives import START_EMPTY
-from cluster.ports import Clocks, LivesPort
+from runstate_cluster.raft import messages
+from runstate_cluster.raft.messages import Handler
+from runstate_cluster.runtime.fatal import Fatal
+from runstate_cluster.runtime.interfaces import Clocks, LivesPort
+from runstate_cluster.transport.rollback_detection import START_EMPTY
 
 if TYPE_CHECKING:
-    from cluster.core import Core
+    from runstate_cluster.replica.loop import Core
 
 
 class Arrivals:
@@ -26,25 +26,25 @@ class Arrivals:
         self._lives = lives
         self._end = end
 
-    def handlers(self) -> dict[type[frames.Frame], Handler]:
+    def handlers(self) -> dict[type[messages.Frame], Handler]:
         """One for every type of message."""
         core = self._core
         return {
-            frames.AppendEntries: core.append_handler.on_append_entries,
-            frames.Appended: self._on_appended,
-            frames.PreVote: core.election.on_pre_vote,
-            frames.PreVoteAnswer: core.election.on_pre_vote_answer,
-            frames.RequestVote: core.election.on_request_vote,
-            frames.Vote: core.election.on_vote,
-            frames.Transfer: core.election.on_transfer,
-            frames.HandOver: core.handover_requests.on_hand_over,
-            frames.NotHandedOver: lambda node_id, frame, now: core.handover_requests.on_not_handed_over(frame),
-            frames.Propose: lambda node_id, frame, now: core.intake.on_propose(node_id, frame),
-            frames.Refused: lambda node_id, frame, now: core.proposer.on_refused(node_id, frame),
-            frames.ReadIndex: lambda node_id, frame, now: core.reads.on_read_index(node_id, frame),
-            frames.ReadAnswer: lambda node_id, frame, now: core.reads.on_read_answer(frame),
-            frames.Expelled: lambda node_id, frame, now: self._on_expelled(node_id, frame),
-            frames.Diverged: lambda node_id, frame, now: self._on_diverged(node_id, frame),
+            messages.AppendEntries: core.append_handler.on_append_entries,
+            messages.Appended: self._on_appended,
+            messages.PreVote: core.election.on_pre_vote,
+            messages.PreVoteAnswer: core.election.on_pre_vote_answer,
+            messages.RequestVote: core.election.on_request_vote,
+            messages.Vote: core.election.on_vote,
+            messages.Transfer: core.election.on_transfer,
+            messages.HandOver: core.handover_requests.on_hand_over,
+            messages.NotHandedOver: lambda node_id, frame, now: core.handover_requests.on_not_handed_over(frame),
+            messages.Propose: lambda node_id, frame, now: core.intake.on_propose(node_id, frame),
+            messages.Refused: lambda node_id, frame, now: core.proposer.on_refused(node_id, frame),
+            messages.ReadIndex: lambda node_id, frame, now: core.reads.on_read_index(node_id, frame),
+            messages.ReadAnswer: lambda node_id, frame, now: core.reads.on_read_answer(frame),
+            messages.Expelled: lambda node_id, frame, now: self._on_expelled(node_id, frame),
+            messages.Diverged: lambda node_id, frame, now: self._on_diverged(node_id, frame),
             **core.imaging.handlers(core.election.see_term),
         }
 
@@ -60,7 +60,7 @@ class Arrivals:
         self._core.replication.lost_connection(node_id)
         self._core.imaging.lost_connection(node_id)
 
-    def _on_appended(self, node_id: str, frame: frames.Appended, now: float) -> bool:
+    def _on_appended(self, node_id: str, frame: messages.Appended, now: float) -> bool:
         """True for an acknowledgement that comes when all is committed and nobody waits for another one: every second
         one, if there are three nodes.
         """
@@ -76,12 +76,12 @@ class Arrivals:
         done = core.engine.commit_index == core.engine.last_index
         return in_step and done and not core.leader_reads.asked and not core.intake.paused
 
-    def _on_expelled(self, node_id: str, frame: frames.Expelled) -> None:
+    def _on_expelled(self, node_id: str, frame: messages.Expelled) -> None:
         engine = self._core.engine
         if frame.term == engine.term and node_id == engine.leader_id:
             # For ever: a leader of a later term would not know what this disk has lost, and would count it.
             self._end(self._lives.refused_by(node_id, f"{frame.reason}. {START_EMPTY}"))
 
-    def _on_diverged(self, node_id: str, frame: frames.Diverged) -> None:
+    def _on_diverged(self, node_id: str, frame: messages.Diverged) -> None:
         if self._core.engine.is_leader:
             self._core.digests.on_diverged(node_id, frame)

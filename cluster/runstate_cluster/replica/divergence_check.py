@@ -8,10 +8,10 @@ image has already kept is found again, and the disk has to be replaced.
 
 from collections.abc import Callable
 
-from cluster.fatal import Fatal
-from cluster.frames import Diverged
-from cluster.metrics import Metrics
-from cluster.quorum import Quorum
+from runstate_cluster.raft.messages import Diverged
+from runstate_cluster.raft.quorum import Quorum
+from runstate_cluster.runtime.fatal import Fatal
+from runstate_cluster.runtime.metrics import Metrics
 
 REMEMBERED = 1024  # applied entries whose digests a follower can still compare
 

@@ -4,11 +4,11 @@ import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from cluster.durability import Durability
-from cluster.engine import Engine
-from cluster.fatal import Fatal
-from cluster.frames import AnyFrame, Diverged
-from cluster.outbox import Outbox
+from runstate_cluster.raft.messages import AnyFrame, Diverged
+from runstate_cluster.raft.outbox import Outbox
+from runstate_cluster.raft.state import Engine
+from runstate_cluster.replica.sync_policy import Durability
+from runstate_cluster.runtime.fatal import Fatal
 
 FAREWELL_S = 0.1  # for the last word to leave before the node ends
 

@@ -3,7 +3,7 @@
 A malformed message is dropped and counted, because its sender may be of another version; an exception out of a handler
 ends the node. Nothing is handled after `close`.
 
-While a turn waits for the disk (`cluster.durability`) all of it waits in one line, in its order and within a bound.
+While a turn waits for the disk (`runstate_cluster.replica.sync_policy`) all of it waits in one line, in its order and within a bound.
 """
 
 import asyncio
@@ -12,11 +12,12 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 
-from cluster import failpoints, frames
-from cluster.fatal import Fatal, guarded
-from cluster.frames import AnyFrame, Frame, Handler
-from cluster.metrics import Metrics
-from cluster.ports import Clocks, Message
+from runstate_cluster.raft import messages
+from runstate_cluster.raft.messages import AnyFrame, Frame, Handler
+from runstate_cluster.runtime import failpoints
+from runstate_cluster.runtime.fatal import Fatal, guarded
+from runstate_cluster.runtime.interfaces import Clocks, Message
+from runstate_cluster.runtime.metrics import Metrics
 
 HELD_BYTES = 32 << 20  # as much as may wait to be sent to a node
 HELD_FRAME_BYTES = 1 << 10  # what a frame costs beside what it carries, about
@@ -25,7 +26,7 @@ LATE_S = 1.0  # after what was sent later, and after a change of leader
 
 RECEIVED = {
     kind: failpoints.declare(f"received.{kind}", f"a frame {kind} has arrived; it can be dropped, doubled or late")
-    for kind in sorted(str(frame.__struct_config__.tag) for frame in frames.AnyFrame.__args__)
+    for kind in sorted(str(frame.__struct_config__.tag) for frame in messages.AnyFrame.__args__)
 }
 
 
@@ -103,8 +104,8 @@ class Reception:
 
     def _on_message(self, node_id: str, message: Message) -> None:
         try:
-            frame = frames.decode(message)
-        except frames.MalformedFrame as error:
+            frame = messages.decode(message)
+        except messages.MalformedFrame as error:
             self._metrics.malformed_frames += 1
             log.warning("a message of %s is dropped: %s", node_id, error)
             return

@@ -6,17 +6,17 @@ go back to who proposed them, readers are sent to the next leader.
 
 from collections.abc import Callable
 
-from cluster import failpoints
-from cluster.clock import LeaseClock, WallClock
-from cluster.duties import Duties
-from cluster.engine import Engine
-from cluster.handover import Handover
-from cluster.intake import Intake
-from cluster.ports import Clocks
-from cluster.reads import LeaderReads
-from cluster.replication import Replication
-from statemachine.entry import decode_entry
-from statemachine.machine import Machine
+from runstate_cluster.raft.clocks import LeaseClock, WallClock
+from runstate_cluster.raft.leadership_transfer import Handover
+from runstate_cluster.raft.proposal_queue import Intake
+from runstate_cluster.raft.read_index import LeaderReads
+from runstate_cluster.raft.replication import Replication
+from runstate_cluster.raft.state import Engine
+from runstate_cluster.replica.deadline_proposer import Duties
+from runstate_cluster.runtime import failpoints
+from runstate_cluster.runtime.interfaces import Clocks
+from runstate_statemachine.machine import Machine
+from runstate_statemachine.schema.log_entry import decode_entry
 
 BEGUN = failpoints.declare("leader.begun", "the first entry of a term is in the leader's log, unsynced and unsent")
 

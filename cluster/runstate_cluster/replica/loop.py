@@ -10,41 +10,41 @@ import logging
 import random
 from collections.abc import Callable, Sequence
 
-from cluster import failpoints, frames
-from cluster.admission import Admission
-from cluster.applier import Applier
-from cluster.archive import Archive
-from cluster.arrivals import Arrivals
-from cluster.clock import LeaseClock, WallClock
-from cluster.config import NodeConfig
-from cluster.digests import Digests
-from cluster.disk_space import DiskMarks, DiskSpace
-from cluster.durability import Durability
-from cluster.duties import Duties
-from cluster.election import Election
-from cluster.engine import Engine
-from cluster.farewell import Farewell
-from cluster.fatal import Fatal
-from cluster.handover import Handover
-from cluster.handover_requests import HandoverRequests
-from cluster.image import Image
-from cluster.image_records import ImageMeta
-from cluster.imaging import Imaging
-from cluster.intake import Intake
-from cluster.leadership import Leadership
-from cluster.metrics import Metrics
-from cluster.outbox import Outbox, barrier
-from cluster.ports import Clocks, DiskPort, JournalPort, SyncPort, TransportPort
-from cluster.proposer import Proposer
-from cluster.pulse import Pulse
-from cluster.quorum import Quorum
-from cluster.reads import LeaderReads, Reads
-from cluster.reception import Reception
-from cluster.replication import Replication
-from cluster.restart import ImageGround
-from cluster.rpc import AppendHandler
-from cluster.standings import Standings
-from statemachine.machine import Applied, Machine
+from runstate_cluster.config.node_config import NodeConfig
+from runstate_cluster.raft import messages
+from runstate_cluster.raft.clocks import LeaseClock, WallClock
+from runstate_cluster.raft.election import Election
+from runstate_cluster.raft.follower import AppendHandler
+from runstate_cluster.raft.leadership_transfer import Handover, HandoverRequests
+from runstate_cluster.raft.outbox import Outbox, barrier
+from runstate_cluster.raft.proposal_queue import Intake
+from runstate_cluster.raft.proposer import Proposer
+from runstate_cluster.raft.quorum import Quorum
+from runstate_cluster.raft.read_index import LeaderReads, Reads
+from runstate_cluster.raft.replication import Replication
+from runstate_cluster.raft.state import Engine
+from runstate_cluster.replica.applier import Applier
+from runstate_cluster.replica.deadline_proposer import Duties
+from runstate_cluster.replica.disk_monitor import DiskMarks, DiskSpace
+from runstate_cluster.replica.dispatch import Arrivals
+from runstate_cluster.replica.divergence_check import Digests
+from runstate_cluster.replica.final_message import Farewell
+from runstate_cluster.replica.inbox import Reception
+from runstate_cluster.replica.leadership import Leadership
+from runstate_cluster.replica.member_progress import Standings
+from runstate_cluster.replica.member_promotion import Admission
+from runstate_cluster.replica.sync_policy import Durability
+from runstate_cluster.replica.ticker import Pulse
+from runstate_cluster.runtime import failpoints
+from runstate_cluster.runtime.fatal import Fatal
+from runstate_cluster.runtime.interfaces import Clocks, DiskPort, JournalPort, SyncPort, TransportPort
+from runstate_cluster.runtime.metrics import Metrics
+from runstate_cluster.snapshotting.coordinator import Imaging
+from runstate_cluster.storage.crash_recovery import ImageGround
+from runstate_cluster.storage.snapshot import Image
+from runstate_cluster.storage.snapshot_format import ImageMeta
+from runstate_cluster.wal.archive import Archive
+from runstate_statemachine.machine import Applied, Machine
 
 TURN = failpoints.declare("loop.turn", "a turn is about to begin")
 COMMITTED = failpoints.declare("leader.committed", "the leader has committed an entry and told nobody")
@@ -349,7 +349,7 @@ class Core:
 
     # ------------------------------------------------------------------ what the leader says
 
-    def _on_news(self, leader_id: str, frame: frames.AppendEntries) -> None:
+    def _on_news(self, leader_id: str, frame: messages.AppendEntries) -> None:
         if self._joined_at_index is None:
             self._joined_at_index = frame.commit_index
         self.standings.hear(frame)

@@ -6,13 +6,13 @@ how the cluster does. It is for people: nothing is decided by it.
 
 from typing import NamedTuple
 
-from cluster.clock import WallClock
-from cluster.disk_space import DiskSpace
-from cluster.engine import Engine
-from cluster.frames import AppendEntries
-from cluster.metrics import Metrics
-from cluster.ports import Clocks
-from cluster.replication import NOTHING, Replication, Telling
+from runstate_cluster.raft.clocks import WallClock
+from runstate_cluster.raft.messages import AppendEntries
+from runstate_cluster.raft.replication import NOTHING, Replication, Telling
+from runstate_cluster.raft.state import Engine
+from runstate_cluster.replica.disk_monitor import DiskSpace
+from runstate_cluster.runtime.interfaces import Clocks
+from runstate_cluster.runtime.metrics import Metrics
 
 TOLD_EVERY_S = 1.0
 

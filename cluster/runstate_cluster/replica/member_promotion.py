@@ -1,18 +1,18 @@
 """The leader's part in counting a member again: it lists an awaited one once that has what the others had committed.
 
-Why in two entries, and why the second one only here, is said in `statemachine.admission`. What makes it safe is that
+Why in two entries, and why the second one only here, is said in `runstate_statemachine.membership.replacement`. What makes it safe is that
 whoever has the second entry knows that the first is committed: this leader has applied the first, so its commit index,
 which every frame with the second entry carries, covers it, and a follower keeps both in one transaction. A node that
-knows it stands for election only after it has applied it (`cluster.election`).
+knows it stands for election only after it has applied it (`runstate_cluster.raft.election`).
 """
 
 import logging
 
-from cluster.engine import Engine
-from cluster.intake import Intake
-from cluster.replication import Replication
-from statemachine.admission import list_node_operation
-from statemachine.machine import Machine
+from runstate_cluster.raft.proposal_queue import Intake
+from runstate_cluster.raft.replication import Replication
+from runstate_cluster.raft.state import Engine
+from runstate_statemachine.machine import Machine
+from runstate_statemachine.membership.replacement import list_node_operation
 
 log = logging.getLogger("cluster.admission")
 

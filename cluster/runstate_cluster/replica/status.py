@@ -9,14 +9,14 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal
 
-from cluster.config import NodeConfig
-from cluster.core import Core
-from cluster.engine import Role
-from cluster.ports import TransportPort
-from cluster.release import release
-from cluster.standings import Standing
-from statemachine.entry import FEATURE_LEVEL
-from statemachine.machine import Machine
+from runstate_cluster.config.node_config import NodeConfig
+from runstate_cluster.raft.state import Role
+from runstate_cluster.replica.loop import Core
+from runstate_cluster.replica.member_progress import Standing
+from runstate_cluster.runtime.interfaces import TransportPort
+from runstate_cluster.runtime.version import release
+from runstate_statemachine.machine import Machine
+from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 
 RoleName = Literal["leader", "follower", "candidate"]
 

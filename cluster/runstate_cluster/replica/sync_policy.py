@@ -9,9 +9,9 @@ on. So the core sees what it would see of a loop that stands still, and everythi
 import asyncio
 from collections.abc import Callable
 
-from cluster.metrics import Metrics
-from cluster.ports import JournalPort, SyncPort
-from cluster.reception import Reception
+from runstate_cluster.replica.inbox import Reception
+from runstate_cluster.runtime.interfaces import JournalPort, SyncPort
+from runstate_cluster.runtime.metrics import Metrics
 
 BUSY_CALLERS = 8  # an exchange with the kernel costs about as much as two of them
 STANDSTILL_S = 0.004  # that all callers together may lose

@@ -11,8 +11,8 @@ a busy leader one turn follows the other, and each may wait for the disk.
 import asyncio
 from collections.abc import Callable
 
-from cluster.fatal import Fatal, guarded
-from cluster.ports import Clocks
+from runstate_cluster.runtime.fatal import Fatal, guarded
+from runstate_cluster.runtime.interfaces import Clocks
 
 PASSES = 3  # of the loop between the timer and the judgement
 PASSES_MAX = 10  # however much still arrives

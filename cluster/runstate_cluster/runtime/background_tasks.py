@@ -7,7 +7,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from cluster.fatal import Fatal
+from runstate_cluster.runtime.fatal import Fatal
 
 
 class Tasks:

@@ -12,7 +12,7 @@ import threading
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-from cluster.fatal import Fatal, guarded
+from runstate_cluster.runtime.fatal import Fatal, guarded
 
 T = TypeVar("T")
 
@@ -23,7 +23,7 @@ _Job = tuple[Callable[[], Any], Callable[[Any], None]]
 
 
 class DiskThread:
-    """`cluster.ports.Worker` by a thread. Made on the loop. name: of what it works on."""
+    """`runstate_cluster.runtime.interfaces.Worker` by a thread. Made on the loop. name: of what it works on."""
 
     def __init__(self, end: Fatal, name: str = "image", hangs_s: float = HANGS_S) -> None:
         self._loop = asyncio.get_running_loop()

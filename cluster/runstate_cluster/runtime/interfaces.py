@@ -1,8 +1,8 @@
 """The small interfaces through which the Raft core reaches disk, network and clocks.
 
 The core knows nothing else of the outside, so a simulation that implements these owns everything a node can suffer:
-power loss, partitions, clocks that jump. The running node puts `cluster.journal`, `cluster.image_folder`,
-`cluster.worker`, `cluster.transport` and `SystemClocks` behind them.
+power loss, partitions, clocks that jump. The running node puts `runstate_cluster.wal.log`, `runstate_cluster.storage.snapshot_directory`,
+`runstate_cluster.runtime.disk_thread`, `runstate_cluster.transport.peers` and `SystemClocks` behind them.
 """
 
 import logging
@@ -13,7 +13,7 @@ from typing import Any, Protocol, TypeAlias, TypeVar
 
 import msgspec
 
-from cluster import failpoints
+from runstate_cluster.runtime import failpoints
 
 T = TypeVar("T")
 LogRecord: TypeAlias = tuple[bytes, int, int]  # (command, index, term), as the Raft library has it
@@ -178,7 +178,7 @@ class PeerInfo(Protocol):
 
 
 class LivesPort(Protocol):
-    """What is known of older copies of disks (`cluster.lives`)."""
+    """What is known of older copies of disks (`runstate_cluster.transport.rollback_detection`)."""
 
     def refused_by(self, node_id: str, reason: str) -> str:
         """That peer knows that this node's disk is an older copy: it starts no more. Returns why the node ends."""

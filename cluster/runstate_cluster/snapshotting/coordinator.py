@@ -7,26 +7,26 @@ or in steps.
 import asyncio
 from collections.abc import Callable
 
-from cluster import frames
-from cluster.contents import Contents
-from cluster.engine import Engine
-from cluster.fatal import Fatal
-from cluster.frames import Handler
-from cluster.image import Image
-from cluster.image_records import ImageMeta
-from cluster.image_writer import ImageWriter
-from cluster.install import Installer
-from cluster.intake import Intake
-from cluster.metrics import Metrics
-from cluster.outbox import Outbox
-from cluster.ports import Clocks
-from cluster.quorum import Quorum
-from cluster.replication import Replication
-from cluster.restart import ImageGround
-from cluster.rpc import AppendHandler
-from cluster.transfers import Transfers
-from cluster.trimming import Trimming
-from statemachine.machine import Machine
+from runstate_cluster.raft import messages
+from runstate_cluster.raft.follower import AppendHandler
+from runstate_cluster.raft.messages import Handler
+from runstate_cluster.raft.outbox import Outbox
+from runstate_cluster.raft.proposal_queue import Intake
+from runstate_cluster.raft.quorum import Quorum
+from runstate_cluster.raft.replication import Replication
+from runstate_cluster.raft.state import Engine
+from runstate_cluster.runtime.fatal import Fatal
+from runstate_cluster.runtime.interfaces import Clocks
+from runstate_cluster.runtime.metrics import Metrics
+from runstate_cluster.snapshotting.hash_check import Contents
+from runstate_cluster.snapshotting.installer import Installer
+from runstate_cluster.snapshotting.log_compaction import Trimming
+from runstate_cluster.snapshotting.sender import Transfers
+from runstate_cluster.snapshotting.writer import ImageWriter
+from runstate_cluster.storage.crash_recovery import ImageGround
+from runstate_cluster.storage.snapshot import Image
+from runstate_cluster.storage.snapshot_format import ImageMeta
+from runstate_statemachine.machine import Machine
 
 
 class Imaging:
@@ -54,7 +54,7 @@ class Imaging:
         leads: Callable[[], bool],
         installed: Callable[[ImageMeta], None],
         behind: Callable[[int], None],
-        tell_and_end: Callable[[list[str], frames.Differs, str], None],
+        tell_and_end: Callable[[list[str], messages.Differs, str], None],
         kick: Callable[[], None],
     ) -> None:
         limits, worker = ground.limits, ground.worker
@@ -117,21 +117,21 @@ class Imaging:
         replication.on_behind = self.transfers.begin
         self._awaited: list[tuple[int, asyncio.Future[None]]] = []
 
-    def handlers(self, see_term: Callable[[int, float], None]) -> dict[type[frames.Frame], Handler]:
+    def handlers(self, see_term: Callable[[int, float], None]) -> dict[type[messages.Frame], Handler]:
         """What takes which frames. see_term: told of the term of every answer."""
         engine = self._engine
 
-        def on_progress(node_id: str, frame: frames.InstallProgress, now: float) -> None:
+        def on_progress(node_id: str, frame: messages.InstallProgress, now: float) -> None:
             see_term(frame.term, now)
             if engine.is_leader and frame.term == engine.term:
                 self.transfers.on_progress(node_id, frame, now)
 
         return {
-            frames.Install: self.installer.on_install,
-            frames.InstallChunk: self.installer.on_chunk,
-            frames.InstallProgress: on_progress,
-            frames.Content: lambda node_id, frame, now: self.contents.on_content(node_id, frame),
-            frames.Differs: lambda node_id, frame, now: self.contents.on_differs(node_id, frame),
+            messages.Install: self.installer.on_install,
+            messages.InstallChunk: self.installer.on_chunk,
+            messages.InstallProgress: on_progress,
+            messages.Content: lambda node_id, frame, now: self.contents.on_content(node_id, frame),
+            messages.Differs: lambda node_id, frame, now: self.contents.on_differs(node_id, frame),
         }
 
     # ------------------------------------------------------------------ in a turn

@@ -1,7 +1,7 @@
 """Do all nodes keep the same? Once a minute the leader puts a mark into the log; behind it every node takes an image,
 and its content digest goes to the leader, who compares.
 
-Chain digests (`cluster.digests`) say that outcomes were the same; these say that the records are, byte for byte. A node
+Chain digests (`runstate_cluster.replica.divergence_check`) say that outcomes were the same; these say that the records are, byte for byte. A node
 that differs from what a majority has stops, loudly and with its files; so does a leader that is the odd one out. What
 is wrong is in its image, where a restart would find it, so nothing starts on that directory any more. If no digest has
 a majority although all have told theirs, nobody knows who is right and all stop.
@@ -10,14 +10,14 @@ a majority although all have told theirs, nobody knows who is right and all stop
 import logging
 from collections.abc import Callable
 
-from cluster.engine import Engine
-from cluster.fatal import Fatal
-from cluster.frames import Content, Differs
-from cluster.intake import Intake
-from cluster.lives import START_EMPTY
-from cluster.outbox import Outbox
-from cluster.quorum import Quorum
-from statemachine.membership import IMAGE_HERE
+from runstate_cluster.raft.messages import Content, Differs
+from runstate_cluster.raft.outbox import Outbox
+from runstate_cluster.raft.proposal_queue import Intake
+from runstate_cluster.raft.quorum import Quorum
+from runstate_cluster.raft.state import Engine
+from runstate_cluster.runtime.fatal import Fatal
+from runstate_cluster.transport.rollback_detection import START_EMPTY
+from runstate_statemachine.membership.genesis import IMAGE_HERE
 
 REMEMBERED = 8  # marks that digests may still come for
 

@@ -2,37 +2,166 @@
 
 1. One journal transaction marks which image is being installed, and where.
 2. The image is received into a directory of its own, synced, verified, and loaded beside the serving state
-   (`cluster.draft`).
+   (`runstate_cluster.snapshotting.installer`).
 3. The images' directory switches to it.
 4. One journal transaction lets the log begin with the image's last entry and takes the mark away. Then the state is
    exchanged.
 
 Steps 3 and 4 follow each other in one turn, so that nothing comes between. A node that ends before step 3 forgets the
-install, after it it finishes it (`cluster.restart`).
+install, after it it finishes it (`runstate_cluster.storage.crash_recovery`).
 
 Invariants: an image at or below the commit index, or whose last entry the log holds, changes nothing and is answered
 with what this node has; commit, applied and acknowledged index never fall.
+
+An image from the leader while it is being received: step 2 of an install (`runstate_cluster.snapshotting.installer`).
+
+Chunks are put into a directory of their own in the image thread, one after the other. Behind the last one the image is
+synced, opened again and loaded, every record and the whole digest checked; then it can take the place of the node's
+own. Until then nothing that the node serves knows of it, and it can be dropped at any moment, at the latest by the next
+start.
 """
 
+import asyncio
 import logging
 from collections.abc import Callable
 from functools import partial
 
-from cluster import failpoints
-from cluster.draft import Draft
-from cluster.engine import Engine
-from cluster.fatal import Fatal, InvariantBroken
-from cluster.frames import Install, InstallChunk, InstallProgress
-from cluster.image import Image
-from cluster.image_loading import drop_store
-from cluster.image_records import ImageError, ImageMeta, decode_meta
-from cluster.image_writer import ImageWriter
-from cluster.outbox import Outbox
-from cluster.ports import InstallMark
-from cluster.restart import ImageGround, begin_log, holds, next_name
-from cluster.rpc import AppendHandler
-from cluster.tasks import Tasks
-from statemachine.machine import Machine
+import msgspec
+
+from runstate_cluster.raft.follower import AppendHandler
+from runstate_cluster.raft.messages import Install, InstallChunk, InstallProgress
+from runstate_cluster.raft.outbox import Outbox
+from runstate_cluster.raft.state import Engine
+from runstate_cluster.runtime import failpoints
+from runstate_cluster.runtime.background_tasks import Tasks
+from runstate_cluster.runtime.fatal import Fatal, InvariantBroken
+from runstate_cluster.runtime.interfaces import InstallMark
+from runstate_cluster.snapshotting.writer import ImageWriter
+from runstate_cluster.storage.crash_recovery import ImageGround, begin_log, holds, next_name
+from runstate_cluster.storage.snapshot import Image
+from runstate_cluster.storage.snapshot_format import ImageError, ImageMeta, decode_meta
+from runstate_cluster.storage.snapshot_loader import drop_store, load_image
+from runstate_statemachine.machine import Machine
+from runstate_statemachine.store.tables import Store
+
+MARKED = failpoints.declare("install.marked", "an install is marked; its directory is about to be made")
+FILLING = failpoints.declare("install.filling", "a received chunk is about to be put into the new image")
+FILLED = failpoints.declare("install.filled", "the new image has all its records and is about to be synced")
+SYNCED = failpoints.declare("install.synced", "the new image is durable and about to be verified and loaded")
+
+_records = msgspec.msgpack.Decoder(list[tuple[bytes, bytes]])
+
+
+class Draft:
+    """An image that arrives from leader_id, by this Install frame. mark: as it is in the journal. heard_at: when the
+    last of it came.
+
+    moved: called with (chunks put away, records loaded) whenever there are more. ready: called once it is loaded, or
+    cannot be; then `failure` says why.
+    """
+
+    def __init__(
+        self,
+        leader_id: str,
+        frame: Install,
+        mark: InstallMark,
+        meta: ImageMeta,
+        now: float,
+        ground: ImageGround,
+        tasks: Tasks,
+        *,
+        moved: Callable[[int, int], None],
+        ready: Callable[[], None],
+    ) -> None:
+        self.leader_id = leader_id
+        self.frame = frame
+        self.mark = mark
+        self.meta = meta
+        self.heard_at = now
+        self.complete = False  # the last chunk has come
+        self.loaded: tuple[Image, ImageMeta, Store] | None = None
+        self.failure: str | None = None
+        self._ground = ground
+        self._tasks = tasks
+        self._moved = moved
+        self._ready = ready
+        self._chunks = 0
+        self._image: Image | None = None  # belongs to the image thread until all chunks are put away
+        self._loading: asyncio.Task[None] | None = None
+        self._dropped = False
+
+    def add(self, number: int, records: bytes, last: bool, now: float) -> None:
+        """A chunk came. Any but the next one is late or doubled, and is passed over."""
+        if number != self._chunks or self.complete:
+            return
+        self.heard_at = now
+        self._chunks += 1
+        self.complete = last
+        self._ground.worker.do(partial(self._fill, records, last), lambda _: self._filled(number + 1, last))
+
+    def _fill(self, records: bytes, last: bool) -> None:
+        """In the image thread."""
+        ground, name = self._ground, self.mark.folder
+        if self._image is None:
+            ground.points.reach(MARKED)
+            self._image = Image(name, ground.folder.open(name, draft=True), ground.owner)
+        ground.points.reach(FILLING)
+        self._image.fill(_records.decode(records))
+        if last:
+            ground.points.reach(FILLED)
+            self._image.finish(self.meta)
+            self._image.close()
+            self._image = Image(name, ground.folder.open(name), ground.owner, ground.points)
+            ground.points.reach(SYNCED)
+
+    def _filled(self, chunks: int, last: bool) -> None:
+        if self._dropped:
+            return
+        self._moved(chunks, 0)
+        if last:
+            self._loading = self._tasks.begin(self._load)
+
+    async def _load(self) -> None:
+        image = self._image
+        assert image is not None
+
+        def progress(records: int) -> None:
+            if self._dropped:
+                raise ImageError("it is not wanted any more")
+            self._moved(self._chunks, records)
+
+        try:
+            self.loaded = image, *await load_image(image, self._ground.worker, progress)
+        except ImageError as error:
+            self.failure = str(error)
+        self._loading = None
+        if self._dropped:
+            self._remove()
+        else:
+            self._ready()
+
+    def drop(self) -> None:
+        """It is of no use: remove it, once nobody reads it any more."""
+        self._dropped = True
+        if self._loading is None:
+            self._remove()
+
+    def _remove(self) -> None:
+        if self.loaded is not None:
+            self._tasks.begin(partial(drop_store, self.loaded[2]))
+            self.loaded = None
+        self._ground.worker.do(self._discard)
+
+    def _discard(self) -> None:
+        """In the image thread."""
+        if self._image is not None:
+            self._image.close()
+            self._ground.folder.remove(self.mark.folder)
+
+    def let_go(self) -> None:
+        """The node stops: close the file and leave the rest to the next start."""
+        self._ground.worker.do(lambda: None if self._image is None else self._image.close())
+
 
 LOADED = failpoints.declare("install.loaded", "the new image is loaded; the directory is about to switch to it")
 SWITCHED = failpoints.declare("install.switched", "the new image is the current one; the log does not follow it yet")

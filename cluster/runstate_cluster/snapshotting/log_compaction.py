@@ -10,9 +10,9 @@ The entry at the place it is trimmed to stays: the log always holds the last ent
 from collections import deque
 from collections.abc import Callable
 
-from cluster.engine import Engine
-from cluster.fatal import InvariantBroken
-from cluster.image_limits import ImageLimits
+from runstate_cluster.raft.state import Engine
+from runstate_cluster.runtime.fatal import InvariantBroken
+from runstate_cluster.storage.snapshot_settings import ImageLimits
 
 
 class Trimming:

@@ -5,7 +5,7 @@ unconfirmed; it is read in the image thread from a snapshot that nothing disturb
 kept while the transfer runs, so that the follower can go on from there; if the log grows too much meanwhile, or nothing
 moves for too long, the transfer is given up and a new one begins with a newer image.
 
-It has succeeded when the follower acknowledges the image's entry as it acknowledges any (`cluster.replication`).
+It has succeeded when the follower acknowledges the image's entry as it acknowledges any (`runstate_cluster.raft.replication`).
 """
 
 import logging
@@ -15,15 +15,15 @@ from functools import partial
 
 import msgspec
 
-from cluster import failpoints
-from cluster.engine import Engine
-from cluster.frames import Install, InstallChunk, InstallProgress
-from cluster.image import Image
-from cluster.image_limits import ImageLimits
-from cluster.image_records import ImageMeta, encode_meta
-from cluster.outbox import Outbox
-from cluster.ports import Clocks, ImageSnapshot, Worker
-from cluster.replication import Replication
+from runstate_cluster.raft.messages import Install, InstallChunk, InstallProgress
+from runstate_cluster.raft.outbox import Outbox
+from runstate_cluster.raft.replication import Replication
+from runstate_cluster.raft.state import Engine
+from runstate_cluster.runtime import failpoints
+from runstate_cluster.runtime.interfaces import Clocks, ImageSnapshot, Worker
+from runstate_cluster.storage.snapshot import Image
+from runstate_cluster.storage.snapshot_format import ImageMeta, encode_meta
+from runstate_cluster.storage.snapshot_settings import ImageLimits
 
 CHUNK = failpoints.declare("transfer.chunk", "the leader is about to read a chunk of an image for a follower")
 

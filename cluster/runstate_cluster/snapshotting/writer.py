@@ -8,13 +8,13 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 
-from cluster.engine import Engine
-from cluster.image import Image
-from cluster.image_records import ImageMeta
-from cluster.metrics import Metrics
-from cluster.ports import Clocks, Worker
-from statemachine.image_state import Frozen
-from statemachine.machine import Machine
+from runstate_cluster.raft.state import Engine
+from runstate_cluster.runtime.interfaces import Clocks, Worker
+from runstate_cluster.runtime.metrics import Metrics
+from runstate_cluster.storage.snapshot import Image
+from runstate_cluster.storage.snapshot_format import ImageMeta
+from runstate_statemachine.machine import Machine
+from runstate_statemachine.store.snapshot import Frozen
 
 Written = Callable[[ImageMeta, bool], None]  # what is durable now, and whether it is of a marked entry
 

@@ -10,14 +10,14 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
-from cluster.failpoints import Failpoints
-from cluster.image import Image
-from cluster.image_limits import ImageLimits
-from cluster.image_loading import load_image
-from cluster.image_records import ImageError, LaterImage
-from cluster.journal_records import START_EMPTY, JournalIdentity
-from cluster.ports import ImageFolder, InstallMark, JournalPort, Worker
-from statemachine.machine import Machine
+from runstate_cluster.runtime.failpoints import Failpoints
+from runstate_cluster.runtime.interfaces import ImageFolder, InstallMark, JournalPort, Worker
+from runstate_cluster.storage.snapshot import Image
+from runstate_cluster.storage.snapshot_format import ImageError, LaterImage
+from runstate_cluster.storage.snapshot_loader import load_image
+from runstate_cluster.storage.snapshot_settings import ImageLimits
+from runstate_cluster.wal.records import START_EMPTY, JournalIdentity
+from runstate_statemachine.machine import Machine
 
 
 @dataclass(frozen=True)

@@ -19,14 +19,14 @@ from typing import Any
 
 import msgspec
 
-from cluster.failpoints import Failpoints
-from cluster.filesystem import make_directory, network_file_system, sync_directory, write_durably
-from cluster.journal import FORMAT, Journal, JournalError, JournalIdentity
-from cluster.journal_records import START_EMPTY
-from cluster.journal_segments import has_former_journal, sizes
-from cluster.journal_store import JournalStore
-from statemachine.entry import FEATURE_LEVEL, FormatError, decode_entry, decode_operation
-from statemachine.membership import Genesis
+from runstate_cluster.runtime.failpoints import Failpoints
+from runstate_cluster.runtime.filesystem import make_directory, network_file_system, sync_directory, write_durably
+from runstate_cluster.wal.log import FORMAT, Journal, JournalError, JournalIdentity
+from runstate_cluster.wal.records import START_EMPTY
+from runstate_cluster.wal.segments import has_former_journal, sizes
+from runstate_cluster.wal.store import JournalStore
+from runstate_statemachine.membership.genesis import Genesis
+from runstate_statemachine.schema.log_entry import FEATURE_LEVEL, FormatError, decode_entry, decode_operation
 
 IDENTITY_FILE = "identity.json"
 LOCK_FILE = "lock"
@@ -46,8 +46,8 @@ class DataDirectoryError(Exception):
 
 class _Identity(msgspec.Struct, frozen=True, rename="camel"):
     """What identity.json holds. cluster_id: None until genesis was written. recovering_to: the id of the new cluster
-    while a recovery is under way (`cluster.recovery`). life, lives: how often a node started on it, and the ids of the
-    latest starts (`cluster.lives`). condemned: why no node may start on it any more.
+    while a recovery is under way (`runstate_cluster.bootstrap.force_new_cluster`). life, lives: how often a node started on it, and the ids of the
+    latest starts (`runstate_cluster.transport.rollback_detection`). condemned: why no node may start on it any more.
     """
 
     format: int
@@ -270,7 +270,7 @@ class DataDirectory:
         self._save(msgspec.structs.replace(self._identity, condemned=reason))
 
     def write_genesis(self, entry: bytes) -> None:
-        """Begin the journal with this entry as entry 1 of term 1 (`cluster.journal` says why), durable on return.
+        """Begin the journal with this entry as entry 1 of term 1 (`runstate_cluster.wal.log` says why), durable on return.
 
         Raises ValueError when the entry is no genesis that lists this node and incarnation; DataDirectoryError when
         there is a journal already; JournalError when it cannot be written.

@@ -5,6 +5,10 @@ its end; until then nobody may rely on it. Otherwise sync and metasync are on an
 
 Snapshots are consistent and may be read while others write; LMDB keeps the pages that an open one can see, so it must
 be closed soon. Used by the image thread, which is the only one that writes.
+
+The pages of an LMDB file, checked before LMDB sees them.
+
+LMDB trusts its pages: a damaged or missing one would end the process by SIGABRT or SIGBUS, with no word.
 """
 
 import os
@@ -13,10 +17,21 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 import lmdb
+from lmdb.verify import VerifyError, verify
 
-from cluster.image_records import FIRST_NAME, META_KEY, ImageError
-from cluster.pages import first_problem
-from cluster.ports import ImageSnapshot, ImageTransaction
+from runstate_cluster.runtime.interfaces import ImageSnapshot, ImageTransaction
+from runstate_cluster.storage.snapshot_format import FIRST_NAME, META_KEY, ImageError
+
+
+def first_problem(path: str) -> str | None:
+    """What is wrong with the file's pages first of all; None when nothing is. Reads all of it."""
+    try:
+        # A page that is in no list is lost space, not lost data.
+        problems = [text for text in verify(path) if "a leak" not in text]  # type: ignore[no-untyped-call]
+    except (VerifyError, OSError) as error:
+        return str(error)
+    return problems[0] if problems else None
+
 
 # Address space, not disk: the file grows with its content. 32-bit machines have not more to give.
 MAP_SIZE_BYTES = 64 << 30 if sys.maxsize > 2**32 else 1 << 30
@@ -24,7 +39,7 @@ DATA_FILE = "data.mdb"
 
 
 class LmdbFile:
-    """`cluster.ports.ImageFile` on a disk."""
+    """`runstate_cluster.runtime.interfaces.ImageFile` on a disk."""
 
     def __init__(self, path: str, *, draft: bool = False, map_size_bytes: int = MAP_SIZE_BYTES) -> None:
         """Open the file in the directory `path`, or make it there. All pages of one that is there are checked.

@@ -10,12 +10,20 @@ Invariants: the index never falls; the content digest and the number of records 
 from collections.abc import Sequence
 from operator import itemgetter
 
-from cluster import failpoints
-from cluster.image_records import META_KEY, ImageError, ImageMeta, decode_meta, encode_meta, hash_of, seal
-from cluster.journal_records import JournalIdentity
-from cluster.ports import ImageFile, ImageSnapshot
-from statemachine.image_state import Content, Frozen, record_name
-from statemachine.store import encode_record
+from runstate_cluster.runtime import failpoints
+from runstate_cluster.runtime.interfaces import ImageFile, ImageSnapshot
+from runstate_cluster.storage.snapshot_format import (
+    META_KEY,
+    ImageError,
+    ImageMeta,
+    decode_meta,
+    encode_meta,
+    hash_of,
+    seal,
+)
+from runstate_cluster.wal.records import JournalIdentity
+from runstate_statemachine.store.snapshot import Content, Frozen, record_name
+from runstate_statemachine.store.tables import encode_record
 
 BEFORE_COMMIT = failpoints.declare("image.before_commit", "an image transaction is filled and about to be committed")
 RECORD = failpoints.declare("image.record", "a record is about to be put into an image transaction")

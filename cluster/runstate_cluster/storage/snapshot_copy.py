@@ -11,12 +11,12 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from cluster.image_file import DATA_FILE, LmdbFile
-from cluster.image_folder import current_name
-from cluster.image_loading import READ_BYTES
-from cluster.image_records import ImageError, data_of, decode_meta, hash_of
-from cluster.ports import ImageSnapshot
-from statemachine.image_state import Content, record_hash
+from runstate_cluster.runtime.interfaces import ImageSnapshot
+from runstate_cluster.storage.lmdb_file import DATA_FILE, LmdbFile
+from runstate_cluster.storage.snapshot_directory import current_name
+from runstate_cluster.storage.snapshot_format import ImageError, data_of, decode_meta, hash_of
+from runstate_cluster.storage.snapshot_loader import READ_BYTES
+from runstate_statemachine.store.snapshot import Content, record_hash
 
 ATTEMPTS = 10
 LISTED_OFFSETS = 10

@@ -9,9 +9,9 @@ import re
 import shutil
 from pathlib import Path
 
-from cluster.filesystem import make_directory, sync_directory, write_durably
-from cluster.image_file import LmdbFile
-from cluster.image_records import ImageError
+from runstate_cluster.runtime.filesystem import make_directory, sync_directory, write_durably
+from runstate_cluster.storage.lmdb_file import LmdbFile
+from runstate_cluster.storage.snapshot_format import ImageError
 
 CURRENT_FILE = "CURRENT"
 _NAME = re.compile(r"image-[1-9][0-9]{0,17}")
@@ -34,7 +34,7 @@ def current_name(path: Path) -> str | None:
 
 
 class DiskImages:
-    """`cluster.ports.ImageFolder` on a disk. The directory is made when it is not there."""
+    """`runstate_cluster.runtime.interfaces.ImageFolder` on a disk. The directory is made when it is not there."""
 
     def __init__(self, path: Path) -> None:
         self.path = path

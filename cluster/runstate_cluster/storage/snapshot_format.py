@@ -1,6 +1,6 @@
 """What an image of the state consists of on disk: one pair a record, and one that says what the image is.
 
-A record stands under its name (`statemachine.image_state.record_name`) as its hash followed by its content. So a
+A record stands under its name (`runstate_statemachine.store.snapshot.record_name`) as its hash followed by its content. So a
 changed record costs one hash, its old one is read from disk, and a damaged record is told apart.
 """
 
@@ -8,8 +8,8 @@ import zlib
 
 import msgspec
 
-from cluster.journal_records import JournalIdentity
-from statemachine.image_state import HASH_BYTES, Values, record_hash
+from runstate_cluster.wal.records import JournalIdentity
+from runstate_statemachine.store.snapshot import HASH_BYTES, Values, record_hash
 
 META_KEY = b"\x00meta"
 FIRST_NAME = b"\x01"  # below the name of every record, above META_KEY

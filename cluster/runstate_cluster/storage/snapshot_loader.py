@@ -8,11 +8,11 @@ import asyncio
 from collections.abc import Callable
 from functools import partial
 
-from cluster.image import Image
-from cluster.image_records import ImageError, ImageMeta, LaterImage, data_of, hash_of
-from cluster.ports import Worker
-from statemachine.image_state import LOADED_AT_ONCE, ImageStateError, Loader, check_values, drop
-from statemachine.store import Store
+from runstate_cluster.runtime.interfaces import Worker
+from runstate_cluster.storage.snapshot import Image
+from runstate_cluster.storage.snapshot_format import ImageError, ImageMeta, LaterImage, data_of, hash_of
+from runstate_statemachine.store.snapshot import LOADED_AT_ONCE, ImageStateError, Loader, check_values, drop
+from runstate_statemachine.store.tables import Store
 
 READ_BYTES = 512 << 10
 STEP_RECORDS = LOADED_AT_ONCE  # about 5 ms

@@ -1,6 +1,6 @@
 """The cluster's own certificate authorities: makes them in a folder, and signs certificates.
 
-That of the members signs what `cluster.certs` asks for: the node id as the DNS name, good for both ends of a
+That of the members signs what `runstate_cluster.tls.contexts` asks for: the node id as the DNS name, good for both ends of a
 connection. Another one signs what clients see, with names and addresses of machines: what it signed makes nobody a
 member, whatever the machine is called. Files
 are for their owner alone, and none is ever replaced: a key that something runs with must not vanish by a command that
@@ -18,8 +18,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from cluster.addresses import parse_address
-from cluster.filesystem import make_directory, sync_directory
+from runstate_cluster.config.addresses import parse_address
+from runstate_cluster.runtime.filesystem import make_directory, sync_directory
 
 MEMBERS = "ca"
 CLIENTS = "https-ca"

@@ -11,9 +11,9 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from cluster.certs import CertificateError, peer_contexts, prove
-from cluster.config import NodeConfig
-from cluster.watched_files import WatchedFiles
+from runstate_cluster.config.node_config import NodeConfig
+from runstate_cluster.runtime.file_watcher import WatchedFiles
+from runstate_cluster.tls.contexts import CertificateError, peer_contexts, prove
 
 log = logging.getLogger("cluster.peer_certificates")
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 
-from cluster.addresses import is_loopback, parse_address
+from runstate_cluster.config.addresses import is_loopback, parse_address
 
 
 class TransportError(Exception):

@@ -9,9 +9,9 @@ import asyncio
 import socket
 from typing import Any, Protocol, cast
 
-from cluster.certs import Certified, certified
-from cluster.framing import FrameReader, FramingError
-from cluster.hello import PeerInfo
+from runstate_cluster.tls.contexts import Certified, certified
+from runstate_cluster.transport.framing import FrameReader, FramingError
+from runstate_cluster.transport.handshake import PeerInfo
 
 OTHER_SIDE_CLOSED = "the other side closed it"
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection
 
 import msgspec
 
-from cluster.complaints import one_line
+from runstate_cluster.runtime.log_throttle import one_line
 
 PROTOCOL = 1
 ID_CHARACTERS = 64  # of a node's or a cluster's id
@@ -23,9 +23,9 @@ class PeerInfo(msgspec.Struct, frozen=True, array_like=True):
     """What a node says of itself in its hello. Later releases may add fields at the end.
 
     incarnation: of its journal; who counts is decided by the replicated list of members, not here. format: of its
-    journal, which is its own affair. feature_level: the highest that its build knows (`statemachine.feature_level`).
+    journal, which is its own affair. feature_level: the highest that its build knows (`runstate_statemachine.membership.feature_level`).
     http_url: where clients reach it. pid: its process, only told when all members run on one machine. life, lives: how
-    often it was started on its directory, and the ids of the latest starts, this one last (`cluster.lives`). term: on
+    often it was started on its directory, and the ids of the latest starts, this one last (`runstate_cluster.transport.rollback_detection`). term: on
     its disk. release: for people.
     """
 

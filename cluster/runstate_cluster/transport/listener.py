@@ -12,9 +12,9 @@ import ssl
 from collections.abc import Callable
 from typing import Any, NoReturn
 
-from cluster.peer_addresses import TransportError, peer_address
-from cluster.peer_certificates import PeerCertificates
-from cluster.watched_files import LOOK_SECONDS
+from runstate_cluster.runtime.file_watcher import LOOK_SECONDS
+from runstate_cluster.tls.reloader import PeerCertificates
+from runstate_cluster.transport.address_policy import TransportError, peer_address
 
 log = logging.getLogger("cluster.peer_listener")
 

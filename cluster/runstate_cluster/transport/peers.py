@@ -18,17 +18,17 @@ from typing import Any, NoReturn
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
-from cluster import hello
-from cluster.complaints import Complaints
-from cluster.connection import OTHER_SIDE_CLOSED, Connection
-from cluster.fatal import Fatal, fatal, guarded
-from cluster.framing import MAX_FRAME_BYTES, STILL_HERE, encode_frame
-from cluster.hello import PeerInfo
-from cluster.lives import PROMISES, PeerLives
-from cluster.peer_addresses import TransportError, peer_places
-from cluster.peer_certificates import PeerCertificates
-from cluster.peer_listener import PeerListener, listen_for_peers, renew_certificates
-from cluster.ports import Message
+from runstate_cluster.runtime.fatal import Fatal, fatal, guarded
+from runstate_cluster.runtime.interfaces import Message
+from runstate_cluster.runtime.log_throttle import Complaints
+from runstate_cluster.tls.reloader import PeerCertificates
+from runstate_cluster.transport import handshake
+from runstate_cluster.transport.address_policy import TransportError, peer_places
+from runstate_cluster.transport.connection import OTHER_SIDE_CLOSED, Connection
+from runstate_cluster.transport.framing import MAX_FRAME_BYTES, STILL_HERE, encode_frame
+from runstate_cluster.transport.handshake import PeerInfo
+from runstate_cluster.transport.listener import PeerListener, listen_for_peers, renew_certificates
+from runstate_cluster.transport.rollback_detection import PROMISES, PeerLives
 
 __all__ = ["PeerInfo", "PeerTransport", "TransportError"]
 
@@ -227,18 +227,18 @@ class PeerTransport(Transport):  # type: ignore[misc]
             # The greater id dials, so that a pair has one connection and not two that replace each other.
             expected = {connection.dialled} if connection.dialled else {n for n in self.peers if n > self.me.node_id}
             names = None if connection.certified is None else connection.certified.names
-            info = hello.judge_hello(frame, self.me, expected, names, self.peer_info)
-        except hello.HelloError as error:
-            connection.close(f"refused: {error}", encode_frame(hello.refusal_frame(str(error))))
+            info = handshake.judge_hello(frame, self.me, expected, names, self.peer_info)
+        except handshake.HelloError as error:
+            connection.close(f"refused: {error}", encode_frame(handshake.refusal_frame(str(error))))
             return
         outdated = self.lives.outdated(info)
         if outdated is not None:
-            connection.close(f"refused: {outdated}", encode_frame(hello.outdated_frame(outdated)))
+            connection.close(f"refused: {outdated}", encode_frame(handshake.outdated_frame(outdated)))
             return
         self._accept(connection, info)
 
     def _answered(self, connection: Connection, frame: object) -> bool:
-        if self._answer_stranger is None or (isinstance(frame, list) and frame[:1] == [hello.HELLO]):
+        if self._answer_stranger is None or (isinstance(frame, list) and frame[:1] == [handshake.HELLO]):
             return False
         if connection.certified is not None and not connection.certified.names & self._addresses.keys():
             return False
@@ -271,9 +271,9 @@ class PeerTransport(Transport):  # type: ignore[misc]
         for frame in frames:
             if connection.closed.is_set():
                 break
-            if (refusal := hello.refusal_reason(frame)) is not None:
+            if (refusal := handshake.refusal_reason(frame)) is not None:
                 connection.close(f"it refused this node: {refusal}")
-            elif (outdated := hello.outdated_reason(frame)) is not None:
+            elif (outdated := handshake.outdated_reason(frame)) is not None:
                 self._stop_outdated(connection, outdated)
             elif connection.info is None:
                 self._greet(connection, frame)

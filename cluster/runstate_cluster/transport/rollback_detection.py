@@ -5,12 +5,12 @@ keeps the latest ids in order. A peer remembers, durably, the latest life that i
 has that life among its own; a copy from before that life does not, however often it was started since. A copy taken
 within the life is told by its term, if it has promised something in a later one since; what a peer remembers of terms
 is in memory only. If all of it happened in one term, the leader knows what the disk acknowledged
-(`cluster.replication`).
+(`runstate_cluster.raft.replication`).
 
 Not told: a copy taken while the node ran or after it last ended, put back without a term in between, when its leader is
 gone as well; and a copy that was started more than `identity.LIVES_MAX` times where nobody could meet it.
 
-While a disk is connected, no other process is let in that says it runs on it (`cluster.hello`): so a copy that is
+While a disk is connected, no other process is let in that says it runs on it (`runstate_cluster.transport.handshake`): so a copy that is
 started beside the true disk cannot pass for its next life, and get that one stopped.
 
 Whoever is told that it is an older copy stops, and its directory never starts again. It must never decide who counts.
@@ -23,9 +23,9 @@ from pathlib import Path
 
 import msgspec
 
-from cluster.filesystem import write_durably
-from cluster.hello import PeerInfo, hello_frame
-from cluster.ports import Message
+from runstate_cluster.runtime.filesystem import write_durably
+from runstate_cluster.runtime.interfaces import Message
+from runstate_cluster.transport.handshake import PeerInfo, hello_frame
 
 PEERS_FILE = "peers.json"
 START_EMPTY = (

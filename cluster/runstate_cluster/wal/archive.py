@@ -9,7 +9,7 @@ from pathlib import Path
 
 import msgspec
 
-from cluster.ports import LogRecord
+from runstate_cluster.runtime.interfaces import LogRecord
 
 LENGTH_BYTES = 4
 

@@ -8,15 +8,17 @@ Invariants: indexes have no gap, terms never go down, the current term is at lea
 taken back within its term. What is durable is always a state that the node was in. After a failed sync nobody can
 know what is durable, so every later call fails: the node has to end.
 It must never forget a change that was not written, and never say that something is durable before it is.
+
+How a journal begins: with its identity and, for whoever is there from the start, the entry of genesis.
 """
 
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import overload
 
-from cluster.failpoints import Failpoints
-from cluster.journal_creation import begin_journal
-from cluster.journal_records import (
+from runstate_cluster.runtime.failpoints import Failpoints
+from runstate_cluster.runtime.interfaces import InstallMark
+from runstate_cluster.wal.records import (
     ENTRY_COMMAND,
     FORMAT,
     JournalError,
@@ -25,10 +27,41 @@ from cluster.journal_records import (
     LogEntry,
     not_written,
 )
-from cluster.journal_segments import SEGMENT_BYTES
-from cluster.journal_store import JournalStore
-from cluster.journal_window import NO_BOUND, Window, within
-from cluster.ports import InstallMark
+from runstate_cluster.wal.segments import SEGMENT_BYTES
+from runstate_cluster.wal.store import JournalStore
+from runstate_cluster.wal.tail_cache import NO_BOUND, Window, within
+
+# Raft never elects anybody in a term below 1, and nobody votes before genesis, so that term 1 belongs to the bootstrap
+# alone: the log is (1, term 1) on every node and each later leader has a term of 2 or more. Term 0 would not do: for an
+# empty log PySyncObj makes up an entry (1, term 0), which would pass for the genesis of any cluster.
+GENESIS_INDEX = 1
+GENESIS_TERM = 1
+
+
+def begin_journal(
+    path: str,
+    identity: JournalIdentity,
+    genesis: bytes | None,
+    *,
+    points: Failpoints | None = None,
+    segment_bytes: int = SEGMENT_BYTES,
+) -> None:
+    """Begin a journal in the directory `path`, durable when this returns. Arguments and errors: `Journal.create`."""
+    store = JournalStore(path, create=True, points=points, segment_bytes=segment_bytes)
+    try:
+        if store.identity is not None:
+            raise JournalError(f"there is a journal in {path} already, of {store.identity}: it is left as it is.")
+        if genesis is None:
+            store.commit(JournalState(), [], identity=identity)
+        else:
+            index, term = GENESIS_INDEX, GENESIS_TERM
+            state = JournalState(term, None, index, first_index=index, last_index=index, last_term=term)
+            store.commit(state, [(ENTRY_COMMAND + genesis, index, term)], identity=identity, genesis=genesis)
+    except OSError as error:
+        raise JournalError(f"the journal in {path} cannot be begun: {error}.") from error
+    finally:
+        store.close()
+
 
 __all__ = ["ENTRY_COMMAND", "FORMAT", "Journal", "JournalError", "JournalIdentity", "LogEntry"]
 

@@ -3,10 +3,10 @@
 from collections.abc import Iterator
 from pathlib import Path
 
-from cluster.journal_records import JournalError, LogEntry
-from cluster.journal_sectors import SECTOR_BYTES
-from cluster.journal_segments import Segments, sizes
-from cluster.journal_store import JournalStore
+from runstate_cluster.wal.records import JournalError, LogEntry
+from runstate_cluster.wal.sectors import SECTOR_BYTES
+from runstate_cluster.wal.segments import Segments, sizes
+from runstate_cluster.wal.store import JournalStore
 
 ATTEMPTS = 10
 

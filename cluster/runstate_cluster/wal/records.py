@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from cluster.ports import InstallMark
+from runstate_cluster.runtime.interfaces import InstallMark
 
 FORMAT = 2
 

@@ -1,8 +1,8 @@
 """The journal on disk: a write-ahead log of records, one for each transaction, synced before `commit` returns.
 
 A record changes the end of the log and says the whole state behind that; records are numbered and stand one after the
-other in segments (`cluster.journal_segments`), in sectors that tell a write that was cut off from damage
-(`cluster.journal_sectors`). So a commit is one write and one sync of one place. Where each entry stands is kept in
+other in segments (`runstate_cluster.wal.segments`), in sectors that tell a write that was cut off from damage
+(`runstate_cluster.wal.sectors`). So a commit is one write and one sync of one place. Where each entry stands is kept in
 memory, 8 bytes an entry.
 
 Invariants: after `commit` returned, everything up to it survives a power loss; before, nothing of it is promised. The
@@ -19,8 +19,10 @@ import errno
 from array import array
 from collections.abc import Iterator, Sequence
 
-from cluster import failpoints, journal_sectors
-from cluster.journal_records import (
+from runstate_cluster.runtime import failpoints
+from runstate_cluster.runtime.interfaces import InstallMark
+from runstate_cluster.wal import sectors as wal_sectors
+from runstate_cluster.wal.records import (
     FORMAT,
     START_EMPTY,
     JournalError,
@@ -32,9 +34,8 @@ from cluster.journal_records import (
     decode_record,
     encode_record,
 )
-from cluster.journal_sectors import SECTOR_BYTES, Damaged
-from cluster.journal_segments import SEGMENT_BYTES, InUse, Segments, has_former_journal, sizes
-from cluster.ports import InstallMark
+from runstate_cluster.wal.sectors import SECTOR_BYTES, Damaged
+from runstate_cluster.wal.segments import SEGMENT_BYTES, InUse, Segments, has_former_journal, sizes
 
 BEFORE_COMMIT = failpoints.declare("journal.before_commit", "a transaction is about to be written and synced")
 AFTER_COMMIT = failpoints.declare("journal.after_commit", "a transaction is durable, nobody has been told")
@@ -49,7 +50,7 @@ def _advice(error: OSError) -> str:
 
 
 class JournalStore:
-    """The records of one journal. Used by `cluster.journal`, and by the recovery of a last copy."""
+    """The records of one journal. Used by `runstate_cluster.wal.log`, and by the recovery of a last copy."""
 
     def __init__(
         self,
@@ -118,12 +119,12 @@ class JournalStore:
         data = self._segments.whole(number)
         if len(data) != self._segments.sizes[number]:
             raise self._damaged(number, 0, f"it has {len(data)} bytes, by its name {self._segments.sizes[number]}")
-        first = journal_sectors.first_at(data, 0)
+        first = wal_sectors.first_at(data, 0)
         if not self._sequence and first is not None:  # the oldest segment may begin with any record
             self._sequence, self._owner = first.sequence - 1, first.owner
         last_offset = offset = 0
         owner = self._owner if first is None else first.owner
-        while (found := journal_sectors.record_at(data, offset, owner, self._sequence + 1)) is not None:
+        while (found := wal_sectors.record_at(data, offset, owner, self._sequence + 1)) is not None:
             record = decode_record(found)
             if (record.head is None) != bool(offset):
                 raise self._damaged(number, offset, "a segment begins in its middle")
@@ -133,17 +134,17 @@ class JournalStore:
                 raise self._damaged(number, offset, "its entries do not follow those before it")
             self._adopt(record, number, offset)
             self._sequence += 1
-            last_offset, offset = offset, offset + journal_sectors.size_of(len(found))
+            last_offset, offset = offset, offset + wal_sectors.size_of(len(found))
         try:
-            cut_off = journal_sectors.cut_off_bytes(data, offset, self._owner, self._sequence + 1)
+            cut_off = wal_sectors.cut_off_bytes(data, offset, self._owner, self._sequence + 1)
         except Damaged as error:
             raise self._damaged(number, offset, str(error)) from error
         if not last:
             if cut_off or not offset:
                 raise self._damaged(number, offset, "a record is missing there, and there are later ones")
-            self._promised = journal_sectors.has_end(data, self._owner, self._sequence + 1)
+            self._promised = wal_sectors.has_end(data, self._owner, self._sequence + 1)
             return
-        if journal_sectors.has_end(data, self._owner, self._sequence + 1):
+        if wal_sectors.has_end(data, self._owner, self._sequence + 1):
             raise self._damaged(number, offset, "the segment that followed it is gone")
         if self._promised and not offset:
             raise self._damaged(number, offset, "a record is missing there, and it was written")
@@ -215,12 +216,12 @@ class JournalStore:
         number, offset = position >> _SECTOR_BITS, (position & (1 << _SECTOR_BITS) - 1) * SECTOR_BYTES
         try:
             data = self._segments.read(number, offset, SECTOR_BYTES)
-            first = journal_sectors.first_at(data, 0)
-            if first is not None and (size := journal_sectors.size_at(data, 0)) > SECTOR_BYTES:
+            first = wal_sectors.first_at(data, 0)
+            if first is not None and (size := wal_sectors.size_at(data, 0)) > SECTOR_BYTES:
                 data = self._segments.read(number, offset, size)
         except OSError as error:
             raise JournalError(f"the journal in {self.path} cannot be read: {error}. {_advice(error)}") from error
-        record = None if first is None else journal_sectors.record_at(data, 0, first.owner, first.sequence)
+        record = None if first is None else wal_sectors.record_at(data, 0, first.owner, first.sequence)
         if record is None:
             raise self._damaged(number, offset, "the checksum of a sector does not match")
         return list(decode_record(record).entries)
@@ -244,13 +245,13 @@ class JournalStore:
         """
         self._points.reach(BEFORE_COMMIT)
         record, data = self._record(state, entries, mark)
-        before = self._number, self._size - SECTOR_BYTES, journal_sectors.end(self._owner, self._sequence + 1)
-        ends = self._offset + journal_sectors.size_of(len(data)) > before[1]
+        before = self._number, self._size - SECTOR_BYTES, wal_sectors.end(self._owner, self._sequence + 1)
+        ends = self._offset + wal_sectors.size_of(len(data)) > before[1]
         if identity is not None or not self._offset or ends:
             ends = 0 < self._offset <= before[1]  # a journal of an earlier release may have a record up to its size
             record = self._begin_segment(record, mark, identity or self.identity, genesis or self.genesis)
             data = encode_record(record)
-        sectors = journal_sectors.encode(self._owner, self._sequence + 1, data)
+        sectors = wal_sectors.encode(self._owner, self._sequence + 1, data)
         self._segments.write(self._number, self._offset, sectors)
         if ends:
             self._segments.write(*before)
@@ -262,11 +263,11 @@ class JournalStore:
         Returns None and does nothing when the record does not fit into the segment: that takes more than one flush.
         """
         record, data = self._record(state, entries, mark)
-        size = journal_sectors.size_of(len(data))
+        size = wal_sectors.size_of(len(data))
         if not self._offset or self._offset + size > self._size - SECTOR_BYTES:
             return None
         self._points.reach(BEFORE_COMMIT)
-        sectors = journal_sectors.encode(self._owner, self._sequence + 1, data)
+        sectors = wal_sectors.encode(self._owner, self._sequence + 1, data)
         file = self._segments.put(self._number, self._offset, sectors)
         self._begun = record, size
         return file
@@ -302,7 +303,7 @@ class JournalStore:
         number = self._number + 1
         follows = identity.owner if self.identity is None else self._owner
         record = Record(record.state, record.entries, True, mark, SegmentHead(number, follows, identity, genesis))
-        size = self._segments.begin(number, journal_sectors.size_of(len(encode_record(record))) + SECTOR_BYTES)
+        size = self._segments.begin(number, wal_sectors.size_of(len(encode_record(record))) + SECTOR_BYTES)
         if follows != identity.owner:
             self._own_from = number
         self.identity, self.genesis, self._owner = identity, genesis, identity.owner

@@ -8,16 +8,16 @@ import os
 import threading
 from collections.abc import Callable
 
-from cluster import failpoints
-from cluster.fatal import SyncWatch
-from cluster.journal import Journal
-from cluster.worker import DiskThread
+from runstate_cluster.runtime import failpoints
+from runstate_cluster.runtime.disk_thread import DiskThread
+from runstate_cluster.runtime.fatal import SyncWatch
+from runstate_cluster.wal.log import Journal
 
 FLUSH = failpoints.declare("journal.flush", "a transaction is written and about to be flushed behind the loop")
 
 
 class JournalSync:
-    """`cluster.ports.SyncPort` over a journal on a disk. Whatever may hang there is watched."""
+    """`runstate_cluster.runtime.interfaces.SyncPort` over a journal on a disk. Whatever may hang there is watched."""
 
     def __init__(
         self, journal: Journal, watch: SyncWatch, thread: DiskThread, points: failpoints.Failpoints | None = None

@@ -4,7 +4,7 @@ Nearly all reads are of the last few thousand entries; only a follower that fell
 The window never drops an entry by itself: its owner says which are safe on disk.
 """
 
-from cluster.journal_records import LogEntry
+from runstate_cluster.wal.records import LogEntry
 
 NO_BOUND = 1 << 62
 _OVERHEAD_BYTES = 200  # a tuple, two integers, a bytes object and a list slot, about

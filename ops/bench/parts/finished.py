@@ -11,7 +11,7 @@ import uvloop
 from ops.bench import images
 from ops.bench.figures import Figure, Given
 from ops.bench.replica import AT_ONCE, Replica
-from statemachine.idempotency import KEPT_MS
+from runstate_statemachine.idempotency.state import KEPT_MS
 
 TASKS = 100_000
 RECORDS = 1_000_000

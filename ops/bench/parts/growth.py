@@ -14,9 +14,9 @@ from concurrent.futures import ProcessPoolExecutor
 from itertools import count
 from typing import Any
 
-from cluster.collector import calm_collector
 from ops.bench.figures import Figure, Given
 from ops.bench.replica import AT_ONCE, Replica
+from runstate_cluster.runtime.gc_tuning import calm_collector
 
 FEW, MANY = 100, 1_000_000
 RATIO_MOST = 1.3

@@ -16,11 +16,11 @@ from dataclasses import dataclass
 from itertools import count
 from typing import Any
 
-from api.cli.local_cluster import free_block
 from ops.bench.cluster import BUILD
 from ops.bench.connection import Connection
 from ops.bench.peers.programs import program
 from ops.bench.works import Operation, UnexpectedAnswer, json_bytes
+from runstate_api.cli.local.directory import free_block
 
 NODES = 3
 READY_SECONDS = 30.0

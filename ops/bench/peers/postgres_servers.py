@@ -18,9 +18,9 @@ from pathlib import Path
 
 import psutil
 
-from api.cli.local_cluster import free_block
 from ops.bench.cluster import BUILD
 from ops.bench.peers.programs import program
+from runstate_api.cli.local.directory import free_block
 
 STANDBYS = 2
 READY_SECONDS = 30.0

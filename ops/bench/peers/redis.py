@@ -17,10 +17,10 @@ from typing import Any, cast
 
 import hiredis
 
-from api.cli.local_cluster import free_block
 from ops.bench.cluster import BUILD
 from ops.bench.peers.programs import program
 from ops.bench.works import Operation, UnexpectedAnswer
+from runstate_api.cli.local.directory import free_block
 
 READY_SECONDS = 10.0
 _LEASE_MS = 60_000

@@ -16,14 +16,14 @@ from dataclasses import dataclass
 from types import TracebackType
 from typing import Any, TypeVar
 
-from runstate import clock
-from runstate.core import Space
+from runstate._operations.background_retry import tell
+from runstate._operations.lease_guard import Block
+from runstate._runtime import clock
+from runstate._runtime.loop import awaited, private_loop, waited
+from runstate._session.lease import Hold, HoldView
+from runstate._session.session import Space
+from runstate._transport.retrying import given
 from runstate.errors import ConflictError, LeaseLostError, RateLimitError, RunstateError, TimeoutError, UnavailableError
-from runstate.handles.blocks import Block
-from runstate.handles.telling import tell
-from runstate.holds import Hold, HoldView
-from runstate.loop import awaited, private_loop, waited
-from runstate.transport import given
 
 LEASE_SECONDS = 30
 

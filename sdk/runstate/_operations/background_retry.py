@@ -12,10 +12,10 @@ import logging
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Any
 
-from runstate.core import Space
+from runstate._runtime.loop import private_loop
+from runstate._session.session import Space
+from runstate._transport.retrying import Reply
 from runstate.errors import RunstateError, UnavailableError, passes
-from runstate.loop import private_loop
-from runstate.transport import Reply
 
 LATER_SECONDS = (1.0, 5.0, 30.0, 120.0, 600.0)
 

@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from runstate.core import Space
+from runstate._operations.long_poll import polled
+from runstate._session.session import Space
+from runstate._transport.retrying import given, segment
 from runstate.errors import BarrierCancelledError, TimeoutError
-from runstate.handles.polls import polled
-from runstate.transport import given, segment
 
 Barrier = Mapping[str, Any]  # as the cluster shows it
 

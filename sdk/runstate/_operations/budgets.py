@@ -10,11 +10,11 @@ import logging
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from runstate import money
-from runstate.core import Space
+from runstate._operations.background_retry import make, tell
+from runstate._runtime import money
+from runstate._session.session import Space
+from runstate._transport.retrying import Reply, given
 from runstate.errors import ConflictError, NotFoundError, StoppedError, UnavailableError
-from runstate.handles.telling import make, tell
-from runstate.transport import Reply, given
 
 SETTLE_SECONDS = 3600.0  # after which the money of work that nobody settled is free again
 RETRY_SECONDS = (1.0, 5.0, *[30.0] * 2880)  # a charge outlasts an outage of a day

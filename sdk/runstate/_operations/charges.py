@@ -9,10 +9,10 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
 
-from runstate import money
+from runstate._operations import call_tracking
+from runstate._operations.budgets import Charge
+from runstate._runtime import money
 from runstate.errors import ConfigError
-from runstate.handles import starts
-from runstate.handles.reserving import Charge
 from runstate.units import Amount
 
 logger = logging.getLogger("runstate")
@@ -26,7 +26,7 @@ class Bill:
     """What one call owes to one budget. The `price_*` methods call `cost`, so they run in the caller's thread."""
 
     def __init__(
-        self, charge: Charge, reserved: int, cost: Callable[[Any], Amount] | None, progress: starts.Progress
+        self, charge: Charge, reserved: int, cost: Callable[[Any], Amount] | None, progress: call_tracking.Progress
     ) -> None:
         self.name: str = charge.budget["name"]
         self.progress = progress
@@ -66,7 +66,7 @@ class Bill:
         """Return the charge for a call that ended with an exception."""
         if self.progress.result:
             return self.price_logged(*self.progress.result)
-        if not starts.never_started(error) and (self.progress.interrupted or starts.interrupts(error)):
+        if not call_tracking.never_started(error) and (self.progress.interrupted or call_tracking.interrupts(error)):
             return self.price_unknown()
         return sum(self.reported)
 
@@ -94,7 +94,7 @@ def reporting_to(bills: Sequence[Bill]) -> Iterator[None]:
         return
     outer = [bill for bill in _reporting.get() if bill.progress in bills[0].progress.outer]
     try:
-        with starts.setting(_reporting, [*outer, *bills]):
+        with call_tracking.setting(_reporting, [*outer, *bills]):
             yield
     finally:
         for bill in bills:

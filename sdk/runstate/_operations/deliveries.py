@@ -11,12 +11,12 @@ import logging
 from collections.abc import Mapping
 from typing import Any
 
-from runstate.core import Space
+from runstate._operations.background_retry import tell
+from runstate._runtime.loop import private_loop
+from runstate._session.lease import Hold
+from runstate._session.session import Space
+from runstate._transport.retrying import given, segment
 from runstate.errors import LeaseLostError, NotFoundError, RunstateError, UnavailableError, passes
-from runstate.handles.telling import tell
-from runstate.holds import Hold
-from runstate.loop import private_loop
-from runstate.transport import given, segment
 
 AGAIN_SECONDS = 1.0
 WAIT_MS_MAX = 30_000  # for which the server keeps a request that finds nothing

@@ -12,11 +12,11 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
 from typing import Any, Generic, TypedDict, TypeVar, cast
 
-from runstate.core import Space
-from runstate.handles.polls import patiently
-from runstate.loop import awaited, waited
+from runstate._operations.long_poll import patiently
+from runstate._runtime.loop import awaited, waited
+from runstate._runtime.shutdown import Event, heeding
+from runstate._session.session import Space
 from runstate.signals import Flag
-from runstate.stops import Event, heeding
 
 E = TypeVar("E")
 T = TypeVar("T")

@@ -18,9 +18,9 @@ from contextlib import suppress
 from types import FrameType
 from typing import Any, Generic, TypeVar
 
-from runstate.holds import Hold
+from runstate._runtime.threads import in_thread
+from runstate._session.lease import Hold
 from runstate.signals import call_in
-from runstate.threads import in_thread
 
 T = TypeVar("T")
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from functools import partial
 from typing import Any, TypeVar
 
-from runstate.core import Space
+from runstate._session.session import Space
 from runstate.errors import RunstateError, passes
 
 T = TypeVar("T")

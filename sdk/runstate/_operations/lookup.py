@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from runstate.core import Space
-from runstate.transport import segment
+from runstate._session.session import Space
+from runstate._transport.retrying import segment
 
 
 async def named(space: Space, kind: str, name: str, settings: Mapping[str, Any] | None = None) -> Mapping[str, Any]:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, TypedDict, cast
 
-from runstate.core import Space
-from runstate.handles.leasing import Held, Identity, Wanted, acquire
-from runstate.handles.named import Which
-from runstate.transport import segment
+from runstate._operations.acquire import Held, Identity, Wanted, acquire
+from runstate._operations.lookup import Which
+from runstate._session.session import Space
+from runstate._transport.retrying import segment
 
 
 class PoolSettings(TypedDict):

@@ -8,9 +8,9 @@ from __future__ import annotations
 import asyncio
 from typing import TypedDict, cast
 
-from runstate.core import Space
+from runstate._operations.wait_queue import Line
+from runstate._session.session import Space
 from runstate.errors import TimeoutError
-from runstate.handles.places import Line
 
 
 class Consumption(TypedDict):

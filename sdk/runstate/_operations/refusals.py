@@ -11,7 +11,7 @@ import asyncio
 import logging
 
 from runstate import errors
-from runstate.handles.starts import never_started
+from runstate._operations.call_tracking import never_started
 
 FIRST_PAUSE_SECONDS = 0.25
 PAUSE_SECONDS_MAX = 10.0

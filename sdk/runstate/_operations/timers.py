@@ -8,11 +8,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from runstate.core import Space
+from runstate._operations.background_retry import make, tell
+from runstate._operations.long_poll import polled
+from runstate._session.session import Space
+from runstate._transport.retrying import Reply, segment
 from runstate.errors import ConflictError, DeadlineExceededError, RunstateError, ScopeCancelledError, TimeoutError
-from runstate.handles.polls import polled
-from runstate.handles.telling import make, tell
-from runstate.transport import Reply, segment
 
 Timer = Mapping[str, Any]  # as the cluster shows it
 

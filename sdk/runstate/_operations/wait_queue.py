@@ -12,10 +12,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from runstate.core import Space
-from runstate.handles.polls import polled
-from runstate.handles.telling import make, tell
-from runstate.loop import private_loop
+from runstate._operations.background_retry import make, tell
+from runstate._operations.long_poll import polled
+from runstate._runtime.loop import private_loop
+from runstate._session.session import Space
 
 PLACE_SECONDS = (5, 3600)  # for which the server keeps a place
 SPARE_SECONDS = 2  # by which it is kept longer than its owner waits, who gives it up himself

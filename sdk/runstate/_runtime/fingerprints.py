@@ -11,7 +11,7 @@ import hashlib
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from runstate.definitions import Definition, full_name, record_fields
+from runstate._runtime.definitions import Definition, full_name, record_fields
 
 _FORMAT = "py1"
 _KEY_CHARACTERS = 512

@@ -2,14 +2,19 @@
 
 They run in a loop of the calling thread. Where one runs there already, as in a notebook, they get a thread of their
 own. Unlike `asyncio.run` this leaves alone which loop a thread calls its own.
+
+Functions that look plain and give something to await, such as a lambda around a coroutine function.
+
+When one returns, its work has not begun. Blocking code that calls it for the sake of its work sees to that here.
 """
 
 from __future__ import annotations
 
 import asyncio
+import inspect
 import signal as signals
 import threading
-from collections.abc import Coroutine, Iterator
+from collections.abc import Awaitable, Coroutine, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
@@ -109,3 +114,18 @@ def _close(loop: asyncio.AbstractEventLoop) -> None:
         loop.run_until_complete(loop.shutdown_default_executor())
     finally:
         loop.close()
+
+
+def finished(value: Any, loop: asyncio.AbstractEventLoop | None = None) -> Any:
+    """What a function gave; if that is to be awaited, what comes of it.
+
+    loop: of another thread, which awaits it; by default one of its own, as with `blocking`.
+    """
+    if not inspect.isawaitable(value):
+        return value
+    call = _awaited(value)
+    return blocking(call) if loop is None else asyncio.run_coroutine_threadsafe(call, loop).result()
+
+
+async def _awaited(value: Awaitable[T]) -> T:
+    return await value

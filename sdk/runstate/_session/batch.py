@@ -7,9 +7,9 @@ import random
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from runstate._session.session import Space
+from runstate._transport.retrying import BUSY, encoded
 from runstate.codes import refusal
-from runstate.core import Space
-from runstate.transport import BUSY, encoded
 
 BATCH_OPERATIONS = 256
 BATCH_BYTES = 1_000_000  # of at most 1 MiB; the rest is for what stands around the operations

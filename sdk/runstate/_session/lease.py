@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
-from runstate import clock, times
+from runstate._runtime import clock, timestamps
 from runstate.errors import LeaseLostError, RunstateError
 from runstate.signals import Flag, Signal
 
@@ -137,7 +137,7 @@ class HoldView:
     @property
     def expires_at(self) -> datetime:
         """Until when the lease lasts by the cluster's clock, unless it is renewed before."""
-        return times.read(self._hold.expires_at)
+        return timestamps.read(self._hold.expires_at)
 
     @property
     def signal(self) -> Signal:

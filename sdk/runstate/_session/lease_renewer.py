@@ -14,12 +14,12 @@ import random
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from runstate import clock
-from runstate.agenda import Agenda
+from runstate._runtime import clock
+from runstate._runtime.deadline_heap import Agenda
+from runstate._session.lease import OWN_SHARE, Hold, Renewal
+from runstate._transport.retrying import Reply, Transport
 from runstate.codes import refusal
 from runstate.errors import LeaseLostError, NotFoundError, RunstateError, UnsupportedError
-from runstate.holds import OWN_SHARE, Hold, Renewal
-from runstate.transport import Reply, Transport
 
 logger = logging.getLogger("runstate")
 

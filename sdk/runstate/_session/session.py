@@ -15,12 +15,12 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
-from runstate import loop, tracing
-from runstate.asked import Asked
+from runstate._runtime import loop, tracing
+from runstate._runtime.single_flight import Asked
+from runstate._session.lease_renewer import Leases
+from runstate._transport.retrying import Reply, Transport
 from runstate.config import Config, Options, process_holder, resolve
 from runstate.errors import ConfigError, RunstateError
-from runstate.leases import Leases
-from runstate.transport import Reply, Transport
 
 CLOSE_SECONDS = 3.0  # for what is still handed back when a client is closed
 

@@ -15,7 +15,7 @@ from typing import Any
 
 from multidict import CIMultiDict
 
-from runstate.wire import Answer, NoAnswer, NotSent, Wire
+from runstate._transport.http import Answer, NoAnswer, NotSent, Wire
 
 MOST = 32  # that go together: all of them are answered when the last one is decided
 LARGE_BYTES = 8_192  # one that is larger saves little and holds up the others

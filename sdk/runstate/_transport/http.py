@@ -23,7 +23,7 @@ from typing import Any
 import aiohttp
 from yarl import URL
 
-from runstate import clock
+from runstate._runtime import clock
 
 CONNECT_SECONDS = 1.5
 # A node closes a connection that idles for 75 s. Closing first saves the repeat that a request on a dying one costs.

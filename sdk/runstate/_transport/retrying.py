@@ -20,15 +20,15 @@ from email.utils import parsedate_to_datetime
 from typing import Any
 from urllib.parse import quote, urlencode
 
-from runstate import clock
+from runstate._runtime import clock
+from runstate._transport.coalescing import Company
+from runstate._transport.endpoints import Endpoint, Endpoints
+from runstate._transport.http import Answer, NoAnswer, NotSent, Wire
+from runstate._transport.idempotency import IdempotencyKeys
 from runstate.codes import map_error
-from runstate.company import Company
 from runstate.config import Config
-from runstate.endpoints import Endpoint, Endpoints
 from runstate.errors import RunstateError, TimeoutError, UnavailableError, UnsupportedError, ValidationError
-from runstate.idempotency import IdempotencyKeys
 from runstate.version import __version__
-from runstate.wire import Answer, NoAnswer, NotSent, Wire
 
 logger = logging.getLogger("runstate")
 

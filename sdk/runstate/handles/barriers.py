@@ -12,10 +12,10 @@ from __future__ import annotations
 import asyncio
 from typing import TypedDict, cast
 
-from runstate.core import Space
-from runstate.handles.meeting import Barrier, arrive, make_barrier, released
-from runstate.loop import awaited, waited
-from runstate.transport import given, segment
+from runstate._operations.barriers import Barrier, arrive, make_barrier, released
+from runstate._runtime.loop import awaited, waited
+from runstate._session.session import Space
+from runstate._transport.retrying import given, segment
 
 TIMEOUT_MS = 60_000
 

@@ -16,15 +16,15 @@ import warnings
 from collections.abc import Mapping
 from typing import Any, TypedDict, cast
 
-from runstate import money, times
-from runstate.core import Space
+from runstate._operations import budgets
+from runstate._operations.lookup import named
+from runstate._runtime import money, timestamps
+from runstate._runtime.loop import awaited, private_loop, waited
+from runstate._runtime.timestamps import Moment
+from runstate._session.session import Space
+from runstate._transport.retrying import segment
 from runstate.errors import ConfigError, NotFoundError
-from runstate.handles import reserving
-from runstate.handles.named import named
 from runstate.handles.reservations import BlockingBudgetReservation, BudgetReservation
-from runstate.loop import awaited, private_loop, waited
-from runstate.times import Moment
-from runstate.transport import segment
 from runstate.units import Amount, check_count, to_minor
 
 SCALE_MAX = 9
@@ -125,14 +125,14 @@ class _Budget:
         self.name = name
 
     async def _reserve(self, amount: Amount, settle_by: Moment | None) -> Reserved:
-        by = times.written(settle_by, "settle_by")
+        by = timestamps.written(settle_by, "settle_by")
         budget = await named(self._space, "budgets", self.name)
         exact = money.parse(amount, "amount")
-        return budget, await reserving.reserve(self._space, budget, self.scope_id, exact, by)
+        return budget, await budgets.reserve(self._space, budget, self.scope_id, exact, by)
 
     def _unwanted(self, reserved: Reserved) -> None:
         budget, answer = reserved
-        private_loop().background(reserving.void(self._space, budget, answer["reservationId"]))
+        private_loop().background(budgets.void(self._space, budget, answer["reservationId"]))
 
     async def _status(self) -> BudgetStatus:
         budget = await named(self._space, "budgets", self.name)

@@ -13,12 +13,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from types import TracebackType
 from typing import Any, Literal, TypedDict, TypeVar, cast, overload
 
-from runstate.blocking import blocking
-from runstate.core import Space
-from runstate.errors import ConflictError
-from runstate.finishing import finished
-from runstate.handles.blocks import Entered, invoke, is_async
-from runstate.handles.leasing import (
+from runstate._operations.acquire import (
     LEASE_SECONDS,
     AsyncLease,
     BlockingLease,
@@ -28,8 +23,12 @@ from runstate.handles.leasing import (
     acquire,
     hand_back,
 )
-from runstate.loop import awaited, waited
-from runstate.transport import segment
+from runstate._operations.lease_guard import Entered, invoke, is_async
+from runstate._runtime.loop import awaited, waited
+from runstate._runtime.sync_bridge import blocking, finished
+from runstate._session.session import Space
+from runstate._transport.retrying import segment
+from runstate.errors import ConflictError
 
 T = TypeVar("T")
 

@@ -15,8 +15,9 @@ from collections.abc import Iterable
 from types import TracebackType
 from typing import Any, TypeVar
 
+from runstate._runtime.loop import awaited, waited
+from runstate._session.session import Core, Space
 from runstate.config import Options, random_holder
-from runstate.core import Core, Space
 from runstate.handles.budgets import BlockingBudgetsAPI, BudgetsAPI
 from runstate.handles.diagnostics import BlockingDiagnosticsAPI, DiagnosticsAPI
 from runstate.handles.events import EventsAPI
@@ -25,7 +26,6 @@ from runstate.handles.pools import BlockingPoolsAPI, PoolsAPI
 from runstate.handles.quotas import BlockingQuotasAPI, QuotasAPI
 from runstate.handles.scopes import BlockingScopeHandle, BlockingScopesAPI, ScopeHandle, ScopesAPI
 from runstate.handles.work_limits import BlockingWorkLimitsAPI, WorkLimitsAPI
-from runstate.loop import awaited, waited
 from runstate.units import Duration
 
 C = TypeVar("C", bound="AsyncRunstate")

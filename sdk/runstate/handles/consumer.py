@@ -15,18 +15,18 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
+from runstate._operations import call_tracking, charges
+from runstate._operations.deliveries import Received
+from runstate._operations.lease_guard import invoke
+from runstate._operations.long_poll import patiently
+from runstate._operations.refusals import Backoff, is_refusal, is_temporary
+from runstate._runtime.loop import awaited, private_loop
+from runstate._runtime.shutdown import Event, heeding
+from runstate._runtime.sync_bridge import finished
+from runstate._runtime.threads import in_thread
 from runstate.errors import RunstateError, StoppedError
-from runstate.finishing import finished
-from runstate.handles import bills, starts
-from runstate.handles.blocks import invoke
 from runstate.handles.deliveries import BlockingDelivery, Delivery, DeliveryView
-from runstate.handles.polls import patiently
-from runstate.handles.receiving import Received
-from runstate.handles.refusals import Backoff, is_refusal, is_temporary
-from runstate.loop import awaited, private_loop
 from runstate.signals import Flag, call_in
-from runstate.stops import Event, heeding
-from runstate.threads import in_thread
 from runstate.units import check_count
 
 T = TypeVar("T")
@@ -77,10 +77,10 @@ async def consume(
     working: dict[asyncio.Task[None], Received] = {}
     backoff = Backoff()
     fatal: list[RunstateError] = []
-    unpaid: set[bills.Bill] = set()
+    unpaid: set[charges.Bill] = set()
 
     async def do(received: Received) -> None:
-        bills.UNPAID.set(unpaid)
+        charges.UNPAID.set(unpaid)
         try:
             await work(received)
         except RunstateError as refusal:
@@ -119,7 +119,7 @@ async def consume(
         try:
             if unpaid:  # first, because taking a job back frees its reservation for other workers
                 taking.cancel()
-                paying = loop.create_task(awaited(bills.pay_unfinished(unpaid), insist=True))
+                paying = loop.create_task(awaited(charges.pay_unfinished(unpaid), insist=True))
                 await asyncio.wait([paying], timeout=PAYING_SECONDS)
                 paying.cancel()  # the charges continue on the private loop
         finally:
@@ -186,7 +186,7 @@ async def handle_in_thread(received: Received, handler: Callable[..., Any], on_e
 @contextmanager
 def _calling(handler: Callable[..., Any], received: Received) -> Iterator[None]:
     try:
-        with starts.Progress().watching(received.hold.signal), starts.calling(handler):
+        with call_tracking.Progress().watching(received.hold.signal), call_tracking.calling(handler):
             yield
     except RunstateError as error:
         if is_refusal(error):
@@ -202,7 +202,7 @@ def _reporting(error: Exception) -> Iterator[None]:
         yield
     except Exception:
         if not refused:
-            with starts.RUNNING:
+            with call_tracking.RUNNING:
                 raise
         logger.warning("on_error failed", exc_info=True)
 

@@ -18,11 +18,11 @@ from dataclasses import dataclass
 from types import TracebackType
 from typing import Any, TypedDict, TypeVar
 
-from runstate.handles.blocks import Block
-from runstate.handles.receiving import Received, told
+from runstate._operations.deliveries import Received, told
+from runstate._operations.lease_guard import Block
+from runstate._runtime.loop import awaited, waited
+from runstate._session.lease import HoldView
 from runstate.handles.tasks import BlockingTaskTicket, TaskTicket
-from runstate.holds import HoldView
-from runstate.loop import awaited, waited
 
 D = TypeVar("D", bound="Delivery")
 B = TypeVar("B", bound="BlockingDelivery")

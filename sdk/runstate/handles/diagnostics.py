@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, TypedDict, cast
 
-from runstate.core import Space
+from runstate._runtime.loop import awaited, waited
+from runstate._session.session import Space
+from runstate._transport.retrying import segment
 from runstate.handles.scopes import ScopeStatus
-from runstate.loop import awaited, waited
-from runstate.transport import segment
 
 
 class Worker(TypedDict):

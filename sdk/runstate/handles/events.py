@@ -12,12 +12,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, TypedDict, cast
 
-from runstate.core import Space
+from runstate._operations.event_stream import WAIT_SECONDS, Ask, AsyncEvents, BlockingEvents, WatchedEvent, next_page
+from runstate._runtime.loop import awaited, waited
+from runstate._runtime.shutdown import Event
+from runstate._session.session import Space
+from runstate._transport.retrying import given
 from runstate.errors import ConfigError
-from runstate.handles.streams import WAIT_SECONDS, Ask, AsyncEvents, BlockingEvents, WatchedEvent, next_page
-from runstate.loop import awaited, waited
-from runstate.stops import Event
-from runstate.transport import given
 
 
 class EventPage(TypedDict, total=False):

@@ -15,16 +15,16 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Literal, TypedDict, cast
 
-from runstate import times
-from runstate.core import Space
+from runstate._operations.deliveries import mailbox_id
+from runstate._operations.long_poll import polled
+from runstate._runtime import timestamps
+from runstate._runtime.loop import awaited, waited
+from runstate._runtime.timestamps import Moment
+from runstate._session.session import Space
+from runstate._transport.retrying import given, segment
 from runstate.errors import TimeoutError
-from runstate.handles.polls import polled
-from runstate.handles.receiving import mailbox_id
 from runstate.handles.requirements import TaskRequirements
 from runstate.handles.tasks import TIMEOUT_MS, BlockingTaskTicket, TaskTicket
-from runstate.loop import awaited, waited
-from runstate.times import Moment
-from runstate.transport import given, segment
 
 Condition = Literal["FIRST_ACCEPTED", "N_ACCEPTED", "ALL_TERMINAL"]
 
@@ -83,7 +83,7 @@ class _Groups:
             condition=condition,
             threshold=threshold,
             expectedMembers=expected_members,
-            deadline=times.written(deadline, "deadline"),
+            deadline=timestamps.written(deadline, "deadline"),
             parentScopeId=parent_scope_id or self.scope_id,
         )
         return str((await self._space.request("POST", "/task-groups", body)).body["groupId"])
@@ -97,7 +97,7 @@ class _Group:
         self.id = group_id
 
     async def _submit(self, task_input: Any, key: str, deadline: Moment | None, **more: Any) -> str:
-        body = {"taskKey": key, "input": task_input, **given(deadline=times.written(deadline, "deadline"), **more)}
+        body = {"taskKey": key, "input": task_input, **given(deadline=timestamps.written(deadline, "deadline"), **more)}
         return str((await self._space.request("POST", f"{self._path}/tasks", body)).body["taskId"])
 
     async def _change(self, how: str, **body: Any) -> GroupStatus:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any, Literal, TypedDict, cast
 
-from runstate.core import Space
+from runstate._runtime.loop import awaited, waited
+from runstate._session.session import Space
+from runstate._transport.retrying import given, segment
 from runstate.errors import ConflictError
 from runstate.handles.requirements import TaskRequirements
-from runstate.loop import awaited, waited
-from runstate.transport import given, segment
 
 Mode = Literal["WORK", "INBOX"]
 

@@ -18,21 +18,21 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, TypedDict, cast
 
-from runstate import times
-from runstate.blocking import blocking
-from runstate.core import Space
-from runstate.handles.blocks import is_async
-from runstate.handles.consuming import OnError, consume, handle, handle_in_thread, unwanted
+from runstate._operations.acquire import LEASE_SECONDS
+from runstate._operations.deliveries import Received, mailbox_id, receive
+from runstate._operations.lease_guard import is_async
+from runstate._runtime import timestamps
+from runstate._runtime.loop import awaited, waited
+from runstate._runtime.shutdown import Event
+from runstate._runtime.sync_bridge import blocking
+from runstate._runtime.timestamps import Moment
+from runstate._session.session import Space
+from runstate._transport.retrying import given, segment
+from runstate.handles.consumer import OnError, consume, handle, handle_in_thread, unwanted
 from runstate.handles.deliveries import AdmittedWork, BlockingAdmittedWork, BlockingDelivery, Delivery
-from runstate.handles.leasing import LEASE_SECONDS
 from runstate.handles.mailbox_settings import MailboxStatus
-from runstate.handles.receiving import Received, mailbox_id, receive
 from runstate.handles.requirements import TaskRequirements
 from runstate.handles.tasks import BlockingTaskTicket, TaskTicket
-from runstate.loop import awaited, waited
-from runstate.stops import Event
-from runstate.times import Moment
-from runstate.transport import given, segment
 
 WAIT_MS = 20_000  # for which a consumer lets the cluster hold a question in vain
 SHUTDOWN_SECONDS = 30.0
@@ -60,7 +60,7 @@ class _Mailbox:
         return self._id if self._id is not None else await mailbox_id(self._space, str(self._name))
 
     async def _send(self, data: Any, deadline: Moment | None, **more: Any) -> Sent:
-        more["deadline"] = times.written(deadline, "deadline")
+        more["deadline"] = timestamps.written(deadline, "deadline")
         body = {"scopeId": self.scope_id, "payload": data, **given(**more)}
         path = f"/mailboxes/{segment(await self._found())}/messages"
         return cast(Sent, (await self._space.request("POST", path, body)).body)
@@ -71,7 +71,7 @@ class _Mailbox:
             "mailboxId": await self._found(),
             "taskKey": key,
             "input": task_input,
-            **given(deadline=times.written(deadline, "deadline"), **more),
+            **given(deadline=timestamps.written(deadline, "deadline"), **more),
         }
         return str((await self._space.request("POST", "/tasks", body)).body["taskId"])
 

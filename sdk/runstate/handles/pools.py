@@ -14,15 +14,14 @@ from collections.abc import Awaitable, Callable
 from types import TracebackType
 from typing import Any, Literal, TypedDict, TypeVar, cast, overload
 
-from runstate.blocking import blocking
-from runstate.core import Space
+from runstate._operations.acquire import LEASE_SECONDS, AsyncLease, BlockingLease, Held, hand_back
+from runstate._operations.lease_guard import Entered, invoke, is_async
+from runstate._operations.lookup import Which
+from runstate._operations.pools import PoolSettings, PoolStatus, ensure_pool, hold_slots, pool_status
+from runstate._runtime.loop import awaited, waited
+from runstate._runtime.sync_bridge import blocking, finished
+from runstate._session.session import Space
 from runstate.errors import ConflictError
-from runstate.finishing import finished
-from runstate.handles.blocks import Entered, invoke, is_async
-from runstate.handles.leasing import LEASE_SECONDS, AsyncLease, BlockingLease, Held, hand_back
-from runstate.handles.named import Which
-from runstate.handles.slots import PoolSettings, PoolStatus, ensure_pool, hold_slots, pool_status
-from runstate.loop import awaited, waited
 
 T = TypeVar("T")
 

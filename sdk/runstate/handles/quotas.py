@@ -12,13 +12,13 @@ import asyncio
 import logging
 from typing import Any, Literal, TypedDict, cast
 
-from runstate.core import Space
+from runstate._operations.lookup import Which
+from runstate._operations.quotas import Consumption, quota_line, take_in_turn, take_now
+from runstate._operations.wait_queue import Line
+from runstate._runtime.loop import awaited, waited
+from runstate._session.session import Space
+from runstate._transport.retrying import given, segment
 from runstate.errors import RateLimitError, RunstateError, TimeoutError
-from runstate.handles.named import Which
-from runstate.handles.places import Line
-from runstate.handles.quota_lines import Consumption, quota_line, take_in_turn, take_now
-from runstate.loop import awaited, waited
-from runstate.transport import given, segment
 
 TIMEOUT_MS = 30_000
 

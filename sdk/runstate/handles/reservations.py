@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, TypedDict, cast
 
-from runstate import money
-from runstate.core import Space
-from runstate.handles.reserving import amount_field
-from runstate.loop import awaited, waited
+from runstate._operations.budgets import amount_field
+from runstate._runtime import money
+from runstate._runtime.loop import awaited, waited
+from runstate._session.session import Space
 from runstate.units import Amount, from_minor
 
 

@@ -11,20 +11,20 @@ from __future__ import annotations
 
 from typing import Any, TypedDict, cast
 
-from runstate.core import Space
+from runstate._operations.lookup import Which
+from runstate._runtime.loop import awaited, waited
+from runstate._runtime.timestamps import Moment, written
+from runstate._session.session import Space
+from runstate._transport.retrying import given, segment
 from runstate.handles.barriers import BarriersAPI, BlockingBarriersAPI
 from runstate.handles.budgets import BlockingBudgetRef, BudgetRef
 from runstate.handles.claims import BlockingClaimRef, ClaimRef
 from runstate.handles.groups import BlockingGroupsAPI, GroupsAPI
 from runstate.handles.mailboxes import BlockingMailboxRef, MailboxRef
-from runstate.handles.named import Which
 from runstate.handles.pools import BlockingPoolRef, PoolRef
 from runstate.handles.quotas import AllowanceRef, BlockingAllowanceRef
 from runstate.handles.tasks import BlockingTaskTicket, TaskTicket
 from runstate.handles.timers import BlockingTimersAPI, TimersAPI
-from runstate.loop import awaited, waited
-from runstate.times import Moment, written
-from runstate.transport import given, segment
 
 
 class ScopeStatus(TypedDict):

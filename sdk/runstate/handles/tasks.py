@@ -12,12 +12,12 @@ import asyncio
 from collections.abc import Callable, Mapping
 from typing import Any, TypedDict, cast
 
-from runstate.core import Space
+from runstate._operations.long_poll import polled
+from runstate._runtime.loop import awaited, waited
+from runstate._session.session import Space
+from runstate._transport.retrying import given, segment
 from runstate.errors import TimeoutError
-from runstate.handles.polls import polled
 from runstate.handles.requirements import TaskRequirements
-from runstate.loop import awaited, waited
-from runstate.transport import given, segment
 
 TIMEOUT_MS = 30_000
 _UNFINISHED = ("PENDING", "RUNNING")

@@ -14,12 +14,12 @@ import asyncio
 from datetime import datetime
 from typing import Any, Literal, TypedDict, cast
 
-from runstate import times
-from runstate.core import Space
-from runstate.handles.firing import Timer, arm, change, disarm, fired
-from runstate.loop import awaited, private_loop, waited
-from runstate.times import Moment
-from runstate.transport import given, segment
+from runstate._operations.timers import Timer, arm, change, disarm, fired
+from runstate._runtime import timestamps
+from runstate._runtime.loop import awaited, private_loop, waited
+from runstate._runtime.timestamps import Moment
+from runstate._session.session import Space
+from runstate._transport.retrying import given, segment
 
 TIMEOUT_MS = 30_000
 
@@ -57,7 +57,7 @@ class TimerStatus(_TimerFacts, total=False):
 
 async def _wait(space: Space, timer_id: str, timeout_ms: float) -> Fired:
     timer = await fired(space, timer_id, asyncio.get_running_loop().time() + timeout_ms / 1000)
-    return {"fired_at": times.read(timer["firedAt"])}
+    return {"fired_at": timestamps.read(timer["firedAt"])}
 
 
 async def _status(space: Space, timer_id: str) -> TimerStatus:
@@ -123,7 +123,7 @@ class _Timers:
         self.scope_id = scope_id
 
     async def _arm(self, name: str | None, at: Moment | None, **when: Any) -> Timer:
-        return await arm(self._space, self.scope_id, name, given(at=times.written(at, "at"), **when))
+        return await arm(self._space, self.scope_id, name, given(at=timestamps.written(at, "at"), **when))
 
     def _unwanted(self, timer: Timer) -> None:
         private_loop().background(disarm(self._space, timer))
@@ -160,7 +160,7 @@ class TimersAPI(_Timers):
             missed=missed,
         )
         timer = await awaited(call, self._unwanted)
-        return TimerHandle(self._space, timer["id"], times.read(timer["fireAt"]))
+        return TimerHandle(self._space, timer["id"], timestamps.read(timer["fireAt"]))
 
     def get(self, timer_id: str) -> TimerHandle:
         """The timer of that id. Sends nothing."""
@@ -192,7 +192,7 @@ class BlockingTimersAPI(_Timers):
             missed=missed,
         )
         timer = waited(call, self._unwanted)
-        return BlockingTimerHandle(self._space, timer["id"], times.read(timer["fireAt"]))
+        return BlockingTimerHandle(self._space, timer["id"], timestamps.read(timer["fireAt"]))
 
     def get(self, timer_id: str) -> BlockingTimerHandle:
         """The timer of that id. Sends nothing."""

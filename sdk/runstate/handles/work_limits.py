@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TypedDict, cast
 
-from runstate.core import Space
+from runstate._runtime.loop import awaited, waited
+from runstate._session.session import Space
 from runstate.errors import AuthError, ConflictError
-from runstate.loop import awaited, waited
 
 
 class WorkLimit(TypedDict):

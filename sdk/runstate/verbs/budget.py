@@ -8,16 +8,16 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, overload
 
-from runstate import money
+from runstate._operations.budgets import SETTLE_SECONDS, Charge, reserve
+from runstate._operations.charges import Bill
+from runstate._operations.lookup import named
+from runstate._runtime import money
 from runstate.errors import ConfigError
-from runstate.handles.bills import Bill
 from runstate.handles.budgets import budget_settings
-from runstate.handles.named import named
-from runstate.handles.reserving import SETTLE_SECONDS, Charge, reserve
 from runstate.keys import check_name
 from runstate.units import Amount
 from runstate.verbs.runs import Run, Verbs
-from runstate.verbs.turns import F, Turn, check_function, wrapped
+from runstate.verbs.wrapper import F, Turn, check_function, wrapped
 
 
 def declared(limit: Amount | None, currency: str | None, scale: int | None) -> dict[str, Any]:

@@ -1,25 +1,93 @@
-"""`slots`: so many at once, for all workers. A slot is held while a function or a block runs, and then given back."""
+"""The verbs for what all workers share: `limit` and `take` for rates, `slots` for how many at once.
+
+`limit` and `take`: units of a shared quota, taken before the work, waited for in the quota's line.
+
+`slots`: so many at once, for all workers. A slot is held while a function or a block runs, and then given back.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from types import TracebackType
-from typing import Any
+from typing import Any, overload
 
-from runstate.handles.blocks import Entered
-from runstate.handles.leasing import Held, let_go
-from runstate.handles.named import Which, named
-from runstate.handles.slots import hold_slots
+from runstate._operations.acquire import Held, let_go
+from runstate._operations.lease_guard import Entered
+from runstate._operations.lookup import Which, named
+from runstate._operations.pools import hold_slots
+from runstate._operations.quotas import quota_line, take_in_turn
+from runstate._runtime.loop import awaited, waited
+from runstate._transport.retrying import segment
+from runstate.errors import ConfigError
 from runstate.keys import check_name
 from runstate.signals import AnyOf
-from runstate.units import Duration, check_count, parse_duration
+from runstate.units import Duration, Per, check_count, parse_duration, parse_per
 from runstate.verbs.context import RunContext
 from runstate.verbs.once import lease_seconds
-from runstate.verbs.runs import Run
-from runstate.verbs.turns import F, Known, Turn, check_function, in_turn, in_turn_async, wrapped
+from runstate.verbs.runs import Run, Verbs
+from runstate.verbs.wrapper import F, Known, Turn, check_function, in_turn, in_turn_async, wrapped
 
 TIMEOUT_SECONDS = 60.0
+
+
+def quota_settings(most: int | None, per: Per | None) -> dict[str, int]:
+    """Of a quota that is declared, {} of one that is only looked up. Raises ConfigError."""
+    if most is None and per is None:
+        return {}
+    if most is None or per is None:
+        raise ConfigError('a limit is declared with both max and per, such as max=60, per="minute"')
+    return {"unitsLimit": check_count(most, "max"), "windowSeconds": parse_per(per)}
+
+
+@dataclass(frozen=True)
+class Limit:
+    """Units that are taken again and again: how many, of which quota, and how long each time may take."""
+
+    run: Run
+    name: str
+    units: int
+    timeout_seconds: float
+    settings: dict[str, int]
+
+    @classmethod
+    def of(
+        cls,
+        run: Run,
+        name: str,
+        units: int | None,
+        timeout: Duration | None,
+        most: int | None = None,
+        per: Per | None = None,
+    ) -> Limit:
+        """As callers write it. Raises ConfigError."""
+        seconds = TIMEOUT_SECONDS if timeout is None else parse_duration(timeout, "timeout")
+        count = check_count(1 if units is None else units, "units")
+        return cls(run, check_name(name, "limit"), count, seconds, quota_settings(most, per))
+
+    async def take(self) -> None:
+        """Once. On the private loop."""
+        space, run = self.run.space, await self.run.join()
+        quota = await named(space, "allowances", self.name, self.settings)
+        line = quota_line(space, f"limit {self.name!r}", f"/allowances/{segment(quota['id'])}", run.id)
+        await take_in_turn(line, self.units, self.timeout_seconds * 1000)
+
+    def before(self, function: F) -> F:
+        """The function, with units taken before each call."""
+        if not callable(function):
+            raise ConfigError(f"limit: wraps a function, not {function!r:.80}; `take` takes units without one")
+        return wrapped(self.run, function, lambda args, kwargs: _Limited(self), before=True)
+
+
+class _Limited(Turn):
+    def __init__(self, limit: Limit) -> None:
+        self._limit = limit
+
+    async def begin(self) -> Known | None:
+        self.context = await self._limit.run.context()
+        await self._limit.take()
+        return None
 
 
 def pool_settings(most: int | None) -> dict[str, int]:
@@ -116,3 +184,117 @@ class _Holding(Turn):
 
     async def fail(self, error: BaseException) -> None:
         await let_go(self._held)
+
+
+class CapacityVerbs(Verbs):
+    """A part of `Runstate`."""
+
+    @overload
+    def limit(
+        self,
+        name: str,
+        fn: F,
+        *,
+        max: int | None = ...,
+        per: Per | None = ...,
+        units: int | None = ...,
+        timeout: Duration | None = ...,
+    ) -> F: ...
+
+    @overload
+    def limit(
+        self,
+        name: str,
+        fn: None = None,
+        *,
+        max: int | None = ...,
+        per: Per | None = ...,
+        units: int | None = ...,
+        timeout: Duration | None = ...,
+    ) -> Callable[[F], F]: ...
+
+    def limit(
+        self,
+        name: str,
+        fn: Callable[..., Any] | None = None,
+        *,
+        max: int | None = None,
+        per: Per | None = None,
+        units: int | None = None,
+        timeout: Duration | None = None,
+    ) -> Any:
+        """Take units of a shared quota before each call of a function.
+
+            @runstate.limit("search", max=60, per="minute")
+            def search(query: str) -> list: ...
+
+        max, per: declare the quota: so many units in each "second", "minute", "hour", "day" or duration of whole
+        seconds. Without them it must be there. ConflictError says what differs from the one that is there.
+        units: for each call, 1 by default.
+        timeout: for which a call waits in the quota's line, 60 s by default; then it raises TimeoutError.
+        """
+        limit = Limit.of(self._run, name, units, timeout, max, per)
+        return limit.before if fn is None else limit.before(fn)
+
+    def take(self, name: str, *, units: int | None = None, timeout: Duration | None = None) -> None:
+        """Take units of a quota that is there, without a function. Arguments as of `limit`."""
+        limit = Limit.of(self._run, name, units, timeout)
+        with self._run.working():
+            waited(limit.take())
+
+    async def atake(self, name: str, *, units: int | None = None, timeout: Duration | None = None) -> None:
+        """As `take`."""
+        limit = Limit.of(self._run, name, units, timeout)
+        with self._run.working():
+            await awaited(limit.take())
+
+    @overload
+    def slots(
+        self,
+        name: str,
+        fn: F,
+        *,
+        max: int | None = ...,
+        units: int | None = ...,
+        timeout: Duration | None = ...,
+        lease: Duration | None = ...,
+    ) -> F: ...
+
+    @overload
+    def slots(
+        self,
+        name: str,
+        fn: None = None,
+        *,
+        max: int | None = ...,
+        units: int | None = ...,
+        timeout: Duration | None = ...,
+        lease: Duration | None = ...,
+    ) -> Slots: ...
+
+    def slots(
+        self,
+        name: str,
+        fn: Callable[..., Any] | None = None,
+        *,
+        max: int | None = None,
+        units: int | None = None,
+        timeout: Duration | None = None,
+        lease: Duration | None = None,
+    ) -> Any:
+        """Hold a slot while a function or a block runs, so that at most `max` do at once, whoever runs them.
+
+            @runstate.slots("browser", max=5)
+            def render(url: str) -> str: ...
+
+            with runstate.slots("browser"): ...
+
+        max: declares the pool of slots. Without it the pool must be there. ConflictError: it has another number.
+        units: slots for each call, 1 by default.
+        timeout: for which a call waits in the pool's line, 60 s by default; then it raises TimeoutError.
+        lease: after which the slots of a process that died are free, 30 s by default.
+
+        When a slot is lost, `context().signal` is set, asynchronous work is cancelled, and LeaseLostError is raised.
+        """
+        slots = Slots(self._run, name, max, units, timeout, lease)
+        return slots if fn is None else slots(fn)

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 
-from runstate import tracing
+from runstate._runtime import tracing
 from runstate.signals import Signal
 
 

@@ -8,10 +8,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
-from runstate.core import Space
+from runstate._operations.long_poll import polled
+from runstate._runtime.loop import awaited, waited
+from runstate._session.session import Space
 from runstate.errors import RunstateError, StoppedError, TaskFailedError, TimeoutError
-from runstate.handles.polls import polled
-from runstate.loop import awaited, waited
 from runstate.units import Duration, parse_duration
 
 R = TypeVar("R")

@@ -14,7 +14,11 @@ import warnings
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from runstate.definitions import define
+from runstate._runtime.definitions import define
+from runstate._runtime.fingerprints import Fingerprint, fingerprint
+from runstate._runtime.loop import private_loop
+from runstate._session.lease import Hold
+from runstate._transport.retrying import Reply
 from runstate.errors import (
     ConfigError,
     LeaseLostError,
@@ -23,17 +27,13 @@ from runstate.errors import (
     RunstateError,
     UnavailableError,
 )
-from runstate.fingerprints import Fingerprint, fingerprint
-from runstate.holds import Hold
 from runstate.keys import check_name, work_key
-from runstate.loop import private_loop
 from runstate.signals import AnyOf
-from runstate.transport import Reply
 from runstate.units import Duration, check_count, parse_duration
 from runstate.verbs import once_fallback
 from runstate.verbs.context import RunContext
 from runstate.verbs.runs import Run
-from runstate.verbs.turns import F, Known, Turn, check_function, wrapped
+from runstate.verbs.wrapper import F, Known, Turn, check_function, wrapped
 
 ATTEMPTS = 3
 WAIT_SECONDS = 25.0  # for which the server holds a question that has no answer yet

@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from typing import Any, TypeVar, overload
 
-from runstate.blocking import blocking
+from runstate._runtime.shutdown import Event, asked_to_end, heeding
+from runstate._runtime.sync_bridge import blocking
 from runstate.errors import ConfigError
 from runstate.signals import Flag
-from runstate.stops import Event, asked_to_end, heeding
 from runstate.units import Duration, check_count
-from runstate.verbs.needs import Needs, Resource
 from runstate.verbs.once import lease_seconds
 from runstate.verbs.queues import AsyncQueue, BlockingQueue, OpenQueue, Queue, Settings, handled
+from runstate.verbs.requirements import Needs, Resource
 from runstate.verbs.runs import Verbs
-from runstate.verbs.serving import serve
+from runstate.verbs.worker import serve
 
 I = TypeVar("I")  # noqa: E741
 R = TypeVar("R")

@@ -19,20 +19,19 @@ from collections.abc import Callable, Coroutine, Iterable
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar, overload
 
-from runstate.blocking import blocking, in_a_loop
-from runstate.definitions import define
-from runstate.handles.blocks import is_async
-from runstate.handles.named import named
+from runstate._operations.lease_guard import is_async
+from runstate._operations.lookup import named
+from runstate._runtime.definitions import define
+from runstate._runtime.loop import awaited, waited
+from runstate._runtime.sync_bridge import blocking, in_a_loop
+from runstate._transport.retrying import given
 from runstate.keys import check_name, work_key
-from runstate.loop import awaited, waited
-from runstate.transport import given
 from runstate.units import Duration
-from runstate.verbs.gathering import Need, Progress, gathered
-from runstate.verbs.groups import Group
+from runstate.verbs.gather import Group, Need, Progress, gathered
 from runstate.verbs.jobs import Address, Job
-from runstate.verbs.needs import Needs
+from runstate.verbs.requirements import Needs
 from runstate.verbs.runs import Run
-from runstate.verbs.turns import check_function
+from runstate.verbs.wrapper import check_function
 
 I = TypeVar("I")  # noqa: E741  the input of a job
 R = TypeVar("R")

@@ -11,12 +11,12 @@ from dataclasses import dataclass
 from decimal import Decimal
 from typing import Any, Union
 
-from runstate import money
-from runstate.core import Space
+from runstate._operations.lookup import named
+from runstate._runtime import money
+from runstate._session.session import Space
+from runstate._transport.retrying import given
 from runstate.errors import ConfigError
-from runstate.handles.named import named
 from runstate.keys import check_name
-from runstate.transport import given
 from runstate.units import Amount, check_count, to_minor
 
 Resource = Union[str, Mapping[str, Any]]  # noqa: UP007  evaluated on Python 3.10 by tools that read annotations

@@ -14,13 +14,13 @@ from collections.abc import Hashable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from runstate.asked import Asked
-from runstate.core import Space
+from runstate._runtime.loop import PrivateLoop, private_loop, waited
+from runstate._runtime.single_flight import Asked
+from runstate._session.session import Space
+from runstate._transport.retrying import given, segment
 from runstate.errors import RunstateError, StoppedError
 from runstate.keys import check_name
-from runstate.loop import PrivateLoop, private_loop, waited
 from runstate.signals import Flag, Signal, call_in
-from runstate.transport import given, segment
 from runstate.units import Duration, parse_duration
 from runstate.verbs.context import RunContext, RunInfo, context
 

@@ -6,15 +6,14 @@ import asyncio
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from runstate._operations.lookup import named
+from runstate._runtime.loop import awaited, waited
 from runstate.errors import ConfigError
-from runstate.handles.named import named
 from runstate.keys import check_name
-from runstate.loop import awaited, waited
 from runstate.units import Amount, Per
 from runstate.verbs.budget import declared
-from runstate.verbs.limits import quota_settings
+from runstate.verbs.capacity import pool_settings, quota_settings
 from runstate.verbs.runs import Verbs
-from runstate.verbs.slots import pool_settings
 
 Settings = Mapping[str, Mapping[str, Any]]  # of each name
 

@@ -19,11 +19,11 @@ from contextlib import contextmanager
 from datetime import datetime, timezone
 from typing import Any
 
+from runstate._operations.barriers import arrive, make_barrier, released
+from runstate._operations.timers import arm, fired
+from runstate._runtime.loop import awaited, waited
 from runstate.errors import ConfigError, ConflictError
-from runstate.handles.firing import arm, fired
-from runstate.handles.meeting import arrive, make_barrier, released
 from runstate.keys import check_name
-from runstate.loop import awaited, waited
 from runstate.units import Duration, check_count, parse_duration
 from runstate.verbs.runs import Run, Verbs
 

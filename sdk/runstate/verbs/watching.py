@@ -11,14 +11,22 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
+from runstate._operations.event_stream import (
+    WAIT_SECONDS,
+    Ask,
+    AsyncEvents,
+    BlockingEvents,
+    Page,
+    WatchedEvent,
+    next_page,
+)
+from runstate._runtime.loop import awaited, waited
+from runstate._runtime.shutdown import Event
+from runstate._runtime.timestamps import read
+from runstate._transport.retrying import given
 from runstate.errors import AuthError
 from runstate.handles.diagnostics import RunDetails, look_at_run
 from runstate.handles.events import BlockingEventsAPI, joined
-from runstate.handles.streams import WAIT_SECONDS, Ask, AsyncEvents, BlockingEvents, Page, WatchedEvent, next_page
-from runstate.loop import awaited, waited
-from runstate.stops import Event
-from runstate.times import read
-from runstate.transport import given
 from runstate.verbs.runs import Run, Verbs
 
 _STATES = {"ACTIVE": "running", "CANCELLED": "stopped", "COMPLETED": "finished", "EXPIRED": "expired"}

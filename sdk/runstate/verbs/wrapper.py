@@ -14,12 +14,12 @@ from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from typing import Any, TypeVar, cast
 
+from runstate._operations import call_tracking
+from runstate._operations.charges import Bill, reporting_to
+from runstate._operations.lease_guard import Block, is_async
+from runstate._runtime.loop import awaited, private_loop, waited
+from runstate._session.lease import Hold
 from runstate.errors import ConfigError, RunstateError, StoppedError
-from runstate.handles import starts
-from runstate.handles.bills import Bill, reporting_to
-from runstate.handles.blocks import Block, is_async
-from runstate.holds import Hold
-from runstate.loop import awaited, private_loop, waited
 from runstate.verbs.context import RunContext, working_in
 from runstate.verbs.runs import Run
 
@@ -42,7 +42,7 @@ class Turn:
     context: RunContext
     hold: Hold | None = None
     bills: Sequence[Bill] = ()  # set by `begin` if the call is charged to budgets
-    progress: starts.Progress  # set before `begin`, for functions but not for blocks
+    progress: call_tracking.Progress  # set before `begin`, for functions but not for blocks
 
     async def begin(self) -> Known | None:
         """Take what the call needs."""
@@ -62,7 +62,7 @@ class Turn:
 
 
 def _stop(turn: Turn, error: BaseException) -> Coroutine[Any, Any, None]:
-    return turn.abandon(error) if starts.never_started(error) else turn.fail(error)
+    return turn.abandon(error) if call_tracking.never_started(error) else turn.fail(error)
 
 
 def check_function(function: Callable[..., Any], verb: str) -> None:
@@ -100,34 +100,34 @@ def wrapped(
         @functools.wraps(function)
         async def call_async(*args: Any, **kwargs: Any) -> Any:
             async def work() -> Any:
-                with starts.calling(function) as returned:
+                with call_tracking.calling(function) as returned:
                     return returned(await function(*args, **kwargs))
 
-            with starts.PREPARING:
+            with call_tracking.PREPARING:
                 turn = make(args, kwargs)
             return await take_async(run, turn, work)
 
-        return cast(F, starts.mark_wrapper(call_async))
+        return cast(F, call_tracking.mark_wrapper(call_async))
 
     @functools.wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:
         def work() -> Any:
-            with starts.calling(function) as returned:
+            with call_tracking.calling(function) as returned:
                 value = function(*args, **kwargs)
                 return returned(value if before else _done(value))
 
-        with starts.PREPARING:
+        with call_tracking.PREPARING:
             turn = make(args, kwargs)
         return take(run, turn, work)
 
-    return cast(F, starts.mark_wrapper(call))
+    return cast(F, call_tracking.mark_wrapper(call))
 
 
 async def take_async(run: Run, turn: Turn, call: Callable[[], Awaitable[Any]]) -> Any:
     """One turn around an awaited call. Loses it what it holds, the call is cancelled."""
-    turn.progress = starts.Progress()
+    turn.progress = call_tracking.Progress()
     with run.working():
-        with starts.PREPARING:
+        with call_tracking.PREPARING:
             known = await awaited(turn.begin(), lambda known: _unwanted(turn, known))
         if known is not None:
             return known.value
@@ -143,7 +143,7 @@ async def in_turn_async(run: Run, turn: Turn) -> AsyncIterator[RunContext]:
     with run.working():
         await awaited(turn.begin(), lambda known: _unwanted(turn, known))
         async with _under_async(turn):
-            with starts.RUNNING:
+            with call_tracking.RUNNING:
                 yield turn.context
         await awaited(turn.end(None), insist=True)
 
@@ -179,9 +179,9 @@ def _loss(turn: Turn) -> RunstateError:
 
 def take(run: Run, turn: Turn, call: Callable[[], Any]) -> Any:
     """One turn around a call in this thread."""
-    turn.progress = starts.Progress()
+    turn.progress = call_tracking.Progress()
     with run.working():
-        with starts.PREPARING:
+        with call_tracking.PREPARING:
             known = waited(turn.begin(), lambda known: _unwanted(turn, known))
         if known is not None:
             return known.value
@@ -195,7 +195,7 @@ def in_turn(run: Run, turn: Turn) -> Iterator[RunContext]:
     """As `in_turn_async`, in this thread."""
     with run.working():
         waited(turn.begin(), lambda known: _unwanted(turn, known))
-        with _under(turn), starts.RUNNING:
+        with _under(turn), call_tracking.RUNNING:
             yield turn.context
         waited(turn.end(None), insist=True)
 

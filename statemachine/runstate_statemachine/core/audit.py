@@ -14,12 +14,12 @@ from __future__ import annotations
 import msgspec
 from msgspec import Raw
 
-from statemachine.context import Context, View
-from statemachine.declare import Access, Operation, query
-from statemachine.entry import OPERATOR
-from statemachine.paging import page
-from statemachine.store import Due, Ordered, Table
-from statemachine.types import LIST_LIMIT_DEFAULT, Answer, Cursor, Id, Limit, Record, Request, time_text
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import Access, Operation, query
+from runstate_statemachine.schema.log_entry import OPERATOR
+from runstate_statemachine.schema.types import LIST_LIMIT_DEFAULT, Answer, Cursor, Id, Limit, Record, Request, time_text
+from runstate_statemachine.store.pagination import page
+from runstate_statemachine.store.tables import Due, Ordered, Table
 
 KEPT_MS = 90 * 86_400_000  # wall time
 ROWS_MAX = 100_000  # of the operator

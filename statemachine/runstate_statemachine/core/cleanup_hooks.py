@@ -20,9 +20,9 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import TypeAlias, TypeVar
 
-from statemachine.context import Context
-from statemachine.store import Ordered, Table
-from statemachine.types import Record
+from runstate_statemachine.core.context import Context
+from runstate_statemachine.schema.types import Record
+from runstate_statemachine.store.tables import Ordered, Table
 
 R = TypeVar("R", bound=Record)
 Step: TypeAlias = Callable[[Context, str, int], int]  # (context, id of the run or space, budget) -> records changed

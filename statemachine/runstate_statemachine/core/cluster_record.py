@@ -1,6 +1,6 @@
 """The cluster itself as replicated state: its id, its members and their incarnations, its feature level, its epoch.
 
-Written by entry 1 (`statemachine.membership`) and changed only through the log (`statemachine.admission`), so that
+Written by entry 1 (`runstate_statemachine.membership.genesis`) and changed only through the log (`runstate_statemachine.membership.replacement`), so that
 every node counts votes and acknowledgements by the same list.
 
 An epoch ends when a cluster goes on from less than it had acknowledged: from its last copy, or from a backup. What was
@@ -14,8 +14,8 @@ from __future__ import annotations
 
 import msgspec
 
-from statemachine.store import Store, Table
-from statemachine.types import Record
+from runstate_statemachine.schema.types import Record
+from runstate_statemachine.store.tables import Store, Table
 
 GENERATIONS_A_SECOND = 1 << 13  # of one key; so 2^53 is reached in 34,000 years
 ENTRIES_A_SECOND = 1 << 12
@@ -66,7 +66,7 @@ def cluster(store: Store) -> Cluster | None:
 
 
 def level_of(store: Store) -> int:
-    """The feature level (`statemachine.feature_level`), 0 before genesis."""
+    """The feature level (`runstate_statemachine.membership.feature_level`), 0 before genesis."""
     known = cluster(store)
     return 0 if known is None else known.feature_level
 

@@ -12,11 +12,11 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from statemachine.cluster_record import level_of, numbered, was_lost
-from statemachine.entry import Idempotency
-from statemachine.errors import Refused
-from statemachine.store import Rows, Store, Table
-from statemachine.types import Record, time_text
+from runstate_statemachine.core.cluster_record import level_of, numbered, was_lost
+from runstate_statemachine.schema.errors import Refused
+from runstate_statemachine.schema.log_entry import Idempotency
+from runstate_statemachine.schema.types import Record, time_text
+from runstate_statemachine.store.tables import Rows, Store, Table
 
 R = TypeVar("R", bound=Record)
 _encode = msgspec.json.Encoder().encode

@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING, Any, TypeVar, get_type_hints
 from msgspec.json import Decoder
 from msgspec.structs import fields
 
-from statemachine.errors import NOT_FOUND, ErrorCode
-from statemachine.store import Topic
-from statemachine.types import Answer, InLine, Request
+from runstate_statemachine.schema.errors import NOT_FOUND, ErrorCode
+from runstate_statemachine.schema.types import Answer, InLine, Request
+from runstate_statemachine.store.tables import Topic
 
 if TYPE_CHECKING:
-    from statemachine.context import Context, View
+    from runstate_statemachine.core.context import Context, View
 
 
 class Permission(StrEnum):
@@ -128,7 +128,7 @@ class Operation:
     where the operation is applied. So a PUT of what exists makes no log entry, and needs only `work` or `read`. It may
     refuse, for example what exists with other settings.
 
-    since: the feature level that it came with; below it the cluster does not have it (`statemachine.feature_level`).
+    since: the feature level that it came with; below it the cluster does not have it (`runstate_statemachine.membership.feature_level`).
     later_fields: the same for fields of its request that came later than it did; they have defaults. A nested one
     continues with names on the wire: `requirements.budgets.reserve`.
     """

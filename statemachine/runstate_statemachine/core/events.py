@@ -14,10 +14,10 @@ from typing import Any
 
 import msgspec
 
-from statemachine.context import INDEX_SHIFT
-from statemachine.milestones import milestone
-from statemachine.store import Due, Ordered, Packed, Store, Table, Tally
-from statemachine.types import Record
+from runstate_statemachine.core.context import INDEX_SHIFT
+from runstate_statemachine.core.notable_events import milestone
+from runstate_statemachine.schema.types import Record
+from runstate_statemachine.store.tables import Due, Ordered, Packed, Store, Table, Tally
 
 CHUNK_EVENTS = 256  # what an entry tells of one space beyond that goes into further chunks
 TRIM = 256  # a space may hold that many events more than its bound, and as many chunks are dropped at once

@@ -1,25 +1,285 @@
-"""What goes wrong in queues: attempts that take far too long, work that nobody asks for or that nothing lets start, and
+"""What goes wrong where people share something: pools and quotas for which somebody waits too long, quotas that cool
+down, budgets that are nearly used up, barriers at which the last ones do not come.
+
+What goes wrong in queues: attempts that take far too long, work that nobody asks for or that nothing lets start, and
 messages that are dead.
 
 Most queues are dismissed by a count or two. Only where something is ready and nothing has changed hands for a while, it
 is looked at why, and that of a bounded number of queues in one look.
+
+The last milestones of a space, read once: who lost what, who took it over, which quotas were paused.
+
+From the retained events, the newest first, of a bounded number and an hour at most.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from functools import partial
+from functools import cached_property, partial
 from itertools import islice
+from typing import Any
 
-from statemachine import paces, queues
-from statemachine.context import View
-from statemachine.mailboxes import IN_SPACE, MAILBOXES, Mailbox
-from statemachine.message_records import DEAD_IN_MAILBOX, IN_STATE, LEASED, READY, RUNNING, Message
-from statemachine.message_states import seen
-from statemachine.messages import MESSAGES
-from statemachine.needs import Known
-from statemachine.queues import Queue
-from statemachine.troubles import MINUTE_MS, SECOND_MS, Found, Trouble, lasting, many, since
+import msgspec
+from msgspec import UNSET
+
+from runstate_statemachine.core.context import View
+from runstate_statemachine.core.events import Event, events_before, milestones_before
+from runstate_statemachine.core.notable_events import milestone
+from runstate_statemachine.diagnostics import queue_stats, waiters
+from runstate_statemachine.diagnostics.alert_types import (
+    MINUTE_MS,
+    SECOND_MS,
+    Found,
+    Lost,
+    Trouble,
+    lasting,
+    many,
+    since,
+)
+from runstate_statemachine.diagnostics.queue_stats import Queue
+from runstate_statemachine.leasing import wait_queue
+from runstate_statemachine.leasing.wait_queue import UNSIGNALLED, WAITERS, Waiter
+from runstate_statemachine.primitives.barriers import state as barriers
+from runstate_statemachine.primitives.barriers.state import Barrier
+from runstate_statemachine.primitives.budgets import amounts, reservations
+from runstate_statemachine.primitives.budgets import state as budgets
+from runstate_statemachine.primitives.budgets.state import Budget
+from runstate_statemachine.primitives.pools import state as pools
+from runstate_statemachine.primitives.queues import activity as queue_activity
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.queues.records import (
+    DEAD_IN_MAILBOX,
+    IN_STATE,
+    LEASED,
+    LEASED_IN_MAILBOX,
+    READY,
+    Message,
+    seen,
+)
+from runstate_statemachine.primitives.queues.resources import Known
+from runstate_statemachine.primitives.queues.state import IN_SPACE, MAILBOXES, Mailbox
+from runstate_statemachine.primitives.quotas import state as quotas
+from runstate_statemachine.primitives.quotas.state import Allowance
+from runstate_statemachine.schema.types import time_text
+
+READ_MAX = 1_000  # milestones
+SEEN_MAX = 1_000  # events among which it is looked for a sign of life
+PAST_MS = 60 * MINUTE_MS  # as long as a cooldown lasts at most
+LOST_MS = 5 * MINUTE_MS  # for which somebody who vanished is told of
+LOST_TOLD = 20  # things that one lost
+NAMES = ("taskKey", "workKey", "key", "name")  # fields of an event by which people know what it is about
+
+
+class _OfHolder(msgspec.Struct):
+    """A payload, as far as it tells of a holder."""
+
+    holder: str | None = None
+
+
+_decode_holder = msgspec.json.Decoder(_OfHolder).decode
+
+
+class Told(msgspec.Struct, frozen=True):
+    """An event with its payload read."""
+
+    position: int
+    at_ms: int
+    kind: str
+    id: str
+    payload: dict[str, Any]
+
+
+class Past:
+    """pauses: the last pause of each quota. lapses: what holders did not renew in time, by holder, the newest first.
+    taken: who took something over last, by its kind and id.
+    """
+
+    def __init__(self, view: View) -> None:
+        self._view = view
+        self.pauses: dict[str, Told] = {}
+        self.lapses: dict[str, list[Told]] = {}
+        self.taken: dict[tuple[str, str], str] = {}
+        for event in islice(milestones_before(view.store, view.space), READ_MAX):
+            if event.created_at_ms < view.told_now_ms - PAST_MS:
+                break
+            self._note(event)
+
+    def _note(self, event: Event) -> None:
+        payload = msgspec.json.decode(event.payload)
+        told = Told(event.position, event.created_at_ms, event.aggregate_type, event.aggregate_id, payload)
+        if event.type == "allowance.paused":
+            self.pauses.setdefault(told.id, told)
+        elif milestone(event.type, event.payload) == "TAKEOVER":
+            self.taken.setdefault((told.kind, told.id), payload["holder"])
+        elif event.type.endswith(".lapsed") and "holder" in payload:
+            self.lapses.setdefault(payload["holder"], []).append(told)
+
+    def lost(self) -> Iterator[Found]:
+        """Holders who lost a lease lately, hold nothing, and have given no sign of life since."""
+        for holder, lapses in self.lapses.items():
+            newest = lapses[0]
+            if self._view.told_now_ms - newest.at_ms >= LOST_MS or holds(self._view, holder):
+                continue
+            if self._seen.get(holder, 0) <= newest.position:
+                yield Found("LOST", newest.at_ms, holder, partial(self._tell, holder, lapses))
+
+    def _tell(self, holder: str, lapses: list[Told]) -> Trouble:
+        newest = lapses[0]
+        lost = [self._lost(told) for told in lapses if told.at_ms >= newest.at_ms - LOST_MS]
+        names = ", ".join(f"{one.kind} {one.name!r}" for one in lost[:3]) + (" and more" if len(lost) > 3 else "")
+        heirs = ", ".join(dict.fromkeys(repr(one.taken_by) for one in lost[:3] if isinstance(one.taken_by, str)))
+        return Trouble(
+            kind="LOST",
+            severity="bad",
+            id=holder,
+            name=holder,
+            message=f"{holder!r} stopped renewing {lasting(self._view.told_now_ms - newest.at_ms)} ago and lost {names}"
+            f"{f'; taken over by {heirs}' if heirs else ''}. What it still hands in is refused.",
+            since=since(newest.at_ms),
+            holder=holder,
+            lost=lost[:LOST_TOLD],
+        )
+
+    def _lost(self, told: Told) -> Lost:
+        name = next((told.payload[field] for field in NAMES if field in told.payload), told.id)
+        taken_by = self.taken.get((told.kind, told.id), msgspec.UNSET)
+        return Lost(told.kind, told.id, name, taken_by)
+
+    @cached_property
+    def _seen(self) -> dict[str, int]:
+        """The position of the last event that tells anything but a loss of a holder, among the newest events."""
+        seen: dict[str, int] = {}
+        for event in islice(events_before(self._view.store, self._view.space), SEEN_MAX):
+            holder = _decode_holder(event.payload).holder
+            if holder is not None and milestone(event.type, event.payload) != "LOSS":
+                seen.setdefault(holder, event.position)
+        return seen
+
+
+def holds(view: View, holder: str) -> bool:
+    """Whether somebody of that name holds anything in the space."""
+    return view.store.agents.works(view.space, holder)
+
+
+FIRST_MS = MINUTE_MS  # that somebody who is first in line has waited
+ALONE_MS = 3 * MINUTE_MS  # since the last one arrived at a barrier
+NEARLY_PERCENT = 90  # of a budget, spent and reserved
+BARRIERS_MAX = 2_000  # that one look judges
+
+
+def found(view: View, past: Past) -> Iterator[Found]:
+    """All that is found in the space."""
+    for pool in view.rows(pools.POOLS).ordered(pools.POOLS_IN_SPACE, view.space):
+        yield from _first_in_line(view, pools.LINES, pool.id)
+    for quota in view.rows(quotas.ALLOWANCES).ordered(quotas.IN_SPACE, view.space):
+        if quota.cooldown_until_ms > view.told_now_ms:
+            paused = past.pauses.get(quota.id)
+            since_ms = None if paused is None else paused.at_ms
+            yield Found("COOLDOWN", since_ms, quota.id, partial(_cooling, view, quota, paused))
+        else:
+            yield from _first_in_line(view, quotas.LINES, quota.id)
+    for budget in view.rows(budgets.BUDGETS).ordered(budgets.IN_SPACE, view.space):
+        # What is told by records is never less than what is so by now, and costs next to nothing.
+        if _is_nearly_used(budget, budget.spent + reservations.held(view, budget)):
+            spent, reserved = budgets.spent(view, budget), reservations.reserved(view, budget)
+            if _is_nearly_used(budget, spent + reserved):
+                yield Found("BUDGET", None, budget.id, partial(_nearly_used, budget, spent, reserved))
+    for barrier in islice(view.rows(barriers.BARRIERS).ordered(barriers.OPEN_IN_SPACE, view.space), BARRIERS_MAX):
+        last = barriers.last_arrival(view, barrier)
+        if last is None or view.told_now_ms - last.at_ms < ALONE_MS or barriers.seen(view, barrier) != barriers.OPEN:
+            continue
+        yield Found("BARRIER", last.at_ms, barrier.id, partial(_waiting_at, view, barrier, last.at_ms))
+
+
+def _first_in_line(view: View, kind: str, line: str) -> Iterator[Found]:
+    first = view.rows(WAITERS).first(UNSIGNALLED, (kind, line))
+    if first is None:
+        return
+    if not wait_queue.standing(view, first):
+        first = wait_queue.head(view, kind, line, unsignalled=True)
+    if first is not None and view.told_now_ms - first.since_ms >= FIRST_MS:
+        yield Found("STARVED", first.since_ms, first.id, partial(_starved_waiter, view, first))
+
+
+def _is_nearly_used(budget: Budget, amount: int) -> bool:
+    return amount * 100 > budget.limit * NEARLY_PERCENT
+
+
+def _starved_waiter(view: View, first: Waiter) -> Trouble:
+    thing, waiting = waiters.thing_of(view, first.kind, first.line), wait_queue.length(view, first.kind, first.line)
+    what = "pool" if first.kind == pools.LINES else "quota"
+    holders = ", ".join(repr(held.holder) for held in thing.held_by)
+    return Trouble(
+        kind="STARVED",
+        severity="warn",
+        id=first.id,
+        name=thing.name,
+        message=f"{first.holder!r} has waited for {many(first.units, 'unit')} of the {what} {thing.name!r} for "
+        f"{lasting(view.told_now_ms - first.since_ms)} and is first of {waiting} in line; {thing.free} of {thing.of} "
+        f"are free{', held by ' + holders if holders else ''}.",
+        since=since(first.since_ms),
+        scope_id=first.scope_id,
+        holder=first.holder,
+        waiting=waiting,
+        units=first.units,
+        free=thing.free,
+        held_by=thing.held_by,
+    )
+
+
+def _cooling(view: View, quota: Allowance, paused: Told | None) -> Trouble:
+    waiting, until = wait_queue.length(view, quotas.LINES, quota.id), time_text(quota.cooldown_until_ms)
+    reason = None if paused is None else paused.payload.get("reason")
+    left = lasting(quota.cooldown_until_ms - view.told_now_ms)
+    return Trouble(
+        kind="COOLDOWN",
+        severity="warn",
+        id=quota.id,
+        name=quota.name,
+        message=f"The quota {quota.name!r} cools down for another {left}{f' ({reason})' if reason else ''}; "
+        f"{waiting} in line.",
+        since=since(None if paused is None else paused.at_ms),
+        waiting=waiting,
+        until=until,
+        reason=reason or UNSET,
+    )
+
+
+def _nearly_used(budget: Budget, spent: int, reserved: int) -> Trouble:
+    percent = (spent + reserved) * 100 // budget.limit if budget.limit else 100
+    spent_minor, reserved_minor, _ = amounts.balance(budget.limit, spent, reserved)
+    return Trouble(
+        kind="BUDGET",
+        severity="warn",
+        id=budget.id,
+        name=budget.name,
+        message=f"{percent} % of the budget {budget.name!r} is spent or reserved.",
+        currency=budget.currency,
+        scale=budget.scale,
+        limit_minor=str(budget.terms.limit_minor),
+        spent_minor=str(spent_minor),
+        reserved_minor=str(reserved_minor),
+        limit=amounts.text(budget.limit, budget.scale),
+        spent=amounts.text(spent, budget.scale),
+        reserved=amounts.text(reserved, budget.scale),
+    )
+
+
+def _waiting_at(view: View, barrier: Barrier, last_ms: int) -> Trouble:
+    arrived, name = barriers.arrived(view, barrier), barrier.name or barrier.id
+    return Trouble(
+        kind="BARRIER",
+        severity="warn",
+        id=barrier.id,
+        name=name,
+        message=f"{arrived} of {barrier.target} have arrived at the barrier {name!r}, the last of them "
+        f"{lasting(view.told_now_ms - last_ms)} ago.",
+        since=since(last_ms),
+        scope_id=barrier.scope_id,
+        arrived=arrived,
+        target=barrier.target,
+    )
+
 
 STUCK_TIMES = 10  # as long as is usual in its queue
 STUCK_MS = 10 * MINUTE_MS  # at least
@@ -47,13 +307,13 @@ class QueueTroubles:
 
     def _stuck(self, mailbox: Mailbox) -> Iterator[Found]:
         view, rows = self._view, self._view.rows(MESSAGES)
-        longest = rows.first(RUNNING, mailbox.id)
+        longest = rows.first(LEASED_IN_MAILBOX, mailbox.id)
         if longest is None or longest.lease is None or view.told_now_ms - longest.lease.since_ms < STUCK_MS:
             return
-        usual_ms = paces.usual_ms(view, mailbox.id)
+        usual_ms = queue_activity.usual_ms(view, mailbox.id)
         if usual_ms is None:
             return
-        for message in islice(rows.ordered(RUNNING, mailbox.id), STUCK_MAX):
+        for message in islice(rows.ordered(LEASED_IN_MAILBOX, mailbox.id), STUCK_MAX):
             assert message.lease is not None, message
             length_ms = view.told_now_ms - message.lease.since_ms
             if length_ms < max(STUCK_MS, STUCK_TIMES * usual_ms):
@@ -74,23 +334,23 @@ class QueueTroubles:
 
     def _standing_still(self, mailbox: Mailbox) -> Iterator[Found]:
         view, now_ms = self._view, self._view.told_now_ms
-        moved_at_ms = paces.moved_at(view, mailbox.id)
+        moved_at_ms = queue_activity.moved_at(view, mailbox.id)
         if not view.rows(MESSAGES).tally(IN_STATE, (mailbox.id, READY)) or now_ms - moved_at_ms < UNTAKEN_MS:
             return
         if self._left <= 0:
             self.partial = True
             return
-        queue = queues.look(view, mailbox, self._known)
+        queue = queue_stats.look(view, mailbox, self._known)
         self._left -= queue.looked_at
         self.partial = self.partial or queue.partial
-        untaken_ms = queues.untaken_since(view, queue)
+        untaken_ms = queue_stats.untaken_since(view, queue)
         if untaken_ms is not None and now_ms - untaken_ms >= UNTAKEN_MS:
             yield Found("NO_WORKER", untaken_ms, mailbox.id, partial(_unasked, queue, untaken_ms, now_ms))
         if queue.since_ms is None or any(not group.short for group in queue.ready):
             return
         since_ms = max(queue.since_ms, moved_at_ms)
         if now_ms - since_ms >= STARVED_MS:
-            yield Found("STARVED", since_ms, mailbox.id, partial(_starved, queue, since_ms, now_ms))
+            yield Found("STARVED", since_ms, mailbox.id, partial(_starved_queue, queue, since_ms, now_ms))
 
 
 def _stuck(mailbox: Mailbox, message: Message, length_ms: int, usual_ms: int) -> Trouble:
@@ -138,7 +398,7 @@ def _unasked(queue: Queue, since_ms: int, now_ms: int) -> Trouble:
     )
 
 
-def _starved(queue: Queue, since_ms: int, now_ms: int) -> Trouble:
+def _starved_queue(queue: Queue, since_ms: int, now_ms: int) -> Trouble:
     mailbox, ready, first = queue.mailbox, queue.counts.ready, queue.ready[0]
     short = first.short[0]
     return Trouble(

@@ -8,8 +8,8 @@ from typing import Literal, TypeAlias
 
 from msgspec import UNSET, UnsetType
 
-from statemachine.places import HeldBy
-from statemachine.types import Answer, time_text
+from runstate_statemachine.diagnostics.waiters import HeldBy
+from runstate_statemachine.schema.types import Answer, time_text
 
 Kind: TypeAlias = Literal[
     "DISK", "NODE", "STUCK", "LOST", "STARVED", "NO_WORKER", "BUDGET", "DEAD", "COOLDOWN", "BARRIER"

@@ -2,7 +2,7 @@
 
 Worst first: lost or stuck, then starved, then budgets, dead messages, cooldowns and barriers; of one kind the oldest
 first. Success is not told. It is judged by now, from indexes, and nothing is decided by it. The cluster's own troubles
-are in no state: the node that answers adds them (`api.cluster_troubles`).
+are in no state: the node that answers adds them (`runstate_api.endpoints.cluster_health`).
 
     DISK       new work is refused, for the disks of the cluster are nearly full
     NODE       a node of the cluster is not reached, or does not count
@@ -22,13 +22,12 @@ from heapq import nsmallest
 from itertools import chain
 from typing import get_args
 
-from statemachine import capacity_troubles
-from statemachine.context import View
-from statemachine.declare import READ, query
-from statemachine.past import Past
-from statemachine.queue_troubles import QueueTroubles
-from statemachine.troubles import Found, Kind, Trouble
-from statemachine.types import Answer, Request, time_text
+from runstate_statemachine.core.context import View
+from runstate_statemachine.core.declarations import READ, query
+from runstate_statemachine.diagnostics import alert_rules
+from runstate_statemachine.diagnostics.alert_rules import Past, QueueTroubles
+from runstate_statemachine.diagnostics.alert_types import Found, Kind, Trouble
+from runstate_statemachine.schema.types import Answer, Request, time_text
 
 TOLD_MAX = 20  # of each kind
 KINDS: tuple[Kind, ...] = get_args(Kind)
@@ -54,7 +53,7 @@ def attention(view: View, request: LookAtSpace) -> Attention:
     """What needs a person in the space, worst first; nothing if all goes as it should."""
     past, queues = Past(view), QueueTroubles(view)
     found: dict[str, list[Found]] = {}
-    for trouble in chain(queues.found(), past.lost(), capacity_troubles.found(view, past)):
+    for trouble in chain(queues.found(), past.lost(), alert_rules.found(view, past)):
         found.setdefault(trouble.kind, []).append(trouble)
     told = [one.tell() for kind in KINDS for one in nsmallest(TOLD_MAX, found.get(kind, ()), key=_age)]
     counts: dict[str, int] = {kind: len(found[kind]) for kind in KINDS if kind in found}

@@ -3,34 +3,157 @@ task, or a message, that is told by `task_explained`.
 
 For people and tools that diagnose. What is told is judged by now, from the same sums that decide; nothing is decided
 by it. It is exact as long as nobody comes, goes, renews or gives back, and as far as LOOKED_AT_MAX others matter.
+
+Why a task, or a message, is not being worked on: its place in the queue, and what keeps it. Part of `explain`.
+
+The place is that among all that is ready in its mailbox in its whole tree of runs, as one sees it who asks through the
+root. What is looked at for it is bounded. Nothing is decided by it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import islice
-from typing import Literal
+from typing import Literal, TypeAlias
 
 from msgspec import UNSET, UnsetType
 
-from statemachine import allowance_meters, allowances, lines, ownership, permits, pools
-from statemachine.allowances import Allowance
-from statemachine.context import View
-from statemachine.declare import READ, query
-from statemachine.endings import Ended
-from statemachine.errors import NOT_FOUND, Refused
-from statemachine.leases import Lease
-from statemachine.lines import LINE, SIGNALED, WAITERS, Waiter
-from statemachine.message_records import LEASED, Message, message_id_of
-from statemachine.message_states import seen
-from statemachine.messages import MESSAGES
-from statemachine.places import Judge
-from statemachine.task_explained import Reason, reasons
-from statemachine.task_views import shown
-from statemachine.types import Answer, Id, Request, time_text
+from runstate_statemachine.core.context import View
+from runstate_statemachine.core.declarations import READ, query
+from runstate_statemachine.diagnostics.waiters import Judge
+from runstate_statemachine.leasing import wait_queue
+from runstate_statemachine.leasing.leases import Lease
+from runstate_statemachine.leasing.wait_queue import LINE, SIGNALED, WAITERS, Waiter
+from runstate_statemachine.leasing.waiter_outcomes import Ended
+from runstate_statemachine.primitives.claims import state as claims
+from runstate_statemachine.primitives.pools import state as pools
+from runstate_statemachine.primitives.queues import dispatch
+from runstate_statemachine.primitives.queues import resources as queue_resources
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.queues.records import (
+    DELAYED,
+    LEASED,
+    PLAIN,
+    READY,
+    SHELVES,
+    Message,
+    below,
+    message_id_of,
+    ready_order,
+    seen,
+    wants,
+)
+from runstate_statemachine.primitives.queues.resources import Known, Shortage
+from runstate_statemachine.primitives.queues.state import MAILBOXES, Mailbox
+from runstate_statemachine.primitives.quotas import algorithms
+from runstate_statemachine.primitives.quotas import state as quotas
+from runstate_statemachine.primitives.quotas.state import Allowance
+from runstate_statemachine.primitives.tasks.views import shown
+from runstate_statemachine.schema.errors import NOT_FOUND, Refused
+from runstate_statemachine.schema.types import Answer, Id, Request, time_text
+
+LINES_MAX = 1_000  # lines of the queue that are looked at
+
+Code: TypeAlias = Literal["LINE", "UNITS", "COOLDOWN", "OWNED", "TAKE", "MONEY", "SLOT", "DELAYED", "ENDED"]
+
+
+class Reason(Answer, frozen=True):
+    """One thing that keeps a waiter or a task.
+
+    LINE: others stand before it; ahead: how many (of a task, how many that could start), units_ahead: what they ask for
+    in all. UNITS: fewer are free than it and those before it want; free: how many, missing: how many more it takes.
+    COOLDOWN: a quota gives nothing to anybody. OWNED: somebody owns the key, or works on the task. TAKE: what it waits
+    for is set aside, or the task could start, and has yet to be taken by a client. Of tasks alone, MONEY: a budget has
+    too little; SLOT: its work limit is full; DELAYED: it is not ready yet; ENDED: it is over.
+
+    until: when this ends, by what is known now: of the UNITS of a quota when all before it have theirs and it has its
+    own; of OWNED and the UNITS of a pool when leases end that are not renewed; of TAKE when the units pass on. Absent
+    where that is not known. name: of the pool, quota, budget or work limit that a task lacks something of.
+    """
+
+    code: Code
+    message: str
+    until: str | UnsetType = UNSET
+    ahead: int | UnsetType = UNSET
+    units_ahead: int | UnsetType = UNSET
+    free: int | UnsetType = UNSET
+    missing: int | UnsetType = UNSET
+    holder: str | UnsetType = UNSET
+    name: str | UnsetType = UNSET
+
+
+def reasons(view: View, message: Message) -> tuple[int, list[Reason]]:
+    """The place of a task or message, 1 for the first and 0 for one that is not ready, and what keeps it."""
+    ending, mailbox = seen(view, message), view.rows(MAILBOXES)[message.mailbox_id]
+    if ending.state == READY:
+        before, could_start = _ahead(view, mailbox, message)
+        return before + 1, list(_of_ready(view, mailbox, message, before, could_start))
+    if ending.state == DELAYED:
+        until = view.lease_text(message.due_ms)
+        return 0, [Reason("DELAYED", f"it is ready at {until}", until)]
+    if ending.state == LEASED:
+        assert message.lease is not None
+        holder, until = message.lease.holder, view.lease_text(message.lease.deadline_ms)
+        return 0, [Reason("OWNED", f"{holder!r} works on it, until {until} unless it renews", until, holder=holder)]
+    return 0, [Reason("ENDED", f"it is {ending.state}" + (f": {ending.reason}" if ending.reason else ""))]
+
+
+def _of_ready(view: View, mailbox: Mailbox, message: Message, before: int, could_start: int) -> Iterator[Reason]:
+    if message.inbox and before:
+        yield Reason("LINE", f"{before} stand before it in its run, which has one after the other", ahead=before)
+        return
+    short = []
+    if message.task:
+        short = list(queue_resources.shortages(view, *dispatch.wanted(mailbox, wants(message))))
+    yield from (_lacking(view, shortage) for shortage in short)
+    if not short and could_start:
+        yield Reason("LINE", f"{could_start} that could start stand before it", ahead=could_start)
+    elif not short:
+        yield Reason("TAKE", "it could start, and nobody has asked for it")
+
+
+def _lacking(view: View, shortage: Shortage) -> Reason:
+    until = UNSET if shortage.again_at_ms is None else time_text(shortage.again_at_ms)
+    code: Code = "UNITS"
+    match shortage.kind:
+        case "allowance":
+            allowance = view.rows(quotas.ALLOWANCES)[shortage.id]
+            code = "COOLDOWN" if allowance.cooldown_until_ms > view.wall_now_ms else "UNITS"
+        case "budget":
+            code = "MONEY"
+        case "work-limit":
+            code = "SLOT"
+    return Reason(code, shortage.message, until, name=shortage.name)
+
+
+def _ahead(view: View, mailbox: Mailbox, message: Message) -> tuple[int, int]:
+    """How many stand before a ready one, and how many of those could start now."""
+    shelves, order = view.rows(MESSAGES).shelves(SHELVES), ready_order(message)
+    if message.inbox:
+        return shelves.before(SHELVES.line(message), order), 0
+    known: Known = {}
+    at, looked_at, before, could_start = below(mailbox.id, message.path[0]), 0, 0, 0
+    for first_order, wanted in shelves.shelves(at):
+        if first_order >= order or looked_at >= LINES_MAX:
+            break
+        if message.task and wanted == PLAIN:
+            continue
+        can = wanted == PLAIN or dispatch.short(view, mailbox, wanted, known) is None
+        for line_order, key in shelves.firsts(at, wanted):
+            if line_order >= order or looked_at >= LINES_MAX:
+                break
+            looked_at += 1
+            first = view.rows(MESSAGES)[key]
+            if seen(view, first).state != READY:
+                continue
+            there = shelves.before(SHELVES.line(first), order)
+            before += there
+            could_start += there if can else 0
+    return before, could_start
+
 
 LOOKED_AT_MAX = 1_000  # waiters before it, and leases that hold what it waits for
-KINDS = {pools.LINES: "permit", allowances.LINES: "allowance", ownership.LINES: "claim"}
+KINDS = {pools.LINES: "permit", quotas.LINES: "allowance", claims.LINES: "claim"}
 
 
 class Explain(Request, frozen=True):
@@ -61,10 +184,10 @@ def explain(view: View, request: Explain) -> Explained:
     message = view.rows(MESSAGES).get(message_id_of(request.id) or request.id)
     if message is not None and message.space == view.space:
         return _explained_message(view, message)
-    waiter = lines.find(view, request.id)
+    waiter = wait_queue.find(view, request.id)
     if waiter is not None:
-        return _explained(view, waiter, waiter.state, lines.position(view, waiter), list(_reasons(view, waiter)))
-    ended = lines.ended(view, request.id)
+        return _explained(view, waiter, waiter.state, wait_queue.position(view, waiter), list(_reasons(view, waiter)))
+    ended = wait_queue.ended(view, request.id)
     if ended is None:
         raise Refused(
             NOT_FOUND,
@@ -111,9 +234,9 @@ def _name(view: View, waiter: Waiter | Ended) -> str:
     match waiter.kind:
         case pools.LINES:
             return view.rows(pools.POOLS)[waiter.line].name
-        case allowances.LINES:
-            return view.rows(allowances.ALLOWANCES)[waiter.line].name
-    return ownership.key_of(waiter.line)
+        case quotas.LINES:
+            return view.rows(quotas.ALLOWANCES)[waiter.line].name
+    return claims.key_of(waiter.line)
 
 
 # ---------------------------------------------------------------------- what keeps it
@@ -124,7 +247,7 @@ def _reasons(view: View, waiter: Waiter) -> Iterator[Reason]:
         until = view.lease_text(waiter.due_ms)
         yield Reason("TAKE", f"what it waits for is set aside until {until}, and has yet to be taken", until)
         return
-    if waiter.state == lines.ABSENT:
+    if waiter.state == wait_queue.ABSENT:
         yield Reason("LINE", "its client is not connected; it keeps its position and is skipped until it reconnects")
         return
     judge = Judge(view)
@@ -132,15 +255,15 @@ def _reasons(view: View, waiter: Waiter) -> Iterator[Reason]:
     units_ahead = sum(one.units for one in before)
     if before:
         text = f"{len(before)} stand in line before it"
-        if waiter.kind != ownership.LINES:
+        if waiter.kind != claims.LINES:
             text += f", and ask for {units_ahead} units in all"
         yield Reason("LINE", text, ahead=len(before), units_ahead=units_ahead)
     match waiter.kind:
         case pools.LINES:
             yield from _of_pool(view, waiter, units_ahead)
-        case allowances.LINES:
+        case quotas.LINES:
             yield from _of_allowance(view, waiter, before)
-        case ownership.LINES:
+        case claims.LINES:
             yield from _of_claim(view, waiter)
         case _:
             raise AssertionError(f"it is not known what those lack who wait for {waiter.kind}")
@@ -156,13 +279,13 @@ def _before(view: View, waiter: Waiter) -> Iterator[Waiter]:
 
 def _of_pool(view: View, waiter: Waiter, units_ahead: int) -> Iterator[Reason]:
     pool = view.rows(pools.POOLS)[waiter.line]
-    free = permits.available(view, pool, LOOKED_AT_MAX)
+    free = pools.available(view, pool, LOOKED_AT_MAX)
     missing = units_ahead + waiter.units - free
     if missing <= 0:
         return
     until: str | UnsetType = UNSET
     left = missing
-    for grant in islice(permits.held(view, pool), LOOKED_AT_MAX):
+    for grant in islice(pools.held(view, pool), LOOKED_AT_MAX):
         left -= grant.units
         if left <= 0:
             until = _end_of(view, grant.lease)
@@ -172,12 +295,12 @@ def _of_pool(view: View, waiter: Waiter, units_ahead: int) -> Iterator[Reason]:
 
 
 def _of_allowance(view: View, waiter: Waiter, before: list[Waiter]) -> Iterator[Reason]:
-    allowance = view.rows(allowances.ALLOWANCES)[waiter.line]
+    allowance = view.rows(quotas.ALLOWANCES)[waiter.line]
     rate, now_ms = allowance.rate, view.wall_now_ms
     if allowance.cooldown_until_ms > now_ms:
         until = time_text(allowance.cooldown_until_ms)
         yield Reason("COOLDOWN", f"nobody is given anything until {until}", until)
-    free = allowance_meters.left(rate, allowance.meter, now_ms)
+    free = algorithms.left(rate, allowance.meter, now_ms)
     missing = sum(one.units for one in before) + waiter.units - free
     if missing > 0:
         until = time_text(_served_at(allowance, [*before, waiter], max(now_ms, allowance.cooldown_until_ms)))
@@ -191,14 +314,14 @@ def _served_at(allowance: Allowance, line: list[Waiter], from_ms: int) -> int:
     for one in line:
         if one.units > rate.limit:
             continue  # it is cancelled soon
-        at_ms = allowance_meters.fits_at(rate, meter, one.units, at_ms)
-        meter = allowance_meters.take(rate, meter, one.units, at_ms)
+        at_ms = algorithms.fits_at(rate, meter, one.units, at_ms)
+        meter = algorithms.take(rate, meter, one.units, at_ms)
     return at_ms
 
 
 def _of_claim(view: View, waiter: Waiter) -> Iterator[Reason]:
-    claim = view.rows(ownership.CLAIMS).get((waiter.scope_id, ownership.key_of(waiter.line)))
-    if claim is not None and ownership.owned(view, claim):
+    claim = view.rows(claims.CLAIMS).get((waiter.scope_id, claims.key_of(waiter.line)))
+    if claim is not None and claims.owned(view, claim):
         until, holder = _end_of(view, claim.lease), claim.lease.holder
         yield Reason("OWNED", f"{holder!r} owns the key, until {until} unless it renews", until, holder=holder)
 

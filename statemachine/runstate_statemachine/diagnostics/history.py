@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from msgspec import Raw
 
-from statemachine.context import View
-from statemachine.declare import READ, query
-from statemachine.errors import NOT_FOUND
-from statemachine.events import Event, milestones_before
-from statemachine.milestones import Milestone, milestone
-from statemachine.scopes import find, in_subtree
-from statemachine.types import LIST_LIMIT_DEFAULT, Answer, Cursor, Id, Limit, Request, time_text
-from statemachine.watch import Aggregate, cursor_of, read_back
+from runstate_statemachine.core.context import View
+from runstate_statemachine.core.declarations import READ, query
+from runstate_statemachine.core.events import Event, milestones_before
+from runstate_statemachine.core.notable_events import Milestone, milestone
+from runstate_statemachine.diagnostics.watch import Aggregate, cursor_of, read_back
+from runstate_statemachine.runs.state import find, in_subtree
+from runstate_statemachine.schema.errors import NOT_FOUND
+from runstate_statemachine.schema.types import LIST_LIMIT_DEFAULT, Answer, Cursor, Id, Limit, Request, time_text
 
 
 class LookBack(Request, frozen=True):

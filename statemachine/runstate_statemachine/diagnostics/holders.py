@@ -11,18 +11,23 @@ from typing import Any, Literal, NamedTuple, TypeAlias
 
 from msgspec import UNSET, UnsetType
 
-from statemachine import leases, lines, message_records, messages, ownership, pools, results
-from statemachine.context import View
-from statemachine.errors import VALIDATION_FAILED, Refused
-from statemachine.leases import Lease
-from statemachine.message_records import Message
-from statemachine.ownership import Claim
-from statemachine.paging import decode_cursor
-from statemachine.pools import Grant
-from statemachine.results import Once
-from statemachine.scopes import SCOPES, Scope
-from statemachine.store import Ordered, Table
-from statemachine.types import Answer, time_text
+from runstate_statemachine.core.context import View
+from runstate_statemachine.leasing import leases, wait_queue
+from runstate_statemachine.leasing.leases import Lease
+from runstate_statemachine.primitives.claims import state as claims
+from runstate_statemachine.primitives.claims.state import Claim
+from runstate_statemachine.primitives.once import state as once
+from runstate_statemachine.primitives.once.state import Once
+from runstate_statemachine.primitives.pools import state as pools
+from runstate_statemachine.primitives.pools.state import Grant
+from runstate_statemachine.primitives.queues import lifecycle
+from runstate_statemachine.primitives.queues import records as queue_records
+from runstate_statemachine.primitives.queues.records import Message
+from runstate_statemachine.runs.state import SCOPES, Scope
+from runstate_statemachine.schema.errors import VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.types import Answer, time_text
+from runstate_statemachine.store.pagination import decode_cursor
+from runstate_statemachine.store.tables import Ordered, Table
 
 
 class Holding(Answer, frozen=True, kw_only=True):
@@ -89,11 +94,11 @@ class Section:
 
 
 SECTIONS = (
-    Section(ownership.CLAIMS, ownership.HELD_IN_SCOPE, lambda s: s, str, _claim),
-    Section(results.ONCE, results.HELD_IN_SCOPE, lambda s: s, str, _once),
+    Section(claims.CLAIMS, claims.HELD_IN_SCOPE, lambda s: s, str, _claim),
+    Section(once.ONCE, once.HELD_IN_SCOPE, lambda s: s, str, _once),
     Section(pools.GRANTS, pools.HELD_IN_SCOPE, lambda s: s, str, _grant),
-    Section(messages.MESSAGES, message_records.HELD_IN_SCOPE, lambda s: s, int, _message),
-    Section(lines.WAITERS, lines.IN_SCOPE, lambda s: s, int),
+    Section(lifecycle.MESSAGES, queue_records.HELD_IN_SCOPE, lambda s: s, int, _message),
+    Section(wait_queue.WAITERS, wait_queue.IN_SCOPE, lambda s: s, int),
 )
 
 # (id of a run, number of a section, order value in it): what was looked at last. The number behind the last section

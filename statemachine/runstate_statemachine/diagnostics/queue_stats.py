@@ -1,21 +1,121 @@
-"""Queues as people see them: how much lies there, for how long, what keeps it, and how work usually goes."""
+"""How a queue stands, for people who diagnose: what is ready there by what it needs, what keeps that, and whether
+anybody asks for what could start.
+
+It is judged by now and bounded: of what is ready in more runs than `first_of_runs` tells, or wants more different
+things than SHELVES_MAX, only a part is looked at. Nothing is decided by it.
+
+Queues as people see them: how much lies there, for how long, what keeps it, and how work usually goes.
+"""
 
 from __future__ import annotations
+
+from dataclasses import dataclass, field
 
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from statemachine import mailboxes, paces, queues, requirement_views, selection, work_limits
-from statemachine.context import View
-from statemachine.declare import READ, query
-from statemachine.errors import NOT_FOUND, VALIDATION_FAILED, Refused
-from statemachine.mailboxes import IN_SPACE, MAILBOXES, Mailbox
-from statemachine.message_records import PLAIN
-from statemachine.needs import NOTHING, Known, Shortage
-from statemachine.paging import decode_cursor, encode_cursor
-from statemachine.queues import Queue, Ready
-from statemachine.requirement_views import RequirementsView
-from statemachine.types import LIST_LIMIT_DEFAULT, Answer, Cursor, Id, Limit, Request, time_text
+from runstate_statemachine.core.context import View
+from runstate_statemachine.core.declarations import READ, query
+from runstate_statemachine.primitives.queues import activity as queue_activity
+from runstate_statemachine.primitives.queues import dispatch, requirements
+from runstate_statemachine.primitives.queues import resources as queue_resources
+from runstate_statemachine.primitives.queues import state as queues
+from runstate_statemachine.primitives.queues.counts import RUNS_MAX, Counts, counts, first_of_runs
+from runstate_statemachine.primitives.queues.dispatch import Wants
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.queues.records import LEASED_IN_MAILBOX, PLAIN, SHELVES, Message, within
+from runstate_statemachine.primitives.queues.requirements import RequirementsView
+from runstate_statemachine.primitives.queues.resources import NOTHING, Known, Shortage
+from runstate_statemachine.primitives.queues.state import IN_SPACE, MAILBOXES, Mailbox
+from runstate_statemachine.primitives.work_limits import state as work_limits
+from runstate_statemachine.runs import state as runs
+from runstate_statemachine.runs.state import ACTIVE, SCOPES
+from runstate_statemachine.schema.errors import NOT_FOUND, VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.types import LIST_LIMIT_DEFAULT, Answer, Cursor, Id, Limit, Request, time_text
+from runstate_statemachine.store.pagination import decode_cursor, encode_cursor
+
+SHELVES_MAX = 1_000  # of all runs of one mailbox, that one look judges
+
+
+@dataclass(slots=True)
+class Ready:
+    """What is ready and wants the same. since_ms: wall time since which the first of it is. short: what keeps it."""
+
+    wants: Wants
+    count: int
+    since_ms: int
+    short: list[Shortage]
+
+
+@dataclass(slots=True)
+class Queue:
+    """partial: there was too much to look at all of it. untaken_since_ms: wall time since which something could start
+    and nobody asked, while nobody works there; None if that is not so. looked_at: runs and shelves, so that whoever
+    looks at many queues knows when to stop.
+    """
+
+    mailbox: Mailbox
+    counts: Counts
+    ready: list[Ready] = field(default_factory=list)
+    partial: bool = False
+    looked_at: int = 1
+
+    @property
+    def since_ms(self) -> int | None:
+        """Wall time since which the one that stands first is ready."""
+        return min((group.since_ms for group in self.ready), default=None)
+
+
+def look(view: View, mailbox: Mailbox, known: Known) -> Queue:
+    """How the queue stands by now. known: as of `needs.shortages`, shared by all queues of one look."""
+    firsts = first_of_runs(view, mailbox)
+    queue = Queue(mailbox, counts(view, mailbox, firsts), partial=len(firsts) >= RUNS_MAX, looked_at=1 + len(firsts))
+    found: dict[Wants, Ready] = {}
+    shelves, rows = view.rows(MESSAGES).shelves(SHELVES), view.rows(MESSAGES)
+    for first in firsts:
+        scope = view.rows(SCOPES).get(first.scope_id)
+        if scope is None or runs.effective(view, scope) != ACTIVE:
+            continue
+        at = within(mailbox.id, scope.id)
+        for _, wants in shelves.shelves(at):
+            if queue.looked_at > RUNS_MAX + SHELVES_MAX:
+                queue.partial = True
+                break
+            queue.looked_at += 1
+            _, key = next(shelves.firsts(at, wants))
+            since_ms = _since(view, rows[key])
+            group = found.get(wants)
+            if group is None:
+                group = found[wants] = Ready(wants, 0, since_ms, _shortages(view, mailbox, wants, known))
+            group.count += shelves.count(at, wants)
+            group.since_ms = min(group.since_ms, since_ms)
+    queue.ready = sorted(found.values(), key=lambda group: (-group.count, group.since_ms))
+    return queue
+
+
+def untaken_since(view: View, queue: Queue) -> int | None:
+    """Wall time since which something could start and nobody asked for it, while nobody works there; None if it is not
+    so. Whoever asks for work that could start gets it, see `paces`.
+    """
+    if queue.counts.leased:
+        return None
+    since_ms = min((group.since_ms for group in queue.ready if not group.short), default=None)
+    return None if since_ms is None else max(since_ms, queue_activity.moved_at(view, queue.mailbox.id))
+
+
+def longest(view: View, mailbox: Mailbox) -> Message | None:
+    """What somebody has worked on for the longest time."""
+    return view.rows(MESSAGES).first(LEASED_IN_MAILBOX, mailbox.id)
+
+
+def _shortages(view: View, mailbox: Mailbox, wants: Wants, known: Known) -> list[Shortage]:
+    return [] if wants == PLAIN else list(queue_resources.shortages(view, *dispatch.wanted(mailbox, wants), known))
+
+
+def _since(view: View, message: Message) -> int:
+    """Wall time since which it is ready."""
+    return view.wall_now_ms + message.ready_ms - view.lease_now_ms
+
 
 LOOKED_AT_MAX = 2_000  # queues, runs and shelves, for one page
 WANTED_MAX = 50  # different needs that are told of one queue
@@ -87,7 +187,7 @@ class QueueList(Answer, frozen=True):
 @query("ops.queue", "GET /ops/queues/{mailboxId}", permissions=READ, errors=(NOT_FOUND,))
 def get(view: View, request: OneQueue) -> QueueNow:
     """How one queue stands."""
-    queue = queues.look(view, mailboxes.find(view, request.mailbox_id), {})
+    queue = look(view, queues.find(view, request.mailbox_id), {})
     return QueueNow(**msgspec.structs.asdict(_told(view, queue)), now=time_text(view.told_now_ms))
 
 
@@ -102,7 +202,7 @@ def list_all(view: View, request: ListQueues) -> QueueList:
     for mailbox in view.rows(MAILBOXES).ordered(IN_SPACE, view.space, after=after):
         if len(found) == request.limit or looked_at >= LOOKED_AT_MAX:
             return QueueList(time_text(view.told_now_ms), found, encode_cursor(after))
-        queue = queues.look(view, mailbox, known)
+        queue = look(view, mailbox, known)
         found.append(_told(view, queue))
         looked_at += queue.looked_at
         after = mailbox.id
@@ -111,9 +211,9 @@ def list_all(view: View, request: ListQueues) -> QueueList:
 
 def _told(view: View, queue: Queue) -> QueueView:
     mailbox, counts = queue.mailbox, queue.counts
-    longest = queues.longest(view, mailbox)
-    since_ms = None if longest is None or longest.lease is None else longest.lease.since_ms
-    usual_ms = paces.usual_ms(view, mailbox.id)
+    oldest = longest(view, mailbox)
+    since_ms = None if oldest is None or oldest.lease is None else oldest.lease.since_ms
+    usual_ms = queue_activity.usual_ms(view, mailbox.id)
     return QueueView(
         mailbox_id=mailbox.id,
         name=mailbox.name,
@@ -126,20 +226,20 @@ def _told(view: View, queue: Queue) -> QueueView:
         oldest_ready_at=_time(queue.since_ms),
         longest_since=_time(since_ms),
         usual_ms=UNSET if usual_ms is None else usual_ms,
-        last_taken_at=_time(paces.moved_at(view, mailbox.id) or None),
-        untaken_since=_time(queues.untaken_since(view, queue)),
+        last_taken_at=_time(queue_activity.moved_at(view, mailbox.id) or None),
+        untaken_since=_time(untaken_since(view, queue)),
         needs=[_wanted(view, mailbox, group) for group in queue.ready[:WANTED_MAX]],
         partial=queue.partial or len(queue.ready) > WANTED_MAX or UNSET,
     )
 
 
 def _wanted(view: View, mailbox: Mailbox, group: Ready) -> Wanted:
-    needs, limit_id = (NOTHING, "") if group.wants == PLAIN else selection.wanted(mailbox, group.wants)
+    needs, limit_id = (NOTHING, "") if group.wants == PLAIN else dispatch.wanted(mailbox, group.wants)
     limit = view.rows(work_limits.LIMITS).get(limit_id)
     return Wanted(
         count=group.count,
         could=not group.short,
-        requirements=UNSET if needs == NOTHING else requirement_views.told(view, needs),
+        requirements=UNSET if needs == NOTHING else requirements.told(view, needs),
         work_limit=UNSET if limit is None else limit.name,
         shortages=[_short(shortage) for shortage in group.short],
     )

@@ -14,16 +14,18 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from statemachine import runs, scopes, task_counts
-from statemachine.context import View
-from statemachine.declare import READ, query
-from statemachine.errors import NOT_FOUND
-from statemachine.holdings import Position, Worker, Workers, position, walk
-from statemachine.lines import Waiter
-from statemachine.paging import encode_cursor
-from statemachine.places import AllowancePlace, ClaimPlace, Judge, PoolPlace, sorted_out
-from statemachine.scopes import ACTIVE, ACTIVE_CHILDREN, IN_STATE, SCOPES, Scope
-from statemachine.types import Answer, Id, Request, Text, time_text
+from runstate_statemachine.core.context import View
+from runstate_statemachine.core.declarations import READ, query
+from runstate_statemachine.diagnostics.holders import Position, Worker, Workers, position, walk
+from runstate_statemachine.diagnostics.waiters import AllowancePlace, ClaimPlace, Judge, PoolPlace, sorted_out
+from runstate_statemachine.leasing.wait_queue import Waiter
+from runstate_statemachine.primitives.tasks import counts as task_counts
+from runstate_statemachine.runs import handlers as run_handlers
+from runstate_statemachine.runs import state as runs
+from runstate_statemachine.runs.state import ACTIVE, ACTIVE_CHILDREN, IN_STATE, SCOPES, Scope
+from runstate_statemachine.schema.errors import NOT_FOUND
+from runstate_statemachine.schema.types import Answer, Id, Request, Text, time_text
+from runstate_statemachine.store.pagination import encode_cursor
 
 LOOKED_AT_MAX = 10_000  # held things, waiters and runs, in one answer
 LOOKED_AT_DEFAULT = 5_000
@@ -50,7 +52,7 @@ class RunView(Answer, frozen=True):
     """
 
     now: str
-    run: runs.ScopeView
+    run: run_handlers.ScopeView
     workers: list[Worker]
     waiting: list[PoolPlace]
     waiting_allowances: list[AllowancePlace]
@@ -83,8 +85,8 @@ def _next_in_space(view: View, scope: Scope) -> Scope | None:
 @query("ops.run", "GET /ops/runs/{scopeId}", permissions=READ, errors=(NOT_FOUND,))
 def run(view: View, request: LookAtRun) -> RunView:
     """Who holds what in a run and below it, and who waits there for what."""
-    root = scopes.find(view, request.scope_id)
-    last = position(view, request.cursor, lambda scope: scopes.in_subtree(view, scope.id, root.id))
+    root = runs.find(view, request.scope_id)
+    last = position(view, request.cursor, lambda scope: runs.in_subtree(view, scope.id, root.id))
     judge, workers, waiters, cursor = Judge(view), Workers(view), list[Waiter](), None
     things = walk(view, root, partial(_next_in_subtree, view, root), last)
     for examined, (place, section, record) in enumerate(things):
@@ -99,7 +101,7 @@ def run(view: View, request: LookAtRun) -> RunView:
     waiting = sorted_out(view, waiters)
     return RunView(
         now=time_text(view.told_now_ms),
-        run=runs.get(view, runs.OneScope(scope_id=root.id)),
+        run=run_handlers.get(view, run_handlers.OneScope(scope_id=root.id)),
         workers=workers.told(),
         waiting=waiting.pools,
         waiting_allowances=waiting.allowances,

@@ -12,24 +12,17 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any
 
-from statemachine import (
-    allowance_meters,
-    allowances,
-    budgets,
-    lines,
-    mailboxes,
-    operation_counts,
-    organizations,
-    pools,
-    reservations,
-    spaces,
-)
-from statemachine.allowances import ALLOWANCES, Allowance
-from statemachine.amounts import PLACES
-from statemachine.budgets import BUDGETS, Budget
-from statemachine.context import View
-from statemachine.mailboxes import MAILBOXES, Mailbox
-from statemachine.message_records import (
+from runstate_statemachine.core.context import View
+from runstate_statemachine.leasing import wait_queue
+from runstate_statemachine.primitives.budgets import reservations
+from runstate_statemachine.primitives.budgets import state as budgets
+from runstate_statemachine.primitives.budgets.amounts import PLACES
+from runstate_statemachine.primitives.budgets.state import BUDGETS, Budget
+from runstate_statemachine.primitives.pools import state as pools
+from runstate_statemachine.primitives.pools.state import POOLS, Pool
+from runstate_statemachine.primitives.queues import state as queues
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.queues.records import (
     DEAD_IN_MAILBOX,
     DELAYED,
     IN_STATE,
@@ -38,12 +31,15 @@ from statemachine.message_records import (
     READY,
     UNSETTLED_IN_MAILBOX,
 )
-from statemachine.messages import MESSAGES
-from statemachine.organizations import ORGANIZATIONS, Organization
-from statemachine.pools import POOLS, Pool
-from statemachine.spaces import SPACES, Space
-from statemachine.store import Ordered, Table, Usage
-from statemachine.types import COUNT_MAX
+from runstate_statemachine.primitives.queues.state import MAILBOXES, Mailbox
+from runstate_statemachine.primitives.quotas import algorithms
+from runstate_statemachine.primitives.quotas import state as quotas
+from runstate_statemachine.primitives.quotas.state import ALLOWANCES, Allowance
+from runstate_statemachine.schema.types import COUNT_MAX
+from runstate_statemachine.store.tables import Ordered, Table, Usage
+from runstate_statemachine.tenancy import metering, organizations, spaces
+from runstate_statemachine.tenancy.organizations import ORGANIZATIONS, Organization
+from runstate_statemachine.tenancy.spaces import SPACES, Space
 
 RUNS_LOOKED_AT = 16  # with something in a queue, the oldest first, for the one that waits longest
 PENDING_LOOKED_AT = 16  # of what is pending in each of them
@@ -107,7 +103,7 @@ def count(view: View) -> int:
 
 
 def _organization(view: View, organization: Organization) -> Level:
-    used, most = operation_counts.used(view, organization.id), organization.plan.operations_per_month
+    used, most = metering.used(view, organization.id), organization.plan.operations_per_month
     permille = 0 if most is None else 1000 * used // max(most, 1)
     amounts = {"operations": used, "permille": permille, "agents": view.store.agents.working.get(organization.id, 0)}
     return Level(organization.id, organization.name, (permille, used), amounts)
@@ -145,14 +141,14 @@ def _waits_for_ms(view: View, mailbox: Mailbox) -> int:
 
 
 def _quota(view: View, quota: Allowance) -> Level:
-    limit, waiting = quota.rate.limit, lines.length(view, allowances.LINES, quota.id)
-    used = allowance_meters.used(quota.rate, quota.meter, view.told_now_ms)
+    limit, waiting = quota.rate.limit, wait_queue.length(view, quotas.LINES, quota.id)
+    used = algorithms.used(quota.rate, quota.meter, view.told_now_ms)
     amounts = {"units": limit, "used": used, "waiting": waiting}
     return Level(quota.space, quota.name, (waiting, 1000 * used // limit), amounts)
 
 
 def _pool(view: View, pool: Pool) -> Level:
-    waiting, held = lines.length(view, pools.LINES, pool.id), view.rows(pools.GRANTS).tally(pools.IN_USE, pool.id)
+    waiting, held = wait_queue.length(view, pools.LINES, pool.id), view.rows(pools.GRANTS).tally(pools.IN_USE, pool.id)
     amounts = {"units": pool.units, "used": held, "waiting": waiting}
     return Level(pool.space, pool.name, (waiting, 1000 * held // max(pool.units, 1)), amounts)
 
@@ -168,8 +164,8 @@ def _budget(view: View, budget: Budget) -> Level:
 ORGANIZATION = "organization"
 SPACE = "space"
 KINDS = (
-    Kind("queue", MAILBOXES, mailboxes.IN_SPACE, _queue),
-    Kind("quota", ALLOWANCES, allowances.IN_SPACE, _quota),
+    Kind("queue", MAILBOXES, queues.IN_SPACE, _queue),
+    Kind("quota", ALLOWANCES, quotas.IN_SPACE, _quota),
     Kind("pool", POOLS, pools.POOLS_IN_SPACE, _pool),
     Kind("budget", BUDGETS, budgets.IN_SPACE, _budget),
 )

@@ -3,22 +3,42 @@
 Told is who stands in a line by now, whether or not the sweep came by: it has time left, and its run takes new work. Who
 is signalled for a claim owns it already. Units that are set aside for a place in a pool's line have yet to be taken, so
 that one still waits.
+
+Everything that waits in a space, and for what: who stands in lines, who waits at barriers, what is being run once.
+
+Who waits at a barrier has arrived there and is known by its arrival's key. Who asks for a result that another one is
+about to make waits at its node, without a trace in the state; told is whom it waits for.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from functools import partial
 from itertools import islice
-from typing import Literal
+from typing import Any, Literal
 
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from statemachine import allowance_meters, allowances, lines, ownership, permits, pools, scopes
-from statemachine.context import View
-from statemachine.leases import Lease
-from statemachine.lines import LINE, SIGNALED, WAITERS, Waiter
-from statemachine.types import Answer, time_text
+from runstate_statemachine.core.context import View
+from runstate_statemachine.core.declarations import READ, query
+from runstate_statemachine.leasing import leases, wait_queue
+from runstate_statemachine.leasing.leases import Lease
+from runstate_statemachine.leasing.wait_queue import IN_SPACE, LINE, SIGNALED, WAITERS, Waiter
+from runstate_statemachine.primitives.barriers import state as barriers
+from runstate_statemachine.primitives.barriers.state import Barrier
+from runstate_statemachine.primitives.claims import state as claims
+from runstate_statemachine.primitives.once import state as once
+from runstate_statemachine.primitives.once.state import Once
+from runstate_statemachine.primitives.pools import state as pools
+from runstate_statemachine.primitives.quotas import algorithms
+from runstate_statemachine.primitives.quotas import state as quotas
+from runstate_statemachine.runs import state as runs
+from runstate_statemachine.schema.errors import VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.types import Answer, Cursor, Limit, Request, time_text
+from runstate_statemachine.store.pagination import page
+from runstate_statemachine.store.tables import Ordered, Table
 
 HOLDERS_TOLD = 3  # of what somebody waits for, those whose leases end first
 LAPSED_MAX = 64  # grants of one pool that lapsed and are not swept yet, of which notice is taken
@@ -103,7 +123,7 @@ def sorted_out(view: View, waiters: Iterable[Waiter]) -> Waiting:
             "scope_id": waiter.scope_id,
             "holder": waiter.holder,
             "since": time_text(waiter.since_ms),
-            "position": lines.position(view, waiter),
+            "position": wait_queue.position(view, waiter),
             "behind": _behind(view, waiter),
             "held_by": thing.held_by,
         }
@@ -113,7 +133,7 @@ def sorted_out(view: View, waiters: Iterable[Waiter]) -> Waiting:
                 found.pools.append(
                     PoolPlace(**place, **units, permit=thing.name, permit_id=line, state=waiter.state)  # type: ignore[arg-type]
                 )
-            case allowances.LINES:
+            case quotas.LINES:
                 found.allowances.append(
                     AllowancePlace(**place, **units, allowance=thing.name, allowance_id=line, until=thing.until)  # type: ignore[arg-type]
                 )
@@ -132,18 +152,18 @@ def thing_of(view: View, kind: str, line: str) -> Thing:
     match kind:
         case pools.LINES:
             pool = view.rows(pools.POOLS)[line]
-            grants = islice(permits.held(view, pool), HOLDERS_TOLD)
+            grants = islice(pools.held(view, pool), HOLDERS_TOLD)
             held_by = [_held(view, grant.lease, grant.units) for grant in grants]
-            return Thing(pool.name, held_by, permits.available(view, pool, LAPSED_MAX), pool.units)
-        case allowances.LINES:
-            quota = view.rows(allowances.ALLOWANCES)[line]
+            return Thing(pool.name, held_by, pools.available(view, pool, LAPSED_MAX), pool.units)
+        case quotas.LINES:
+            quota = view.rows(quotas.ALLOWANCES)[line]
             until = time_text(quota.cooldown_until_ms) if quota.cooldown_until_ms > view.wall_now_ms else UNSET
-            free = allowance_meters.left(quota.rate, quota.meter, view.wall_now_ms)
+            free = algorithms.left(quota.rate, quota.meter, view.wall_now_ms)
             return Thing(quota.name, [], free, quota.rate.limit, until)
-        case ownership.LINES:
+        case claims.LINES:
             scope_id, _, key = line.partition("/")
-            claim = view.rows(ownership.CLAIMS).get((scope_id, key))
-            owned = claim is not None and ownership.owned(view, claim)
+            claim = view.rows(claims.CLAIMS).get((scope_id, key))
+            owned = claim is not None and claims.owned(view, claim)
             return Thing(key, [_held(view, claim.lease)] if claim is not None and owned else [])
     raise AssertionError(f"it is not known how to tell of those who wait for {kind}")
 
@@ -165,15 +185,146 @@ class Judge:
     def waits(self, waiter: Waiter) -> bool:
         if waiter.due_ms <= self._view.lease_now_ms or not self.takes_work(waiter.scope_id):
             return False
-        return waiter.state != lines.ABSENT and (waiter.kind != ownership.LINES or waiter.state != SIGNALED)
+        return waiter.state != wait_queue.ABSENT and (waiter.kind != claims.LINES or waiter.state != SIGNALED)
 
     def takes_work(self, scope_id: str) -> bool:
         """Whether neither the run nor one above it has ended."""
         known = self._takes_work.get(scope_id)
         if known is None:
-            scope = self._view.rows(scopes.SCOPES).get(scope_id)
-            known = scope is not None and scopes.own_state(self._view, scope) == scopes.ACTIVE
+            scope = self._view.rows(runs.SCOPES).get(scope_id)
+            known = scope is not None and runs.own_state(self._view, scope) == runs.ACTIVE
             if known and scope is not None and scope.parent_id is not None:
                 known = self.takes_work(scope.parent_id)
             self._takes_work[scope_id] = known
         return known
+
+
+WAITS_LIMIT_DEFAULT = 1_000  # released clients ask for one page
+ARRIVALS_TOLD = 10  # of one barrier
+
+
+class ListWaits(Request, frozen=True):
+    limit: Limit = WAITS_LIMIT_DEFAULT
+    cursor: Cursor | None = None
+
+
+class BarrierWait(Answer, frozen=True, kw_only=True):
+    """A barrier at which somebody waits. missing: how many have yet to arrive. arrival_keys: of the last ten."""
+
+    barrier_id: str
+    name: str | UnsetType = UNSET
+    scope_id: str
+    epoch: int
+    target: int
+    arrived: int
+    missing: int
+    last_arrival_at: str
+    arrival_keys: list[str]
+
+
+class OnceRun(Answer, frozen=True):
+    """A key that somebody runs; whoever asks for its result waits for that one."""
+
+    key: str
+    scope_id: str
+    holder: str
+    since: str
+    lease_expires_at: str
+
+
+class Waits(Answer, frozen=True):
+    """waiting: for units of pools; waiting_allowances: for units of quotas; waiting_claims: for keys."""
+
+    now: str
+    waiting: list[PoolPlace]
+    waiting_allowances: list[AllowancePlace]
+    waiting_claims: list[ClaimPlace]
+    waiting_barriers: list[BarrierWait]
+    running_once: list[OnceRun]
+    next_cursor: str | None
+
+
+@dataclass(frozen=True)
+class Section:
+    """Records of a space that are told, one after the other. matches: made for one look."""
+
+    table: Table[Any]
+    index: Ordered[Any]
+    matches: Callable[[View], Callable[[Any], bool]]
+
+
+def awaited(view: View, barrier: Barrier) -> bool:
+    """Whether somebody waits at the barrier by now."""
+    return barriers.last_arrival(view, barrier) is not None and barriers.seen(view, barrier) == barriers.OPEN
+
+
+def _is_run(view: View, judge: Judge, once: Once) -> bool:
+    """Whether somebody runs the key by now and others may wait for it."""
+    return leases.live(view, once.lease) and judge.takes_work(once.scope_id)
+
+
+SECTIONS = (
+    Section(WAITERS, IN_SPACE, lambda view: Judge(view).waits),
+    Section(barriers.BARRIERS, barriers.OPEN_IN_SPACE, lambda view: partial(awaited, view)),
+    Section(once.ONCE, once.HELD_IN_SPACE, lambda view: partial(_is_run, view, Judge(view))),
+)
+
+
+@query("ops.waits", "GET /ops/waits", permissions=READ)
+def list_all(view: View, request: ListWaits) -> Waits:
+    """All who wait in the space, and for what: those in lines, longest first, then barriers, then keys that are run."""
+    number, inner = _position(request.cursor)
+    found: list[list[Any]] = [[] for _ in SECTIONS]
+    left, cursor = request.limit, None
+    while number < len(SECTIONS) and cursor is None:
+        section = SECTIONS[number]
+        rows = view.rows(section.table)
+        if left:
+            found[number], inner = page(rows, section.index, view.space, left, inner, section.matches(view))
+            left -= len(found[number])
+            if inner is not None:
+                cursor = f"{number}.{inner}"
+        elif rows.first(section.index, view.space) is not None:
+            cursor = f"{number}."
+        number += 1
+    in_lines, at_barriers, run_once = found
+    waiting = sorted_out(view, in_lines)
+    return Waits(
+        time_text(view.told_now_ms),
+        waiting.pools,
+        waiting.allowances,
+        waiting.claims,
+        [_at_barrier(view, barrier) for barrier in at_barriers],
+        [_run_once(view, once) for once in run_once],
+        cursor,
+    )
+
+
+def _position(cursor: str | None) -> tuple[int, str | None]:
+    """In which section a page begins, and with which cursor of that one. Raises VALIDATION_FAILED."""
+    number, dot, inner = ("0", ".", "") if cursor is None else cursor.partition(".")
+    if not dot or number not in map(str, range(len(SECTIONS))):
+        raise Refused(VALIDATION_FAILED, "cursor: not one that this list answered")
+    return int(number), inner or None
+
+
+def _at_barrier(view: View, barrier: Barrier) -> BarrierWait:
+    arrived, last = barriers.arrived(view, barrier), barriers.last_arrival(view, barrier)
+    assert last is not None, barrier
+    newest = view.rows(barriers.ARRIVALS).backwards(barriers.NEWEST, (barrier.id, barrier.epoch))
+    return BarrierWait(
+        barrier_id=barrier.id,
+        name=UNSET if barrier.name is None else barrier.name,
+        scope_id=barrier.scope_id,
+        epoch=barrier.epoch,
+        target=barrier.target,
+        arrived=arrived,
+        missing=barrier.target - arrived,
+        last_arrival_at=time_text(last.at_ms),
+        arrival_keys=[arrival.key for arrival in islice(newest, ARRIVALS_TOLD)],
+    )
+
+
+def _run_once(view: View, once: Once) -> OnceRun:
+    lease = once.lease
+    return OnceRun(once.key, once.scope_id, lease.holder, time_text(lease.since_ms), view.lease_text(lease.deadline_ms))

@@ -14,14 +14,14 @@ from typing import Annotated, Any, Literal, NamedTuple, TypeAlias
 import msgspec
 from msgspec import UNSET, Meta, Raw, UnsetType
 
-from statemachine.context import View, last_number, numbers_lost
-from statemachine.declare import READ, query
-from statemachine.errors import CURSOR_EXPIRED, NOT_FOUND, VALIDATION_FAILED, Refused
-from statemachine.events import EVENTS, Event, events_after, events_before, floor
-from statemachine.paging import EXAMINED_MAX
-from statemachine.scopes import find, in_subtree
-from statemachine.store import Store, Topic
-from statemachine.types import LIST_LIMIT_DEFAULT, Answer, Cursor, Id, Limit, Request, Text, time_text
+from runstate_statemachine.core.context import View, last_number, numbers_lost
+from runstate_statemachine.core.declarations import READ, query
+from runstate_statemachine.core.events import EVENTS, Event, events_after, events_before, floor
+from runstate_statemachine.runs.state import find, in_subtree
+from runstate_statemachine.schema.errors import CURSOR_EXPIRED, NOT_FOUND, VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.types import LIST_LIMIT_DEFAULT, Answer, Cursor, Id, Limit, Request, Text, time_text
+from runstate_statemachine.store.pagination import EXAMINED_MAX
+from runstate_statemachine.store.tables import Store, Topic
 
 Backward: TypeAlias = Callable[[Store, str, int | None], Iterator[Event]]  # events of a space below a position
 

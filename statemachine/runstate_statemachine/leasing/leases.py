@@ -14,11 +14,11 @@ from typing import Any
 
 from msgspec import Raw
 
-from statemachine.cluster_record import generation_floor
-from statemachine.context import Context, View
-from statemachine.errors import LEASE_RENEWALS_EXHAUSTED, STALE_CLAIM, Refused
-from statemachine.spaces import SPACES
-from statemachine.types import Record
+from runstate_statemachine.core.cluster_record import generation_floor
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.schema.errors import LEASE_RENEWALS_EXHAUSTED, STALE_CLAIM, Refused
+from runstate_statemachine.schema.types import Record
+from runstate_statemachine.tenancy.spaces import SPACES
 
 OBSERVATION_TOLD_BYTES_MAX = 4_096  # of a longer one an event tells the size
 

@@ -11,24 +11,73 @@ line, whether or not the sweep came by. What a waiter is owed when its turn come
 A kind whose lines are `kept` answers for its waiters after they ended: whoever leaves one leaves a record in `endings`,
 and the answer to its request is kept like any other. In the other lines a waiter is gone without a trace, and so is
 everywhere one whose request stays open until it has what it waits for, for nobody comes back to ask.
+
+What the lines of each primitive do by themselves. The rules of all lines are in `lines`.
+
+Those who wait in a run that ends, or that is forgotten, leave their lines in bounded steps.
 """
 
 from __future__ import annotations
 
-from itertools import islice
+from collections.abc import Callable
+from dataclasses import dataclass
+from itertools import groupby, islice
 from typing import Any
 
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from statemachine import endings, idempotency, scopes
-from statemachine.context import Context, View
-from statemachine.declare import event_types
-from statemachine.endings import CANCELLED, EXPIRED, KEPT_MS, Ended
-from statemachine.entry import Idempotency
-from statemachine.line_kinds import KINDS
-from statemachine.store import AtWork, Due, Ordered, Table, Tally, Topic
-from statemachine.types import Record
+from runstate_statemachine.core import cleanup_hooks
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import event_types
+from runstate_statemachine.idempotency import state as idempotency
+from runstate_statemachine.leasing import waiter_outcomes
+from runstate_statemachine.leasing.waiter_outcomes import CANCELLED, EXPIRED, KEPT_MS, Ended
+from runstate_statemachine.runs import state as runs
+from runstate_statemachine.schema.log_entry import Idempotency
+from runstate_statemachine.schema.types import Record
+from runstate_statemachine.store.tables import AtWork, Due, Ordered, Table, Tally, Topic
+
+
+@dataclass(frozen=True, slots=True)
+class Kind:
+    """What the lines of one primitive do by themselves.
+
+    moved(context, line): the first one of those who wait left without being served, or one for which something was set
+    aside, so that the next one's turn may have come. It changes few records; what takes more is left to due work.
+    kept: a waiter that ended leaves a record, unless its request stays open to hold what it waits for.
+    told(view, line): what the line is for, as events say it.
+    leased: whoever's turn has come holds the thing already, by a lease that it has yet to fetch.
+    check(context, waiter): `line_probes.check`, for kinds that signal their waiters.
+    """
+
+    moved: Callable[[Context, str], None]
+    kept: bool
+    told: Callable[[View, str], dict[str, Any]]
+    leased: bool
+    check: Callable[[Context, Any], None]
+
+
+KINDS: dict[str, Kind] = {}
+
+
+def _never_signalled(context: Context, waiter: Any) -> None:
+    raise AssertionError(f"{waiter.kind} signals its waiters, so it must declare `check`")
+
+
+def declare(
+    kind: str,
+    moved: Callable[[Context, str], None],
+    *,
+    told: Callable[[View, str], dict[str, Any]],
+    kept: bool = False,
+    leased: bool = False,
+    check: Callable[[Context, Any], None] = _never_signalled,
+) -> None:
+    """Declare the lines of a primitive, beside its tables."""
+    assert kind not in KINDS, kind
+    KINDS[kind] = Kind(moved, kept, told, leased, check)
+
 
 WAITING = "WAITING"
 SIGNALED = "SIGNALED"
@@ -122,7 +171,7 @@ def pass_through(
     """What `join` and `serve` leave behind, in one, of a caller who is served without waiting, in a kept line."""
     id_, since_ms, forget_at_ms = context.new_id("wtr"), context.wall_now_ms, context.lease_now_ms + KEPT_MS
     ended = Ended(id_, context.space, kind, line, scope_id, holder, units, state, result, since_ms, forget_at_ms)
-    return endings.note(context, ended)
+    return waiter_outcomes.note(context, ended)
 
 
 def call_up(context: Context, kind: str, line: str, *, unsignalled: bool = False) -> Waiter | None:
@@ -172,7 +221,7 @@ def serve(context: Context, waiter: Waiter, state: str = "", result: str = "") -
     context.rows(WAITERS).delete(waiter.id)
     if _is_kept(waiter):
         assert state, waiter
-        endings.note(context, _ended(context, waiter, state, result))
+        waiter_outcomes.note(context, _ended(context, waiter, state, result))
 
 
 def leave(context: Context, waiter: Waiter, state: str = "") -> None:
@@ -202,7 +251,7 @@ def give_up(context: Context, waiter: Waiter, state: str = "") -> None:
     context.rows(WAITERS).delete(waiter.id)
     emit(context, "waiter.left", waiter, state=state or _end_of(context, waiter))
     if _is_kept(waiter):
-        endings.note(context, _ended(context, waiter, state or _end_of(context, waiter)))
+        waiter_outcomes.note(context, _ended(context, waiter, state or _end_of(context, waiter)))
     elif waiter.keyed is not None:
         idempotency.drop(context, waiter.keyed[0])
 
@@ -254,7 +303,7 @@ def ended(view: View, waiter_id: str) -> Ended | None:
     """
     waiter = view.rows(WAITERS).get(waiter_id)
     if waiter is None:
-        return endings.find(view, waiter_id)
+        return waiter_outcomes.find(view, waiter_id)
     if waiter.space != view.space or not _is_kept(waiter) or standing(view, waiter):
         return None
     return _ended(view, waiter, _end_of(view, waiter))
@@ -271,8 +320,8 @@ def unconfirmed(waiter: Waiter) -> bool:
 
 
 def _run_goes_on(view: View, waiter: Waiter) -> bool:
-    scope = view.rows(scopes.SCOPES).get(waiter.scope_id)
-    return scope is not None and scopes.ended(view, scope) is None
+    scope = view.rows(runs.SCOPES).get(waiter.scope_id)
+    return scope is not None and runs.ended(view, scope) is None
 
 
 def head(view: View, kind: str, line: str, *, unsignalled: bool = False) -> Waiter | None:
@@ -344,3 +393,34 @@ WAITERS = Table(
     indexes=(LINE, UNSIGNALLED, LAST_SIGNALLED, BY_UNITS, ASKED, SET_ASIDE, IN_SCOPE, IN_SPACE, UNFETCHED),
     due=(Due("lines.leave", "lease", at=lambda w: w.due_ms, run=leave), _CHECK),
 )
+
+
+CHANGES_MAX = 512  # of records, after which the other lines are left to the next step
+
+
+def _cancel(context: Context, scope_id: str, budget: int) -> int:
+    return _clear(context, scope_id, budget, give_up)
+
+
+def _remove(context: Context, scope_id: str, budget: int) -> int:
+    """The same without a trace: wall time may bring it before they were cancelled."""
+    return _clear(context, scope_id, budget, lambda _, waiter: context.rows(WAITERS).delete(waiter.id))
+
+
+def _clear(context: Context, scope_id: str, budget: int, go: Callable[[Context, Waiter], None]) -> int:
+    """Let them go line by line; then, once a line, the next one's turn may have come."""
+    found = list(islice(context.rows(WAITERS).ordered(IN_SCOPE, scope_id), budget))
+    begun = len(context.store.changes)
+    for (kind, name), waiters in groupby(sorted(found, key=line_of), key=line_of):
+        if len(context.store.changes) - begun > CHANGES_MAX:
+            return budget
+        moved = False
+        for waiter in waiters:
+            moved = moves(context, waiter) or moved
+            go(context, waiter)
+        if moved:
+            KINDS[kind].moved(context, name)
+    return len(found)
+
+
+cleanup_hooks.of_scope("lines", end=_cancel, remove=_remove)

@@ -12,9 +12,9 @@ from typing import Annotated, TypeAlias
 
 from msgspec import Meta
 
-from statemachine.context import Context
-from statemachine.errors import VALIDATION_FAILED, Refused
-from statemachine.types import WAIT_MS_MAX
+from runstate_statemachine.core.context import Context
+from runstate_statemachine.schema.errors import VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.types import WAIT_MS_MAX
 
 PLACE_SECONDS_MAX = 86_400
 

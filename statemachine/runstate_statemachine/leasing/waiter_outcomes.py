@@ -8,10 +8,10 @@ decided by it.
 
 from __future__ import annotations
 
-from statemachine import dependents
-from statemachine.context import Context, View
-from statemachine.store import Due, Ordered, Table
-from statemachine.types import Record
+from runstate_statemachine.core import cleanup_hooks
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.schema.types import Record
+from runstate_statemachine.store.tables import Due, Ordered, Table
 
 KEPT_MS = 3_600_000  # lease time
 ENDED_MAX = 100_000  # in one space
@@ -74,4 +74,4 @@ ENDED = Table(
     due=(Due("endings.forget", "lease", at=lambda e: e.forget_at_ms, run=_forget),),
 )
 
-dependents.of_scope("endings", remove=dependents.deleting(ENDED, IN_SCOPE))
+cleanup_hooks.of_scope("endings", remove=cleanup_hooks.deleting(ENDED, IN_SCOPE))

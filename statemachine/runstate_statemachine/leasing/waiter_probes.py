@@ -13,13 +13,12 @@ from itertools import islice
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from statemachine import lines
-from statemachine.context import Context, View
-from statemachine.declare import event_types
-from statemachine.line_kinds import KINDS
-from statemachine.lines import ABSENT, SIGNALED, UNSIGNALLED, WAITERS, WAITING, Waiter
-from statemachine.store import Due, Table
-from statemachine.types import Record
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import event_types
+from runstate_statemachine.leasing import wait_queue
+from runstate_statemachine.leasing.wait_queue import ABSENT, KINDS, SIGNALED, UNSIGNALLED, WAITERS, WAITING, Waiter
+from runstate_statemachine.schema.types import Record
+from runstate_statemachine.store.tables import Due, Table
 
 PROBED_AT_ONCE = 256  # waiters per queue and log entry
 
@@ -48,23 +47,23 @@ def check(context: Context, waiter: Waiter) -> None:
     assert waiter.check_at_ms is not UNSET, waiter
     if waiter.state == SIGNALED:
         context.rows(WAITERS).put(replace(waiter, check_at_ms=UNSET))
-        if lines.standing(context, waiter) and lines.line_of(waiter) not in context.rows(PROBES):
+        if wait_queue.standing(context, waiter) and wait_queue.line_of(waiter) not in context.rows(PROBES):
             timeout_ms = waiter.due_ms - waiter.check_at_ms
             _advance(context, Probe(waiter.kind, waiter.line, timeout_ms, 0, context.lease_now_ms))
-    elif not lines.standing(context, waiter):
-        lines.leave(context, waiter)
+    elif not wait_queue.standing(context, waiter):
+        wait_queue.leave(context, waiter)
     else:
-        was_next = lines.moves(context, waiter)
+        was_next = wait_queue.moves(context, waiter)
         context.rows(WAITERS).put(replace(waiter, state=ABSENT, check_at_ms=UNSET))
-        lines.emit(context, "waiter.absent", waiter)
+        wait_queue.emit(context, "waiter.absent", waiter)
         if was_next:
             KINDS[waiter.kind].moved(context, waiter.line)
 
 
 def needs_confirmation(view: View, waiter_id: str) -> bool:
     """Return whether the waiter must be confirmed before it can be signalled."""
-    waiter = lines.find(view, waiter_id)
-    return waiter is not None and lines.unconfirmed(waiter)
+    waiter = wait_queue.find(view, waiter_id)
+    return waiter is not None and wait_queue.unconfirmed(waiter)
 
 
 def confirm(context: Context, waiter_id: str) -> None:
@@ -75,7 +74,7 @@ def confirm(context: Context, waiter_id: str) -> None:
     context.rows(WAITERS).put(replace(waiter, state=WAITING, check_at_ms=UNSET))
     context.notes += 1
     if waiter.state == ABSENT:
-        lines.emit(context, "waiter.returned", waiter)
+        wait_queue.emit(context, "waiter.returned", waiter)
     KINDS[waiter.kind].moved(context, waiter.line)
 
 

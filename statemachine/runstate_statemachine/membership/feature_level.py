@@ -13,14 +13,14 @@ from typing import Annotated, TypeAlias
 import msgspec
 from msgspec import Meta
 
-from statemachine import entry
-from statemachine.cluster_record import CLUSTER, level_of
-from statemachine.context import Context
-from statemachine.declare import OPERATIONS, Access, Operation, operation
-from statemachine.entry import FormatError
-from statemachine.errors import CONFLICT, NOT_FOUND, VALIDATION_FAILED, Refused
-from statemachine.store import Store
-from statemachine.types import COUNT_MAX, Answer, Request
+from runstate_statemachine.core.cluster_record import CLUSTER, level_of
+from runstate_statemachine.core.context import Context
+from runstate_statemachine.core.declarations import OPERATIONS, Access, Operation, operation
+from runstate_statemachine.schema import log_entry
+from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.log_entry import FormatError
+from runstate_statemachine.schema.types import COUNT_MAX, Answer, Request
+from runstate_statemachine.store.tables import Store
 
 _split = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _LATER = (
@@ -106,9 +106,9 @@ def raise_feature_level(context: Context, request: RaiseLevel) -> Raised:
             raise Refused(CONFLICT, f"{names} is not connected, so nobody knows its release: start it first")
         if older := [f"{name} up to {request.spoken[name]}" for name in members if request.spoken[name] < level]:
             raise Refused(CONFLICT, f"not all releases know feature level {level}: {', '.join(older)}")
-        if level > entry.FEATURE_LEVEL:  # this node was given an older build since
+        if level > log_entry.FEATURE_LEVEL:  # this node was given an older build since
             raise FormatError(
-                f"the cluster has feature level {level} from here on, this build knows {entry.FEATURE_LEVEL} at most: "
+                f"the cluster has feature level {level} from here on, this build knows {log_entry.FEATURE_LEVEL} at most: "
                 "start a newer build"
             )
         rows.put(msgspec.structs.replace(old, feature_level=level))

@@ -6,12 +6,12 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from statemachine import organizations
-from statemachine.cluster_record import CLUSTER, Cluster
-from statemachine.context import Context
-from statemachine.declare import Access, operation
-from statemachine.entry import SYSTEM, encode_operation
-from statemachine.types import COUNT_MAX, Answer, Incarnation, Request
+from runstate_statemachine.core.cluster_record import CLUSTER, Cluster
+from runstate_statemachine.core.context import Context
+from runstate_statemachine.core.declarations import Access, operation
+from runstate_statemachine.schema.log_entry import SYSTEM, encode_operation
+from runstate_statemachine.schema.types import COUNT_MAX, Answer, Incarnation, Request
+from runstate_statemachine.tenancy import organizations
 
 
 class Genesis(Request, frozen=True):

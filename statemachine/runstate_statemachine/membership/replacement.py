@@ -17,12 +17,12 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta
 
-from statemachine.cluster_record import CLUSTER, Awaited, Cluster, begin_epoch
-from statemachine.context import Context
-from statemachine.declare import Access, operation
-from statemachine.entry import SYSTEM, encode_operation
-from statemachine.errors import CONFLICT, NOT_FOUND, VALIDATION_FAILED, Refused
-from statemachine.types import COUNT_MAX, Answer, Incarnation, Name, Request
+from runstate_statemachine.core.cluster_record import CLUSTER, Awaited, Cluster, begin_epoch
+from runstate_statemachine.core.context import Context
+from runstate_statemachine.core.declarations import Access, operation
+from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.log_entry import SYSTEM, encode_operation
+from runstate_statemachine.schema.types import COUNT_MAX, Answer, Incarnation, Name, Request
 
 
 class AdmitNode(Request, frozen=True):
@@ -87,7 +87,7 @@ class ListNode(Request, frozen=True):
 def list_node(context: Context, request: ListNode) -> Admitted:
     """A member that was awaited counts with this incarnation from here on.
 
-    Only ever proposed by a leader that has applied the entry since which it is awaited (`cluster.admission`).
+    Only ever proposed by a leader that has applied the entry since which it is awaited (`runstate_cluster.replica.member_promotion`).
     """
     old = context.rows(CLUSTER)["cluster"]
     node_id, incarnation = request.node_id, request.incarnation

@@ -1,6 +1,6 @@
 """A backup becomes a new cluster: the one operation that stands behind all that the backup has.
 
-It is applied once, where no node runs (`cluster.restoration`), and so may change any number of records; nodes that
+It is applied once, where no node runs (`runstate_cluster.bootstrap.restore`), and so may change any number of records; nodes that
 join later get the image behind it.
 
 What was done after the backup is not in this state, but the world outside knows of it. So nobody who held anything
@@ -16,13 +16,13 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from statemachine.admission import begin_alone
-from statemachine.context import Context
-from statemachine.declare import Access, operation
-from statemachine.entry import SYSTEM, encode_operation
-from statemachine.leases import Lease
-from statemachine.store import TABLES
-from statemachine.types import COUNT_MAX, Answer, Incarnation, Name, Request
+from runstate_statemachine.core.context import Context
+from runstate_statemachine.core.declarations import Access, operation
+from runstate_statemachine.leasing.leases import Lease
+from runstate_statemachine.membership.replacement import begin_alone
+from runstate_statemachine.schema.log_entry import SYSTEM, encode_operation
+from runstate_statemachine.schema.types import COUNT_MAX, Answer, Incarnation, Name, Request
+from runstate_statemachine.store.tables import TABLES
 
 
 class Restore(Request, frozen=True):

@@ -10,12 +10,9 @@ from typing import Annotated, Literal, TypeAlias
 
 from msgspec import Meta
 
-from statemachine.context import Context, View
-from statemachine.declare import operation, query
-from statemachine.errors import CONFLICT, DEADLINE_EXCEEDED, NOT_FOUND, SCOPE_CANCELLED
-from statemachine.new_runs import add, require_place
-from statemachine.paging import page
-from statemachine.scopes import (
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import operation, query
+from runstate_statemachine.runs.state import (
     ACTIVE,
     BY_NAME,
     CANCELLED,
@@ -26,13 +23,16 @@ from statemachine.scopes import (
     IN_STATE,
     SCOPES,
     Scope,
+    add,
     effective,
     end,
     find,
     own_state,
     require_active,
+    require_place,
 )
-from statemachine.types import (
+from runstate_statemachine.schema.errors import CONFLICT, DEADLINE_EXCEEDED, NOT_FOUND, SCOPE_CANCELLED
+from runstate_statemachine.schema.types import (
     COUNT_MAX,
     LIST_LIMIT_DEFAULT,
     Answer,
@@ -45,6 +45,7 @@ from statemachine.types import (
     time_ms,
     time_text,
 )
+from runstate_statemachine.store.pagination import page
 
 State: TypeAlias = Literal["ACTIVE", "CANCELLED", "COMPLETED", "EXPIRED"]
 

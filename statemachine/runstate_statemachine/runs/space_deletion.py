@@ -9,13 +9,15 @@ from __future__ import annotations
 
 import msgspec
 
-from statemachine import dependents, events, keys, operation_counts, scopes, spaces
-from statemachine.context import Context
-from statemachine.declare import Access, operation
-from statemachine.errors import NOT_FOUND
-from statemachine.spaces import SPACES
-from statemachine.store import Due, Table
-from statemachine.types import Answer, Id, Record, Request
+from runstate_statemachine.core import cleanup_hooks, events
+from runstate_statemachine.core.context import Context
+from runstate_statemachine.core.declarations import Access, operation
+from runstate_statemachine.runs import state as runs
+from runstate_statemachine.schema.errors import NOT_FOUND
+from runstate_statemachine.schema.types import Answer, Id, Record, Request
+from runstate_statemachine.store.tables import Due, Table
+from runstate_statemachine.tenancy import api_keys, metering, spaces
+from runstate_statemachine.tenancy.spaces import SPACES
 
 STEP_RECORDS = 256
 
@@ -31,12 +33,12 @@ def _step(context: Context, deletion: Deletion) -> None:
     space = deletion.space
     context.space = space
     left = STEP_RECORDS
-    while left > 0 and (scope := context.rows(scopes.SCOPES).first(scopes.IN_SPACE, space)) is not None:
-        left -= scopes.remove_subtree(context, scope.id, left)  # the oldest run has none above it
-    left -= dependents.remove_of_space(context, space, max(left, 0))
+    while left > 0 and (scope := context.rows(runs.SCOPES).first(runs.IN_SPACE, space)) is not None:
+        left -= runs.remove_subtree(context, scope.id, left)  # the oldest run has none above it
+    left -= cleanup_hooks.remove_of_space(context, space, max(left, 0))
     left -= events.remove(context.store, space, max(left, 0))
     if left > 0:
-        operation_counts.hand_on(context, space)
+        metering.hand_on(context, space)
         context.rows(SPACES).delete(space)
         context.rows(DELETIONS).delete(space)
     else:
@@ -50,7 +52,7 @@ DELETIONS = Table(
     due=(Due("spaces.delete", "lease", at=lambda d: d.at_ms, run=_step),),
 )
 
-dependents.of_space("keys", dependents.deleting(keys.KEYS, keys.IN_SPACE))
+cleanup_hooks.of_space("keys", cleanup_hooks.deleting(api_keys.KEYS, api_keys.IN_SPACE))
 
 
 class DeleteSpace(Request, frozen=True):

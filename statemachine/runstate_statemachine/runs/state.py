@@ -7,6 +7,8 @@ the subtree is cancelled in bounded steps afterwards, and a week after its end t
 
 A stored state leaves ACTIVE once, in `end`. A run is forgotten only after all below it, so a parent is always there.
 The calls of the API are in `runs`.
+
+How a run begins, whoever asks for one: a place below its parent, its record, the event.
 """
 
 from __future__ import annotations
@@ -15,13 +17,21 @@ from collections.abc import Iterator
 
 import msgspec
 
-from statemachine import dependents
-from statemachine.context import Context, View
-from statemachine.declare import event_types
-from statemachine.errors import DEADLINE_EXCEEDED, NOT_FOUND, SCOPE_CANCELLED, ErrorCode, Refused
-from statemachine.spaces import kept_ms
-from statemachine.store import Due, Ordered, Rows, Table, Topic, Unique
-from statemachine.types import Record
+from runstate_statemachine.core import cleanup_hooks
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import event_types
+from runstate_statemachine.schema.errors import (
+    CONFLICT,
+    DEADLINE_EXCEEDED,
+    NOT_FOUND,
+    SCOPE_CANCELLED,
+    VALIDATION_FAILED,
+    ErrorCode,
+    Refused,
+)
+from runstate_statemachine.schema.types import Record, time_text
+from runstate_statemachine.store.tables import Due, Ordered, Rows, Table, Topic, Unique
+from runstate_statemachine.tenancy.spaces import kept_ms
 
 DEPTH_MAX = 64  # of a run in its tree; a root has depth 1
 NEVER_MS = 1 << 62  # orders what has no deadline behind everything that has one
@@ -126,7 +136,7 @@ def _tear_down(context: Context, teardown: Teardown) -> None:
         # One that ended by itself has its own walk over all that is below it.
         ours = scope is not None and (len(path) == 1 or scope.state == ACTIVE)
         if ours:
-            left -= dependents.end_in_scope(context, path[-1], left)
+            left -= cleanup_hooks.end_in_scope(context, path[-1], left)
             if left <= 0:
                 break
         left -= 1
@@ -167,7 +177,7 @@ def remove_subtree(context: Context, scope_id: str, budget: int) -> int:
         scope = rows[scope_id]
         while (child := rows.first(CHILDREN, scope.id)) is not None:
             scope = child
-        left -= dependents.remove_of_scope(context, scope.id, left)
+        left -= cleanup_hooks.remove_of_scope(context, scope.id, left)
         if left <= 0:
             break
         if scope.id in context.rows(TEARDOWNS):
@@ -328,3 +338,59 @@ def forget_generation(context: Context, scope_id: str, generation: int) -> None:
     scope = rows.get(scope_id)
     if scope is not None and generation > scope.generation_floor:
         rows.put(msgspec.structs.replace(scope, generation_floor=generation))
+
+
+def require_place(context: Context, parent: Scope, field: str) -> None:
+    """Whether an active run may have one more child. field: of the request, that names the parent.
+
+    Raises VALIDATION_FAILED for one too deep in its tree, CONFLICT for one with as many active children as it may have.
+    """
+    if parent.depth >= DEPTH_MAX:
+        raise Refused(VALIDATION_FAILED, f"{field}: runs are nested at most {DEPTH_MAX} deep, and this parent is there")
+    if parent.child_limit is None:
+        return
+    active = context.rows(SCOPES).count(ACTIVE_CHILDREN, parent.id, after=(context.wall_now_ms + 1,))
+    if active >= parent.child_limit:
+        raise Refused(
+            CONFLICT,
+            f"scope {parent.id} has {active} active children, its childLimit is {parent.child_limit}",
+            childLimit=parent.child_limit,
+            activeChildren=active,
+        )
+
+
+def add(
+    context: Context,
+    name: str | None,
+    deadline_ms: int | None,
+    *,
+    named: bool = False,
+    parent: Scope | None = None,
+    child_limit: int | None = None,
+    cancels_as: str = "",
+    ends_as: str = EXPIRED,
+) -> Scope:
+    """A new run, below a parent that has a place for it. named: by PUT, so that its name finds it.
+
+    deadline_ms: wall time; one that has passed already ends it at once. cancels_as, ends_as: why pending work in it is
+    cancelled, and the state it is in, once its deadline has passed.
+    """
+    scope = context.rows(SCOPES).put(
+        Scope(
+            id=context.new_id("scp"),
+            space=context.space,
+            name=name,
+            named=named,
+            parent_id=None if parent is None else parent.id,
+            depth=1 if parent is None else parent.depth + 1,
+            state=ACTIVE,
+            deadline_ms=deadline_ms,
+            child_limit=child_limit,
+            created_at_ms=context.wall_now_ms,
+            cancels_as=cancels_as,
+            ends_as=ends_as,
+        )
+    )
+    deadline = None if deadline_ms is None else time_text(deadline_ms)
+    context.emit("scope.created", ("scope", scope.id), scope.id, name=name, parentId=scope.parent_id, deadline=deadline)
+    return scope

@@ -14,7 +14,7 @@ from typing import Annotated, TypeAlias
 import msgspec
 from msgspec import UNSET, Meta, Raw, UnsetType
 
-from statemachine.errors import VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.errors import VALIDATION_FAILED, Refused
 
 _PLAIN = (
     r"\A(?!\.\.?\Z)[^\x00]+\Z"  # any character but U+0000; "." and ".." alone vanish from URLs in clients' libraries

@@ -13,8 +13,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Generic, TypeAlias, TypeVar
 
-from statemachine.following import Follower, States
-from statemachine.types import Record
+from runstate_statemachine.schema.types import Record
+from runstate_statemachine.store.index_updates import Follower, States
 
 R = TypeVar("R", bound=Record)
 Agent: TypeAlias = tuple[str, str, str]  # space, holder, session

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any, TypeAlias
 
-from statemachine.following import Follower
+from runstate_statemachine.store.index_updates import Follower
 
 Caller: TypeAlias = tuple[Any, Any, Any]  # the records of the key, its space, and the organization of that
 

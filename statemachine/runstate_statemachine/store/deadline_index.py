@@ -16,8 +16,8 @@ from collections.abc import Callable
 from heapq import heapify, heappop, heappush
 from typing import Any, TypeAlias
 
-from statemachine.following import Follower, Found
-from statemachine.rising import RisingList
+from runstate_statemachine.store.index_updates import Follower, Found
+from runstate_statemachine.store.sorted_deque import RisingList
 
 Key: TypeAlias = Any  # the key of a record: a str, or a tuple of str and int; of one shape within a kind
 Item: TypeAlias = tuple[int, str, Key]

@@ -17,8 +17,8 @@ from typing import Any, Generic, TypeAlias, TypeVar
 
 from sortedcontainers import SortedList
 
-from statemachine.following import Follower, States
-from statemachine.types import Record
+from runstate_statemachine.schema.types import Record
+from runstate_statemachine.store.index_updates import Follower, States
 
 R = TypeVar("R", bound=Record)
 Place: TypeAlias = Hashable

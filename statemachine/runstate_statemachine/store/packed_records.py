@@ -15,7 +15,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 from msgspec.structs import astuple
 
-from statemachine.types import Record
+from runstate_statemachine.schema.types import Record
 
 
 def _absent(value: Any) -> None:

@@ -12,9 +12,9 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from statemachine.errors import VALIDATION_FAILED, Refused
-from statemachine.store import Ordered, Rows
-from statemachine.types import Record
+from runstate_statemachine.schema.errors import VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.types import Record
+from runstate_statemachine.store.tables import Ordered, Rows
 
 R = TypeVar("R", bound=Record)
 EXAMINED_MAX = 10_000  # rows that one page looks at, however few of them match

@@ -16,10 +16,9 @@ from typing import Any
 import msgspec
 from msgspec.msgpack import Decoder
 
-from statemachine.indexes import ManyUniqueIndex, OrderedIndex, UniqueIndex
-from statemachine.store import TABLES, Dirty, Store, encode_record
-from statemachine.tallies import TallyIndex
-from statemachine.types import Record
+from runstate_statemachine.schema.types import Record
+from runstate_statemachine.store.indexes import ManyUniqueIndex, OrderedIndex, TallyIndex, UniqueIndex
+from runstate_statemachine.store.tables import TABLES, Dirty, Store, encode_record
 
 FORMATS = {1: 1, 2: 1}  # feature level to the format that images are written in; the last two are read
 HASH_BYTES = 16

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, TypeAlias
 
-from statemachine.following import Follower, Found
+from runstate_statemachine.store.index_updates import Follower, Found
 
 
 @dataclass(slots=True)

@@ -6,9 +6,9 @@ operation unless very many run out at once; so there are never more than the pla
 
 from __future__ import annotations
 
-from statemachine.context import View
-from statemachine.errors import CONCURRENCY_LIMITED, Refused
-from statemachine.organizations import Organization
+from runstate_statemachine.core.context import View
+from runstate_statemachine.schema.errors import CONCURRENCY_LIMITED, Refused
+from runstate_statemachine.tenancy.organizations import Organization
 
 RETRY_MS = 1_000
 

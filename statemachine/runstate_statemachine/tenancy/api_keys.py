@@ -2,6 +2,11 @@
 
 A key stops at every node with the entry that revokes it, or once wall time has reached its expiry. Keys are made,
 revoked and rotated (`key_rotation`) by the operator, or by an `admin` key for its own space.
+
+Changing an API key so that nobody is shut out for a moment: the new one works at once, the old one for a while.
+
+Both stand in one entry of the log, so there is no state in which neither does. The new key may do what the old one may.
+Where the old one has an end, the new one needs one too: nobody gets a key for ever in place of one for a while.
 """
 
 from __future__ import annotations
@@ -12,14 +17,11 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from statemachine import key_uses, spaces
-from statemachine.context import Context, View
-from statemachine.declare import ADMIN, Access, Permission, operation, query
-from statemachine.entry import SYSTEM, encode_operation
-from statemachine.errors import CONFLICT, NOT_FOUND, RESOURCE_EXHAUSTED, VALIDATION_FAILED, Refused
-from statemachine.paging import page
-from statemachine.store import Due, Ordered, Table, Unique
-from statemachine.types import (
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import ADMIN, Access, Permission, operation, query
+from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, RESOURCE_EXHAUSTED, VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.log_entry import SYSTEM, encode_operation
+from runstate_statemachine.schema.types import (
     LIST_LIMIT_DEFAULT,
     Answer,
     Cursor,
@@ -32,6 +34,9 @@ from statemachine.types import (
     time_ms,
     time_text,
 )
+from runstate_statemachine.store.pagination import page
+from runstate_statemachine.store.tables import Due, Ordered, Table, Unique
+from runstate_statemachine.tenancy import key_last_used, spaces
 
 PERMISSIONS_DEFAULT = (Permission.WORK, Permission.RESOURCE_CONFIG, Permission.READ)
 KEYS_MAX = 10_000  # of one space
@@ -52,7 +57,7 @@ class ApiKey(Record, frozen=True):
 
 def _forget(context: Context, key: ApiKey) -> None:
     context.rows(KEYS).delete(key.id)
-    key_uses.forget(context, key.id)
+    key_last_used.forget(context, key.id)
 
 
 BY_HASH: Unique[ApiKey] = Unique(by=lambda k: k.hash)
@@ -196,7 +201,7 @@ def _list(view: View, space_id: str, request: ListKeys) -> Keys:
     rows, cursor = page(view.rows(KEYS), IN_SPACE, space_id, request.limit, request.cursor)
     listed = []
     for row in rows:
-        used_at_ms = key_uses.last(view, row.id)
+        used_at_ms = key_last_used.last(view, row.id)
         used_at = None if used_at_ms is None else time_text(used_at_ms)
         listed.append(ListedKey(**told(row), last_used_at=used_at))
     return Keys(keys=listed, next_cursor=cursor)
@@ -283,10 +288,75 @@ def note_uses(context: Context, request: NoteUses) -> Noted:
     for key_id in request.keys:
         key = context.rows(KEYS).get(key_id)
         if key is not None:
-            key_uses.note(context, key.id, key.space)
+            key_last_used.note(context, key.id, key.space)
     return Noted()
 
 
 def uses_operation(keys: Sequence[str]) -> bytes:
     """The operation by which a node says which keys were used, USES_MAX at most."""
     return encode_operation("keys.note-uses", "", SYSTEM, 0, None, msgspec.json.encode(NoteUses(keys=tuple(keys))))
+
+
+OVERLAP_SECONDS_DEFAULT = 86_400
+OVERLAP_SECONDS_MAX = 30 * 86_400
+
+_ERRORS = (NOT_FOUND, CONFLICT, RESOURCE_EXHAUSTED)
+
+
+class RotateKey(Request, frozen=True):
+    """overlap_seconds: for which the old key still works. expires_at: of the new key. hash: SHA-256 of its secret,
+    filled in by the node."""
+
+    key_id: Id
+    expires_at: Time | None = None
+    overlap_seconds: Annotated[int, Meta(ge=0, le=OVERLAP_SECONDS_MAX)] = OVERLAP_SECONDS_DEFAULT
+    hash: bytes = b""
+
+
+class RotateKeyOf(RotateKey, frozen=True, kw_only=True):
+    space_id: Id
+
+
+class RotatedKey(KeyView, frozen=True, kw_only=True):
+    """The new key. replaces: id of the old one, which works until `replaced_expires_at`."""
+
+    replaces: str
+    replaced_expires_at: str
+
+
+def _rotate(context: Context, space_id: str, request: RotateKey) -> RotatedKey:
+    now_ms = context.wall_now_ms
+    old = find(context, space_id, request.key_id)
+    if old.expires_at_ms is not None and old.expires_at_ms <= now_ms:
+        raise Refused(CONFLICT, f"the key expired at {time_text(old.expires_at_ms)}; make another one")
+    if old.expires_at_ms is not None and request.expires_at is None:
+        text = f"expiresAt: is needed, for the key that is replaced ends at {time_text(old.expires_at_ms)}"
+        raise Refused(VALIDATION_FAILED, text)
+    expires_at_ms = None if request.expires_at is None else time_ms(request.expires_at)
+    new = make(context, space_id, old.name, old.permissions, expires_at_ms, request.hash)
+    ends_at_ms = now_ms + 1000 * request.overlap_seconds
+    if old.expires_at_ms is not None:
+        ends_at_ms = min(ends_at_ms, old.expires_at_ms)
+    context.rows(KEYS).put(msgspec.structs.replace(old, expires_at_ms=ends_at_ms))
+    return RotatedKey(**told(new), replaces=old.id, replaced_expires_at=time_text(ends_at_ms))
+
+
+@operation("keys.rotate", "POST /keys/{keyId}/rotate", permissions=ADMIN, errors=_ERRORS, front_fields=("hash",))
+def rotate(context: Context, request: RotateKey) -> RotatedKey:
+    """Make a key of this space in place of another, which goes on for a day unless told otherwise.
+
+    The new secret is in this answer alone.
+    """
+    return _rotate(context, context.space, request)
+
+
+@operation(
+    "spaces.rotate-key",
+    "POST /spaces/{spaceId}/keys/{keyId}/rotate",
+    access=Access.OPERATOR,
+    errors=_ERRORS,
+    front_fields=("hash",),
+)
+def rotate_of(context: Context, request: RotateKeyOf) -> RotatedKey:
+    """The same for a key of any space."""
+    return _rotate(context, spaces.find(context, request.space_id).id, request)

@@ -6,13 +6,13 @@ open (403); then idempotency; then the permission (403).
 
 from __future__ import annotations
 
-from statemachine.context import View
-from statemachine.declare import Access, Operation, Permission, Query
-from statemachine.entry import OPERATOR, SYSTEM
-from statemachine.errors import FORBIDDEN, SPACE_SUSPENDED, UNAUTHENTICATED, Refused
-from statemachine.keys import BY_HASH, KEYS, ApiKey
-from statemachine.organizations import ORGANIZATIONS
-from statemachine.spaces import SPACES
+from runstate_statemachine.core.context import View
+from runstate_statemachine.core.declarations import Access, Operation, Permission, Query
+from runstate_statemachine.schema.errors import FORBIDDEN, SPACE_SUSPENDED, UNAUTHENTICATED, Refused
+from runstate_statemachine.schema.log_entry import OPERATOR, SYSTEM
+from runstate_statemachine.tenancy.api_keys import BY_HASH, KEYS, ApiKey
+from runstate_statemachine.tenancy.organizations import ORGANIZATIONS
+from runstate_statemachine.tenancy.spaces import SPACES
 
 # To look a member of an enumeration up takes as long as all the rest of a judgement.
 _SPACE, _KEY, _OPERATOR, _SYSTEM = Access.SPACE, Access.KEY, Access.OPERATOR, Access.SYSTEM

@@ -6,10 +6,10 @@ trace in the log, and a key costs one change an hour at most, however many nodes
 
 from __future__ import annotations
 
-from statemachine import dependents
-from statemachine.context import Context, View
-from statemachine.store import Ordered, Table
-from statemachine.types import Record
+from runstate_statemachine.core import cleanup_hooks
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.schema.types import Record
+from runstate_statemachine.store.tables import Ordered, Table
 
 HOUR_MS = 3_600_000
 
@@ -26,7 +26,7 @@ IN_SPACE: Ordered[KeyUse] = Ordered(group=lambda u: u.space, order=lambda u: u.k
 
 KEY_USES = Table("key_uses", KeyUse, key=lambda u: u.key, space=lambda u: u.space, indexes=(IN_SPACE,))
 
-dependents.of_space("key uses", dependents.deleting(KEY_USES, IN_SPACE))
+cleanup_hooks.of_space("key uses", cleanup_hooks.deleting(KEY_USES, IN_SPACE))
 
 
 def is_noted(view: View, key_id: str) -> bool:

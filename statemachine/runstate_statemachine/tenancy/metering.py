@@ -13,13 +13,13 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from statemachine.context import Context, View
-from statemachine.errors import OPERATIONS_EXHAUSTED, Refused
-from statemachine.organizations import Organization
-from statemachine.periods import MONTH, next_start
-from statemachine.spaces import SPACES
-from statemachine.store import Store, Table, Tally
-from statemachine.types import Record, time_text
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.schema.errors import OPERATIONS_EXHAUSTED, Refused
+from runstate_statemachine.schema.periods import MONTH, next_start
+from runstate_statemachine.schema.types import Record, time_text
+from runstate_statemachine.store.tables import Store, Table, Tally
+from runstate_statemachine.tenancy.organizations import Organization
+from runstate_statemachine.tenancy.spaces import SPACES
 
 
 class Counted(Record, frozen=True):

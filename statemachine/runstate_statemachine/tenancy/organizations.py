@@ -11,12 +11,10 @@ from typing import Annotated, Literal, TypeAlias
 import msgspec
 from msgspec import Meta
 
-from statemachine.context import Context, View
-from statemachine.declare import Access, operation, query
-from statemachine.errors import NOT_FOUND, Refused
-from statemachine.paging import page
-from statemachine.store import Ordered, Table
-from statemachine.types import (
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import Access, operation, query
+from runstate_statemachine.schema.errors import NOT_FOUND, Refused
+from runstate_statemachine.schema.types import (
     COUNT_MAX,
     LIST_LIMIT_DEFAULT,
     PAYLOAD_BYTES_MAX,
@@ -29,6 +27,8 @@ from statemachine.types import (
     Request,
     time_text,
 )
+from runstate_statemachine.store.pagination import page
+from runstate_statemachine.store.tables import Ordered, Table
 
 DEFAULT = "org_default"
 

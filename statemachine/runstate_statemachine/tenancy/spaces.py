@@ -11,14 +11,25 @@ from typing import Annotated, TypeAlias
 import msgspec
 from msgspec import Meta
 
-from statemachine import events, organizations
-from statemachine.context import Context, View
-from statemachine.declare import Access, event_types, operation, query
-from statemachine.errors import ENTITLEMENT_EXCEEDED, NOT_FOUND, RESOURCE_EXHAUSTED, Refused
-from statemachine.organizations import ORGANIZATIONS, Organization
-from statemachine.paging import page
-from statemachine.store import Home, Ordered, Table, Usage
-from statemachine.types import LIST_LIMIT_DEFAULT, Answer, Cursor, Id, Limit, Name, Record, Request, time_text
+from runstate_statemachine.core import events
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import Access, event_types, operation, query
+from runstate_statemachine.schema.errors import ENTITLEMENT_EXCEEDED, NOT_FOUND, RESOURCE_EXHAUSTED, Refused
+from runstate_statemachine.schema.types import (
+    LIST_LIMIT_DEFAULT,
+    Answer,
+    Cursor,
+    Id,
+    Limit,
+    Name,
+    Record,
+    Request,
+    time_text,
+)
+from runstate_statemachine.store.pagination import page
+from runstate_statemachine.store.tables import Home, Ordered, Table, Usage
+from runstate_statemachine.tenancy import organizations
+from runstate_statemachine.tenancy.organizations import ORGANIZATIONS, Organization
 
 DAY_MS = 86_400_000
 USES_NOTED_MS = 3_600_000  # that a key was asked for is noted at most so often

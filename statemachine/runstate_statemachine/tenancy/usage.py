@@ -6,15 +6,15 @@ nothing is used yet.
 
 from __future__ import annotations
 
-from statemachine import operation_counts, organizations
-from statemachine.context import View
-from statemachine.declare import Access, query
-from statemachine.errors import NOT_FOUND
-from statemachine.organizations import ORGANIZATIONS, Organization
-from statemachine.paging import page
-from statemachine.spaces import OF_ORGANIZATION, SPACES, Space
-from statemachine.store import Usage
-from statemachine.types import LIST_LIMIT_DEFAULT, Answer, Cursor, Id, Limit, Request, time_text
+from runstate_statemachine.core.context import View
+from runstate_statemachine.core.declarations import Access, query
+from runstate_statemachine.schema.errors import NOT_FOUND
+from runstate_statemachine.schema.types import LIST_LIMIT_DEFAULT, Answer, Cursor, Id, Limit, Request, time_text
+from runstate_statemachine.store.pagination import page
+from runstate_statemachine.store.tables import Usage
+from runstate_statemachine.tenancy import metering, organizations
+from runstate_statemachine.tenancy.organizations import ORGANIZATIONS, Organization
+from runstate_statemachine.tenancy.spaces import OF_ORGANIZATION, SPACES, Space
 
 
 class Used(Answer, frozen=True):
@@ -72,8 +72,8 @@ def of_organization(view: View, organization: Organization) -> OrganizationUsage
         id=id_,
         name=organization.name,
         suspended=organization.suspended,
-        operations=Used(operation_counts.used(view, id_), plan.operations_per_month),
-        resets_at=time_text(operation_counts.month_end(view)),
+        operations=Used(metering.used(view, id_), plan.operations_per_month),
+        resets_at=time_text(metering.month_end(view)),
         agents=Used(view.store.agents.working.get(id_, 0), plan.agents_at_once),
         spaces=Used(view.rows(SPACES).count(OF_ORGANIZATION, id_), plan.spaces),
         retention_days=plan.retention_days,
@@ -83,7 +83,7 @@ def of_organization(view: View, organization: Organization) -> OrganizationUsage
 
 def _of_space(view: View, space: Space) -> SpaceUsage:
     kept = view.store.usage.get(space.id) or Usage()
-    return SpaceUsage(space.id, space.name, operation_counts.used_in_space(view, space.id), kept.records, kept.bytes)
+    return SpaceUsage(space.id, space.name, metering.used_in_space(view, space.id), kept.records, kept.bytes)
 
 
 class GetUsage(Request, frozen=True):

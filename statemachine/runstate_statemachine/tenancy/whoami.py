@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from msgspec import UNSET, UnsetType
 
-from statemachine.context import View
-from statemachine.declare import ANY, Access, query
-from statemachine.keys import BY_HASH, KEYS
-from statemachine.spaces import SPACES
-from statemachine.types import Answer, Request, time_text
+from runstate_statemachine.core.context import View
+from runstate_statemachine.core.declarations import ANY, Access, query
+from runstate_statemachine.schema.types import Answer, Request, time_text
+from runstate_statemachine.tenancy.api_keys import BY_HASH, KEYS
+from runstate_statemachine.tenancy.spaces import SPACES
 
 
 class WhoAmI(Request, frozen=True):

@@ -6,10 +6,10 @@ from hashlib import sha256
 
 import pytest
 
-from api.auth import Authenticator
-from api.credentials import Credentials
-from statemachine.entry import OPERATOR
-from statemachine.errors import UNAUTHENTICATED, Refused
+from runstate_api.auth.authentication import Authenticator
+from runstate_api.auth.credentials import Credentials
+from runstate_statemachine.schema.errors import UNAUTHENTICATED, Refused
+from runstate_statemachine.schema.log_entry import OPERATOR
 
 KEY = "rsop_0123456789abcdef"
 

@@ -6,14 +6,14 @@ import asyncio
 
 import pytest
 
-from api.call import Call
-from api.gate import Gate
-from api.nowhere import stand_in
-from statemachine.declare import OPERATIONS, Access
-from statemachine.entry import OPERATOR
-from statemachine.errors import FORBIDDEN, IDEMPOTENCY_CONFLICT, UNAUTHENTICATED, Refused
-from statemachine.keys import BY_HASH, KEYS
-from tests.api.served import Api, served
+from runstate_api.auth.authorization import Gate
+from runstate_api.dispatch.not_found import stand_in
+from runstate_api.http.request import Call
+from runstate_statemachine.core.declarations import OPERATIONS, Access
+from runstate_statemachine.schema.errors import FORBIDDEN, IDEMPOTENCY_CONFLICT, UNAUTHENTICATED, Refused
+from runstate_statemachine.schema.log_entry import OPERATOR
+from runstate_statemachine.tenancy.api_keys import BY_HASH, KEYS
+from tests.api.support.server import Api, served
 
 
 def call_of(api: Api, actor: bytes, key: str | None = None, body: bytes = b"{}") -> Call:

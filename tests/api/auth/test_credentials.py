@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from api.credentials import KEYS_MAX, KeyFileError, credentials_of, read_keys
-from cluster.config import NodeConfig
+from runstate_api.auth.credentials import KEYS_MAX, KeyFileError, credentials_of, read_keys
+from runstate_cluster.config.node_config import NodeConfig
 
 OLD, NEW = "rsop_0123456789abcdef", "rsop_fedcba9876543210"
 
@@ -67,7 +67,7 @@ def test_a_key_is_changed_with_both_open_meanwhile(
     config = NodeConfig(
         id="n1", listen="127.0.0.1:1", peers={"n1": "127.0.0.1:2"}, data=tmp_path, operator_key_file=path
     )
-    monkeypatch.setattr("api.credentials.LOOK_SECONDS", 0.01)
+    monkeypatch.setattr("runstate_api.auth.credentials.LOOK_SECONDS", 0.01)
 
     async def scenario() -> None:
         credentials = credentials_of(config)

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from api.key_uses import tell_uses
-from statemachine.key_uses import HOUR_MS
-from tests.api.served import Api, served
+from runstate_api.auth.key_last_used import tell_uses
+from runstate_statemachine.tenancy.key_last_used import HOUR_MS
+from tests.api.support.server import Api, served
 
 
 @served

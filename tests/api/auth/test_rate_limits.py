@@ -8,9 +8,9 @@ from functools import partial
 
 import pytest
 
-from api.callers import WINDOW_SECONDS
-from api.limits import ClientLimits
-from tests.api.served import Api, Reply, serving
+from runstate_api.auth.rate_limits import WINDOW_SECONDS
+from runstate_api.core.limits import ClientLimits
+from tests.api.support.server import Api, Reply, serving
 
 AT_ONCE = 2 * int(WINDOW_SECONDS)  # of a rate of 2 a second
 

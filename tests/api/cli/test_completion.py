@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from api.cli import main
+from runstate_api.cli import main
 
 # The words so far with the one that is being typed, and what is among the answers; "" for none at all.
 OFFERED = [

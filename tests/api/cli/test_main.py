@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from api.cli import main
-from api.cli.failure import EXIT_USAGE
 from runstate.version import __version__
+from runstate_api.cli import main
+from runstate_api.cli.core.errors import EXIT_USAGE
 
 COMMANDS = ("up", "status", "space", "key", "node", "bootstrap")
 
@@ -46,10 +46,10 @@ def test_a_failure_is_a_sentence_and_an_exit_status(
 
 
 def test_the_module_is_the_command(tmp_path: Path) -> None:
-    (tmp_path / "api.py").write_text("raise SystemExit('a file of the user was run')")
+    (tmp_path / "runstate_api.py").write_text("raise SystemExit('a file of the user was run')")
     # As `runstate up` starts nodes: the working directory is not searched.
     ran = subprocess.run(
-        [sys.executable, "-P", "-m", "api.cli", "--version"],
+        [sys.executable, "-P", "-m", "runstate_api.cli", "--version"],
         cwd=tmp_path,
         env=dict(os.environ),
         capture_output=True,
@@ -61,6 +61,6 @@ def test_the_module_is_the_command(tmp_path: Path) -> None:
 
 def test_help_loads_neither_servers_nor_engine() -> None:
     heavy = "aiohttp", "uvloop", "lmdb", "pysyncobj", "msgpack"
-    code = f"import sys, api.cli; api.cli.parser(); print([m for m in {heavy!r} if m in sys.modules])"
+    code = f"import sys, runstate_api.cli as cli; cli.parser(); print([m for m in {heavy!r} if m in sys.modules])"
     ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert ran.stdout == "[]\n"

@@ -6,10 +6,10 @@ import logging
 
 import pytest
 
-from api.failures import as_refused
-from api.replica import Exhausted, Unavailable
-from statemachine.errors import CONFLICT, INTERNAL, RESOURCE_EXHAUSTED, UNAVAILABLE, Refused
-from tests.api.served import Api, served
+from runstate_api.core.error_mapping import as_refused
+from runstate_api.core.replica import Exhausted, Unavailable
+from runstate_statemachine.schema.errors import CONFLICT, INTERNAL, RESOURCE_EXHAUSTED, UNAVAILABLE, Refused
+from tests.api.support.server import Api, served
 
 
 def test_a_refusal_stays_what_it_is() -> None:

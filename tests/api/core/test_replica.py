@@ -11,13 +11,13 @@ from pathlib import Path
 import aiohttp
 import uvloop
 
-from api.app import serve_http
-from api.replica import Replica as NeededReplica
-from cluster.bootstrap import bootstrap
-from cluster.config import NodeConfig
-from cluster.node import Replica
-from tests.api.served import OPERATOR_KEY, Api
-from tests.api.test_operations import eventually
+from runstate_api.app import serve_http
+from runstate_api.core.replica import Replica as NeededReplica
+from runstate_cluster.bootstrap.genesis import bootstrap
+from runstate_cluster.config.node_config import NodeConfig
+from runstate_cluster.node import Replica
+from tests.api.dispatch.test_operations import eventually
+from tests.api.support.server import OPERATOR_KEY, Api
 
 CLAIM = {"key": "k", "holder": "h", "holderSession": "s"}
 

@@ -7,9 +7,9 @@ from typing import Any
 import aiohttp
 import pytest
 
-from statemachine.entry import decode_operation
-from tests.api.served import Api, Reply, served
-from tests.api.test_operations import held_for
+from runstate_statemachine.schema.log_entry import decode_operation
+from tests.api.dispatch.test_operations import held_for
+from tests.api.support.server import Api, Reply, served
 
 CLAIM = {"holder": "h", "holderSession": "s"}
 

@@ -8,8 +8,10 @@ from typing import Any
 
 import pytest
 
-from api import admin, batch, damage, requests
-from tests.api.served import Api, served
+from runstate_api.dispatch import batch
+from runstate_api.endpoints import admin
+from runstate_api.validation import decoders, error_messages
+from tests.api.support.server import Api, served
 
 TASK = b'{"scopeId":"x","mailboxId":"x","taskKey":"k","input":%b}'
 BAD = {
@@ -29,9 +31,9 @@ def parsed(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
 
     def decode_body(decode: Any, body: bytes, bounds: Any) -> Any:
         bodies.append(body)
-        return damage.decode_body(decode, body, bounds)
+        return error_messages.decode_body(decode, body, bounds)
 
-    for module in (admin, batch, requests):
+    for module in (admin, batch, decoders):
         monkeypatch.setattr(module, "decode_body", decode_body)
     return bodies
 

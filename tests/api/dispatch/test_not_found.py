@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.api.served import OPERATOR_KEY, Api, served
+from tests.api.support.server import OPERATOR_KEY, Api, served
 
 
 @served

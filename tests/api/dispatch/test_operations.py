@@ -10,8 +10,8 @@ from typing import Any
 import aiohttp
 import pytest
 
-from statemachine.entry import decode_operation
-from tests.api.served import Api, Reply, served
+from runstate_statemachine.schema.log_entry import decode_operation
+from tests.api.support.server import Api, Reply, served
 
 CLAIM = {"key": "k", "holder": "h", "holderSession": "s"}
 
@@ -20,8 +20,8 @@ CLAIM = {"key": "k", "holder": "h", "holderSession": "s"}
 def held_for(monkeypatch: pytest.MonkeyPatch, seconds: float) -> Iterator[None]:
     """Let requests wait for a leader as long as this instead of 8 s."""
     with monkeypatch.context() as patch:
-        patch.setattr("api.front.HOLD_SECONDS", seconds)
-        patch.setattr("api.writes.HOLD_SECONDS", seconds)
+        patch.setattr("runstate_api.handler.HOLD_SECONDS", seconds)
+        patch.setattr("runstate_api.dispatch.proposals.HOLD_SECONDS", seconds)
         yield
 
 

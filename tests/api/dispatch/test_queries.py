@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from tests.api.served import Api, Reply, served
-from tests.api.test_operations import eventually
+from tests.api.dispatch.test_operations import eventually
+from tests.api.support.server import Api, Reply, served
 
 ONCE = {"key": "w", "holder": "h", "holderSession": "s"}
 

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from cluster import cron
-from statemachine.keys import BY_HASH, KEYS
-from tests.api.served import Api, served
+from runstate_cluster.replica import cron
+from runstate_statemachine.tenancy.api_keys import BY_HASH, KEYS
+from tests.api.support.server import Api, served
 
 
 @served

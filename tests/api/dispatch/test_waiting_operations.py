@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
-from statemachine.lines import WAITERS, unconfirmed
-from statemachine.pools import SIGNAL_MS
-from tests.api.served import Api, Reply, served
+from runstate_statemachine.leasing.wait_queue import WAITERS, unconfirmed
+from runstate_statemachine.primitives.pools.state import SIGNAL_MS
+from tests.api.support.server import Api, Reply, served
 
 
 @pytest.mark.parametrize("client", ["open acquire", "long poll", "short polls", "repeated acquires"])

@@ -10,10 +10,10 @@ from typing import Any
 import aiohttp
 import pytest
 
-from api import backup
-from cluster.backup_contents import look_through
-from cluster.backup_file import BackupError, Reader
-from tests.api.served import OPERATOR_KEY, Api, served
+from runstate_api.endpoints import backup
+from runstate_cluster.backup.format import BackupError, Reader
+from runstate_cluster.backup.verify import look_through
+from tests.api.support.server import OPERATOR_KEY, Api, served
 
 PATH = "/admin/v1/backup"
 

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from api.cluster_troubles import troubles
-from api.wellness import ClusterHealth, MemberHealth, State
-from tests.api.served import Api, served
+from runstate_api.endpoints.cluster_health import ClusterHealth, MemberHealth, State, troubles
+from tests.api.support.server import Api, served
 
 
 def health(may_lose: int, *members: tuple[State, bool | None], refuses: bool | None = False) -> ClusterHealth:

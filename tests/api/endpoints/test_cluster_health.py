@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from tests.api.served import Api, served
+from tests.api.support.server import Api, served
 
 
 @served

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-import api.console_page
-from api.console_page import CONTENT_TYPES, POLICY
-from tests.api.served import Api, served
+import runstate_api
+from runstate_api.endpoints.console import CONTENT_TYPES, POLICY
+from tests.api.support.server import Api, served
 
-FOLDER = Path(api.console_page.__file__).with_name("console")
+FOLDER = Path(runstate_api.__file__).with_name("console")
 FILES = sorted(path for path in FOLDER.iterdir() if path.is_file())
 LINES_MAX, WIDTH_MAX = 350, 120
 

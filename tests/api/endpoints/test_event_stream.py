@@ -12,11 +12,11 @@ import msgspec
 import pytest
 from yarl import URL
 
-from api import stream
-from statemachine.entry import encode_operation
-from statemachine.events import TRIM
-from tests.api.served import Api, served
-from tests.api.test_operations import eventually
+from runstate_api.endpoints import event_stream
+from runstate_statemachine.core.events import TRIM
+from runstate_statemachine.schema.log_entry import encode_operation
+from tests.api.dispatch.test_operations import eventually
+from tests.api.support.server import Api, served
 
 
 class Reader:
@@ -86,7 +86,7 @@ async def test_a_reader_resumes_where_it_was(api: Api) -> None:
 
 @served
 async def test_the_cursor_moves_while_nothing_matches(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(stream, "BREATH_SECONDS", 0.02)
+    monkeypatch.setattr(event_stream, "BREATH_SECONDS", 0.02)
     async with Reader(api, "?types=claim.acquired") as reader:
         first = (await reader.block())["id"]
         await api.run()

@@ -6,10 +6,10 @@ import asyncio
 
 import pytest
 
-from api import bodies
-from api.bodies import Held
-from api.limits import BODY_BYTES, BODY_BYTES_FREE
-from tests.api.served import Api, served
+from runstate_api.core.limits import BODY_BYTES, BODY_BYTES_FREE
+from runstate_api.http import body as http_body
+from runstate_api.http.body import Held
+from tests.api.support.server import Api, served
 
 
 @served
@@ -62,7 +62,7 @@ async def test_who_expects_to_be_asked_for_too_much_is_told_at_once(api: Api) ->
 
 @served
 async def test_a_body_that_does_not_come_is_not_waited_for(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bodies, "BODY_SECONDS", 0.05)
+    monkeypatch.setattr(http_body, "BODY_SECONDS", 0.05)
     head = f"POST /v1/spaces/{api.space}/scopes HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {api.key}\r\n"
     answer = await api.wire(f"{head}Content-Length: 100\r\n\r\n{{".encode())
     assert answer.startswith(b"HTTP/1.1 400 ")

@@ -12,10 +12,11 @@ import socket
 import pytest
 from aiohttp import web
 
-from api import bodies, limits
-from api.connection import Connection
-from tests.api.served import Api, served
-from tests.api.test_operations import eventually
+from runstate_api.core import limits
+from runstate_api.http import body as http_body
+from runstate_api.http.connection import Connection
+from tests.api.dispatch.test_operations import eventually
+from tests.api.support.server import Api, served
 
 QUEUED = 32  # pipelined requests that aiohttp parses ahead
 
@@ -194,7 +195,7 @@ async def test_the_kernel_ends_connections_without_a_sign_of_life(api: Api) -> N
 async def test_a_body_that_breaks_on_its_way_is_answered_by_the_body_timeout(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bodies, "BODY_SECONDS", 0.3)
+    monkeypatch.setattr(http_body, "BODY_SECONDS", 0.3)
     head = f"POST /v1/spaces/{api.space}/scopes HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {api.key}\r\n"
     reader, writer = await asyncio.open_connection("127.0.0.1", api.port)
     writer.write(f"{head}Transfer-Encoding: chunked\r\nExpect: 100-continue\r\n\r\n".encode())
@@ -323,7 +324,7 @@ async def test_an_empty_line_behind_a_body_is_no_request(api: Api, monkeypatch: 
 async def test_a_body_that_breaks_before_its_turn_is_answered_by_the_body_timeout(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bodies, "BODY_SECONDS", 0.3)
+    monkeypatch.setattr(http_body, "BODY_SECONDS", 0.3)
     reader, writer, connection = await _waiting(api, await api.run(), 1000)
     writer.write(post(api, "Transfer-Encoding: chunked") + b"2\r\n{")
     await eventually(lambda: connection._read_ahead._bytes > 0)

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from api.room import Room, address_of
-from statemachine.errors import SERVICE_RATE_LIMITED
+from runstate_api.http.connection_limits import Room, address_of
+from runstate_statemachine.schema.errors import SERVICE_RATE_LIMITED
 
 
 class Guest:

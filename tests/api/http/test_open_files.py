@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from api.open_files import RESERVED, connections_allowed
+from runstate_api.http.connection_limits import RESERVED, connections_allowed
 
 
 @pytest.fixture(autouse=True)

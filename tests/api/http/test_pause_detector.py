@@ -7,17 +7,17 @@ import time
 
 import pytest
 
-from api import stall
-from tests.api.served import Api, served
+from runstate_api.http import pause_detector
+from tests.api.support.server import Api, served
 
 
 @served
 async def test_connections_are_dropped_unread(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(stall, "LOOK_SECONDS", 0.02)
-    monkeypatch.setattr(stall, "STALL_SECONDS", 0.2)
+    monkeypatch.setattr(pause_detector, "LOOK_SECONDS", 0.02)
+    monkeypatch.setattr(pause_detector, "STALL_SECONDS", 0.2)
     http = api.server._http
     http.stall_watch.close()
-    http.stall_watch = stall.StallWatch(http.drop_all)
+    http.stall_watch = pause_detector.StallWatch(http.drop_all)
     index = api.replica.machine.index
     _, writer = await asyncio.open_connection("127.0.0.1", api.port)
     while http.room.count < 2:
@@ -34,9 +34,9 @@ async def test_connections_are_dropped_unread(api: Api, monkeypatch: pytest.Monk
 
 @served
 async def test_an_awake_loop_drops_nothing(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(stall, "LOOK_SECONDS", 0.005)
+    monkeypatch.setattr(pause_detector, "LOOK_SECONDS", 0.005)
     dropped: list[int] = []
-    watch = stall.StallWatch(lambda: dropped.append(1))
+    watch = pause_detector.StallWatch(lambda: dropped.append(1))
     await asyncio.sleep(0.05)
     assert not watch.stood_still()
     watch.close()
@@ -47,7 +47,7 @@ async def test_an_awake_loop_drops_nothing(api: Api, monkeypatch: pytest.MonkeyP
 async def test_what_arrives_after_a_standstill_is_not_looked_at(api: Api) -> None:
     watch = api.server._http.stall_watch
     await api.request("GET", "/healthz")
-    watch._last -= stall.LOOK_SECONDS + stall.STALL_SECONDS + 1
+    watch._last -= pause_detector.LOOK_SECONDS + pause_detector.STALL_SECONDS + 1
     assert watch.stood_still()
     assert not watch.stood_still()
     while api.server._http.room.count:

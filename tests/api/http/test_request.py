@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from api.call import Call
-from tests.api.served import Api, served
+from runstate_api.http.request import Call
+from tests.api.support.server import Api, served
 
 CLAIM = {"key": "k", "holder": "h", "holderSession": "s"}
 

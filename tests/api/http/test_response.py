@@ -10,9 +10,10 @@ from typing import Any
 
 import pytest
 
-from api.endpoint import Page
-from api.respond import Responder, with_request_id
-from statemachine.errors import (
+from runstate_api.http.endpoint import Page
+from runstate_api.http.response import Responder, with_request_id
+from runstate_statemachine.machine import Outcome, refusal
+from runstate_statemachine.schema.errors import (
     CLAIM_HELD,
     METHOD_NOT_ALLOWED,
     RATE_LIMITED,
@@ -21,8 +22,7 @@ from statemachine.errors import (
     UNAVAILABLE,
     Refused,
 )
-from statemachine.machine import Outcome, refusal
-from tests.api.local import LocalReplica
+from tests.api.support.replica import LocalReplica
 
 
 def rendered(render: Callable[[Responder], Any]) -> tuple[str, dict[str, str], bytes]:

@@ -6,11 +6,11 @@ from dataclasses import dataclass
 
 import pytest
 
-from api.call import Call
-from api.endpoint import Result
-from api.router import PREFIXES, Router, access_of, fields_of
-from statemachine import registry
-from statemachine.declare import OPERATIONS, QUERIES, Access
+from runstate_api.http.endpoint import Result
+from runstate_api.http.request import Call
+from runstate_api.http.router import PREFIXES, Router, access_of, fields_of
+from runstate_statemachine import registry
+from runstate_statemachine.core.declarations import OPERATIONS, QUERIES, Access
 
 assert registry.PRIMITIVES
 

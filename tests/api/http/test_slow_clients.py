@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from api import limits
-from api.readers import Readers
+from runstate_api.core import limits
+from runstate_api.http.slow_clients import Readers
 
 
 class Writing:

@@ -16,14 +16,14 @@ import pytest
 import uvloop
 
 import runstate
-from api.app import serve_http
-from api.https import https_of
-from api.listening import listen
-from cluster.authority import CLIENTS, Authority
-from cluster.certs import CertificateError
-from cluster.config import NodeConfig
-from tests.api.cli_cluster import run
-from tests.api.local import LocalReplica
+from chaos.harness.cli import run
+from runstate_api.app import serve_http
+from runstate_api.http.listener import listen
+from runstate_api.http.tls import https_of
+from runstate_cluster.config.node_config import NodeConfig
+from runstate_cluster.tls.ca import CLIENTS, Authority
+from runstate_cluster.tls.contexts import CertificateError
+from tests.api.support.replica import LocalReplica
 
 
 class Files:
@@ -89,7 +89,7 @@ def ends_at(port: int, context: ssl.SSLContext) -> str:
 def test_every_kind_of_client_is_served_and_a_new_certificate_greets_who_comes_next(
     files: Files, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr("api.credentials.LOOK_SECONDS", 0.05)
+    monkeypatch.setattr("runstate_api.auth.credentials.LOOK_SECONDS", 0.05)
     files.put("127.0.0.1")
     trusted = str(files.authority.certificate)
     listening = socket.create_server(("127.0.0.1", 0))

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from api.urls import parameters, segments, split_target
-from statemachine.errors import VALIDATION_FAILED, Refused
+from runstate_api.http.urls import parameters, segments, split_target
+from runstate_statemachine.schema.errors import VALIDATION_FAILED, Refused
 
 
 @pytest.mark.parametrize(

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from api.connection import Connection
-from api.presence import Presence
+from runstate_api.http.connection import Connection
+from runstate_api.longpoll.client_presence import Presence
 
 
 class Link(Connection):

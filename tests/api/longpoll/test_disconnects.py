@@ -9,13 +9,13 @@ from typing import Any
 import aiohttp
 import pytest
 
-from api.crowds import Crowd, Place
-from api.waiting import Over
-from statemachine.declare import Offer
-from statemachine.entry import decode_operation
-from tests.api.box import WAIT_MS, Box, payloads, settled
-from tests.api.served import Api, served
-from tests.api.test_operations import eventually, held_for
+from runstate_api.longpoll.waiter_groups import Crowd, Place
+from runstate_api.longpoll.watchers import Over
+from runstate_statemachine.core.declarations import Offer
+from runstate_statemachine.schema.log_entry import decode_operation
+from tests.api.dispatch.test_operations import eventually, held_for
+from tests.api.support.mailbox import WAIT_MS, Box, payloads, settled
+from tests.api.support.server import Api, served
 
 
 @served

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from api.in_flight import InFlight, Running, attended
-from api.presence import Presence
-from tests.api.test_presence import Link
+from runstate_api.longpoll.client_presence import Presence
+from runstate_api.longpoll.in_flight import InFlight, Running, attended
+from tests.api.longpoll.test_client_presence import Link
 
 
 def test_it_is_found_while_it_runs() -> None:

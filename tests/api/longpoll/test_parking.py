@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from statemachine.entry import decode_operation
-from tests.api.box import ME, WAIT_MS, Box, payloads, settled
-from tests.api.served import Api, served
-from tests.api.test_operations import eventually
+from runstate_statemachine.schema.log_entry import decode_operation
+from tests.api.dispatch.test_operations import eventually
+from tests.api.support.mailbox import ME, WAIT_MS, Box, payloads, settled
+from tests.api.support.server import Api, served
 
 
 @served

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from statemachine.entry import decode_operation
-from tests.api.served import Api, Reply, served
-from tests.api.test_operations import eventually, held_for
+from runstate_statemachine.schema.log_entry import decode_operation
+from tests.api.dispatch.test_operations import eventually, held_for
+from tests.api.support.server import Api, Reply, served
 
 
 async def used_up(api: Api) -> tuple[str, str]:

@@ -14,16 +14,16 @@ from typing import Any
 import pytest
 import uvloop
 
-from api.call import Call
-from api.endpoint import NoAnswer
-from api.measures import Measures
-from api.parking import Parking
-from api.replica import Unavailable
-from api.waiting import Hub
-from statemachine.declare import Offer
-from statemachine.errors import SCOPE_CANCELLED, Refused
-from statemachine.machine import Applied, Outcome
-from tests.api.test_presence import Link
+from runstate_api.core.counters import Measures
+from runstate_api.core.replica import Unavailable
+from runstate_api.http.endpoint import NoAnswer
+from runstate_api.http.request import Call
+from runstate_api.longpoll.parking import Parking
+from runstate_api.longpoll.watchers import Hub
+from runstate_statemachine.core.declarations import Offer
+from runstate_statemachine.machine import Applied, Outcome
+from runstate_statemachine.schema.errors import SCOPE_CANCELLED, Refused
+from tests.api.longpoll.test_client_presence import Link
 from tests.tiers import seeds
 
 KINDS = ("a", "b")  # what a request asks for; "any" is served by both

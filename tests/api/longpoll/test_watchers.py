@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from api.presence import Presence
-from api.waiting import REMEMBERED, Hub, Over
-from statemachine.machine import Applied
-from tests.api.local import LocalReplica
+from runstate_api.longpoll.client_presence import Presence
+from runstate_api.longpoll.watchers import REMEMBERED, Hub, Over
+from runstate_statemachine.machine import Applied
+from tests.api.support.replica import LocalReplica
 
 
 def with_hub(test: Callable[[LocalReplica, Hub], Awaitable[None]]) -> Callable[[], None]:

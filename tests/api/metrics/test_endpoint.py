@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.api.served import Api, served
+from tests.api.support.server import Api, served
 
 
 def values(text: str) -> dict[tuple[str, tuple[tuple[str, str], ...]], float]:

@@ -9,11 +9,11 @@ from hashlib import sha256
 
 import pytest
 
-from api import level_metrics, machine_metrics
-from api.app import HttpServer
-from api.credentials import Credentials
-from tests.api.served import OPERATOR_KEY, Api, served
-from tests.api.test_metrics import values
+from runstate_api.app import HttpServer
+from runstate_api.auth.credentials import Credentials
+from runstate_api.metrics import state_machine, utilization
+from tests.api.metrics.test_endpoint import values
+from tests.api.support.server import OPERATOR_KEY, Api, served
 
 KEY = "the-key-of-prometheus"
 NASTY = 'a "name" \\ of\nthree\u2028lines\t😀'
@@ -78,8 +78,8 @@ async def test_with_its_key_it_names_things_whatever_they_are_called(api: Api) -
 
 @served
 async def test_the_most_notable_are_named_and_the_others_are_one(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(level_metrics, "NAMED_MAX", 2)
-    monkeypatch.setattr(machine_metrics, "SPACES_MAX", 1)
+    monkeypatch.setattr(utilization, "NAMED_MAX", 2)
+    monkeypatch.setattr(state_machine, "SPACES_MAX", 1)
     run = await api.run()
     for number in range(5):
         pool = (await api.call("POST", "/permits", {"name": f"p{number}", "units": 10}))["id"]
@@ -100,7 +100,7 @@ async def test_the_most_notable_are_named_and_the_others_are_one(api: Api, monke
 
 @served
 async def test_a_look_is_bounded_and_says_what_it_left_out(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(level_metrics, "THINGS_MAX", 4)
+    monkeypatch.setattr(utilization, "THINGS_MAX", 4)
     for number in range(6):
         await api.call("POST", "/mailboxes", {"name": f"q{number}"})
     found = await told(api)

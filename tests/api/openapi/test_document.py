@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 import yaml
 
-from statemachine import errors
-from statemachine.declare import OPERATIONS, QUERIES
-from statemachine.types import WAIT_MS_MAX
-from tests.api.served import Api, served
+from runstate_statemachine.core.declarations import OPERATIONS, QUERIES
+from runstate_statemachine.schema import errors
+from runstate_statemachine.schema.types import WAIT_MS_MAX
+from tests.api.support.server import Api, served
 
 
 async def document(api: Api) -> dict[str, Any]:

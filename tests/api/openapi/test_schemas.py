@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from api.schemas import Schemas
-from statemachine.types import Answer, Id, Key, LeaseSeconds, Request, WaitMs
+from runstate_api.openapi.schemas import Schemas
+from runstate_statemachine.schema.types import Answer, Id, Key, LeaseSeconds, Request, WaitMs
 
 
 class Sample(Request, frozen=True, kw_only=True):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from api.yaml_text import yaml_text
+from runstate_api.openapi.yaml_writer import yaml_text
 
 
 def test_block_style_with_scalars_as_in_json() -> None:

@@ -5,9 +5,9 @@ from typing import Any
 import pytest
 
 import runstate.testing
-from api.cli import main
-from tests.api.cli_cluster import Ran
-from tests.integration.calls import call
+from chaos.harness.cli import Ran
+from chaos.harness.http import call
+from runstate_api.cli import main
 
 
 class Space:

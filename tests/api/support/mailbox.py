@@ -7,9 +7,9 @@ import json
 from hashlib import sha256
 from typing import Any
 
-from statemachine.entry import decode_operation, encode_operation
-from tests.api.served import Api, Reply
-from tests.api.test_operations import eventually
+from runstate_statemachine.schema.log_entry import decode_operation, encode_operation
+from tests.api.dispatch.test_operations import eventually
+from tests.api.support.server import Api, Reply
 
 WAIT_MS = 20_000
 ME = {"holder": "h", "holderSession": "s"}

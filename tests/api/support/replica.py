@@ -10,9 +10,9 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import replace
 
-from api.memory_replica import NODE, Clocks, MemoryMember, MemoryReplica, MemoryStatus
-from api.replica import Exhausted, OutcomeUnknown, Unavailable
-from statemachine.machine import Outcome
+from runstate_api.core.replica import Exhausted, OutcomeUnknown, Unavailable
+from runstate_api.testing.replica import NODE, Clocks, MemoryMember, MemoryReplica, MemoryStatus
+from runstate_statemachine.machine import Outcome
 
 WALL_START_MS = 1_767_225_600_000  # 2026-01-01T00:00:00Z
 

@@ -27,10 +27,10 @@ import aiohttp
 import uvloop
 from yarl import URL
 
-from api.app import HttpServer
-from api.credentials import Credentials
-from api.limits import ClientLimits
-from tests.api.local import LocalReplica
+from runstate_api.app import HttpServer
+from runstate_api.auth.credentials import Credentials
+from runstate_api.core.limits import ClientLimits
+from tests.api.support.replica import LocalReplica
 
 OPERATOR_KEY = "rsop_of-the-tests-of-the-front"
 _ABSENT: Any = object()

@@ -14,9 +14,9 @@ from typing import Any
 import msgspec
 from msgspec import inspect
 
-from api.router import PREFIXES, fields_of
-from api.shapes import WAITS
-from statemachine.declare import Operation, Query
+from runstate_api.http.router import PREFIXES, fields_of
+from runstate_api.validation.request_types import WAITS
+from runstate_statemachine.core.declarations import Operation, Query
 
 TIME = "2030-01-31T12:00:00Z"
 

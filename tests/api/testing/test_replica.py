@@ -7,12 +7,12 @@ from collections.abc import Awaitable, Callable
 from functools import wraps
 from typing import Any
 
-from api.memory_replica import Clocks, MemoryReplica
-from statemachine.entry import OPERATOR, encode_operation
-from statemachine.events import events_after
-from statemachine.timer_calls import PollTimers
-from tests.api.local import StillClocks
-from tests.api.test_operations import eventually
+from runstate_api.testing.replica import Clocks, MemoryReplica
+from runstate_statemachine.core.events import events_after
+from runstate_statemachine.primitives.timers.handlers import PollTimers
+from runstate_statemachine.schema.log_entry import OPERATOR, encode_operation
+from tests.api.dispatch.test_operations import eventually
+from tests.api.support.replica import StillClocks
 
 ACTOR = b"s" * 32  # the hash of a secret that nobody needs to know
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.integration.calls import NoAnswer, call
+from chaos.harness.http import NoAnswer, call
 
 
 class Host:
@@ -16,7 +16,7 @@ class Host:
 
     def __init__(self) -> None:
         self.number = 0
-        command = [sys.executable, "-I", "-m", "api.memory_server"]
+        command = [sys.executable, "-I", "-m", "runstate_api.testing.server"]
         self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 
     def do(self, what: str, **arguments: Any) -> Any:

@@ -12,11 +12,11 @@ from typing import Any
 import pytest
 from msgspec import inspect
 
-from statemachine import registry
-from statemachine.declare import OPERATIONS, QUERIES, Access, Operation, Query
-from statemachine.errors import ERRORS
-from tests.api.served import OPERATOR_KEY, Api, Reply, served
-from tests.api.specimens import Bad, Specimen, example
+from runstate_statemachine import registry
+from runstate_statemachine.core.declarations import OPERATIONS, QUERIES, Access, Operation, Query
+from runstate_statemachine.schema.errors import ERRORS
+from tests.api.support.server import OPERATOR_KEY, Api, Reply, served
+from tests.api.support.specimens import Bad, Specimen, example
 
 assert registry.PRIMITIVES
 

@@ -9,11 +9,11 @@ import msgspec
 import pytest
 from msgspec import Meta, Raw
 
-from api.requests import OperationDoor, QueryDoor
-from statemachine import registry
-from statemachine.declare import OPERATIONS, QUERIES
-from statemachine.errors import VALIDATION_FAILED, Refused
-from statemachine.types import NULL, Key, Payload, Request, Time, WaitMs
+from runstate_api.validation.decoders import OperationDoor, QueryDoor
+from runstate_statemachine import registry
+from runstate_statemachine.core.declarations import OPERATIONS, QUERIES
+from runstate_statemachine.schema.errors import VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.types import NULL, Key, Payload, Request, Time, WaitMs
 
 assert registry.PRIMITIVES
 

@@ -9,10 +9,10 @@ import msgspec
 import pytest
 from msgspec import Meta, Raw
 
-from api.phrases import bounds, sentence
-from statemachine import registry
-from statemachine.declare import OPERATIONS, QUERIES
-from statemachine.types import Id, Key, LeaseSeconds, Limit, Payload, Request, Text, Time, Token, WaitMs
+from runstate_api.validation.error_messages import bounds, sentence
+from runstate_statemachine import registry
+from runstate_statemachine.core.declarations import OPERATIONS, QUERIES
+from runstate_statemachine.schema.types import Id, Key, LeaseSeconds, Limit, Payload, Request, Text, Time, Token, WaitMs
 
 assert registry.PRIMITIVES
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from api.damage import explain
+from runstate_api.validation.error_messages import explain
 
 
 def reason(body: bytes) -> str:

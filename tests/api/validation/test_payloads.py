@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from api.payloads import compacted, deeper_than
-from statemachine.errors import Refused
+from runstate_api.validation.payloads import compacted, deeper_than
+from runstate_statemachine.schema.errors import Refused
 
 JSON_VALUES = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False, allow_infinity=False) | st.text(),

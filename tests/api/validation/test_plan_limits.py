@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.api.served import Api, served
+from tests.api.support.server import Api, served
 
 
 @served

@@ -8,8 +8,8 @@ import msgspec
 import pytest
 from msgspec import UNSET, Meta, Raw, UnsetType
 
-from api.shapes import base_types, part, payload_paths
-from statemachine.types import NULL, Key, LeaseSeconds, Payload, Request, Time
+from runstate_api.validation.request_types import base_types, part, payload_paths
+from runstate_statemachine.schema.types import NULL, Key, LeaseSeconds, Payload, Request, Time
 
 
 class Result(Request, frozen=True, kw_only=True):

@@ -9,15 +9,15 @@ from contextlib import aclosing
 
 import pytest
 
-from cluster import backups
-from cluster.backup_file import BackupError, Reader
-from cluster.backups import PART
-from cluster.failpoints import ACTIONS
-from cluster.image_limits import ImageLimits
-from cluster.node import Unavailable
-from statemachine.image_state import Loader
-from statemachine.machine import Machine
-from statemachine.organizations import ORGANIZATIONS
+from runstate_cluster.backup import create as backup_create
+from runstate_cluster.backup.create import PART
+from runstate_cluster.backup.format import BackupError, Reader
+from runstate_cluster.node import Unavailable
+from runstate_cluster.runtime.failpoints import ACTIONS
+from runstate_cluster.storage.snapshot_settings import ImageLimits
+from runstate_statemachine.machine import Machine
+from runstate_statemachine.store.snapshot import Loader
+from runstate_statemachine.tenancy.organizations import ORGANIZATIONS
 from tests.simulation.cluster import SimulatedCluster, SimulatedNode, simulate
 from tests.simulation.test_installs import Load, follower, settle
 
@@ -88,7 +88,7 @@ def test_who_waits_for_an_image_that_does_not_come_is_told() -> None:
 
 
 def test_a_reader_that_creeps_does_not_have_the_image_grow_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(backups, "LONGEST_S", 5.0)
+    monkeypatch.setattr(backup_create, "LONGEST_S", 5.0)
 
     async def scenario(cluster: SimulatedCluster) -> None:
         node = await cluster.elected()

@@ -10,12 +10,12 @@ from random import Random
 import msgspec
 import pytest
 
-from cluster.backup_file import FRAME_BYTES_MAX, BackupError, Reader, Writer, head_of
-from cluster.backups import back_up_machine
-from cluster.image_records import seal
-from statemachine.image_state import Content, Loader, content_of
-from statemachine.machine import Machine
-from tests.cluster.imaged import history, run, same
+from runstate_cluster.backup.create import back_up_machine
+from runstate_cluster.backup.format import FRAME_BYTES_MAX, BackupError, Reader, Writer, head_of
+from runstate_cluster.storage.snapshot_format import seal
+from runstate_statemachine.machine import Machine
+from runstate_statemachine.store.snapshot import Content, Loader, content_of
+from tests.cluster.support.snapshots import history, run, same
 
 
 @pytest.fixture(scope="module")

@@ -13,18 +13,18 @@ from typing import Any
 
 import pytest
 
-from cluster import scheduled_backups
-from cluster.backup_contents import look_through
-from cluster.backup_file import BackupError, Reader
-from cluster.backups import back_up_machine
-from cluster.config import NodeConfig
-from cluster.metrics import Metrics
-from cluster.scheduled_backups import APART_S, ScheduledBackups
-from cluster.status import NodeStatus, nothing_known
-from statemachine.image_state import content_of
-from statemachine.machine import Machine
-from tests.cluster.imaged import history, run
-from tests.integration.tmpfs import MIB, fill, free_bytes
+from chaos.harness.tmpfs import MIB, fill, free_bytes
+from runstate_cluster.backup import scheduler as backup_scheduler
+from runstate_cluster.backup.create import back_up_machine
+from runstate_cluster.backup.format import BackupError, Reader
+from runstate_cluster.backup.scheduler import APART_S, ScheduledBackups
+from runstate_cluster.backup.verify import look_through
+from runstate_cluster.config.node_config import NodeConfig
+from runstate_cluster.replica.status import NodeStatus, nothing_known
+from runstate_cluster.runtime.metrics import Metrics
+from runstate_statemachine.machine import Machine
+from runstate_statemachine.store.snapshot import content_of
+from tests.cluster.support.snapshots import history, run
 from tests.small_disk import needs_root, small_disk
 
 HOUR_S = 3600.0
@@ -165,7 +165,7 @@ def test_no_more_of_them_go_than_the_next_one_takes(tmp_path: Path) -> None:
 
 def test_a_directory_that_hangs_holds_up_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     node, answers = Node(tmp_path), threading.Event()
-    monkeypatch.setattr(scheduled_backups, "STALLED_S", 0.05)
+    monkeypatch.setattr(backup_scheduler, "STALLED_S", 0.05)
     monkeypatch.setattr(node.backups, "_look_around", answers.wait)
     for _ in range(3):
         with pytest.raises(TimeoutError):

@@ -8,22 +8,31 @@ from pathlib import Path
 
 import pytest
 
-from cluster.failpoints import Failpoints
-from cluster.identity import DataDirectoryError, open_data_directory
-from cluster.journal import FORMAT, Journal
-from cluster.journal_store import AFTER_COMMIT, BEFORE_COMMIT
-from cluster.ports import InstallMark
-from cluster.recovery import CHECKED, ENDED, OWNED, PLANNED, LastCopy, RecoveryError, look_at, recover_cluster
-from cluster.restart import ImageGround, recover
-from cluster.worker import DiskThread
-from statemachine.admission import list_node_operation, recover_operation
-from statemachine.cluster_record import GENERATIONS_A_SECOND, Awaited, cluster, generation_floor
-from statemachine.entry import decode_entry, decode_operation, encode_entry
-from statemachine.machine import Machine
-from tests.cluster.imaged import OWNER
-from tests.cluster.imaged import run as applied
-from tests.cluster.test_image_loading import threaded
-from tests.cluster.test_restart import LOG, TERM, Node
+from runstate_cluster.bootstrap.force_new_cluster import (
+    CHECKED,
+    ENDED,
+    OWNED,
+    PLANNED,
+    LastCopy,
+    RecoveryError,
+    look_at,
+    recover_cluster,
+)
+from runstate_cluster.runtime.disk_thread import DiskThread
+from runstate_cluster.runtime.failpoints import Failpoints
+from runstate_cluster.runtime.interfaces import InstallMark
+from runstate_cluster.storage.crash_recovery import ImageGround, recover
+from runstate_cluster.storage.data_directory import DataDirectoryError, open_data_directory
+from runstate_cluster.wal.log import FORMAT, Journal
+from runstate_cluster.wal.store import AFTER_COMMIT, BEFORE_COMMIT
+from runstate_statemachine.core.cluster_record import GENERATIONS_A_SECOND, Awaited, cluster, generation_floor
+from runstate_statemachine.machine import Machine
+from runstate_statemachine.membership.replacement import list_node_operation, recover_operation
+from runstate_statemachine.schema.log_entry import decode_entry, decode_operation, encode_entry
+from tests.cluster.storage.test_crash_recovery import LOG, TERM, Node
+from tests.cluster.storage.test_snapshot_loader import threaded
+from tests.cluster.support.snapshots import OWNER
+from tests.cluster.support.snapshots import run as applied
 
 STEPS = [PLANNED, BEFORE_COMMIT, AFTER_COMMIT, OWNED, CHECKED, ENDED]
 ME = OWNER.node_id

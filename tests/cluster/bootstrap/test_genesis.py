@@ -8,28 +8,22 @@ from typing import Any
 
 import pytest
 
-from cluster import bootstrap as bootstrap_module
-from cluster.bootstrap import BootstrapError, await_genesis, bootstrap
-from cluster.bootstrap_frames import (
-    Answers,
-    RequestError,
-    RequestRefused,
-    ask_standing,
-    deliver_genesis,
-)
-from cluster.config import NodeConfig
-from cluster.framing import encode_frame
-from cluster.hello import PROTOCOL, PeerInfo, hello_frame
-from cluster.identity import DataDirectory, open_data_directory, read_genesis
-from cluster.journal import JournalError
-from cluster.peer_certificates import PeerCertificates
-from cluster.recovery import recover_cluster
-from cluster.transport import PeerTransport
-from statemachine.entry import genesis_entry
-from tests.cluster.certificates import Authority
-from tests.cluster.loops import LOOPS, AsyncioLoop, LoopFactory, run, until
-from tests.cluster.test_transport import Raw
-from tests.integration.blocks import free_addresses
+from chaos.harness.ports import free_addresses
+from runstate_cluster.bootstrap import genesis as bootstrap_module
+from runstate_cluster.bootstrap.force_new_cluster import recover_cluster
+from runstate_cluster.bootstrap.genesis import BootstrapError, await_genesis, bootstrap
+from runstate_cluster.bootstrap.protocol import Answers, RequestError, RequestRefused, ask_standing, deliver_genesis
+from runstate_cluster.config.node_config import NodeConfig
+from runstate_cluster.storage.data_directory import DataDirectory, open_data_directory, read_genesis
+from runstate_cluster.tls.reloader import PeerCertificates
+from runstate_cluster.transport.framing import encode_frame
+from runstate_cluster.transport.handshake import PROTOCOL, PeerInfo, hello_frame
+from runstate_cluster.transport.peers import PeerTransport
+from runstate_cluster.wal.log import JournalError
+from runstate_statemachine.schema.log_entry import genesis_entry
+from tests.cluster.support.certificates import Authority
+from tests.cluster.support.loops import LOOPS, AsyncioLoop, LoopFactory, run, until
+from tests.cluster.transport.test_peers import Raw
 
 both_loops = pytest.mark.parametrize("loop", LOOPS)
 

@@ -5,13 +5,20 @@ from pathlib import Path
 
 import pytest
 
-from cluster.bootstrap_frames import WRITTEN, Answers, RequestError, RequestRefused, ask_standing, deliver_genesis
-from cluster.framing import encode_frame
-from cluster.hello import PROTOCOL
-from cluster.identity import open_data_directory
-from statemachine.entry import genesis_entry
-from tests.cluster.loops import AsyncioLoop, run
-from tests.integration.blocks import free_addresses
+from chaos.harness.ports import free_addresses
+from runstate_cluster.bootstrap.protocol import (
+    WRITTEN,
+    Answers,
+    RequestError,
+    RequestRefused,
+    ask_standing,
+    deliver_genesis,
+)
+from runstate_cluster.storage.data_directory import open_data_directory
+from runstate_cluster.transport.framing import encode_frame
+from runstate_cluster.transport.handshake import PROTOCOL
+from runstate_statemachine.schema.log_entry import genesis_entry
+from tests.cluster.support.loops import AsyncioLoop, run
 
 
 def test_answers_are_none_to_what_they_do_not_know(tmp_path: Path) -> None:

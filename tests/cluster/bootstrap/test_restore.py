@@ -8,20 +8,20 @@ from pathlib import Path
 
 import pytest
 
-from cluster.archive import read_archive
-from cluster.backup_file import BackupError
-from cluster.backups import back_up_machine
-from cluster.failpoints import Failpoints
-from cluster.identity import open_data_directory
-from cluster.recovery import LastCopy, look_at
-from cluster.restart import ImageGround, recover
-from cluster.restoration import IMAGED, LOADED, WRITTEN, restore_cluster
-from cluster.worker import DiskThread
-from statemachine.cluster_record import generation_floor, numbered
-from statemachine.entry import decode_entry
-from statemachine.machine import Machine
-from tests.cluster.imaged import history, run
-from tests.cluster.test_image_loading import threaded
+from runstate_cluster.backup.create import back_up_machine
+from runstate_cluster.backup.format import BackupError
+from runstate_cluster.bootstrap.force_new_cluster import LastCopy, look_at
+from runstate_cluster.bootstrap.restore import IMAGED, LOADED, WRITTEN, restore_cluster
+from runstate_cluster.runtime.disk_thread import DiskThread
+from runstate_cluster.runtime.failpoints import Failpoints
+from runstate_cluster.storage.crash_recovery import ImageGround, recover
+from runstate_cluster.storage.data_directory import open_data_directory
+from runstate_cluster.wal.archive import read_archive
+from runstate_statemachine.core.cluster_record import generation_floor, numbered
+from runstate_statemachine.machine import Machine
+from runstate_statemachine.schema.log_entry import decode_entry
+from tests.cluster.storage.test_snapshot_loader import threaded
+from tests.cluster.support.snapshots import history, run
 
 MEMBERS = ["a", "b", "c"]
 
@@ -47,7 +47,7 @@ def started(path: Path) -> Machine:
     journal = directory.open_journal()
 
     async def scenario(worker: DiskThread) -> None:
-        from cluster.image_folder import DiskImages
+        from runstate_cluster.storage.snapshot_directory import DiskImages
 
         image = await recover(journal, ImageGround(DiskImages(path / "image"), worker, journal.identity), machine)
         image.close()
@@ -110,7 +110,7 @@ def test_a_clock_that_is_behind_the_backup_is_told_and_gives_no_number_twice(
     machine: Machine, backup: bytes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The cluster's clocks may have been the wrong ones: then there would be no way to restore anything."""
-    monkeypatch.setattr("cluster.restoration.time.time_ns", lambda: 10**18)
+    monkeypatch.setattr("runstate_cluster.bootstrap.restore.time.time_ns", lambda: 10**18)
     made = restored(backup, tmp_path / "data")
     assert "the clock of this machine says 2001-09-09" in caplog.text
     again = started(tmp_path / "data").store

@@ -2,7 +2,7 @@
 
 import pytest
 
-from cluster.addresses import format_address, is_loopback, is_wildcard, parse_address, parse_url
+from runstate_cluster.config.addresses import format_address, is_loopback, is_wildcard, parse_address, parse_url
 
 
 @pytest.mark.parametrize(

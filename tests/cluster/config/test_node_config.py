@@ -5,8 +5,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from cluster.config import OPTIONS, NodeConfig, load
-from cluster.options import FILE_BYTES_MAX, ConfigError
+from runstate_cluster.config.node_config import OPTIONS, NodeConfig, load
+from runstate_cluster.config.options import FILE_BYTES_MAX, ConfigError
 
 FILE = """
 id = "n1"

@@ -7,8 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from cluster.config import NodeConfig
-from cluster.config_rules import broken_rules
+from runstate_cluster.config.node_config import NodeConfig, broken_rules
 
 PEERS = {"n1": "127.0.0.1:7073", "n2": "127.0.0.1:7074", "n3": "127.0.0.1:7075"}
 REMOTE = {"n1": "10.0.0.1:7080", "n2": "10.0.0.2:7080", "n3": "10.0.0.3:7080"}

@@ -4,9 +4,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.clock import FASTEST, SLOWEST, LeaseClock, WallClock
-from cluster.fatal import InvariantBroken
-from cluster.quorum import Quorum
+from runstate_cluster.raft.clocks import FASTEST, SLOWEST, LeaseClock, WallClock
+from runstate_cluster.raft.quorum import Quorum
+from runstate_cluster.runtime.fatal import InvariantBroken
 
 DAY_MS = 86_400_000
 START_MS = 1_700_000_000_000

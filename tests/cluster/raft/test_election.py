@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from cluster.engine import Role
-from cluster.frames import Appended, PreVote, PreVoteAnswer, RequestVote, Transfer, Vote
+from runstate_cluster.raft.messages import Appended, PreVote, PreVoteAnswer, RequestVote, Transfer, Vote
+from runstate_cluster.raft.state import Role
 from tests.simulation.cluster import ELECTION_TIMEOUT_MS, SimulatedCluster, simulate
 from tests.simulation.lone import INCARNATIONS, LoneNode, alone, command
 

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from cluster.engine import ENTRY, NO_OP
-from cluster.frames import Appended, AppendEntries, PreVote, PreVoteAnswer, Propose, RequestVote, Vote
-from cluster.node import OutcomeUnknown, Unavailable
-from statemachine.machine import Applied, Machine, Outcome
+from runstate_cluster.node import OutcomeUnknown, Unavailable
+from runstate_cluster.raft.messages import Appended, AppendEntries, PreVote, PreVoteAnswer, Propose, RequestVote, Vote
+from runstate_cluster.raft.state import ENTRY, NO_OP
+from runstate_statemachine.machine import Applied, Machine, Outcome
 from tests.simulation.cluster import SimulatedCluster, SimulatedNode, attempt, simulate
 from tests.simulation.lone import INCARNATIONS, LoneNode, alone, command
 

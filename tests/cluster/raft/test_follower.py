@@ -1,4 +1,4 @@
-"""Append-entries at the receiver, by figure 2 of the paper. Truncation and conflicts: tests/cluster/test_faults.py."""
+"""Append-entries at the receiver, by figure 2 of the paper. Truncation and conflicts: tests/cluster/raft/test_faults.py."""
 
 from dataclasses import dataclass
 
@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cluster.frames import Appended
+from runstate_cluster.raft.messages import Appended
 from tests.simulation.lone import LoneNode, alone, command
 
 
@@ -57,9 +57,9 @@ def test_a_quiet_frame_is_answered_only_when_it_does_not_fit() -> None:
 
 
 def _dict(frame: object) -> dict[str, object]:
-    from cluster import frames
+    from runstate_cluster.raft import messages
 
-    return frames.encode(frame)  # type: ignore[arg-type]
+    return messages.encode(frame)  # type: ignore[arg-type]
 
 
 def test_two_leaders_of_one_term_end_the_node() -> None:

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from cluster.frames import Transfer
+from runstate_cluster.raft.messages import Transfer
 from tests.simulation.cluster import ELECTION_TIMEOUT_MS, SimulatedCluster, simulate
 from tests.simulation.lone import LoneNode, alone
 

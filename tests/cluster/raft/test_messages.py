@@ -5,8 +5,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from cluster import frames
-from cluster.frames import (
+from runstate_cluster.raft import messages
+from runstate_cluster.raft.messages import (
     AnyFrame,
     Appended,
     AppendEntries,
@@ -62,8 +62,8 @@ EXAMPLES: list[AnyFrame] = [
 
 @pytest.mark.parametrize("frame", EXAMPLES, ids=lambda frame: type(frame).__name__)
 def test_a_frame_survives_the_wire(frame: AnyFrame) -> None:
-    wire = msgspec.msgpack.encode(frames.encode(frame))
-    assert frames.decode(msgspec.msgpack.decode(wire)) == frame
+    wire = msgspec.msgpack.encode(messages.encode(frame))
+    assert messages.decode(msgspec.msgpack.decode(wire)) == frame
 
 
 def test_every_frame_has_an_example() -> None:
@@ -84,9 +84,9 @@ def test_every_frame_has_an_example() -> None:
 )
 def test_what_is_malformed_is_refused(message: dict[str, Any]) -> None:
     with pytest.raises(MalformedFrame):
-        frames.decode(message)
+        messages.decode(message)
 
 
 def test_only_what_promises_nothing_may_leave_before_the_sync() -> None:
-    unbound = {frames.encode(frame)["type"] for frame in EXAMPLES} & frames.UNBOUND
+    unbound = {messages.encode(frame)["type"] for frame in EXAMPLES} & messages.UNBOUND
     assert unbound == {"append_entries", "pre_vote", "pre_vote_answer"}

@@ -2,9 +2,9 @@
 
 import pytest
 
-from cluster.fatal import InvariantBroken
-from cluster.frames import Appended, RequestVote, Vote
-from cluster.outbox import barrier
+from runstate_cluster.raft.messages import Appended, RequestVote, Vote
+from runstate_cluster.raft.outbox import barrier
+from runstate_cluster.runtime.fatal import InvariantBroken
 from tests.simulation.lone import LoneNode, alone, command
 
 

@@ -4,9 +4,16 @@ import asyncio
 
 import pytest
 
-from cluster.frames import Propose, Refused
-from cluster.intake import ENTRY_BYTES, ENTRY_OPERATIONS, NO_ROOM, NOT_LEADER, WAITING_OPERATIONS, Room
-from statemachine.entry import OPERATOR, Entry, decode_entry, decode_operation, encode_operation
+from runstate_cluster.raft.messages import Propose, Refused
+from runstate_cluster.raft.proposal_queue import (
+    ENTRY_BYTES,
+    ENTRY_OPERATIONS,
+    NO_ROOM,
+    NOT_LEADER,
+    WAITING_OPERATIONS,
+    Room,
+)
+from runstate_statemachine.schema.log_entry import OPERATOR, Entry, decode_entry, decode_operation, encode_operation
 from tests.simulation.lone import LoneNode, alone
 
 

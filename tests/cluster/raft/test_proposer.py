@@ -6,14 +6,14 @@ from unittest.mock import Mock
 
 import pytest
 
-from cluster.frames import AppendEntries, Propose, Refused
-from cluster.intake import NO_ROOM, NOT_LEADER, WAITING_OPERATIONS
-from cluster.node import OutcomeUnknown, Unavailable
-from cluster.ports import Message
-from cluster.proposer import HELD_OPERATIONS, OPERATION_BYTES, SENT_BYTES
-from cluster.transport import BUFFER_MAX_BYTES
-from statemachine.entry import decode_entry, encode_entry
-from statemachine.machine import Outcome
+from runstate_cluster.node import OutcomeUnknown, Unavailable
+from runstate_cluster.raft.messages import AppendEntries, Propose, Refused
+from runstate_cluster.raft.proposal_queue import NO_ROOM, NOT_LEADER, WAITING_OPERATIONS
+from runstate_cluster.raft.proposer import HELD_OPERATIONS, OPERATION_BYTES, SENT_BYTES
+from runstate_cluster.runtime.interfaces import Message
+from runstate_cluster.transport.peers import BUFFER_MAX_BYTES
+from runstate_statemachine.machine import Outcome
+from runstate_statemachine.schema.log_entry import decode_entry, encode_entry
 from tests.simulation.cluster import SimulatedCluster, attempt, simulate
 from tests.simulation.lone import LoneNode, alone
 
@@ -350,7 +350,7 @@ def test_the_largest_operations_pass_in_numbers() -> None:
         big = bytes(OPERATION_BYTES - 200)
 
         async def write(node_id: str) -> Outcome:
-            from statemachine.entry import OPERATOR, encode_operation
+            from runstate_statemachine.schema.log_entry import OPERATOR, encode_operation
 
             operation = encode_operation("organizations.create", "", OPERATOR, 0, None, b'"' + big + b'"')
             return await cluster[node_id].running.propose(operation, urgent=False, deadline=cluster.loop.now + 30)

@@ -1,6 +1,6 @@
 """Who counts is a set of listed nodes with their listed incarnations, never a number of answers."""
 
-from cluster.quorum import Quorum
+from runstate_cluster.raft.quorum import Quorum
 
 MEMBERS = {"n1": 1, "n2": 2, "n3": 3}
 

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from cluster.frames import AppendEntries, ReadAnswer, ReadIndex
-from cluster.node import Unavailable
+from runstate_cluster.node import Unavailable
+from runstate_cluster.raft.messages import AppendEntries, ReadAnswer, ReadIndex
 from tests.simulation.cluster import SimulatedCluster, simulate
 from tests.simulation.lone import LoneNode, alone
 

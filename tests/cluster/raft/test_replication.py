@@ -2,9 +2,9 @@
 
 import asyncio
 
-from cluster.frames import Appended, AppendEntries, Expelled
-from cluster.intake import IN_FLIGHT
-from cluster.replication import NEWS_S, WINDOW_BYTES, WINDOW_FRAMES, Progress
+from runstate_cluster.raft.messages import Appended, AppendEntries, Expelled
+from runstate_cluster.raft.proposal_queue import IN_FLIGHT
+from runstate_cluster.raft.replication import NEWS_S, WINDOW_BYTES, WINDOW_FRAMES, Progress
 from tests.simulation.cluster import SimulatedCluster, simulate
 from tests.simulation.lone import INCARNATIONS, LoneNode, alone, command
 

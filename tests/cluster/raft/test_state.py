@@ -7,9 +7,9 @@ from pathlib import Path
 import pysyncobj
 import pytest
 
-from cluster.engine import Engine, Role
-from cluster.fatal import InvariantBroken
-from tests.cluster.engines import elect, make_engine
+from runstate_cluster.raft.state import Engine, Role
+from runstate_cluster.runtime.fatal import InvariantBroken
+from tests.cluster.support.raft_state import elect, make_engine
 from tests.simulation.lone import command
 
 # A changed module must be read before it runs: what of it we use, and what of it stays closed, is written in DESIGN.md.

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from cluster.frames import HandOver, NotHandedOver, Transfer
-from cluster.node import HandoverRefused, Unavailable
+from runstate_cluster.node import HandoverRefused, Unavailable
+from runstate_cluster.raft.messages import HandOver, NotHandedOver, Transfer
 from tests.simulation.cluster import SimulatedCluster, SimulatedNode, simulate
 from tests.simulation.lone import LoneNode, alone
 

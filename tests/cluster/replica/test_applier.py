@@ -5,10 +5,10 @@ from itertools import pairwise
 
 import pytest
 
-from cluster.applier import SLICE_S
-from cluster.frames import Appended
-from statemachine.entry import Entry
-from statemachine.machine import Applied, Machine
+from runstate_cluster.raft.messages import Appended
+from runstate_cluster.replica.applier import SLICE_S
+from runstate_statemachine.machine import Applied, Machine
+from runstate_statemachine.schema.log_entry import Entry
 from tests.simulation.lone import LoneNode, alone, command
 
 

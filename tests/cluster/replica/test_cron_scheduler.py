@@ -10,12 +10,11 @@ from typing import Any
 
 import pytest
 
-from cluster.schedules import AGAIN_S, AT_ONCE, TOLD
-from statemachine.entry import OPERATOR, decode_entry, decode_operation, encode_operation
-from statemachine.machine import Outcome
-from statemachine.schedules import asking
-from statemachine.timer_records import Firing, Timer, turns_at
-from statemachine.timers import FIRINGS, TIMERS
+from runstate_cluster.replica.cron_scheduler import AGAIN_S, AT_ONCE, TOLD
+from runstate_statemachine.machine import Outcome
+from runstate_statemachine.primitives.timers.cron_scheduling import asking
+from runstate_statemachine.primitives.timers.state import FIRINGS, TIMERS, Firing, Timer, turns_at
+from runstate_statemachine.schema.log_entry import OPERATOR, decode_entry, decode_operation, encode_operation
 from tests.simulation.cluster import WALL_MS, SimulatedCluster, simulate
 from tests.simulation.lone import LoneNode, alone
 from tests.simulation.node import SimulatedNode
@@ -290,8 +289,10 @@ def test_a_line_that_the_leader_cannot_read_keeps_no_other_waiting_and_is_looked
         await asyncio.sleep(AGAIN_S / 4)
         assert leader.core.engine.last_index - written <= 1
         assert leader.running.metrics.turn_seconds.count - turns < 2_000, "it does not try all the time"
-        monkeypatch.setattr("cluster.cron.FIELDS", 1)
-        monkeypatch.setattr("cluster.cron.CronSim", lambda cron, after: iter([after.replace(year=2030)]))
+        monkeypatch.setattr("runstate_cluster.replica.cron.FIELDS", 1)
+        monkeypatch.setattr(
+            "runstate_cluster.replica.cron.CronSim", lambda cron, after: iter([after.replace(year=2030)])
+        )
         await asyncio.sleep(AGAIN_S)
         assert turns_at(clockwork.record(strange[0])) is not None
         await cluster.until(cluster.settled)

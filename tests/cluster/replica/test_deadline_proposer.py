@@ -3,9 +3,9 @@
 import asyncio
 from typing import Any
 
-from cluster.clock import STANDSTILL_S
-from statemachine.entry import Entry
-from statemachine.machine import Applied, Machine
+from runstate_cluster.raft.clocks import STANDSTILL_S
+from runstate_statemachine.machine import Applied, Machine
+from runstate_statemachine.schema.log_entry import Entry
 from tests.simulation.cluster import SimulatedCluster, simulate
 
 

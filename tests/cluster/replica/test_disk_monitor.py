@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from cluster.disk_space import LOOK_S, MIB, DiskMarks, LocalDisk, NoDiskSpace, prepare
-from cluster.node import Exhausted
-from statemachine.machine import Outcome
+from runstate_cluster.node import Exhausted
+from runstate_cluster.replica.disk_monitor import LOOK_S, MIB, DiskMarks, LocalDisk, NoDiskSpace, prepare
+from runstate_statemachine.machine import Outcome
 from tests.simulation.cluster import SimulatedCluster, SimulatedNode, attempt, simulate
 from tests.simulation.disk import Disk, SimulatedSpace
 from tests.tiers import seeds

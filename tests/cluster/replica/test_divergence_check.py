@@ -4,12 +4,12 @@ from typing import NoReturn
 
 import pytest
 
-from cluster.digests import REMEMBERED, Digests
-from cluster.frames import Diverged
-from cluster.metrics import Metrics
-from cluster.quorum import Quorum
-from statemachine.entry import Entry
-from statemachine.machine import Applied, Machine
+from runstate_cluster.raft.messages import Diverged
+from runstate_cluster.raft.quorum import Quorum
+from runstate_cluster.replica.divergence_check import REMEMBERED, Digests
+from runstate_cluster.runtime.metrics import Metrics
+from runstate_statemachine.machine import Applied, Machine
+from runstate_statemachine.schema.log_entry import Entry
 from tests.simulation.cluster import SimulatedCluster, simulate
 
 ONE, OTHER = b"1" * 32, b"2" * 32

@@ -9,15 +9,15 @@ from collections.abc import Callable
 
 import pytest
 
-from cluster.applier import AFTER_APPLY, BEFORE_APPLY
-from cluster.core import COMMITTED, TURN
-from cluster.failpoints import ACTIONS
-from cluster.leadership import BEGUN
-from cluster.node import OutcomeUnknown, Unavailable
-from cluster.reception import RECEIVED
-from cluster.replication import SENT
-from cluster.transfers import CHUNK
-from statemachine.machine import Outcome
+from runstate_cluster.node import OutcomeUnknown, Unavailable
+from runstate_cluster.raft.replication import SENT
+from runstate_cluster.replica.applier import AFTER_APPLY, BEFORE_APPLY
+from runstate_cluster.replica.inbox import RECEIVED
+from runstate_cluster.replica.leadership import BEGUN
+from runstate_cluster.replica.loop import COMMITTED, TURN
+from runstate_cluster.runtime.failpoints import ACTIONS
+from runstate_cluster.snapshotting.sender import CHUNK
+from runstate_statemachine.machine import Outcome
 from tests.simulation.cluster import SimulatedCluster, attempt, simulate
 from tests.simulation.node import SimulatedNode
 from tests.simulation.seeds import EARLY

@@ -5,13 +5,13 @@ from typing import Any, NoReturn
 
 import pytest
 
-from cluster import frames
-from cluster.failpoints import Failpoints
-from cluster.frames import AnyFrame, ReadIndex
-from cluster.metrics import Metrics
-from cluster.ports import SystemClocks
-from cluster.reception import LATE_S, RECEIVED, Reception
-from tests.cluster.test_frames import EXAMPLES
+from runstate_cluster.raft import messages
+from runstate_cluster.raft.messages import AnyFrame, ReadIndex
+from runstate_cluster.replica.inbox import LATE_S, RECEIVED, Reception
+from runstate_cluster.runtime.failpoints import Failpoints
+from runstate_cluster.runtime.interfaces import SystemClocks
+from runstate_cluster.runtime.metrics import Metrics
+from tests.cluster.raft.test_messages import EXAMPLES
 from tests.simulation.lone import LoneNode, alone
 from tests.simulation.virtual_loop import VirtualLoop
 
@@ -59,7 +59,7 @@ def test_every_kind_of_frame_has_a_handler() -> None:
 def test_frames_and_connections_go_where_they_belong() -> None:
     desk, frame = Desk(), ReadIndex(1, 7)
     desk.reception.on_connected("n2")
-    desk.reception.on_message("n2", frames.encode(frame))
+    desk.reception.on_message("n2", messages.encode(frame))
     desk.reception.on_message("n2", {"type": "read_index"})
     desk.reception.on_disconnected("n2")
     assert desk.seen == [("up", "n2"), ("n2", frame), "input", ("down", "n2")]
@@ -68,7 +68,7 @@ def test_frames_and_connections_go_where_they_belong() -> None:
 
 def test_an_exception_out_of_a_handler_ends_the_node() -> None:
     with pytest.raises(_Ended, match="ValueError: zero"):
-        Desk().reception.on_message("n2", frames.encode(ReadIndex(1, 0)))
+        Desk().reception.on_message("n2", messages.encode(ReadIndex(1, 0)))
 
 
 @pytest.mark.parametrize("kind", sorted(RECEIVED))
@@ -81,9 +81,9 @@ def test_every_kind_of_frame_can_be_lost_doubled_and_late(kind: str, action: str
     async def work() -> None:
         desk = Desk(f"{RECEIVED[kind]}={action}")
         desk.reception.open({type(frame): lambda node_id, frame, now: taken.append(frame)})
-        desk.reception.on_message("n2", frames.encode(frame))
+        desk.reception.on_message("n2", messages.encode(frame))
         assert taken == [frame] * times
-        desk.reception.on_message("n2", frames.encode(frame))
+        desk.reception.on_message("n2", messages.encode(frame))
         assert len(taken) == times + 1
         await asyncio.sleep(LATE_S + 0.1)
         assert len(taken) == times + 1 + (action == "late")
@@ -95,7 +95,7 @@ def test_nothing_is_handled_after_the_end() -> None:
     desk = Desk()
     desk.reception.close()
     desk.reception.on_connected("n2")
-    desk.reception.on_message("n2", frames.encode(ReadIndex(1, 7)))
+    desk.reception.on_message("n2", messages.encode(ReadIndex(1, 7)))
     desk.reception.on_disconnected("n2")
     assert desk.seen == []
 
@@ -104,11 +104,11 @@ def test_frames_are_lost_doubled_and_late_as_failpoints_say() -> None:
     async def scenario() -> None:
         desk = Desk("received.read_index=drop@1", "received.read_index=double@2", "received.read_index=late@3")
         for number in (1, 2, 3, 4):
-            desk.reception.on_message("n2", frames.encode(ReadIndex(1, number)))
+            desk.reception.on_message("n2", messages.encode(ReadIndex(1, number)))
         assert [frame.number for _, frame in desk.frames] == [2, 2, 4]
         await asyncio.sleep(LATE_S)
         assert [frame.number for _, frame in desk.frames] == [2, 2, 4, 3]
-        desk.reception.on_message("n2", frames.encode(ReadIndex(1, 5)))
+        desk.reception.on_message("n2", messages.encode(ReadIndex(1, 5)))
         assert desk.frames[-1][1].number == 5
 
     VirtualLoop().run(scenario())
@@ -117,7 +117,7 @@ def test_frames_are_lost_doubled_and_late_as_failpoints_say() -> None:
 def test_a_late_frame_does_not_outlive_the_node() -> None:
     async def scenario() -> None:
         desk = Desk("received.read_index=late")
-        desk.reception.on_message("n2", frames.encode(ReadIndex(1, 1)))
+        desk.reception.on_message("n2", messages.encode(ReadIndex(1, 1)))
         desk.reception.close()
         await asyncio.sleep(LATE_S + 0.1)
         assert desk.frames == []

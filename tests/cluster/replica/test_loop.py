@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from cluster.frames import AppendEntries, RequestVote
-from cluster.replication import NEWS_S
+from runstate_cluster.raft.messages import AppendEntries, RequestVote
+from runstate_cluster.raft.replication import NEWS_S
 from tests.simulation.cluster import SimulatedCluster, simulate
 from tests.simulation.lone import LoneNode, alone, command
 

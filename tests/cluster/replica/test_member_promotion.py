@@ -5,9 +5,9 @@ import json
 
 import pytest
 
-from cluster.frames import Appended, PreVote, PreVoteAnswer, RequestVote
-from statemachine.admission import list_node_operation
-from statemachine.entry import OPERATOR, decode_entry, encode_entry, encode_operation
+from runstate_cluster.raft.messages import Appended, PreVote, PreVoteAnswer, RequestVote
+from runstate_statemachine.membership.replacement import list_node_operation
+from runstate_statemachine.schema.log_entry import OPERATOR, decode_entry, encode_entry, encode_operation
 from tests.simulation.cluster import ELECTION_TIMEOUT_MS, WALL_MS
 from tests.simulation.lone import INCARNATIONS, LoneNode, alone, command
 

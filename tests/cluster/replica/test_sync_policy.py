@@ -6,10 +6,8 @@ import asyncio
 import errno
 from collections.abc import Callable, Sequence
 
-from cluster.disk_space import MIB
-from cluster.durability import BUSY_CALLERS
-from cluster.failpoints import Failpoints
-from cluster.frames import (
+from runstate_cluster.node import OutcomeUnknown, Unavailable
+from runstate_cluster.raft.messages import (
     AppendEntries,
     Differs,
     InstallProgress,
@@ -20,12 +18,14 @@ from cluster.frames import (
     Transfer,
     Vote,
 )
-from cluster.intake import NO_ROOM
-from cluster.node import OutcomeUnknown, Unavailable
-from cluster.proposer import FRAME_BYTES
-from cluster.reception import HELD_BYTES, LATE_S, RECEIVED
-from statemachine.machine import Outcome
-from tests.cluster.offered import Offer
+from runstate_cluster.raft.proposal_queue import NO_ROOM
+from runstate_cluster.raft.proposer import FRAME_BYTES
+from runstate_cluster.replica.disk_monitor import MIB
+from runstate_cluster.replica.inbox import HELD_BYTES, LATE_S, RECEIVED
+from runstate_cluster.replica.sync_policy import BUSY_CALLERS
+from runstate_cluster.runtime.failpoints import Failpoints
+from runstate_statemachine.machine import Outcome
+from tests.cluster.support.snapshot_offers import Offer
 from tests.simulation.cluster import SimulatedCluster
 from tests.simulation.lone import LoneNode, alone
 

@@ -3,7 +3,7 @@
 import asyncio
 from typing import NoReturn
 
-from cluster.pulse import Pulse
+from runstate_cluster.replica.ticker import Pulse
 from tests.simulation.cluster import SimulatedClocks, SimulatedCluster, simulate
 from tests.simulation.virtual_loop import NodeEnded, VirtualLoop
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from cluster.tasks import Tasks
+from runstate_cluster.runtime.background_tasks import Tasks
 
 
 def test_a_failure_ends_the_node_and_cancelling_does_not() -> None:

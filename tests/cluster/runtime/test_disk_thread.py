@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from cluster.worker import LOOK_S, DiskThread
+from runstate_cluster.runtime.disk_thread import LOOK_S, DiskThread
 
 
 class Ended(Exception):

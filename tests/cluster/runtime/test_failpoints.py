@@ -8,9 +8,9 @@ from signal import SIGKILL
 
 import pytest
 
-from cluster import failpoints
-from cluster.failpoints import POINTS, Failpoints
-from cluster.journal_store import AFTER_COMMIT, BEFORE_COMMIT
+from runstate_cluster.runtime import failpoints
+from runstate_cluster.runtime.failpoints import POINTS, Failpoints
+from runstate_cluster.wal.store import AFTER_COMMIT, BEFORE_COMMIT
 
 
 def test_nothing_happens_at_a_point_that_is_off() -> None:
@@ -87,5 +87,5 @@ def test_two_points_cannot_have_one_name() -> None:
 
 
 def test_kill_ends_the_process_like_a_power_loss() -> None:
-    code = f"from cluster.journal_store import *; failpoints.Failpoints(['{BEFORE_COMMIT}=kill']).reach(BEFORE_COMMIT)"
+    code = f"from runstate_cluster.wal.store import *; failpoints.Failpoints(['{BEFORE_COMMIT}=kill']).reach(BEFORE_COMMIT)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == -SIGKILL

@@ -9,7 +9,7 @@ from typing import NoReturn
 
 import pytest
 
-from cluster.fatal import EXIT_STATUS, SyncWatch, guarded
+from runstate_cluster.runtime.fatal import EXIT_STATUS, SyncWatch, guarded
 
 
 class _Ended(BaseException):
@@ -47,7 +47,7 @@ def test_what_does_not_fail_returns() -> None:
 
 def test_fatal_says_why_and_leaves_without_cleaning_up() -> None:
     program = (
-        "import atexit, logging; from cluster.fatal import fatal\n"
+        "import atexit, logging; from runstate_cluster.runtime.fatal import fatal\n"
         "logging.basicConfig(); atexit.register(print, 'cleaned up')\n"
         "try:\n  1 / 0\nexcept ZeroDivisionError as error:\n"
         "  try: fatal('the reason', error)\n"

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.filesystem import make_directory, network_file_system, write_durably
+from runstate_cluster.runtime.filesystem import make_directory, network_file_system, write_durably
 
 MOUNTS = """\
 22 28 0:20 / /proc rw,nosuid - proc proc rw

@@ -7,7 +7,7 @@ import sys
 def test_full_collections_end_and_young_ones_go_on() -> None:
     program = """
 import gc
-from cluster.collector import calm_collector
+from runstate_cluster.runtime.gc_tuning import calm_collector
 kept = [[number] for number in range(100_000)]
 calm_collector()
 assert gc.get_freeze_count() > 100_000

@@ -5,13 +5,13 @@ from typing import get_type_hints
 
 import pytest
 
-from cluster.failpoints import Failpoints
-from cluster.image_file import LmdbFile
-from cluster.image_folder import DiskImages
-from cluster.journal import Journal
-from cluster.ports import ImageFile, ImageFolder, JournalPort, SystemClocks, TransportPort, Worker
-from cluster.transport import PeerTransport
-from cluster.worker import DiskThread
+from runstate_cluster.runtime.disk_thread import DiskThread
+from runstate_cluster.runtime.failpoints import Failpoints
+from runstate_cluster.runtime.interfaces import ImageFile, ImageFolder, JournalPort, SystemClocks, TransportPort, Worker
+from runstate_cluster.storage.lmdb_file import LmdbFile
+from runstate_cluster.storage.snapshot_directory import DiskImages
+from runstate_cluster.transport.peers import PeerTransport
+from runstate_cluster.wal.log import Journal
 from tests.simulation.disk import SimulatedJournal
 from tests.simulation.images import SimulatedFile, SimulatedImages, SimulatedThread
 from tests.simulation.transport import SimulatedTransport

@@ -4,8 +4,8 @@ import logging
 
 import pytest
 
-from cluster.defects import AGAIN_SECONDS, Defects
-from cluster.node import Replica
+from runstate_cluster.node import Replica
+from runstate_cluster.runtime.log_throttle import AGAIN_SECONDS, Defects
 from tests.simulation.cluster import SimulatedCluster, simulate
 
 

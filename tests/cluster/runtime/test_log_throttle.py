@@ -4,7 +4,7 @@ import logging
 
 import pytest
 
-from cluster.complaints import AGAIN_SECONDS, KEPT_MAX, LINES_MAX, SHOWN_CHARACTERS, Complaints
+from runstate_cluster.runtime.log_throttle import AGAIN_SECONDS, KEPT_MAX, LINES_MAX, SHOWN_CHARACTERS, Complaints
 
 
 def test_the_same_trouble_is_told_once_a_minute(caplog: pytest.LogCaptureFixture) -> None:

@@ -1,6 +1,6 @@
 """Histograms count what they are given, by upper bound."""
 
-from cluster.metrics import Histogram, Metrics
+from runstate_cluster.runtime.metrics import Histogram, Metrics
 
 
 def test_observations_are_counted_by_upper_bound() -> None:

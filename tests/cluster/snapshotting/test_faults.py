@@ -10,19 +10,19 @@ from pathlib import Path
 
 import pytest
 
-from cluster.frames import Appended, Install, InstallChunk, RequestVote, Vote
-from cluster.image_file import LmdbFile
-from cluster.image_limits import ImageLimits
-from cluster.image_records import ImageError
-from cluster.node import OutcomeUnknown, Replica, Unavailable
-from statemachine.image_state import record_name
-from statemachine.machine import Outcome
-from tests.cluster.imaged import same
-from tests.cluster.loops import until
-from tests.cluster.offered import Offer
-from tests.cluster.test_ground import begin, configs, write
-from tests.cluster.test_install import follow, pass_by, run_to, state
-from tests.cluster.test_transfers import LIMITS, Leader, leading
+from runstate_cluster.node import OutcomeUnknown, Replica, Unavailable
+from runstate_cluster.raft.messages import Appended, Install, InstallChunk, RequestVote, Vote
+from runstate_cluster.storage.lmdb_file import LmdbFile
+from runstate_cluster.storage.snapshot_format import ImageError
+from runstate_cluster.storage.snapshot_settings import ImageLimits
+from runstate_statemachine.machine import Outcome
+from runstate_statemachine.store.snapshot import record_name
+from tests.cluster.snapshotting.test_installer import follow, pass_by, run_to, state
+from tests.cluster.snapshotting.test_sender import LIMITS, Leader, leading
+from tests.cluster.support.loops import until
+from tests.cluster.support.snapshot_offers import Offer
+from tests.cluster.support.snapshots import same
+from tests.cluster.test_resources import begin, configs, write
 from tests.simulation.cluster import SimulatedCluster, simulate
 from tests.simulation.lone import INCARNATIONS, LoneNode, alone
 from tests.simulation.test_installs import Load, settle, trimmed

@@ -8,11 +8,11 @@ from typing import Any, NoReturn, cast
 import msgspec
 import pytest
 
-from cluster.contents import REMEMBERED, Contents
-from cluster.frames import AnyFrame, Content, Differs
-from cluster.quorum import Quorum
-from statemachine.membership import IMAGE_HERE
-from statemachine.organizations import ORGANIZATIONS
+from runstate_cluster.raft.messages import AnyFrame, Content, Differs
+from runstate_cluster.raft.quorum import Quorum
+from runstate_cluster.snapshotting.hash_check import REMEMBERED, Contents
+from runstate_statemachine.membership.genesis import IMAGE_HERE
+from runstate_statemachine.tenancy.organizations import ORGANIZATIONS
 from tests.simulation.cluster import SimulatedCluster, SimulatedNode, simulate
 from tests.simulation.test_random import EARLY
 

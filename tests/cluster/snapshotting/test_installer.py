@@ -8,13 +8,13 @@ from typing import Any
 import msgspec
 import pytest
 
-from cluster.frames import Appended, AppendEntries, InstallChunk, InstallProgress
-from cluster.image_limits import ImageLimits
-from cluster.node import OutcomeUnknown
-from cluster.ports import LogRecord
-from statemachine.machine import Machine
-from tests.cluster.imaged import same
-from tests.cluster.offered import Offer, run
+from runstate_cluster.node import OutcomeUnknown
+from runstate_cluster.raft.messages import Appended, AppendEntries, InstallChunk, InstallProgress
+from runstate_cluster.runtime.interfaces import LogRecord
+from runstate_cluster.storage.snapshot_settings import ImageLimits
+from runstate_statemachine.machine import Machine
+from tests.cluster.support.snapshot_offers import Offer, run
+from tests.cluster.support.snapshots import same
 from tests.simulation.lone import LoneNode, alone, command
 
 

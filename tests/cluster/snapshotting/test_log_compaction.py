@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.fatal import InvariantBroken
-from cluster.image_limits import ImageLimits
-from cluster.trimming import Trimming
+from runstate_cluster.runtime.fatal import InvariantBroken
+from runstate_cluster.snapshotting.log_compaction import Trimming
+from runstate_cluster.storage.snapshot_settings import ImageLimits
 
 
 @dataclass

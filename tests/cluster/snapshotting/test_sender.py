@@ -8,11 +8,11 @@ from typing import Any
 
 import msgspec
 
-from cluster.frames import Appended, AppendEntries, Install, InstallChunk, InstallProgress
-from cluster.image_limits import ImageLimits
-from cluster.image_records import decode_meta
-from cluster.transfers import Transfers
-from statemachine.entry import OPERATOR, encode_operation
+from runstate_cluster.raft.messages import Appended, AppendEntries, Install, InstallChunk, InstallProgress
+from runstate_cluster.snapshotting.sender import Transfers
+from runstate_cluster.storage.snapshot_format import decode_meta
+from runstate_cluster.storage.snapshot_settings import ImageLimits
+from runstate_statemachine.schema.log_entry import OPERATOR, encode_operation
 from tests.simulation.lone import INCARNATIONS, LoneNode, alone
 
 LIMITS = ImageLimits(

@@ -7,14 +7,14 @@ import random
 
 import pytest
 
-from cluster.fatal import Fatal
-from cluster.image_records import ImageMeta
-from cluster.image_writer import ImageWriter
-from statemachine.entry import encode_entry
-from statemachine.image_state import content_of
-from statemachine.membership import IMAGE_HERE
-from tests.cluster.offered import Offer
-from tests.cluster.test_install import follow, pass_by
+from runstate_cluster.runtime.fatal import Fatal
+from runstate_cluster.snapshotting.writer import ImageWriter
+from runstate_cluster.storage.snapshot_format import ImageMeta
+from runstate_statemachine.membership.genesis import IMAGE_HERE
+from runstate_statemachine.schema.log_entry import encode_entry
+from runstate_statemachine.store.snapshot import content_of
+from tests.cluster.snapshotting.test_installer import follow, pass_by
+from tests.cluster.support.snapshot_offers import Offer
 from tests.simulation import lone
 from tests.simulation.images import SimulatedThread
 from tests.simulation.lone import LoneNode, alone

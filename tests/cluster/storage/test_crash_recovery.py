@@ -7,17 +7,17 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from cluster.image import Image
-from cluster.image_file import LmdbFile
-from cluster.image_folder import CURRENT_FILE, DiskImages
-from cluster.image_records import ImageError
-from cluster.journal import Journal
-from cluster.ports import InstallMark
-from cluster.restart import ImageGround, next_name, recover
-from cluster.worker import DiskThread
-from statemachine.machine import Machine
-from tests.cluster.imaged import OWNER, history, run, same
-from tests.cluster.test_image_loading import threaded
+from runstate_cluster.runtime.disk_thread import DiskThread
+from runstate_cluster.runtime.interfaces import InstallMark
+from runstate_cluster.storage.crash_recovery import ImageGround, next_name, recover
+from runstate_cluster.storage.lmdb_file import LmdbFile
+from runstate_cluster.storage.snapshot import Image
+from runstate_cluster.storage.snapshot_directory import CURRENT_FILE, DiskImages
+from runstate_cluster.storage.snapshot_format import ImageError
+from runstate_cluster.wal.log import Journal
+from runstate_statemachine.machine import Machine
+from tests.cluster.storage.test_snapshot_loader import threaded
+from tests.cluster.support.snapshots import OWNER, history, run, same
 
 LOG = history()
 TERM = 2

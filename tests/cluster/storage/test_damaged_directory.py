@@ -14,19 +14,19 @@ from typing import Any, NoReturn
 
 import pytest
 
-from cluster.config import NodeConfig
-from cluster.engine import ENTRY
-from cluster.identity import DataDirectoryError, open_data_directory
-from cluster.image_folder import DiskImages
-from cluster.image_records import ImageError
-from cluster.journal import JournalError
-from cluster.node import Replica
-from cluster.restart import ImageGround, recover
-from cluster.worker import DiskThread
-from statemachine.entry import decode_entry
-from statemachine.machine import Machine
-from tests.cluster.loops import until
-from tests.cluster.test_ground import begin, configs, write
+from runstate_cluster.config.node_config import NodeConfig
+from runstate_cluster.node import Replica
+from runstate_cluster.raft.state import ENTRY
+from runstate_cluster.runtime.disk_thread import DiskThread
+from runstate_cluster.storage.crash_recovery import ImageGround, recover
+from runstate_cluster.storage.data_directory import DataDirectoryError, open_data_directory
+from runstate_cluster.storage.snapshot_directory import DiskImages
+from runstate_cluster.storage.snapshot_format import ImageError
+from runstate_cluster.wal.log import JournalError
+from runstate_statemachine.machine import Machine
+from runstate_statemachine.schema.log_entry import decode_entry
+from tests.cluster.support.loops import until
+from tests.cluster.test_resources import begin, configs, write
 
 pytestmark = pytest.mark.slow
 

@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from cluster.failpoints import Failpoints
-from cluster.identity import DataDirectory, DataDirectoryError, open_data_directory, read_genesis
-from cluster.journal import Journal, JournalError, JournalIdentity
-from cluster.journal_segments import SEGMENT_BYTES
-from cluster.journal_store import BEFORE_COMMIT
-from statemachine.entry import encode_entry, encode_operation, genesis_entry
+from runstate_cluster.runtime.failpoints import Failpoints
+from runstate_cluster.storage.data_directory import DataDirectory, DataDirectoryError, open_data_directory, read_genesis
+from runstate_cluster.wal.log import Journal, JournalError, JournalIdentity
+from runstate_cluster.wal.segments import SEGMENT_BYTES
+from runstate_cluster.wal.store import BEFORE_COMMIT
+from runstate_statemachine.schema.log_entry import encode_entry, encode_operation, genesis_entry
 
 OTHERS = {"n2": 22, "n3": 33}
 
@@ -151,7 +151,7 @@ def test_a_directory_in_use_names_the_process(directory: DataDirectory, data: Pa
 
 
 def test_the_lock_ends_with_its_process(data: Path) -> None:
-    code = f"from cluster.identity import *; open_data_directory({str(data)!r}, 'n1'); print(1, flush=True); input()"
+    code = f"from runstate_cluster.storage.data_directory import *; open_data_directory({str(data)!r}, 'n1'); print(1, flush=True); input()"
     with subprocess.Popen([sys.executable, "-c", code], stdin=-1, stdout=-1, text=True) as holder:
         assert holder.stdout is not None
         assert holder.stdout.readline() == "1\n"

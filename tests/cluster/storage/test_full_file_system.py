@@ -5,15 +5,15 @@ from pathlib import Path
 
 import pytest
 
-from cluster.disk_space import LocalDisk
-from cluster.filesystem import write_durably
-from cluster.image import Image
-from cluster.image_folder import DiskImages
-from cluster.image_records import ImageError
-from cluster.journal import Journal, JournalError, JournalIdentity
-from statemachine.entry import decode_entry, encode_entry, genesis_entry
-from statemachine.machine import Machine
-from tests.integration.tmpfs import MIB, clear, fill, free_bytes
+from chaos.harness.tmpfs import MIB, clear, fill, free_bytes
+from runstate_cluster.replica.disk_monitor import LocalDisk
+from runstate_cluster.runtime.filesystem import write_durably
+from runstate_cluster.storage.snapshot import Image
+from runstate_cluster.storage.snapshot_directory import DiskImages
+from runstate_cluster.storage.snapshot_format import ImageError
+from runstate_cluster.wal.log import Journal, JournalError, JournalIdentity
+from runstate_statemachine.machine import Machine
+from runstate_statemachine.schema.log_entry import decode_entry, encode_entry, genesis_entry
 from tests.simulation.cluster import SimulatedCluster
 from tests.small_disk import needs_root, small_disk
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import lmdb
 import pytest
 
-from cluster.image_file import DATA_FILE, LmdbFile
-from cluster.image_records import META_KEY, ImageError
+from runstate_cluster.storage.lmdb_file import DATA_FILE, LmdbFile
+from runstate_cluster.storage.snapshot_format import META_KEY, ImageError
 
 
 def fill(file: LmdbFile, count: int = 400, size: int = 300) -> None:

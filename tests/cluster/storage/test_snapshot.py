@@ -11,16 +11,16 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from cluster.failpoints import Failpoints
-from cluster.image import AFTER_COMMIT, BEFORE_COMMIT, RECORD, Image
-from cluster.image_folder import DiskImages
-from cluster.image_records import ImageError
-from cluster.ports import ImageFile
-from statemachine.image_state import content_of
-from statemachine.machine import Machine
-from tests.cluster.imaged import OWNER, history, loaded, run, same
+from runstate_cluster.runtime.failpoints import Failpoints
+from runstate_cluster.runtime.interfaces import ImageFile
+from runstate_cluster.storage.snapshot import AFTER_COMMIT, BEFORE_COMMIT, RECORD, Image
+from runstate_cluster.storage.snapshot_directory import DiskImages
+from runstate_cluster.storage.snapshot_format import ImageError
+from runstate_statemachine.machine import Machine
+from runstate_statemachine.store.snapshot import content_of
+from tests.cluster.support.snapshots import OWNER, history, loaded, run, same
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 
 
 @pytest.fixture
@@ -162,11 +162,11 @@ def test_a_write_that_fails_leaves_the_image_before(folder: DiskImages, file: Im
 SAVES = """
 import sys
 from pathlib import Path
-from cluster.failpoints import Failpoints
-from cluster.image import Image
-from cluster.image_folder import DiskImages
-from statemachine.machine import Machine
-from tests.cluster.imaged import OWNER, history, run
+from runstate_cluster.runtime.failpoints import Failpoints
+from runstate_cluster.storage.snapshot import Image
+from runstate_cluster.storage.snapshot_directory import DiskImages
+from runstate_statemachine.machine import Machine
+from tests.cluster.support.snapshots import OWNER, history, run
 
 folder, log, machine = DiskImages(Path(sys.argv[1])), history(), Machine()
 image = Image("image-1", folder.open("image-1"), OWNER, Failpoints([sys.argv[2]]))

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from cluster.image_folder import CURRENT_FILE, DiskImages
-from cluster.image_records import ImageError
+from runstate_cluster.storage.snapshot_directory import CURRENT_FILE, DiskImages
+from runstate_cluster.storage.snapshot_format import ImageError
 
 
 def test_the_current_image_is_what_was_switched_to_last(tmp_path: Path) -> None:
@@ -32,7 +32,7 @@ def test_a_switch_is_on_the_disk_before_the_next_life_believes_it(
     folder.open("image-1").close()
     folder.switch("image-1")
     synced = list[Path]()
-    monkeypatch.setattr("cluster.image_folder.sync_directory", synced.append)
+    monkeypatch.setattr("runstate_cluster.storage.snapshot_directory.sync_directory", synced.append)
     assert DiskImages(tmp_path / "image").current() == "image-1"
     assert synced == [tmp_path / "image"]
 

@@ -4,9 +4,17 @@ from __future__ import annotations
 
 import pytest
 
-from cluster.image_records import ImageError, ImageMeta, data_of, decode_meta, encode_meta, hash_of, seal
-from statemachine.image_state import HASH_BYTES, Values, record_hash
-from tests.cluster.imaged import OWNER
+from runstate_cluster.storage.snapshot_format import (
+    ImageError,
+    ImageMeta,
+    data_of,
+    decode_meta,
+    encode_meta,
+    hash_of,
+    seal,
+)
+from runstate_statemachine.store.snapshot import HASH_BYTES, Values, record_hash
+from tests.cluster.support.snapshots import OWNER
 
 META = ImageMeta(OWNER, 70, 3, bytes(16), 5, Values(1, 1, "cls_test", 69, 10, 20, bytes(32)))
 

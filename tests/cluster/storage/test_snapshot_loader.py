@@ -10,16 +10,16 @@ from typing import Any, TypeVar
 import msgspec
 import pytest
 
-from cluster.image import Image
-from cluster.image_folder import DiskImages
-from cluster.image_loading import STEP_RECORDS, drop_store, load_image
-from cluster.image_records import META_KEY, ImageError, decode_meta, encode_meta, seal
-from cluster.ports import ImageFile
-from cluster.worker import DiskThread
-from statemachine.machine import Machine
-from statemachine.store import Store
-from tests.cluster.imaged import OWNER, history, run, same
-from tests.statemachine.specimens import Specimen, declared
+from runstate_cluster.runtime.disk_thread import DiskThread
+from runstate_cluster.runtime.interfaces import ImageFile
+from runstate_cluster.storage.snapshot import Image
+from runstate_cluster.storage.snapshot_directory import DiskImages
+from runstate_cluster.storage.snapshot_format import META_KEY, ImageError, decode_meta, encode_meta, seal
+from runstate_cluster.storage.snapshot_loader import STEP_RECORDS, drop_store, load_image
+from runstate_statemachine.machine import Machine
+from runstate_statemachine.store.tables import Store
+from tests.cluster.support.snapshots import OWNER, history, run, same
+from tests.statemachine.support.specimens import Specimen, declared
 
 T = TypeVar("T")
 

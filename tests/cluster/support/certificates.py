@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from cluster import authority
+from runstate_cluster.tls import ca
 
 
 class Authority:
@@ -11,13 +11,13 @@ class Authority:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._made = 0
-        self._authority = authority.Authority(folder)
+        self._authority = ca.Authority(folder)
         self.certificate = self._authority.certificate
 
     @staticmethod
     def for_clients(folder: Path) -> tuple[Path, dict[str, str]]:
         """The certificate of an authority that clients believe, and the options of nodes on this machine with HTTPS."""
-        made = authority.Authority(folder, authority.CLIENTS)
+        made = ca.Authority(folder, ca.CLIENTS)
         certificate, key = made.sign_host("all-https", ["127.0.0.1"], days=2)
         return made.certificate, {"https_certificate": str(certificate), "https_key": str(key)}
 

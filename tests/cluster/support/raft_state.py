@@ -2,9 +2,9 @@
 
 from unittest.mock import Mock
 
-from cluster.engine import Engine
-from cluster.frames import Vote
-from cluster.quorum import Quorum
+from runstate_cluster.raft.messages import Vote
+from runstate_cluster.raft.quorum import Quorum
+from runstate_cluster.raft.state import Engine
 from tests.simulation.disk import Disk, SimulatedJournal
 from tests.simulation.lone import INCARNATIONS, ScriptedTransport, command
 

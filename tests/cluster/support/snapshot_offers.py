@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import msgspec
 
-from cluster.frames import Install, InstallChunk
-from cluster.image_records import ImageMeta, encode_meta, seal
-from cluster.journal_records import JournalIdentity
-from statemachine.entry import decode_entry, genesis_entry
-from statemachine.image_state import Content, record_name
-from statemachine.machine import Machine
+from runstate_cluster.raft.messages import Install, InstallChunk
+from runstate_cluster.storage.snapshot_format import ImageMeta, encode_meta, seal
+from runstate_cluster.wal.records import JournalIdentity
+from runstate_statemachine.machine import Machine
+from runstate_statemachine.schema.log_entry import decode_entry, genesis_entry
+from runstate_statemachine.store.snapshot import Content, record_name
 from tests.simulation.cluster import WALL_MS
 from tests.simulation.lone import INCARNATIONS, command
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections import deque
 from functools import cache
 
-from cluster.image import Image
-from cluster.image_records import data_of, hash_of
-from cluster.journal_records import JournalIdentity
-from statemachine.entry import decode_entry
-from statemachine.image_state import Loader, record_hash
-from statemachine.machine import Machine
-from tests.statemachine.test_properties import happen
+from runstate_cluster.storage.snapshot import Image
+from runstate_cluster.storage.snapshot_format import data_of, hash_of
+from runstate_cluster.wal.records import JournalIdentity
+from runstate_statemachine.machine import Machine
+from runstate_statemachine.schema.log_entry import decode_entry
+from runstate_statemachine.store.snapshot import Loader, record_hash
+from tests.statemachine.invariants.test_properties import happen
 
 OWNER = JournalIdentity("cls_test", "n1", 101)
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from cluster.authority import AUTHORITY_DAYS, Authority, AuthorityError
-from cluster.certs import peer_contexts, prove
+from runstate_cluster.tls.ca import AUTHORITY_DAYS, Authority, AuthorityError
+from runstate_cluster.tls.contexts import peer_contexts, prove
 
 
 def test_what_it_signs_is_what_members_ask_for(tmp_path: Path) -> None:

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from cluster.certs import CertificateError, peer_contexts, prove
-from tests.cluster.certificates import Authority
+from runstate_cluster.tls.contexts import CertificateError, peer_contexts, prove
+from tests.cluster.support.certificates import Authority
 
 
 @pytest.fixture(scope="module")

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from cluster.certs import CertificateError, prove
-from cluster.config import NodeConfig
-from cluster.peer_certificates import PeerCertificates, certificates_of
-from tests.cluster.certificates import Authority
+from runstate_cluster.config.node_config import NodeConfig
+from runstate_cluster.tls.contexts import CertificateError, prove
+from runstate_cluster.tls.reloader import PeerCertificates, certificates_of
+from tests.cluster.support.certificates import Authority
 
 
 class Files:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from cluster.peer_addresses import TransportError, peer_address
+from runstate_cluster.transport.address_policy import TransportError, peer_address
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1:7080", "127.9.9.9:7080", "[::1]:7080", "localhost:7080"])

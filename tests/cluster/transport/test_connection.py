@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from cluster.connection import OTHER_SIDE_CLOSED, Connection
-from tests.cluster.loops import LOOPS, LoopFactory, run, until
+from runstate_cluster.transport.connection import OTHER_SIDE_CLOSED, Connection
+from tests.cluster.support.loops import LOOPS, LoopFactory, run, until
 
 both_loops = pytest.mark.parametrize("loop", LOOPS)
 

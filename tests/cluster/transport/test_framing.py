@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.framing import (
+from runstate_cluster.transport.framing import (
     LENGTH_BYTES,
     MAX_FRAME_BYTES,
     STILL_HERE,

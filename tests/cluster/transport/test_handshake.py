@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from cluster.hello import (
+from runstate_cluster.transport.handshake import (
     HelloError,
     PeerInfo,
     hello_frame,

@@ -10,14 +10,14 @@ from typing import Any
 import pytest
 import uvloop
 
-from cluster import peer_listener
-from cluster.certs import certified
-from cluster.peer_addresses import TransportError
-from cluster.peer_listener import PeerListener, listen_for_peers, renew_certificates
-from tests.cluster.certificates import Authority
-from tests.cluster.loops import LOOPS, AsyncioLoop, LoopFactory, run, until
-from tests.cluster.test_peer_certificates import Files
-from tests.integration.blocks import free_addresses
+from chaos.harness.ports import free_addresses
+from runstate_cluster.tls.contexts import certified
+from runstate_cluster.transport import listener
+from runstate_cluster.transport.address_policy import TransportError
+from runstate_cluster.transport.listener import PeerListener, listen_for_peers, renew_certificates
+from tests.cluster.support.certificates import Authority
+from tests.cluster.support.loops import LOOPS, AsyncioLoop, LoopFactory, run, until
+from tests.cluster.tls.test_reloader import Files
 
 both_loops = pytest.mark.parametrize("loop", LOOPS)
 
@@ -115,7 +115,7 @@ def test_who_does_not_finish_the_handshake_is_dropped_soon(
     loop: LoopFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Else each of them keeps a file open for a minute, and a thousand take the node's last one."""
-    monkeypatch.setattr(peer_listener, "HANDSHAKE_SECONDS", 0.05)
+    monkeypatch.setattr(listener, "HANDSHAKE_SECONDS", 0.05)
 
     async def work(files: Files, listener: PeerListener, address: str) -> None:
         host, port = address.rsplit(":", 1)
@@ -150,7 +150,7 @@ def test_after_the_end_nobody_is_accepted(loop: LoopFactory, tmp_path: Path) -> 
 def test_replaced_files_are_found_by_themselves(
     loop: LoopFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(peer_listener, "LOOK_SECONDS", 0.01)
+    monkeypatch.setattr(listener, "LOOK_SECONDS", 0.01)
 
     async def work(files: Files, listener: PeerListener, address: str) -> None:
         used = files.read()

@@ -11,14 +11,14 @@ from typing import Any, NoReturn
 import msgspec
 import pytest
 
-from cluster import transport as transport_module
-from cluster.framing import STILL_HERE, FrameReader, encode_frame
-from cluster.hello import PROTOCOL, REFUSED, hello_frame
-from cluster.peer_certificates import PeerCertificates
-from cluster.transport import PeerInfo, PeerTransport, TransportError, silence_seconds
-from tests.cluster.certificates import Authority
-from tests.cluster.loops import LOOPS, AsyncioLoop, LoopFactory, run, until
-from tests.integration.blocks import free_addresses
+from chaos.harness.ports import free_addresses
+from runstate_cluster.tls.reloader import PeerCertificates
+from runstate_cluster.transport import peers as transport_module
+from runstate_cluster.transport.framing import STILL_HERE, FrameReader, encode_frame
+from runstate_cluster.transport.handshake import PROTOCOL, REFUSED, hello_frame
+from runstate_cluster.transport.peers import PeerInfo, PeerTransport, TransportError, silence_seconds
+from tests.cluster.support.certificates import Authority
+from tests.cluster.support.loops import LOOPS, AsyncioLoop, LoopFactory, run, until
 
 
 def info(node_id: str, /, **changes: Any) -> PeerInfo:

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from cluster.hello import PROTOCOL, PeerInfo, read_hello
-from cluster.identity import LIVES_MAX, DataDirectoryError, open_data_directory
-from cluster.lives import PEERS_FILE, PROMISES, PeerLives
+from runstate_cluster.storage.data_directory import LIVES_MAX, DataDirectoryError, open_data_directory
+from runstate_cluster.transport.handshake import PROTOCOL, PeerInfo, read_hello
+from runstate_cluster.transport.rollback_detection import PEERS_FILE, PROMISES, PeerLives
 
 
 def info(life: int, lives: tuple[int, ...], term: int = 1, incarnation: int = 7, node_id: str = "n2") -> PeerInfo:

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from cluster.archive import Archive, read_archive
+from runstate_cluster.wal.archive import Archive, read_archive
 
 ENTRIES = [(b"\x20entry %d" % index, index, 1 + index // 4) for index in range(1, 11)]
 

@@ -12,11 +12,10 @@ import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from cluster.journal import Journal, JournalError, JournalIdentity, LogEntry
-from cluster.journal_creation import GENESIS_TERM
-from cluster.journal_segments import sizes
-from cluster.journal_store import AFTER_COMMIT, BEFORE_COMMIT, DROPPED_SEGMENTS
-from cluster.ports import InstallMark
+from runstate_cluster.runtime.interfaces import InstallMark
+from runstate_cluster.wal.log import GENESIS_TERM, Journal, JournalError, JournalIdentity, LogEntry
+from runstate_cluster.wal.segments import sizes
+from runstate_cluster.wal.store import AFTER_COMMIT, BEFORE_COMMIT, DROPPED_SEGMENTS
 
 IDENTITY = JournalIdentity("cluster-a", "n1", 4711)
 
@@ -407,8 +406,8 @@ def test_a_failed_sync_is_never_forgotten_by_the_next(journal: Journal, point: s
 
 CRASH = """
 import sys
-from cluster.failpoints import Failpoints
-from cluster.journal import Journal
+from runstate_cluster.runtime.failpoints import Failpoints
+from runstate_cluster.wal.log import Journal
 journal = Journal(sys.argv[1], failpoints=Failpoints([sys.argv[2]]))
 journal.setCurrentTerm(2, "n2")
 for batch in range(10):
@@ -442,7 +441,7 @@ def test_killed_around_a_commit_it_has_all_or_nothing_of_it(
 
 FULL = """
 import resource, signal, sys
-from cluster.journal import Journal, JournalError
+from runstate_cluster.wal.log import Journal, JournalError
 journal = Journal(sys.argv[1])
 journal.setCurrentTerm(2, None)
 signal.signal(signal.SIGXFSZ, signal.SIG_IGN)

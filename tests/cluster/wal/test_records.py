@@ -5,7 +5,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.journal_records import (
+from runstate_cluster.runtime.interfaces import InstallMark
+from runstate_cluster.wal.records import (
     JournalError,
     JournalIdentity,
     JournalState,
@@ -14,7 +15,6 @@ from cluster.journal_records import (
     decode_record,
     encode_record,
 )
-from cluster.ports import InstallMark
 
 NUMBER = st.integers(0, 2**63 - 1)
 ENTRY = st.tuples(st.binary(max_size=50), NUMBER, NUMBER)

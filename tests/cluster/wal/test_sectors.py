@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster import journal_sectors
-from cluster.journal_sectors import CONTENT_BYTES, SECTOR_BYTES, Damaged
+from runstate_cluster.wal import sectors as wal_sectors
+from runstate_cluster.wal.sectors import CONTENT_BYTES, SECTOR_BYTES, Damaged
 
 
 @given(
@@ -16,45 +16,45 @@ from cluster.journal_sectors import CONTENT_BYTES, SECTOR_BYTES, Damaged
 )
 def test_a_record_comes_back(record: bytes, owner: int, sequence: int, before: int) -> None:
     offset = before * SECTOR_BYTES
-    sectors = journal_sectors.encode(owner, sequence, record)
-    assert len(sectors) == journal_sectors.size_of(len(record))
+    sectors = wal_sectors.encode(owner, sequence, record)
+    assert len(sectors) == wal_sectors.size_of(len(record))
     data = bytes(offset) + sectors
-    assert journal_sectors.record_at(data, offset, owner, sequence) == record
-    assert journal_sectors.size_at(data, offset) == len(sectors)
-    assert journal_sectors.record_at(data, offset, owner, sequence - 1) is None
-    assert journal_sectors.record_at(data, offset, owner ^ 1, sequence) is None
-    assert journal_sectors.record_at(data[:-1], offset, owner, sequence) is None
-    assert journal_sectors.record_at(data, offset + SECTOR_BYTES, owner, sequence) is None
+    assert wal_sectors.record_at(data, offset, owner, sequence) == record
+    assert wal_sectors.size_at(data, offset) == len(sectors)
+    assert wal_sectors.record_at(data, offset, owner, sequence - 1) is None
+    assert wal_sectors.record_at(data, offset, owner ^ 1, sequence) is None
+    assert wal_sectors.record_at(data[:-1], offset, owner, sequence) is None
+    assert wal_sectors.record_at(data, offset + SECTOR_BYTES, owner, sequence) is None
 
 
 def test_behind_the_last_record_there_is_nothing_or_what_was_there_before() -> None:
-    old, new = journal_sectors.encode(1, 4, bytes(1500)), journal_sectors.encode(1, 9, bytes(1500))
-    assert journal_sectors.cut_off_bytes(bytes(5 * SECTOR_BYTES), 0, 1, 9) == 0
-    assert journal_sectors.cut_off_bytes(old, 0, 1, 9) == 0
-    assert journal_sectors.cut_off_bytes(new[:SECTOR_BYTES] + old[SECTOR_BYTES:], 0, 1, 9) == SECTOR_BYTES
-    assert journal_sectors.cut_off_bytes(bytes(SECTOR_BYTES) + new[SECTOR_BYTES:], 0, 1, 9) == len(new)
+    old, new = wal_sectors.encode(1, 4, bytes(1500)), wal_sectors.encode(1, 9, bytes(1500))
+    assert wal_sectors.cut_off_bytes(bytes(5 * SECTOR_BYTES), 0, 1, 9) == 0
+    assert wal_sectors.cut_off_bytes(old, 0, 1, 9) == 0
+    assert wal_sectors.cut_off_bytes(new[:SECTOR_BYTES] + old[SECTOR_BYTES:], 0, 1, 9) == SECTOR_BYTES
+    assert wal_sectors.cut_off_bytes(bytes(SECTOR_BYTES) + new[SECTOR_BYTES:], 0, 1, 9) == len(new)
 
 
 def test_the_first_record_of_a_file_may_be_of_a_new_owner() -> None:
     """Only the very one that was being written, and nowhere else."""
-    piece = bytes(SECTOR_BYTES) + journal_sectors.encode(2, 9, bytes(1500))[SECTOR_BYTES:]
-    assert journal_sectors.cut_off_bytes(piece, 0, 1, 9) == len(piece)
+    piece = bytes(SECTOR_BYTES) + wal_sectors.encode(2, 9, bytes(1500))[SECTOR_BYTES:]
+    assert wal_sectors.cut_off_bytes(piece, 0, 1, 9) == len(piece)
     with pytest.raises(Damaged, match="another journal's record"):
-        journal_sectors.cut_off_bytes(piece, 0, 1, 8)
+        wal_sectors.cut_off_bytes(piece, 0, 1, 8)
     with pytest.raises(Damaged, match="another journal's record"):
-        journal_sectors.cut_off_bytes(bytes(SECTOR_BYTES) + piece, SECTOR_BYTES, 1, 9)
+        wal_sectors.cut_off_bytes(bytes(SECTOR_BYTES) + piece, SECTOR_BYTES, 1, 9)
 
 
 @pytest.mark.parametrize(
     ("said", "data"),
     [
-        ("record 10 stands there, but not record 9", journal_sectors.encode(1, 10, b"")),
-        ("does not belong", bytes(SECTOR_BYTES) + journal_sectors.encode(1, 9, b"")),
-        ("another journal's record", journal_sectors.encode(2, 3, b"")),
+        ("record 10 stands there, but not record 9", wal_sectors.encode(1, 10, b"")),
+        ("does not belong", bytes(SECTOR_BYTES) + wal_sectors.encode(1, 9, b"")),
+        ("another journal's record", wal_sectors.encode(2, 3, b"")),
         ("does not match", b"\1" * SECTOR_BYTES),
-        ("does not match", journal_sectors.encode(1, 9, b"")[:-1]),
+        ("does not match", wal_sectors.encode(1, 9, b"")[:-1]),
     ],
 )
 def test_anything_else_is_damage(said: str, data: bytes) -> None:
     with pytest.raises(Damaged, match=said):
-        journal_sectors.cut_off_bytes(data, 0, 1, 9)
+        wal_sectors.cut_off_bytes(data, 0, 1, 9)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.journal_segments import SPARE, InUse, Segments, sizes
+from runstate_cluster.wal.segments import SPARE, InUse, Segments, sizes
 
 SIZE = 64 << 10
 

@@ -11,12 +11,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from cluster import journal_sectors
-from cluster.journal import Journal, JournalError, JournalIdentity, LogEntry
-from cluster.journal_records import JournalState, Record, SegmentHead, encode_record
-from cluster.journal_sectors import SECTOR_BYTES
-from cluster.journal_segments import LMDB_FILE, sizes
-from cluster.journal_store import JournalStore
+from runstate_cluster.wal import sectors as wal_sectors
+from runstate_cluster.wal.log import Journal, JournalError, JournalIdentity, LogEntry
+from runstate_cluster.wal.records import JournalState, Record, SegmentHead, encode_record
+from runstate_cluster.wal.sectors import SECTOR_BYTES
+from runstate_cluster.wal.segments import LMDB_FILE, sizes
+from runstate_cluster.wal.store import JournalStore
 
 IDENTITY = JournalIdentity("cluster-a", "n1", 4711)
 LAST = 60
@@ -71,11 +71,11 @@ def _segment(path: str, place: int) -> Path:
 
 def _used(data: bytes) -> int:
     """How many bytes of a segment are records of its own."""
-    first = journal_sectors.first_at(data, 0)
+    first = wal_sectors.first_at(data, 0)
     assert first is not None
     offset, sequence = 0, first.sequence
-    while (record := journal_sectors.record_at(data, offset, IDENTITY.owner, sequence)) is not None:
-        offset, sequence = offset + journal_sectors.size_of(len(record)), sequence + 1
+    while (record := wal_sectors.record_at(data, offset, IDENTITY.owner, sequence)) is not None:
+        offset, sequence = offset + wal_sectors.size_of(len(record)), sequence + 1
     return offset
 
 
@@ -237,7 +237,7 @@ def test_a_flipped_bit_is_refused_or_harmless(path: str, expected: list[LogEntry
 def test_every_sector_of_a_promised_record_that_is_gone_is_missed(path: str, expected: list[LogEntry]) -> None:
     """The last record may be a write that was cut off; none before it."""
     data = _segment(path, -1).read_bytes()
-    last = journal_sectors.first_at(data, _used(data) - SECTOR_BYTES)
+    last = wal_sectors.first_at(data, _used(data) - SECTOR_BYTES)
     assert last is not None
     newest = last.sequence
     for place in range(len(sizes(path))):
@@ -245,7 +245,7 @@ def test_every_sector_of_a_promised_record_that_is_gone_is_missed(path: str, exp
         data = file.read_bytes()
         ends = _used(data)
         for offset in range(0, ends, SECTOR_BYTES):
-            sector = journal_sectors.first_at(data, offset)
+            sector = wal_sectors.first_at(data, offset)
             assert sector is not None
             if file == _segment(path, -1) and sector.sequence == newest:
                 continue
@@ -290,7 +290,7 @@ def _write_segment(path: str, number: int, entries: list[LogEntry]) -> Path:
     head = SegmentHead(number, IDENTITY.owner, IDENTITY, None)
     last = entries[-1][1]
     record = encode_record(Record(JournalState(1, None, last, 1, last, 1), entries, True, None, head))
-    sectors = journal_sectors.encode(IDENTITY.owner, 1, record)
+    sectors = wal_sectors.encode(IDENTITY.owner, 1, record)
     file = Path(path, f"log-{number}-{SEGMENT}")
     file.parent.mkdir()
     file.write_bytes(sectors + bytes(SEGMENT - len(sectors)))
@@ -302,7 +302,7 @@ def test_an_end_is_not_written_where_a_record_is(tmp_path: Path) -> None:
     path = str(tmp_path / "journal")
     file = _write_segment(path, 1, [(b"x" * (SEGMENT - SEGMENT // 10), 1, 1)])
     full = file.read_bytes()
-    assert journal_sectors.first_at(full, SEGMENT - SECTOR_BYTES) is not None
+    assert wal_sectors.first_at(full, SEGMENT - SECTOR_BYTES) is not None
     journal = Journal(path, segment_bytes=SEGMENT)
     journal.add(b"y", 2, 1)
     journal.sync()
@@ -355,7 +355,7 @@ def test_a_segment_of_another_journal_is_refused(path: str, tmp_path: Path) -> N
 def test_what_another_journal_left_behind_the_records_is_refused(path: str) -> None:
     file = _segment(path, -1)
     data = file.read_bytes()
-    foreign = journal_sectors.encode(99, 1, b"x")
+    foreign = wal_sectors.encode(99, 1, b"x")
     file.write_bytes(data[: -len(foreign)] + foreign)
     assert "another journal's record" in _refusal(path)
 

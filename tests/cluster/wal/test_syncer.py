@@ -13,13 +13,13 @@ from typing import NoReturn
 
 import pytest
 
-from cluster.failpoints import Failpoints
-from cluster.fatal import SyncWatch
-from cluster.journal import Journal, JournalError, JournalIdentity
-from cluster.journal_store import AFTER_COMMIT, BEFORE_COMMIT
-from cluster.journal_sync import FLUSH, JournalSync
-from cluster.worker import DiskThread
-from tests.cluster.loops import LOOPS, LoopFactory, run
+from runstate_cluster.runtime.disk_thread import DiskThread
+from runstate_cluster.runtime.failpoints import Failpoints
+from runstate_cluster.runtime.fatal import SyncWatch
+from runstate_cluster.wal.log import Journal, JournalError, JournalIdentity
+from runstate_cluster.wal.store import AFTER_COMMIT, BEFORE_COMMIT
+from runstate_cluster.wal.syncer import FLUSH, JournalSync
+from tests.cluster.support.loops import LOOPS, LoopFactory, run
 
 IDENTITY = JournalIdentity("cluster-a", "n1", 4711)
 SEGMENT_BYTES = 64 << 10

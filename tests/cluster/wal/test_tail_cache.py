@@ -2,7 +2,7 @@
 
 import pytest
 
-from cluster.journal_window import Window
+from runstate_cluster.wal.tail_cache import Window
 
 
 def _filled(count: int, limit_bytes: int = 1 << 20, command: bytes = b"x" * 100) -> Window:

@@ -10,15 +10,15 @@ from typing import Any
 
 import pytest
 
+from chaos.harness.cluster import Space
+from chaos.harness.processes import Program
+from chaos.harness.waiting import eventually
 from runstate import AsyncRunstate, NotFoundError, Runstate, ValidationError
 from runstate.testing import Server
-from tests.integration.cluster import Space
-from tests.integration.processes import Program
-from tests.integration.waiting import eventually
 from tests.sdk.pythons import SDK
 from tests.sdk.settings import options
 
-WORKER = Path(__file__).with_name("programs") / "page_worker.py"
+WORKER = Path(__file__).parents[1] / "programs" / "page_worker.py"
 
 
 @contextmanager

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from chaos.harness.cluster import Cluster, Space
 from runstate import AsyncRunstate, BarrierCancelledError, ConflictError, Runstate, ScopeHandle, WaitTimeoutError
 from tests.clients.program import ClientProgram
-from tests.integration.cluster import Cluster, Space
 from tests.sdk.settings import in_a_run, options
 
 

@@ -11,6 +11,8 @@ from typing import Any
 
 import pytest
 
+from chaos.harness.cluster import Cluster, Space
+from chaos.harness.waiting import eventually
 from runstate import (
     AsyncRunstate,
     BudgetExceededError,
@@ -25,8 +27,6 @@ from runstate import (
 from runstate.testing import Server
 from tests.clients.looking import row
 from tests.clients.program import ClientProgram
-from tests.integration.cluster import Cluster, Space
-from tests.integration.waiting import eventually
 from tests.sdk.released import answers
 from tests.sdk.settings import in_a_run, options
 

@@ -10,6 +10,8 @@ from typing import Any
 
 import pytest
 
+from chaos.harness.cluster import Space
+from chaos.harness.waiting import eventually
 from runstate import (
     AsyncRunstate,
     ConflictError,
@@ -20,8 +22,6 @@ from runstate import (
     UnavailableError,
     WaitTimeoutError,
 )
-from tests.integration.cluster import Space
-from tests.integration.waiting import eventually
 from tests.sdk.proxy import Proxy
 from tests.sdk.settings import options
 

@@ -7,6 +7,8 @@ from typing import Any
 
 import pytest
 
+from chaos.harness.cluster import Space
+from chaos.harness.waiting import eventually
 from runstate import (
     AsyncRunstate,
     AuthError,
@@ -19,8 +21,6 @@ from runstate import (
     ScopeHandle,
     UnavailableError,
 )
-from tests.integration.cluster import Space
-from tests.integration.waiting import eventually
 from tests.sdk.settings import options
 
 

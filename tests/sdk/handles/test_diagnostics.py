@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
+from chaos.harness.waiting import eventually
 from runstate import NotFoundError, Runstate
+from runstate._runtime.loop import waited
 from runstate.handles.diagnostics import look_at_run
-from runstate.loop import waited
 from runstate.testing import Server
-from tests.integration.waiting import eventually
 
 
 @contextmanager

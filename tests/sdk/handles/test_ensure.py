@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
+from chaos.harness.cluster import Cluster, Space
 from runstate import AsyncRunstate, AuthError, ConflictError, Runstate, ValidationError
 from tests.clients.program import ClientProgram
-from tests.integration.cluster import Cluster, Space
 from tests.sdk.settings import options
 
 

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
+from chaos.harness.cluster import Cluster
+from chaos.harness.waiting import eventually
 from runstate import AsyncRunstate, ConfigError, CursorExpiredError, Runstate, UnavailableError, ValidationError
 from runstate.testing import Server
-from tests.integration.cluster import Cluster
-from tests.integration.waiting import eventually
 from tests.sdk.proxy import Proxy
 from tests.sdk.settings import options
 

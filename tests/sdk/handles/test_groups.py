@@ -5,6 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from chaos.harness.cluster import Space
 from runstate import (
     AsyncRunstate,
     BlockingMailboxRef,
@@ -14,7 +15,6 @@ from runstate import (
     Runstate,
     WaitTimeoutError,
 )
-from tests.integration.cluster import Space
 from tests.sdk.settings import options
 
 

@@ -9,6 +9,8 @@ from typing import Any
 
 import pytest
 
+from chaos.harness.cluster import Space
+from chaos.harness.waiting import eventually
 from runstate import (
     AsyncRunstate,
     ConflictError,
@@ -22,9 +24,7 @@ from runstate import (
     ValidationError,
     WaitTimeoutError,
 )
-from runstate.loop import waited
-from tests.integration.cluster import Space
-from tests.integration.waiting import eventually
+from runstate._runtime.loop import waited
 from tests.sdk.proxy import Proxy
 from tests.sdk.settings import options
 

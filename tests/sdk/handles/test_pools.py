@@ -12,6 +12,8 @@ from typing import Any
 
 import pytest
 
+from chaos.harness.cluster import Space
+from chaos.harness.waiting import eventually
 from runstate import (
     AsyncRunstate,
     ConflictError,
@@ -25,8 +27,6 @@ from runstate import (
 )
 from runstate.testing import Server
 from tests.clients.program import ClientProgram
-from tests.integration.cluster import Space
-from tests.integration.waiting import eventually
 from tests.sdk.settings import in_a_run, options
 
 _names = count()
@@ -221,7 +221,7 @@ def test_a_cancelled_acquire_leaves_no_slot(shared_space: Space, pool: str) -> N
 @pytest.fixture
 def short_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     """Whoever waits has to ask again, soon."""
-    monkeypatch.setattr("runstate.handles.leasing.WAIT_SECONDS_MAX", 0.1)
+    monkeypatch.setattr("runstate._operations.acquire.WAIT_SECONDS_MAX", 0.1)
 
 
 @pytest.mark.usefixtures("short_requests")

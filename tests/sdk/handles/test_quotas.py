@@ -12,6 +12,8 @@ from typing import Any
 
 import pytest
 
+from chaos.harness.cluster import Cluster, Space
+from chaos.harness.waiting import eventually
 from runstate import (
     AsyncRunstate,
     NotFoundError,
@@ -23,8 +25,6 @@ from runstate import (
     WaitTimeoutError,
 )
 from tests.clients.program import ClientProgram
-from tests.integration.cluster import Cluster, Space
-from tests.integration.waiting import eventually
 from tests.sdk.proxy import Proxy
 from tests.sdk.settings import in_a_run, options
 

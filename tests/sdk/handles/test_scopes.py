@@ -5,6 +5,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from chaos.harness.cluster import Space
 from runstate import (
     AsyncRunstate,
     AuthenticationError,
@@ -14,7 +15,6 @@ from runstate import (
     ScopeCancelledError,
     ValidationError,
 )
-from tests.integration.cluster import Space
 from tests.sdk.settings import options
 
 

@@ -9,6 +9,8 @@ from typing import Any
 
 import pytest
 
+from chaos.harness.cluster import Space
+from chaos.harness.waiting import eventually
 from runstate import (
     AsyncRunstate,
     ConfigError,
@@ -21,8 +23,6 @@ from runstate import (
     WaitTimeoutError,
 )
 from tests.clients.looking import events
-from tests.integration.cluster import Space
-from tests.integration.waiting import eventually
 from tests.sdk.settings import in_a_run, options
 
 

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
+from chaos.harness.waiting import eventually
 from runstate import BlockingPoolLease, PoolLease, Runstate
 from runstate.testing import Server
-from tests.integration.waiting import eventually
-from tests.sdk.test_loop import forked
+from tests.sdk.runtime.test_loop import forked
 
 
 @pytest.fixture

@@ -1,6 +1,6 @@
 """What is to be looked at, and when."""
 
-from runstate.agenda import SPARE, Agenda
+from runstate._runtime.deadline_heap import SPARE, Agenda
 
 
 def test_the_earliest_comes_first_and_each_has_one_time() -> None:

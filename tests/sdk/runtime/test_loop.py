@@ -18,9 +18,9 @@ from typing import Any
 
 import pytest
 
+from chaos.harness.waiting import eventually
 from runstate import UnavailableError
-from runstate.loop import awaited, private_loop, waited
-from tests.integration.waiting import eventually
+from runstate._runtime.loop import awaited, private_loop, waited
 
 
 async def where() -> threading.Thread:
@@ -332,7 +332,7 @@ def forked(work: Any) -> int:
 PROGRAM = """
 import asyncio, contextlib, threading
 from runstate import UnavailableError
-from runstate.loop import private_loop, waited
+from runstate._runtime.loop import private_loop, waited
 
 async def begin():
     private_loop().background(work())

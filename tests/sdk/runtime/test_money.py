@@ -5,7 +5,8 @@ from typing import Any
 
 import pytest
 
-from runstate import ConfigError, money
+from runstate import ConfigError
+from runstate._runtime import money
 from runstate.handles.budgets import budget_settings
 
 

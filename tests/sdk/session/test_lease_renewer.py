@@ -10,14 +10,15 @@ from typing import Any
 
 import pytest
 
-from runstate import AsyncRunstate, LeaseLostError, Runstate, clock
-from runstate.holds import Hold, Renewal
-from runstate.loop import waited
-from tests.integration.cluster import Cluster, Space
-from tests.integration.waiting import eventually
+from chaos.harness.cluster import Cluster, Space
+from chaos.harness.waiting import eventually
+from runstate import AsyncRunstate, LeaseLostError, Runstate
+from runstate._runtime import clock
+from runstate._runtime.loop import waited
+from runstate._session.lease import Hold, Renewal
 from tests.sdk.proxy import Proxy
+from tests.sdk.runtime.test_loop import forked
 from tests.sdk.settings import options
-from tests.sdk.test_loop import forked
 
 
 def claim(space: Space, scope_id: str, key: str) -> dict[str, Any]:

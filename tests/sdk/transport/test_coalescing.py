@@ -10,12 +10,12 @@ import aiohttp
 import pytest
 from aiohttp import web
 
+from chaos.harness.ports import HOST
 from runstate import AsyncRunstate, ConflictError, RateLimitError, Runstate, ValidationError
-from runstate.company import Company
-from runstate.loop import awaited
+from runstate._runtime.loop import awaited
+from runstate._transport.coalescing import Company
+from runstate._transport.http import Answer, Wire
 from runstate.testing import Server
-from runstate.wire import Answer, Wire
-from tests.integration.blocks import HOST
 from tests.sdk.proxy import Proxy
 
 MANY = 12

@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 import pytest
 
-from runstate.endpoints import LAST_SECONDS, Endpoint, Endpoints
+from runstate._transport.endpoints import LAST_SECONDS, Endpoint, Endpoints
 
 URLS = ["http://one:1", "http://two:2", "http://three:3/behind"]
 

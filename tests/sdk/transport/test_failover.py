@@ -9,11 +9,11 @@ from unittest.mock import patch
 
 import pytest
 
+from chaos.harness.cluster import Cluster, Node, Space
+from chaos.harness.ports import HOST
+from chaos.harness.waiting import eventually
 from runstate import AsyncRunstate, Runstate, ScopeHandle, UnavailableError
-from runstate.endpoints import Endpoints
-from tests.integration.blocks import HOST
-from tests.integration.cluster import Cluster, Node, Space
-from tests.integration.waiting import eventually
+from runstate._transport.endpoints import Endpoints
 from tests.sdk.proxy import Proxy
 from tests.sdk.settings import options
 

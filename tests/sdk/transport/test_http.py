@@ -6,7 +6,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from runstate.wire import NoAnswer, Wire
+from runstate._transport.http import NoAnswer, Wire
 
 
 def test_a_timeout_retires_idle_connections_and_spares_requests_in_flight() -> None:

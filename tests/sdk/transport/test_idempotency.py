@@ -4,10 +4,11 @@ import asyncio
 
 import pytest
 
-from api.memory_server import MemoryServer
-from runstate import Runstate, idempotency
-from statemachine.idempotency import ANSWERS
-from tests.integration.waiting import eventually
+from chaos.harness.waiting import eventually
+from runstate import Runstate
+from runstate._transport import idempotency
+from runstate_api.testing.server import MemoryServer
+from runstate_statemachine.idempotency.state import ANSWERS
 
 CALLS = 30
 BATCH_KEYS = 8

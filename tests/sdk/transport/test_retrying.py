@@ -4,12 +4,12 @@ import asyncio
 
 import pytest
 
+from chaos.harness.cluster import Cluster, Space
+from chaos.harness.waiting import eventually
 from runstate import AsyncRunstate, ConflictError, Runstate, UnavailableError, ValidationError
 from runstate import TimeoutError as RunstateTimeoutError
-from runstate.loop import awaited, waited
-from runstate.transport import encoded, given, segment
-from tests.integration.cluster import Cluster, Space
-from tests.integration.waiting import eventually
+from runstate._runtime.loop import awaited, waited
+from runstate._transport.retrying import encoded, given, segment
 from tests.sdk.proxy import Proxy
 from tests.sdk.settings import options
 

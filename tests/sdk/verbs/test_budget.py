@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
+from chaos.harness.cluster import Cluster, Space
+from chaos.harness.waiting import eventually
 from runstate import BudgetExceededError, ConfigError, NotFoundError, Runstate, RunstateError, StoppedError
 from tests.clients.looking import row
 from tests.clients.program import ClientProgram
-from tests.integration.cluster import Cluster, Space
-from tests.integration.waiting import eventually
 from tests.sdk.settings import options
 
 _names = count()

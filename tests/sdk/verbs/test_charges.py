@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from chaos.harness.waiting import eventually
 from runstate import (
     BudgetExceededError,
     ConfigError,
@@ -19,7 +20,6 @@ from runstate import (
     report_cost,
 )
 from runstate.testing import Server, server
-from tests.integration.waiting import eventually
 
 PRICED: dict[str, Any] = {"name": "llm", "reserve": 0.004, "cost": lambda _: 0.0004}
 BOTH_LEVELS = pytest.mark.parametrize("level", [1, 2])

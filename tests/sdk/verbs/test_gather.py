@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
+from chaos.harness.cluster import Space
+from chaos.harness.waiting import eventually
 from runstate import ConfigError, Runstate, StoppedError, TaskFailedError, TimeoutError
-from runstate.handles import polls
-from runstate.verbs import groups
-from tests.integration.cluster import Space
-from tests.integration.waiting import eventually
+from runstate._operations import long_poll
+from runstate.verbs import gather
 from tests.sdk.proxy import Proxy
 from tests.sdk.settings import options
 from tests.sdk.verbs.workers import serving
@@ -151,8 +151,8 @@ def test_who_waits_outlasts_a_cut_network(
     shared_space: Space, worker: Runstate, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """For longer than a call of the client may take. The jobs go on, and so do those who wait for them."""
-    monkeypatch.setattr(groups, "HOLD_SECONDS", 0.2)
-    monkeypatch.setattr(polls, "HOLD_SECONDS", 0.2)
+    monkeypatch.setattr(gather, "HOLD_SECONDS", 0.2)
+    monkeypatch.setattr(long_poll, "HOLD_SECONDS", 0.2)
     go_on, begun, results = threading.Event(), list[int](), dict[str, Any]()
     queue = f"gather/ü {next(_names)}"
 

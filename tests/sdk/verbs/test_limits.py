@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
+from chaos.harness.cluster import Cluster, Space
 from runstate import ConfigError, ConflictError, Runstate, StoppedError, TimeoutError, ValidationError
 from tests.clients.crowd import Crowd
 from tests.clients.program import ClientProgram
-from tests.integration.cluster import Cluster, Space
+from tests.sdk.handles.test_quotas import looked, until_waiting, widen
 from tests.sdk.settings import options
-from tests.sdk.test_quotas import looked, until_waiting, widen
 
 _names = count()
 

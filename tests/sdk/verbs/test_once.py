@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from chaos.harness.cluster import Space
 from runstate import ConfigError, OnceFailedError, ResultTooLargeError, Runstate, RunstateError, StoppedError
-from tests.integration.cluster import Space
 from tests.sdk.proxy import Proxy
 from tests.sdk.settings import options
 

@@ -14,6 +14,8 @@ from typing import Any
 import pytest
 
 import runstate
+from chaos.harness.cluster import Cluster, Space
+from chaos.harness.waiting import eventually
 from runstate import (
     AuthError,
     ConfigError,
@@ -29,8 +31,6 @@ from runstate import (
 from tests.clients.crowd import Crowd
 from tests.clients.jobs import said
 from tests.clients.released import OURS
-from tests.integration.cluster import Cluster, Space
-from tests.integration.waiting import eventually
 from tests.sdk.settings import options
 from tests.sdk.verbs.workers import serving
 

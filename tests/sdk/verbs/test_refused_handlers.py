@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
+from chaos.harness.waiting import eventually
 from runstate import BudgetExceededError, NotFoundError, Runstate
-from runstate.handles import refusals
-from runstate.handles.starts import never_started
+from runstate._operations import refusals
+from runstate._operations.call_tracking import never_started
 from runstate.testing import server
-from tests.integration.waiting import eventually
 
 
 @pytest.fixture

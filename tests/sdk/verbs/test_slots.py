@@ -11,6 +11,9 @@ from typing import Any
 
 import pytest
 
+from chaos.harness.cluster import Cluster, Space
+from chaos.harness.concurrency import most
+from chaos.harness.waiting import eventually
 from runstate import (
     ConfigError,
     ConflictError,
@@ -24,9 +27,6 @@ from runstate import (
 from tests.clients.ceilings import all_holds
 from tests.clients.crowd import Crowd
 from tests.clients.program import ClientProgram
-from tests.integration.cluster import Cluster, Space
-from tests.integration.concurrency import most
-from tests.integration.waiting import eventually
 from tests.sdk.settings import options
 
 _names = count()

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
+from chaos.harness.cluster import Cluster, Space
+from chaos.harness.waiting import eventually
 from runstate import ConfigError, ConflictError, NotFoundError, Runstate, StoppedError, TimeoutError
 from tests.clients.program import ClientProgram
-from tests.integration.cluster import Cluster, Space
-from tests.integration.waiting import eventually
 from tests.sdk.settings import options
 
 

@@ -8,9 +8,10 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 import runstate
+from chaos.harness.waiting import eventually
 from runstate import RunEvent, RunState, Runstate, RunStatus, Waiting, WorkerStatus
+from runstate._runtime.loop import waited
 from runstate.testing import Server
-from tests.integration.waiting import eventually
 
 
 @pytest.fixture
@@ -90,7 +91,7 @@ def test_how_the_run_stands(memory_server: Server, client: Runstate) -> None:
 
 
 def test_a_key_that_may_only_work_sees_the_run_all_the_same(memory_server: Server, client: Runstate) -> None:
-    made = runstate.loop.waited(client._space.request("POST", "/keys", {"permissions": ["work"]}))
+    made = waited(client._space.request("POST", "/keys", {"permissions": ["work"]}))
     with memory_server.client(api_key=made.body["key"], run="r") as worker:
         worker.stop()
         assert worker.status() == RunStatus(RunState(worker.status().run.id, "r", "stopped", None), [], [])

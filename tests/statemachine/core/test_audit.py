@@ -6,10 +6,10 @@ from base64 import b64encode
 
 import pytest
 
-from statemachine import audit
-from statemachine.audit import AUDIT, KEPT_MS
-from statemachine.declare import ADMIN, OPERATIONS, Access
-from tests.statemachine.driver import Driver
+from runstate_statemachine.core import audit
+from runstate_statemachine.core.audit import AUDIT, KEPT_MS
+from runstate_statemachine.core.declarations import ADMIN, OPERATIONS, Access
+from tests.statemachine.support.driver import Driver
 
 
 @pytest.fixture

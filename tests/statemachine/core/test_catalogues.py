@@ -4,9 +4,9 @@ import ast
 from collections.abc import Iterator
 from pathlib import Path
 
-import statemachine.machine  # noqa: F401 (declares every operation and event)
-from statemachine.declare import EVENT_TYPES, OPERATIONS
-from statemachine.errors import ERRORS
+import runstate_statemachine.machine  # noqa: F401 (declares every operation and event)
+from runstate_statemachine.core.declarations import EVENT_TYPES, OPERATIONS
+from runstate_statemachine.schema.errors import ERRORS
 from tests.source_files import modules, parse
 
 
@@ -55,7 +55,7 @@ def test_operations_declare_the_errors_that_they_raise() -> None:
     """Covers each operation's own function. `conformance.py` covers the functions that it calls, at run time."""
     undeclared = []
     for declared in OPERATIONS.values():
-        path = Path(*declared.apply.__module__.split(".")).with_suffix(".py")
+        path = Path("statemachine", *declared.apply.__module__.split(".")).with_suffix(".py")
         functions = {node.name: node for node in ast.walk(parse(path)) if isinstance(node, ast.FunctionDef)}
         allowed = {error.code for error in declared.errors} | {"VALIDATION_FAILED"}
         raised = refusals(functions[declared.apply.__name__])

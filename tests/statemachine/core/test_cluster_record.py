@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from statemachine.admission import recover_operation
-from statemachine.cluster_record import (
+from runstate_statemachine.core.cluster_record import (
     CLUSTER,
     ENTRIES_A_SECOND,
     GENERATION_SHIFT,
@@ -17,11 +16,12 @@ from statemachine.cluster_record import (
     numbered,
     was_lost,
 )
-from statemachine.context import INDEX_SHIFT
-from statemachine.events import EVENTS, Chunk
-from statemachine.store import Store
-from statemachine.types import COUNT_MAX
-from tests.statemachine.driver import Driver
+from runstate_statemachine.core.context import INDEX_SHIFT
+from runstate_statemachine.core.events import EVENTS, Chunk
+from runstate_statemachine.membership.replacement import recover_operation
+from runstate_statemachine.schema.types import COUNT_MAX
+from runstate_statemachine.store.tables import Store
+from tests.statemachine.support.driver import Driver
 
 
 def test_before_genesis_there_is_no_cluster() -> None:

@@ -9,13 +9,21 @@ from typing import Any, get_type_hints
 import msgspec
 import pytest
 
-import statemachine.machine  # noqa: F401 (declares every operation and event)
-from statemachine.declare import EVENT_TYPES, OPERATIONS, QUERIES, Access, Permission, event_types, operation
-from statemachine.errors import ERRORS
-from statemachine.store import DUE_KINDS, TABLES
-from statemachine.types import COUNT_MAX, Answer, Record, Request
-from tests.statemachine.driver import Driver
-from tests.statemachine.specimens import Done, Put
+import runstate_statemachine.machine  # noqa: F401 (declares every operation and event)
+from runstate_statemachine.core.declarations import (
+    EVENT_TYPES,
+    OPERATIONS,
+    QUERIES,
+    Access,
+    Permission,
+    event_types,
+    operation,
+)
+from runstate_statemachine.schema.errors import ERRORS
+from runstate_statemachine.schema.types import COUNT_MAX, Answer, Record, Request
+from runstate_statemachine.store.tables import DUE_KINDS, TABLES
+from tests.statemachine.support.driver import Driver
+from tests.statemachine.support.specimens import Done, Put
 
 DECLARED = {**OPERATIONS, **QUERIES}
 ROUTED = {name: declared for name, declared in DECLARED.items() if declared.path}

@@ -7,7 +7,8 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from statemachine.events import (
+from chaos.harness.events import all_events
+from runstate_statemachine.core.events import (
     CHUNK_EVENTS,
     DAY_MS,
     EVENTS,
@@ -18,8 +19,7 @@ from statemachine.events import (
     floor,
     milestones_before,
 )
-from tests.integration.events import all_events
-from tests.statemachine.driver import Driver
+from tests.statemachine.support.driver import Driver
 
 
 @pytest.fixture

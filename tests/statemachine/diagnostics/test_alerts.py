@@ -6,9 +6,10 @@ from typing import Any
 
 import pytest
 
-from statemachine import paces, queue_troubles
-from statemachine.attention import TOLD_MAX
-from tests.statemachine.driver import Driver
+from runstate_statemachine.diagnostics import alert_rules
+from runstate_statemachine.diagnostics.alerts import TOLD_MAX
+from runstate_statemachine.primitives.queues import activity as queue_activity
+from tests.statemachine.support.driver import Driver
 
 
 def told(driver: Driver, *kinds: str) -> list[dict[str, Any]]:
@@ -50,7 +51,7 @@ def test_of_many_the_oldest_are_told_and_all_are_counted(driver: Driver) -> None
 
 
 def test_who_looks_at_a_part_says_so(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(queue_troubles, "LOOKED_AT_MAX", 1)
+    monkeypatch.setattr(alert_rules, "LOOKED_AT_MAX", 1)
     run = driver.do("scopes.create")["id"]
     for name in ("one", "two"):
         box = driver.do("mailboxes.create", name=name)["id"]
@@ -96,7 +97,7 @@ def test_the_usual_length_is_the_median_of_the_last_ones(driver: Driver) -> None
     assert usual() == 2_000
     work(10)  # within a second of the last one that was noted
     assert usual() == 2_000
-    for _ in range(paces.LENGTHS_MAX):
+    for _ in range(queue_activity.LENGTHS_MAX):
         work(5_000)
     assert usual() == 5_000
-    assert len(driver.first.store.rows(paces.PACES)[box].lengths) == paces.LENGTHS_MAX
+    assert len(driver.first.store.rows(queue_activity.PACES)[box].lengths) == queue_activity.LENGTHS_MAX

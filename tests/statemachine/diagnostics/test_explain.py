@@ -6,9 +6,10 @@ from typing import Any
 
 import pytest
 
-from statemachine import explain, lines
-from statemachine.types import time_text
-from tests.statemachine.driver import Driver
+from runstate_statemachine.diagnostics import explain
+from runstate_statemachine.leasing import wait_queue
+from runstate_statemachine.schema.types import time_text
+from tests.statemachine.support.driver import Driver
 
 
 class Lines:
@@ -143,7 +144,7 @@ def test_a_cooldown_is_told_also_while_units_are_left(queues: Lines) -> None:
 
 def test_who_asks_for_more_than_a_lowered_limit_is_passed_over(queues: Lines, monkeypatch: pytest.MonkeyPatch) -> None:
     gone, waiter = queues.join("quota", units=5), queues.join("quota", units=2)
-    monkeypatch.setattr("statemachine.allowances.SERVED_AT_ONCE", 0)
+    monkeypatch.setattr("runstate_statemachine.primitives.quotas.state.SERVED_AT_ONCE", 0)
     queues.driver.do("allowances.change", allowance_id=queues.quota, units_limit=4)
     assert queues.told(gone)["state"] == "WAITING", "it was cancelled: this proves nothing"
     assert queues.reasons(waiter)[1]["until"] == queues.after(86_400_000)
@@ -162,10 +163,10 @@ def test_who_is_gone_is_not_before_anybody(queues: Lines, monkeypatch: pytest.Mo
     queues.join("pool", units=4, seconds=5)
     waiter = queues.join("pool", units=2)
     assert queues.reasons(waiter)[0] == {"code": "LINE", "ahead": 1, "unitsAhead": 4}
-    monkeypatch.setattr("statemachine.machine.SWEPT_MAX", 0)
+    monkeypatch.setattr("runstate_statemachine.machine.SWEPT_MAX", 0)
     queues.driver.apply(advance_ms=5_000)
     assert [reason["code"] for reason in queues.reasons(waiter)] == ["UNITS"]
-    assert len(queues.driver.first.store.rows(lines.WAITERS)) == 2, "it was swept: this proves nothing"
+    assert len(queues.driver.first.store.rows(wait_queue.WAITERS)) == 2, "it was swept: this proves nothing"
     monkeypatch.undo()
 
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from statemachine import task_explained
-from tests.statemachine.driver import Driver
+from runstate_statemachine.diagnostics import explain
+from tests.statemachine.support.driver import Driver
 
 LEASE = {"holder": "ann", "holder_session": "s1", "lease_seconds": 3600}
 
@@ -76,7 +76,7 @@ def test_the_one_of_which_it_is_said_that_it_could_start_is_the_one_that_is_admi
 
 
 def test_what_is_looked_at_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(task_explained, "LINES_MAX", 3)
+    monkeypatch.setattr(explain, "LINES_MAX", 3)
     queue = Queue()
     for _ in range(6):
         queue.submit(queue.below(queue.root), blocked=True)

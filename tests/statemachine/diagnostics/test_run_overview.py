@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from statemachine import machine
-from statemachine.holdings import SECTIONS
-from statemachine.ownership import CLAIMS
-from statemachine.paging import encode_cursor
-from statemachine.results import ONCE
-from tests.statemachine.driver import Driver
+from runstate_statemachine import machine
+from runstate_statemachine.diagnostics.holders import SECTIONS
+from runstate_statemachine.primitives.claims.state import CLAIMS
+from runstate_statemachine.primitives.once.state import ONCE
+from runstate_statemachine.store.pagination import encode_cursor
+from tests.statemachine.support.driver import Driver
 
 
 class Tree:

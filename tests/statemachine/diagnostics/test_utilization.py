@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from functools import partial
 
-from statemachine import levels
-from statemachine.context import View
-from statemachine.levels import Level
-from tests.statemachine.driver import Driver
+from runstate_statemachine.core.context import View
+from runstate_statemachine.diagnostics import utilization
+from runstate_statemachine.diagnostics.utilization import Level
+from tests.statemachine.support.driver import Driver
 
 WHO = {"holder": "a", "holder_session": "s"}
 
@@ -19,7 +19,7 @@ def now(driver: Driver) -> View:
 
 
 def found(driver: Driver) -> dict[tuple[str, str], Level]:
-    return {(kind, level.name): level for kind, level in levels.look(partial(now, driver))}
+    return {(kind, level.name): level for kind, level in utilization.look(partial(now, driver))}
 
 
 def test_a_queue_tells_what_lies_there_and_how_long_it_has_waited(driver: Driver) -> None:
@@ -57,14 +57,14 @@ def test_quotas_pools_and_budgets_tell_what_is_used_and_who_waits(driver: Driver
     assert told["budget", "tokens"].amounts == {"limit": 10**15, "left": 10**14, "permille": 900}
     assert (told["budget", "tokens"].currency, told["budget", "tokens"].digits) == ("EUR", 14)
     assert told["space", ""].amounts["records"] == driver.first.store.usage[driver.space].records
-    assert levels.count(now(driver)) == len(told)
+    assert utilization.count(now(driver)) == len(told)
 
 
 def test_a_look_goes_on_over_changes_of_the_state(driver: Driver) -> None:
     names = [f"q{number}" for number in range(6)]
     for name in names[:4]:
         driver.do("mailboxes.create", name=name)
-    looking, told = levels.look(partial(now, driver)), []
+    looking, told = utilization.look(partial(now, driver)), []
     for kind, level in looking:
         told += [level.name] if kind == "queue" else []
         if level.name == "q1":

@@ -6,10 +6,11 @@ from typing import Any
 
 import pytest
 
-from statemachine import line_kinds, machine
-from statemachine.lines import WAITERS
-from statemachine.places import sorted_out
-from tests.statemachine.driver import Driver
+from runstate_statemachine import machine
+from runstate_statemachine.diagnostics.waiters import sorted_out
+from runstate_statemachine.leasing import wait_queue
+from runstate_statemachine.leasing.wait_queue import WAITERS
+from tests.statemachine.support.driver import Driver
 
 SECTIONS = ("waiting", "waitingAllowances", "waitingClaims")
 
@@ -60,7 +61,7 @@ def test_every_kind_of_line_is_told(queues: Lines) -> None:
     for kind in ("pool", "quota", "claim"):
         queues.join(kind, kind)
     kinds = [sorted_out(view, [waiter]) and waiter.kind for waiter in view.rows(WAITERS).all()]
-    assert sorted(kinds) == sorted(line_kinds.KINDS)
+    assert sorted(kinds) == sorted(wait_queue.KINDS)
 
 
 def test_all_who_wait_are_told_page_by_page_longest_first(queues: Lines) -> None:

@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from statemachine import events
-from statemachine.declare import QUERIES
-from statemachine.watch import EventPage, WatchEvents
-from tests.statemachine.driver import Driver, Result
+from runstate_statemachine.core import events
+from runstate_statemachine.core.declarations import QUERIES
+from runstate_statemachine.diagnostics.watch import EventPage, WatchEvents
+from tests.statemachine.support.driver import Driver, Result
 
 DAY_MS = 86_400_000
 
@@ -166,7 +166,7 @@ def test_the_cursor_moves_past_what_does_not_match(driver: Driver) -> None:
 
 
 def test_a_call_reads_a_bounded_number(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("statemachine.watch.EXAMINED_MAX", 3)
+    monkeypatch.setattr("runstate_statemachine.diagnostics.watch.EXAMINED_MAX", 3)
     start = driver.ask("events.watch")["nextCursor"]
     made = runs(driver, 7)
     driver.do("scopes.cancel", scope_id=made[0])

@@ -13,14 +13,14 @@ from typing import Any
 
 import pytest
 
-from statemachine.audit import AUDIT
-from statemachine.declare import OPERATIONS
-from statemachine.entry import decode_operation
-from statemachine.machine import Outcome
-from statemachine.store import DUE_KINDS, Store
-from tests.statemachine.checked import CheckedMachine
-from tests.statemachine.driver import Driver
-from tests.statemachine.script import Script
+from runstate_statemachine.core.audit import AUDIT
+from runstate_statemachine.core.declarations import OPERATIONS
+from runstate_statemachine.machine import Outcome
+from runstate_statemachine.schema.log_entry import decode_operation
+from runstate_statemachine.store.tables import DUE_KINDS, Store
+from tests.statemachine.support.checked import CheckedMachine
+from tests.statemachine.support.driver import Driver
+from tests.statemachine.support.script import Script
 from tests.statemachine.test_scripts import SCRIPTS
 
 RENEWED = "a lease goes on"

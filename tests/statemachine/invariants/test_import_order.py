@@ -3,16 +3,19 @@
 import subprocess
 import sys
 
-from tests.integration.cluster import ROOT
+from chaos.harness.builds import ROOT
 
 # Prints the sequence of changes, which shows a different hook order long before the digests do.
 TRACE = """
 import importlib, pathlib, sys
-for path in sorted(pathlib.Path("statemachine").glob("[a-z]*.py"), reverse=sys.argv[1] == "reversed"):
-    importlib.import_module(f"statemachine.{path.stem}")
+root = pathlib.Path("statemachine")
+paths = sorted(root.glob("runstate_statemachine/**/[a-z]*.py"), reverse=sys.argv[1] == "reversed")
+assert len(paths) > 50
+for path in paths:
+    importlib.import_module(".".join(path.relative_to(root).with_suffix("").parts))
 
-from statemachine.store import Store
-from tests.statemachine.driver import Driver
+from runstate_statemachine.store.tables import Store
+from tests.statemachine.support.driver import Driver
 
 settle = Store.settle
 Store.settle = lambda store: (print([rows.table.name for rows, *_ in store.changes]), settle(store))[1]

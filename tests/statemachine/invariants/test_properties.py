@@ -17,17 +17,17 @@ import msgspec
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
-from statemachine.declare import OPERATIONS, QUERIES, Access
-from statemachine.entry import OPERATOR
-from statemachine.types import time_text
-from tests.integration.events import all_events
-from tests.statemachine.driver import Driver, Result
-from tests.statemachine.faults import FaultyDriver
-from tests.statemachine.parked import Parked
-from tests.statemachine.polls import Polls
-from tests.statemachine.requests import Asking, as_asked_for
-from tests.statemachine.shrink import shrunk
-from tests.statemachine.state import counted, derived, differences, overdue, rebuilt, underestimated
+from chaos.harness.events import all_events
+from runstate_statemachine.core.declarations import OPERATIONS, QUERIES, Access
+from runstate_statemachine.schema.log_entry import OPERATOR
+from runstate_statemachine.schema.types import time_text
+from tests.statemachine.support.driver import Driver, Result
+from tests.statemachine.support.faults import FaultyDriver
+from tests.statemachine.support.parked import Parked
+from tests.statemachine.support.polls import Polls
+from tests.statemachine.support.requests import Asking, as_asked_for
+from tests.statemachine.support.shrink import shrunk
+from tests.statemachine.support.state import counted, derived, differences, overdue, rebuilt, underestimated
 
 SPANS_MS = [0, 0, 1, 500, 500, 1_000, 5_000]
 LEAPS_MS = [31_000, 300_000, 3_600_000, 90_000_000, 8 * 86_400_000]

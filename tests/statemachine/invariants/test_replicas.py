@@ -11,13 +11,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.statemachine.driver import Driver
-from tests.statemachine.faults import FaultyDriver
-from tests.statemachine.script import Script
-from tests.statemachine.test_properties import happen
+from tests.statemachine.invariants.test_properties import happen
+from tests.statemachine.support.driver import Driver
+from tests.statemachine.support.faults import FaultyDriver
+from tests.statemachine.support.script import Script
 from tests.statemachine.test_scripts import SCRIPTS
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 
 
 def replayed(logs: list[list[bytes]], hash_seed: int) -> list[str]:

@@ -9,44 +9,40 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from statemachine import (
-    allowances,
-    barriers,
-    events,
-    groups,
-    lines,
-    machine,
-    permits,
-    pools,
-    reservations,
-    scopes,
-    selection,
-    space_deletion,
-    subscriptions,
-    tasks,
-    work_limits,
-)
-from tests.statemachine.test_properties import happen
+from runstate_statemachine import machine
+from runstate_statemachine.core import events
+from runstate_statemachine.leasing import wait_queue
+from runstate_statemachine.primitives.barriers import state as barriers
+from runstate_statemachine.primitives.budgets import reservations
+from runstate_statemachine.primitives.groups import state as groups
+from runstate_statemachine.primitives.pools import state as pools
+from runstate_statemachine.primitives.queues import backlog, dispatch
+from runstate_statemachine.primitives.quotas import state as quotas
+from runstate_statemachine.primitives.tasks import subscriptions
+from runstate_statemachine.primitives.work_limits import state as work_limits
+from runstate_statemachine.runs import space_deletion
+from runstate_statemachine.runs import state as runs
+from tests.statemachine.invariants.test_properties import happen
 
 STEPS = [
-    (allowances, "SERVED_AT_ONCE", 2),
+    (quotas, "SERVED_AT_ONCE", 2),
     (barriers, "STEP_RECORDS", 2),
     (events, "TRIM", 2),
     (groups, "STEP_RECORDS", 2),
-    (lines, "PASSED_MAX", 1),
+    (wait_queue, "PASSED_MAX", 1),
     (machine, "SWEPT_MAX", 16),
-    (permits, "LAPSED_MAX", 1),
+    (pools, "LAPSED_MAX", 1),
     (pools, "CHANGES_MAX", 3),
     (pools, "UNDONE_MAX", 1),
     (reservations, "ENDED_MAX", 4),
     (reservations, "OVERDUE_MAX", 1),
     (reservations, "STEP_RECORDS", 2),
-    (scopes, "STEP_RECORDS", 2),
-    (selection, "PASSED_MAX", 1),
+    (runs, "STEP_RECORDS", 2),
+    (dispatch, "PASSED_MAX", 1),
     (space_deletion, "STEP_RECORDS", 2),
     (subscriptions, "STEP_RECORDS", 2),
-    (tasks, "LOOKED_AT_MAX", 3),
-    (tasks, "SWEPT_MAX", 1),
+    (backlog, "LOOKED_AT_MAX", 3),
+    (backlog, "SWEPT_MAX", 1),
     (work_limits, "ENDED_MAX", 1),
 ]
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from statemachine import leases
-from statemachine.context import Context
-from statemachine.errors import Refused
-from tests.statemachine.driver import WALL_START_MS, Driver
+from runstate_statemachine.core.context import Context
+from runstate_statemachine.leasing import leases
+from runstate_statemachine.schema.errors import Refused
+from tests.statemachine.support.driver import WALL_START_MS, Driver
 
 THING = "scp_1"
 

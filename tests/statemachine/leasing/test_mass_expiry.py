@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from statemachine.events import events_after
-from statemachine.machine import SWEPT_MAX
-from tests.statemachine.driver import Driver
+from runstate_statemachine.core.events import events_after
+from runstate_statemachine.machine import SWEPT_MAX
+from tests.statemachine.support.driver import Driver
 
 COUNT = 2 * SWEPT_MAX + 50
 

@@ -6,12 +6,14 @@ from collections.abc import Iterator
 
 import pytest
 
-from statemachine import dependents, endings, idempotency, line_clearing, line_kinds, line_probes, lines
-from statemachine.context import Context
-from statemachine.endings import CANCELLED, ENDED, EXPIRED
-from statemachine.lines import LINE, PASSED_MAX, SIGNALED, WAITERS, WAITING, Waiter
-from statemachine.store import DUE_KINDS
-from tests.statemachine.driver import WALL_START_MS, Driver
+from runstate_statemachine.core import cleanup_hooks
+from runstate_statemachine.core.context import Context
+from runstate_statemachine.idempotency import state as idempotency
+from runstate_statemachine.leasing import wait_queue, waiter_outcomes, waiter_probes
+from runstate_statemachine.leasing.wait_queue import LINE, PASSED_MAX, SIGNALED, WAITERS, WAITING, Waiter
+from runstate_statemachine.leasing.waiter_outcomes import CANCELLED, ENDED, EXPIRED
+from runstate_statemachine.store.tables import DUE_KINDS
+from tests.statemachine.support.driver import WALL_START_MS, Driver
 
 KIND = "counters"
 FIRST, SECOND = "line/1", "line/2"
@@ -38,7 +40,7 @@ class Counter:
     def join(self, holder: str, line: str = FIRST, wait_ms: int = 1_000, units: int = 1, now_ms: int = 0) -> Waiter:
         context = self.context(now_ms)
         scope_id = self.scope_id
-        return lines.join(
+        return wait_queue.join(
             context, KIND, line, scope_id=scope_id, holder=holder, session="s1", wait_ms=wait_ms, units=units
         )
 
@@ -56,15 +58,15 @@ class Counter:
 @pytest.fixture
 def counter(driver: Driver) -> Iterator[Counter]:
     counter = Counter(driver)
-    line_kinds.declare(
+    wait_queue.declare(
         KIND,
         lambda context, line: counter.moved.append(line),
         told=lambda _, line: {"line": line},
-        check=line_probes.check,
+        check=waiter_probes.check,
     )
     yield counter
     counter.store.undo(0, 0)
-    del line_kinds.KINDS[KIND]
+    del wait_queue.KINDS[KIND]
 
 
 def test_first_come_first_served(counter: Counter) -> None:
@@ -73,11 +75,11 @@ def test_first_come_first_served(counter: Counter) -> None:
     counter.join("dan", SECOND)
     assert counter.order() == ["ann", "bob", "cem"]
     for holder in ("ann", "bob", "cem"):
-        waiter = lines.call_up(counter.context(), KIND, FIRST)
+        waiter = wait_queue.call_up(counter.context(), KIND, FIRST)
         assert waiter is not None
         assert waiter.holder == holder
-        lines.serve(counter.context(), waiter)
-    assert lines.call_up(counter.context(), KIND, FIRST) is None
+        wait_queue.serve(counter.context(), waiter)
+    assert wait_queue.call_up(counter.context(), KIND, FIRST) is None
     assert counter.order(SECOND) == ["dan"]
     assert counter.moved == []
 
@@ -86,39 +88,39 @@ def test_a_waiter_says_what_it_waits_for(counter: Counter) -> None:
     waiter = counter.join("ann", units=7, wait_ms=500, now_ms=40)
     assert waiter.id.startswith("wtr_")
     assert (waiter.units, waiter.state, waiter.due_ms, waiter.since_ms) == (7, WAITING, 540, WALL_START_MS)
-    assert lines.find(counter.context(539), waiter.id) == waiter
-    assert lines.topic(waiter.id) == ("waiters", waiter.id)
+    assert wait_queue.find(counter.context(539), waiter.id) == waiter
+    assert wait_queue.topic(waiter.id) == ("waiters", waiter.id)
 
 
 def test_positions_and_lengths(counter: Counter) -> None:
     waiters = [counter.join(holder) for holder in ("ann", "bob", "cem")]
     other = counter.join("dan", SECOND)
     context = counter.context()
-    assert [lines.position(context, waiter) for waiter in waiters] == [1, 2, 3]
-    assert (lines.position(context, other), lines.length(context, KIND, FIRST)) == (1, 3)
-    lines.leave(context, waiters[1])
-    assert [lines.position(context, waiter) for waiter in (waiters[0], waiters[2])] == [1, 2]
-    assert lines.length(context, KIND, "nobody's") == 0
+    assert [wait_queue.position(context, waiter) for waiter in waiters] == [1, 2, 3]
+    assert (wait_queue.position(context, other), wait_queue.length(context, KIND, FIRST)) == (1, 3)
+    wait_queue.leave(context, waiters[1])
+    assert [wait_queue.position(context, waiter) for waiter in (waiters[0], waiters[2])] == [1, 2]
+    assert wait_queue.length(context, KIND, "nobody's") == 0
 
 
 def test_a_waiter_stands_until_its_time_is_up_whether_or_not_it_is_swept(counter: Counter) -> None:
     ann, bob = counter.join("ann", wait_ms=100), counter.join("bob", wait_ms=200)
-    assert lines.head(counter.context(99), KIND, FIRST) == ann
-    assert lines.head(counter.context(100), KIND, FIRST) == bob
-    assert lines.find(counter.context(100), ann.id) is None
-    assert lines.head(counter.context(200), KIND, FIRST) is None
+    assert wait_queue.head(counter.context(99), KIND, FIRST) == ann
+    assert wait_queue.head(counter.context(100), KIND, FIRST) == bob
+    assert wait_queue.find(counter.context(100), ann.id) is None
+    assert wait_queue.head(counter.context(200), KIND, FIRST) is None
     assert counter.order() == ["ann", "bob"]  # looking changes nothing
-    assert lines.call_up(counter.context(100), KIND, FIRST) == bob
+    assert wait_queue.call_up(counter.context(100), KIND, FIRST) == bob
     assert counter.order() == ["bob"]
 
 
 def test_who_leaves_in_front_moves_the_line_and_nobody_else_does(counter: Counter) -> None:
     ann, bob, cem = [counter.join(holder) for holder in ("ann", "bob", "cem")]
-    lines.leave(counter.context(), bob)
+    wait_queue.leave(counter.context(), bob)
     assert counter.moved == []
-    lines.leave(counter.context(), ann)
+    wait_queue.leave(counter.context(), ann)
     assert counter.moved == [FIRST]
-    lines.give_up(counter.context(), cem)
+    wait_queue.give_up(counter.context(), cem)
     assert counter.moved == [FIRST]
     assert counter.order() == []
 
@@ -137,37 +139,37 @@ def test_time_takes_waiters_out_and_moves_the_line(counter: Counter) -> None:
 
 def test_what_is_set_aside_passes_on_when_it_is_not_taken(counter: Counter) -> None:
     ann, bob = counter.join("ann", wait_ms=1_000), counter.join("bob", wait_ms=9_000)
-    signalled = lines.signal(counter.context(900), ann, 5_000)
+    signalled = wait_queue.signal(counter.context(900), ann, 5_000)
     assert (signalled.state, signalled.due_ms) == (SIGNALED, 5_900)  # its patience no longer counts
-    assert lines.call_up(counter.context(5_899), KIND, FIRST) == signalled
+    assert wait_queue.call_up(counter.context(5_899), KIND, FIRST) == signalled
     counter.sweep(3_400)
-    line_probes.confirm(counter.context(3_400), bob.id)
+    waiter_probes.confirm(counter.context(3_400), bob.id)
     counter.moved.clear()
     counter.sweep(5_899)
     assert counter.moved == []
     counter.sweep(5_900)
     assert (counter.order(), counter.moved) == (["bob"], [FIRST])
-    assert lines.call_up(counter.context(5_900), KIND, FIRST) == bob
+    assert wait_queue.call_up(counter.context(5_900), KIND, FIRST) == bob
 
 
 def test_waiters_of_an_ended_run_stand_in_no_line(counter: Counter) -> None:
     ann = counter.join("ann")
     counter.scope_id = counter.other_scope_id
     bob = counter.join("bob")
-    scope = counter.store.rows(lines.scopes.SCOPES)[ann.scope_id]
-    lines.scopes.end(counter.context(), scope, "CANCELLED")
-    assert lines.head(counter.context(), KIND, FIRST) == bob
-    assert lines.find(counter.context(), ann.id) is None
+    scope = counter.store.rows(wait_queue.runs.SCOPES)[ann.scope_id]
+    wait_queue.runs.end(counter.context(), scope, "CANCELLED")
+    assert wait_queue.head(counter.context(), KIND, FIRST) == bob
+    assert wait_queue.find(counter.context(), ann.id) is None
     assert counter.order() == ["ann", "bob"]
-    assert dependents.end_in_scope(counter.context(), ann.scope_id, 10) == 1
+    assert cleanup_hooks.end_in_scope(counter.context(), ann.scope_id, 10) == 1
     assert (counter.order(), counter.moved) == (["bob"], [FIRST])
-    assert dependents.end_in_scope(counter.context(), ann.scope_id, 10) == 0
+    assert cleanup_hooks.end_in_scope(counter.context(), ann.scope_id, 10) == 0
 
 
 def test_the_end_of_a_run_is_worked_off_in_steps(counter: Counter) -> None:
     for number in range(5):
         counter.join(f"w{number}", f"line/{number}")
-    taken = [dependents.end_in_scope(counter.context(), counter.scope_id, 2) for _ in range(4)]
+    taken = [cleanup_hooks.end_in_scope(counter.context(), counter.scope_id, 2) for _ in range(4)]
     assert taken == [2, 2, 1, 0]
     assert len(counter.store.rows(WAITERS)) == 0
 
@@ -176,9 +178,9 @@ def test_the_end_of_a_run_moves_only_lines_that_it_was_first_in(counter: Counter
     counter.join("here")
     ended, counter.scope_id = counter.scope_id, counter.other_scope_id
     counter.join("gone")
-    assert dependents.end_in_scope(counter.context(), counter.scope_id, 9) == 1
+    assert cleanup_hooks.end_in_scope(counter.context(), counter.scope_id, 9) == 1
     assert (counter.order(), counter.moved) == (["here"], [])
-    assert dependents.end_in_scope(counter.context(), ended, 9) == 1
+    assert cleanup_hooks.end_in_scope(counter.context(), ended, 9) == 1
     assert counter.moved == [FIRST]
 
 
@@ -186,9 +188,9 @@ def test_a_line_is_moved_once_a_step_when_many_leave_it(counter: Counter) -> Non
     for number in range(4):
         counter.join(f"w{number}")
     counter.join("other", SECOND)
-    assert dependents.end_in_scope(counter.context(), counter.scope_id, 3) == 3
+    assert cleanup_hooks.end_in_scope(counter.context(), counter.scope_id, 3) == 3
     assert counter.moved == [FIRST]
-    assert dependents.end_in_scope(counter.context(), counter.scope_id, 3) == 2
+    assert cleanup_hooks.end_in_scope(counter.context(), counter.scope_id, 3) == 2
     assert counter.moved == [FIRST, FIRST, SECOND]
 
 
@@ -197,25 +199,25 @@ def test_a_run_that_is_forgotten_first_moves_its_lines_as_well(counter: Counter)
     counter.join("gone")
     gone, counter.scope_id = counter.scope_id, counter.other_scope_id
     counter.join("next")
-    assert dependents.remove_of_scope(counter.context(), gone, 10) == 1
+    assert cleanup_hooks.remove_of_scope(counter.context(), gone, 10) == 1
     assert (counter.order(), counter.moved) == (["next"], [FIRST])
 
 
 def test_lines_whose_move_changes_much_are_left_to_the_next_step(
     counter: Counter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(line_clearing, "CHANGES_MAX", 3)
+    monkeypatch.setattr(wait_queue, "CHANGES_MAX", 3)
     for number in range(6):
         counter.join(f"w{number}", f"line/{number % 3}")
-    assert dependents.end_in_scope(counter.context(), counter.scope_id, 100) == 100, "it is not done"
+    assert cleanup_hooks.end_in_scope(counter.context(), counter.scope_id, 100) == 100, "it is not done"
     assert counter.moved == ["line/0", "line/1"]
-    assert dependents.end_in_scope(counter.context(), counter.scope_id, 100) == 2
+    assert cleanup_hooks.end_in_scope(counter.context(), counter.scope_id, 100) == 2
     assert counter.moved == ["line/0", "line/1", "line/2"]
 
 
 def test_a_waiter_of_another_space_is_not_found(counter: Counter) -> None:
     waiter = counter.join("ann")
-    assert lines.find(counter.context(space="spc_other"), waiter.id) is None
+    assert wait_queue.find(counter.context(space="spc_other"), waiter.id) is None
 
 
 def test_many_who_have_gone_hold_nobody_up_for_ever(counter: Counter) -> None:
@@ -223,26 +225,26 @@ def test_many_who_have_gone_hold_nobody_up_for_ever(counter: Counter) -> None:
         counter.join(f"gone{number}", wait_ms=10)
     last = counter.join("here", wait_ms=99_999)
     # A reader goes past so many and takes the next one for standing, so that nobody overtakes the last one.
-    head = lines.head(counter.context(10), KIND, FIRST)
+    head = wait_queue.head(counter.context(10), KIND, FIRST)
     assert head is not None
     assert head.holder == f"gone{PASSED_MAX}"
-    assert lines.call_up(counter.context(10), KIND, FIRST) is None
+    assert wait_queue.call_up(counter.context(10), KIND, FIRST) is None
     assert counter.moved == []
     counter.sweep(10)
     assert counter.moved[-1:] == [FIRST]
-    assert lines.call_up(counter.context(10), KIND, FIRST) == last
+    assert wait_queue.call_up(counter.context(10), KIND, FIRST) == last
 
 
 def test_who_leaves_in_vain_takes_its_idempotency_record_along(counter: Counter) -> None:
     context = counter.context()
     context.keyed = ("key", b"fingerprint")
     left, served = (
-        lines.join(context, KIND, FIRST, scope_id=counter.scope_id, holder=holder, session="s1", wait_ms=100)
+        wait_queue.join(context, KIND, FIRST, scope_id=counter.scope_id, holder=holder, session="s1", wait_ms=100)
         for holder in ("ann", "bob")
     )
     for waiter, kept in ((served, True), (left, False)):
         idempotency.keep(context, "key", b"fingerprint", 202, b"{}")
-        (lines.serve if kept else lines.leave)(context, waiter)
+        (wait_queue.serve if kept else wait_queue.leave)(context, waiter)
         assert (idempotency.recall(context, "key", b"fingerprint") is not None) is kept
 
 
@@ -251,31 +253,31 @@ def test_who_leaves_in_vain_takes_its_idempotency_record_along(counter: Counter)
 
 @pytest.fixture
 def kept(counter: Counter) -> Counter:
-    del line_kinds.KINDS[KIND]
-    line_kinds.declare(
+    del wait_queue.KINDS[KIND]
+    wait_queue.declare(
         KIND,
         lambda context, line: counter.moved.append(line),
         told=lambda _, line: {"line": line},
         kept=True,
-        check=line_probes.check,
+        check=waiter_probes.check,
     )
     return counter
 
 
 def _end(counter: Counter, waiter: Waiter, now_ms: int = 0) -> tuple[str, str] | None:
-    ended = lines.ended(counter.context(now_ms), waiter.id)
+    ended = wait_queue.ended(counter.context(now_ms), waiter.id)
     return None if ended is None else (ended.state, ended.result)
 
 
 def test_a_kept_line_knows_how_its_waiters_ended(kept: Counter) -> None:
     served, cancelled, given_up, waiting = [kept.join(name, units=3) for name in ("ann", "bob", "cem", "dan")]
-    lines.serve(kept.context(), served, "GRANTED", "con_1")
-    lines.leave(kept.context(), cancelled, CANCELLED)
-    lines.give_up(kept.context(), given_up)
+    wait_queue.serve(kept.context(), served, "GRANTED", "con_1")
+    wait_queue.leave(kept.context(), cancelled, CANCELLED)
+    wait_queue.give_up(kept.context(), given_up)
     ends = [_end(kept, waiter) for waiter in (served, cancelled, given_up, waiting)]
     assert ends == [("GRANTED", "con_1"), (CANCELLED, ""), (CANCELLED, ""), None]
     assert kept.order() == ["dan"]
-    ended = lines.ended(kept.context(), served.id)
+    ended = wait_queue.ended(kept.context(), served.id)
     assert ended is not None
     assert (ended.kind, ended.line, ended.scope_id) == (KIND, FIRST, kept.scope_id)
     assert (ended.holder, ended.units, ended.since_ms) == ("ann", 3, WALL_START_MS)
@@ -286,10 +288,10 @@ def test_a_kept_line_judges_by_now_and_the_sweep_agrees(kept: Counter) -> None:
     assert [_end(kept, ann, now_ms) for now_ms in (99, 100)] == [None, (EXPIRED, "")]
     assert len(kept.store.rows(ENDED)) == 0  # looking changes nothing
     kept.sweep(100)
-    lines.scopes.end(kept.context(), kept.store.rows(lines.scopes.SCOPES)[bob.scope_id], "CANCELLED")
+    wait_queue.runs.end(kept.context(), kept.store.rows(wait_queue.runs.SCOPES)[bob.scope_id], "CANCELLED")
     assert _end(kept, bob) == (CANCELLED, "")
     assert len(kept.store.rows(ENDED)) == 1
-    dependents.end_in_scope(kept.context(100), kept.scope_id, 10)
+    cleanup_hooks.end_in_scope(kept.context(100), kept.scope_id, 10)
     assert [_end(kept, waiter, 100) for waiter in (ann, bob)] == [(EXPIRED, ""), (CANCELLED, "")]
     assert len(kept.store.rows(ENDED)) == 2
 
@@ -297,15 +299,15 @@ def test_a_kept_line_judges_by_now_and_the_sweep_agrees(kept: Counter) -> None:
 def test_who_was_told_of_the_end_of_its_run_is_told_the_same_later(kept: Counter) -> None:
     """Its patience may be over as well by the time at which a large run is worked off."""
     ann = kept.join("ann", wait_ms=100)
-    lines.scopes.end(kept.context(), kept.store.rows(lines.scopes.SCOPES)[ann.scope_id], "CANCELLED")
+    wait_queue.runs.end(kept.context(), kept.store.rows(wait_queue.runs.SCOPES)[ann.scope_id], "CANCELLED")
     assert [_end(kept, ann, now_ms) for now_ms in (99, 100)] == [(CANCELLED, "")] * 2
-    lines.leave(kept.context(100), ann)
+    wait_queue.leave(kept.context(100), ann)
     assert _end(kept, ann, 100) == (CANCELLED, "")
 
 
 def test_who_is_served_without_waiting_is_known_as_well(kept: Counter) -> None:
     waiting = kept.join("ann")
-    ended = lines.pass_through(
+    ended = wait_queue.pass_through(
         kept.context(),
         KIND,
         SECOND,
@@ -315,7 +317,7 @@ def test_who_is_served_without_waiting_is_known_as_well(kept: Counter) -> None:
         state="GRANTED",
         result="con_2",
     )
-    assert lines.ended(kept.context(), ended.id) == ended
+    assert wait_queue.ended(kept.context(), ended.id) == ended
     assert (ended.state, ended.result, ended.units) == ("GRANTED", "con_2", 2)
     assert ended.id > waiting.id
     assert kept.order(SECOND) == []
@@ -323,10 +325,10 @@ def test_who_is_served_without_waiting_is_known_as_well(kept: Counter) -> None:
 
 def test_lines_that_are_not_kept_leave_nothing_behind(counter: Counter) -> None:
     ann, bob = counter.join("ann", wait_ms=100), counter.join("bob", wait_ms=100)
-    assert lines.ended(counter.context(100), ann.id) is None
-    lines.serve(counter.context(), ann)
+    assert wait_queue.ended(counter.context(100), ann.id) is None
+    wait_queue.serve(counter.context(), ann)
     counter.sweep(100)
-    assert [lines.ended(counter.context(), waiter.id) for waiter in (ann, bob)] == [None, None]
+    assert [wait_queue.ended(counter.context(), waiter.id) for waiter in (ann, bob)] == [None, None]
     assert len(counter.store.rows(ENDED)) == 0
 
 
@@ -335,35 +337,35 @@ def test_the_end_of_a_waiter_is_forgotten_after_its_time_and_with_its_run(kept: 
     kept.scope_id = kept.other_scope_id
     bob = kept.join("bob")
     for waiter in (ann, bob):
-        lines.leave(kept.context(50), waiter, CANCELLED)
-    assert kept.store.rows(ENDED)[ann.id].forget_at_ms == 50 + endings.KEPT_MS
-    assert kept.store.due["lease"].first() == (50 + endings.KEPT_MS, "endings.forget", ann.id)
-    assert dependents.remove_of_scope(kept.context(50), ann.scope_id, 10) == 1
+        wait_queue.leave(kept.context(50), waiter, CANCELLED)
+    assert kept.store.rows(ENDED)[ann.id].forget_at_ms == 50 + waiter_outcomes.KEPT_MS
+    assert kept.store.due["lease"].first() == (50 + waiter_outcomes.KEPT_MS, "endings.forget", ann.id)
+    assert cleanup_hooks.remove_of_scope(kept.context(50), ann.scope_id, 10) == 1
     assert _end(kept, ann) is None
     assert _end(kept, bob) == (CANCELLED, "")
 
 
 def test_a_space_keeps_so_many_ends_and_the_oldest_go_first(kept: Counter, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(endings, "ENDED_MAX", 3)
+    monkeypatch.setattr(waiter_outcomes, "ENDED_MAX", 3)
     waiters = [kept.join(f"w{number}") for number in range(5)]
     for now_ms, waiter in enumerate(waiters):
-        lines.serve(kept.context(now_ms), waiter, "GRANTED", "con_1")
+        wait_queue.serve(kept.context(now_ms), waiter, "GRANTED", "con_1")
     assert [_end(kept, waiter) is not None for waiter in waiters] == [False, False, True, True, True]
 
 
 def test_the_end_of_a_waiter_of_another_space_is_not_told(kept: Counter) -> None:
     ann, bob = kept.join("ann", wait_ms=100), kept.join("bob")
-    lines.leave(kept.context(), bob, CANCELLED)
+    wait_queue.leave(kept.context(), bob, CANCELLED)
     for waiter in (ann, bob):
-        assert lines.ended(kept.context(100, space="spc_other"), waiter.id) is None
+        assert wait_queue.ended(kept.context(100, space="spc_other"), waiter.id) is None
 
 
 def test_who_leaves_a_kept_line_in_vain_leaves_its_idempotency_record(kept: Counter) -> None:
     context = kept.context()
     context.keyed = ("key", b"fingerprint")
-    waiter = lines.join(context, KIND, FIRST, scope_id=kept.scope_id, holder="ann", session="", wait_ms=100)
+    waiter = wait_queue.join(context, KIND, FIRST, scope_id=kept.scope_id, holder="ann", session="", wait_ms=100)
     idempotency.keep(context, "key", b"fingerprint", 202, b"{}")
-    lines.leave(context, waiter)
+    wait_queue.leave(context, waiter)
     assert idempotency.recall(context, "key", b"fingerprint") is not None
 
 
@@ -372,58 +374,60 @@ def test_who_leaves_a_kept_line_in_vain_leaves_its_idempotency_record(kept: Coun
 
 def test_the_next_one_for_whom_nothing_is_set_aside(kept: Counter) -> None:
     ann, bob, cem = (kept.join(name, units=units) for name, units in (("ann", 2), ("bob", 3), ("cem", 1)))
-    lines.signal(kept.context(), ann, 100)
-    assert lines.call_up(kept.context(), KIND, FIRST, unsignalled=True) == bob
-    bob = lines.signal(kept.context(), bob, 100)
-    assert lines.call_up(kept.context(), KIND, FIRST, unsignalled=True) == cem
-    assert lines.set_aside(kept.context(), KIND, FIRST) == 5
-    lines.leave(kept.context(), bob)  # not the first, and yet what was set aside for it is free
+    wait_queue.signal(kept.context(), ann, 100)
+    assert wait_queue.call_up(kept.context(), KIND, FIRST, unsignalled=True) == bob
+    bob = wait_queue.signal(kept.context(), bob, 100)
+    assert wait_queue.call_up(kept.context(), KIND, FIRST, unsignalled=True) == cem
+    assert wait_queue.set_aside(kept.context(), KIND, FIRST) == 5
+    wait_queue.leave(kept.context(), bob)  # not the first, and yet what was set aside for it is free
     assert kept.moved == [FIRST]
-    assert lines.set_aside(kept.context(), KIND, FIRST) == 2
-    lines.leave(kept.context(), cem)  # the first of those who wait, so that the next one may suffice with less
+    assert wait_queue.set_aside(kept.context(), KIND, FIRST) == 2
+    wait_queue.leave(kept.context(), cem)  # the first of those who wait, so that the next one may suffice with less
     assert kept.moved == [FIRST, FIRST]
 
 
 def test_those_who_ask_for_more_than_there_can_be_are_cancelled_in_steps(kept: Counter) -> None:
     waiters = [kept.join(f"w{number}", units=units) for number, units in enumerate((3, 9, 2, 5, 4))]
-    signalled = lines.signal(kept.context(), waiters[1], 100)
-    assert lines.asked(kept.context(), KIND, FIRST) == 14
-    steps = [lines.give_up_above(kept.context(), KIND, FIRST, 2, budget=2) for _ in range(2)]
+    signalled = wait_queue.signal(kept.context(), waiters[1], 100)
+    assert wait_queue.asked(kept.context(), KIND, FIRST) == 14
+    steps = [wait_queue.give_up_above(kept.context(), KIND, FIRST, 2, budget=2) for _ in range(2)]
     assert steps == [2, 1]
     assert kept.order() == [signalled.holder, "w2"]  # what is set aside is not taken away
     assert [_end(kept, waiter) for waiter in waiters[::4]] == [(CANCELLED, ""), (CANCELLED, "")]
-    assert lines.asked(kept.context(), KIND, FIRST) == 2
+    assert wait_queue.asked(kept.context(), KIND, FIRST) == 2
     assert kept.moved == []
 
 
 def test_what_was_set_aside_is_withdrawn_from_the_last_one_first_and_it_waits_on(kept: Counter) -> None:
     ann, bob = kept.join("ann", wait_ms=500), kept.join("bob", wait_ms=500)
     for waiter in (ann, bob):
-        lines.signal(kept.context(), waiter, 9_000)
-    waits = lines.withdraw(kept.context(), KIND, FIRST)
+        wait_queue.signal(kept.context(), waiter, 9_000)
+    waits = wait_queue.withdraw(kept.context(), KIND, FIRST)
     assert waits is not None
     assert (waits.state, waits.due_ms, waits.place) == (
         WAITING,
         500,
         bob.place,
     )  # as it was, with the patience that it had
-    assert lines.call_up(kept.context(), KIND, FIRST, unsignalled=True) == waits
-    assert lines.set_aside(kept.context(), KIND, FIRST) == ann.units
-    assert lines.withdraw(kept.context(9_000), KIND, FIRST) is None  # its time was up
+    assert wait_queue.call_up(kept.context(), KIND, FIRST, unsignalled=True) == waits
+    assert wait_queue.set_aside(kept.context(), KIND, FIRST) == ann.units
+    assert wait_queue.withdraw(kept.context(9_000), KIND, FIRST) is None  # its time was up
     assert _end(kept, ann) == (EXPIRED, "")
-    assert lines.set_aside(kept.context(), KIND, FIRST) == 0
+    assert wait_queue.set_aside(kept.context(), KIND, FIRST) == 0
 
 
 def test_a_request_that_stays_open_leaves_nothing_behind_in_a_kept_line_either(kept: Counter) -> None:
     context = kept.context()
     context.keyed = ("key", b"fingerprint")
     served, left = (
-        lines.join(context, KIND, FIRST, scope_id=kept.scope_id, holder=name, session="", wait_ms=9, lease_seconds=30)
+        wait_queue.join(
+            context, KIND, FIRST, scope_id=kept.scope_id, holder=name, session="", wait_ms=9, lease_seconds=30
+        )
         for name in ("ann", "bob")
     )
     idempotency.keep(context, "key", b"fingerprint", 202, b"{}")
-    lines.serve(context, served)
+    wait_queue.serve(context, served)
     assert idempotency.recall(context, "key", b"fingerprint") is not None
-    lines.leave(context, left)
+    wait_queue.leave(context, left)
     assert idempotency.recall(context, "key", b"fingerprint") is None
     assert [_end(kept, waiter) for waiter in (served, left)] == [None, None]

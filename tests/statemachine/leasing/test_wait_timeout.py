@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from statemachine import idempotency
-from statemachine.idempotency import ANSWERS, KEPT_AT_LEAST_MS, KEPT_MS
-from tests.statemachine.driver import Driver
-from tests.statemachine.result import Result
+from runstate_statemachine.idempotency import state as idempotency
+from runstate_statemachine.idempotency.state import ANSWERS, KEPT_AT_LEAST_MS, KEPT_MS
+from tests.statemachine.support.driver import Driver
+from tests.statemachine.support.result import Result
 
 HOUR_S = 3600
 BOB = ("bob", b"1" * 32)

@@ -6,8 +6,10 @@ from typing import Any
 
 import pytest
 
-from statemachine import line_probes, lines, ownership, pools
-from tests.statemachine.driver import Driver, Result
+from runstate_statemachine.leasing import wait_queue, waiter_probes
+from runstate_statemachine.primitives.claims import state as claims
+from runstate_statemachine.primitives.pools import state as pools
+from tests.statemachine.support.driver import Driver, Result
 
 pytestmark = pytest.mark.parametrize("form", ["claim", "pool", "polled pool"])
 
@@ -20,7 +22,7 @@ class Queue:
         self.live: list[Result] = []
         self.target: dict[str, Any] = {"scope_id": driver.do("scopes.create")["id"], "holder": "h"}
         if form == "claim":
-            self.name, self.turn_ms = "claims.acquire", ownership.TAKE_MS
+            self.name, self.turn_ms = "claims.acquire", claims.TAKE_MS
             self.target["key"] = "k"
         else:
             self.name, self.turn_ms = "permits.acquire", pools.SIGNAL_MS
@@ -63,8 +65,8 @@ class Queue:
         while (due_ms := driver.first.due_lease_ms) is not None and due_ms <= until_ms:
             driver.apply(advance_ms=max(due_ms - driver.lease_ms, 0))
             assert len(driver.applied.touched) < 300
-            for waiter in [one for one in self.live if lines.topic(one["waiterId"]) in driver.applied.touched]:
-                if line_probes.needs_confirmation(driver.first.view(driver.space, driver.actor), waiter["waiterId"]):
+            for waiter in [one for one in self.live if wait_queue.topic(one["waiterId"]) in driver.applied.touched]:
+                if waiter_probes.needs_confirmation(driver.first.view(driver.space, driver.actor), waiter["waiterId"]):
                     assert not self.take(waiter)
         driver.advance(until_ms - driver.lease_ms)
 
@@ -105,7 +107,7 @@ def test_an_absent_waiter_blocks_no_newcomer_and_is_served_on_return(form: str, 
     queue.wait(queue.turn_ms)
     queue.held = queue.acquire()
     queue.release()
-    queue.wait(2 * ownership.FORGOTTEN_MS)
+    queue.wait(2 * claims.FORGOTTEN_MS)
     assert queue.take(skipped)
 
 

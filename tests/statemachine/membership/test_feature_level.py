@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from statemachine import entry
-from statemachine.declare import OPERATIONS
-from statemachine.entry import FormatError, decode_entry, encode_entry
-from statemachine.errors import NOT_FOUND
-from statemachine.machine import Machine
-from statemachine.types import Request
-from tests.statemachine.driver import Driver
+from runstate_statemachine.core.declarations import OPERATIONS
+from runstate_statemachine.machine import Machine
+from runstate_statemachine.schema import log_entry
+from runstate_statemachine.schema.errors import NOT_FOUND
+from runstate_statemachine.schema.log_entry import FormatError, decode_entry, encode_entry
+from runstate_statemachine.schema.types import Request
+from tests.statemachine.support.driver import Driver
 
 ALL = {"n1": 2, "n2": 2, "n3": 2}
 
@@ -21,7 +21,7 @@ ALL = {"n1": 2, "n2": 2, "n3": 2}
 @pytest.fixture
 def driver(monkeypatch: pytest.MonkeyPatch) -> Driver:
     """A cluster of builds that know only level 1."""
-    monkeypatch.setattr(entry, "FEATURE_LEVEL", 1)
+    monkeypatch.setattr(log_entry, "FEATURE_LEVEL", 1)
     return Driver()
 
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from statemachine.declare import OPERATIONS
-from statemachine.entry import OPERATOR
-from statemachine.membership import IMAGE_HERE
-from tests.statemachine.driver import Driver
+from runstate_statemachine.core.declarations import OPERATIONS
+from runstate_statemachine.membership.genesis import IMAGE_HERE
+from runstate_statemachine.schema.log_entry import OPERATOR
+from tests.statemachine.support.driver import Driver
 
 
 def test_genesis_lists_the_members(driver: Driver) -> None:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from statemachine.admission import list_node_operation, recover_operation
-from statemachine.cluster_record import GENERATION_SHIFT, Awaited
-from statemachine.context import INDEX_SHIFT
-from statemachine.declare import OPERATIONS
-from statemachine.entry import OPERATOR
-from tests.statemachine.driver import Driver
+from runstate_statemachine.core.cluster_record import GENERATION_SHIFT, Awaited
+from runstate_statemachine.core.context import INDEX_SHIFT
+from runstate_statemachine.core.declarations import OPERATIONS
+from runstate_statemachine.membership.replacement import list_node_operation, recover_operation
+from runstate_statemachine.schema.log_entry import OPERATOR
+from tests.statemachine.support.driver import Driver
 
 ALL = {"n1": 101, "n2": 102, "n3": 103}
 

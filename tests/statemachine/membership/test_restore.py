@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from statemachine.cluster_record import GENERATIONS_A_SECOND, Awaited
-from statemachine.entry import OPERATOR
-from statemachine.leases import Lease
-from statemachine.restoration import Restore, restore_operation
-from statemachine.store import TABLES
-from tests.statemachine.driver import Driver, Result
-from tests.statemachine.test_properties import happen
+from runstate_statemachine.core.cluster_record import GENERATIONS_A_SECOND, Awaited
+from runstate_statemachine.leasing.leases import Lease
+from runstate_statemachine.membership.restore import Restore, restore_operation
+from runstate_statemachine.schema.log_entry import OPERATOR
+from runstate_statemachine.store.tables import TABLES
+from tests.statemachine.invariants.test_properties import happen
+from tests.statemachine.support.driver import Driver, Result
 from tests.tiers import seeds
 
 HOUR_MS = 3_600_000

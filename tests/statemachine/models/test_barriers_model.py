@@ -14,8 +14,8 @@ from dataclasses import dataclass, field
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from statemachine.types import time_text
-from tests.statemachine.driver import Driver, Result
+from runstate_statemachine.schema.types import time_text
+from tests.statemachine.support.driver import Driver, Result
 
 DAY_MS = 86_400_000
 KEYS = st.sampled_from(("a", "b", "c", "d"))

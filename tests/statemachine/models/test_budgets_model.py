@@ -15,9 +15,9 @@ from typing import Any
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from statemachine.types import time_text
-from tests.integration.events import all_events
-from tests.statemachine.driver import Driver, Result
+from chaos.harness.events import all_events
+from runstate_statemachine.schema.types import time_text
+from tests.statemachine.support.driver import Driver, Result
 
 DAY_MS = 86_400_000
 HUGE = 9_223_372_036_854_775_807

@@ -12,8 +12,8 @@ from typing import Any
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from statemachine.types import time_text
-from tests.statemachine.driver import Driver, Result
+from runstate_statemachine.schema.types import time_text
+from tests.statemachine.support.driver import Driver, Result
 
 HOLD_MAX_MS = 40_000
 TAKE_MS = 5_000

@@ -15,10 +15,10 @@ from dataclasses import dataclass, field
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from statemachine.types import time_text
-from tests.integration.events import all_events
-from tests.statemachine.driver import Driver
-from tests.statemachine.result import Result
+from chaos.harness.events import all_events
+from runstate_statemachine.schema.types import time_text
+from tests.statemachine.support.driver import Driver
+from tests.statemachine.support.result import Result
 
 ENDS = ("SUCCEEDED", "FAILED", "CANCELLED", "EXPIRED")
 LEASE_SECONDS, LEASE_MS = 7, 7_000

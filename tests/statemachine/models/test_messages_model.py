@@ -13,8 +13,8 @@ from typing import Any
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from statemachine.types import time_text
-from tests.statemachine.driver import Driver, Result
+from runstate_statemachine.schema.types import time_text
+from tests.statemachine.support.driver import Driver, Result
 from tests.tiers import seeds
 
 KEPT_MS = 300_000  # wall time for which an ended message without a key is known

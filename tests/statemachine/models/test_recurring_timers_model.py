@@ -13,9 +13,9 @@ from dataclasses import dataclass, field
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from statemachine.events import events_after
-from statemachine.types import time_text
-from tests.statemachine.driver import Driver
+from runstate_statemachine.core.events import events_after
+from runstate_statemachine.schema.types import time_text
+from tests.statemachine.support.driver import Driver
 
 DAY_MS = 86_400_000
 WEEK_MS = 7 * DAY_MS

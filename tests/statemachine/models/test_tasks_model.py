@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any
 
-from statemachine.types import time_text
-from tests.statemachine.driver import WALL_START_MS, Driver, Result
+from runstate_statemachine.schema.types import time_text
+from tests.statemachine.support.driver import WALL_START_MS, Driver, Result
 from tests.tiers import seeds
 
 HOUR_MS = 3_600_000

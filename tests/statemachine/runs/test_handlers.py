@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from statemachine.declare import OPERATIONS
-from statemachine.runs import JoinRun
-from statemachine.scopes import DEPTH_MAX
-from statemachine.types import time_text
-from tests.statemachine.driver import Driver, Result
+from runstate_statemachine.core.declarations import OPERATIONS
+from runstate_statemachine.runs.handlers import JoinRun
+from runstate_statemachine.runs.state import DEPTH_MAX
+from runstate_statemachine.schema.types import time_text
+from tests.statemachine.support.driver import Driver, Result
 
 DAY_MS = 86_400_000
 
@@ -93,7 +93,7 @@ def test_a_run_past_its_deadline_gives_its_name_away(driver: Driver) -> None:
 
 def test_also_before_the_sweep_came_by(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
     old = driver.do("runs.join", name="crawl", deadline=time_text(driver.wall_ms + 5))
-    monkeypatch.setattr("statemachine.machine.SWEPT_MAX", 0)
+    monkeypatch.setattr("runstate_statemachine.machine.SWEPT_MAX", 0)
     driver.apply(advance_ms=5)
     assert look_up(driver, "crawl") is None
     new = driver.do("runs.join", name="crawl")
@@ -153,7 +153,7 @@ def test_a_child_past_its_deadline_does_not_count(driver: Driver, monkeypatch: p
     root = driver.do("scopes.create", child_limit=2)["id"]
     driver.do("scopes.create", parent_id=root)
     driver.do("scopes.create", parent_id=root, deadline=time_text(driver.wall_ms + 5))
-    monkeypatch.setattr("statemachine.machine.SWEPT_MAX", 0)
+    monkeypatch.setattr("runstate_statemachine.machine.SWEPT_MAX", 0)
     assert driver.do("scopes.create", parent_id=root, advance_ms=4).code == "CONFLICT"
     assert driver.do("scopes.create", parent_id=root, advance_ms=1).status == 201
     assert driver.do("scopes.create", parent_id=root).code == "CONFLICT"

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from statemachine import dependents
-from statemachine.space_deletion import DELETIONS, STEP_RECORDS
-from statemachine.spaces import SPACES
-from statemachine.store import TABLES
-from tests.statemachine.driver import Driver
+from runstate_statemachine.core import cleanup_hooks
+from runstate_statemachine.runs.space_deletion import DELETIONS, STEP_RECORDS
+from runstate_statemachine.store.tables import TABLES
+from runstate_statemachine.tenancy.spaces import SPACES
+from tests.statemachine.support.driver import Driver
 
 KEPT = {"audit", "idempotency"}  # tables that outlive the space: for good, and for minutes
 
@@ -116,11 +116,11 @@ def test_what_a_primitive_keeps_beside_the_runs_goes_too(driver: Driver) -> None
         asked.append((space_id, budget))
         return 0
 
-    dependents.of_space("things", remove)
+    cleanup_hooks.of_space("things", remove)
     try:
         driver.do("spaces.delete", space_id=where["space"])
         driver.settle_due()
     finally:
-        del dependents.IN_SPACES["things"]
+        del cleanup_hooks.IN_SPACES["things"]
     assert {space for space, _ in asked} == {where["space"]}
     assert all(budget > 0 for _, budget in asked)

@@ -12,14 +12,15 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from statemachine import dependents, scopes
-from statemachine.context import Context, View
-from statemachine.errors import DEADLINE_EXCEEDED, NOT_FOUND, SCOPE_CANCELLED, Refused
-from statemachine.scopes import SCOPES, TEARDOWNS
-from statemachine.store import Rows
-from statemachine.types import time_text
-from tests.statemachine.driver import Driver
-from tests.statemachine.specimens import Specimen
+from runstate_statemachine.core import cleanup_hooks
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.runs import state as runs
+from runstate_statemachine.runs.state import SCOPES, TEARDOWNS
+from runstate_statemachine.schema.errors import DEADLINE_EXCEEDED, NOT_FOUND, SCOPE_CANCELLED, Refused
+from runstate_statemachine.schema.types import time_text
+from runstate_statemachine.store.tables import Rows
+from tests.statemachine.support.driver import Driver
+from tests.statemachine.support.specimens import Specimen
 
 DAY_MS = 86_400_000
 
@@ -43,7 +44,7 @@ def state(driver: Driver, scope_id: str) -> tuple[str, str]:
 def refusal(driver: Driver, scope_id: str) -> str:
     """With which code the run refuses new work, "" if it takes some."""
     try:
-        scopes.require_active(view(driver), scope_id)
+        runs.require_active(view(driver), scope_id)
     except Refused as refused:
         return refused.error.code
     return ""
@@ -55,7 +56,7 @@ def refusal(driver: Driver, scope_id: str) -> str:
 def test_an_active_run_takes_work(driver: Driver) -> None:
     root = create(driver)
     assert refusal(driver, root) == ""
-    assert scopes.ended(view(driver), scopes.find(view(driver), root)) is None
+    assert runs.ended(view(driver), runs.find(view(driver), root)) is None
 
 
 def test_an_unknown_run_and_one_of_another_space_are_not_found(driver: Driver) -> None:
@@ -63,7 +64,7 @@ def test_an_unknown_run_and_one_of_another_space_are_not_found(driver: Driver) -
     assert refusal(driver, "scp_none") == NOT_FOUND.code
     other = View(driver.first.store, "spc_other", b"", 1, 0, 0)
     with pytest.raises(Refused) as refused:
-        scopes.find(other, root)
+        runs.find(other, root)
     assert refused.value.error is NOT_FOUND
 
 
@@ -105,7 +106,7 @@ def test_a_deadline_ends_the_subtree(driver: Driver) -> None:
 def test_a_deadline_counts_before_the_sweep_came_by(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
     root = create(driver, deadline_ms=driver.wall_ms + 1000)
     child = create(driver, root)
-    monkeypatch.setattr("statemachine.machine.SWEPT_MAX", 0)
+    monkeypatch.setattr("runstate_statemachine.machine.SWEPT_MAX", 0)
     driver.apply(advance_ms=1000)
     assert state(driver, root) == ("ACTIVE", "EXPIRED")
     assert refusal(driver, child) == DEADLINE_EXCEEDED.code
@@ -128,7 +129,7 @@ def test_the_nearest_ended_run_decides(driver: Driver) -> None:
 
 
 @pytest.mark.parametrize(
-    ("child_ms", "reason"), [(999, "of the child"), (1000, "of the child"), (1001, scopes.ENDED_REASON)]
+    ("child_ms", "reason"), [(999, "of the child"), (1000, "of the child"), (1001, runs.ENDED_REASON)]
 )
 def test_what_ended_first_says_why_work_is_cancelled_whatever_ends_later(
     driver: Driver, monkeypatch: pytest.MonkeyPatch, child_ms: int, reason: str
@@ -140,9 +141,9 @@ def test_what_ended_first_says_why_work_is_cancelled_whatever_ends_later(
 
     def reasons() -> tuple[str | None, str]:
         found = driver.first.store.rows(SCOPES)[child]
-        return scopes.pending_reason(view(driver), found), state(driver, child)[1]
+        return runs.pending_reason(view(driver), found), state(driver, child)[1]
 
-    monkeypatch.setattr("statemachine.machine.SWEPT_MAX", 0)
+    monkeypatch.setattr("runstate_statemachine.machine.SWEPT_MAX", 0)
     driver.apply(advance_ms=998)
     assert reasons() == (None, "ACTIVE")
     driver.apply(advance_ms=1002)
@@ -159,7 +160,7 @@ def test_a_run_that_ended_is_kept_for_longer_where_that_is_wanted(driver: Driver
     driver.do("scopes.cancel", scope_id=root)
     context = Context(driver.first.store, driver.space, b"", 0, 0, driver.wall_ms, position=0, entropy=b"")
     for days, kept in ((6, 7), (9, 9), (8, 9)):
-        scopes.keep(context, driver.first.store.rows(SCOPES)[root], driver.wall_ms + days * DAY_MS)
+        runs.keep(context, driver.first.store.rows(SCOPES)[root], driver.wall_ms + days * DAY_MS)
         assert driver.first.store.rows(SCOPES)[root].forget_at_ms == driver.wall_ms + kept * DAY_MS
 
 
@@ -169,19 +170,19 @@ def test_lineage(driver: Driver) -> None:
     grandchild = create(driver, child)
     other = create(driver)
     seen = view(driver)
-    assert scopes.lineage_topics(seen, grandchild) == [("scopes", grandchild), ("scopes", child), ("scopes", root)]
-    assert scopes.lineage_topics(seen, "scp_none") == [("scopes", "scp_none")]
-    assert scopes.in_subtree(seen, grandchild, root)
-    assert scopes.in_subtree(seen, root, root)
-    assert not scopes.in_subtree(seen, root, grandchild)
-    assert not scopes.in_subtree(seen, other, root)
-    assert not scopes.in_subtree(seen, "scp_none", root)
+    assert runs.lineage_topics(seen, grandchild) == [("scopes", grandchild), ("scopes", child), ("scopes", root)]
+    assert runs.lineage_topics(seen, "scp_none") == [("scopes", "scp_none")]
+    assert runs.in_subtree(seen, grandchild, root)
+    assert runs.in_subtree(seen, root, root)
+    assert not runs.in_subtree(seen, root, grandchild)
+    assert not runs.in_subtree(seen, other, root)
+    assert not runs.in_subtree(seen, "scp_none", root)
 
 
 def test_an_ending_wakes_those_who_wait_below(driver: Driver) -> None:
     root = create(driver)
     child = create(driver, root)
-    topics = scopes.lineage_topics(view(driver), child)
+    topics = runs.lineage_topics(view(driver), child)
     driver.do("scopes.cancel", scope_id=root)
     assert set(topics) & set(driver.applied.touched)
 
@@ -191,15 +192,15 @@ def test_an_ending_wakes_those_who_wait_below(driver: Driver) -> None:
 
 def test_generations_go_on_from_the_highest_one_forgotten(driver: Driver) -> None:
     root = create(driver)
-    assert scopes.first_generation(scopes.find(view(driver), root)) == 1
+    assert runs.first_generation(runs.find(view(driver), root)) == 1
     for generation in (7, 3):
         for machine in (driver.first, driver.second):
             context = Context(machine.store, driver.space, b"", machine.index, 0, 0, position=0, entropy=b"")
-            scopes.forget_generation(context, root, generation)
-            scopes.forget_generation(context, "scp_none", generation)
+            runs.forget_generation(context, root, generation)
+            runs.forget_generation(context, "scp_none", generation)
             machine.store.settle()
     driver.apply()
-    assert scopes.first_generation(scopes.find(view(driver), root)) == 8
+    assert runs.first_generation(runs.find(view(driver), root)) == 8
 
 
 # ---------------------------------------------------------------------- what follows
@@ -216,9 +217,9 @@ def tended(specimens: SimpleNamespace) -> Iterator[SimpleNamespace]:
             rows.put(Specimen(id=specimen.id, group=scope_id, rank=specimen.rank, runs=1))
         return min(len(waiting), budget)
 
-    dependents.of_scope("specimens", end=mark, remove=dependents.deleting(specimens.table, specimens.ranked))
+    cleanup_hooks.of_scope("specimens", end=mark, remove=cleanup_hooks.deleting(specimens.table, specimens.ranked))
     yield specimens
-    del dependents.IN_SCOPES["specimens"]
+    del cleanup_hooks.IN_SCOPES["specimens"]
 
 
 def fill(driver: Driver, table: object, scope_id: str, count: int) -> list[str]:
@@ -258,9 +259,9 @@ def test_it_is_done_in_bounded_steps(tended: SimpleNamespace) -> None:
     while done < len(ids):
         driver.apply(advance_ms=1)
         now = sum(marked(driver, tended.table, ids))
-        assert 0 < now - done <= scopes.STEP_RECORDS
+        assert 0 < now - done <= runs.STEP_RECORDS
         done, steps = now, steps + 1
-    assert steps == -(-len(ids) // scopes.STEP_RECORDS)
+    assert steps == -(-len(ids) // runs.STEP_RECORDS)
     driver.advance(10)
     driver.settle_due()
     assert not len(driver.first.store.rows(TEARDOWNS))
@@ -276,7 +277,7 @@ def test_runs_without_anything_in_them_count_as_well() -> None:
     while len(rows := driver.first.store.rows(TEARDOWNS)):
         paths.append(rows[root].path)
         driver.apply(advance_ms=1)
-    assert len(paths) == 601 // scopes.STEP_RECORDS + 1
+    assert len(paths) == 601 // runs.STEP_RECORDS + 1
     driver.advance(7 * DAY_MS)
     left = [len(driver.first.store.rows(SCOPES))]
     while left[-1]:
@@ -311,7 +312,7 @@ def test_a_run_is_forgotten_a_week_after_its_end(tended: SimpleNamespace) -> Non
     assert state(driver, below) == ("ACTIVE", "COMPLETED")
     driver.apply(advance_ms=1)
     rows = driver.first.store.rows(SCOPES)
-    for _ in range(800 // scopes.STEP_RECORDS):
+    for _ in range(800 // runs.STEP_RECORDS):
         assert root in rows  # in steps, the deepest first
         driver.apply(advance_ms=1)
     assert root not in rows

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from statemachine import errors
-from statemachine.errors import ERRORS, ErrorCode, Refused, Retry
+from runstate_statemachine.schema import errors
+from runstate_statemachine.schema.errors import ERRORS, ErrorCode, Refused, Retry
 
 STATUSES = {
     400: {"VALIDATION_FAILED"},

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from statemachine.entry import (
+from runstate_statemachine.schema.log_entry import (
     FORMAT,
     SYSTEM,
     Entry,

@@ -8,8 +8,8 @@ from itertools import pairwise
 
 import pytest
 
-from statemachine.periods import DAY, DAY_MS, MONTH, WEEK, days_before, month_of, next_start
-from statemachine.types import TIME_MS_MAX, time_ms, time_text
+from runstate_statemachine.schema.periods import DAY, DAY_MS, MONTH, WEEK, days_before, month_of, next_start
+from runstate_statemachine.schema.types import TIME_MS_MAX, time_ms, time_text
 
 EPOCH = date(1970, 1, 1)
 

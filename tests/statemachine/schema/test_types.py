@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from statemachine.types import (
+from runstate_statemachine.schema.types import (
     TIME_MS_MAX,
     Id,
     Key,

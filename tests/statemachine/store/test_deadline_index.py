@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from statemachine.due import DueItems
+from runstate_statemachine.store.deadline_index import DueItems
 
 
 def drain(items: DueItems) -> list[tuple[int, str, str]]:

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from statemachine.shelves import ShelfIndex, Shelved, Spot
-from statemachine.types import Record
+from runstate_statemachine.schema.types import Record
+from runstate_statemachine.store.dispatch_index import ShelfIndex, Shelved, Spot
 from tests.tiers import seeds
 
 PLACES = ("mine", "below", "root")

@@ -6,7 +6,7 @@ from itertools import product
 
 import pytest
 
-from statemachine.following import Follower, Steps
+from runstate_statemachine.store.index_updates import Follower, Steps
 
 STATES = (None, "a", "b", "c")
 FOLLOWED = ("a", "b")

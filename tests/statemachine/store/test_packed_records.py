@@ -6,12 +6,12 @@ import msgspec
 import pytest
 from msgspec import UNSET, UnsetType
 
-from statemachine.message_records import SUCCEEDED
-from statemachine.messages import MESSAGES
-from statemachine.packed import PackedRecords, Packing
-from statemachine.types import Record
-from tests.statemachine.driver import Driver
-from tests.statemachine.state import snapshot
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.queues.records import SUCCEEDED
+from runstate_statemachine.schema.types import Record
+from runstate_statemachine.store.packed_records import PackedRecords, Packing
+from tests.statemachine.support.driver import Driver
+from tests.statemachine.support.state import snapshot
 
 
 def new_mailbox(driver: Driver) -> str:

@@ -11,10 +11,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from statemachine.errors import VALIDATION_FAILED, Refused
-from statemachine.paging import EXAMINED_MAX, decode_cursor, encode_cursor, page
-from statemachine.store import Store
-from tests.statemachine.specimens import Specimen
+from runstate_statemachine.schema.errors import VALIDATION_FAILED, Refused
+from runstate_statemachine.store.pagination import EXAMINED_MAX, decode_cursor, encode_cursor, page
+from runstate_statemachine.store.tables import Store
+from tests.statemachine.support.specimens import Specimen
 
 
 @pytest.fixture

@@ -11,9 +11,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from statemachine.entry import decode_entry
-from statemachine.idempotency import ANSWERS, OLDEST, Answered
-from statemachine.image_state import (
+from runstate_statemachine.idempotency.state import ANSWERS, OLDEST, Answered
+from runstate_statemachine.machine import Machine
+from runstate_statemachine.schema.log_entry import decode_entry
+from runstate_statemachine.store.snapshot import (
     DROPPED_AT_ONCE,
     Content,
     Frozen,
@@ -27,13 +28,12 @@ from statemachine.image_state import (
     record_hash,
     record_name,
 )
-from statemachine.machine import Machine
-from statemachine.rising import RisingList
-from statemachine.store import Store, encode_record
-from tests.statemachine.driver import Driver
-from tests.statemachine.specimens import Specimen
-from tests.statemachine.state import derived, differences, rebuilt, snapshot
-from tests.statemachine.test_properties import happen
+from runstate_statemachine.store.sorted_deque import RisingList
+from runstate_statemachine.store.tables import Store, encode_record
+from tests.statemachine.invariants.test_properties import happen
+from tests.statemachine.support.driver import Driver
+from tests.statemachine.support.specimens import Specimen
+from tests.statemachine.support.state import derived, differences, rebuilt, snapshot
 from tests.tiers import seeds
 
 

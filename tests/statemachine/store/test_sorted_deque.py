@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from statemachine import rising
-from statemachine.rising import FORWARD, SLACK, RisingList
+from runstate_statemachine.store import sorted_deque
+from runstate_statemachine.store.sorted_deque import FORWARD, SLACK, RisingList
 
 
 def test_values_come_in_order_from_any_place() -> None:
@@ -84,7 +84,7 @@ def test_one_that_stays_in_front_is_no_burden_to_all_behind_it() -> None:
 @given(steps=st.lists(st.tuples(st.booleans(), st.integers(0, 12)), max_size=60))
 def test_equals_a_sorted_list(forward: int, steps: list[tuple[bool, int]]) -> None:
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(rising, "FORWARD", forward)
+        patched.setattr(sorted_deque, "FORWARD", forward)
         _compare(steps)
 
 

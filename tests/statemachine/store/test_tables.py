@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from statemachine.store import Due, Store, Table, Tally
-from tests.statemachine.specimens import Specimen, declared
-from tests.statemachine.state import counted, derived, differences, rebuilt, snapshot
+from runstate_statemachine.store.tables import Due, Store, Table, Tally
+from tests.statemachine.support.specimens import Specimen, declared
+from tests.statemachine.support.state import counted, derived, differences, rebuilt, snapshot
 
 
 @pytest.fixture

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import msgspec
 
-from statemachine.declare import OPERATIONS
-from statemachine.entry import Command, decode_operation
-from statemachine.errors import Refused
-from statemachine.machine import Machine, Outcome
-from tests.statemachine.conformance import conforms
-from tests.statemachine.state import differences, snapshot
+from runstate_statemachine.core.declarations import OPERATIONS
+from runstate_statemachine.machine import Machine, Outcome
+from runstate_statemachine.schema.errors import Refused
+from runstate_statemachine.schema.log_entry import Command, decode_operation
+from tests.statemachine.support.conformance import conforms
+from tests.statemachine.support.state import differences, snapshot
 
 
 class CheckedMachine(Machine):

@@ -12,10 +12,10 @@ from typing import Any, get_args, get_type_hints
 
 import msgspec
 
-from statemachine.declare import Access, Operation, Query
-from statemachine.errors import ERRORS
-from statemachine.machine import Outcome
-from statemachine.types import InLine
+from runstate_statemachine.core.declarations import Access, Operation, Query
+from runstate_statemachine.machine import Outcome
+from runstate_statemachine.schema.errors import ERRORS
+from runstate_statemachine.schema.types import InLine
 
 ANY_CALL = {"VALIDATION_FAILED", "UNAVAILABLE", "INTERNAL", "UNAUTHENTICATED", "FORBIDDEN"}
 IN_SPACE = {"SPACE_SUSPENDED"}

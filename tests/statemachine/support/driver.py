@@ -15,8 +15,10 @@ from typing import Any
 
 import msgspec
 
-from statemachine.declare import OPERATIONS, QUERIES, Access
-from statemachine.entry import (
+from runstate_statemachine.core.declarations import OPERATIONS, QUERIES, Access
+from runstate_statemachine.machine import Applied, Machine, Outcome, refusal
+from runstate_statemachine.schema.errors import VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.log_entry import (
     OPERATOR,
     SYSTEM,
     Entry,
@@ -25,12 +27,10 @@ from statemachine.entry import (
     encode_operation,
     genesis_entry,
 )
-from statemachine.errors import VALIDATION_FAILED, Refused
-from statemachine.machine import Applied, Machine, Outcome, refusal
-from tests.statemachine.checked import CheckedMachine
-from tests.statemachine.conformance import conforms
-from tests.statemachine.result import Result, decoded
-from tests.statemachine.state import derived, differences
+from tests.statemachine.support.checked import CheckedMachine
+from tests.statemachine.support.conformance import conforms
+from tests.statemachine.support.result import Result, decoded
+from tests.statemachine.support.state import derived, differences
 
 WALL_START_MS = 1_767_225_600_000  # 2026-01-01T00:00:00Z
 TIME_ALONE = 10  # so many times as rarely the second replica is loaded anew where time passes and nothing is asked

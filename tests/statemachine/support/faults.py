@@ -8,11 +8,11 @@ from dataclasses import replace
 from functools import cache, wraps
 from typing import Any
 
-from statemachine.declare import OPERATIONS
-from statemachine.entry import decode_entry
-from statemachine.machine import Outcome
-from statemachine.store import DUE_KINDS
-from tests.statemachine.driver import Driver
+from runstate_statemachine.core.declarations import OPERATIONS
+from runstate_statemachine.machine import Outcome
+from runstate_statemachine.schema.log_entry import decode_entry
+from runstate_statemachine.store.tables import DUE_KINDS
+from tests.statemachine.support.driver import Driver
 
 
 class FaultyDriver(Driver):

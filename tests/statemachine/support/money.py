@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.statemachine.driver import Driver, Result
+from tests.statemachine.support.driver import Driver, Result
 
 
 class Money:

@@ -14,8 +14,8 @@ from datetime import datetime
 from hashlib import sha256
 from typing import Any
 
-from statemachine.types import time_ms, time_text
-from tests.statemachine.driver import WALL_START_MS
+from runstate_statemachine.schema.types import time_ms, time_text
+from tests.statemachine.support.driver import WALL_START_MS
 
 _SPAN = re.compile(r"(?:(\d+)d)?(?:(\d+)h)?(?:(\d+)m)?(?:(\d+(?:\.\d{1,3})?)s)?")
 _TOKEN = re.compile(r"\b[a-z]{3}_[0-9a-f]{20}\.\d+\.[0-9a-f]{32}\b")

@@ -11,12 +11,12 @@ from typing import Any
 
 import msgspec
 
-from statemachine.declare import OPERATIONS
-from statemachine.entry import decode_operation
-from statemachine.errors import SCOPE_CANCELLED, Refused
-from statemachine.machine import Machine
-from statemachine.store import Topic
-from tests.statemachine.result import Result
+from runstate_statemachine.core.declarations import OPERATIONS
+from runstate_statemachine.machine import Machine
+from runstate_statemachine.schema.errors import SCOPE_CANCELLED, Refused
+from runstate_statemachine.schema.log_entry import decode_operation
+from runstate_statemachine.store.tables import Topic
+from tests.statemachine.support.result import Result
 
 Waiting = tuple[str, Any, str, bytes]  # operation, request, space, actor
 

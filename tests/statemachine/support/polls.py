@@ -10,10 +10,10 @@ from typing import Any
 
 import msgspec
 
-from statemachine.declare import QUERIES
-from statemachine.errors import Refused
-from statemachine.machine import Machine
-from statemachine.store import Topic
+from runstate_statemachine.core.declarations import QUERIES
+from runstate_statemachine.machine import Machine
+from runstate_statemachine.schema.errors import Refused
+from runstate_statemachine.store.tables import Topic
 
 
 class Polls:

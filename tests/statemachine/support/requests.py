@@ -15,8 +15,8 @@ from typing import Any
 
 import msgspec
 
-from statemachine.declare import Operation, Query
-from statemachine.types import time_ms
+from runstate_statemachine.core.declarations import Operation, Query
+from runstate_statemachine.schema.types import time_ms
 
 # Few values, so that requests meet each other.
 SMALL: dict[str, list[Any]] = {

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from statemachine.machine import Outcome
+from runstate_statemachine.machine import Outcome
 
 _EMPTY: Mapping[str, Any] = {}
 

@@ -25,12 +25,12 @@ from typing import Any
 
 import msgspec
 
-from statemachine.declare import OPERATIONS, QUERIES
-from statemachine.entry import OPERATOR
-from statemachine.events import events_after
-from tests.integration.events import all_events
-from tests.statemachine.driver import WALL_START_MS, Driver, Result
-from tests.statemachine.notation import Names, arguments, fields, rows, span_ms, span_text, written
+from chaos.harness.events import all_events
+from runstate_statemachine.core.declarations import OPERATIONS, QUERIES
+from runstate_statemachine.core.events import events_after
+from runstate_statemachine.schema.log_entry import OPERATOR
+from tests.statemachine.support.driver import WALL_START_MS, Driver, Result
+from tests.statemachine.support.notation import Names, arguments, fields, rows, span_ms, span_text, written
 
 _CALL = re.compile(r"(?:\$(?P<name>\w+) = )?(?P<call>[a-z-]+(?:\.[a-z-]+)?)(?: (?P<arguments>.*))?")
 _AGAIN = re.compile(r"(?:\$(?P<name>\w+) = )?(?P<call>take|leave) (?P<waiting>\$\w+)")

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from statemachine.entry import Entry, decode_entry, decode_operation, encode_entry, encode_operation
-from tests.statemachine.driver import Driver
+from runstate_statemachine.schema.log_entry import Entry, decode_entry, decode_operation, encode_entry, encode_operation
+from tests.statemachine.support.driver import Driver
 
 NOTHING = encode_operation("runs.join", "", bytes(32), 0, None, b"{}")
 GENESIS = 1

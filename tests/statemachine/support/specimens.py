@@ -10,11 +10,11 @@ from contextlib import contextmanager
 from types import SimpleNamespace
 from typing import Any
 
-from statemachine.context import Context, View
-from statemachine.declare import EVENT_TYPES, OPERATIONS, QUERIES, event_types, operation, query
-from statemachine.errors import CONFLICT, Refused
-from statemachine.store import DUE_KINDS, TABLES, Due, Ordered, Table, Tally, Unique
-from statemachine.types import UNSET, Answer, Record, Request, UnsetType
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import EVENT_TYPES, OPERATIONS, QUERIES, event_types, operation, query
+from runstate_statemachine.schema.errors import CONFLICT, Refused
+from runstate_statemachine.schema.types import UNSET, Answer, Record, Request, UnsetType
+from runstate_statemachine.store.tables import DUE_KINDS, TABLES, Due, Ordered, Table, Tally, Unique
 
 
 class Specimen(Record, frozen=True):

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from statemachine.due import DueItems
-from statemachine.indexes import OrderedIndex, UniqueIndex
-from statemachine.rising import RisingList
-from statemachine.shelves import ShelfIndex
-from statemachine.store import Rows, Store, Usage, encode_record
+from runstate_statemachine.store.deadline_index import DueItems
+from runstate_statemachine.store.dispatch_index import ShelfIndex
+from runstate_statemachine.store.indexes import OrderedIndex, UniqueIndex
+from runstate_statemachine.store.sorted_deque import RisingList
+from runstate_statemachine.store.tables import Rows, Store, Usage, encode_record
 
 
 def snapshot(store: Store) -> dict[str, Any]:

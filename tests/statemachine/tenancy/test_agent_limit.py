@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from statemachine.declare import OPERATIONS
-from statemachine.operation_counts import COUNTS
-from tests.statemachine.driver import Driver
-from tests.statemachine.result import Result
+from runstate_statemachine.core.declarations import OPERATIONS
+from runstate_statemachine.tenancy.metering import COUNTS
+from tests.statemachine.support.driver import Driver
+from tests.statemachine.support.result import Result
 
 DAY_MS = 86_400_000
 

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from statemachine.declare import OPERATIONS
-from statemachine.entry import OPERATOR
-from statemachine.keys import EXPIRED_KEPT_MS
-from statemachine.types import time_text
-from tests.statemachine.driver import Driver, Result
+from runstate_statemachine.core.declarations import OPERATIONS
+from runstate_statemachine.schema.log_entry import OPERATOR
+from runstate_statemachine.schema.types import time_text
+from runstate_statemachine.tenancy.api_keys import EXPIRED_KEPT_MS
+from tests.statemachine.support.driver import Driver, Result
 
 DAY_MS = 86_400_000
 
@@ -161,7 +161,7 @@ def test_an_unknown_space(driver: Driver) -> None:
 
 
 def test_a_space_has_a_bounded_number_of_keys(driver: Driver, admin: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("statemachine.keys.KEYS_MAX", 3)
+    monkeypatch.setattr("runstate_statemachine.tenancy.api_keys.KEYS_MAX", 3)
     assert make(driver, "s1", actor=admin).status == 201
     assert make(driver, "s2", actor=admin).code == "RESOURCE_EXHAUSTED"
 

@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from statemachine import keys
-from statemachine.key_uses import HOUR_MS, KEY_USES, is_noted
-from statemachine.types import time_text
-from tests.statemachine.driver import Driver
+from runstate_statemachine.schema.types import time_text
+from runstate_statemachine.tenancy import api_keys
+from runstate_statemachine.tenancy.key_last_used import HOUR_MS, KEY_USES, is_noted
+from tests.statemachine.support.driver import Driver
 
 
 @pytest.fixture
@@ -50,6 +50,6 @@ def test_nothing_is_left_of_a_key_that_is_gone(driver: Driver, admin: bytes) -> 
 
 def test_the_operation_is_what_a_node_proposes(driver: Driver, admin: bytes) -> None:
     first, _ = listed(driver, admin)
-    (outcome,) = driver.apply([keys.uses_operation([first])])
+    (outcome,) = driver.apply([api_keys.uses_operation([first])])
     assert outcome.status == 200
     assert listed(driver, admin)[first] is not None

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from statemachine import organizations
-from tests.statemachine.driver import Driver
+from runstate_statemachine.tenancy import organizations
+from tests.statemachine.support.driver import Driver
 
 UNLIMITED = dict.fromkeys(("operationsPerMonth", "agentsAtOnce", "spaces", "retentionDays", "payloadBytes"))
 

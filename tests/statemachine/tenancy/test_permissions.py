@@ -4,8 +4,18 @@ from __future__ import annotations
 
 import pytest
 
-import statemachine.registry  # noqa: F401
-from statemachine.declare import ADMIN, ANY, OPERATIONS, QUERIES, READ, WORK, WORK_OR_READ, Access, Permission
+import runstate_statemachine.registry  # noqa: F401
+from runstate_statemachine.core.declarations import (
+    ADMIN,
+    ANY,
+    OPERATIONS,
+    QUERIES,
+    READ,
+    WORK,
+    WORK_OR_READ,
+    Access,
+    Permission,
+)
 
 SETTINGS = frozenset({Permission.RESOURCE_CONFIG})
 RESOURCES = ("allowances", "permits", "budgets", "mailboxes", "work-limits")

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.statemachine.driver import Driver
+from tests.statemachine.support.driver import Driver
 
 DEFAULTS = {
     "maxHoldSeconds": 86_400,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.statemachine.driver import Driver
+from tests.statemachine.support.driver import Driver
 
 
 def test_a_key_learns_its_space_and_permissions(driver: Driver) -> None:

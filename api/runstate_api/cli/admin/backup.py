@@ -10,14 +10,14 @@ import json
 import sys
 from typing import TYPE_CHECKING
 
-from api.cli.backup_io import NOT_WHOLE, STDOUT, back_up_to, file_at, opened, take_backup
-from api.cli.connection import add_connection_options, find_connection
-from api.cli.failure import CommandError
-from api.cli.table import table
+from runstate_api.cli.client.backup_io import NOT_WHOLE, STDOUT, back_up_to, file_at, opened, take_backup
+from runstate_api.cli.client.settings import add_connection_options, find_connection
+from runstate_api.cli.core.errors import CommandError
+from runstate_api.cli.core.table import table
 
 if TYPE_CHECKING:
-    from api.cli.commands import Commands
-    from cluster.backup_contents import Contents
+    from runstate_api.cli.core.types import Commands
+    from runstate_cluster.backup.verify import Contents
 
 
 def register(commands: "Commands") -> None:
@@ -59,8 +59,8 @@ def _backup(arguments: argparse.Namespace) -> int:
 
 
 def _verify(arguments: argparse.Namespace) -> int:
-    from cluster.backup_contents import look_through
-    from cluster.backup_file import BackupError, Reader
+    from runstate_cluster.backup.format import BackupError, Reader
+    from runstate_cluster.backup.verify import look_through
 
     with opened(arguments.file) as source:
         try:

@@ -2,10 +2,10 @@
 
 from typing import TYPE_CHECKING
 
-from api.cli import feature_level, status, transfer
+from runstate_api.cli.admin import feature_level, status, transfer
 
 if TYPE_CHECKING:
-    from api.cli.commands import Commands
+    from runstate_api.cli.core.types import Commands
 
 
 def register(commands: "Commands") -> None:

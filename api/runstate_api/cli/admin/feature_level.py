@@ -9,11 +9,11 @@ import json
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from api.cli.calls import operator_call
-from api.cli.connection import calls_operator, find_connection
+from runstate_api.cli.client.http import operator_call
+from runstate_api.cli.client.settings import calls_operator, find_connection
 
 if TYPE_CHECKING:
-    from api.cli.commands import Commands
+    from runstate_api.cli.core.types import Commands
 
 
 def register(actions: "Commands") -> None:

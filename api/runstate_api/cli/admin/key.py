@@ -9,15 +9,15 @@ import sys
 from typing import TYPE_CHECKING
 from urllib.parse import quote
 
-from api.cli.calls import new_key, operator_call, operator_list
-from api.cli.connection import Connection, calls_operator, find_connection
-from api.cli.failure import EXIT_USAGE, CommandError
-from api.cli.table import table
-from statemachine.declare import Permission
-from statemachine.key_rotation import OVERLAP_SECONDS_DEFAULT
+from runstate_api.cli.client.http import new_key, operator_call, operator_list
+from runstate_api.cli.client.settings import Connection, calls_operator, find_connection
+from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
+from runstate_api.cli.core.table import table
+from runstate_statemachine.core.declarations import Permission
+from runstate_statemachine.tenancy.api_keys import OVERLAP_SECONDS_DEFAULT
 
 if TYPE_CHECKING:
-    from api.cli.commands import Commands
+    from runstate_api.cli.core.types import Commands
 
 PERMISSIONS = [str(permission) for permission in Permission]
 

@@ -5,13 +5,13 @@ import json
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
-from api.cli.calls import operator_call, operator_list
-from api.cli.connection import calls_operator, find_connection
-from api.cli.failure import EXIT_USAGE, CommandError
-from api.cli.table import table
+from runstate_api.cli.client.http import operator_call, operator_list
+from runstate_api.cli.client.settings import calls_operator, find_connection
+from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
+from runstate_api.cli.core.table import table
 
 if TYPE_CHECKING:
-    from api.cli.commands import Commands
+    from runstate_api.cli.core.types import Commands
 
 PATH = "/admin/v1/organizations"
 # Flag to field of a plan, and what it bounds.

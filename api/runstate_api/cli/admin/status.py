@@ -16,17 +16,17 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from api.cli.ages import span
-from api.cli.calls import operator_call
-from api.cli.connection import Connection, add_connection_options, find_connection
-from api.cli.failure import CommandError
-from api.cli.feature_level import upgrade_of
-from api.cli.probe import Probe, probe
-from api.cli.table import table
-from statemachine.types import time_text
+from runstate_api.cli.admin.feature_level import upgrade_of
+from runstate_api.cli.client.http import operator_call
+from runstate_api.cli.client.readiness import Probe, probe
+from runstate_api.cli.client.settings import Connection, add_connection_options, find_connection
+from runstate_api.cli.core.durations import span
+from runstate_api.cli.core.errors import CommandError
+from runstate_api.cli.core.table import table
+from runstate_statemachine.schema.types import time_text
 
 if TYPE_CHECKING:
-    from api.cli.commands import Commands
+    from runstate_api.cli.core.types import Commands
 
 ALL_WELL, DEGRADED, NO_LEADER = 0, 1, 2
 

@@ -4,12 +4,12 @@ import argparse
 import json
 from typing import TYPE_CHECKING
 
-from api.cli.connection import calls_operator
-from api.cli.org import usage_table
-from api.cli.space_reader import SpaceReader
+from runstate_api.cli.admin.org import usage_table
+from runstate_api.cli.client.settings import calls_operator
+from runstate_api.cli.client.space_reader import SpaceReader
 
 if TYPE_CHECKING:
-    from api.cli.commands import Commands
+    from runstate_api.cli.core.types import Commands
 
 
 def register(commands: "Commands") -> None:

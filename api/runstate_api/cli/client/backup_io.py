@@ -10,12 +10,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 from urllib.parse import urlsplit
 
-from api.cli.calls import connection_to
-from api.cli.connection import Connection
-from api.cli.failure import EXIT_USAGE, CommandError
+from runstate_api.cli.client.http import connection_to
+from runstate_api.cli.client.settings import Connection
+from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 
 if TYPE_CHECKING:
-    from cluster.backup_contents import Contents
+    from runstate_cluster.backup.verify import Contents
 
 STDOUT = "-"
 TIMEOUT_SECONDS = 45.0  # the node gives up what stands still for 30 s
@@ -42,7 +42,7 @@ def whole_file(path: Path) -> Iterator[BinaryIO]:
 
     Where the name is a link, the file that it leads to is replaced: /dev/stdout is one.
     """
-    from cluster.filesystem import sync_directory
+    from runstate_cluster.runtime.filesystem import sync_directory
 
     path = Path(os.path.realpath(path))
     draft = path.with_name(f".{path.name}.{os.getpid()}.new")
@@ -101,8 +101,8 @@ def take_backup(connection: Connection, sink: BinaryIO) -> "Contents":
 
 
 def _from(endpoint: str, key: str, sink: BinaryIO) -> "Contents":
-    from cluster.backup_contents import look_through
-    from cluster.backup_file import BackupError, Reader
+    from runstate_cluster.backup.format import BackupError, Reader
+    from runstate_cluster.backup.verify import look_through
 
     connection = connection_to(endpoint, TIMEOUT_SECONDS)
     path = urlsplit(endpoint).path + "/admin/v1/backup"

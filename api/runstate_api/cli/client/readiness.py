@@ -4,7 +4,7 @@ from typing import Any
 
 import msgspec
 
-from api.cli.calls import Unreachable, request
+from runstate_api.cli.client.http import Unreachable, request
 
 # The node answers from memory, so a longer wait would only mean that it hangs.
 PROBE_SECONDS = 2.0

@@ -12,10 +12,18 @@ from pathlib import Path
 
 import msgspec
 
-from api.cli.environment_file import API_KEY, BASE_URL, ENDPOINTS, NAME, OPERATOR_KEY, SPACE_ID, read_environment_file
-from api.cli.failure import EXIT_USAGE, CommandError
-from api.cli.tls import trust
-from cluster.addresses import parse_url
+from runstate_api.cli.client.env_file import (
+    API_KEY,
+    BASE_URL,
+    ENDPOINTS,
+    NAME,
+    OPERATOR_KEY,
+    SPACE_ID,
+    read_environment_file,
+)
+from runstate_api.cli.client.tls import trust
+from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
+from runstate_cluster.config.addresses import parse_url
 
 DEFAULT_DIRECTORY = ".runstate"
 

@@ -11,9 +11,9 @@ from email.utils import parsedate_to_datetime
 from typing import Any
 from urllib.parse import quote, urlencode
 
-from api.cli.calls import first_answer
-from api.cli.connection import Connection, find_connection
-from api.cli.failure import EXIT_USAGE, CommandError
+from runstate_api.cli.client.http import first_answer
+from runstate_api.cli.client.settings import Connection, find_connection
+from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 
 PAGE_ROWS = 1_000  # the most that one answer of the API has
 

@@ -8,8 +8,8 @@ import os
 import ssl
 from collections.abc import Mapping
 
-from api.cli.environment_file import CA_FILE
-from api.cli.failure import CommandError
+from runstate_api.cli.client.env_file import CA_FILE
+from runstate_api.cli.core.errors import CommandError
 
 
 def trust(source: Mapping[str, str]) -> None:

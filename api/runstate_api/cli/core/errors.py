@@ -1,6 +1,6 @@
 """How a command fails: one exception with a sentence for the person who typed it, and the exit status.
 
-Commands raise it; `api.cli.main` prints it. A traceback that reaches a terminal is a defect of ours.
+Commands raise it; `runstate_api.cli.main` prints it. A traceback that reaches a terminal is a defect of ours.
 """
 
 # What the shell sees. 1 and 2 mean something of their own in `runstate status`.

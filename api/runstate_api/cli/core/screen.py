@@ -13,7 +13,7 @@ import tty
 from collections.abc import Sequence
 from types import FrameType, TracebackType
 
-from api.cli.table import shortened
+from runstate_api.cli.core.table import shortened
 
 OPEN = "\x1b[?1049h\x1b[?25l"  # another screen, no cursor
 CLOSE = "\x1b[?25h\x1b[?1049l"

@@ -9,10 +9,10 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from api.cli.failure import EXIT_USAGE, CommandError
+from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 
 if TYPE_CHECKING:
-    from api.cli.commands import Commands
+    from runstate_api.cli.core.types import Commands
 
 
 def register(commands: "Commands") -> None:
@@ -45,8 +45,8 @@ def register(commands: "Commands") -> None:
 def _run(arguments: argparse.Namespace) -> int:
     from msgspec.json import encode
 
-    from cluster.image_records import ImageError
-    from cluster.journal_records import JournalError
+    from runstate_cluster.storage.snapshot_format import ImageError
+    from runstate_cluster.wal.records import JournalError
 
     try:
         try:
@@ -65,10 +65,10 @@ def _run(arguments: argparse.Namespace) -> int:
 
 
 def _wal(arguments: argparse.Namespace) -> Iterator[dict[str, Any]]:
-    from api.cli.inspect_decoding import describe_entry
-    from cluster.identity import JOURNAL_FOLDER
-    from cluster.journal_copy import copy_journal
-    from statemachine.declare import OPERATIONS
+    from runstate_api.cli.inspect.decoding import describe_entry
+    from runstate_cluster.storage.data_directory import JOURNAL_FOLDER
+    from runstate_cluster.wal.offline_reader import copy_journal
+    from runstate_statemachine.core.declarations import OPERATIONS
 
     first, last = arguments.first, arguments.last
     if first is not None and last is not None and first > last:
@@ -100,10 +100,10 @@ def _wal(arguments: argparse.Namespace) -> Iterator[dict[str, Any]]:
 
 
 def _snapshot(arguments: argparse.Namespace) -> Iterator[dict[str, Any]]:
-    from api.cli.inspect_decoding import describe_record
-    from cluster.identity import IMAGE_FOLDER
-    from cluster.image_copy import read_records
-    from statemachine.store import TABLES
+    from runstate_api.cli.inspect.decoding import describe_record
+    from runstate_cluster.storage.data_directory import IMAGE_FOLDER
+    from runstate_cluster.storage.snapshot_copy import read_records
+    from runstate_statemachine.store.tables import TABLES
 
     names = set(TABLES)
     for index, table, data in read_records(_folder(arguments.data, IMAGE_FOLDER)):

@@ -12,11 +12,11 @@ from typing import Any
 import msgpack  # type: ignore[import-untyped]
 import msgspec
 
-from api.cli.inspect_fields import Kind, classify
-from cluster.engine import NO_OP
-from cluster.journal_records import ENTRY_COMMAND
-from statemachine.entry import OPERATOR, SYSTEM, FormatError, decode_entry, decode_operation
-from statemachine.types import COUNT_MAX, time_text
+from runstate_api.cli.inspect.fields import Kind, classify
+from runstate_cluster.raft.state import NO_OP
+from runstate_cluster.wal.records import ENTRY_COMMAND
+from runstate_statemachine.schema.log_entry import OPERATOR, SYSTEM, FormatError, decode_entry, decode_operation
+from runstate_statemachine.schema.types import COUNT_MAX, time_text
 
 MASKED = "<masked>"
 HIDDEN = "<payload>"

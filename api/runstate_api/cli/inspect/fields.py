@@ -7,10 +7,10 @@ import re
 from enum import Enum, auto
 from functools import lru_cache
 
-from statemachine import registry
-from statemachine.declare import OPERATIONS
-from statemachine.store import TABLES
-from statemachine.types import PAYLOAD_FIELDS
+from runstate_statemachine import registry
+from runstate_statemachine.core.declarations import OPERATIONS
+from runstate_statemachine.schema.types import PAYLOAD_FIELDS
+from runstate_statemachine.store.tables import TABLES
 
 assert registry.PRIMITIVES  # the import fills OPERATIONS and TABLES
 

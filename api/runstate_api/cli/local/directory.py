@@ -11,6 +11,8 @@
 
 Invariants: one `up` a directory; a directory keeps its number of nodes for ever, since membership is in the log.
 It must never delete anything of `data/`.
+
+HTTPS for a cluster on this machine: an authority of its own in `DIR/certs`, and one certificate for all nodes.
 """
 
 import fcntl
@@ -19,13 +21,45 @@ import os
 import secrets
 import socket
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
-from api.cli.connection import read_key_file
-from api.cli.environment_file import write_private
-from api.cli.failure import EXIT_USAGE, CommandError
-from api.cli.local_https import LocalHttps, local_https
+from runstate_api.cli.client.env_file import CA_FILE, write_private
+from runstate_api.cli.client.settings import read_key_file
+from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
+
+HOSTS = ("127.0.0.1", "localhost")
+DAYS = 3650
+_FILE = "local-https"
+
+
+class LocalHttps(NamedTuple):
+    """authority: what clients have to believe."""
+
+    authority: Path
+    certificate: Path
+    key: Path
+
+
+def local_https(directory: Path) -> LocalHttps:
+    """The files, made when they are not there yet. From then on this process believes them. Raises CommandError."""
+    from runstate_api.cli.node.certs import without_cryptography
+
+    folder = directory.resolve() / "certs"
+    try:
+        from runstate_cluster.tls.ca import CLIENTS, Authority, AuthorityError
+    except ModuleNotFoundError as error:
+        raise without_cryptography(error) from None
+    found = LocalHttps(folder / f"{CLIENTS}.pem", folder / f"{_FILE}.pem", folder / f"{_FILE}.key")
+    if not found.certificate.exists():
+        try:
+            Authority(folder, CLIENTS).sign_host(_FILE, HOSTS, DAYS)
+        except AuthorityError as error:
+            raise CommandError(str(error)) from None
+    os.environ[CA_FILE] = str(found.authority)
+    return found
+
 
 HOST = "127.0.0.1"
 NODE_COUNTS = (1, 3, 5, 7)
@@ -128,7 +162,7 @@ class LocalCluster:
 
     def lost_journals(self) -> list[str]:
         """The nodes of a bootstrapped cluster that have no journal any more."""
-        from cluster.identity import JOURNAL_FOLDER
+        from runstate_cluster.storage.data_directory import JOURNAL_FOLDER
 
         if self.state.cluster_id is None:
             return []
@@ -136,7 +170,7 @@ class LocalCluster:
 
     def cluster_ids(self) -> dict[str, str]:
         """The nodes whose directories say that they belong to a cluster, and to which one."""
-        from cluster.identity import cluster_of
+        from runstate_cluster.storage.data_directory import cluster_of
 
         return {member.id: found for member in self.members if (found := cluster_of(member.data)) is not None}
 

@@ -8,9 +8,7 @@ import asyncio
 import time
 from collections.abc import Callable
 
-from api.cli.calls import Unreachable, new_key, operator_call, operator_list, request
-from api.cli.connection import Connection
-from api.cli.environment_file import (
+from runstate_api.cli.client.env_file import (
     API_KEY,
     BASE_URL,
     CA_FILE,
@@ -20,10 +18,12 @@ from api.cli.environment_file import (
     read_environment_file,
     write_environment_file,
 )
-from api.cli.failure import CommandError
-from api.cli.local_cluster import LocalCluster
-from api.cli.probe import Probe, probe
-from statemachine.entry import FEATURE_LEVEL
+from runstate_api.cli.client.http import Unreachable, new_key, operator_call, operator_list, request
+from runstate_api.cli.client.readiness import Probe, probe
+from runstate_api.cli.client.settings import Connection
+from runstate_api.cli.core.errors import CommandError
+from runstate_api.cli.local.directory import LocalCluster
+from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 
 SPACE_NAME = "default"
 
@@ -50,7 +50,7 @@ async def prepare(local: LocalCluster, report: Report) -> dict[str, str]:
 
 
 async def _bootstrap(local: LocalCluster) -> str:
-    from cluster.bootstrap import BootstrapError, bootstrap
+    from runstate_cluster.bootstrap.genesis import BootstrapError, bootstrap
 
     try:
         return await bootstrap({member.id: member.peer_address for member in local.members})

@@ -16,17 +16,17 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from api.cli.connection import DEFAULT_DIRECTORY
-from api.cli.environment_file import BASE_URL
-from api.cli.failure import EXIT_USAGE, CommandError
-from api.cli.local_cluster import LocalCluster, free_block
-from api.cli.local_start import prepare
-from api.cli.restore import restore
-from api.cli.supervisor import Program, Supervisor
-from cluster.config import load
+from runstate_api.cli.client.env_file import BASE_URL
+from runstate_api.cli.client.settings import DEFAULT_DIRECTORY
+from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
+from runstate_api.cli.local.directory import LocalCluster, free_block
+from runstate_api.cli.local.provisioning import prepare
+from runstate_api.cli.local.supervisor import Program, Supervisor
+from runstate_api.cli.node.restore import restore
+from runstate_cluster.config.node_config import load
 
 if TYPE_CHECKING:
-    from api.cli.commands import Commands
+    from runstate_api.cli.core.types import Commands
 
 DEFAULT_NODES = 3
 DEFAULT_PORT = 7070
@@ -166,7 +166,7 @@ def _adopt_recovery(local: LocalCluster) -> bool:
 
 def _have_majority(local: LocalCluster, lost: list[str]) -> bool:
     """Whether those that are left are a majority of those that count, by what one of them knows."""
-    from cluster.recovery import RecoveryError, look_at
+    from runstate_cluster.bootstrap.force_new_cluster import RecoveryError, look_at
 
     for member in local.members:
         if member.id not in lost:
@@ -220,7 +220,7 @@ async def _supervise(local: LocalCluster) -> None:
 
 def _program(name: str, config_path: Path, log_path: Path) -> Program:
     # -P: the working directory is the user's, and a folder `api` in it is not ours.
-    command = (sys.executable, "-P", "-m", "api.cli", "node", "--config", str(config_path))
+    command = (sys.executable, "-P", "-m", "runstate_api.cli", "node", "--config", str(config_path))
     return Program(name, (*command, "--supervisor", str(os.getpid())), log_path)
 
 

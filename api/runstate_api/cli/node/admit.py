@@ -10,12 +10,12 @@ import time
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
-from api.cli.calls import operator_call
-from api.cli.connection import Connection, calls_operator, find_connection
-from api.cli.failure import CommandError
+from runstate_api.cli.client.http import operator_call
+from runstate_api.cli.client.settings import Connection, calls_operator, find_connection
+from runstate_api.cli.core.errors import CommandError
 
 if TYPE_CHECKING:
-    from api.cli.commands import Commands
+    from runstate_api.cli.core.types import Commands
 
 WAIT_SECONDS = 60
 LOOK_AGAIN_SECONDS = 0.2

@@ -4,11 +4,11 @@ import argparse
 import asyncio
 from typing import TYPE_CHECKING
 
-from api.cli.failure import EXIT_USAGE, CommandError
-from api.cli.node_options import add_node_options, node_config
+from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
+from runstate_api.cli.node.options import add_node_options, node_config
 
 if TYPE_CHECKING:
-    from api.cli.commands import Commands
+    from runstate_api.cli.core.types import Commands
 
 WAIT_SECONDS = 30
 WAIT_SECONDS_MAX = 86_400
@@ -33,9 +33,9 @@ def register(commands: "Commands") -> None:
 
 
 def _run(arguments: argparse.Namespace) -> int:
-    from cluster.bootstrap import BootstrapError, bootstrap
-    from cluster.certs import CertificateError
-    from cluster.peer_certificates import certificates_of
+    from runstate_cluster.bootstrap.genesis import BootstrapError, bootstrap
+    from runstate_cluster.tls.contexts import CertificateError
+    from runstate_cluster.tls.reloader import certificates_of
 
     if not 1 <= arguments.wait <= WAIT_SECONDS_MAX:
         raise CommandError(f"--wait must be 1 to {WAIT_SECONDS_MAX} seconds", EXIT_USAGE)

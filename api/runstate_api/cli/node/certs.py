@@ -10,11 +10,11 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from api.cli.failure import EXIT_USAGE, CommandError
-from cluster.config_rules import is_node_id
+from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
+from runstate_cluster.config.node_config import is_node_id
 
 if TYPE_CHECKING:
-    from api.cli.commands import Commands
+    from runstate_api.cli.core.types import Commands
 
 DEFAULT_DAYS = 730
 DAYS_MAX = 36_500
@@ -57,7 +57,7 @@ def _run(arguments: argparse.Namespace) -> int:
     if not 1 <= arguments.days <= DAYS_MAX:
         raise CommandError(f"--days must be 1 to {DAYS_MAX}", EXIT_USAGE)
     try:
-        from cluster.authority import CLIENTS, MEMBERS, Authority, AuthorityError
+        from runstate_cluster.tls.ca import CLIENTS, MEMBERS, Authority, AuthorityError
     except ModuleNotFoundError as error:
         raise without_cryptography(error) from None
     for path in (folder / f"{_file(node_id, https)}{suffix}" for node_id in nodes for suffix in (".pem", ".key")):

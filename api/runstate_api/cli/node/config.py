@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from api.cli.failure import EXIT_USAGE, CommandError
-from api.cli.node_options import add_node_options, node_configured
-from api.cli.table import table
+from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
+from runstate_api.cli.core.table import table
+from runstate_api.cli.node.options import add_node_options, node_configured
 
 if TYPE_CHECKING:
-    from api.cli.commands import Commands
-    from cluster.config import NodeConfig
+    from runstate_api.cli.core.types import Commands
+    from runstate_cluster.config.node_config import NodeConfig
 
 
 def register(commands: "Commands") -> None:
@@ -48,10 +48,10 @@ def _run(arguments: argparse.Namespace) -> int:
 
 def problems_of(config: "NodeConfig") -> Iterator[str]:
     """What the files say that an otherwise good configuration names; a line each."""
-    from api.credentials import KeyFileError, read_keys
-    from api.https import https_of
-    from cluster.certs import CertificateError
-    from cluster.peer_certificates import certificates_of
+    from runstate_api.auth.credentials import KeyFileError, read_keys
+    from runstate_api.http.tls import https_of
+    from runstate_cluster.tls.contexts import CertificateError
+    from runstate_cluster.tls.reloader import certificates_of
 
     checks: list[Callable[[], object]] = [
         lambda: read_keys(config.operator_key_file, "operator_key_file"),
@@ -68,7 +68,7 @@ def problems_of(config: "NodeConfig") -> Iterator[str]:
 
 
 def _data(path: Path) -> Iterator[str]:
-    from cluster.filesystem import network_file_system
+    from runstate_cluster.runtime.filesystem import network_file_system
 
     if (kind := network_file_system(path)) is not None:
         yield f"data = {str(path)!r}: is on {kind}: the journal needs a local disk, where a sync is a sync"

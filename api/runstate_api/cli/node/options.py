@@ -4,9 +4,9 @@ import argparse
 import os
 from typing import get_origin
 
-from api.cli.failure import EXIT_USAGE, CommandError
-from cluster.config import OPTIONS, Configured, NodeConfig, configured
-from cluster.options import CONFIG_FILE_VARIABLE, ConfigError, Option
+from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
+from runstate_cluster.config.node_config import OPTIONS, Configured, NodeConfig, configured
+from runstate_cluster.config.options import CONFIG_FILE_VARIABLE, ConfigError, Option
 
 
 def add_node_options(parser: argparse.ArgumentParser) -> None:

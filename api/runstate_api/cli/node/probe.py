@@ -11,13 +11,13 @@ import ssl
 import time
 from typing import TYPE_CHECKING
 
-from api.cli.failure import EXIT_USAGE, CommandError
-from api.cli.node_options import add_node_options, node_config
-from cluster.addresses import is_wildcard, parse_address
+from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
+from runstate_api.cli.node.options import add_node_options, node_config
+from runstate_cluster.config.addresses import is_wildcard, parse_address
 
 if TYPE_CHECKING:
-    from api.cli.commands import Commands
-    from cluster.config import NodeConfig
+    from runstate_api.cli.core.types import Commands
+    from runstate_cluster.config.node_config import NodeConfig
 
 EXIT_NO = 1  # what container engines take for "not healthy"
 ANSWER_SECONDS = 2.0

@@ -8,13 +8,13 @@ import argparse
 import asyncio
 from typing import TYPE_CHECKING
 
-from api.cli.failure import EXIT_USAGE, CommandError
-from api.cli.logs import log_to_stderr
-from api.cli.node_options import add_node_options, node_config
+from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
+from runstate_api.cli.node.log_setup import log_to_stderr
+from runstate_api.cli.node.options import add_node_options, node_config
 
 if TYPE_CHECKING:
-    from api.cli.commands import Commands
-    from cluster.recovery import LastCopy
+    from runstate_api.cli.core.types import Commands
+    from runstate_cluster.bootstrap.force_new_cluster import LastCopy
 
 ACCEPT_FLAG = "--accept-loss-of-acknowledged-writes"
 
@@ -41,8 +41,8 @@ def register(commands: "Commands") -> None:
 
 
 def _run(arguments: argparse.Namespace) -> int:
-    from cluster.failpoints import Failpoints
-    from cluster.recovery import RecoveryError, look_at, recover_cluster
+    from runstate_cluster.bootstrap.force_new_cluster import RecoveryError, look_at, recover_cluster
+    from runstate_cluster.runtime.failpoints import Failpoints
 
     config = node_config(arguments)
     log_to_stderr(config.log_level, config.log_format)

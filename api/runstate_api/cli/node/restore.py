@@ -7,15 +7,15 @@ import argparse
 import asyncio
 from typing import TYPE_CHECKING
 
-from api.cli.backup_io import opened
-from api.cli.failure import CommandError
-from api.cli.logs import log_to_stderr
-from api.cli.node_options import add_node_options, node_config
+from runstate_api.cli.client.backup_io import opened
+from runstate_api.cli.core.errors import CommandError
+from runstate_api.cli.node.log_setup import log_to_stderr
+from runstate_api.cli.node.options import add_node_options, node_config
 
 if TYPE_CHECKING:
-    from api.cli.commands import Commands
-    from cluster.config import NodeConfig
-    from cluster.recovery import LastCopy
+    from runstate_api.cli.core.types import Commands
+    from runstate_cluster.bootstrap.force_new_cluster import LastCopy
+    from runstate_cluster.config.node_config import NodeConfig
 
 
 def register(commands: "Commands") -> None:
@@ -47,8 +47,8 @@ def _run(arguments: argparse.Namespace) -> int:
 
 def restore(file: str, config: "NodeConfig") -> "LastCopy":
     """Make a cluster of the backup, on the data directory of this node. Raises CommandError."""
-    from cluster.failpoints import Failpoints
-    from cluster.restoration import BackupError, restore_cluster
+    from runstate_cluster.bootstrap.restore import BackupError, restore_cluster
+    from runstate_cluster.runtime.failpoints import Failpoints
 
     points, archive = Failpoints(config.failpoints), config.journal_archive
     with opened(file) as source:

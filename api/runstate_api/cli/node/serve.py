@@ -1,8 +1,14 @@
 """`runstate node`: one node of a cluster in the foreground. Composes replication and HTTP; the rest is theirs.
 
-The flags are those of the declaration in `cluster.config`. SIGTERM and SIGINT stop it gracefully: it takes no new
+The flags are those of the declaration in `runstate_cluster.config.node_config`. SIGTERM and SIGINT stop it gracefully: it takes no new
 requests, answers what it has, hands leadership over and ends; a second one ends it at once. SIGHUP takes up what can be
 changed while it runs.
+
+What a running node takes up from its configuration when it gets SIGHUP.
+
+How it logs, and where the other members are, so that one can be moved while the others run. Everything else is built
+into what runs: options that differ in another way are named, so that nobody believes them to be in force. Replaced
+certificates and keys need no signal: the node looks at those files by itself.
 """
 
 import argparse
@@ -10,24 +16,60 @@ import asyncio
 import logging
 import os
 import signal
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
-from api.cli import admit, probe_node
-from api.cli.failure import EXIT_FAILED, EXIT_USAGE, CommandError
-from api.cli.logs import log_to_stderr
-from api.cli.node_options import add_node_options, node_config
-from api.cli.parent import die_with
-from api.cli.reload import Move, reload
-from cluster.config import NodeConfig
+from runstate_api.cli.core.errors import EXIT_FAILED, EXIT_USAGE, CommandError
+from runstate_api.cli.node import admit, probe
+from runstate_api.cli.node.log_setup import log_to_stderr
+from runstate_api.cli.node.options import add_node_options, node_config
+from runstate_api.cli.node.parent_watch import die_with
+from runstate_cluster.config.node_config import OPTIONS, NodeConfig
+from runstate_cluster.transport.address_policy import TransportError
 
 if TYPE_CHECKING:
-    from api.cli.commands import Commands
+    from runstate_api.cli.core.types import Commands
+
+RELOADED = ("log_level", "log_format", "peers")
+
+Move = Callable[[Mapping[str, str]], None]
+
+_log = logging.getLogger("runstate.node")
+
+
+def reload(arguments: argparse.Namespace, running: NodeConfig, move: Move | None = None) -> None:
+    """Read flags, environment and file again. A configuration that is not right changes nothing and is complained of.
+
+    running: what the node was started with. move: has it look for the members at these addresses; None as long as it
+    does not look for them.
+    """
+    try:
+        told = node_config(arguments)
+    except CommandError as error:
+        _log.error("SIGHUP: nothing is taken up: %s", error)
+        return
+    log_to_stderr(told.log_level, told.log_format)
+    _log.info("SIGHUP: log_level is %s, log_format %s", told.log_level, told.log_format)
+    waiting = [name for name in OPTIONS if name not in RELOADED and getattr(told, name) != getattr(running, name)]
+    if move is not None and _where_others_are(told, running):
+        try:
+            move(told.peers)
+            _log.info("SIGHUP: the members are at %s", ", ".join(f"{id}={at}" for id, at in told.peers.items()))
+        except TransportError as error:
+            _log.error("SIGHUP: the members are looked for where they were: %s", error)
+    elif told.peers != running.peers:
+        waiting.append("peers")
+    if waiting:
+        _log.warning("SIGHUP: %s changed, and will be in force after a restart", ", ".join(waiting))
+
+
+def _where_others_are(told: NodeConfig, running: NodeConfig) -> bool:
+    """Whether only that may have changed: who the members are never does, and its own address is where it listens."""
+    return told.peers.keys() == running.peers.keys() and told.peers[told.id] == running.peers[running.id]
+
 
 # For requests under way, and again for the hand-over: together less than service managers allow before they kill.
 DRAIN_SECONDS = 5.0
-
-_log = logging.getLogger("runstate.node")
 
 
 def register(commands: "Commands") -> None:
@@ -41,7 +83,7 @@ def register(commands: "Commands") -> None:
     )
     node.set_defaults(run=_run)
     actions = node.add_subparsers(metavar="ACTION", required=False)
-    for module in (admit, probe_node):
+    for module in (admit, probe):
         module.register(actions)
 
 
@@ -73,15 +115,15 @@ def _run(arguments: argparse.Namespace) -> int:
 
 
 async def _serve(config: NodeConfig, signals: Iterable[signal.Signals], reload_with: Callable[[Move], None]) -> int:
-    from api.app import serve_http
-    from api.credentials import KeyFileError
-    from cluster.certs import CertificateError
-    from cluster.collector import calm_collector
-    from cluster.identity import DataDirectoryError
-    from cluster.image_records import ImageError
-    from cluster.journal import JournalError
-    from cluster.node import Replica
-    from cluster.peer_addresses import TransportError
+    from runstate_api.app import serve_http
+    from runstate_api.auth.credentials import KeyFileError
+    from runstate_cluster.node import Replica
+    from runstate_cluster.runtime.gc_tuning import calm_collector
+    from runstate_cluster.storage.data_directory import DataDirectoryError
+    from runstate_cluster.storage.snapshot_format import ImageError
+    from runstate_cluster.tls.contexts import CertificateError
+    from runstate_cluster.transport.address_policy import TransportError
+    from runstate_cluster.wal.log import JournalError
 
     stop = asyncio.Event()
     for number in signals:

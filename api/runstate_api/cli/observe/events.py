@@ -1,18 +1,46 @@
-"""`runstate events`: what happened in a space, newest last."""
+"""`runstate events`: what happened in a space, newest last.
+
+An event in a line: what happened, to what, and what is worth knowing of it.
+
+Which fields an event has follows from its type, and new types come; so nothing here knows any of them but by the names
+that things have in all of them.
+"""
 
 import argparse
 import difflib
+import json
 import sys
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from api.cli.ages import age
-from api.cli.event_lines import details, subject
-from api.cli.listing import Row, add_list_options, add_run_option, find_run, show
-from api.cli.space_reader import PAGE_ROWS, SpaceReader
+from runstate_api.cli.client.space_reader import PAGE_ROWS, SpaceReader
+from runstate_api.cli.core.durations import age
+from runstate_api.cli.observe.listing import Row, add_list_options, add_run_option, find_run, show
 
 if TYPE_CHECKING:
-    from api.cli.commands import Commands
+    from runstate_api.cli.core.types import Commands
+
+# What an event's thing is called by people, the first of these that it has.
+_NAMES = ("taskKey", "name", "key", "workKey")
+
+# Ids that say nothing that the line does not say already, and what the name came from.
+_LEFT_OUT = frozenset(_NAMES) | {"mailboxId", "permitId", "consumptionId", "reservationId", "holderSession"}
+
+
+def subject(event: Row) -> str:
+    """The name of what it happened to; its id when it has none."""
+    payload = event["payload"]
+    return str(next((payload[name] for name in _NAMES if payload.get(name)), event["aggregate"]["id"]))
+
+
+def details(event: Row) -> str:
+    """What else the event says, as `field=value`."""
+    return " ".join(
+        f"{name}={value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)}"
+        for name, value in event["payload"].items()
+        if name not in _LEFT_OUT and value is not None
+    )
+
 
 KINDS = ("TAKEOVER", "DECISION", "LOSS")
 
@@ -51,9 +79,9 @@ def wanted_events(arguments: argparse.Namespace, space: SpaceReader) -> Row:
 
 
 def _question(type_: str) -> None:
-    from statemachine.declare import EVENT_TYPES
+    from runstate_statemachine.core.declarations import EVENT_TYPES
 
-    import_module("statemachine.registry")  # where all types are declared
+    import_module("runstate_statemachine.registry")  # where all types are declared
 
     families = {f"{known.partition('.')[0]}.*" for known in EVENT_TYPES}
     if type_ and type_ not in EVENT_TYPES and type_ not in families:

@@ -6,12 +6,12 @@ from datetime import datetime
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from api.cli.ages import age, relative
-from api.cli.listing import Row, add_list_options, add_run_option, find_run, show
-from api.cli.space_reader import SpaceReader, segment
+from runstate_api.cli.client.space_reader import SpaceReader, segment
+from runstate_api.cli.core.durations import age, relative
+from runstate_api.cli.observe.listing import Row, add_list_options, add_run_option, find_run, show
 
 if TYPE_CHECKING:
-    from api.cli.commands import Commands
+    from runstate_api.cli.core.types import Commands
 
 TYPES = ("claim", "once", "permit", "task", "message")
 

@@ -10,10 +10,10 @@ import sys
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any
 
-from api.cli.connection import add_connection_options
-from api.cli.failure import CommandError
-from api.cli.space_reader import SpaceReader
-from api.cli.table import table, terminal_width
+from runstate_api.cli.client.settings import add_connection_options
+from runstate_api.cli.client.space_reader import SpaceReader
+from runstate_api.cli.core.errors import CommandError
+from runstate_api.cli.core.table import table, terminal_width
 
 LIMIT_DEFAULT = 100
 SHOWN_NAMES_MAX = 10

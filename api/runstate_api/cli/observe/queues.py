@@ -4,12 +4,12 @@ import argparse
 from datetime import datetime
 from typing import TYPE_CHECKING
 
-from api.cli.ages import age, span, with_relative_times
-from api.cli.listing import Row, add_list_options, show
-from api.cli.space_reader import SpaceReader
+from runstate_api.cli.client.space_reader import SpaceReader
+from runstate_api.cli.core.durations import age, span, with_relative_times
+from runstate_api.cli.observe.listing import Row, add_list_options, show
 
 if TYPE_CHECKING:
-    from api.cli.commands import Commands
+    from runstate_api.cli.core.types import Commands
 
 HEADINGS = ("QUEUE", "READY", "OLDEST", "DELAYED", "RUNNING", "LONGEST", "USUAL", "DEAD", "HELD BACK BY")
 

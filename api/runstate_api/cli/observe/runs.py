@@ -3,12 +3,12 @@
 import argparse
 from typing import TYPE_CHECKING
 
-from api.cli.ages import age, relative
-from api.cli.listing import add_list_options, add_run_option, find_run, show
-from api.cli.space_reader import SpaceReader
+from runstate_api.cli.client.space_reader import SpaceReader
+from runstate_api.cli.core.durations import age, relative
+from runstate_api.cli.observe.listing import add_list_options, add_run_option, find_run, show
 
 if TYPE_CHECKING:
-    from api.cli.commands import Commands
+    from runstate_api.cli.core.types import Commands
 
 STATES = ("ACTIVE", "COMPLETED", "CANCELLED", "EXPIRED", "ALL")
 

@@ -5,12 +5,12 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from api.cli.ages import age, relative
-from api.cli.listing import Row, add_list_options, add_run_option, find_queue, find_run, show
-from api.cli.space_reader import SpaceReader
+from runstate_api.cli.client.space_reader import SpaceReader
+from runstate_api.cli.core.durations import age, relative
+from runstate_api.cli.observe.listing import Row, add_list_options, add_run_option, find_queue, find_run, show
 
 if TYPE_CHECKING:
-    from api.cli.commands import Commands
+    from runstate_api.cli.core.types import Commands
 
 UNFINISHED = ("RUNNING", "PENDING")
 STATES = ("UNFINISHED", *UNFINISHED, "SUCCEEDED", "FAILED", "CANCELLED", "EXPIRED", "ALL")

@@ -6,12 +6,12 @@ from datetime import datetime
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from api.cli.ages import age, relative
-from api.cli.listing import Row, add_list_options, show
-from api.cli.space_reader import SpaceReader
+from runstate_api.cli.client.space_reader import SpaceReader
+from runstate_api.cli.core.durations import age, relative
+from runstate_api.cli.observe.listing import Row, add_list_options, show
 
 if TYPE_CHECKING:
-    from api.cli.commands import Commands
+    from runstate_api.cli.core.types import Commands
 
 # What one may wait for, with the field of the answer that has those who do.
 TYPES = {

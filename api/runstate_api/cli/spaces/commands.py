@@ -6,12 +6,12 @@ import sys
 from typing import TYPE_CHECKING
 from urllib.parse import quote
 
-from api.cli.calls import operator_call, operator_list
-from api.cli.connection import add_connection_options, calls_operator, find_connection
-from api.cli.table import table
+from runstate_api.cli.client.http import operator_call, operator_list
+from runstate_api.cli.client.settings import add_connection_options, calls_operator, find_connection
+from runstate_api.cli.core.table import table
 
 if TYPE_CHECKING:
-    from api.cli.commands import Commands
+    from runstate_api.cli.core.types import Commands
 
 
 def register(commands: "Commands") -> None:
@@ -89,7 +89,7 @@ def _list(arguments: argparse.Namespace) -> int:
 
 
 def _export(arguments: argparse.Namespace) -> int:
-    from api.cli.space_export import export
+    from runstate_api.cli.spaces.exporter import export
 
     connection = None if arguments.backup else find_connection(arguments)
     export(arguments.space_id, arguments.file, arguments.backup, connection)
@@ -97,8 +97,8 @@ def _export(arguments: argparse.Namespace) -> int:
 
 
 def _import(arguments: argparse.Namespace) -> int:
-    from api.cli.backup_io import file_at
-    from api.cli.space_import import Importer
+    from runstate_api.cli.client.backup_io import file_at
+    from runstate_api.cli.spaces.importer import Importer
 
     importer = Importer(find_connection(arguments), file_at(arguments.file), arguments.name)
     print(importer.run())

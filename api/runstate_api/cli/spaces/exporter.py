@@ -1,4 +1,6 @@
-"""A space as lines of JSON that another cluster can make it of again: what people would want to move.
+"""A space written as lines of JSON, from a backup: so all of it is of one moment, and no node has more to do for it.
+
+A space as lines of JSON that another cluster can make it of again: what people would want to move.
 
 Each line is one thing, with its `type` and the fields that the API makes it by; ids are those of the old cluster, and
 only say which lines belong together. What a line needs comes before it. What was finished comes before what waits, and
@@ -12,30 +14,78 @@ the audit record, and keys.
 
 from __future__ import annotations
 
+import sys
+import tempfile
 from collections.abc import Callable, Iterator
 from operator import attrgetter
-from typing import Any
+from typing import Any, BinaryIO, cast
 
 import msgspec
 from msgspec import Raw
 
-from statemachine import amounts, scopes
-from statemachine.context import View
-from statemachine.declare import QUERIES
-from statemachine.errors import NOT_FOUND, Refused
-from statemachine.machine import Machine
-from statemachine.message_records import DEAD, TASK_ENDS, UNSETTLED, Message
-from statemachine.message_states import seen
-from statemachine.messages import MESSAGES
-from statemachine.results import DONE, FAILED, ONCE
-from statemachine.scopes import SCOPES
-from statemachine.spaces import SPACES, SettingsView
-from statemachine.store import Table
-from statemachine.task_views import task_view
-from statemachine.timer_records import ARMED, FIRED
-from statemachine.timer_views import timer_view
-from statemachine.timers import TIMERS
-from statemachine.types import time_text
+from runstate_api.cli.client.backup_io import STDOUT, file_at, opened, take_backup, whole_file
+from runstate_api.cli.client.settings import Connection
+from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
+from runstate_statemachine.core.context import View
+from runstate_statemachine.core.declarations import QUERIES
+from runstate_statemachine.machine import Machine
+from runstate_statemachine.primitives.budgets import amounts
+from runstate_statemachine.primitives.once.state import DONE, FAILED, ONCE
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.queues.records import DEAD, TASK_ENDS, UNSETTLED, Message, seen
+from runstate_statemachine.primitives.tasks.views import task_view
+from runstate_statemachine.primitives.timers.handlers import timer_view
+from runstate_statemachine.primitives.timers.state import ARMED, FIRED, TIMERS
+from runstate_statemachine.runs import state as run_state
+from runstate_statemachine.runs.state import SCOPES
+from runstate_statemachine.schema.errors import NOT_FOUND, Refused
+from runstate_statemachine.schema.types import time_text
+from runstate_statemachine.store.tables import Table
+from runstate_statemachine.tenancy.spaces import SPACES, SettingsView
+
+
+def export(space_id: str, file: str, backup: str | None, connection: Connection | None) -> None:
+    """connection: to the cluster that is backed up for it when no backup is named. Raises CommandError."""
+    if backup is not None:
+        with opened(backup) as source:
+            _write(space_id, source, file)
+        return
+    assert connection is not None
+    try:
+        with tempfile.TemporaryFile() as taken:
+            source = cast(BinaryIO, taken)
+            take_backup(connection, source)
+            source.seek(0)
+            _write(space_id, source, file)
+    except OSError as error:
+        raise CommandError(
+            f"a backup of the whole cluster is made first, and {tempfile.gettempdir()} does not take it: "
+            f"{error.strerror}. Set TMPDIR to where there is room"
+        ) from None
+
+
+def _write(space_id: str, source: BinaryIO, file: str) -> None:
+    from runstate_cluster.backup.format import BackupError
+    from runstate_cluster.backup.verify import machine_of
+    from runstate_statemachine.schema.errors import Refused
+
+    try:
+        machine, head = machine_of(source)
+        found = lines(machine, space_id, head.cluster_id, head.taken_at)
+        encoded = (msgspec.json.encode(line) + b"\n" for line in found)
+        if file == STDOUT:
+            sys.stdout.buffer.writelines(encoded)
+            sys.stdout.buffer.flush()
+            return
+        with whole_file(file_at(file)) as target:
+            target.writelines(encoded)
+    except BackupError as error:
+        raise CommandError(f"the backup cannot be used: {error}") from None
+    except Refused as refused:
+        raise CommandError(refused.message, EXIT_USAGE) from None
+    except OSError as error:
+        raise CommandError(f"{file} cannot be written: {error.strerror}") from None
+
 
 FORMAT = 1
 WAITING = "WAITING"  # what has not ended, also what somebody works on: there it begins anew
@@ -86,7 +136,7 @@ def lines(machine: Machine, space_id: str, cluster_id: str, taken_at: str) -> It
 
 
 def _of_runs(view: View, mailbox_settings: list[Line]) -> Iterator[Line]:
-    active = [scope for scope in _own(view, SCOPES) if scopes.ended(view, scope) is None]
+    active = [scope for scope in _own(view, SCOPES) if run_state.ended(view, scope) is None]
     runs = {scope.id for scope in active}
     for scope in sorted(active, key=attrgetter("depth", "id")):
         yield _without_none(

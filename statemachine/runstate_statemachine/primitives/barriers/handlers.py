@@ -12,11 +12,12 @@ from typing import Annotated, Literal, TypeAlias
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from statemachine import barriers, scopes
-from statemachine.barriers import BARRIERS, OPEN, RELEASED, TARGET_MAX, Barrier
-from statemachine.context import Context, View
-from statemachine.declare import operation, query
-from statemachine.errors import (
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import operation, query
+from runstate_statemachine.primitives.barriers import state as barriers
+from runstate_statemachine.primitives.barriers.state import BARRIERS, OPEN, RELEASED, TARGET_MAX, Barrier
+from runstate_statemachine.runs import state as runs
+from runstate_statemachine.schema.errors import (
     BARRIER_CANCELLED,
     BARRIER_RELEASED,
     CONFLICT,
@@ -25,8 +26,8 @@ from statemachine.errors import (
     SCOPE_CANCELLED,
     Refused,
 )
-from statemachine.store import Topic
-from statemachine.types import COUNT_MAX, Answer, Id, Key, Name, Request, WaitMs
+from runstate_statemachine.schema.types import COUNT_MAX, Answer, Id, Key, Name, Request, WaitMs
+from runstate_statemachine.store.tables import Topic
 
 Target: TypeAlias = Annotated[int, Meta(ge=1, le=TARGET_MAX)]
 Epoch: TypeAlias = Annotated[int, Meta(ge=1, le=COUNT_MAX)]
@@ -110,13 +111,13 @@ def _view(view: View, barrier: Barrier, into: type[BarrierView] = BarrierView) -
 )
 def create(context: Context, request: CreateBarrier) -> BarrierView:
     """Make a barrier without a name in a run."""
-    scope = scopes.require_active(context, request.scope_id)
+    scope = runs.require_active(context, request.scope_id)
     context.mark_created()
     return _view(context, barriers.make(context, scope, None, request.target))
 
 
 def _found(view: View, request: DeclareBarrier) -> BarrierView | None:
-    scope = scopes.find(view, request.scope_id)
+    scope = runs.find(view, request.scope_id)
     barrier = barriers.named(view, scope.id, request.name)
     if barrier is None:
         if request.target is None:
@@ -144,7 +145,7 @@ def declare(context: Context, request: DeclareBarrier) -> BarrierView:
 
     Without a target one that does not exist is NOT_FOUND.
     """
-    scope = scopes.require_active(context, request.scope_id)
+    scope = runs.require_active(context, request.scope_id)
     assert request.target is not None, request
     context.mark_created()
     return _view(context, barriers.make(context, scope, request.name, request.target))
@@ -220,7 +221,7 @@ def _not_yet(barrier: Barrier, epoch: int) -> Refused:
 
 def _topics(view: View, request: GetBarrier) -> Sequence[Topic]:
     barrier = view.rows(BARRIERS).get(request.barrier_id)
-    lineage = [] if barrier is None else scopes.lineage_topics(view, barrier.scope_id)
+    lineage = [] if barrier is None else runs.lineage_topics(view, barrier.scope_id)
     return [(BARRIERS.name, request.barrier_id), *lineage]
 
 

@@ -17,14 +17,15 @@ from typing import Any
 
 import msgspec
 
-from statemachine import dependents, scopes
-from statemachine.context import Context, View
-from statemachine.declare import event_types
-from statemachine.errors import NOT_FOUND, Refused
-from statemachine.scopes import Scope
-from statemachine.spaces import kept_ms
-from statemachine.store import Due, Ordered, Rows, Table, Unique
-from statemachine.types import Record
+from runstate_statemachine.core import cleanup_hooks
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import event_types
+from runstate_statemachine.runs import state as runs
+from runstate_statemachine.runs.state import Scope
+from runstate_statemachine.schema.errors import NOT_FOUND, Refused
+from runstate_statemachine.schema.types import Record
+from runstate_statemachine.store.tables import Due, Ordered, Rows, Table, Unique
+from runstate_statemachine.tenancy.spaces import kept_ms
 
 OPEN = "OPEN"
 RELEASED = "RELEASED"
@@ -206,7 +207,7 @@ def named(view: View, scope_id: str, name: str) -> Barrier | None:
 
 def run_has_ended(view: View, barrier: Barrier) -> bool:
     """Whether the barrier's run takes no new work by now."""
-    return scopes.ended(view, scopes.find(view, barrier.scope_id)) is not None
+    return runs.ended(view, runs.find(view, barrier.scope_id)) is not None
 
 
 def seen(view: View, barrier: Barrier) -> str:
@@ -285,4 +286,4 @@ def _remove(context: Context, scope_id: str, budget: int) -> int:
     return budget - left
 
 
-dependents.of_scope("barriers", end=_end, remove=_remove)
+cleanup_hooks.of_scope("barriers", end=_end, remove=_remove)

@@ -14,9 +14,9 @@ from typing import Any, TypeAlias
 
 from msgspec import UNSET, UnsetType
 
-from statemachine.context import View
-from statemachine.errors import VALIDATION_FAILED, Refused
-from statemachine.types import MINOR_MAX
+from runstate_statemachine.core.context import View
+from runstate_statemachine.schema.errors import VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.types import MINOR_MAX
 
 PLACES = 12
 MINOR_UNIT: int = 10**PLACES

@@ -10,11 +10,22 @@ from typing import Literal, TypeAlias
 
 from msgspec import UNSET, UnsetType
 
-from statemachine import amounts, budgets, reservations, scopes, settlements
-from statemachine.budgets import Budget
-from statemachine.context import Context
-from statemachine.declare import operation
-from statemachine.errors import (
+from runstate_statemachine.core.context import Context
+from runstate_statemachine.core.declarations import operation
+from runstate_statemachine.primitives.budgets import amounts, reservations
+from runstate_statemachine.primitives.budgets import state as budgets
+from runstate_statemachine.primitives.budgets.reservations import (
+    ACTIVE,
+    PARTS_MAX,
+    SETTLE,
+    SETTLED,
+    VOID,
+    Answered,
+    Reservation,
+)
+from runstate_statemachine.primitives.budgets.state import Budget
+from runstate_statemachine.runs import state as runs
+from runstate_statemachine.schema.errors import (
     CONFLICT,
     DEADLINE_EXCEEDED,
     IDEMPOTENCY_CONFLICT,
@@ -24,10 +35,19 @@ from statemachine.errors import (
     VALIDATION_FAILED,
     Refused,
 )
-from statemachine.reservation_records import ACTIVE, SETTLED, Reservation
-from statemachine.reservations import PARTS_MAX
-from statemachine.settlements import SETTLE, VOID, Answered
-from statemachine.types import Answer, Exact, Id, Key, Minor, Name, Request, Time, minor, time_ms, time_text
+from runstate_statemachine.schema.types import (
+    Answer,
+    Exact,
+    Id,
+    Key,
+    Minor,
+    Name,
+    Request,
+    Time,
+    minor,
+    time_ms,
+    time_text,
+)
 
 State: TypeAlias = Literal["ACTIVE", "SETTLED", "VOIDED", "RELEASED"]
 
@@ -112,7 +132,7 @@ def reserve(context: Context, request: Reserve) -> Reserved:
     if settle_by_ms is not None and settle_by_ms <= context.wall_now_ms:
         raise Refused(VALIDATION_FAILED, f"settleBy: must be later than now, {time_text(context.wall_now_ms)}")
     budget, amount = _budget_and_amount(context, request)
-    scopes.require_active(context, request.scope_id)
+    runs.require_active(context, request.scope_id)
     shortage = reservations.shortage(context, budget, amount)
     if shortage is not None:
         raise shortage
@@ -140,7 +160,7 @@ def settle(context: Context, request: Settle) -> Settled:
     """
     budget, amount = _budget_and_amount(context, request)
     reservation = reservations.find(context, budget, request.reservation_id)
-    answered = settlements.recall(context, reservation.id, SETTLE, request.work_key)
+    answered = reservations.recall(context, reservation.id, SETTLE, request.work_key)
     if answered is None:
         if not request.final or reservation.state == SETTLED:
             _require_active(context, reservation)
@@ -168,7 +188,7 @@ def void(context: Context, request: Void) -> Voided:
     """Give back what is left of a reservation. CONFLICT: it has ended."""
     budget = budgets.find(context, request.budget_id)
     reservation = reservations.find(context, budget, request.reservation_id)
-    answered = settlements.recall(context, reservation.id, VOID, request.work_key)
+    answered = reservations.recall(context, reservation.id, VOID, request.work_key)
     if answered is None:
         _require_active(context, reservation)
         answered = reservations.void(context, reservation, request.work_key)

@@ -9,6 +9,14 @@ An ended run takes no new reservation; those in it are settled and voided as bef
 that a repeat of its settlement gets the first answer (`settlements`); nothing of the money depends on it any more.
 
 Whoever reserves together with other things asks `shortage`, then calls `reserve`, in one operation.
+
+Reservations of budgets: the record, and by what it is found.
+
+The rules are in `reservations`.
+
+What settlements and voidings of reservations were answered, by their work key, so that a repeat gets it again.
+
+They are kept as long as their reservation. Nothing of the money depends on them.
 """
 
 from __future__ import annotations
@@ -18,28 +26,152 @@ from typing import Any
 
 import msgspec
 
-from statemachine import amounts, budgets, dependents, settlements
-from statemachine.budgets import Budget
-from statemachine.context import Context, View
-from statemachine.declare import event_types
-from statemachine.errors import INSUFFICIENT_BUDGET, NOT_FOUND, Refused
-from statemachine.reservation_records import (
-    ACTIVE,
-    BY_SETTLE_BY,
-    ENDED,
-    IN_SCOPE,
-    NEWEST,
-    RELEASED,
-    RESERVED,
-    SETTLED,
-    VOIDED,
-    Reservation,
-    turns_at,
+from runstate_statemachine.core import cleanup_hooks
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import event_types
+from runstate_statemachine.primitives.budgets import amounts
+from runstate_statemachine.primitives.budgets import state as budgets
+from runstate_statemachine.primitives.budgets.state import Budget
+from runstate_statemachine.schema.errors import INSUFFICIENT_BUDGET, NOT_FOUND, Refused
+from runstate_statemachine.schema.types import Record, time_text
+from runstate_statemachine.store.tables import Due, Ordered, Table, Tally, Topic
+from runstate_statemachine.tenancy.spaces import kept_ms
+
+ACTIVE = "ACTIVE"
+SETTLED = "SETTLED"
+VOIDED = "VOIDED"
+RELEASED = "RELEASED"
+
+
+class Reservation(Record, frozen=True):
+    """amount: as reserved. left: of it, not charged yet; 0 of an ended one. charged: of it or, by an overrun, above it.
+
+    number: rises with every reservation. settle_by_ms to forget_at_ms: wall time; the last two of an ended one.
+    parts: how often it was charged.
+    """
+
+    id: str
+    number: int
+    space: str
+    budget_id: str
+    scope_id: str
+    holder: str
+    amount_minor: amounts.Stored
+    left_minor: amounts.Stored
+    created_at_ms: int
+    settle_by_ms: int | None = None
+    state: str = ACTIVE
+    charged_minor: amounts.Stored = 0
+    parts: int = 0
+    ended_at_ms: int | None = None
+    forget_at_ms: int | None = None
+
+    @property
+    def amount(self) -> int:
+        return amounts.join(self.amount_minor)
+
+    @property
+    def left(self) -> int:
+        return amounts.join(self.left_minor)
+
+    @property
+    def charged(self) -> int:
+        return amounts.join(self.charged_minor)
+
+
+def turns_at(reservation: Reservation) -> int | None:
+    """The wall time at which time does something to it: it is released, or forgotten."""
+    return reservation.settle_by_ms if reservation.state == ACTIVE else reservation.forget_at_ms
+
+
+# ---------------------------------------------------------------------- indexes
+
+RESERVED: Tally[Reservation] = Tally(group=lambda r: r.budget_id, amount=lambda r: r.left)
+BY_SETTLE_BY: Ordered[Reservation] = Ordered(
+    group=lambda r: r.budget_id if r.state == ACTIVE and r.settle_by_ms is not None else None,
+    order=lambda r: (r.settle_by_ms, r.number),
 )
-from statemachine.settlements import SETTLE, VOID, Answered
-from statemachine.spaces import kept_ms
-from statemachine.store import Due, Table, Topic
-from statemachine.types import time_text
+# Of a budget, newest first: those that are of interest to whoever works with it, and what came to a good end.
+NEWEST: Ordered[Reservation] = Ordered(
+    group=lambda r: (r.budget_id, r.state in (ACTIVE, RELEASED)), order=lambda r: -r.number
+)
+ENDED: Ordered[Reservation] = Ordered(
+    group=lambda r: None if r.state == ACTIVE else r.space, order=lambda r: (r.ended_at_ms, r.number)
+)
+IN_SCOPE: Ordered[Reservation] = Ordered(
+    group=lambda r: r.scope_id if r.state == ACTIVE else None, order=lambda r: r.number
+)
+
+
+SETTLE = "settle"
+VOID = "void"
+
+
+class Answered(Record, frozen=True):
+    """What a settlement or a voiding was answered, by its work key. amount: that was to be charged."""
+
+    reservation_id: str
+    action: str
+    work_key: str
+    space: str
+    state: str
+    amount_minor: amounts.Stored = 0
+    charged_minor: amounts.Stored = 0
+    remaining_minor: amounts.Stored = 0
+    released_minor: amounts.Stored = 0
+
+    @property
+    def amount(self) -> int:
+        return amounts.join(self.amount_minor)
+
+    @property
+    def charged(self) -> int:
+        return amounts.join(self.charged_minor)
+
+    @property
+    def remaining(self) -> int:
+        return amounts.join(self.remaining_minor)
+
+    @property
+    def released(self) -> int:
+        return amounts.join(self.released_minor)
+
+
+def keep(context: Context, answered: Answered) -> Answered:
+    """Remember an answer, once a reservation, action and work key."""
+    assert _key(answered) not in context.rows(ANSWERS), answered
+    return context.rows(ANSWERS).put(answered)
+
+
+def recall(view: View, reservation_id: str, action: str, work_key: str) -> Answered | None:
+    """What the first call with that work key was answered."""
+    return view.rows(ANSWERS).get((reservation_id, action, work_key))
+
+
+def forget(context: Context, reservation_id: str, budget: int) -> int:
+    """Delete answers of a reservation. budget: at most. Returns how many; below budget: all."""
+    rows = context.rows(ANSWERS)
+    found = [_key(answered) for answered in islice(rows.ordered(OF_RESERVATION, reservation_id), budget)]
+    for key in found:
+        rows.delete(key)
+    return len(found)
+
+
+def _key(answered: Answered) -> tuple[str, str, str]:
+    return answered.reservation_id, answered.action, answered.work_key
+
+
+OF_RESERVATION: Ordered[Answered] = Ordered(group=lambda a: a.reservation_id, order=lambda a: (a.action, a.work_key))
+
+ANSWERS = Table(
+    "reservation_answers",
+    Answered,
+    key=_key,
+    space=lambda a: a.space,
+    weight=lambda a: 384 + len(a.work_key),
+    indexes=(OF_RESERVATION,),
+)
+
 
 RELEASED_KEPT_MS = 86_400_000  # wall time
 ENDED_KEPT_MS = 7 * 86_400_000  # wall time, of the other endings
@@ -109,7 +241,7 @@ def settle(context: Context, reservation: Reservation, amount: int, work_key: st
     _emit(context, "budget.settled", budget, after, work_key, **moved)
     _require_covered(context, budgets.charge(context, budget, charged))
     fields = amounts.stored(amount=amount, charged=charged, remaining=after.left)
-    return settlements.keep(context, Answered(after.id, SETTLE, work_key, after.space, after.state, **fields))
+    return keep(context, Answered(after.id, SETTLE, work_key, after.space, after.state, **fields))
 
 
 def void(context: Context, reservation: Reservation, work_key: str) -> Answered:
@@ -122,7 +254,7 @@ def void(context: Context, reservation: Reservation, work_key: str) -> Answered:
     answered = Answered(
         reservation.id, VOID, work_key, reservation.space, reservation.state, **amounts.stored(released=released)
     )
-    return settlements.keep(context, answered)
+    return keep(context, answered)
 
 
 def release(context: Context, reservation: Reservation) -> None:
@@ -202,7 +334,7 @@ def _turn(context: Context, reservation: Reservation) -> None:
 def _delete(context: Context, reservation: Reservation, budget: int) -> int:
     """Delete the answers of an ended reservation, then itself. budget: records at most. Returns how many were."""
     assert reservation.state != ACTIVE, reservation
-    answers = settlements.forget(context, reservation.id, budget)
+    answers = forget(context, reservation.id, budget)
     if answers == budget:
         return budget
     context.rows(RESERVATIONS).delete(reservation.id)
@@ -305,5 +437,5 @@ def _remove_in_space(context: Context, space: str, budget: int) -> int:
     return budget - left
 
 
-dependents.of_scope("reservations", remove=_release_in_scope)
-dependents.of_space("reservations", remove=_remove_in_space)
+cleanup_hooks.of_scope("reservations", remove=_release_in_scope)
+cleanup_hooks.of_space("reservations", remove=_remove_in_space)

@@ -14,12 +14,14 @@ from typing import Any
 
 import msgspec
 
-from statemachine import amounts, dependents, periods
-from statemachine.context import Context, View
-from statemachine.declare import event_types
-from statemachine.errors import NOT_FOUND, Refused
-from statemachine.store import Due, Ordered, Table, Unique
-from statemachine.types import MINOR_MAX, Record, time_text
+from runstate_statemachine.core import cleanup_hooks
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import event_types
+from runstate_statemachine.primitives.budgets import amounts
+from runstate_statemachine.schema import periods
+from runstate_statemachine.schema.errors import NOT_FOUND, Refused
+from runstate_statemachine.schema.types import MINOR_MAX, Record, time_text
+from runstate_statemachine.store.tables import Due, Ordered, Table, Unique
 
 NEVER = "NEVER"  # reset_every of a budget that does not start afresh
 BUDGETS_MAX = 10_000  # in one space, for the list has no pages
@@ -212,4 +214,4 @@ BUDGETS = Table(
     due=(Due("budgets.reset", "wall", at=lambda b: b.resets_at_ms, run=_reset),),
 )
 
-dependents.of_space("budgets", remove=dependents.deleting(BUDGETS, IN_SPACE))
+cleanup_hooks.of_space("budgets", remove=cleanup_hooks.deleting(BUDGETS, IN_SPACE))

@@ -3,39 +3,71 @@
 Who asks with `waitMs` joins the line; otherwise, and when the time is up, the answer is CLAIM_HELD and says whose the
 key is. Nobody overtakes the line, and a claim is not re-entrant. The answer to the one who acquired is the only way by
 which a token leaves. The rules of ownership are in `ownership`, the other calls in `owners`.
+
+The calls of the API on claims that have an owner: renew, release, revoke, verify, list. Acquiring is in `claims`.
+
+A lost token is STALE_CLAIM everywhere but in `verify`, which says so. No token is ever in an answer here. An ended run
+refuses renewals; what is held there can still be released.
 """
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
+from msgspec import UNSET, Meta, Raw, UnsetType
 
-from statemachine import leases, line_probes, lines, ownership, plans, scopes
-from statemachine.context import Context
-from statemachine.declare import Wait, operation
-from statemachine.errors import (
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import ADMIN, Wait, operation, query
+from runstate_statemachine.leasing import leases, wait_queue, waiter_probes
+from runstate_statemachine.leasing.wait_queue import Waiter
+from runstate_statemachine.leasing.wait_timeout import PlaceSeconds, patience_ms
+from runstate_statemachine.primitives.claims import state as claims
+from runstate_statemachine.primitives.claims.state import (
+    CLAIMS,
+    HELD,
+    HELD_IN_SCOPE,
+    LAPSED,
+    LINES,
+    RELEASED,
+    REVOKED,
+    TAKE_MS,
+    Claim,
+)
+from runstate_statemachine.runs import state as runs
+from runstate_statemachine.schema.errors import (
     CLAIM_HELD,
     CONCURRENCY_LIMITED,
+    CONFLICT,
     DEADLINE_EXCEEDED,
+    LEASE_RENEWALS_EXHAUSTED,
     NOT_FOUND,
     SCOPE_CANCELLED,
+    STALE_CLAIM,
     Refused,
 )
-from statemachine.lines import Waiter
-from statemachine.ownership import CLAIMS, HELD, LINES, RELEASED, TAKE_MS, Claim
-from statemachine.patience import PlaceSeconds, patience_ms
-from statemachine.types import (
+from runstate_statemachine.schema.types import (
+    COUNT_MAX,
     LEASE_SECONDS_DEFAULT,
+    LIST_LIMIT_DEFAULT,
+    NULL,
     Answer,
+    Cursor,
     Id,
     InLine,
     Key,
     LeaseSeconds,
+    Limit,
     Name,
+    Payload,
     Request,
+    Text,
+    Token,
     WaitMs,
+    time_text,
 )
+from runstate_statemachine.store.pagination import page
+from runstate_statemachine.tenancy import agent_limit
 
 
 class AcquireClaim(Request, frozen=True):
@@ -77,7 +109,7 @@ class ClaimInLine(InLine, frozen=True):
 
 
 def _topic(answer: Any) -> Any:
-    return lines.topic(answer["waiterId"])
+    return wait_queue.topic(answer["waiterId"])
 
 
 def _resume(answer: Any, leave: bool) -> TakeClaim:
@@ -100,35 +132,35 @@ def acquire(context: Context, request: AcquireClaim) -> ClaimGranted | ClaimInLi
 
     CLAIM_HELD: somebody owns it, also when it is the same holder and session; `details` say who and until when.
     """
-    scope = scopes.require_active(context, request.scope_id)
+    scope = runs.require_active(context, request.scope_id)
     claim = context.rows(CLAIMS).get((scope.id, request.key))
     seconds = request.lease_seconds or LEASE_SECONDS_DEFAULT
     if claim is None:
-        generation = scopes.first_generation(scope)
+        generation = runs.first_generation(scope)
     elif _free(context, claim):
-        claim = ownership.lapse_unswept(context, claim)
+        claim = claims.lapse_unswept(context, claim)
         generation = claim.lease.generation + 1
     elif request.wait_ms:
         return _join(context, request, seconds)
     else:
         raise _held(context, claim)
-    plans.require_room(context, request.holder, request.holder_session)
+    agent_limit.require_room(context, request.holder, request.holder_session)
     lease = leases.grant(context, scope.id, generation, request.holder, request.holder_session, seconds)
-    return _granted(context, ownership.begin(context, scope.id, request.key, lease, claim))
+    return _granted(context, claims.begin(context, scope.id, request.key, lease, claim))
 
 
 def _free(context: Context, claim: Claim) -> bool:
     """Whether a newcomer may have the key: nobody owns it, and nobody is about to."""
     if claim.state == HELD and leases.live(context, claim.lease):
         return False
-    return lines.head(context, LINES, ownership.line_of(claim.scope_id, claim.key)) is None
+    return wait_queue.head(context, LINES, claims.line_of(claim.scope_id, claim.key)) is None
 
 
 def _join(context: Context, request: AcquireClaim, seconds: int) -> ClaimInLine:
-    waiter = lines.join(
+    waiter = wait_queue.join(
         context,
         LINES,
-        ownership.line_of(request.scope_id, request.key),
+        claims.line_of(request.scope_id, request.key),
         scope_id=request.scope_id,
         holder=request.holder,
         session=request.holder_session,
@@ -152,23 +184,23 @@ def take(context: Context, request: TakeClaim) -> ClaimGranted | ClaimInLine:
     A repeat gets the same answer as long as that owner owns the key.
     """
     if not request.leave:
-        line_probes.confirm(context, request.waiter_id)
+        waiter_probes.confirm(context, request.waiter_id)
     claim = context.rows(CLAIMS).get((request.scope_id, request.key))
-    waiter = lines.find(context, request.waiter_id)
+    waiter = wait_queue.find(context, request.waiter_id)
     if request.leave:
         return _leave(context, request, claim, waiter)
-    scopes.require_active(context, request.scope_id)
-    if waiter is not None and waiter.state == lines.WAITING:
+    runs.require_active(context, request.scope_id)
+    if waiter is not None and waiter.state == wait_queue.WAITING:
         context.mark_waiting()
         return ClaimInLine(waiter_id=waiter.id, scope_id=request.scope_id, key=request.key)
-    if claim is None or claim.waiter != request.waiter_id or not ownership.owned(context, claim):
+    if claim is None or claim.waiter != request.waiter_id or not claims.owned(context, claim):
         raise _held(context, claim)
     if waiter is not None:
-        crowded = plans.crowded(context, waiter.holder, waiter.session)
+        crowded = agent_limit.crowded(context, waiter.holder, waiter.session)
         if crowded is not None:
             return _leave(context, request, claim, waiter, crowded)
         context.keyed = waiter.keyed
-        lines.serve(context, waiter)
+        wait_queue.serve(context, waiter)
         lease = leases.extended(context, claim.lease, claim.lease.seconds)
         claim = msgspec.structs.replace(claim, lease=lease)
         context.rows(CLAIMS).put(claim)
@@ -182,16 +214,16 @@ def _leave(
 
     crowded: why the caller may not take its turn, if that is why.
     """
-    error = scopes.ended(context, scopes.find(context, request.scope_id))
+    error = runs.ended(context, runs.find(context, request.scope_id))
     if error is not None:
         raise Refused(error)
     if waiter is None:
         raise _held(context, claim)
-    if waiter.state != lines.SIGNALED:
-        lines.leave(context, waiter)
+    if waiter.state != wait_queue.SIGNALED:
+        wait_queue.leave(context, waiter)
     else:
         assert claim is not None, request
-        claim = ownership.end(context, claim, RELEASED, {})
+        claim = claims.end(context, claim, RELEASED, {})
     context.refuse(crowded or _held(context, claim))
     return ClaimInLine(waiter_id=waiter.id, scope_id=request.scope_id, key=request.key)
 
@@ -206,7 +238,7 @@ def _granted(context: Context, claim: Claim) -> ClaimGranted:
 
 def _held(context: Context, claim: Claim | None) -> Refused:
     """The refusal of one who cannot have the key now: whose it is, or is about to be."""
-    if claim is not None and ownership.owned(context, claim):
+    if claim is not None and claims.owned(context, claim):
         lease = claim.lease
         return Refused(
             CLAIM_HELD,
@@ -216,7 +248,7 @@ def _held(context: Context, claim: Claim | None) -> Refused:
             generation=lease.generation,
             leaseExpiresAt=context.lease_text(lease.deadline_ms),
         )
-    head = None if claim is None else lines.head(context, LINES, ownership.line_of(claim.scope_id, claim.key))
+    head = None if claim is None else wait_queue.head(context, LINES, claims.line_of(claim.scope_id, claim.key))
     if claim is None or head is None:
         return Refused(CLAIM_HELD, "the place in line came to nothing; ask again", retry_after_ms=0)
     return Refused(
@@ -226,4 +258,210 @@ def _held(context: Context, claim: Claim | None) -> Refused:
         holder=head.holder,
         generation=leases.never_given(context, claim.lease.generation + 1),
         leaseExpiresAt=context.lease_text(context.lease_now_ms + TAKE_MS),
+    )
+
+
+class RenewClaim(Request, frozen=True):
+    """lease_seconds: from now on; as many as were last asked for when absent."""
+
+    key: Key
+    token: Token
+    lease_seconds: LeaseSeconds | None = None
+
+
+class ReleaseClaim(Request, frozen=True):
+    """observation: what the owner leaves for those who come after it; events and reads show it."""
+
+    key: Key
+    token: Token
+    observation: Payload = NULL
+
+
+class RevokeClaim(Request, frozen=True):
+    """generation: only that owner."""
+
+    key: Key
+    scope_id: Id
+    reason: Text | None = None
+    generation: Annotated[int, Meta(ge=1, le=COUNT_MAX)] | None = None
+
+
+class VerifyClaim(Request, frozen=True):
+    key: Key
+    token: Token
+
+
+class ListClaims(Request, frozen=True):
+    scope_id: Id
+    key: Key | None = None
+    limit: Limit = LIST_LIMIT_DEFAULT
+    cursor: Cursor | None = None
+
+
+class ClaimRenewed(Answer, frozen=True):
+    lease_expires_at: str
+    generation: int
+
+
+class ClaimReleased(Answer, frozen=True):
+    released: bool
+
+
+class ClaimRevoked(Answer, frozen=True):
+    revoked: bool
+
+
+class ClaimVerified(Answer, frozen=True):
+    valid: bool
+    generation: int | UnsetType = UNSET
+    lease_expires_at: str | UnsetType = UNSET
+
+
+class ClaimView(Answer, frozen=True):
+    """state: HELD, or how the last ownership ended: RELEASED, LAPSED, REVOKED.
+
+    holder to lease_expires_at: of the present owner, or the last one. observation: what the last release left, absent
+    before the first. waiting: how many stand in line.
+    """
+
+    claim_id: str
+    key: str
+    scope_id: str
+    state: str
+    holder: str
+    holder_session: str
+    generation: int
+    acquired_at: str
+    lease_expires_at: str | None
+    waiting: int
+    observation: Raw | UnsetType = UNSET
+
+
+class Claims(Answer, frozen=True):
+    claims: list[ClaimView]
+    next_cursor: str | None
+
+
+@operation(
+    "claims.renew",
+    "POST /claims/{key}/renew",
+    repeatable=True,
+    urgent=True,
+    errors=(STALE_CLAIM, SCOPE_CANCELLED, DEADLINE_EXCEEDED, LEASE_RENEWALS_EXHAUSTED),
+)
+def renew(context: Context, request: RenewClaim) -> ClaimRenewed:
+    """Keep owning a key. Refused once the run has ended."""
+    claim = claims.of_token(context, request.key, request.token)
+    if claim is None:
+        raise leases.stale()
+    _require_current(context, claim, request.token)
+    runs.require_active(context, claim.scope_id)
+    lease = leases.renewed(context, claim.lease, request.lease_seconds)
+    context.rows(CLAIMS).put(msgspec.structs.replace(claim, lease=lease))
+    return ClaimRenewed(context.lease_text(lease.deadline_ms), lease.generation)
+
+
+@operation(
+    "claims.release",
+    "POST /claims/{key}/release",
+    repeatable=True,
+    urgent=True,
+    errors=(STALE_CLAIM,),
+    events=("claim.released", "claim.acquired"),
+)
+def release(context: Context, request: ReleaseClaim) -> ClaimReleased:
+    """Hand a key back. A repeat of one's own release is answered the same for five minutes, or until the next owner."""
+    claim = claims.of_token(context, request.key, request.token)
+    observation = None if request.observation == NULL else bytes(request.observation)
+    if claim is None:
+        raise leases.stale()
+    if claim.state == RELEASED and claim.lease.token == request.token and claim.observation == observation:
+        return ClaimReleased(released=True)
+    _require_current(context, claim, request.token)
+    claims.end(context, claim, RELEASED, leases.told(observation), observation)
+    return ClaimReleased(released=True)
+
+
+def _require_current(context: Context, claim: Claim, token: str) -> None:
+    if claim.state != HELD:
+        raise leases.stale()
+    leases.require(context, claim.lease, token)
+
+
+@operation(
+    "claims.revoke",
+    "POST /claims/{key}/revoke",
+    permissions=ADMIN,
+    urgent=True,
+    errors=(NOT_FOUND, CONFLICT),
+    events=("claim.revoked", "claim.acquired"),
+)
+def revoke(context: Context, request: RevokeClaim) -> ClaimRevoked:
+    """End an ownership by force: its token is stale from here on, and the next in line owns the key.
+
+    CONFLICT: nobody owns the key, or the owner is not of the generation that was named.
+    """
+    scope = runs.find(context, request.scope_id)
+    claim = context.rows(CLAIMS).get((scope.id, request.key))
+    if claim is None or not claims.owned(context, claim):
+        raise Refused(CONFLICT, f"nobody owns {request.key!r}")
+    generation = claim.lease.generation
+    if request.generation not in (None, generation):
+        raise Refused(
+            CONFLICT,
+            f"generation: {request.key!r} is owned by generation {generation}, not {request.generation}",
+            generation=generation,
+            holder=claim.lease.holder,
+        )
+    claims.end(context, claim, REVOKED, {} if request.reason is None else {"reason": request.reason})
+    return ClaimRevoked(revoked=True)
+
+
+# ---------------------------------------------------------------------- looking
+
+
+@query("claims.verify", "POST /claims/{key}/verify")
+def verify(view: View, request: VerifyClaim) -> ClaimVerified:
+    """Whether a token is the current one of a key, for an outside system that is handed one. A lost one is no error."""
+    claim = claims.of_token(view, request.key, request.token)
+    if claim is None or not claims.owned(view, claim) or claim.lease.token != request.token:
+        return ClaimVerified(valid=False)
+    return ClaimVerified(True, claim.lease.generation, view.lease_text(claim.lease.deadline_ms))
+
+
+@query("claims.list", "GET /claims", errors=(NOT_FOUND,))
+def list_some(view: View, request: ListClaims) -> Claims:
+    """Who owns which keys of a run. With `key`: that one, also when its last owner has gone, as long as it is known."""
+    scope = runs.find(view, request.scope_id)
+    rows = view.rows(CLAIMS)
+    if request.key is not None:
+        claim = rows.get((scope.id, request.key))
+        return Claims(claims=[] if claim is None else [_view(view, claim)], next_cursor=None)
+    found, cursor = page(
+        rows,
+        HELD_IN_SCOPE,
+        scope.id,
+        request.limit,
+        request.cursor,
+        matches=lambda claim: leases.live(view, claim.lease),
+    )
+    return Claims(claims=[_view(view, claim) for claim in found], next_cursor=cursor)
+
+
+def _view(view: View, claim: Claim) -> ClaimView:
+    lease, owned = claim.lease, claims.owned(view, claim)
+    in_line = wait_queue.length(view, LINES, claims.line_of(claim.scope_id, claim.key))
+    return ClaimView(
+        claim_id=claim.id,
+        key=claim.key,
+        scope_id=claim.scope_id,
+        state=LAPSED if claim.state == HELD and not owned else claim.state,
+        holder=lease.holder,
+        holder_session=lease.session,
+        generation=lease.generation,
+        acquired_at=time_text(lease.since_ms),
+        lease_expires_at=view.lease_text(lease.deadline_ms) if owned else None,
+        waiting=in_line
+        - (claim.waiter in view.rows(wait_queue.WAITERS)),  # the owner has its place until it takes over
+        observation=UNSET if claim.observation is None else Raw(claim.observation),
     )

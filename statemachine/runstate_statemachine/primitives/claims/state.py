@@ -16,13 +16,15 @@ from __future__ import annotations
 from itertools import islice
 from typing import Any
 
-from statemachine import dependents, leases, line_kinds, line_probes, lines, scopes
-from statemachine.context import Context, View
-from statemachine.declare import event_types
-from statemachine.leases import Lease
-from statemachine.lines import Waiter
-from statemachine.store import AtWork, Due, Ordered, Table
-from statemachine.types import Record
+from runstate_statemachine.core import cleanup_hooks
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import event_types
+from runstate_statemachine.leasing import leases, wait_queue, waiter_probes
+from runstate_statemachine.leasing.leases import Lease
+from runstate_statemachine.leasing.wait_queue import Waiter
+from runstate_statemachine.runs import state as runs
+from runstate_statemachine.schema.types import Record
+from runstate_statemachine.store.tables import AtWork, Due, Ordered, Table
 
 HELD = "HELD"
 RELEASED = "RELEASED"
@@ -101,9 +103,9 @@ def end(context: Context, claim: Claim, state: str, facts: dict[str, Any], obser
     which the next in line may own.
     """
     assert claim.state == HELD, claim
-    unfetched = context.rows(lines.WAITERS).get(claim.waiter) if claim.waiter else None
+    unfetched = context.rows(wait_queue.WAITERS).get(claim.waiter) if claim.waiter else None
     if unfetched is not None:
-        lines.give_up(context, unfetched)
+        wait_queue.give_up(context, unfetched)
     ended = Claim(
         claim.space,
         claim.scope_id,
@@ -127,19 +129,19 @@ def lapse_unswept(context: Context, claim: Claim) -> Claim:
 
 def _pass_on(context: Context, scope_id: str, key: str, claim: Claim | None) -> Claim | None:
     """Give an unowned key to the next waiter; return None if there is none. claim: the key's record, if it has one."""
-    waiter = lines.call_up(context, LINES, line_of(scope_id, key))
+    waiter = wait_queue.call_up(context, LINES, line_of(scope_id, key))
     if waiter is None:
         return None
     lease = leases.grant(
         context,
         scope_id,
-        scopes.first_generation(scopes.find(context, scope_id)) if claim is None else claim.lease.generation + 1,
+        runs.first_generation(runs.find(context, scope_id)) if claim is None else claim.lease.generation + 1,
         waiter.holder,
         waiter.session,
         waiter.lease_seconds,
         first_ms=TAKE_MS,
     )
-    lines.signal(context, waiter, TAKE_MS)
+    wait_queue.signal(context, waiter, TAKE_MS)
     return begin(context, scope_id, key, lease, claim, waiter)
 
 
@@ -148,7 +150,7 @@ def _turn(context: Context, claim: Claim) -> None:
     if claim.state == HELD:
         end(context, claim, LAPSED, {})
     else:
-        scopes.forget_generation(context, claim.scope_id, claim.lease.generation)
+        runs.forget_generation(context, claim.scope_id, claim.lease.generation)
         context.rows(CLAIMS).delete((claim.scope_id, claim.key))
 
 
@@ -225,7 +227,7 @@ def _remove(context: Context, scope_id: str, budget: int) -> int:
     return len(found)
 
 
-line_kinds.declare(
-    LINES, moved=_moved, told=lambda _, line: {"key": key_of(line)}, leased=True, check=line_probes.check
+wait_queue.declare(
+    LINES, moved=_moved, told=lambda _, line: {"key": key_of(line)}, leased=True, check=waiter_probes.check
 )
-dependents.of_scope("claims", remove=_remove)
+cleanup_hooks.of_scope("claims", remove=_remove)

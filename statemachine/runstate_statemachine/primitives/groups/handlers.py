@@ -4,19 +4,39 @@ verdicts in `group_verdicts`.
 What is a member already is one whatever the state of the group, so a repeat is answered as the first time. A new one is
 refused by the end of the run above the group first, and by anything else that closed the group as CONFLICT: the codes
 of an ended run would end the caller's own run, and of that the gate is none.
+
+The calls of the API that judge members of a task group: accept the result of one, or reject it.
+
+A verdict is given once; its repeat is answered as the first time, its opposite refused. What ended without a result is
+rejected by that.
+
+A task group as readers see it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated, Any, TypeAlias
+from typing import Annotated, Any, Literal, TypeAlias
 
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 
-from statemachine import backlog, group_members, groups, mailboxes, messages, new_runs, scopes, tasks
-from statemachine.context import Context, View
-from statemachine.declare import operation, query
-from statemachine.errors import (
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import operation, query
+from runstate_statemachine.primitives.groups import members as group_members
+from runstate_statemachine.primitives.groups import notifications
+from runstate_statemachine.primitives.groups import state as groups
+from runstate_statemachine.primitives.groups.members import ACCEPTED, REJECTED
+from runstate_statemachine.primitives.groups.state import FINALIZED, MEMBERS_MAX, N_ACCEPTED, OPEN, Group, seen
+from runstate_statemachine.primitives.queues import backlog, lifecycle
+from runstate_statemachine.primitives.queues import state as queues
+from runstate_statemachine.primitives.queues.lifecycle import DECIDED
+from runstate_statemachine.primitives.queues.records import SUCCEEDED
+from runstate_statemachine.primitives.queues.requirements import LATER_FIELDS, Requirements
+from runstate_statemachine.primitives.queues.state import MAILBOXES
+from runstate_statemachine.primitives.tasks import submission as task_submission
+from runstate_statemachine.runs import state as runs
+from runstate_statemachine.runs.state import SCOPES
+from runstate_statemachine.schema.errors import (
     BACKLOG_FULL,
     CONFLICT,
     DEADLINE_EXCEEDED,
@@ -26,15 +46,7 @@ from statemachine.errors import (
     VALIDATION_FAILED,
     Refused,
 )
-from statemachine.group_records import FINALIZED, N_ACCEPTED, OPEN, Group, seen
-from statemachine.group_views import Condition, GroupView, State, group_view
-from statemachine.groups import MEMBERS_MAX
-from statemachine.mailboxes import MAILBOXES
-from statemachine.messages import DECIDED
-from statemachine.requirements import LATER_FIELDS, Requirements
-from statemachine.scopes import SCOPES
-from statemachine.store import Topic
-from statemachine.types import (
+from runstate_statemachine.schema.types import (
     Answer,
     DelaySeconds,
     Id,
@@ -46,7 +58,58 @@ from statemachine.types import (
     Time,
     WaitMs,
     time_ms,
+    time_text,
 )
+from runstate_statemachine.store.tables import Topic
+
+Condition: TypeAlias = Literal["FIRST_ACCEPTED", "N_ACCEPTED", "ALL_TERMINAL"]
+State: TypeAlias = Literal["OPEN", "SEALED", "FINALIZED"]
+
+
+class GroupView(Answer, frozen=True):
+    """outcome: SUCCEEDED or FAILED, null until it is decided. accepted, rejected: once it is decided, those by which it
+    was. pending: members that have not ended; absent once it is decided.
+    """
+
+    id: str
+    scope_id: str
+    parent_scope_id: str | None
+    mailbox_id: str
+    state: State
+    condition: Condition
+    threshold: int | None
+    expected_members: int | None
+    members: int
+    accepted: int
+    rejected: int
+    outcome: str | None
+    outcome_reason: str | None
+    deadline: str | None
+    created_at: str
+    pending: int | UnsetType = UNSET
+
+
+def group_view(view: View, group: Group) -> GroupView:
+    standing, there = seen(view, group), group_members.counts(view, group.id)
+    return GroupView(
+        id=group.id,
+        scope_id=group.scope_id,
+        parent_scope_id=group.parent_id,
+        mailbox_id=group.mailbox_id,
+        state=standing.state,  # type: ignore[arg-type]
+        condition=group.condition,  # type: ignore[arg-type]
+        threshold=group.threshold,
+        expected_members=group.expected,
+        members=there.members,
+        accepted=there.accepted,
+        rejected=there.rejected,
+        outcome=standing.outcome or None,
+        outcome_reason=standing.reason or None,
+        deadline=None if group.deadline_ms is None else time_text(group.deadline_ms),
+        created_at=time_text(group.created_at_ms),
+        pending=UNSET if standing.state == FINALIZED else there.members - there.ended,
+    )
+
 
 Many: TypeAlias = Annotated[int, Meta(ge=1, le=MEMBERS_MAX)]
 
@@ -124,13 +187,13 @@ def create(context: Context, request: CreateGroup) -> GroupCreated:
     may.
     """
     _require_sound(request)
-    parent = None if request.parent_scope_id is None else scopes.require_active(context, request.parent_scope_id)
+    parent = None if request.parent_scope_id is None else runs.require_active(context, request.parent_scope_id)
     if parent is not None:
-        new_runs.require_place(context, parent, "parentScopeId")
+        runs.require_place(context, parent, "parentScopeId")
     group = groups.create(
         context,
         parent,
-        mailboxes.find(context, request.mailbox_id),
+        queues.find(context, request.mailbox_id),
         request.condition,
         threshold=request.threshold,
         expected=request.expected_members,
@@ -163,7 +226,7 @@ def _require_sound(request: CreateGroup) -> None:
         "task.submitted",
         "group.joined",
         "group.sealed",
-        *dict.fromkeys((*backlog.SWEPT_EVENTS, *tasks.ENDED_EVENTS)),
+        *dict.fromkeys((*backlog.SWEPT_EVENTS, *task_submission.ENDED_EVENTS)),
     ),
     later_fields=LATER_FIELDS,
 )
@@ -175,14 +238,14 @@ def submit(context: Context, request: SubmitToGroup) -> GroupSubmitted:
     """
     group = groups.find(context, request.group_id)
     gate, mailbox = context.rows(SCOPES).get(group.scope_id), context.rows(MAILBOXES)[group.mailbox_id]
-    task = None if gate is None else tasks.joined(context, gate, mailbox, request.task_key)
+    task = None if gate is None else task_submission.joined(context, gate, mailbox, request.task_key)
     if task is not None and group_members.find(context, group.id, task.task_id) is not None:
         return GroupSubmitted(task.task_id, created=False)
     created = task is None
     if task is None:
         _require_open(context, group.id)
         assert gate is not None, group
-        task = tasks.submit(
+        task = task_submission.submit(
             context,
             gate,
             mailbox,
@@ -195,7 +258,7 @@ def submit(context: Context, request: SubmitToGroup) -> GroupSubmitted:
             delay_seconds=request.delay_seconds,
         )
         context.mark_created()
-    task = messages.catch_up(context, task)
+    task = lifecycle.catch_up(context, task)
     groups.add(context, _require_open(context, group.id), task)
     return GroupSubmitted(task.task_id, created)
 
@@ -205,7 +268,7 @@ def submit(context: Context, request: SubmitToGroup) -> GroupSubmitted:
     "POST /task-groups/{groupId}/join-task",
     repeatable=True,
     errors=(NOT_FOUND, CONFLICT, SCOPE_CANCELLED, DEADLINE_EXCEEDED),
-    events=("group.joined", "group.sealed", *tasks.ENDED_EVENTS),
+    events=("group.joined", "group.sealed", *task_submission.ENDED_EVENTS),
 )
 def join(context: Context, request: JoinGroup) -> GroupView:
     """Make a task of any run a member of an open group. It stays where it is, whatever becomes of the group.
@@ -214,7 +277,7 @@ def join(context: Context, request: JoinGroup) -> GroupView:
     """
     group = groups.find(context, request.group_id)
     if group_members.find(context, group.id, request.task_id) is None:
-        task = messages.catch_up(context, messages.find_task(context, request.task_id))
+        task = lifecycle.catch_up(context, lifecycle.find_task(context, request.task_id))
         group = groups.add(context, _require_open(context, group.id), task)
     return group_view(context, group)
 
@@ -223,7 +286,7 @@ def _require_open(context: Context, group_id: str) -> Group:
     """The group as it is by now, if it takes new members: the end of a task may have decided it."""
     group = groups.find(context, group_id)
     if group.parent_id is not None:
-        scopes.require_active(context, group.parent_id)
+        runs.require_active(context, group.parent_id)
     standing = seen(context, group)
     if standing.state != OPEN:
         facts: dict[str, Any] = {}
@@ -285,3 +348,59 @@ def _topics(view: View, request: GetGroup) -> Sequence[Topic]:
 def get(view: View, request: GetGroup) -> GroupView:
     """A task group as it is. Waits until it is decided."""
     return group_view(view, groups.find(view, request.group_id))
+
+
+class JudgeMember(Request, frozen=True):
+    group_id: Id
+    task_id: Id
+
+
+@operation(
+    "groups.accept",
+    "POST /task-groups/{groupId}/tasks/{taskId}/accept",
+    repeatable=True,
+    urgent=True,
+    errors=(NOT_FOUND, CONFLICT),
+    events=("group.accepted", *task_submission.ENDED_EVENTS),
+)
+def accept(context: Context, request: JudgeMember) -> GroupView:
+    """Accept the result of a member. Once the group is decided a first verdict changes nothing.
+
+    CONFLICT: the member has not ended, or did not succeed, or was rejected.
+    """
+    return _judge(context, request, ACCEPTED)
+
+
+@operation(
+    "groups.reject",
+    "POST /task-groups/{groupId}/tasks/{taskId}/reject",
+    repeatable=True,
+    urgent=True,
+    errors=(NOT_FOUND, CONFLICT),
+    events=task_submission.ENDED_EVENTS,
+)
+def reject(context: Context, request: JudgeMember) -> GroupView:
+    """Reject the result of a member; one that did not succeed is rejected by that.
+
+    Once the group is decided a first verdict changes nothing. CONFLICT: the member has not ended, or was accepted.
+    """
+    return _judge(context, request, REJECTED)
+
+
+def _judge(context: Context, request: JudgeMember, verdict: str) -> GroupView:
+    group = groups.catch_up(context, groups.find(context, request.group_id))
+    member = group_members.find(context, group.id, request.task_id)
+    if member is None:
+        raise Refused(NOT_FOUND, f"task {request.task_id!r} is no member of group {group.id}")
+    ended = notifications.end_of(context, group, member)
+    group, member = groups.again(context, member)
+    if not ended:
+        raise Refused(CONFLICT, f"task {request.task_id} has not ended: there is nothing to judge yet")
+    given = member.verdict or (REJECTED if ended != SUCCEEDED else "")
+    if given not in ("", verdict):
+        why = "was judged before and is" if ended == SUCCEEDED else f"is {ended}, and so"
+        text = f"task {request.task_id} {why} {given} in group {group.id}"
+        raise Refused(CONFLICT, text, verdict=given, taskState=ended)
+    if not given and group.state != FINALIZED:
+        group = groups.judge(context, group, member, verdict)
+    return group_view(context, group)

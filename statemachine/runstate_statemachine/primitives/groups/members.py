@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import islice
 
-from statemachine.context import Context, View
-from statemachine.store import Ordered, Table, Tally
-from statemachine.types import Record
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.schema.types import Record
+from runstate_statemachine.store.tables import Ordered, Table, Tally
 
 ACCEPTED = "ACCEPTED"
 REJECTED = "REJECTED"

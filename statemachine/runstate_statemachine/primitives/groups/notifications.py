@@ -5,14 +5,15 @@ before that lets its group know.
 
 from __future__ import annotations
 
-from statemachine import group_members, groups, messages
-from statemachine.context import Context
-from statemachine.group_members import MEMBERS, Member
-from statemachine.group_records import FINALIZED, Group
-from statemachine.message_records import TASK_ENDS, Message
-from statemachine.message_states import seen
-from statemachine.store import Due, Table
-from statemachine.types import Record
+from runstate_statemachine.core.context import Context
+from runstate_statemachine.primitives.groups import members as group_members
+from runstate_statemachine.primitives.groups import state as groups
+from runstate_statemachine.primitives.groups.members import MEMBERS, Member
+from runstate_statemachine.primitives.groups.state import FINALIZED, Group
+from runstate_statemachine.primitives.queues import lifecycle
+from runstate_statemachine.primitives.queues.records import TASK_ENDS, Message, seen
+from runstate_statemachine.schema.types import Record
+from runstate_statemachine.store.tables import Due, Table
 
 CHANGES_MAX = 8_192  # of records, in an entry in which groups are told of ends at once
 
@@ -51,11 +52,11 @@ def end_of(context: Context, group: Group, member: Member) -> str:
     """
     if member.ended:
         return member.ended
-    task = messages.find_task(context, member.task_id)
+    task = lifecycle.find_task(context, member.task_id)
     if group.state == FINALIZED:
         state = seen(context, task).state
         return state if state in TASK_ENDS else ""
-    task = messages.catch_up(context, task)
+    task = lifecycle.catch_up(context, task)
     if task.state not in TASK_ENDS:
         return ""
     groups.note_end(context, context.rows(MEMBERS)[group.id, member.task_id], task.state)
@@ -71,4 +72,4 @@ TELLINGS = Table(
 )
 
 
-messages.when_task_ended("groups", _task_ended)
+lifecycle.when_task_ended("groups", _task_ended)

@@ -12,6 +12,8 @@ else, or of a run above it, decides the group. Whichever of the two came first i
 once and written down in bounded steps.
 
 Who waits for the decision is not woken by members: they are counted in records of their own (`group_members`).
+
+The record of a task group, how a group stands by now, and what its members decide. The rules are in `groups`.
 """
 
 from __future__ import annotations
@@ -20,26 +22,104 @@ from typing import Any
 
 import msgspec
 
-from statemachine import dependents, group_members, new_runs, scopes
-from statemachine.context import Context, View
-from statemachine.errors import CONFLICT, NOT_FOUND, Refused
-from statemachine.group_members import MEMBERS, REJECTED, Member
-from statemachine.group_records import (
-    CANCELS_AS,
-    FAILED,
-    FINALIZED,
-    OPEN,
-    SCOPE_CANCELLED,
-    SEALED,
-    Group,
-    decision,
-    seen,
+from runstate_statemachine.core import cleanup_hooks
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import event_types
+from runstate_statemachine.primitives.groups import members as group_members
+from runstate_statemachine.primitives.groups.members import MEMBERS, REJECTED, Counts, Member
+from runstate_statemachine.primitives.queues.records import SUCCEEDED, TASK_ENDS, Message
+from runstate_statemachine.primitives.queues.state import Mailbox
+from runstate_statemachine.runs import state as runs
+from runstate_statemachine.runs.state import ACTIVE, COMPLETED, SCOPES, Scope
+from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, Refused
+from runstate_statemachine.schema.types import Record
+from runstate_statemachine.store.tables import Due, Ordered, Table, Topic, Unique
+from runstate_statemachine.tenancy.spaces import kept_ms
+
+OPEN = "OPEN"
+SEALED = "SEALED"
+FINALIZED = "FINALIZED"
+
+FIRST_ACCEPTED = "FIRST_ACCEPTED"
+N_ACCEPTED = "N_ACCEPTED"
+ALL_TERMINAL = "ALL_TERMINAL"
+
+FAILED = "FAILED"  # beside SUCCEEDED
+ACCEPTED = "accepted"  # reasons of decisions
+UNREACHABLE = "unreachable"
+ALL_ENDED = "all_terminal"
+DEADLINE = "deadline"
+SCOPE_CANCELLED = runs.ENDED_REASON
+
+CANCELS_AS = "group_finalized"  # why pending members are cancelled
+
+event_types(
+    group_created="a task group was made",
+    group_joined="a task became a member of a group",
+    group_accepted="the result of a member was accepted",
+    group_rejected="the result of a member was rejected, or it ended without one; taskState: as what it ended",
+    group_sealed="no more members can come into a group",
+    group_finalized="a group was decided; outcome, reason: how and why",
 )
-from statemachine.mailboxes import Mailbox
-from statemachine.message_records import SUCCEEDED, TASK_ENDS, Message
-from statemachine.scopes import ACTIVE, COMPLETED, SCOPES, Scope
-from statemachine.spaces import kept_ms
-from statemachine.store import Due, Ordered, Table, Topic, Unique
+
+
+class Group(Record, frozen=True):
+    """scope_id: of the gate. parent_id: of the run above it, None for a gate that is a root. expected: members that
+    seal it, None for no such number. reason, outcome: once decided. forget_at_ms: wall time; None while it is
+    undecided, and of what goes with its run.
+    """
+
+    id: str
+    space: str
+    scope_id: str
+    parent_id: str | None
+    mailbox_id: str
+    condition: str
+    threshold: int | None
+    expected: int | None
+    deadline_ms: int | None
+    state: str
+    created_at_ms: int
+    outcome: str = ""
+    reason: str = ""
+    forget_at_ms: int | None = None
+
+    @property
+    def home(self) -> str:
+        """The run that it is kept with."""
+        return self.scope_id if self.parent_id is None else self.parent_id
+
+
+class Standing(Record, frozen=True):
+    """How a group stands by now."""
+
+    state: str
+    outcome: str = ""
+    reason: str = ""
+
+
+def seen(view: View, group: Group) -> Standing:
+    """How the group stands by now: the end of its gate decides it, whether or not the sweep came by."""
+    if group.state == FINALIZED:
+        return Standing(group.state, group.outcome, group.reason)
+    gate = view.rows(SCOPES)[group.scope_id]
+    first = runs.first_end(view, gate)
+    if first is None:
+        return Standing(group.state)
+    by_deadline = first.id == gate.id and runs.ended_at_ms(view, gate) == group.deadline_ms
+    return Standing(FINALIZED, FAILED, DEADLINE if by_deadline else SCOPE_CANCELLED)
+
+
+def decision(group: Group, there: Counts) -> tuple[str, str] | None:
+    """What the members of an undecided group decide: outcome and reason; None for nothing yet."""
+    sealed = group.state == SEALED
+    if group.condition == ALL_TERMINAL:
+        return (SUCCEEDED, ALL_ENDED) if sealed and there.ended == there.members else None
+    needed = group.threshold or 1
+    if there.accepted >= needed:
+        return SUCCEEDED, ACCEPTED
+    return (FAILED, UNREACHABLE) if sealed and there.members - there.rejected < needed else None
+
 
 MEMBERS_MAX = 100_000  # of one group
 GROUPS_MAX = 64  # undecided ones that one task is in
@@ -59,7 +139,7 @@ def create(
     deadline_ms: int | None,
 ) -> Group:
     """A new group, with a gate below an active run that has a place for it."""
-    gate = new_runs.add(context, None, deadline_ms, parent=parent, cancels_as=CANCELS_AS, ends_as=COMPLETED)
+    gate = runs.add(context, None, deadline_ms, parent=parent, cancels_as=CANCELS_AS, ends_as=COMPLETED)
     group = context.rows(GROUPS).put(
         Group(
             id=context.new_id("grp"),
@@ -161,9 +241,9 @@ def _decide(context: Context, group: Group, outcome: str, reason: str) -> Group:
     _emit(context, "group.finalized", decided, outcome=outcome, reason=reason, **told)
     gate = context.rows(SCOPES)[group.scope_id]
     if reason != SCOPE_CANCELLED and gate.state == ACTIVE:
-        gate = scopes.end(context, gate, COMPLETED, CANCELS_AS)
+        gate = runs.end(context, gate, COMPLETED, CANCELS_AS)
     if decided.forget_at_ms is not None:  # the results of its tasks are kept as long
-        scopes.keep(context, gate, decided.forget_at_ms)
+        runs.keep(context, gate, decided.forget_at_ms)
     return decided
 
 
@@ -173,7 +253,7 @@ def _kept_until(context: Context, group: Group) -> int | None:
     In a run that never ends as long as the space keeps results.
     """
     parent = None if group.parent_id is None else context.rows(SCOPES)[group.parent_id]
-    if parent is None or any(run.deadline_ms is not None for run in scopes.lineage(context, parent)):
+    if parent is None or any(run.deadline_ms is not None for run in runs.lineage(context, parent)):
         return None
     return context.wall_now_ms + kept_ms(context)
 
@@ -213,7 +293,7 @@ def again(view: View, member: Member) -> tuple[Group, Member]:
 def topics(view: View, group_id: str) -> list[Topic]:
     """What is touched when the group is decided."""
     group = view.rows(GROUPS).get(group_id)
-    lineage = [] if group is None else scopes.lineage_topics(view, group.scope_id)
+    lineage = [] if group is None else runs.lineage_topics(view, group.scope_id)
     return [(GROUPS.name, group_id), *lineage]
 
 
@@ -280,4 +360,4 @@ def _remove_one(context: Context, group: Group, budget: int) -> int:
     return removed + 1
 
 
-dependents.of_scope("groups", end=_end, remove=_remove)
+cleanup_hooks.of_scope("groups", end=_end, remove=_remove)

@@ -15,10 +15,13 @@ from typing import Annotated, Literal, TypeAlias
 import msgspec
 from msgspec import UNSET, Meta, Raw, UnsetType
 
-from statemachine import leases, results, scopes, spaces
-from statemachine.context import Context, View
-from statemachine.declare import operation, query
-from statemachine.errors import (
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import operation, query
+from runstate_statemachine.leasing import leases
+from runstate_statemachine.primitives.once import state as once_state
+from runstate_statemachine.primitives.once.state import DONE, FAILED, HELD, ONCE, OPEN, Once
+from runstate_statemachine.runs import state as runs
+from runstate_statemachine.schema.errors import (
     CONCURRENCY_LIMITED,
     DEADLINE_EXCEEDED,
     LEASE_RENEWALS_EXHAUSTED,
@@ -26,9 +29,7 @@ from statemachine.errors import (
     SCOPE_CANCELLED,
     STALE_CLAIM,
 )
-from statemachine.results import DONE, FAILED, HELD, ONCE, OPEN, Once
-from statemachine.store import Topic
-from statemachine.types import (
+from runstate_statemachine.schema.types import (
     LEASE_SECONDS_DEFAULT,
     NULL,
     Answer,
@@ -41,6 +42,8 @@ from statemachine.types import (
     Token,
     WaitMs,
 )
+from runstate_statemachine.store.tables import Topic
+from runstate_statemachine.tenancy import spaces
 
 ERROR_LENGTH_MAX = 4_096  # characters; what is longer is cut
 State: TypeAlias = Literal["OPEN", "HELD", "DONE", "FAILED"]
@@ -150,23 +153,23 @@ def acquire(context: Context, request: AcquireOnce) -> OnceAcquired:
     Not re-entrant: the holder who asks again is told HELD. After MISMATCH, use another key, or send the stored
     fingerprint to share this one. A request without a fingerprint matches any.
     """
-    scope = scopes.require_active(context, request.scope_id)
+    scope = runs.require_active(context, request.scope_id)
     once = context.rows(ONCE).get((scope.id, request.key))
     if once is not None and once.state == HELD and not leases.live(context, once.lease):
-        once = results.lapse(context, once)  # the sweep has not come by yet
+        once = once_state.lapse(context, once)  # the sweep has not come by yet
     if once is not None and request.fingerprint is not None and once.fingerprint not in (UNSET, request.fingerprint):
         context.keyed = None
-        results.note_use(context, once)  # this record is what sends the caller to its own result, so it must stay
+        once_state.note_use(context, once)  # this record is what sends the caller to its own result, so it must stay
         return OnceAcquired("MISMATCH", once.attempts, fingerprint=once.fingerprint)
     if once is not None and once.state != OPEN:
         context.keyed = None  # a repeat is to learn what became of it since
         if spaces.full(context) is None:  # a full space must still return its results
-            once = results.note_fingerprint(context, once, request.fingerprint)
-        results.note_use(context, once)
+            once = once_state.note_fingerprint(context, once, request.fingerprint)
+        once_state.note_use(context, once)
         return _acquired(context, once)
     seconds = request.lease_seconds or LEASE_SECONDS_DEFAULT
-    held = results.hold(context, scope, request.key, once, request.holder, request.holder_session, seconds)
-    results.note_fingerprint(context, held, request.fingerprint)
+    held = once_state.hold(context, scope, request.key, once, request.holder, request.holder_session, seconds)
+    once_state.note_fingerprint(context, held, request.fingerprint)
     lease = held.lease
     return OnceAcquired("ACQUIRED", held.attempts, lease.token, lease.generation, context.lease_text(lease.deadline_ms))
 
@@ -193,7 +196,7 @@ def renew(context: Context, request: RenewOnce) -> OnceRenewed:
     """Keep holding a key. Refused once the run has ended."""
     once = _find(context, request)
     _require_current(context, once, request.token)
-    scopes.require_active(context, once.scope_id)
+    runs.require_active(context, once.scope_id)
     lease = leases.renewed(context, once.lease, request.lease_seconds)
     context.rows(ONCE).put(msgspec.structs.replace(once, lease=lease))
     return OnceRenewed(context.lease_text(lease.deadline_ms))
@@ -214,7 +217,7 @@ def complete(context: Context, request: CompleteOnce) -> OnceDone:
     if once.state == DONE and once.lease.token == request.token and once.result == result:
         return OnceDone("DONE")
     _require_current(context, once, request.token)
-    results.complete(context, once, result)
+    once_state.complete(context, once, result)
     return OnceDone("DONE")
 
 
@@ -233,7 +236,7 @@ def fail(context: Context, request: FailOnce) -> OnceTried:
     repeated = once.handed_back and once.state != DONE and once.lease.token == request.token
     if not (repeated and once.last_error == error and once.max_attempts == request.max_attempts):
         _require_current(context, once, request.token)
-        once = results.fail(context, once, error, request.max_attempts)
+        once = once_state.fail(context, once, error, request.max_attempts)
     return OnceTried("FAILED" if once.state == FAILED else "OPEN", once.attempts)
 
 
@@ -252,7 +255,7 @@ def release(context: Context, request: ReleaseOnce) -> OnceTried:
     released = once.state == OPEN and once.handed_back and once.max_attempts == 0
     if not (released and once.lease.token == request.token):
         _require_current(context, once, request.token)
-        once = results.release(context, once)
+        once = once_state.release(context, once)
     return OnceTried("OPEN", once.attempts)
 
 
@@ -270,7 +273,7 @@ def _require_current(view: View, once: Once, token: str) -> None:
 
 
 def _topics(view: View, request: GetOnce) -> Sequence[Topic]:
-    return [(ONCE.name, (request.scope_id, request.key)), *scopes.lineage_topics(view, request.scope_id)]
+    return [(ONCE.name, (request.scope_id, request.key)), *runs.lineage_topics(view, request.scope_id)]
 
 
 def _settled(answer: OnceView) -> bool:
@@ -280,13 +283,13 @@ def _settled(answer: OnceView) -> bool:
 @query("once.get", "GET /once", errors=(NOT_FOUND,), topics=_topics, settled=_settled)
 def get(view: View, request: GetOnce) -> OnceView:
     """What became of a key: OPEN when nobody runs it. Waits while it is held, until its run ends."""
-    scope = scopes.find(view, request.scope_id)
-    state = scopes.effective(view, scope)
-    ended = UNSET if state == scopes.ACTIVE else state
+    scope = runs.find(view, request.scope_id)
+    state = runs.effective(view, scope)
+    ended = UNSET if state == runs.ACTIVE else state
     once = view.rows(ONCE).get((scope.id, request.key))
     if once is None:
         return OnceView(state="OPEN", attempts=0, scope_state=ended)
-    return _view(view, results.seen(view, once), ended)
+    return _view(view, once_state.seen(view, once), ended)
 
 
 def _view(view: View, once: Once, ended: str | UnsetType) -> OnceView:

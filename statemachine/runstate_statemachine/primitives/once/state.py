@@ -19,14 +19,17 @@ from typing import Any
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from statemachine import dependents, leases, plans, scopes
-from statemachine.context import Context, View
-from statemachine.declare import event_types
-from statemachine.leases import Lease
-from statemachine.scopes import Scope
-from statemachine.spaces import SPACES, USES_NOTED_MS, key_kept_ms
-from statemachine.store import AtWork, Due, Ordered, Table
-from statemachine.types import PAYLOAD_BYTES_MAX, Record
+from runstate_statemachine.core import cleanup_hooks
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import event_types
+from runstate_statemachine.leasing import leases
+from runstate_statemachine.leasing.leases import Lease
+from runstate_statemachine.runs import state as runs
+from runstate_statemachine.runs.state import Scope
+from runstate_statemachine.schema.types import PAYLOAD_BYTES_MAX, Record
+from runstate_statemachine.store.tables import AtWork, Due, Ordered, Table
+from runstate_statemachine.tenancy import agent_limit
+from runstate_statemachine.tenancy.spaces import SPACES, USES_NOTED_MS, key_kept_ms
 
 OPEN = "OPEN"
 HELD = "HELD"
@@ -77,8 +80,8 @@ def hold(context: Context, scope: Scope, key: str, once: Once | None, holder: st
 
     once: the record of the key, if there is one. Raises CONCURRENCY_LIMITED.
     """
-    plans.require_room(context, holder, session)
-    generation = scopes.first_generation(scope) if once is None else once.lease.generation + 1
+    agent_limit.require_room(context, holder, session)
+    generation = runs.first_generation(scope) if once is None else once.lease.generation + 1
     lease = leases.grant(context, scope.id, generation, holder, session, seconds)
     facts: dict[str, Any] = {}
     if once is None:
@@ -159,7 +162,7 @@ def note_use(context: Context, once: Once) -> None:
 
 
 def _fresh(context: Context, scope: Scope, key: str, lease: Lease) -> Once:
-    endless = all(run.deadline_ms is None for run in scopes.lineage(context, scope))
+    endless = all(run.deadline_ms is None for run in runs.lineage(context, scope))
     return Once(
         space=context.space,
         scope_id=scope.id,
@@ -201,7 +204,7 @@ def _forget(context: Context, once: Once) -> None:
     if keep_until_ms > context.wall_now_ms:  # the space keeps results for longer than it did
         context.rows(ONCE).put(msgspec.structs.replace(once, forget_at_ms=keep_until_ms))
         return
-    scopes.forget_generation(context, once.scope_id, once.lease.generation)
+    runs.forget_generation(context, once.scope_id, once.lease.generation)
     context.rows(ONCE).delete((once.scope_id, once.key))
 
 
@@ -281,4 +284,4 @@ def _remove(context: Context, scope_id: str, budget: int) -> int:
     return len(found)
 
 
-dependents.of_scope("once", remove=_remove)
+cleanup_hooks.of_scope("once", remove=_remove)

@@ -5,38 +5,51 @@ pool's line for that time. With `waiterId` it takes what was set aside for a pla
 such place for which nothing is set aside is CAPACITY_UNAVAILABLE, for that is what clients go on after.
 
 The answer to the one who acquired is the only way by which a token leaves.
+
+The calls of the API on units that are held: renew them, give them back. The rules are in `pools`.
+
+A lost token is STALE_CLAIM. An ended run refuses renewals; what is held there can still be given back.
 """
 
 from __future__ import annotations
 
+from hashlib import blake2b
 from typing import Any
 
-from statemachine import leases, line_probes, lines, permits, plans, pools, scopes
-from statemachine.context import Context, View
-from statemachine.declare import Wait, operation
-from statemachine.errors import (
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import Wait, operation
+from runstate_statemachine.leasing import leases, wait_queue, waiter_probes
+from runstate_statemachine.leasing.wait_queue import Waiter
+from runstate_statemachine.leasing.wait_timeout import PlaceSeconds, patience_ms
+from runstate_statemachine.primitives.pools import state as pools
+from runstate_statemachine.primitives.pools.handlers import Units
+from runstate_statemachine.primitives.pools.state import BY_WAITER, GRANTS, LINES, RELEASED, Grant, Pool
+from runstate_statemachine.runs import state as runs
+from runstate_statemachine.schema.errors import (
     CAPACITY_UNAVAILABLE,
     CONCURRENCY_LIMITED,
     DEADLINE_EXCEEDED,
+    LEASE_RENEWALS_EXHAUSTED,
     NOT_FOUND,
     SCOPE_CANCELLED,
+    STALE_CLAIM,
     VALIDATION_FAILED,
     Refused,
 )
-from statemachine.lines import Waiter
-from statemachine.patience import PlaceSeconds, patience_ms
-from statemachine.pool_settings import Units
-from statemachine.pools import BY_WAITER, GRANTS, LINES, Grant, Pool
-from statemachine.types import (
+from runstate_statemachine.schema.types import (
     LEASE_SECONDS_DEFAULT,
+    NULL,
     Answer,
     Id,
     InLine,
     LeaseSeconds,
     Name,
+    Payload,
     Request,
+    Token,
     WaitMs,
 )
+from runstate_statemachine.tenancy import agent_limit
 
 
 class AcquireUnits(Request, frozen=True):
@@ -88,7 +101,7 @@ class UnitsInLine(InLine, frozen=True):
 
 
 def _topic(answer: Any) -> Any:
-    return lines.topic(answer["waiterId"])
+    return wait_queue.topic(answer["waiterId"])
 
 
 def _resume(answer: Any, leave: bool) -> TakeUnits:
@@ -117,23 +130,23 @@ def acquire(context: Context, request: AcquireUnits) -> UnitsGranted | UnitsInLi
 
     CAPACITY_UNAVAILABLE: as many are not free, others wait in line, or nothing is set aside for that place.
     """
-    scope = scopes.require_active(context, request.scope_id)
-    pool = permits.find(context, request.permit_id)
+    scope = runs.require_active(context, request.scope_id)
+    pool = pools.find(context, request.permit_id)
     seconds = request.lease_seconds or LEASE_SECONDS_DEFAULT
     holder, session = request.holder, request.holder_session
     if request.waiter_id is not None:
         waiter = _set_aside(context, request, pool, request.waiter_id)
-        plans.require_room(context, holder, session)
+        agent_limit.require_room(context, holder, session)
         grant = pools.begin(context, pool, waiter.units, scope.id, holder, session, seconds, waiter)
         return _granted(context, grant)
     units = request.units or 1
-    permits.require_possible(pool, units)
-    taken = permits.take(context, pool, units, scope.id, holder, session, seconds)
+    pools.require_possible(pool, units)
+    taken = pools.take(context, pool, units, scope.id, holder, session, seconds)
     if taken is not None:
         return _granted(context, taken)
     if not request.wait_ms:
         raise _unavailable(context, pool, units)
-    waiter = lines.join(
+    waiter = wait_queue.join(
         context,
         LINES,
         pool.id,
@@ -150,18 +163,18 @@ def acquire(context: Context, request: AcquireUnits) -> UnitsGranted | UnitsInLi
 
 def _set_aside(view: View, request: AcquireUnits, pool: Pool, waiter_id: str) -> Waiter:
     """The place of the request, if units are set aside for it. Raises CAPACITY_UNAVAILABLE, VALIDATION_FAILED."""
-    waiter = lines.find(view, waiter_id)
+    waiter = wait_queue.find(view, waiter_id)
     known = waiter is not None and not waiter.lease_seconds and waiter.kind == LINES
     if waiter is None or not known or (waiter.line, waiter.scope_id) != (pool.id, request.scope_id):
         text = (
             f"nothing is set aside for {waiter_id!r}: its time is up, it was used or cancelled, or is of another line"
         )
         raise Refused(CAPACITY_UNAVAILABLE, text)
-    if waiter.state != lines.SIGNALED or not _fits(view, pool, waiter):
+    if waiter.state != wait_queue.SIGNALED or not _fits(view, pool, waiter):
         raise Refused(
             CAPACITY_UNAVAILABLE,
             f"nothing is set aside for {waiter_id!r} yet: it waits in line",
-            position=lines.position(view, waiter),
+            position=wait_queue.position(view, waiter),
         )
     if request.units not in (None, waiter.units):
         text = f"units: {request.units} are asked for, {waiter.units} are set aside for {waiter_id!r}"
@@ -171,7 +184,7 @@ def _set_aside(view: View, request: AcquireUnits, pool: Pool, waiter_id: str) ->
 
 def _fits(view: View, pool: Pool, waiter: Waiter) -> bool:
     """Whether what was set aside is still there: a lower total may have yet to be worked off."""
-    return permits.in_use(view, pool, 0) + waiter.units <= pool.units
+    return pools.in_use(view, pool, 0) + waiter.units <= pool.units
 
 
 @operation(
@@ -186,18 +199,18 @@ def take(context: Context, request: TakeUnits) -> UnitsGranted | UnitsInLine:
 
     A repeat gets the same answer as long as the units are held.
     """
-    pool = permits.find(context, request.permit_id)
+    pool = pools.find(context, request.permit_id)
     if not request.leave:
-        line_probes.confirm(context, request.waiter_id)
-    waiter = lines.find(context, request.waiter_id)
+        waiter_probes.confirm(context, request.waiter_id)
+    waiter = wait_queue.find(context, request.waiter_id)
     if request.leave:
         return _leave(context, request, pool, waiter)
-    scopes.require_active(context, request.scope_id)
-    if waiter is not None and (waiter.state == lines.WAITING or not _fits(context, pool, waiter)):
+    runs.require_active(context, request.scope_id)
+    if waiter is not None and (waiter.state == wait_queue.WAITING or not _fits(context, pool, waiter)):
         context.mark_waiting()
         return UnitsInLine(waiter.id, pool.id, request.scope_id, request.units)
     if waiter is not None:
-        crowded = plans.crowded(context, waiter.holder, waiter.session)
+        crowded = agent_limit.crowded(context, waiter.holder, waiter.session)
         if crowded is not None:
             return _leave(context, request, pool, waiter, crowded)
         context.keyed = waiter.keyed
@@ -205,7 +218,7 @@ def take(context: Context, request: TakeUnits) -> UnitsGranted | UnitsInLine:
         begun = pools.begin(context, pool, w.units, w.scope_id, w.holder, w.session, w.lease_seconds, w)
         return _granted(context, begun)
     grant = context.rows(GRANTS).find(BY_WAITER, request.waiter_id)
-    if grant is None or grant.pool_id != pool.id or not permits.held_now(context, grant):
+    if grant is None or grant.pool_id != pool.id or not pools.held_now(context, grant):
         raise _unavailable(context, pool, request.units)
     return _granted(context, grant)
 
@@ -217,12 +230,12 @@ def _leave(
 
     crowded: why the caller may not take its turn, if that is why.
     """
-    error = scopes.ended(context, scopes.find(context, request.scope_id))
+    error = runs.ended(context, runs.find(context, request.scope_id))
     if error is not None:
         raise Refused(error)
     if waiter is None:
         raise _unavailable(context, pool, request.units)
-    lines.leave(context, waiter)
+    wait_queue.leave(context, waiter)
     context.refuse(crowded or _unavailable(context, pool, request.units))
     return UnitsInLine(waiter.id, pool.id, request.scope_id, request.units)
 
@@ -243,8 +256,8 @@ def _granted(context: Context, grant: Grant) -> UnitsGranted:
 
 def _unavailable(view: View, pool: Pool, units: int) -> Refused:
     """The refusal of one who cannot have units now: what is free, and when the next ones come free at the latest."""
-    waiting, free = permits.in_line(view, pool), permits.available(view, pool, permits.LAPSED_MAX)
-    first = next(permits.held(view, pool), None)
+    waiting, free = pools.in_line(view, pool), pools.available(view, pool, pools.LAPSED_MAX)
+    first = next(pools.held(view, pool), None)
     if not waiting and units <= free:
         retry_after_ms = 0
     else:
@@ -255,7 +268,79 @@ def _unavailable(view: View, pool: Pool, units: int) -> Refused:
         f"{pool.name!r} has {free} of {pool.units} units free, {units} {'is' if units == 1 else 'are'} asked for{line}",
         retry_after_ms=retry_after_ms,
         unitsTotal=pool.units,
-        unitsInUse=permits.in_use(view, pool, permits.LAPSED_MAX),
+        unitsInUse=pools.in_use(view, pool, pools.LAPSED_MAX),
         unitsAvailable=free,
         waiting=waiting,
     )
+
+
+class RenewGrant(Request, frozen=True):
+    """lease_seconds: from now on; as many as were last asked for when absent."""
+
+    grant_id: Id
+    token: Token
+    lease_seconds: LeaseSeconds | None = None
+
+
+class ReleaseGrant(Request, frozen=True):
+    """observation: told with the event of the release."""
+
+    grant_id: Id
+    token: Token
+    observation: Payload = NULL
+
+
+class GrantRenewed(Answer, frozen=True):
+    lease_expires_at: str
+    generation: int
+
+
+class GrantReleased(Answer, frozen=True):
+    released: bool
+
+
+@operation(
+    "grants.renew",
+    "POST /grants/{grantId}/renew",
+    repeatable=True,
+    urgent=True,
+    errors=(STALE_CLAIM, SCOPE_CANCELLED, DEADLINE_EXCEEDED, LEASE_RENEWALS_EXHAUSTED),
+)
+def renew(context: Context, request: RenewGrant) -> GrantRenewed:
+    """Keep holding units. Refused once the run has ended."""
+    grant = _of_token(context, request.grant_id, request.token)
+    if not pools.held_now(context, grant):
+        raise leases.stale()
+    runs.require_active(context, grant.scope_id)
+    lease = leases.renewed(context, grant.lease, request.lease_seconds)
+    pools.renew(context, grant, lease)
+    return GrantRenewed(context.lease_text(lease.deadline_ms), lease.generation)
+
+
+@operation(
+    "grants.release",
+    "POST /grants/{grantId}/release",
+    repeatable=True,
+    urgent=True,
+    errors=(STALE_CLAIM,),
+    events=("grant.released", "permit.waiter-signaled"),
+)
+def release(context: Context, request: ReleaseGrant) -> GrantReleased:
+    """Give units back. The repeat of one's own release is answered the same, for five minutes."""
+    grant = _of_token(context, request.grant_id, request.token)
+    observation = None if request.observation == NULL else bytes(request.observation)
+    said = blake2b(observation or b"", digest_size=16).digest()
+    if grant.state == RELEASED and grant.returned == said:
+        return GrantReleased(released=True)
+    if not pools.held_now(context, grant):
+        raise leases.stale()
+    pools.end(context, grant, RELEASED, leases.told(observation), said)
+    return GrantReleased(released=True)
+
+
+def _of_token(view: View, grant_id: str, token: str) -> Grant:
+    """The grant, if the token was ever its own; whether it still holds is not yet said. Raises STALE_CLAIM."""
+    grant = view.rows(GRANTS).get(grant_id)
+    if grant is None or grant.space != view.space or grant.lease.token != token:
+        raise leases.stale()
+    return grant

@@ -11,12 +11,12 @@ from typing import Annotated, TypeAlias
 
 from msgspec import Meta
 
-from statemachine import permits, pools
-from statemachine.context import Context, View
-from statemachine.declare import Permission, operation, query
-from statemachine.errors import CONFLICT, NOT_FOUND, RESOURCE_EXHAUSTED, Refused
-from statemachine.pools import POOLS, POOLS_IN_SPACE, Grant, Pool
-from statemachine.types import COUNT_MAX, Answer, Id, Name, Request, time_text
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import Permission, operation, query
+from runstate_statemachine.primitives.pools import state as pools
+from runstate_statemachine.primitives.pools.state import POOLS, POOLS_IN_SPACE, Grant, Pool
+from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, RESOURCE_EXHAUSTED, Refused
+from runstate_statemachine.schema.types import COUNT_MAX, Answer, Id, Name, Request, time_text
 
 POOLS_MAX = 10_000  # in one space, for the list has no pages
 GRANTS_SHOWN_MAX = 10_000  # in one answer
@@ -106,12 +106,12 @@ def create(context: Context, request: CreatePool) -> PoolDeclared:
 
     CONFLICT: there is one with another total.
     """
-    pool = permits.named(context, request.name)
+    pool = pools.named(context, request.name)
     return _add(context, request.name, request.units) if pool is None else _checked(pool, request.units)
 
 
 def _declared(view: View, request: DeclarePool) -> PoolDeclared | None:
-    pool = permits.named(view, request.name)
+    pool = pools.named(view, request.name)
     if pool is not None:
         return _checked(pool, request.units)
     if request.units is None:
@@ -151,7 +151,7 @@ def resize(context: Context, request: ResizePool) -> PoolDeclared:
 
     Fewer than are held: nobody gets more until it fits. Who waits for more than there are is cancelled.
     """
-    pool = permits.find(context, request.permit_id)
+    pool = pools.find(context, request.permit_id)
     return _summary(pool if pool.units == request.units else pools.resize(context, pool, request.units))
 
 
@@ -168,7 +168,7 @@ def list_all(view: View, request: ListPools) -> PoolViews:
 @query("permits.get", "GET /permits/{permitId}", errors=(NOT_FOUND,))
 def get(view: View, request: OnePool) -> PoolView:
     """One pool, with who holds its units."""
-    return _view(view, permits.find(view, request.permit_id), GRANTS_SHOWN_MAX)
+    return _view(view, pools.find(view, request.permit_id), GRANTS_SHOWN_MAX)
 
 
 def _add(context: Context, name: str, units: int) -> PoolDeclared:
@@ -198,11 +198,11 @@ def _view(view: View, pool: Pool, grants_max: int) -> PoolView:
         name=pool.name,
         units=pool.units,
         units_total=pool.units,
-        units_in_use=permits.in_use(view, pool, GRANTS_SHOWN_MAX),
-        units_available=permits.available(view, pool, GRANTS_SHOWN_MAX),
-        waiting=permits.in_line(view, pool),
-        grant_count=permits.held_count(view, pool),
-        grants=[_grant_view(view, grant) for grant in islice(permits.held(view, pool), grants_max)],
+        units_in_use=pools.in_use(view, pool, GRANTS_SHOWN_MAX),
+        units_available=pools.available(view, pool, GRANTS_SHOWN_MAX),
+        waiting=pools.in_line(view, pool),
+        grant_count=pools.held_count(view, pool),
+        grants=[_grant_view(view, grant) for grant in islice(pools.held(view, pool), grants_max)],
     )
 
 

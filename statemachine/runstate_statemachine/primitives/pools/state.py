@@ -11,22 +11,34 @@ does not take what was set aside within SIGNAL_MS loses place and units, and the
 other dead waiters meanwhile.
 
 Who may have units is asked in `permits`.
+
+Who may have units of a pool, and who has: what the calls and other primitives ask.
+
+A lease that has run out holds nothing any more, whether or not the sweep came by. How many such grants one call looks
+at is bounded; those behind them count as held for the moment until they are swept, so that never too much is given.
+
+Other primitives hold units by `take`, `renew` and `give_back`. The rules are in `pools`, the calls of the API in
+`pool_settings`, `permit_acquisitions`, `grants` and `permit_waiters`.
 """
 
 from __future__ import annotations
 
-from itertools import islice
+from collections.abc import Iterator
+from itertools import islice, takewhile
 from typing import Any
 
 import msgspec
 
-from statemachine import dependents, leases, line_kinds, line_probes, lines
-from statemachine.context import Context, View
-from statemachine.declare import event_types
-from statemachine.leases import Lease
-from statemachine.lines import Waiter
-from statemachine.store import AtWork, Due, Ordered, Table, Tally, Topic, Unique
-from statemachine.types import Record
+from runstate_statemachine.core import cleanup_hooks
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import event_types
+from runstate_statemachine.leasing import leases, wait_queue, waiter_probes
+from runstate_statemachine.leasing.leases import Lease
+from runstate_statemachine.leasing.wait_queue import Waiter
+from runstate_statemachine.schema.errors import NOT_FOUND, VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.types import Record
+from runstate_statemachine.store.tables import AtWork, Due, Ordered, Table, Tally, Topic, Unique
+from runstate_statemachine.tenancy import agent_limit
 
 HELD = "HELD"
 RELEASED = "RELEASED"
@@ -100,8 +112,8 @@ def begin(
     id_ = context.new_id("grt")
     facts: dict[str, Any] = {}
     if waiter is not None:
-        assert waiter.state == lines.SIGNALED, waiter
-        lines.serve(context, waiter, ACQUIRED, id_)
+        assert waiter.state == wait_queue.SIGNALED, waiter
+        wait_queue.serve(context, waiter, ACQUIRED, id_)
         facts = {"waiterId": waiter.id}
     grants = context.rows(GRANTS)
     assert grants.tally(IN_USE, pool.id) + units <= pool.units, (pool, units)
@@ -153,16 +165,16 @@ def pass_on(context: Context, pool_id: str) -> None:
     changes = context.store.changes
     begun = len(changes)
     while len(changes) - begun < CHANGES_MAX:
-        if lines.give_up_above(context, LINES, pool_id, pool.units, UNDONE_MAX) == UNDONE_MAX:
+        if wait_queue.give_up_above(context, LINES, pool_id, pool.units, UNDONE_MAX) == UNDONE_MAX:
             continue
         left = spare(context, pool)
-        if left < 0 and lines.set_aside(context, LINES, pool_id):
-            lines.withdraw(context, LINES, pool_id)
+        if left < 0 and wait_queue.set_aside(context, LINES, pool_id):
+            wait_queue.withdraw(context, LINES, pool_id)
             continue
-        turn = lines.call_up(context, LINES, pool_id, unsignalled=True) if left > 0 else None
+        turn = wait_queue.call_up(context, LINES, pool_id, unsignalled=True) if left > 0 else None
         if turn is None or turn.units > left:
             return
-        lines.signal(context, turn, SIGNAL_MS)
+        wait_queue.signal(context, turn, SIGNAL_MS)
         facts = {"name": pool.name, "waiterId": turn.id, "units": turn.units, "holder": turn.holder}
         context.emit("permit.waiter-signaled", ("permit", pool_id), turn.scope_id, **facts)
     context.rows(POOLS).put(msgspec.structs.replace(pool, turn_at_ms=context.lease_now_ms + 1))
@@ -170,12 +182,12 @@ def pass_on(context: Context, pool_id: str) -> None:
 
 def spare(view: View, pool: Pool) -> int:
     """Units that are neither held nor set aside, as far as the sweep came; below 0 if the total was lowered."""
-    return pool.units - view.rows(GRANTS).tally(IN_USE, pool.id) - lines.set_aside(view, LINES, pool.id)
+    return pool.units - view.rows(GRANTS).tally(IN_USE, pool.id) - wait_queue.set_aside(view, LINES, pool.id)
 
 
 def topics(pool_id: str) -> tuple[Topic, ...]:
     """What is touched when units may have come free, or nobody waits for them any more."""
-    return (POOLS.name, pool_id), (GRANTS.name, pool_id), (lines.WAITERS.name, pool_id)
+    return (POOLS.name, pool_id), (GRANTS.name, pool_id), (wait_queue.WAITERS.name, pool_id)
 
 
 def _emit(context: Context, type_: str, grant: Grant, facts: dict[str, Any]) -> None:
@@ -266,12 +278,137 @@ def _remove(context: Context, scope_id: str, budget: int) -> int:
     return len(found)
 
 
-line_kinds.declare(
+wait_queue.declare(
     LINES,
     moved=pass_on,
     kept=True,
-    check=line_probes.check,
+    check=waiter_probes.check,
     told=lambda view, line: {"permitId": line, "name": view.rows(POOLS)[line].name},
 )
-dependents.of_scope("grants", remove=_remove)
-dependents.of_space("permits", dependents.deleting(POOLS, POOLS_IN_SPACE))
+cleanup_hooks.of_scope("grants", remove=_remove)
+cleanup_hooks.of_space("permits", cleanup_hooks.deleting(POOLS, POOLS_IN_SPACE))
+
+
+LAPSED_MAX = 256  # grants that lapsed and are not swept yet, of which one change takes notice
+
+# ---------------------------------------------------------------------- holding units
+
+
+def take(
+    context: Context, pool: Pool, units: int, scope_id: str, holder: str, session: str, seconds: int
+) -> Grant | None:
+    """Hold units for `seconds` from now on. None when they are not free, or somebody waits for some.
+
+    Raises CONCURRENCY_LIMITED.
+    """
+    if awaited(context, pool):
+        return None
+    catch_up(context, pool, units)
+    if spare(context, pool) < units:
+        return None
+    agent_limit.require_room(context, holder, session)
+    return begin(context, pool, units, scope_id, holder, session, seconds)
+
+
+def free(view: View, pool: Pool) -> int:
+    """Units that `take` would give now: none while somebody waits for some."""
+    return 0 if awaited(view, pool) else available(view, pool, LAPSED_MAX)
+
+
+def renew(context: Context, grant: Grant, lease: Lease) -> Grant:
+    """Hold units by another lease of the same token, as `leases.renewed` or `leases.extended` made it."""
+    assert grant.state == HELD, grant
+    assert grant.lease.token == lease.token, grant
+    return context.rows(GRANTS).put(msgspec.structs.replace(grant, lease=lease))
+
+
+def extended(view: View, grant: Grant, seconds: int) -> Lease:
+    """The grant's lease with `seconds` from now on, for `renew`."""
+    return leases.extended(view, grant.lease, seconds)
+
+
+def give_back(context: Context, grant_id: str) -> None:
+    """Give units back, if the grant still holds them."""
+    grant = context.rows(GRANTS).get(grant_id)
+    if grant is not None and grant.state == HELD:
+        end(context, grant, RELEASED if held_now(context, grant) else LAPSED, {})
+
+
+def catch_up(context: Context, pool: Pool, units: int) -> None:
+    """Do what the sweep has yet to do, as far as it is in the way of one who wants units and has nobody before it."""
+    wait_queue.call_up(context, LINES, pool.id)
+    missing = units - spare(context, pool)
+    lapsed = []
+    for grant in _lapsed(context, pool, LAPSED_MAX):
+        if missing <= 0:
+            break
+        lapsed.append(grant)
+        missing -= grant.units
+    for grant in lapsed:
+        end(context, grant, LAPSED, {})
+
+
+# ---------------------------------------------------------------------- looking
+
+
+def find(view: View, pool_id: str) -> Pool:
+    """The pool of that id in the request's space. Raises NOT_FOUND."""
+    pool = view.rows(POOLS).get(pool_id)
+    if pool is None or pool.space != view.space:
+        raise Refused(NOT_FOUND, f"there is no pool {pool_id!r} in this space")
+    return pool
+
+
+def named(view: View, name: str) -> Pool | None:
+    """The pool of that name in the request's space."""
+    return view.rows(POOLS).find(BY_NAME, (view.space, name))
+
+
+def require_possible(pool: Pool, units: int) -> None:
+    """Raises VALIDATION_FAILED for more units than the pool has in all."""
+    if units > pool.units:
+        raise Refused(
+            VALIDATION_FAILED, f"units: {units} are asked for, the pool {pool.name!r} has {pool.units} in all"
+        )
+
+
+def awaited(view: View, pool: Pool) -> bool:
+    """Whether somebody waits for units, beside those for whom they are set aside."""
+    return wait_queue.head(view, LINES, pool.id, unsignalled=True) is not None
+
+
+def in_line(view: View, pool: Pool) -> int:
+    """How many stand in line, also those for whom units are set aside."""
+    return 0 if wait_queue.head(view, LINES, pool.id) is None else wait_queue.length(view, LINES, pool.id)
+
+
+def available(view: View, pool: Pool, lapsed_max: int) -> int:
+    """Units that are neither held nor set aside by now. lapsed_max: as in `in_use`."""
+    aside = 0 if wait_queue.head(view, LINES, pool.id) is None else wait_queue.set_aside(view, LINES, pool.id)
+    return max(0, pool.units - in_use(view, pool, lapsed_max) - aside)
+
+
+def in_use(view: View, pool: Pool, lapsed_max: int) -> int:
+    """Units that live grants hold. lapsed_max: of how many that lapsed and are not swept yet notice is taken."""
+    lapsed = sum(grant.units for grant in _lapsed(view, pool, lapsed_max))
+    return view.rows(GRANTS).tally(IN_USE, pool.id) - lapsed
+
+
+def held(view: View, pool: Pool) -> Iterator[Grant]:
+    """The live grants, the one that ends first at the head."""
+    return view.rows(GRANTS).ordered(BY_DEADLINE, pool.id, after=(view.lease_now_ms + 1,))
+
+
+def held_count(view: View, pool: Pool) -> int:
+    """How many live grants there are."""
+    return view.rows(GRANTS).count(BY_DEADLINE, pool.id, after=(view.lease_now_ms + 1,))
+
+
+def held_now(view: View, grant: Grant) -> bool:
+    """Whether the grant still holds its units."""
+    return grant.state == HELD and leases.live(view, grant.lease)
+
+
+def _lapsed(view: View, pool: Pool, count_max: int) -> Iterator[Grant]:
+    grants = view.rows(GRANTS).ordered(BY_DEADLINE, pool.id)
+    return islice(takewhile(lambda grant: not leases.live(view, grant.lease), grants), count_max)

@@ -12,16 +12,18 @@ from typing import Annotated, Literal, TypeAlias
 
 from msgspec import UNSET, Meta, UnsetType
 
-from statemachine import line_probes, lines, permits, pools, scopes
-from statemachine.context import Context, View
-from statemachine.declare import operation, query
-from statemachine.endings import CANCELLED, Ended
-from statemachine.errors import DEADLINE_EXCEEDED, NOT_FOUND, SCOPE_CANCELLED, Refused
-from statemachine.lines import WAITERS, WAITING, Waiter
-from statemachine.pool_settings import Units
-from statemachine.pools import LINES
-from statemachine.store import Topic
-from statemachine.types import Answer, Id, Name, Request, WaitMs, time_text
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import operation, query
+from runstate_statemachine.leasing import wait_queue, waiter_probes
+from runstate_statemachine.leasing.wait_queue import WAITERS, WAITING, Waiter
+from runstate_statemachine.leasing.waiter_outcomes import CANCELLED, Ended
+from runstate_statemachine.primitives.pools import state as pools
+from runstate_statemachine.primitives.pools.handlers import Units
+from runstate_statemachine.primitives.pools.state import LINES
+from runstate_statemachine.runs import state as runs
+from runstate_statemachine.schema.errors import DEADLINE_EXCEEDED, NOT_FOUND, SCOPE_CANCELLED, Refused
+from runstate_statemachine.schema.types import Answer, Id, Name, Request, WaitMs, time_text
+from runstate_statemachine.store.tables import Topic
 
 TTL_SECONDS_DEFAULT = 3600
 State: TypeAlias = Literal["WAITING", "SIGNALED", "ACQUIRED", "EXPIRED", "CANCELLED"]
@@ -78,12 +80,12 @@ class PermitWaiterView(Answer, frozen=True):
 )
 def wait(context: Context, request: JoinLine) -> PermitWaiterView:
     """Stand in a pool's line. SIGNALED at once when nobody is before and the units are free."""
-    scope = scopes.require_active(context, request.scope_id)
-    pool = permits.find(context, request.permit_id)
-    permits.require_possible(pool, request.units)
-    if not permits.awaited(context, pool):
-        permits.catch_up(context, pool, request.units)
-    joined = lines.join(
+    scope = runs.require_active(context, request.scope_id)
+    pool = pools.find(context, request.permit_id)
+    pools.require_possible(pool, request.units)
+    if not pools.awaited(context, pool):
+        pools.catch_up(context, pool, request.units)
+    joined = wait_queue.join(
         context,
         LINES,
         pool.id,
@@ -99,9 +101,9 @@ def wait(context: Context, request: JoinLine) -> PermitWaiterView:
 
 
 def _topics(view: View, request: GetWaiter) -> Sequence[Topic]:
-    waiter = lines.find(view, request.waiter_id)
-    above = [] if waiter is None else scopes.lineage_topics(view, waiter.scope_id)
-    return [lines.topic(request.waiter_id), *above]
+    waiter = wait_queue.find(view, request.waiter_id)
+    above = [] if waiter is None else runs.lineage_topics(view, waiter.scope_id)
+    return [wait_queue.topic(request.waiter_id), *above]
 
 
 @query(
@@ -126,9 +128,9 @@ def get(view: View, request: GetWaiter) -> PermitWaiterView:
 )
 def cancel(context: Context, request: CancelWaiter) -> PermitWaiterView:
     """Give up a place in line, and what is set aside for it. One that has ended stays as it is."""
-    waiter = lines.find(context, request.waiter_id)
+    waiter = wait_queue.find(context, request.waiter_id)
     if waiter is not None and _is_ours(waiter):
-        lines.leave(context, waiter, CANCELLED)
+        wait_queue.leave(context, waiter, CANCELLED)
     return _found(context, request.waiter_id)
 
 
@@ -141,7 +143,7 @@ def cancel(context: Context, request: CancelWaiter) -> PermitWaiterView:
 )
 def confirm(context: Context, request: ConfirmWaiter) -> PermitWaiterView:
     """Record that a client still polls this waiter. A node proposes it only for a probed or absent waiter."""
-    line_probes.confirm(context, _found(context, request.waiter_id).waiter_id)
+    waiter_probes.confirm(context, _found(context, request.waiter_id).waiter_id)
     return _found(context, request.waiter_id)
 
 
@@ -151,10 +153,10 @@ def _is_ours(waiter: Waiter) -> bool:
 
 
 def _found(view: View, waiter_id: str) -> PermitWaiterView:
-    waiter = lines.find(view, waiter_id)
+    waiter = wait_queue.find(view, waiter_id)
     if waiter is not None and _is_ours(waiter):
         return _standing(view, waiter)
-    ended = lines.ended(view, waiter_id)
+    ended = wait_queue.ended(view, waiter_id)
     if ended is None or ended.kind != LINES:
         raise Refused(NOT_FOUND, f"there is no permit waiter {waiter_id!r} in this space")
     return _ended(ended)
@@ -165,10 +167,10 @@ def _standing(view: View, waiter: Waiter) -> PermitWaiterView:
         waiter_id=waiter.id,
         permit_id=waiter.line,
         scope_id=waiter.scope_id,
-        state="SIGNALED" if waiter.state == lines.SIGNALED else "WAITING",
+        state="SIGNALED" if waiter.state == wait_queue.SIGNALED else "WAITING",
         units=waiter.units,
         holder=waiter.holder,
-        position=lines.position(view, waiter),
+        position=wait_queue.position(view, waiter),
         since=time_text(waiter.since_ms),
         expires_at=view.lease_text(waiter.due_ms),
     )

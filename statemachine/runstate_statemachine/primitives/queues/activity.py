@@ -10,10 +10,10 @@ for the records: there is one a mailbox at most, and handing out must not fail f
 
 from __future__ import annotations
 
-from statemachine import dependents
-from statemachine.context import Context, View
-from statemachine.store import Ordered, Table
-from statemachine.types import Record
+from runstate_statemachine.core import cleanup_hooks
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.schema.types import Record
+from runstate_statemachine.store.tables import Ordered, Table
 
 NOTE_MS = 1_000  # wall time
 LENGTHS_MAX = 31  # attempts that are remembered
@@ -63,4 +63,4 @@ IN_SPACE: Ordered[Pace] = Ordered(group=lambda p: p.space, order=lambda p: p.mai
 
 PACES = Table("paces", Pace, key=lambda p: p.mailbox_id, indexes=(IN_SPACE,))
 
-dependents.of_space("paces", remove=dependents.deleting(PACES, IN_SPACE))
+cleanup_hooks.of_space("paces", remove=cleanup_hooks.deleting(PACES, IN_SPACE))

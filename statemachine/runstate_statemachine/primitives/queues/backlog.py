@@ -5,18 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import islice
 
-from statemachine import messages, scopes
-from statemachine.context import Context, View
-from statemachine.errors import BACKLOG_FULL, VALIDATION_FAILED, Refused
-from statemachine.mailboxes import INBOX, Mailbox
-from statemachine.message_records import (
-    LEASED,
-    UNSETTLED_IN_MAILBOX,
-    Message,
-)
-from statemachine.message_states import pending_reason
-from statemachine.messages import MESSAGES, TOLD_OF_END
-from statemachine.scopes import Scope
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.primitives.queues import lifecycle
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES, TOLD_OF_END
+from runstate_statemachine.primitives.queues.records import LEASED, UNSETTLED_IN_MAILBOX, Message, pending_reason
+from runstate_statemachine.primitives.queues.state import INBOX, Mailbox
+from runstate_statemachine.runs import state as runs
+from runstate_statemachine.runs.state import Scope
+from runstate_statemachine.schema.errors import BACKLOG_FULL, VALIDATION_FAILED, Refused
 
 SWEPT_MAX = 256  # of ended runs, that one arrival sweeps to have room
 LOOKED_AT_MAX = 1_000  # unsettled messages that it looks at for that
@@ -37,7 +33,7 @@ def make_room(context: Context, mailbox: Mailbox, scope: Scope, priority: int) -
     Raises SCOPE_CANCELLED or DEADLINE_EXCEEDED then.
     """
     require_room(context, mailbox, priority)
-    scopes.require_active(context, scope.id)
+    runs.require_active(context, scope.id)
 
 
 def require_room(context: Context, mailbox: Mailbox, priority: int) -> None:
@@ -50,7 +46,7 @@ def require_room(context: Context, mailbox: Mailbox, priority: int) -> None:
     above = context.rows(MESSAGES).count(UNSETTLED_IN_MAILBOX, mailbox.id) - limit + 1
     if 0 < above <= SWEPT_MAX:
         for message in list(islice(_gone(context, mailbox), above)):
-            messages.catch_up(context, message)
+            lifecycle.catch_up(context, message)
             above -= 1
     if above > 0:
         raise Refused(

@@ -9,10 +9,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from statemachine import scopes
-from statemachine.context import View
-from statemachine.mailboxes import Mailbox
-from statemachine.message_records import (
+from runstate_statemachine.core.context import View
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.queues.records import (
     COUNTED,
     DEAD_IN_MAILBOX,
     DELAYED,
@@ -22,9 +21,10 @@ from statemachine.message_records import (
     UNSETTLED_IN_MAILBOX,
     Message,
 )
-from statemachine.messages import MESSAGES
-from statemachine.scopes import SCOPES
-from statemachine.types import COUNT_MAX
+from runstate_statemachine.primitives.queues.state import Mailbox
+from runstate_statemachine.runs import state as runs
+from runstate_statemachine.runs.state import SCOPES
+from runstate_statemachine.schema.types import COUNT_MAX
 
 RUNS_MAX = 1_000  # with something unsettled in one mailbox, that one look judges
 
@@ -57,7 +57,7 @@ def counts(view: View, mailbox: Mailbox, firsts: list[Message] | None = None) ->
     for message in first_of_runs(view, mailbox) if firsts is None else firsts:
         scope_id = message.scope_id
         scope = view.rows(SCOPES).get(scope_id)
-        if scope is None or scopes.effective(view, scope) != scopes.ACTIVE:
+        if scope is None or runs.effective(view, scope) != runs.ACTIVE:
             for state in ended:
                 ended[state] += rows.tally(COUNTED, (mailbox.id, scope_id, state))
     return Counts(

@@ -10,13 +10,31 @@ from typing import Any
 
 import msgspec
 
-from statemachine import leases, messages, needs, paces, plans, work_limits
-from statemachine.context import Context
-from statemachine.mailboxes import MAILBOXES, Mailbox
-from statemachine.message_records import CANCELLED, COMPLETED, LEASED, READY, SUCCEEDED, UNDELIVERED, Message
-from statemachine.message_states import ATTEMPTS, DELIVERED, REJECTED, RETRIED, emit, pending_reason
-from statemachine.messages import MESSAGES
-from statemachine.needs import Taken
+from runstate_statemachine.core.context import Context
+from runstate_statemachine.leasing import leases
+from runstate_statemachine.primitives.queues import activity as queue_activity
+from runstate_statemachine.primitives.queues import lifecycle
+from runstate_statemachine.primitives.queues import resources as queue_resources
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.queues.records import (
+    ATTEMPTS,
+    CANCELLED,
+    COMPLETED,
+    DELIVERED,
+    LEASED,
+    READY,
+    REJECTED,
+    RETRIED,
+    SUCCEEDED,
+    UNDELIVERED,
+    Message,
+    emit,
+    pending_reason,
+)
+from runstate_statemachine.primitives.queues.resources import Taken
+from runstate_statemachine.primitives.queues.state import MAILBOXES, Mailbox
+from runstate_statemachine.primitives.work_limits import state as work_limits
+from runstate_statemachine.tenancy import agent_limit
 
 RETRY_MS_MAX = 3_600_000  # of a delay that grew with each attempt
 
@@ -29,7 +47,7 @@ def hand_out(
     through: the run that was named. taken: what comes with it. Raises CONCURRENCY_LIMITED.
     """
     assert message.state == READY, message
-    plans.require_room(context, holder, session)
+    agent_limit.require_room(context, holder, session)
     before = _before(message)
     generation = 1 if message.lease is None else message.lease.generation + 1
     lease = leases.grant(context, message.id, generation, holder, session, seconds)
@@ -47,7 +65,7 @@ def hand_out(
     )
     context.delivered_id = message.id
     emit(context, DELIVERED, leased, **before)
-    paces.note(context, message.mailbox_id)
+    queue_activity.note(context, message.mailbox_id)
     return leased
 
 
@@ -70,14 +88,14 @@ def renew(context: Context, message: Message, seconds: int | None) -> Message:
     assert message.state == LEASED, message
     assert message.lease is not None
     lease = leases.renewed(context, message.lease, seconds)
-    needs.renew(context, message.grants, lease.seconds)
+    queue_resources.renew(context, message.grants, lease.seconds)
     return context.rows(MESSAGES).put(msgspec.structs.replace(message, lease=lease))
 
 
 def complete(context: Context, message: Message, outcome: bytes | None, returned: bytes) -> Message:
     """End a delivery with success. outcome: of a task. returned: digest of the call."""
     assert message.state == LEASED, message
-    return messages.finish(
+    return lifecycle.finish(
         context, message, SUCCEEDED if message.task else COMPLETED, "", outcome=outcome, returned=returned
     )
 
@@ -89,14 +107,14 @@ def fail(
     assert message.state == LEASED, message
     said = f"handler_error: {error}" if error else ""
     if (pending := pending_reason(context, message)) is not None:
-        return messages.finish(context, message, CANCELLED, pending, error=error, returned=returned)
+        return lifecycle.finish(context, message, CANCELLED, pending, error=error, returned=returned)
     mailbox = context.rows(MAILBOXES)[message.mailbox_id]
     if not retry or message.attempt >= mailbox.max_attempts:
-        return messages.give_up(
+        return lifecycle.give_up(
             context, message, said or (ATTEMPTS if retry else REJECTED), error=error, returned=returned
         )
     delay_ms = _retry_delay_ms(context, mailbox, message) if delay_seconds is None else delay_seconds * 1000
-    message = messages.put_back(context, message, delay_ms, error=error, returned=returned)
+    message = lifecycle.put_back(context, message, delay_ms, error=error, returned=returned)
     facts: dict[str, Any] = {} if error is None else {"error": error}
     emit(context, RETRIED, message, delayMs=delay_ms, **facts)
     return message

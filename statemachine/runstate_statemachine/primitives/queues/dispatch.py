@@ -13,17 +13,27 @@ from __future__ import annotations
 
 from typing import Any, TypeAlias
 
-from statemachine import mailboxes, needs, scopes
-from statemachine.context import View
-from statemachine.declare import Offer
-from statemachine.errors import RESOURCE_EXHAUSTED, SCOPE_CANCELLED, Refused
-from statemachine.mailboxes import INBOX, Mailbox
-from statemachine.message_records import PLAIN, READY, SHELVES, Message, below, kinds_in, within
-from statemachine.message_states import seen
-from statemachine.messages import MESSAGES, topic_below
-from statemachine.needs import Known, Needs, Shortage
-from statemachine.scopes import Scope, lineage_topics
-from statemachine.store import Topic
+from runstate_statemachine.core.context import View
+from runstate_statemachine.core.declarations import Offer
+from runstate_statemachine.primitives.queues import resources as queue_resources
+from runstate_statemachine.primitives.queues import state as queues
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES, topic_below
+from runstate_statemachine.primitives.queues.records import (
+    PLAIN,
+    READY,
+    SHELVES,
+    Message,
+    below,
+    kinds_in,
+    seen,
+    within,
+)
+from runstate_statemachine.primitives.queues.resources import Known, Needs, Shortage
+from runstate_statemachine.primitives.queues.state import INBOX, Mailbox
+from runstate_statemachine.runs import state as runs
+from runstate_statemachine.runs.state import Scope, lineage_topics
+from runstate_statemachine.schema.errors import RESOURCE_EXHAUSTED, SCOPE_CANCELLED, Refused
+from runstate_statemachine.store.tables import Topic
 
 PASSED_MAX = 256
 SHELVES_MAX = 1_000  # different needs of unsettled tasks of one mailbox, in one tree of runs
@@ -42,9 +52,9 @@ def require_run(view: View, scope_id: str) -> Scope:
 
     Raises NOT_FOUND, or SCOPE_CANCELLED in whatever way it ended, for released consumers go on after anything else.
     """
-    scope = scopes.find(view, scope_id)
-    if scopes.ended(view, scope) is not None:
-        state = scopes.effective(view, scope)
+    scope = runs.find(view, scope_id)
+    if runs.ended(view, scope) is not None:
+        state = runs.effective(view, scope)
         raise Refused(SCOPE_CANCELLED, f"scope {scope_id} is {state} and hands out nothing")
     return scope
 
@@ -77,7 +87,7 @@ def offer(view: View, mailbox: Mailbox, scope_id: str, *, descendants: bool, adm
     """How many of those who ask could be served now, and when to look again."""
     shelves, at = view.rows(MESSAGES).shelves(SHELVES), place(mailbox, scope_id, descendants)
     topics: dict[Topic, None] = dict.fromkeys(
-        (topic_below(mailbox.id, scope_id), mailboxes.topic(mailbox.id), *lineage_topics(view, scope_id))
+        (topic_below(mailbox.id, scope_id), queues.topic(mailbox.id), *lineage_topics(view, scope_id))
     )
     count, again_at_ms = 0, None
     shared: dict[Topic, int] | None = None
@@ -92,7 +102,7 @@ def offer(view: View, mailbox: Mailbox, scope_id: str, *, descendants: bool, adm
             if shortage.again_at_ms is not None and (again_at_ms is None or shortage.again_at_ms < again_at_ms):
                 again_at_ms, opening = shortage.again_at_ms, ((shortage.topics[0], 1),)
             continue
-        times = needs.times(view, *wanted(mailbox, wants)) if admission else {}
+        times = queue_resources.times(view, *wanted(mailbox, wants)) if admission else {}
         there = shelves.lines(at, wants) if mailbox.mode == INBOX else shelves.count(at, wants)
         count += min((there, *times.values()))
         if shared is not None:
@@ -108,7 +118,7 @@ def offer(view: View, mailbox: Mailbox, scope_id: str, *, descendants: bool, adm
 
 def short(view: View, mailbox: Mailbox, wants: Wants, known: Known | None = None) -> Shortage | None:
     """The first thing that keeps those on a shelf from being admitted. known: as of `needs.shortages`."""
-    return needs.shortage(view, *wanted(mailbox, wants), known)
+    return queue_resources.shortage(view, *wanted(mailbox, wants), known)
 
 
 def wanted(mailbox: Mailbox, wants: Wants) -> tuple[Needs, str]:

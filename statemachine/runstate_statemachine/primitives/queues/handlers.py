@@ -13,17 +13,17 @@ from typing import Annotated, Any, TypeAlias
 import msgspec
 from msgspec import Meta
 
-from statemachine import mailboxes, requirement_views, requirements
-from statemachine.authorize import identify
-from statemachine.context import Context, View
-from statemachine.declare import OPERATIONS, Permission, operation, query
-from statemachine.errors import CONFLICT, NOT_FOUND, VALIDATION_FAILED, Refused
-from statemachine.mailboxes import INBOX, MAILBOXES, WORK, Mailbox, Settings
-from statemachine.message_counts import counts
-from statemachine.needs import NOTHING
-from statemachine.requirement_views import RequirementsView
-from statemachine.requirements import LATER_FIELDS, Requirements
-from statemachine.types import COUNT_MAX, Answer, Id, Name, Request, time_text
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import OPERATIONS, Permission, operation, query
+from runstate_statemachine.primitives.queues import requirements
+from runstate_statemachine.primitives.queues import state as queues
+from runstate_statemachine.primitives.queues.counts import counts
+from runstate_statemachine.primitives.queues.requirements import LATER_FIELDS, Requirements, RequirementsView
+from runstate_statemachine.primitives.queues.resources import NOTHING
+from runstate_statemachine.primitives.queues.state import INBOX, MAILBOXES, WORK, Mailbox, Settings
+from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.types import COUNT_MAX, Answer, Id, Name, Request, time_text
+from runstate_statemachine.tenancy.authorization import identify
 
 CONFIGURE = frozenset({Permission.RESOURCE_CONFIG})
 
@@ -135,7 +135,7 @@ def create(context: Context, request: CreateMailbox) -> MailboxSettings:
     NOT_FOUND: `requirements` names what the space does not have.
     """
     mode, wanted = _mode(request.mode), _wanted(context, request)
-    found = mailboxes.named(context, request.name)
+    found = queues.named(context, request.name)
     if found is None:
         return _made(context, request.name, mode, wanted)
     differing = _differing(found, wanted)
@@ -152,7 +152,7 @@ def _may_configure(view: View) -> bool:
 
 def _declared(view: View, request: DeclareMailbox) -> MailboxSettings | None:
     _mode(request.mode)
-    found = mailboxes.named(view, request.name)
+    found = queues.named(view, request.name)
     if found is None:
         return None
     wanted = _wanted(view, request)
@@ -180,12 +180,12 @@ def declare(context: Context, request: DeclareMailbox) -> MailboxSettings:
     A setting that nobody has declared yet is declared by this. CONFLICT: it was declared otherwise.
     """
     wanted = _wanted(context, request)
-    found = mailboxes.named(context, request.name)
+    found = queues.named(context, request.name)
     if found is None:
         return _made(context, request.name, _mode(request.mode), wanted)
     if "needs" in wanted and found.needs.refines(wanted["needs"]):
         del wanted["needs"]
-    return _settings(context, mailboxes.change(context, found, msgspec.structs.replace(found.settings, **wanted)))
+    return _settings(context, queues.change(context, found, msgspec.structs.replace(found.settings, **wanted)))
 
 
 @operation(
@@ -199,9 +199,9 @@ def declare(context: Context, request: DeclareMailbox) -> MailboxSettings:
 )
 def change(context: Context, request: ChangeMailbox) -> MailboxSettings:
     """Change settings of a mailbox on purpose. What lies in it already goes by them from now on."""
-    mailbox = mailboxes.find(context, request.mailbox_id)
+    mailbox = queues.find(context, request.mailbox_id)
     settings = msgspec.structs.replace(mailbox.settings, **_wanted(context, request))
-    return _settings(context, mailbox if settings == mailbox.settings else mailboxes.change(context, mailbox, settings))
+    return _settings(context, mailbox if settings == mailbox.settings else queues.change(context, mailbox, settings))
 
 
 def _mode(given: str | None) -> str:
@@ -256,7 +256,7 @@ def _word(value: Any) -> str:
 
 
 def _made(context: Context, name: str, mode: str, wanted: dict[str, Any]) -> MailboxSettings:
-    made = mailboxes.create(context, name, mode, Settings(**wanted))
+    made = queues.create(context, name, mode, Settings(**wanted))
     context.mark_created()
     return _settings(context, made)
 
@@ -267,13 +267,13 @@ def _made(context: Context, name: str, mode: str, wanted: dict[str, Any]) -> Mai
 @query("mailboxes.list", "GET /mailboxes")
 def list_all(view: View, request: ListMailboxes) -> MailboxList:
     """All mailboxes, oldest first; there are at most 10,000."""
-    return MailboxList([_settings(view, one) for one in view.rows(MAILBOXES).ordered(mailboxes.IN_SPACE, view.space)])
+    return MailboxList([_settings(view, one) for one in view.rows(MAILBOXES).ordered(queues.IN_SPACE, view.space)])
 
 
 @query("mailboxes.get", "GET /mailboxes/{mailboxId}", errors=(NOT_FOUND,))
 def get(view: View, request: OneMailbox) -> MailboxView:
     """One mailbox, with what lies in it."""
-    mailbox = mailboxes.find(view, request.mailbox_id)
+    mailbox = queues.find(view, request.mailbox_id)
     now = counts(view, mailbox)
     settings = msgspec.structs.asdict(_settings(view, mailbox))
     return MailboxView(**settings, ready=now.ready, delayed=now.delayed, leased=now.leased, dead=now.dead)
@@ -288,6 +288,6 @@ def _settings(view: View, mailbox: Mailbox) -> MailboxSettings:
         max_attempts=mailbox.max_attempts,
         retry_delay_seconds=mailbox.retry_delay_seconds,
         dead_letter=mailbox.keeps_dead,
-        requirements=None if mailbox.needs == NOTHING else requirement_views.told(view, mailbox.needs),
+        requirements=None if mailbox.needs == NOTHING else requirements.told(view, mailbox.needs),
         created_at=time_text(mailbox.created_at_ms),
     )

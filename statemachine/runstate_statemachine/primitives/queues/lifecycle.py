@@ -9,6 +9,8 @@ reached once, in `finish`, which refuses a second. Deadlines of messages are wal
 
 A run that ended hands out nothing more: what is pending there is cancelled, at once for every reader (`seen`), and in
 bounded steps as records. What is leased there can still be handed back; what is not comes to the same end.
+
+How messages and tasks come into a mailbox: sent, submitted, or sent through it once more.
 """
 
 from __future__ import annotations
@@ -19,37 +21,50 @@ from typing import Any
 
 import msgspec
 
-from statemachine import dependents, needs, paces, scopes, work_limits
-from statemachine.context import Context, View
-from statemachine.errors import NOT_FOUND, Refused
-from statemachine.mailboxes import MAILBOXES
-from statemachine.message_records import (
+from runstate_statemachine.core import cleanup_hooks
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.primitives.queues import activity as queue_activity
+from runstate_statemachine.primitives.queues import resources as queue_resources
+from runstate_statemachine.primitives.queues.records import (
+    ATTEMPTS,
     CANCELLED,
     COMPLETED,
     DEAD,
+    DEADLINE,
     DELAYED,
     DISCARDED,
     EXPIRED,
     FAILED,
     IN_SCOPE,
     INDEXES,
+    LAPSED,
     LEASED,
     MESSAGE_ENDS,
     PENDING_IN_SCOPE,
     READY,
+    REQUEUED,
+    SENT,
     SUCCEEDED,
     TASK_ENDS,
     UNSETTLED,
     Message,
     below,
+    emit,
+    id_of,
     message_id_of,
+    pending_reason,
+    seen,
     touches,
     weight,
 )
-from statemachine.message_states import ATTEMPTS, DEADLINE, LAPSED, emit, pending_reason, seen
-from statemachine.scopes import SCOPES
-from statemachine.spaces import USES_NOTED_MS, key_kept_ms
-from statemachine.store import Due, Table, Topic
+from runstate_statemachine.primitives.queues.resources import Needs
+from runstate_statemachine.primitives.queues.state import INBOX, MAILBOXES, Mailbox
+from runstate_statemachine.primitives.work_limits import state as work_limits
+from runstate_statemachine.runs import state as runs
+from runstate_statemachine.runs.state import SCOPES, Scope
+from runstate_statemachine.schema.errors import NOT_FOUND, Refused
+from runstate_statemachine.store.tables import Due, Table, Topic
+from runstate_statemachine.tenancy.spaces import USES_NOTED_MS, key_kept_ms
 
 KEPT_MS = 5 * 60_000  # wall time for which a plain message without a key is known after its end
 TOGETHER_MS = 10_000  # what ends within it is forgotten at one time, and so stands in one slot of what is due
@@ -185,10 +200,10 @@ def finish(context: Context, message: Message, state: str, reason: str, **change
 
 def _let_go(context: Context, message: Message, *, succeeded: bool = False) -> None:
     """A delivery, if there is one, is over: what came with it is free, and how long it took is noted."""
-    needs.let_go(context, message.grants, message.reservations)
+    queue_resources.let_go(context, message.grants, message.reservations)
     if message.state == LEASED and message.lease is not None:
         length_ms = context.lease_now_ms - message.lease.acquired_at_ms if succeeded else None
-        paces.note(context, message.mailbox_id, length_ms)
+        queue_activity.note(context, message.mailbox_id, length_ms)
 
 
 def _kept_until(context: Context, message: Message, dead: bool = False) -> int | None:
@@ -304,9 +319,71 @@ def _remove(context: Context, scope_id: str, budget: int) -> int:
     found = list(islice(rows.ordered(IN_SCOPE, scope_id), budget))
     for message in found:
         if message.state in UNSETTLED:
-            message = cancel(context, message, scopes.ENDED_REASON)
+            message = cancel(context, message, runs.ENDED_REASON)
         rows.delete(message.id)
     return len(found)
 
 
-dependents.of_scope("messages", end=_cancel_pending, remove=_remove)
+cleanup_hooks.of_scope("messages", end=_cancel_pending, remove=_remove)
+
+
+def add(
+    context: Context,
+    mailbox: Mailbox,
+    scope: Scope,
+    *,
+    task: bool,
+    key: str,
+    payload: bytes,
+    priority: int = 0,
+    delay_seconds: int = 0,
+    deadline_ms: int | None = None,
+    wanted: Needs | None = None,
+    limit_id: str = "",
+) -> Message:
+    """Put a message or a task into a mailbox. key: "" for none, else one that the run has not yet."""
+    number = context.number()
+    ready_ms = context.lease_now_ms + delay_seconds * 1000
+    message = context.rows(MESSAGES).put(
+        Message(
+            id=id_of(number),
+            space=context.space,
+            mailbox_id=mailbox.id,
+            path=tuple(run.id for run in reversed(list(runs.lineage(context, scope)))),
+            number=number,
+            task=task,
+            key=key,
+            priority=priority,
+            ready_ms=ready_ms,
+            inbox=mailbox.mode == INBOX,
+            state=DELAYED if delay_seconds else READY,
+            payload=payload,
+            created_at_ms=context.wall_now_ms,
+            deadline_ms=deadline_ms,
+            needs=wanted,
+            limit_id=limit_id,
+            due_ms=ready_ms,
+        )
+    )
+    emit(context, SENT, message)
+    return message
+
+
+def requeue(context: Context, message: Message) -> Message:
+    """Let a dead message go through its mailbox again, at the end of the line, as if it had never been delivered."""
+    assert message.state == DEAD, message
+    again = context.rows(MESSAGES).put(
+        msgspec.structs.replace(
+            message,
+            state=READY,
+            attempt=0,
+            ready_ms=context.lease_now_ms,
+            place=context.number(),
+            reason="",
+            returned=b"",
+            ended_at_ms=None,
+            forget_at_ms=None,
+        )
+    )
+    emit(context, REQUEUED, again, held=False)
+    return again

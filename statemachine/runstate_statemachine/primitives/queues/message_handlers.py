@@ -5,6 +5,8 @@
 A hand-back that is repeated with the same token and content gets the first answer until the message is delivered again;
 any other call with a token that is not the current one is STALE_CLAIM, and so is every call once the message was
 cancelled or its deadline passed. An ended run refuses to send and to renew; what is held there can be handed back.
+
+Messages as they are shown, judged by now. Never a token: that is for the one who received it alone.
 """
 
 from __future__ import annotations
@@ -12,12 +14,29 @@ from __future__ import annotations
 from hashlib import blake2b
 
 import msgspec
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET, Raw, UnsetType
 
-from statemachine import arrivals, backlog, deliveries, leases, mailboxes, messages, scopes
-from statemachine.context import Context, View
-from statemachine.declare import operation
-from statemachine.errors import (
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import operation, query
+from runstate_statemachine.leasing import leases
+from runstate_statemachine.primitives.queues import backlog, deliveries, lifecycle
+from runstate_statemachine.primitives.queues import state as queues
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES, TOLD_OF_END
+from runstate_statemachine.primitives.queues.records import (
+    BY_KEY,
+    CANCELLED,
+    DEAD,
+    EXPIRED,
+    LEASED,
+    SHOWN,
+    UNSETTLED,
+    Ending,
+    Message,
+    pending_reason,
+    seen,
+)
+from runstate_statemachine.runs import state as runs
+from runstate_statemachine.schema.errors import (
     BACKLOG_FULL,
     DEADLINE_EXCEEDED,
     LEASE_RENEWALS_EXHAUSTED,
@@ -26,11 +45,7 @@ from statemachine.errors import (
     STALE_CLAIM,
     Refused,
 )
-from statemachine.message_records import BY_KEY, CANCELLED, EXPIRED, LEASED, Message
-from statemachine.message_states import Ending, pending_reason, seen
-from statemachine.message_views import told
-from statemachine.messages import MESSAGES, TOLD_OF_END
-from statemachine.types import (
+from runstate_statemachine.schema.types import (
     Answer,
     DelaySeconds,
     Id,
@@ -42,7 +57,73 @@ from statemachine.types import (
     Time,
     Token,
     time_ms,
+    time_text,
 )
+
+
+class OneMessage(Request, frozen=True):
+    message_id: Id
+
+
+class MessageView(Answer, frozen=True):
+    """attempt: of the present or the last delivery. payload: until it ended. reason: why it ended. error: what was said
+    at the last failed attempt.
+    """
+
+    id: str
+    mailbox_id: str
+    scope_id: str
+    state: str
+    attempt: int
+    priority: int
+    created_at: str
+    deadline: str | None
+    payload: Raw | UnsetType = UNSET
+    work_key: str | UnsetType = UNSET
+    task_id: str | UnsetType = UNSET
+    task_key: str | UnsetType = UNSET
+    holder: str | UnsetType = UNSET
+    lease_expires_at: str | UnsetType = UNSET
+    error: str | UnsetType = UNSET
+    reason: str | UnsetType = UNSET
+    ended_at: str | UnsetType = UNSET
+
+
+@query("messages.get", "GET /messages/{messageId}", errors=(NOT_FOUND,))
+def get(view: View, request: OneMessage) -> MessageView:
+    """One message, also one that is a task; a while after its end it is known no more."""
+    return shown(view, lifecycle.find(view, request.message_id))
+
+
+def told(message: Message, now: Ending) -> str:
+    """The state that callers are told of a message or task that stands so."""
+    return SHOWN.get(now.state, now.state) if message.task else now.state
+
+
+def shown(view: View, message: Message) -> MessageView:
+    """A message as readers see it."""
+    now, lease = seen(view, message), message.lease
+    held = now.state == LEASED and lease is not None
+    return MessageView(
+        id=message.id,
+        mailbox_id=message.mailbox_id,
+        scope_id=message.scope_id,
+        state=told(message, now),
+        attempt=message.attempt,
+        priority=message.priority,
+        created_at=time_text(message.created_at_ms),
+        deadline=None if message.deadline_ms is None else time_text(message.deadline_ms),
+        payload=Raw(message.payload) if now.state in (*UNSETTLED, DEAD) else UNSET,
+        work_key=message.key if message.key and not message.task else UNSET,
+        task_id=message.task_id if message.task else UNSET,
+        task_key=message.key if message.task else UNSET,
+        holder=lease.holder if held and lease is not None else UNSET,
+        lease_expires_at=view.lease_text(lease.deadline_ms) if held and lease is not None else UNSET,
+        error=UNSET if message.error is None else message.error,
+        reason=now.reason or UNSET,
+        ended_at=UNSET if message.ended_at_ms is None else time_text(message.ended_at_ms),
+    )
+
 
 ERROR_LENGTH_MAX = 4_096  # characters; what is longer is cut
 
@@ -133,16 +214,16 @@ def send(context: Context, request: SendMessage) -> MessageSent:
 
     BACKLOG_FULL: the mailbox has as many unsettled messages and tasks as it takes.
     """
-    scope = scopes.require_active(context, request.scope_id)
-    mailbox = mailboxes.find(context, request.mailbox_id)
+    scope = runs.require_active(context, request.scope_id)
+    mailbox = queues.find(context, request.mailbox_id)
     if request.work_key is not None:
         context.keyed = None  # the work key does for a repeat what an idempotency record would
         found = context.rows(MESSAGES).find(BY_KEY, (scope.id, mailbox.id, request.work_key))
         if found is not None:
-            messages.note_use(context, found)
+            lifecycle.note_use(context, found)
             return MessageSent(found.id, seen(context, found).state, created=False)
     backlog.make_room(context, mailbox, scope, request.priority)
-    message = arrivals.add(
+    message = lifecycle.add(
         context,
         mailbox,
         scope,
@@ -230,7 +311,7 @@ def renew(context: Context, request: RenewMessage) -> MessageRenewed:
     if only the message's own has; it can still be handed back then.
     """
     message = _held(context, _of_token(context, request))
-    scopes.require_active(context, message.through)
+    runs.require_active(context, message.through)
     if pending_reason(context, message) is not None:
         text = "the message's own run has ended: its delivery is not renewed, and can be handed back until it lapses"
         raise Refused(STALE_CLAIM, text)

@@ -1,4 +1,10 @@
-"""Taking back what was handed out, as if it had never been: to somebody who had gone before the answer could leave, or
+"""Receiving from a mailbox: the next message or task, whatever it needs, leased to the one who asks.
+
+Who asks through a run gets what is in that run, or also what is below it. When there is nothing, nothing is changed;
+whoever wants to wait for something is kept at its node (`declare.Park`). The answer to the one who received is the only
+way by which a token leaves. Renewing and handing back is in `message_calls`.
+
+Taking back what was handed out, as if it had never been: to somebody who had gone before the answer could leave, or
 to a worker that is ended in the midst of it, which says nothing about the work.
 
 The delivery counts as none. The message is back in its old place at once instead of lying for a lease, with no attempt
@@ -11,21 +17,46 @@ back for its answer, perhaps to another node; so it says itself when it will not
 
 from __future__ import annotations
 
+from collections.abc import Hashable
 from typing import Annotated
 
 import msgspec
-from msgspec import Meta
+from msgspec import UNSET, Meta, Raw, UnsetType
 
-from statemachine import idempotency, leases, messages, reservations, spaces
-from statemachine.context import Context
-from statemachine.declare import operation
-from statemachine.errors import STALE_CLAIM
-from statemachine.message_calls import FREED
-from statemachine.message_records import CANCELLED, LEASED, UNDELIVERED
-from statemachine.message_states import RETRIED, emit, pending_reason, seen
-from statemachine.messages import MESSAGES, TOLD_OF_END
-from statemachine.reservation_records import ACTIVE
-from statemachine.types import Answer, Id, Request, Token
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import Offer, Park, operation
+from runstate_statemachine.idempotency import state as idempotency
+from runstate_statemachine.leasing import leases
+from runstate_statemachine.primitives.budgets import reservations
+from runstate_statemachine.primitives.budgets.reservations import ACTIVE
+from runstate_statemachine.primitives.queues import deliveries, dispatch, lifecycle
+from runstate_statemachine.primitives.queues import state as queues
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES, TOLD_OF_END
+from runstate_statemachine.primitives.queues.message_handlers import FREED
+from runstate_statemachine.primitives.queues.records import (
+    CANCELLED,
+    LEASED,
+    RETRIED,
+    UNDELIVERED,
+    Message,
+    emit,
+    pending_reason,
+    seen,
+)
+from runstate_statemachine.primitives.queues.resources import Taken
+from runstate_statemachine.schema.errors import CONCURRENCY_LIMITED, NOT_FOUND, SCOPE_CANCELLED, STALE_CLAIM
+from runstate_statemachine.schema.types import (
+    LEASE_SECONDS_DEFAULT,
+    Answer,
+    Id,
+    LeaseSeconds,
+    Name,
+    Request,
+    Token,
+    WaitMs,
+    time_text,
+)
+from runstate_statemachine.tenancy import agent_limit, spaces
 
 
 class TakeBack(Request, frozen=True):
@@ -132,8 +163,109 @@ def _undo(context: Context, message_id: str, token: str) -> bool:
         if reservation is not None and reservations.state(context, reservation) == ACTIVE:
             reservations.release(context, reservation)
     if (pending := pending_reason(context, message)) is not None:
-        messages.finish(context, message, CANCELLED, pending)
+        lifecycle.finish(context, message, CANCELLED, pending)
     else:
         emit(context, RETRIED, message, delayMs=0, undelivered=True)
-        messages.put_back(context, message, 0, attempt=message.attempt - 1, returned=UNDELIVERED)
+        lifecycle.put_back(context, message, 0, attempt=message.attempt - 1, returned=UNDELIVERED)
     return True
+
+
+class Receive(Request, frozen=True):
+    """wait_ms: for how long to wait when there is nothing. include_descendants: also from the runs below."""
+
+    mailbox_id: Id
+    scope_id: Id
+    holder: Name
+    holder_session: Name
+    lease_seconds: LeaseSeconds | None = None
+    wait_ms: WaitMs = 0
+    include_descendants: bool = False
+
+
+class ReceivedMessage(Answer, frozen=True):
+    """attempt: how often it was delivered, this time included. task_id, task_key: of a task."""
+
+    id: str
+    payload: Raw
+    attempt: int
+    scope_id: str
+    deadline: str | None
+    task_id: str | UnsetType = UNSET
+    task_key: str | UnsetType = UNSET
+    work_key: str | UnsetType = UNSET
+
+
+class Received(Answer, frozen=True):
+    """generation: rises with every delivery of the message."""
+
+    message: ReceivedMessage
+    token: str
+    generation: int
+    lease_expires_at: str
+
+
+def _offer(view: View, request: Receive) -> Offer:
+    scope = dispatch.require_run(view, request.scope_id)
+    mailbox = queues.find(view, request.mailbox_id)
+    offer = dispatch.offer(view, mailbox, scope.id, descendants=request.include_descendants, admission=False)
+    if offer.count:
+        agent_limit.require_room(view, request.holder, request.holder_session)
+    return offer
+
+
+def _crowd(request: Receive) -> Hashable:
+    return request.mailbox_id, request.scope_id, request.include_descendants
+
+
+def _rollback_request(received: Received) -> TakeBack:
+    return TakeBack(message_id=received.message.id, token=received.token)
+
+
+@operation(
+    "messages.receive",
+    "POST /mailboxes/{mailboxId}/recv",
+    errors=(NOT_FOUND, SCOPE_CANCELLED, CONCURRENCY_LIMITED),
+    events=("message.delivered", "task.started"),
+    park=Park(offer=_offer, crowd=_crowd, take_back="messages.take-back", undo=_rollback_request),
+)
+def receive(context: Context, request: Receive) -> Received | None:
+    """Get the next message or task of a run to work on, or 204 when there is none.
+
+    What a task requires is neither looked at nor taken. SCOPE_CANCELLED: the run has ended, in whichever way.
+    """
+    scope = dispatch.require_run(context, request.scope_id)
+    mailbox = queues.find(context, request.mailbox_id)
+    descendants = request.include_descendants
+    message = dispatch.next_up(context, mailbox, scope.id, descendants=descendants, admission=False)
+    if message is None:
+        return None
+    leased = deliveries.hand_out(
+        context,
+        message,
+        through=scope.id,
+        holder=request.holder,
+        session=request.holder_session,
+        seconds=request.lease_seconds or LEASE_SECONDS_DEFAULT,
+        taken=Taken(),
+    )
+    return _received(context, leased)
+
+
+def _received(view: View, message: Message) -> Received:
+    lease = message.lease
+    assert lease is not None
+    return Received(
+        ReceivedMessage(
+            id=message.id,
+            payload=Raw(message.payload),
+            attempt=message.attempt,
+            scope_id=message.scope_id,
+            deadline=None if message.deadline_ms is None else time_text(message.deadline_ms),
+            task_id=message.task_id if message.task else UNSET,
+            task_key=message.key if message.task else UNSET,
+            work_key=message.key if message.key and not message.task else UNSET,
+        ),
+        lease.token,
+        lease.generation,
+        view.lease_text(lease.deadline_ms),
+    )

@@ -1,4 +1,7 @@
-"""How a caller says what a task needs, by names, and what that means: see `needs`."""
+"""How a caller says what a task needs, by names, and what that means: see `needs`.
+
+What a task needs, as callers are told it: by names, as they say it themselves. See `requirements`.
+"""
 
 from __future__ import annotations
 
@@ -6,13 +9,16 @@ from typing import Annotated, TypeAlias
 
 from msgspec import UNSET, Meta, UnsetType
 
-from statemachine import allowances, amounts, budgets, permits
-from statemachine.context import View
-from statemachine.errors import NOT_FOUND, VALIDATION_FAILED, Refused
-from statemachine.needs import Needs
-from statemachine.types import COUNT_MAX, Exact, Minor, Name, Request, minor
+from runstate_statemachine.core.context import View
+from runstate_statemachine.primitives.budgets import amounts
+from runstate_statemachine.primitives.budgets import state as budgets
+from runstate_statemachine.primitives.pools import state as pool_state
+from runstate_statemachine.primitives.queues.resources import Needs
+from runstate_statemachine.primitives.quotas import state as quota_state
+from runstate_statemachine.schema.errors import NOT_FOUND, VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.types import COUNT_MAX, Answer, Exact, Minor, Name, Request, minor
 
-UnitsNeeded: TypeAlias = Annotated[int, Meta(ge=1, le=COUNT_MAX)]
+Units: TypeAlias = Annotated[int, Meta(ge=1, le=COUNT_MAX)]
 
 LATER_FIELDS = {"requirements.budgets.reserve": 2}  # of every operation that takes requirements
 
@@ -21,7 +27,7 @@ class NeededUnits(Request, frozen=True):
     """Units of a pool, held while the delivery lives, or of a quota, spent at admission."""
 
     name: Name
-    units: UnitsNeeded = 1
+    units: Units = 1
 
 
 class NeededMoney(Request, frozen=True):
@@ -54,7 +60,7 @@ def resolve(view: View, requirements: Requirements) -> Needs:
     money: dict[str, int] = {}
     exact: dict[str, int] = {}
     for needed in requirements.pools:
-        pool = permits.named(view, needed.name)
+        pool = pool_state.named(view, needed.name)
         if pool is None:
             raise _unknown("pools", "pool", needed.name)
         if needed.units > pool.units:
@@ -62,7 +68,7 @@ def resolve(view: View, requirements: Requirements) -> Needs:
         _once("pools", needed.name, pool.id, pools)
         pools[pool.id] = needed.units
     for needed in requirements.quotas:
-        allowance = allowances.named(view, needed.name)
+        allowance = quota_state.named(view, needed.name)
         if allowance is None:
             raise _unknown("quotas", "quota", needed.name)
         if needed.units > allowance.rate.limit:
@@ -111,3 +117,39 @@ def _above(field: str, needed: NeededUnits, most: int, what: str) -> Refused:
 def _once(field: str, name: str, id_: str, named: dict[str, int]) -> None:
     if id_ in named:
         raise Refused(VALIDATION_FAILED, f"requirements.{field}: {name!r} is named twice")
+
+
+class UnitsNeeded(Answer, frozen=True):
+    name: str
+    units: int
+
+
+class MoneyNeeded(Answer, frozen=True):
+    """reserve: the exact amount in major units, present if `reserveMinor` is rounded."""
+
+    name: str
+    reserve_minor: str
+    reserve: str | UnsetType = UNSET
+
+
+class RequirementsView(Answer, frozen=True):
+    """pools, quotas: units. budgets: minor units that are reserved."""
+
+    pools: list[UnitsNeeded]
+    quotas: list[UnitsNeeded]
+    budgets: list[MoneyNeeded]
+
+
+def told(view: View, needs: Needs) -> RequirementsView:
+    """The needs by the names of what is needed."""
+    return RequirementsView(
+        pools=[UnitsNeeded(view.rows(pool_state.POOLS)[id_].name, units) for id_, units in needs.pools],
+        quotas=[UnitsNeeded(view.rows(quota_state.ALLOWANCES)[id_].name, units) for id_, units in needs.quotas],
+        budgets=[_money(view, id_, dict(needs.budgets)[id_], amount) for id_, amount in needs.money()],
+    )
+
+
+def _money(view: View, budget_id: str, minor: int, amount: int) -> MoneyNeeded:
+    budget = view.rows(budgets.BUDGETS)[budget_id]
+    exact = UNSET if amount == amounts.join(minor) else amounts.text(amount, budget.scale)
+    return MoneyNeeded(budget.name, str(minor), exact)

@@ -13,22 +13,18 @@ from typing import TypeAlias
 
 from msgspec import UNSET, UnsetType
 
-from statemachine import (
-    allowance_meters,
-    allowances,
-    amounts,
-    budgets,
-    lines,
-    permits,
-    pools,
-    reservations,
-    scopes,
-    work_limits,
-)
-from statemachine.context import Context, View
-from statemachine.reservation_records import ACTIVE
-from statemachine.store import Topic
-from statemachine.types import Record
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.leasing import wait_queue
+from runstate_statemachine.primitives.budgets import amounts, reservations
+from runstate_statemachine.primitives.budgets import state as budgets
+from runstate_statemachine.primitives.budgets.reservations import ACTIVE
+from runstate_statemachine.primitives.pools import state as pools
+from runstate_statemachine.primitives.quotas import algorithms
+from runstate_statemachine.primitives.quotas import state as quotas
+from runstate_statemachine.primitives.work_limits import state as work_limits
+from runstate_statemachine.runs import state as runs
+from runstate_statemachine.schema.types import Record
+from runstate_statemachine.store.tables import Topic
 
 RESERVED_AFTER_MS = 3_600_000  # wall time for which money stays reserved once the delivery it came with has ended
 
@@ -130,29 +126,29 @@ def _of_limit(view: View, limit_id: str, slots: int) -> Shortage | None:
 
 def _of_pool(view: View, pool_id: str, units: int) -> Shortage | None:
     pool = view.rows(pools.POOLS)[pool_id]
-    free = permits.free(view, pool)
+    free = pools.free(view, pool)
     if units <= free:
         return None
     text = f"the pool {pool.name!r} has {free} of {pool.units} units free, {units} needed"
     if units > pool.units:
         text = f"the pool {pool.name!r} has {pool.units} units in all, {units} needed"
-    elif permits.awaited(view, pool):
+    elif pools.awaited(view, pool):
         text = f"others wait in line for the pool {pool.name!r}"
     topics = (*pools.topics(pool_id), *_of_head(view, pools.LINES, pool_id, unsignalled=True))
     return Shortage("permit", pool_id, pool.name, text, topics)
 
 
 def _of_quota(view: View, allowance_id: str, units: int) -> Shortage | None:
-    allowance = view.rows(allowances.ALLOWANCES)[allowance_id]
-    refused = allowances.shortage(view, allowance, units)
+    allowance = view.rows(quotas.ALLOWANCES)[allowance_id]
+    refused = quotas.shortage(view, allowance, units)
     if refused is None:
         return None
     text, again_at_ms = refused.message, None
-    topics = (*allowances.topics(allowance_id), *_of_head(view, allowances.LINES, allowance_id))
+    topics = (*quotas.topics(allowance_id), *_of_head(view, quotas.LINES, allowance_id))
     if units > allowance.rate.limit:
         text = f"the quota {allowance.name!r} has a unitsLimit of {allowance.rate.limit}, {units} needed"
     else:
-        again_at_ms = allowances.available_at(view, allowance, units)
+        again_at_ms = quotas.available_at(view, allowance, units)
     return Shortage("allowance", allowance_id, allowance.name, text, topics, again_at_ms)
 
 
@@ -167,8 +163,8 @@ def _of_budget(view: View, budget_id: str, amount: int) -> Shortage | None:
 
 def _of_head(view: View, kind: str, line: str, *, unsignalled: bool = False) -> list[Topic]:
     """What is touched when the run of the first in line ends, which stands there no longer from that entry on."""
-    head = lines.head(view, kind, line, unsignalled=unsignalled)
-    return [] if head is None else scopes.lineage_topics(view, head.scope_id)
+    head = wait_queue.head(view, kind, line, unsignalled=unsignalled)
+    return [] if head is None else runs.lineage_topics(view, head.scope_id)
 
 
 def times(view: View, needs: Needs, limit_id: str) -> dict[Topic, int]:
@@ -178,11 +174,11 @@ def times(view: View, needs: Needs, limit_id: str) -> dict[Topic, int]:
         limit = view.rows(work_limits.LIMITS)[limit_id]
         found[work_limits.topic(limit_id)] = limit.max_outstanding - work_limits.outstanding(view, limit)
     for pool_id, units in needs.pools:
-        found[pools.topics(pool_id)[0]] = permits.free(view, view.rows(pools.POOLS)[pool_id]) // units
+        found[pools.topics(pool_id)[0]] = pools.free(view, view.rows(pools.POOLS)[pool_id]) // units
     for allowance_id, units in needs.quotas:
-        allowance = view.rows(allowances.ALLOWANCES)[allowance_id]
-        left = allowance_meters.left(allowance.rate, allowance.meter, view.wall_now_ms)
-        found[allowances.topics(allowance_id)[0]] = left // units
+        allowance = view.rows(quotas.ALLOWANCES)[allowance_id]
+        left = algorithms.left(allowance.rate, allowance.meter, view.wall_now_ms)
+        found[quotas.topics(allowance_id)[0]] = left // units
     for budget_id, amount in needs.money():
         if amount:
             available = reservations.available(view, view.rows(budgets.BUDGETS)[budget_id])
@@ -198,12 +194,12 @@ def take(context: Context, needs: Needs, *, scope_id: str, holder: str, session:
     grants, consumptions, reserved = [], [], []
     for pool_id, units in needs.pools:
         pool = context.rows(pools.POOLS)[pool_id]
-        grant = permits.take(context, pool, units, scope_id, holder, session, seconds)
+        grant = pools.take(context, pool, units, scope_id, holder, session, seconds)
         assert grant is not None, (needs, pool)
         grants.append(grant.id)
     for allowance_id, units in needs.quotas:
-        allowance = context.rows(allowances.ALLOWANCES)[allowance_id]
-        consumptions.append(allowances.take(context, allowance, units, scope_id, holder))
+        allowance = context.rows(quotas.ALLOWANCES)[allowance_id]
+        consumptions.append(quotas.take(context, allowance, units, scope_id, holder))
     for budget_id, amount in needs.money():
         budget = context.rows(budgets.BUDGETS)[budget_id]
         reserved.append(reservations.reserve(context, budget, scope_id, holder, amount).id)
@@ -214,14 +210,14 @@ def renew(context: Context, grants: tuple[str, ...], seconds: int) -> None:
     """Hold the units that came with a delivery for as long as it is held now."""
     for grant_id in grants:
         grant = context.rows(pools.GRANTS).get(grant_id)
-        if grant is not None and permits.held_now(context, grant):
-            permits.renew(context, grant, permits.extended(context, grant, seconds))
+        if grant is not None and pools.held_now(context, grant):
+            pools.renew(context, grant, pools.extended(context, grant, seconds))
 
 
 def let_go(context: Context, grants: tuple[str, ...], reserved: tuple[str, ...]) -> None:
     """A delivery has ended: its units are free, and its money will be if nobody settles it within an hour."""
     for grant_id in grants:
-        permits.give_back(context, grant_id)
+        pools.give_back(context, grant_id)
     for reservation_id in reserved:
         reservation = context.rows(reservations.RESERVATIONS).get(reservation_id)
         if reservation is not None and reservations.state(context, reservation) == ACTIVE:

@@ -11,13 +11,13 @@ from typing import Any
 
 import msgspec
 
-from statemachine import dependents
-from statemachine.context import Context, View
-from statemachine.declare import event_types
-from statemachine.errors import NOT_FOUND, RESOURCE_EXHAUSTED, Refused
-from statemachine.needs import NOTHING, Needs
-from statemachine.store import Ordered, Table, Topic, Unique
-from statemachine.types import Record
+from runstate_statemachine.core import cleanup_hooks
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import event_types
+from runstate_statemachine.primitives.queues.resources import NOTHING, Needs
+from runstate_statemachine.schema.errors import NOT_FOUND, RESOURCE_EXHAUSTED, Refused
+from runstate_statemachine.schema.types import Record
+from runstate_statemachine.store.tables import Ordered, Table, Topic, Unique
 
 WORK = "WORK"
 INBOX = "INBOX"
@@ -139,4 +139,4 @@ MAILBOXES = Table(
     indexes=(BY_NAME, IN_SPACE),
 )
 
-dependents.of_space("mailboxes", remove=dependents.deleting(MAILBOXES, IN_SPACE))
+cleanup_hooks.of_space("mailboxes", remove=cleanup_hooks.deleting(MAILBOXES, IN_SPACE))

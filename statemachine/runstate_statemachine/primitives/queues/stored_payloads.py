@@ -8,10 +8,10 @@ from __future__ import annotations
 import msgspec
 from msgspec import UNSET
 
-from statemachine import idempotency
-from statemachine.context import Context, View
-from statemachine.idempotency import Answered
-from statemachine.messages import MESSAGES
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.idempotency import state as idempotency
+from runstate_statemachine.idempotency.state import Answered
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 
 INLINE_BYTES_MAX = 1_024  # smaller payloads cost little more than the record itself
 

@@ -17,7 +17,7 @@ Times passed in never go back. A lowered limit leaves a window with more used th
 
 from __future__ import annotations
 
-from statemachine.types import Record
+from runstate_statemachine.schema.types import Record
 
 FIXED = "FIXED"
 SLIDING = "SLIDING"

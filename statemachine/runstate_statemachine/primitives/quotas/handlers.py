@@ -10,12 +10,15 @@ from typing import Annotated, Any, Literal, TypeAlias
 
 from msgspec import UNSET, Meta, UnsetType
 
-from statemachine import allowance_meters, allowances, lines, scopes
-from statemachine.allowance_meters import FIXED, Rate
-from statemachine.allowances import ALLOWANCES, IN_SPACE, LINES, ROWS_MAX, Allowance
-from statemachine.context import Context, View
-from statemachine.declare import Permission, operation, query
-from statemachine.errors import (
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import Permission, operation, query
+from runstate_statemachine.leasing import wait_queue
+from runstate_statemachine.primitives.quotas import algorithms
+from runstate_statemachine.primitives.quotas import state as quotas
+from runstate_statemachine.primitives.quotas.algorithms import FIXED, Rate
+from runstate_statemachine.primitives.quotas.state import ALLOWANCES, IN_SPACE, LINES, ROWS_MAX, Allowance
+from runstate_statemachine.runs import state as runs
+from runstate_statemachine.schema.errors import (
     ALLOWANCE_COOLDOWN,
     ALLOWANCE_EXHAUSTED,
     CONFLICT,
@@ -26,7 +29,7 @@ from statemachine.errors import (
     VALIDATION_FAILED,
     Refused,
 )
-from statemachine.types import COUNT_MAX, Answer, Id, Name, Request, Text, time_text
+from runstate_statemachine.schema.types import COUNT_MAX, Answer, Id, Name, Request, Text, time_text
 
 CONFIGURE = frozenset({Permission.RESOURCE_CONFIG})
 
@@ -137,14 +140,14 @@ class AllowanceCooledDown(Answer, frozen=True):
 )
 def create(context: Context, request: CreateAllowance) -> AllowanceSettings:
     """Make a quota. One that has the name already is answered if the settings given are its own, else CONFLICT."""
-    found = allowances.named(context, request.name)
+    found = quotas.named(context, request.name)
     if found is not None:
         return _checked(found, request)
     return _made(context, request.name, request.units_limit, request.window_seconds, request.mode)
 
 
 def _found(view: View, request: DeclareAllowance) -> AllowanceSettings | None:
-    found = allowances.named(view, request.name)
+    found = quotas.named(view, request.name)
     if found is not None:
         return _checked(found, request)
     if request.units_limit is None and request.window_seconds is None and request.mode is None:
@@ -188,7 +191,7 @@ def change(context: Context, request: ChangeAllowance) -> AllowanceSettings:
     A token bucket lacks at most its size: made small and then big again, it has all but the small one's units at once.
     Whoever waits for more units than the new limit is cancelled.
     """
-    old = allowances.find(context, request.allowance_id)
+    old = quotas.find(context, request.allowance_id)
     rate = Rate(
         mode=request.mode or old.rate.mode,
         limit=request.units_limit or old.rate.limit,
@@ -196,7 +199,7 @@ def change(context: Context, request: ChangeAllowance) -> AllowanceSettings:
     )
     if rate == old.rate:
         return _settings(old)
-    new = allowances.set_rate(context, old, rate)
+    new = quotas.set_rate(context, old, rate)
     context.emit("allowance.changed", ("allowance", new.id), name=new.name, **_facts(rate))
     return _settings(new)
 
@@ -249,18 +252,18 @@ def _settings(allowance: Allowance) -> AllowanceSettings:
 )
 def consume(context: Context, request: ConsumeAllowance) -> AllowanceConsumed:
     """Spend units at once. ALLOWANCE_EXHAUSTED: they are not there, or others wait in line for them."""
-    scopes.require_active(context, request.scope_id)
-    allowance = allowances.find(context, request.allowance_id)
-    allowances.require_units(allowance, request.units)
-    shortage = allowances.shortage(context, allowance, request.units)
+    runs.require_active(context, request.scope_id)
+    allowance = quotas.find(context, request.allowance_id)
+    quotas.require_units(allowance, request.units)
+    shortage = quotas.shortage(context, allowance, request.units)
     if shortage is not None:
         raise shortage
     rate, now_ms = allowance.rate, context.wall_now_ms
-    remaining = allowance_meters.left(rate, allowance.meter, now_ms) - request.units
-    window_start = time_text(allowance_meters.window_start(rate, now_ms))
+    remaining = algorithms.left(rate, allowance.meter, now_ms) - request.units
+    window_start = time_text(algorithms.window_start(rate, now_ms))
     if request.dry_run:
         return AllowanceConsumed(request.units, window_start, remaining)
-    consumption = allowances.take(context, allowance, request.units, request.scope_id, request.holder)
+    consumption = quotas.take(context, allowance, request.units, request.scope_id, request.holder)
     context.mark_created()
     return AllowanceConsumed(request.units, window_start, remaining, consumption)
 
@@ -274,10 +277,10 @@ def consume(context: Context, request: ConsumeAllowance) -> AllowanceConsumed:
 )
 def cool_down(context: Context, request: CoolDownAllowance) -> AllowanceCooledDown:
     """Give nobody any units for so many seconds; one that lasts longer already is not shortened."""
-    allowance = allowances.find(context, request.allowance_id)
+    allowance = quotas.find(context, request.allowance_id)
     facts = {} if request.reason is None else {"reason": request.reason}
     until_ms = context.wall_now_ms + request.seconds * 1000
-    allowance = allowances.cool_down(context, allowance, until_ms, facts)
+    allowance = quotas.cool_down(context, allowance, until_ms, facts)
     return AllowanceCooledDown(time_text(allowance.cooldown_until_ms))
 
 
@@ -287,7 +290,7 @@ def cool_down(context: Context, request: CoolDownAllowance) -> AllowanceCooledDo
 @query("allowances.get", "GET /allowances/{allowanceId}", errors=(NOT_FOUND,))
 def get(view: View, request: OneAllowance) -> AllowanceView:
     """A quota: its settings, what of it is left now, and how many wait."""
-    return _view(view, allowances.find(view, request.allowance_id))
+    return _view(view, quotas.find(view, request.allowance_id))
 
 
 @query("allowances.list", "GET /allowances")
@@ -306,10 +309,10 @@ def _view(view: View, allowance: Allowance) -> AllowanceView:
         rate.limit,
         rate.window_ms // 1000,
         rate.mode,  # type: ignore[arg-type]
-        window_start=time_text(allowance_meters.window_start(rate, now_ms)),
-        consumed=allowance_meters.used(rate, meter, now_ms),
-        remaining=allowance_meters.left(rate, meter, now_ms),
+        window_start=time_text(algorithms.window_start(rate, now_ms)),
+        consumed=algorithms.used(rate, meter, now_ms),
+        remaining=algorithms.left(rate, meter, now_ms),
         cooldown_until=time_text(allowance.cooldown_until_ms) if cooling else None,
-        waiting=lines.length(view, LINES, allowance.id),
+        waiting=wait_queue.length(view, LINES, allowance.id),
         created_at=time_text(allowance.created_at_ms),
     )

@@ -20,15 +20,23 @@ from typing import Any
 
 import msgspec
 
-from statemachine import allowance_meters, dependents, line_kinds, lines
-from statemachine.allowance_meters import Meter, Rate
-from statemachine.context import Context, View
-from statemachine.declare import event_types
-from statemachine.endings import Ended
-from statemachine.errors import ALLOWANCE_COOLDOWN, ALLOWANCE_EXHAUSTED, NOT_FOUND, VALIDATION_FAILED, Refused
-from statemachine.lines import Waiter
-from statemachine.store import Due, Ordered, Table, Topic, Unique
-from statemachine.types import Record, time_text
+from runstate_statemachine.core import cleanup_hooks
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import event_types
+from runstate_statemachine.leasing import wait_queue
+from runstate_statemachine.leasing.wait_queue import Waiter
+from runstate_statemachine.leasing.waiter_outcomes import Ended
+from runstate_statemachine.primitives.quotas import algorithms
+from runstate_statemachine.primitives.quotas.algorithms import Meter, Rate
+from runstate_statemachine.schema.errors import (
+    ALLOWANCE_COOLDOWN,
+    ALLOWANCE_EXHAUSTED,
+    NOT_FOUND,
+    VALIDATION_FAILED,
+    Refused,
+)
+from runstate_statemachine.schema.types import Record, time_text
+from runstate_statemachine.store.tables import Due, Ordered, Table, Topic, Unique
 
 LINES = "allowances"  # the kind of the lines
 GRANTED = "GRANTED"
@@ -75,7 +83,7 @@ def take(context: Context, allowance: Allowance, units: int, scope_id: str, hold
 def pass_through(context: Context, allowance: Allowance, units: int, scope_id: str, holder: str) -> Ended:
     """As `take`, for one who would have waited: the place in line that it passed through is remembered as granted."""
     consumption = take(context, allowance, units, scope_id, holder)
-    return lines.pass_through(
+    return wait_queue.pass_through(
         context,
         LINES,
         allowance.id,
@@ -93,7 +101,7 @@ def _spend(
     """Count the units and tell about it; the only place where units go."""
     now_ms = context.wall_now_ms
     assert allowance.cooldown_until_ms <= now_ms, allowance
-    meter = allowance_meters.take(allowance.rate, allowance.meter, units, now_ms)
+    meter = algorithms.take(allowance.rate, allowance.meter, units, now_ms)
     allowance = context.rows(ALLOWANCES).put(msgspec.structs.replace(allowance, meter=meter))
     consumption = context.new_id("con")
     context.emit(
@@ -104,7 +112,7 @@ def _spend(
         name=allowance.name,
         units=units,
         holder=holder,
-        remaining=allowance_meters.left(allowance.rate, meter, now_ms),
+        remaining=algorithms.left(allowance.rate, meter, now_ms),
         **({} if waiter is None else {"waiterId": waiter.id}),
     )
     return allowance, consumption
@@ -118,12 +126,12 @@ def shortage(view: View, allowance: Allowance, units: int) -> Refused | None:
     """
     now_ms = view.wall_now_ms
     cooling = allowance.cooldown_until_ms > now_ms
-    remaining = allowance_meters.left(allowance.rate, allowance.meter, now_ms)
-    waiting = lines.head(view, LINES, allowance.id) is not None
+    remaining = algorithms.left(allowance.rate, allowance.meter, now_ms)
+    waiting = wait_queue.head(view, LINES, allowance.id) is not None
     if not cooling and not waiting and remaining >= units:
         return None
     available_ms = available_at(view, allowance, units)
-    facts: dict[str, Any] = {"remaining": remaining, "waiting": lines.length(view, LINES, allowance.id)}
+    facts: dict[str, Any] = {"remaining": remaining, "waiting": wait_queue.length(view, LINES, allowance.id)}
     error, message = ALLOWANCE_EXHAUSTED, f"{allowance.name!r} has {remaining} of {allowance.rate.limit} units left"
     if cooling:
         until = time_text(allowance.cooldown_until_ms)
@@ -141,8 +149,8 @@ def available_at(view: View, allowance: Allowance, units: int) -> int:
     What is asked for in line counts as taken before. Who waits for a quota outside its line looks again then.
     """
     from_ms = max(view.wall_now_ms, allowance.cooldown_until_ms)
-    asked = lines.asked(view, LINES, allowance.id)
-    return allowance_meters.fits_at(allowance.rate, allowance.meter, asked + units, from_ms)
+    asked = wait_queue.asked(view, LINES, allowance.id)
+    return algorithms.fits_at(allowance.rate, allowance.meter, asked + units, from_ms)
 
 
 def require_units(allowance: Allowance, units: int) -> None:
@@ -173,21 +181,21 @@ def cool_down(context: Context, allowance: Allowance, until_ms: int, facts: dict
 
 def set_rate(context: Context, allowance: Allowance, rate: Rate) -> Allowance:
     """Go on with other settings. Whoever waits for more units than there can be from now on is cancelled."""
-    meter = allowance_meters.changed(allowance.rate, rate, allowance.meter, context.wall_now_ms)
+    meter = algorithms.changed(allowance.rate, rate, allowance.meter, context.wall_now_ms)
     allowance = context.rows(ALLOWANCES).put(msgspec.structs.replace(allowance, rate=rate, meter=meter))
-    lines.give_up_above(context, LINES, allowance.id, rate.limit, SERVED_AT_ONCE)
+    wait_queue.give_up_above(context, LINES, allowance.id, rate.limit, SERVED_AT_ONCE)
     return appoint(context, allowance)
 
 
 def appoint(context: Context, allowance: Allowance) -> Allowance:
     """Set the moment at which time does something to a quota, after anything that it depends on."""
     rate, meter, now_ms = allowance.rate, allowance.meter, context.wall_now_ms
-    first = lines.head(context, LINES, allowance.id)
+    first = wait_queue.head(context, LINES, allowance.id)
     turn_at_ms: int | None = None
     if first is not None:
         turn_at_ms = _turn_at(context, allowance, first)
-    elif allowance_meters.used(rate, meter, now_ms) > 0:
-        turn_at_ms = allowance_meters.fits_at(rate, meter, rate.limit, now_ms)
+    elif algorithms.used(rate, meter, now_ms) > 0:
+        turn_at_ms = algorithms.fits_at(rate, meter, rate.limit, now_ms)
     else:
         meter = Meter()
     if (turn_at_ms, meter) == (allowance.turn_at_ms, allowance.meter):
@@ -197,10 +205,10 @@ def appoint(context: Context, allowance: Allowance) -> Allowance:
 
 def _turn_at(view: View, allowance: Allowance, first: Waiter) -> int:
     """When the first in line can be served; at once if there is anybody in line whom a lowered limit never lets be."""
-    if lines.any_above(view, LINES, allowance.id, allowance.rate.limit):
+    if wait_queue.any_above(view, LINES, allowance.id, allowance.rate.limit):
         return view.wall_now_ms + 1
     from_ms = max(view.wall_now_ms, allowance.cooldown_until_ms)
-    return allowance_meters.fits_at(allowance.rate, allowance.meter, first.units, from_ms)
+    return algorithms.fits_at(allowance.rate, allowance.meter, first.units, from_ms)
 
 
 def _go_on(context: Context, allowance: Allowance) -> Allowance:
@@ -211,17 +219,17 @@ def _go_on(context: Context, allowance: Allowance) -> Allowance:
 
 def _turn(context: Context, allowance: Allowance) -> None:
     """Serve those whose turn it is, in order, a bounded number of them."""
-    begun = lines.length(context, LINES, allowance.id)
-    lines.give_up_above(context, LINES, allowance.id, allowance.rate.limit, SERVED_AT_ONCE)
-    if lines.any_above(context, LINES, allowance.id, allowance.rate.limit):
+    begun = wait_queue.length(context, LINES, allowance.id)
+    wait_queue.give_up_above(context, LINES, allowance.id, allowance.rate.limit, SERVED_AT_ONCE)
+    if wait_queue.any_above(context, LINES, allowance.id, allowance.rate.limit):
         _go_on(context, allowance)
         return
-    while begun - lines.length(context, LINES, allowance.id) < SERVED_AT_ONCE:
-        first = lines.call_up(context, LINES, allowance.id)
+    while begun - wait_queue.length(context, LINES, allowance.id) < SERVED_AT_ONCE:
+        first = wait_queue.call_up(context, LINES, allowance.id)
         if first is None or _turn_at(context, allowance, first) > context.wall_now_ms:
             break
         allowance, consumption = _spend(context, allowance, first.units, first.scope_id, first.holder, first)
-        lines.serve(context, first, GRANTED, consumption)
+        wait_queue.serve(context, first, GRANTED, consumption)
     allowance = appoint(context, allowance)
     if allowance.turn_at_ms is not None and allowance.turn_at_ms <= context.wall_now_ms:
         _go_on(context, allowance)
@@ -251,7 +259,7 @@ def named(view: View, name: str) -> Allowance | None:
 
 def topics(allowance_id: str) -> tuple[Topic, ...]:
     """What is touched when units may be there, or nobody waits for them any more; time alone touches nothing."""
-    return (ALLOWANCES.name, allowance_id), (lines.WAITERS.name, allowance_id)
+    return (ALLOWANCES.name, allowance_id), (wait_queue.WAITERS.name, allowance_id)
 
 
 # ---------------------------------------------------------------------- the table
@@ -269,10 +277,10 @@ ALLOWANCES = Table(
     due=(Due("allowances.turn", "wall", at=lambda a: a.turn_at_ms, run=_turn),),
 )
 
-line_kinds.declare(
+wait_queue.declare(
     LINES,
     moved=_moved,
     kept=True,
     told=lambda view, line: {"allowanceId": line, "name": view.rows(ALLOWANCES)[line].name},
 )
-dependents.of_space("allowances", remove=dependents.deleting(ALLOWANCES, IN_SPACE))
+cleanup_hooks.of_space("allowances", remove=cleanup_hooks.deleting(ALLOWANCES, IN_SPACE))

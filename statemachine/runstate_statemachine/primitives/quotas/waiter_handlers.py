@@ -12,16 +12,18 @@ from typing import Annotated, Any, Literal
 
 from msgspec import UNSET, Meta, UnsetType
 
-from statemachine import allowances, lines, scopes
-from statemachine.allowance_calls import CONFIGURE, Units
-from statemachine.allowances import LINES
-from statemachine.context import Context, View
-from statemachine.declare import Permission, Wait, operation, query
-from statemachine.endings import CANCELLED, Ended
-from statemachine.errors import DEADLINE_EXCEEDED, NOT_FOUND, SCOPE_CANCELLED, Refused
-from statemachine.lines import Waiter
-from statemachine.store import Topic
-from statemachine.types import Answer, Id, InLine, Name, Request, WaitMs
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import Permission, Wait, operation, query
+from runstate_statemachine.leasing import wait_queue
+from runstate_statemachine.leasing.wait_queue import Waiter
+from runstate_statemachine.leasing.waiter_outcomes import CANCELLED, Ended
+from runstate_statemachine.primitives.quotas import state as quotas
+from runstate_statemachine.primitives.quotas.handlers import CONFIGURE, Units
+from runstate_statemachine.primitives.quotas.state import LINES
+from runstate_statemachine.runs import state as runs
+from runstate_statemachine.schema.errors import DEADLINE_EXCEEDED, NOT_FOUND, SCOPE_CANCELLED, Refused
+from runstate_statemachine.schema.types import Answer, Id, InLine, Name, Request, WaitMs
+from runstate_statemachine.store.tables import Topic
 
 
 class WaitForAllowance(Request, frozen=True):
@@ -71,7 +73,7 @@ class AllowanceInLine(InLine, frozen=True):
 
 
 def _topic(answer: Any) -> Topic:
-    return lines.topic(answer["waiterId"])
+    return wait_queue.topic(answer["waiterId"])
 
 
 def _resume(answer: Any, leave: bool) -> AwaitAllowance:
@@ -91,14 +93,14 @@ def wait(context: Context, request: WaitForAllowance) -> AllowanceWaiterView | A
 
     A place in line lasts for `ttlSeconds`, also when the answer came before.
     """
-    scopes.require_active(context, request.scope_id)
-    allowance = allowances.find(context, request.allowance_id)
-    allowances.require_units(allowance, request.units)
-    if allowances.shortage(context, allowance, request.units) is None:
-        ended = allowances.pass_through(context, allowance, request.units, request.scope_id, request.holder)
+    runs.require_active(context, request.scope_id)
+    allowance = quotas.find(context, request.allowance_id)
+    quotas.require_units(allowance, request.units)
+    if quotas.shortage(context, allowance, request.units) is None:
+        ended = quotas.pass_through(context, allowance, request.units, request.scope_id, request.holder)
         context.mark_created()
         return _of_ended(ended)
-    waiter = lines.join(
+    waiter = wait_queue.join(
         context,
         LINES,
         allowance.id,
@@ -108,7 +110,7 @@ def wait(context: Context, request: WaitForAllowance) -> AllowanceWaiterView | A
         wait_ms=request.ttl_seconds * 1000,
         units=request.units,
     )
-    allowances.appoint(context, allowance)
+    quotas.appoint(context, allowance)
     if request.wait_ms:
         context.mark_waiting()
         return AllowanceInLine(waiter.id)
@@ -118,7 +120,7 @@ def wait(context: Context, request: WaitForAllowance) -> AllowanceWaiterView | A
 
 def _awaited(view: View, request: AwaitAllowance) -> AllowanceWaiterView | None:
     found = _find(view, request.waiter_id)
-    return None if found.state == lines.WAITING and not request.leave else found
+    return None if found.state == wait_queue.WAITING and not request.leave else found
 
 
 @operation("allowances.await", repeatable=True, urgent=True, lookup=_awaited, errors=(NOT_FOUND,))
@@ -142,20 +144,20 @@ def await_turn(context: Context, request: AwaitAllowance) -> AllowanceWaiterView
 def cancel(context: Context, request: CancelAllowanceWaiter) -> AllowanceWaiterView:
     """Give up a place in line. One that has ended stays as it ended; what was granted stands."""
     found = _find(context, request.waiter_id)
-    if found.state != lines.WAITING:
+    if found.state != wait_queue.WAITING:
         return found
-    lines.leave(context, context.rows(lines.WAITERS)[request.waiter_id], CANCELLED)
+    wait_queue.leave(context, context.rows(wait_queue.WAITERS)[request.waiter_id], CANCELLED)
     return _find(context, request.waiter_id)
 
 
 def _topics(view: View, request: GetAllowanceWaiter) -> Sequence[Topic]:
-    waiter = view.rows(lines.WAITERS).get(request.waiter_id)
-    of_run = [] if waiter is None else scopes.lineage_topics(view, waiter.scope_id)
-    return [lines.topic(request.waiter_id), *of_run]
+    waiter = view.rows(wait_queue.WAITERS).get(request.waiter_id)
+    of_run = [] if waiter is None else runs.lineage_topics(view, waiter.scope_id)
+    return [wait_queue.topic(request.waiter_id), *of_run]
 
 
 def _settled(answer: AllowanceWaiterView) -> bool:
-    return answer.state != lines.WAITING
+    return answer.state != wait_queue.WAITING
 
 
 @query(
@@ -174,10 +176,10 @@ def get(view: View, request: GetAllowanceWaiter) -> AllowanceWaiterView:
 
 
 def _find(view: View, waiter_id: str) -> AllowanceWaiterView:
-    waiter = lines.find(view, waiter_id)
+    waiter = wait_queue.find(view, waiter_id)
     if waiter is not None and waiter.kind == LINES:
         return _of_waiter(view, waiter)
-    ended = lines.ended(view, waiter_id)
+    ended = wait_queue.ended(view, waiter_id)
     if ended is None or ended.kind != LINES:
         raise Refused(NOT_FOUND, f"there is no allowance waiter {waiter_id!r} in this space, or it ended long ago")
     return _of_ended(ended)
@@ -189,7 +191,7 @@ def _of_waiter(view: View, waiter: Waiter) -> AllowanceWaiterView:
         waiter.line,
         "WAITING",
         waiter.units,
-        lines.position(view, waiter),
+        wait_queue.position(view, waiter),
         expires_at=view.lease_text(waiter.due_ms),
     )
 

@@ -11,11 +11,14 @@ from collections.abc import Hashable
 
 from msgspec import Raw
 
-from statemachine import deliveries, mailboxes, needs, plans, selection
-from statemachine.context import Context, View
-from statemachine.declare import Offer, Park, operation
-from statemachine.errors import CONCURRENCY_LIMITED, NOT_FOUND, SCOPE_CANCELLED
-from statemachine.types import (
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import Offer, Park, operation
+from runstate_statemachine.primitives.queues import deliveries, dispatch
+from runstate_statemachine.primitives.queues import resources as queue_resources
+from runstate_statemachine.primitives.queues import state as queues
+from runstate_statemachine.primitives.queues.receive_handlers import TakeBack
+from runstate_statemachine.schema.errors import CONCURRENCY_LIMITED, NOT_FOUND, SCOPE_CANCELLED
+from runstate_statemachine.schema.types import (
     LEASE_SECONDS_DEFAULT,
     Answer,
     Id,
@@ -25,7 +28,7 @@ from statemachine.types import (
     WaitMs,
     time_text,
 )
-from statemachine.undelivered import TakeBack
+from runstate_statemachine.tenancy import agent_limit
 
 
 class AdmitTask(Request, frozen=True):
@@ -58,11 +61,11 @@ class TaskAdmitted(Answer, frozen=True):
 
 
 def _offer(view: View, request: AdmitTask) -> Offer:
-    scope = selection.require_run(view, request.scope_id)
-    mailbox = mailboxes.find(view, request.mailbox_id)
-    offer = selection.offer(view, mailbox, scope.id, descendants=request.include_descendants, admission=True)
+    scope = dispatch.require_run(view, request.scope_id)
+    mailbox = queues.find(view, request.mailbox_id)
+    offer = dispatch.offer(view, mailbox, scope.id, descendants=request.include_descendants, admission=True)
     if offer.count:
-        plans.require_room(view, request.holder, request.holder_session)
+        agent_limit.require_room(view, request.holder, request.holder_session)
     return offer
 
 
@@ -95,15 +98,15 @@ def admit(context: Context, request: AdmitTask) -> TaskAdmitted | None:
 
     SCOPE_CANCELLED: the run has ended in any way.
     """
-    scope = selection.require_run(context, request.scope_id)
-    mailbox = mailboxes.find(context, request.mailbox_id)
-    task = selection.next_up(context, mailbox, scope.id, descendants=request.include_descendants, admission=True)
+    scope = dispatch.require_run(context, request.scope_id)
+    mailbox = queues.find(context, request.mailbox_id)
+    task = dispatch.next_up(context, mailbox, scope.id, descendants=request.include_descendants, admission=True)
     if task is None:
         return None
     seconds = request.lease_seconds or LEASE_SECONDS_DEFAULT
-    wanted, _ = selection.wanted(mailbox, (task.needs, task.limit_id))
+    wanted, _ = dispatch.wanted(mailbox, (task.needs, task.limit_id))
     holder, session = request.holder, request.holder_session
-    taken = needs.take(context, wanted, scope_id=scope.id, holder=holder, session=session, seconds=seconds)
+    taken = queue_resources.take(context, wanted, scope_id=scope.id, holder=holder, session=session, seconds=seconds)
     if task.limit_id and not task.slot:
         task = deliveries.give_slot(context, task)
     task = deliveries.hand_out(

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from itertools import islice, takewhile
 
-from statemachine import scopes
-from statemachine.context import View
-from statemachine.message_records import (
+from runstate_statemachine.core.context import View
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.queues.records import (
     CANCELLED,
     DELAYED,
     EXPIRED,
@@ -23,8 +23,8 @@ from statemachine.message_records import (
     TASK_ENDS,
     TASKS_COUNTED,
 )
-from statemachine.messages import MESSAGES
-from statemachine.scopes import ACTIVE, ENDED_IN_SPACE, SCOPES, TEARDOWNS, Scope
+from runstate_statemachine.runs import state as runs
+from runstate_statemachine.runs.state import ACTIVE, ENDED_IN_SPACE, SCOPES, TEARDOWNS, Scope
 
 UNSWEPT_MAX = 1_000
 ENDS = (SUCCEEDED, FAILED, CANCELLED, EXPIRED)
@@ -39,7 +39,7 @@ def counts(view: View, scope: Scope) -> dict[str, int]:
     def pending(scope_id: str) -> int:
         return rows.tally(TASKS_COUNTED, (scope_id, READY)) + rows.tally(TASKS_COUNTED, (scope_id, DELAYED))
 
-    if scopes.effective(view, scope) == ACTIVE:
+    if runs.effective(view, scope) == ACTIVE:
         gone = sum(map(pending, _unswept_below(view, scope.id)))
     else:
         gone = pending(scope.id)
@@ -54,9 +54,9 @@ def _unswept_below(view: View, root_id: str) -> list[str]:
     teardowns, found = view.rows(TEARDOWNS), []
     for teardown in islice(teardowns.ordered(ENDED_IN_SPACE, view.space), UNSWEPT_MAX):
         scope = view.rows(SCOPES).get(teardown.scope_id)
-        if scope is None or not scopes.in_subtree(view, scope.id, root_id):
+        if scope is None or not runs.in_subtree(view, scope.id, root_id):
             continue
-        above = islice((run.id for run in scopes.lineage(view, scope)), 1, None)
+        above = islice((run.id for run in runs.lineage(view, scope)), 1, None)
         if not any(run_id in teardowns for run_id in takewhile(lambda id_: id_ != root_id, above)):
             found.append(scope.id)
     return found

@@ -6,20 +6,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from statemachine import backlog, mailboxes, messages, scopes, subscriptions, tasks
-from statemachine.context import Context, View
-from statemachine.declare import operation, query
-from statemachine.errors import (
-    BACKLOG_FULL,
-    CONFLICT,
-    DEADLINE_EXCEEDED,
-    NOT_FOUND,
-    RESOURCE_EXHAUSTED,
-    SCOPE_CANCELLED,
-    VALIDATION_FAILED,
-    Refused,
-)
-from statemachine.message_records import (
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import operation, query
+from runstate_statemachine.primitives.queues import backlog, lifecycle
+from runstate_statemachine.primitives.queues import state as queues
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.queues.records import (
     RUNNING,
     TASK_ENDS,
     TASKS_IN_MAILBOX,
@@ -29,12 +21,22 @@ from statemachine.message_records import (
     Message,
     message_id_of,
 )
-from statemachine.messages import MESSAGES
-from statemachine.paging import page
-from statemachine.requirements import LATER_FIELDS, Requirements
-from statemachine.store import Topic
-from statemachine.task_views import State, TaskAwaited, TaskView, state_of, task_view
-from statemachine.types import (
+from runstate_statemachine.primitives.queues.requirements import LATER_FIELDS, Requirements
+from runstate_statemachine.primitives.tasks import submission as task_submission
+from runstate_statemachine.primitives.tasks import subscriptions
+from runstate_statemachine.primitives.tasks.views import State, TaskAwaited, TaskView, state_of, task_view
+from runstate_statemachine.runs import state as runs
+from runstate_statemachine.schema.errors import (
+    BACKLOG_FULL,
+    CONFLICT,
+    DEADLINE_EXCEEDED,
+    NOT_FOUND,
+    RESOURCE_EXHAUSTED,
+    SCOPE_CANCELLED,
+    VALIDATION_FAILED,
+    Refused,
+)
+from runstate_statemachine.schema.types import (
     LIST_LIMIT_DEFAULT,
     NULL,
     Answer,
@@ -52,6 +54,8 @@ from statemachine.types import (
     WaitMs,
     time_ms,
 )
+from runstate_statemachine.store.pagination import page
+from runstate_statemachine.store.tables import Topic
 
 CANCELLED_BY_CALLER = "cancelled"  # the reason when none is given
 RESERVED_REASONS = ("scope_cancelled", "group_finalized")  # of the cluster itself; clients act on them
@@ -139,12 +143,12 @@ def submit(context: Context, request: SubmitTask) -> TaskSubmitted:
 
     CONFLICT: the run has a task of that key in another mailbox. NOT_FOUND: also of a resource or work limit by name.
     """
-    scope = scopes.require_active(context, request.scope_id)
-    mailbox = mailboxes.find(context, request.mailbox_id)
-    task = tasks.joined(context, scope, mailbox, request.task_key)
+    scope = runs.require_active(context, request.scope_id)
+    mailbox = queues.find(context, request.mailbox_id)
+    task = task_submission.joined(context, scope, mailbox, request.task_key)
     created = task is None
     if task is None:
-        task = tasks.submit(
+        task = task_submission.submit(
             context,
             scope,
             mailbox,
@@ -171,15 +175,15 @@ def submit(context: Context, request: SubmitTask) -> TaskSubmitted:
     repeatable=True,
     urgent=True,
     errors=(NOT_FOUND,),
-    events=tasks.ENDED_EVENTS,
+    events=task_submission.ENDED_EVENTS,
 )
 def cancel(context: Context, request: CancelTask) -> TaskView:
     """Cancel a task, at once also while somebody works on it. One that has ended stays as it is."""
     if request.reason in RESERVED_REASONS:
         raise Refused(VALIDATION_FAILED, f"reason: {request.reason!r} is reserved for what the cluster cancels itself")
-    task = messages.catch_up(context, messages.find_task(context, request.task_id))
+    task = lifecycle.catch_up(context, lifecycle.find_task(context, request.task_id))
     if task.state in UNSETTLED:
-        task = messages.cancel(context, task, request.reason or CANCELLED_BY_CALLER)
+        task = lifecycle.cancel(context, task, request.reason or CANCELLED_BY_CALLER)
     return task_view(context, task)
 
 
@@ -192,9 +196,9 @@ def cancel(context: Context, request: CancelTask) -> TaskView:
 )
 def join(context: Context, request: JoinTask) -> TaskView:
     """Subscribe to a task, whatever became of it. A subscriber counts once, and may be of any run of the space."""
-    scope = scopes.require_active(context, request.scope_id)
-    task = messages.find_task(context, request.task_id)
-    messages.note_use(context, task)
+    scope = runs.require_active(context, request.scope_id)
+    task = lifecycle.find_task(context, request.task_id)
+    lifecycle.note_use(context, task)
     subscriptions.subscribe(context, task, request.subscriber_id, scope)
     return task_view(context, task)
 
@@ -209,7 +213,7 @@ def join(context: Context, request: JoinTask) -> TaskView:
 )
 def detach(context: Context, request: DetachTask) -> TaskView:
     """Take back a subscription, if there is one. A task without subscribers goes on."""
-    task = messages.find_task(context, request.task_id)
+    task = lifecycle.find_task(context, request.task_id)
     subscriptions.unsubscribe(context, task, request.subscriber_id)
     return task_view(context, task)
 
@@ -219,8 +223,8 @@ def detach(context: Context, request: DetachTask) -> TaskView:
 
 def _topics(view: View, request: GetTask) -> Sequence[Topic]:
     task = view.rows(MESSAGES).get(message_id_of(request.task_id))
-    lineage = [] if task is None else scopes.lineage_topics(view, task.scope_id)
-    return [messages.topic(message_id_of(request.task_id)), *lineage]
+    lineage = [] if task is None else runs.lineage_topics(view, task.scope_id)
+    return [lifecycle.topic(message_id_of(request.task_id)), *lineage]
 
 
 @query(
@@ -232,7 +236,7 @@ def _topics(view: View, request: GetTask) -> Sequence[Topic]:
 )
 def get(view: View, request: GetTask) -> TaskView:
     """A task as it is by now. Waits until it has ended, or has started if that is asked for."""
-    task = messages.find_task(view, request.task_id)
+    task = lifecycle.find_task(view, request.task_id)
     state = state_of(view, task)
     over = state in TASK_ENDS or (request.started and state == RUNNING)
     return task_view(view, task, TaskView if over else TaskAwaited)
@@ -243,10 +247,10 @@ def list_some(view: View, request: ListTasks) -> Tasks:
     """Tasks, oldest first: of the space, of one run, of one mailbox, or of one run in one mailbox."""
     mailbox_id = request.mailbox_id
     if mailbox_id is not None:
-        mailboxes.find(view, mailbox_id)
+        queues.find(view, mailbox_id)
     index, group = TASKS_IN_SPACE, view.space
     if request.scope_id is not None:
-        index, group = TASKS_IN_SCOPE, scopes.find(view, request.scope_id).id
+        index, group = TASKS_IN_SCOPE, runs.find(view, request.scope_id).id
     elif mailbox_id is not None:
         index, group = TASKS_IN_MAILBOX, mailbox_id
     stands_so = _judge(view, request.state)

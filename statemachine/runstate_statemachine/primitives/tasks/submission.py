@@ -6,17 +6,15 @@ matter for a new one. The calls of the API are in `task_calls`, those of groups 
 
 from __future__ import annotations
 
-from statemachine import arrivals, backlog, messages, requirements, selection, work_limits
-from statemachine.context import Context
-from statemachine.errors import CONFLICT, Refused
-from statemachine.mailboxes import Mailbox
-from statemachine.message_records import (
-    BY_KEY,
-    Message,
-)
-from statemachine.messages import MESSAGES, TOLD_OF_END
-from statemachine.requirements import Requirements
-from statemachine.scopes import Scope
+from runstate_statemachine.core.context import Context
+from runstate_statemachine.primitives.queues import backlog, dispatch, lifecycle, requirements
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES, TOLD_OF_END
+from runstate_statemachine.primitives.queues.records import BY_KEY, Message
+from runstate_statemachine.primitives.queues.requirements import Requirements
+from runstate_statemachine.primitives.queues.state import Mailbox
+from runstate_statemachine.primitives.work_limits import state as work_limits
+from runstate_statemachine.runs.state import Scope
+from runstate_statemachine.schema.errors import CONFLICT, Refused
 
 ENDED_EVENTS = (  # of what may come with the end of a task by its caller's will
     "task.cancelled",
@@ -37,7 +35,7 @@ def joined(context: Context, scope: Scope, mailbox: Mailbox, key: str) -> Messag
         return None
     if found.mailbox_id != mailbox.id:
         raise Refused(CONFLICT, f"taskKey {key!r} is a task of another mailbox in this run", taskId=found.task_id)
-    messages.note_use(context, found)
+    lifecycle.note_use(context, found)
     return found
 
 
@@ -61,7 +59,7 @@ def submit(
     needs = None if wanted is None else requirements.resolve(context, wanted)
     limit_id = "" if work_limit is None else work_limits.upward(context, scope, work_limit).id
     backlog.make_room(context, mailbox, scope, priority)
-    task = arrivals.add(
+    task = lifecycle.add(
         context,
         mailbox,
         scope,
@@ -74,5 +72,5 @@ def submit(
         wanted=needs,
         limit_id=limit_id,
     )
-    selection.require_shelf(context, mailbox, task.path[0])
+    dispatch.require_shelf(context, mailbox, task.path[0])
     return task

@@ -12,15 +12,16 @@ from itertools import islice
 
 import msgspec
 
-from statemachine import dependents, messages
-from statemachine.context import Context, View
-from statemachine.declare import event_types
-from statemachine.errors import RESOURCE_EXHAUSTED, Refused
-from statemachine.message_records import UNSETTLED, Message
-from statemachine.messages import MESSAGES
-from statemachine.scopes import Scope
-from statemachine.store import Due, Ordered, Table
-from statemachine.types import Record
+from runstate_statemachine.core import cleanup_hooks
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import event_types
+from runstate_statemachine.primitives.queues import lifecycle
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.queues.records import UNSETTLED, Message
+from runstate_statemachine.runs.state import Scope
+from runstate_statemachine.schema.errors import RESOURCE_EXHAUSTED, Refused
+from runstate_statemachine.schema.types import Record
+from runstate_statemachine.store.tables import Due, Ordered, Table
 
 SUBSCRIBERS_MAX = 10_000  # of one task
 DAY_MS = 86_400_000
@@ -151,7 +152,7 @@ def _delete(context: Context, message_id: str, budget: int) -> int:
     return len(found)
 
 
-messages.when_task_ended("subscriptions", _appoint)
-dependents.of_scope("subscriptions", remove=dependents.deleting(SUBSCRIPTIONS, IN_SCOPE))
-dependents.of_scope("subscription-clearings", remove=dependents.deleting(CLEARINGS, CLEARINGS_IN_SCOPE))
-dependents.of_scope("subscriptions-of-tasks", remove=dependents.deleting(SUBSCRIPTIONS, IN_TASK_SCOPE))
+lifecycle.when_task_ended("subscriptions", _appoint)
+cleanup_hooks.of_scope("subscriptions", remove=cleanup_hooks.deleting(SUBSCRIPTIONS, IN_SCOPE))
+cleanup_hooks.of_scope("subscription-clearings", remove=cleanup_hooks.deleting(CLEARINGS, CLEARINGS_IN_SCOPE))
+cleanup_hooks.of_scope("subscriptions-of-tasks", remove=cleanup_hooks.deleting(SUBSCRIPTIONS, IN_TASK_SCOPE))

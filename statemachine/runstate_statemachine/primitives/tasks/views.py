@@ -6,12 +6,22 @@ from typing import Literal, TypeAlias
 
 from msgspec import UNSET, Raw, UnsetType
 
-from statemachine import requirement_views, subscriptions, work_limits
-from statemachine.context import View
-from statemachine.message_records import DELAYED, LEASED, SHOWN, SUCCEEDED, TASK_ENDS, Message
-from statemachine.message_states import Ending, seen
-from statemachine.requirement_views import RequirementsView
-from statemachine.types import NULL, Answer, time_text
+from runstate_statemachine.core.context import View
+from runstate_statemachine.primitives.queues import requirements
+from runstate_statemachine.primitives.queues.records import (
+    DELAYED,
+    LEASED,
+    SHOWN,
+    SUCCEEDED,
+    TASK_ENDS,
+    Ending,
+    Message,
+    seen,
+)
+from runstate_statemachine.primitives.queues.requirements import RequirementsView
+from runstate_statemachine.primitives.tasks import subscriptions
+from runstate_statemachine.primitives.work_limits import state as work_limits
+from runstate_statemachine.schema.types import NULL, Answer, time_text
 
 State: TypeAlias = Literal["PENDING", "RUNNING", "SUCCEEDED", "FAILED", "CANCELLED", "EXPIRED"]
 
@@ -84,7 +94,7 @@ def task_view(view: View, task: Message, into: type[TaskView] = TaskView) -> Tas
         lease_expires_at=UNSET if running is None else view.lease_text(running.deadline_ms),
         delayed_until=view.lease_text(task.due_ms) if ending.state == DELAYED else UNSET,
         work_limit=UNSET if limit is None else limit.name,
-        requirements=UNSET if task.needs is None else requirement_views.told(view, task.needs),
+        requirements=UNSET if task.needs is None else requirements.told(view, task.needs),
         outcome=succeeded if ending.state == SUCCEEDED else UNSET,
         outcome_reason=ending.reason if ended and ending.reason else UNSET,
         last_error=UNSET if task.error is None else task.error,

@@ -11,15 +11,14 @@ from collections.abc import Iterator
 
 import msgspec
 
-from statemachine import timers
-from statemachine.context import Context
-from statemachine.declare import Access, operation
-from statemachine.entry import SYSTEM, encode_operation
-from statemachine.recurrence import WallMs
-from statemachine.store import Store
-from statemachine.timer_records import ASKING, Timer
-from statemachine.timers import TIMERS
-from statemachine.types import Answer, Id, Request
+from runstate_statemachine.core.context import Context
+from runstate_statemachine.core.declarations import Access, operation
+from runstate_statemachine.primitives.timers import state as timers
+from runstate_statemachine.primitives.timers.recurrence import WallMs
+from runstate_statemachine.primitives.timers.state import ASKING, TIMERS, Timer
+from runstate_statemachine.schema.log_entry import SYSTEM, encode_operation
+from runstate_statemachine.schema.types import Answer, Id, Request
+from runstate_statemachine.store.tables import Store
 
 
 class ScheduleTimer(Request, frozen=True):
@@ -41,7 +40,7 @@ class Scheduled(Answer, frozen=True):
 def schedule(context: Context, request: ScheduleTimer) -> Scheduled:
     """The next time of a timer; one that has come already fires at once, and none ends the timer.
 
-    Only ever proposed by a leader (`cluster.schedules`). What the timer did not ask for, or no more, changes nothing.
+    Only ever proposed by a leader (`runstate_cluster.replica.cron_scheduler`). What the timer did not ask for, or no more, changes nothing.
     """
     timer = context.rows(TIMERS).get(request.timer_id)
     if timer is None or timer.space != context.space:

@@ -2,22 +2,128 @@
 
 A name is unique in its run: the first who asks for it arms the timer, everybody later gets that one with the time that
 it was given first. The first time of a cron line is told by the node that takes the request, see `recurrence`.
+
+The calls of the API on timers that are armed: poll, ack, cancel, wait. The rules are in `timers`.
+
+Timers as they are shown. The rules are in `timers`.
+
+Reads show the token of what has fired; they are the one exception to tokens never being shown.
 """
 
 from __future__ import annotations
 
-from typing import Annotated, TypeAlias
+from collections.abc import Sequence
+from itertools import islice
+from typing import Annotated, Literal, TypeAlias
 
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 
-from statemachine import recurrence, scopes, timers
-from statemachine.context import Context, View
-from statemachine.declare import operation
-from statemachine.errors import CONFLICT, DEADLINE_EXCEEDED, NOT_FOUND, SCOPE_CANCELLED, VALIDATION_FAILED, Refused
-from statemachine.recurrence import Cron, EverySeconds, Missed, Recurrence, TimeZone, WallMs
-from statemachine.timer_records import Timer
-from statemachine.timer_views import TimerView, timer_view
-from statemachine.types import Id, Name, Request, Time, time_ms
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import operation, query
+from runstate_statemachine.primitives.timers import recurrence
+from runstate_statemachine.primitives.timers import state as timers
+from runstate_statemachine.primitives.timers.recurrence import (
+    Cron,
+    EverySeconds,
+    Missed,
+    Recurrence,
+    TimeZone,
+    WallMs,
+    facts,
+)
+from runstate_statemachine.primitives.timers.state import ARMED, FIRED, FIRINGS, TIMERS, Firing, Timer, turns_at
+from runstate_statemachine.runs import state as runs
+from runstate_statemachine.schema.errors import (
+    CONFLICT,
+    DEADLINE_EXCEEDED,
+    NOT_FOUND,
+    SCOPE_CANCELLED,
+    VALIDATION_FAILED,
+    Refused,
+)
+from runstate_statemachine.schema.types import Answer, Id, Name, Request, Time, Token, WaitMs, time_ms, time_text
+from runstate_statemachine.store.tables import Topic
+
+State: TypeAlias = Literal["ARMED", "FIRED", "ACKED", "CANCELLED", "EXPIRED"]
+
+
+class TimerView(Answer, frozen=True):
+    """fire_at: the time that it waits for; of one that has fired, the time that this was for. now: the cluster's wall
+    time. token: of what has fired and nobody has acked, the oldest. fired_at: absent before it fired.
+
+    Of a timer that recurs alone: every_seconds to missed as it was armed with; next_fire_at while something that has
+    fired waits and the next time is known.
+    """
+
+    id: str
+    scope_id: str
+    state: State
+    fire_at: str
+    now: str
+    name: str | UnsetType = UNSET
+    token: str | UnsetType = UNSET
+    fired_at: str | UnsetType = UNSET
+    every_seconds: int | UnsetType = UNSET
+    cron: str | UnsetType = UNSET
+    time_zone: str | UnsetType = UNSET
+    missed: str | UnsetType = UNSET
+    next_fire_at: str | UnsetType = UNSET
+
+
+class FiredTimer(Answer, frozen=True):
+    id: str
+    token: str
+    fired_at: str
+    fire_at: str
+    name: str | UnsetType = UNSET
+
+
+class FiredTimers(Answer, frozen=True):
+    """scope_state: how the run ended; absent while it is active."""
+
+    timers: list[FiredTimer]
+    scope_state: str | UnsetType = UNSET
+
+
+def timer_view(view: View, timer: Timer) -> TimerView:
+    """A timer by now."""
+    state = timers.seen(view, timer)
+    firing = next(timers.waiting(view, timer), None) if state == FIRED else None
+    next_ms = None if firing is None or timers.run_has_ended(view, timer) else turns_at(timer)
+    told = facts(timer.recurrence)
+    fired_at_ms = timer.fired_at_ms if firing is None else firing.fired_at_ms
+    return TimerView(
+        id=timer.id,
+        scope_id=timer.scope_id,
+        state=state,  # type: ignore[arg-type]
+        fire_at=time_text(_awaited_ms(timer) if firing is None else firing.fire_at_ms),
+        now=time_text(view.told_now_ms),
+        name=UNSET if timer.name is None else timer.name,
+        token=UNSET if firing is None else firing.token,
+        fired_at=UNSET if fired_at_ms is None else time_text(fired_at_ms),
+        every_seconds=told.get("everySeconds", UNSET),
+        cron=told.get("cron", UNSET),
+        time_zone=told.get("timeZone", UNSET),
+        missed=told.get("missed", UNSET),
+        next_fire_at=UNSET if next_ms is None else time_text(next_ms),
+    )
+
+
+def _awaited_ms(timer: Timer) -> int:
+    """The time that a reader should wait for; while the leader works it out, one that lets it look again soon."""
+    return timer.fire_at_ms if timer.after_ms is None else timer.after_ms
+
+
+def fired_timer(timer: Timer, firing: Firing) -> FiredTimer:
+    """One firing, as a poll shows it."""
+    return FiredTimer(
+        id=timer.id,
+        token=firing.token,
+        fired_at=time_text(firing.fired_at_ms),
+        fire_at=time_text(firing.fire_at_ms),
+        name=UNSET if timer.name is None else timer.name,
+    )
+
 
 AFTER_SECONDS_MAX = recurrence.SECONDS_MAX
 
@@ -66,7 +172,7 @@ def create(context: Context, request: CreateTimer) -> TimerView:
 
 
 def _found(view: View, request: DeclareTimer) -> TimerView | None:
-    scope = scopes.find(view, request.scope_id)
+    scope = runs.find(view, request.scope_id)
     timer = timers.named(view, scope.id, request.name)
     named = (request.after_seconds, request.at, request.every_seconds, request.cron, request.time_zone, request.missed)
     names_a_time = any(time is not None for time in named)
@@ -107,7 +213,7 @@ def declare(context: Context, request: DeclareTimer) -> TimerView:
 
 
 def _armed(context: Context, request: CreateTimer, name: str | None) -> TimerView:
-    scope = scopes.require_active(context, request.scope_id)
+    scope = runs.require_active(context, request.scope_id)
     asked = _recurrence(request)
     timer = timers.arm(context, scope, name, _fire_at(context, request, asked), asked)
     context.mark_created()
@@ -135,3 +241,122 @@ def _fire_at(view: View, request: CreateTimer, asked: Recurrence | None) -> int:
     if seconds is None:
         raise Refused(VALIDATION_FAILED, "afterSeconds: it, `at`, `everySeconds` or `cron` is needed")
     return view.wall_now_ms + seconds * 1000
+
+
+POLLED_MAX = 10_000
+
+
+class PollTimers(Request, frozen=True):
+    """wait_ms: how long to wait for a firing when there is none. limit: rows at most."""
+
+    scope_id: Id
+    wait_ms: WaitMs = 0
+    limit: Annotated[int, Meta(ge=1, le=POLLED_MAX)] = POLLED_MAX
+
+
+class AckTimer(Request, frozen=True):
+    timer_id: Id
+    token: Token
+
+
+class CancelTimer(Request, frozen=True):
+    timer_id: Id
+
+
+class GetTimer(Request, frozen=True):
+    """wait_ms: how long to wait while it is armed."""
+
+    timer_id: Id
+    wait_ms: WaitMs = 0
+
+
+# ---------------------------------------------------------------------- what has fired
+
+
+@operation(
+    "timers.ack",
+    "POST /timers/{timerId}/ack",
+    repeatable=True,
+    urgent=True,
+    errors=(NOT_FOUND, CONFLICT),
+    events=("timer.acked",),
+)
+def ack(context: Context, request: AckTimer) -> TimerView:
+    """Take what has fired, so that nobody is shown it any more; a repeat with the same token changes nothing.
+
+    CONFLICT: the token is another one, or there is nothing to take.
+    """
+    timer = timers.find(context, request.timer_id)
+    state = timers.seen(context, timer)
+    if request.token in timer.acked_tokens:
+        return timer_view(context, timer)
+    if state != FIRED:
+        raise Refused(CONFLICT, f"timer {timer.id} is {state}: there is nothing to ack", state=state)
+    firing = next((one for one in timers.waiting(context, timer) if one.token == request.token), None)
+    if firing is None:
+        raise Refused(CONFLICT, f"token: not the one with which timer {timer.id} fired", state=state)
+    return timer_view(context, timers.ack(context, timer, firing))
+
+
+@operation(
+    "timers.cancel",
+    "POST /timers/{timerId}/cancel",
+    repeatable=True,
+    urgent=True,
+    errors=(NOT_FOUND,),
+    events=("timer.cancelled",),
+)
+def cancel(context: Context, request: CancelTimer) -> TimerView:
+    """Cancel a timer that is armed, or has fired and was not acked. One that has ended stays as it is.
+
+    One that recurs fires no more, and nothing that it fired can be acked.
+    """
+    timer = timers.find(context, request.timer_id)
+    if timers.seen(context, timer) in (ARMED, FIRED):
+        timer = timers.cancel(context, timer)
+    return timer_view(context, timer)
+
+
+# ---------------------------------------------------------------------- looking
+
+
+def _topics(view: View, request: GetTimer) -> Sequence[Topic]:
+    timer = view.rows(TIMERS).get(request.timer_id)
+    lineage = [] if timer is None else runs.lineage_topics(view, timer.scope_id)
+    return [(TIMERS.name, request.timer_id), *lineage]
+
+
+@query(
+    "timers.get",
+    "GET /timers/{timerId}",
+    errors=(NOT_FOUND,),
+    topics=_topics,
+    settled=lambda answer: answer.state != ARMED,
+)
+def get(view: View, request: GetTimer) -> TimerView:
+    """A timer as it is. Waits until it fires, or its run ends."""
+    return timer_view(view, timers.find(view, request.timer_id))
+
+
+def _poll_topics(view: View, request: PollTimers) -> Sequence[Topic]:
+    return [(FIRINGS.name, request.scope_id), *runs.lineage_topics(view, request.scope_id)]
+
+
+@query(
+    "timers.poll",
+    "POST /timers/poll",
+    errors=(NOT_FOUND,),
+    topics=_poll_topics,
+    settled=lambda answer: bool(answer.timers) or answer.scope_state is not UNSET,
+)
+def poll(view: View, request: PollTimers) -> FiredTimers:
+    """What has fired in exactly that run and nobody has acked, the oldest first, at most 10,000; to every caller.
+
+    Waits while there is nothing, until the run ends.
+    """
+    scope = runs.find(view, request.scope_id)
+    state = runs.effective(view, scope)
+    rows = view.rows(TIMERS)
+    oldest = islice(timers.fired_in(view, scope.id), request.limit)
+    found = [fired_timer(rows[firing.timer_id], firing) for firing in oldest]
+    return FiredTimers(found, UNSET if state == runs.ACTIVE else state)

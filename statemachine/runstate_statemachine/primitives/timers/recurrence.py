@@ -16,8 +16,8 @@ from typing import Annotated, Any, Literal, TypeAlias
 
 from msgspec import Meta
 
-from statemachine.errors import VALIDATION_FAILED, Refused
-from statemachine.types import TIME_MS_MAX, Record
+from runstate_statemachine.schema.errors import VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.types import TIME_MS_MAX, Record
 
 SKIP = "SKIP"
 CATCH_UP = "CATCH_UP"

@@ -12,6 +12,8 @@ its name never fires twice; one without a name is forgotten KEPT_MS after its en
 
 One that recurs stays ARMED until it is cancelled or its run ends. When it fires next is said in `recurrence`; it is
 either known, or asked of the leader (`after_ms`), or held until a firing has been acked.
+
+Timers: the records, and by what they are found. The rules are in `timers`.
 """
 
 from __future__ import annotations
@@ -22,31 +24,84 @@ from typing import Any
 
 import msgspec
 
-from statemachine import dependents, scopes, spaces
-from statemachine.context import Context, View
-from statemachine.declare import event_types
-from statemachine.errors import NOT_FOUND, Refused
-from statemachine.recurrence import CATCH_UP, Recurrence, facts, following
-from statemachine.scopes import Scope
-from statemachine.store import Due, Table
-from statemachine.timer_records import (
-    ACKED,
-    ARMED,
-    ARMED_IN_SCOPE,
-    ASKING,
-    BY_NAME,
-    CANCELLED,
-    EXPIRED,
-    FIRED,
-    FIRED_IN_SCOPE,
-    IN_SCOPE,
-    OF_TIMER,
-    Firing,
-    Timer,
-    turns_at,
-    weight,
+from runstate_statemachine.core import cleanup_hooks
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import event_types
+from runstate_statemachine.primitives.timers.recurrence import CATCH_UP, Recurrence, facts, following
+from runstate_statemachine.runs import state as runs
+from runstate_statemachine.runs.state import Scope
+from runstate_statemachine.schema.errors import NOT_FOUND, Refused
+from runstate_statemachine.schema.types import Record, time_text
+from runstate_statemachine.store.tables import Due, Ordered, Table, Unique
+from runstate_statemachine.tenancy import spaces
+
+ARMED = "ARMED"
+FIRED = "FIRED"
+ACKED = "ACKED"
+CANCELLED = "CANCELLED"
+EXPIRED = "EXPIRED"
+
+
+class Timer(Record, frozen=True):
+    """Times are wall time. fire_at_ms: the next time, or the last one once that has fired. fired_at_ms: the last time
+    that it fired. acked_tokens: the latest ones. forget_at_ms: None for what stays.
+
+    Of one that recurs, spent: fire_at_ms has fired, so it is not the next time. after_ms: the leader is to tell the
+    first time after this one; when neither is known the timer is held. firings: how often it has fired.
+    """
+
+    id: str
+    space: str
+    scope_id: str
+    name: str | None
+    state: str
+    fire_at_ms: int
+    created_at_ms: int
+    fired_at_ms: int | None = None
+    acked_tokens: tuple[str, ...] = ()
+    forget_at_ms: int | None = None
+    recurrence: Recurrence | None = None
+    firings: int = 0
+    spent: bool = False
+    after_ms: int | None = None
+
+
+class Firing(Record, frozen=True):
+    """A firing that nobody has acked yet. number: counts a timer's firings from 1. fire_at_ms: the time it was for."""
+
+    space: str
+    scope_id: str
+    timer_id: str
+    number: int
+    token: str
+    fire_at_ms: int
+    fired_at_ms: int
+
+
+def turns_at(timer: Timer) -> int | None:
+    """The wall time at which it fires, None when that is not known, or never again."""
+    return timer.fire_at_ms if timer.state == ARMED and not timer.spent else None
+
+
+def weight(timer: Timer) -> int:
+    """The size of its record in bytes."""
+    cron = None if timer.recurrence is None else timer.recurrence.cron
+    return 512 + len(timer.name or "") + sum(map(len, timer.acked_tokens)) + len(cron or "")
+
+
+# ---------------------------------------------------------------------- indexes
+
+BY_NAME: Unique[Timer] = Unique(by=lambda t: None if t.name is None else (t.scope_id, t.name))
+IN_SCOPE: Ordered[Timer] = Ordered(group=lambda t: t.scope_id, order=lambda t: t.id)
+ARMED_IN_SCOPE: Ordered[Timer] = Ordered(group=lambda t: t.scope_id if t.state == ARMED else None, order=lambda t: t.id)
+ASKING: Ordered[Timer] = Ordered(
+    group=lambda t: "" if t.state == ARMED and t.after_ms is not None else None, order=lambda t: (t.after_ms, t.id)
 )
-from statemachine.types import time_text
+FIRED_IN_SCOPE: Ordered[Firing] = Ordered(
+    group=lambda f: f.scope_id, order=lambda f: (f.fired_at_ms, f.timer_id, f.number)
+)
+OF_TIMER: Ordered[Firing] = Ordered(group=lambda f: f.timer_id, order=lambda f: (f.fired_at_ms, f.number))
+
 
 ENDINGS = {ACKED: "timer.acked", CANCELLED: "timer.cancelled", EXPIRED: "timer.expired"}  # state to event
 FIRED_MS = 7 * 86_400_000  # for which a firing waits for its ack
@@ -222,7 +277,7 @@ def named(view: View, scope_id: str, name: str) -> Timer | None:
 
 def run_has_ended(view: View, timer: Timer) -> bool:
     """Whether the timer's run takes no new work by now."""
-    return scopes.ended(view, scopes.find(view, timer.scope_id)) is not None
+    return runs.ended(view, runs.find(view, timer.scope_id)) is not None
 
 
 def seen(view: View, timer: Timer) -> str:
@@ -300,4 +355,4 @@ def _remove(context: Context, scope_id: str, budget: int) -> int:
     return budget - left
 
 
-dependents.of_scope("timers", end=_end_scope, remove=_remove)
+cleanup_hooks.of_scope("timers", end=_end_scope, remove=_remove)

@@ -10,10 +10,12 @@ from typing import Annotated, TypeAlias
 
 from msgspec import Meta
 
-from statemachine import scopes, work_limits
-from statemachine.context import Context, View
-from statemachine.declare import Permission, operation, query
-from statemachine.errors import (
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import Permission, operation, query
+from runstate_statemachine.primitives.work_limits import state as work_limits
+from runstate_statemachine.primitives.work_limits.state import WorkLimit
+from runstate_statemachine.runs import state as runs
+from runstate_statemachine.schema.errors import (
     CONFLICT,
     DEADLINE_EXCEEDED,
     NOT_FOUND,
@@ -21,8 +23,7 @@ from statemachine.errors import (
     SCOPE_CANCELLED,
     Refused,
 )
-from statemachine.types import COUNT_MAX, Answer, Id, Name, Request
-from statemachine.work_limits import WorkLimit
+from runstate_statemachine.schema.types import COUNT_MAX, Answer, Id, Name, Request
 
 CONFIGURE = frozenset({Permission.RESOURCE_CONFIG})
 
@@ -77,7 +78,7 @@ def create(context: Context, request: CreateWorkLimit) -> WorkLimitView:
 
     CONFLICT: the run has one with another number.
     """
-    scope = scopes.require_active(context, request.scope_id)
+    scope = runs.require_active(context, request.scope_id)
     found = work_limits.of_run(context, scope, request.name)
     if found is None:
         made = work_limits.create(context, scope, request.name, request.max_outstanding)

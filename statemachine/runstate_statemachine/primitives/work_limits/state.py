@@ -17,13 +17,14 @@ from itertools import islice
 
 import msgspec
 
-from statemachine import dependents, scopes
-from statemachine.context import Context, View
-from statemachine.declare import event_types
-from statemachine.errors import NOT_FOUND, RESOURCE_EXHAUSTED, Refused
-from statemachine.scopes import ACTIVE, SCOPES, Scope
-from statemachine.store import Ordered, Table, Tally, Topic, Unique
-from statemachine.types import Record
+from runstate_statemachine.core import cleanup_hooks
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import event_types
+from runstate_statemachine.runs import state as runs
+from runstate_statemachine.runs.state import ACTIVE, SCOPES, Scope
+from runstate_statemachine.schema.errors import NOT_FOUND, RESOURCE_EXHAUSTED, Refused
+from runstate_statemachine.schema.types import Record
+from runstate_statemachine.store.tables import Ordered, Table, Tally, Topic, Unique
 
 LIMITS_MAX = 10_000  # in one space, for the list has no pages
 ENDED_MAX = 256  # of an ended run and not swept yet: so many of the oldest give way to a new one
@@ -150,7 +151,7 @@ def of_run(view: View, scope: Scope, name: str) -> WorkLimit | None:
 
 def upward(view: View, scope: Scope, name: str) -> WorkLimit:
     """The limit that a task of that run means by a name: the nearest, from the run upward. Raises NOT_FOUND."""
-    for run in scopes.lineage(view, scope):
+    for run in runs.lineage(view, scope):
         limit = of_run(view, run, name)
         if limit is not None:
             return limit
@@ -169,7 +170,7 @@ def _live(view: View, limits: Iterator[WorkLimit] | list[WorkLimit]) -> Iterator
         known = takes_work.get(limit.scope_id)
         if known is None:
             scope = view.rows(SCOPES).get(limit.scope_id)
-            known = scope is not None and scopes.effective(view, scope) == ACTIVE
+            known = scope is not None and runs.effective(view, scope) == ACTIVE
             takes_work[limit.scope_id] = known
         if known:
             yield limit
@@ -202,6 +203,6 @@ SLOTS = Table(
     indexes=(TAKEN, SLOTS_IN_SCOPE),
 )
 
-_delete_limits = dependents.deleting(LIMITS, IN_SCOPE)
-dependents.of_scope("work-limits", end=_delete_limits, remove=_delete_limits)
-dependents.of_scope("work-slots", remove=dependents.deleting(SLOTS, SLOTS_IN_SCOPE))
+_delete_limits = cleanup_hooks.deleting(LIMITS, IN_SCOPE)
+cleanup_hooks.of_scope("work-limits", end=_delete_limits, remove=_delete_limits)
+cleanup_hooks.of_scope("work-slots", remove=cleanup_hooks.deleting(SLOTS, SLOTS_IN_SCOPE))

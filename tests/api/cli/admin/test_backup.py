@@ -10,8 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.api.cli_cluster import reach, run
-from tests.integration.cluster import Cluster, tree_environ
+from chaos.harness.builds import tree_environ
+from chaos.harness.cli import reach, run
+from chaos.harness.cluster import Cluster
 
 pytestmark = pytest.mark.slow
 
@@ -33,7 +34,7 @@ def test_a_backup_can_be_checked_anywhere(shared_cluster: Cluster, tmp_path: Pat
 
 
 def test_it_goes_through_a_pipe(shared_cluster: Cluster, tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "api.cli"]
+    command = [sys.executable, "-m", "runstate_api.cli"]
     with subprocess.Popen(
         [*command, "backup", "-", *reach(shared_cluster)],
         stdout=subprocess.PIPE,
@@ -52,7 +53,7 @@ def test_what_cannot_be_written_leaves_what_was_there(shared_cluster: Cluster, t
     shown = run(tmp_path, "backup", "no/such/b", *reach(shared_cluster))
     assert (shown.status, shown.err) == (70, "runstate: no/such/b cannot be written: No such file or directory\n")
     (tmp_path / "b").write_text("yesterday's")
-    limited = f"ulimit -f 1; exec {UNCACHED} -m api.cli backup b {' '.join(reach(shared_cluster))}"
+    limited = f"ulimit -f 1; exec {UNCACHED} -m runstate_api.cli backup b {' '.join(reach(shared_cluster))}"
     ran = subprocess.run(["bash", "-c", limited], cwd=tmp_path, capture_output=True, text=True, env=tree_environ())
     assert (ran.returncode, ran.stderr) == (70, "runstate: b cannot be written: File too large\n")
     assert [(path.name, path.read_text()) for path in tmp_path.iterdir()] == [("b", "yesterday's")]
@@ -67,7 +68,9 @@ def test_what_cannot_be_written_leaves_what_was_there(shared_cluster: Cluster, t
 )
 def test_no_room_is_one_line(shared_cluster: Cluster, tmp_path: Path, command: str, said: str) -> None:
     program, *others = command.partition(" >")
-    limited = f"ulimit -f 1; exec {UNCACHED} -m api.cli {program} {' '.join(reach(shared_cluster))}{''.join(others)}"
+    limited = (
+        f"ulimit -f 1; exec {UNCACHED} -m runstate_api.cli {program} {' '.join(reach(shared_cluster))}{''.join(others)}"
+    )
     ran = subprocess.run(["bash", "-c", limited], cwd=tmp_path, capture_output=True, text=True, env=tree_environ())
     assert ran.returncode != 0
     assert ran.stderr.splitlines()[0].endswith(said), ran

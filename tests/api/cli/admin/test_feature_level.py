@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from api.cli.feature_level import upgrade_of
-from tests.api.cli_cluster import reach, run
-from tests.integration.cluster import Cluster
+from chaos.harness.cli import reach, run
+from chaos.harness.cluster import Cluster
+from runstate_api.cli.admin.feature_level import upgrade_of
 
 pytestmark = pytest.mark.slow
 

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.api.cli_cluster import reach, run
-from tests.integration.calls import call
-from tests.integration.cluster import Cluster
+from chaos.harness.cli import reach, run
+from chaos.harness.cluster import Cluster
+from chaos.harness.http import call
 
 pytestmark = pytest.mark.slow
 

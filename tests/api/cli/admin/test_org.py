@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.api.cli_cluster import reach, run
-from tests.integration.cluster import Cluster
+from chaos.harness.cli import reach, run
+from chaos.harness.cluster import Cluster
 
 pytestmark = pytest.mark.slow
 

@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 
-from api.cli import main
-from api.cli.probe import Probe
-from statemachine.types import time_text
-from tests.api.cli_cluster import reach, run
-from tests.integration.blocks import PortBlock
-from tests.integration.cluster import Cluster
-from tests.integration.waiting import eventually
+from chaos.harness.cli import reach, run
+from chaos.harness.cluster import Cluster
+from chaos.harness.ports import PortBlock
+from chaos.harness.waiting import eventually
+from runstate_api.cli import main
+from runstate_api.cli.client.readiness import Probe
+from runstate_statemachine.schema.types import time_text
 
 pytestmark = pytest.mark.slow
 
@@ -109,9 +109,9 @@ def told(monkeypatch: pytest.MonkeyPatch, probes: list[Probe], view: Callable[[s
     """Have these nodes answer; view: what the one at that address tells operators, beside what is the same in all."""
     same = {"members": [], "refusesNewWork": None, "backupMinutes": None, "featureLevel": 1}
     by_endpoint = {probe.endpoint: probe for probe in probes}
-    monkeypatch.setattr("api.cli.status.probe", by_endpoint.__getitem__)
-    monkeypatch.setattr("api.cli.status.operator_call", lambda to, *_: {**same, **view(to.endpoints[0])})
-    monkeypatch.setattr("api.cli.status.upgrade_of", lambda view: "")
+    monkeypatch.setattr("runstate_api.cli.admin.status.probe", by_endpoint.__getitem__)
+    monkeypatch.setattr("runstate_api.cli.admin.status.operator_call", lambda to, *_: {**same, **view(to.endpoints[0])})
+    monkeypatch.setattr("runstate_api.cli.admin.status.upgrade_of", lambda view: "")
     monkeypatch.setenv("RUNSTATE_OPERATOR_KEY", "key")
 
 

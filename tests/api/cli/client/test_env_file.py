@@ -4,7 +4,7 @@ import stat
 import subprocess
 from pathlib import Path
 
-from api.cli.environment_file import read_environment_file, write_environment_file
+from runstate_api.cli.client.env_file import read_environment_file, write_environment_file
 
 VALUES = {
     "RUNSTATE_BASE_URL": "http://127.0.0.1:7070",

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from api.cli.calls import Unreachable, new_key, operator_call, operator_list, request
-from api.cli.connection import Connection
-from api.cli.failure import CommandError
+from runstate_api.cli.client.http import Unreachable, new_key, operator_call, operator_list, request
+from runstate_api.cli.client.settings import Connection
+from runstate_api.cli.core.errors import CommandError
 
 
 class Served:

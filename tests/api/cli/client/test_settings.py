@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from api.cli.connection import Connection, add_connection_options, find_connection, read_key_file
-from api.cli.failure import CommandError
+from runstate_api.cli.client.settings import Connection, add_connection_options, find_connection, read_key_file
+from runstate_api.cli.core.errors import CommandError
 
 LOCAL = "http://127.0.0.1:1,http://127.0.0.1:2"
 

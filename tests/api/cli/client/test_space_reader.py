@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from api.cli.connection import Connection
-from api.cli.failure import CommandError
-from api.cli.space_reader import SpaceReader, segment
-from tests.api.cli_space import Space
+from runstate_api.cli.client.settings import Connection
+from runstate_api.cli.client.space_reader import SpaceReader, segment
+from runstate_api.cli.core.errors import CommandError
+from tests.api.support.cli_space import Space
 
 NOBODY = "http://127.0.0.1:9"
 
@@ -43,7 +43,7 @@ def test_who_answered_is_asked_first_the_next_time(space: Space) -> None:
 
 
 def test_rows_come_from_as_many_pages_as_are_needed(space: Space, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("api.cli.space_reader.PAGE_ROWS", 2)
+    monkeypatch.setattr("runstate_api.cli.client.space_reader.PAGE_ROWS", 2)
     for number in range(5):
         space.scope(f"r{number}")
     reader = SpaceReader(Connection((space.server.url,), api_key=space.server.api_key))

@@ -4,7 +4,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from api.cli.ages import age, relative, span, with_relative_times
+from runstate_api.cli.core.durations import age, relative, span, with_relative_times
 
 NOW = datetime(2030, 1, 1, 12, tzinfo=UTC)
 

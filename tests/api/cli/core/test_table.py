@@ -1,6 +1,6 @@
 """Plain text tables."""
 
-from api.cli.table import columns_of, shortened, table
+from runstate_api.cli.core.table import columns_of, shortened, table
 
 
 def test_columns_are_as_wide_as_their_widest_cell() -> None:

@@ -10,17 +10,17 @@ from pathlib import Path
 
 import pytest
 
-from api.cli import main
-from api.cli.failure import EXIT_FAILED, EXIT_USAGE
-from cluster import image_copy
-from cluster.image import Image
-from cluster.image_folder import DiskImages
-from cluster.journal_records import ENTRY_COMMAND, JournalIdentity, JournalState
-from cluster.journal_store import JournalStore
-from statemachine.entry import SYSTEM, encode_entry, encode_operation
-from statemachine.image_state import Frozen
-from statemachine.machine import Machine
-from tests.integration.cluster import tree_environ
+from chaos.harness.builds import tree_environ
+from runstate_api.cli import main
+from runstate_api.cli.core.errors import EXIT_FAILED, EXIT_USAGE
+from runstate_cluster.storage import snapshot_copy
+from runstate_cluster.storage.snapshot import Image
+from runstate_cluster.storage.snapshot_directory import DiskImages
+from runstate_cluster.wal.records import ENTRY_COMMAND, JournalIdentity, JournalState
+from runstate_cluster.wal.store import JournalStore
+from runstate_statemachine.machine import Machine
+from runstate_statemachine.schema.log_entry import SYSTEM, encode_entry, encode_operation
+from runstate_statemachine.store.snapshot import Frozen
 
 OWNER = JournalIdentity("cls_test", "n1", 7)
 
@@ -158,7 +158,7 @@ def test_rotation_or_compaction_during_the_copy_is_not_damage(wal, inspect, monk
 
 
 def test_a_snapshot_copy_that_overlaps_a_commit_is_discarded(image, inspect, monkeypatch):
-    copyfile, last = shutil.copyfile, image.index + image_copy.ATTEMPTS + 1
+    copyfile, last = shutil.copyfile, image.index + snapshot_copy.ATTEMPTS + 1
 
     def copy_and_commit(*paths):
         copyfile(*paths)
@@ -174,6 +174,6 @@ def test_a_closed_pipe_is_quiet(wal, tmp_path):
     reader, writer = os.pipe()
     os.close(reader)
     with open(writer, "wb") as pipe:
-        command = [sys.executable, "-m", "api.cli", "inspect", "wal", str(tmp_path)]
+        command = [sys.executable, "-m", "runstate_api.cli", "inspect", "wal", str(tmp_path)]
         ran = subprocess.run(command, env=tree_environ(), stdout=pipe, stderr=subprocess.PIPE, check=False)
     assert (ran.returncode, ran.stderr) == (141, b"")

@@ -6,15 +6,22 @@ from base64 import b64encode, urlsafe_b64encode
 import msgspec
 import pytest
 
-from api.cli.inspect_decoding import HIDDEN, MASKED, UNDECODABLE, describe_entry, describe_record
-from api.cli.inspect_fields import Kind, classify
-from cluster.journal_records import ENTRY_COMMAND
-from statemachine.context import Context
-from statemachine.declare import OPERATIONS
-from statemachine.entry import OPERATOR, SYSTEM, decode_entry, decode_operation, encode_entry, encode_operation
-from statemachine.store import TABLES, encode_record
-from tests.statemachine.driver import Driver
-from tests.statemachine.script import Script
+from runstate_api.cli.inspect.decoding import HIDDEN, MASKED, UNDECODABLE, describe_entry, describe_record
+from runstate_api.cli.inspect.fields import Kind, classify
+from runstate_cluster.wal.records import ENTRY_COMMAND
+from runstate_statemachine.core.context import Context
+from runstate_statemachine.core.declarations import OPERATIONS
+from runstate_statemachine.schema.log_entry import (
+    OPERATOR,
+    SYSTEM,
+    decode_entry,
+    decode_operation,
+    encode_entry,
+    encode_operation,
+)
+from runstate_statemachine.store.tables import TABLES, encode_record
+from tests.statemachine.support.driver import Driver
+from tests.statemachine.support.script import Script
 from tests.statemachine.test_scripts import SCRIPTS
 
 
@@ -77,13 +84,13 @@ def test_no_secret_of_any_golden_script_is_printed(monkeypatch):
 
 
 def test_only_secret_fields_are_masked():
-    """A new field fails this test: add it here if it is a secret, and to `inspect_fields` otherwise."""
+    """A new field fails this test: add it here if it is a secret, and to `inspect.fields` otherwise."""
     declared = {name: one.record for name, one in TABLES.items()}
     declared |= {name: one.request for name, one in OPERATIONS.items()}
     masked = {
         field if field in ("token", "hash", "fingerprint", "returned") else f"{source}/{field}"
         for source, struct in declared.items()
-        if struct.__module__.startswith("statemachine.")  # other tests declare their own
+        if struct.__module__.startswith("runstate_statemachine.")  # other tests declare their own
         for field in re.findall(r"encode_name='(\w+)'", repr(msgspec.inspect.type_info(struct)))
         if classify(source, field) is Kind.SECRET
     }

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from api.cli.failure import CommandError
-from api.cli.local_cluster import LocalCluster, free_block
-from cluster.config import load
+from runstate_api.cli.core.errors import CommandError
+from runstate_api.cli.local.directory import LocalCluster, free_block
+from runstate_cluster.config.node_config import load
 
 
 @pytest.fixture

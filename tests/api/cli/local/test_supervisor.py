@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from api.cli import supervisor
-from api.cli.supervisor import Program, Supervisor, describe_exit, last_words
+from runstate_api.cli.local import supervisor
+from runstate_api.cli.local.supervisor import Program, Supervisor, describe_exit, last_words
 
 FOREVER = "import signal; print('up', flush=True); signal.pause()"
 STUBBORN = (

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.api.cli_cluster import run
-from tests.integration.blocks import PortBlock
-from tests.integration.cluster import tree_environ
-from tests.integration.processes import Program
-from tests.integration.waiting import eventually
+from chaos.harness.builds import tree_environ
+from chaos.harness.cli import run
+from chaos.harness.ports import PortBlock
+from chaos.harness.processes import Program
+from chaos.harness.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -51,7 +51,7 @@ def test_a_directory_that_cannot_be_used_is_told(tmp_path: Path) -> None:
 def test_a_second_one_and_one_of_another_size_are_refused(tmp_path: Path) -> None:
     with PortBlock() as block:
         port = str(block.ports[0])
-        command = [sys.executable, "-m", "api.cli", "up", "--nodes", "1", "--port", port]
+        command = [sys.executable, "-m", "runstate_api.cli", "up", "--nodes", "1", "--port", port]
         first = Program("up", command, tmp_path / "up.log", environ=tree_environ(), directory=tmp_path)
         try:
             eventually(lambda: "Ctrl-C stops" in first.said(), within_seconds=40, what=first.last_words)
@@ -85,7 +85,7 @@ def test_a_second_one_and_one_of_another_size_are_refused(tmp_path: Path) -> Non
 
 def test_a_node_that_cannot_start_is_told_with_its_reason(tmp_path: Path) -> None:
     with PortBlock() as block:
-        command = [sys.executable, "-m", "api.cli", "up", "--nodes", "1", "--port", str(block.ports[0])]
+        command = [sys.executable, "-m", "runstate_api.cli", "up", "--nodes", "1", "--port", str(block.ports[0])]
         (tmp_path / ".runstate" / "n1").mkdir(parents=True)
         (tmp_path / ".runstate" / "cluster.json").write_text('{"nodes": 1}')
         (tmp_path / ".runstate" / "n1" / "data").write_text("no directory")

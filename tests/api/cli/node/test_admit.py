@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.api.cli_cluster import reach, run
-from tests.integration.cluster import Cluster
-from tests.integration.waiting import eventually
+from chaos.harness.cli import reach, run
+from chaos.harness.cluster import Cluster
+from chaos.harness.waiting import eventually
 
 pytestmark = pytest.mark.slow
 

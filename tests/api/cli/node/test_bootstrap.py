@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.api.cli_cluster import run
-from tests.integration.cluster import Cluster
+from chaos.harness.cli import run
+from chaos.harness.cluster import Cluster
 
 pytestmark = pytest.mark.slow
 

@@ -5,9 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from api.https import HttpsCertificate
-from cluster.certs import CertificateError, peer_contexts, prove
-from tests.api.cli_cluster import run
+from chaos.harness.builds import tree_environ
+from chaos.harness.cli import run
+from runstate_api.http.tls import HttpsCertificate
+from runstate_cluster.tls.contexts import CertificateError, peer_contexts, prove
 
 pytestmark = pytest.mark.slow
 
@@ -54,7 +55,7 @@ def test_what_is_no_node_id_is_told(tmp_path: Path) -> None:
 def test_without_the_package_it_says_what_to_install(tmp_path: Path) -> None:
     """A package of that name that is as good as none stands in the way."""
     (tmp_path / "cryptography.py").write_text("raise ModuleNotFoundError('gone', name='cryptography')\n")
-    refused = run(tmp_path, "certs", "n1", environ={"PYTHONPATH": f"{tmp_path}:{Path(__file__).parents[2]}"})
+    refused = run(tmp_path, "certs", "n1", environ={"PYTHONPATH": f"{tmp_path}:{tree_environ()['PYTHONPATH']}"})
     assert refused.status == 70
     # Into the environment that this command runs in, which is not the one that `pip` would find.
     install = f"{sys.executable} -m pip install cryptography"

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from api.cli import main
-from api.cli.failure import EXIT_USAGE
-from cluster.config import OPTIONS
+from runstate_api.cli import main
+from runstate_api.cli.core.errors import EXIT_USAGE
+from runstate_cluster.config.node_config import OPTIONS
 
 FILE = 'id = "n1"\nlisten = "127.0.0.1:7070"\ndata = "d"\noperator_key_file = "key"\n[peers]\nn1 = "127.0.0.1:7080"\n'
 SECRET = "rsop_0123456789abcdef"

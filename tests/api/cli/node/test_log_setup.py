@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from api.cli.logs import log_to_stderr
-from tests.integration.calls import call
-from tests.integration.cluster import Cluster
+from chaos.harness.cluster import Cluster
+from chaos.harness.http import call
+from runstate_api.cli.node.log_setup import log_to_stderr
 
 
 @pytest.fixture(autouse=True)

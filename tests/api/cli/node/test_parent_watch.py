@@ -8,7 +8,7 @@ import pytest
 
 CHILD = """
 import os, signal, sys
-from api.cli.parent import die_with
+from runstate_api.cli.node.parent_watch import die_with
 print(die_with(int(sys.argv[1])), os.getpid(), flush=True)
 signal.pause()
 """

@@ -9,11 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from api.cli import main
-from tests.api.cli_cluster import Ran, run
-from tests.integration.cluster import Cluster, Node, tree_environ
-from tests.integration.processes import Program
-from tests.integration.waiting import eventually
+from chaos.harness.builds import tree_environ
+from chaos.harness.cli import Ran, run
+from chaos.harness.cluster import Cluster, Node
+from chaos.harness.processes import Program
+from chaos.harness.waiting import eventually
+from runstate_api.cli import main
 
 pytestmark = pytest.mark.slow
 
@@ -32,7 +33,7 @@ def probe(node: Node, *flags: str) -> Ran:
 def test_it_tells_life_from_readiness_and_a_node_takes_up_how_it_logs(node: Node, tmp_path: Path) -> None:
     assert probe(node) == Ran(1, "", f"runstate: n1 at {node.url.removeprefix('http://')}: Connection refused\n")
 
-    command = [sys.executable, "-m", "api.cli", "node", "--config", str(node.config_path)]
+    command = [sys.executable, "-m", "runstate_api.cli", "node", "--config", str(node.config_path)]
     program = Program("node", command, tmp_path / "log", environ=tree_environ())
     try:
         assert probe(node, "--wait", "30").status == 0, program.last_words()

@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from api.cli.recover import ACCEPT_FLAG
-from cluster.identity import open_data_directory
-from cluster.journal_store import AFTER_COMMIT, BEFORE_COMMIT
-from cluster.recovery import CHECKED, ENDED, OWNED, PLANNED
-from statemachine.cluster_record import GENERATION_SHIFT
-from tests.api.cli_cluster import Ran, reach, run
-from tests.integration.cluster import Cluster, Node, Space
-from tests.integration.waiting import eventually
+from chaos.harness.cli import Ran, reach, run
+from chaos.harness.cluster import Cluster, Node, Space
+from chaos.harness.waiting import eventually
+from runstate_api.cli.node.recover import ACCEPT_FLAG
+from runstate_cluster.bootstrap.force_new_cluster import CHECKED, ENDED, OWNED, PLANNED
+from runstate_cluster.storage.data_directory import open_data_directory
+from runstate_cluster.wal.store import AFTER_COMMIT, BEFORE_COMMIT
+from runstate_statemachine.core.cluster_record import GENERATION_SHIFT
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 

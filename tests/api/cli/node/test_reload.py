@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from api.cli import parser
-from api.cli.node_options import node_config
-from api.cli.reload import reload
-from cluster.peer_addresses import TransportError
+from runstate_api.cli import parser
+from runstate_api.cli.node.options import node_config
+from runstate_api.cli.node.serve import reload
+from runstate_cluster.transport.address_policy import TransportError
 
 PEERS = {"n1": "127.0.0.1:7081", "n2": "127.0.0.1:7082", "n3": "127.0.0.1:7083"}
 

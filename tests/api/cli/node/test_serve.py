@@ -8,11 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.api.cli_cluster import run
-from tests.integration.blocks import PortBlock
-from tests.integration.cluster import Cluster, tree_environ
-from tests.integration.processes import Program
-from tests.integration.waiting import eventually
+from chaos.harness.builds import tree_environ
+from chaos.harness.cli import run
+from chaos.harness.cluster import Cluster
+from chaos.harness.ports import PortBlock
+from chaos.harness.processes import Program
+from chaos.harness.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -78,7 +79,7 @@ def test_ctrl_c_is_left_to_the_supervisor(single: Cluster) -> None:
 def test_ctrl_c_stops_a_node_without_a_supervisor(single: Cluster, tmp_path: Path) -> None:
     with single:
         (node,) = single.nodes
-        command = [sys.executable, "-m", "api.cli", "node", "--config", str(node.config_path)]
+        command = [sys.executable, "-m", "runstate_api.cli", "node", "--config", str(node.config_path)]
         program = Program("alone", command, tmp_path / "alone.log", environ=tree_environ())
         try:
             eventually(lambda: "node" in node.readiness(), within_seconds=20, what=program.last_words)

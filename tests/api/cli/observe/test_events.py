@@ -2,7 +2,7 @@
 
 import json
 
-from tests.api.cli_space import Space
+from tests.api.support.cli_space import Space
 
 
 def test_the_latest_with_the_newest_last(space: Space) -> None:

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from api.cli.explain_one import ordinal
-from tests.api.cli_space import Space
+from runstate_api.cli.observe.explain import ordinal
+from tests.api.support.cli_space import Space
 
 
 def test_a_task_that_lacks_a_slot_and_who_holds_it(space: Space) -> None:

@@ -3,8 +3,8 @@
 import json
 from datetime import UTC, datetime
 
-from api.cli.holders import lease_left
-from tests.api.cli_space import Space
+from runstate_api.cli.observe.holders import lease_left
+from tests.api.support.cli_space import Space
 
 
 def test_who_holds_what(space: Space) -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.api.cli_space import Space
+from tests.api.support.cli_space import Space
 
 
 def test_a_name_means_the_active_run_before_one_that_has_ended(space: Space) -> None:

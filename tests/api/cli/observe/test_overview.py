@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from api.cli.overview import Overview, lines, money
+from runstate_api.cli.observe.top import Overview, lines, money
 
 NOW = datetime(2030, 1, 1, 12, tzinfo=UTC)
 CLUSTER: dict[str, Any] = {

@@ -2,7 +2,7 @@
 
 import json
 
-from tests.api.cli_space import Space
+from tests.api.support.cli_space import Space
 
 
 def test_what_piles_up_and_why(space: Space) -> None:

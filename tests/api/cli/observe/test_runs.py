@@ -2,7 +2,7 @@
 
 import json
 
-from tests.api.cli_space import Space
+from tests.api.support.cli_space import Space
 
 
 def test_active_runs_by_default_and_others_when_asked(space: Space) -> None:

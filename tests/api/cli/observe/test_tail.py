@@ -7,13 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster import Cluster, tree_environ
-from tests.integration.processes import Program
-from tests.integration.waiting import eventually
+from chaos.harness.builds import tree_environ
+from chaos.harness.cluster import Cluster
+from chaos.harness.processes import Program
+from chaos.harness.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
-COMMAND = [sys.executable, "-m", "api.cli", "tail", "--json"]
+COMMAND = [sys.executable, "-m", "runstate_api.cli", "tail", "--json"]
 
 
 def test_every_event_comes_once_and_in_order_whichever_node_dies(hurt_cluster: Cluster, tmp_path: Path) -> None:

@@ -2,7 +2,7 @@
 
 import json
 
-from tests.api.cli_space import Space
+from tests.api.support.cli_space import Space
 
 
 def test_those_that_run_first_then_those_that_wait(space: Space) -> None:

@@ -12,10 +12,10 @@ from fcntl import ioctl
 
 import pytest
 
-from api.cli.screen import CLOSE, OPEN
-from tests.api.cli_space import Space
-from tests.integration.cluster import tree_environ
-from tests.integration.waiting import eventually
+from chaos.harness.builds import tree_environ
+from chaos.harness.waiting import eventually
+from runstate_api.cli.core.screen import CLOSE, OPEN
+from tests.api.support.cli_space import Space
 
 
 class Terminal:
@@ -27,7 +27,7 @@ class Terminal:
         os.set_blocking(self.ours, False)
         self.before = termios.tcgetattr(self.theirs)
         self.shown = ""
-        command = [sys.executable, "-m", "api.cli", "top", "--every", "0.1"]
+        command = [sys.executable, "-m", "runstate_api.cli", "top", "--every", "0.1"]
         self.process = subprocess.Popen(
             command, stdin=self.theirs, stdout=self.theirs, stderr=self.theirs, env=tree_environ() | environ
         )

@@ -2,7 +2,7 @@
 
 import json
 
-from tests.api.cli_space import Space
+from tests.api.support.cli_space import Space
 
 
 def test_who_waits_for_what_and_who_has_it(space: Space) -> None:

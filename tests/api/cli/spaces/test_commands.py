@@ -3,8 +3,8 @@
 import json
 from pathlib import Path
 
-from tests.api.cli_cluster import reach, run
-from tests.integration.cluster import Cluster
+from chaos.harness.cli import reach, run
+from chaos.harness.cluster import Cluster
 
 
 def test_a_space_is_created_and_listed(shared_cluster: Cluster, tmp_path: Path) -> None:

@@ -12,12 +12,12 @@ from urllib.parse import quote
 import msgspec
 import pytest
 
-from api.cli.connection import Connection
-from api.cli.failure import CommandError
-from api.cli.space_calls import Calls
-from api.cli.space_import import Importer
-from api.portable_space import lines
-from tests.api.served import OPERATOR_KEY, Api, served, serving
+from runstate_api.cli.client.http import Calls
+from runstate_api.cli.client.settings import Connection
+from runstate_api.cli.core.errors import CommandError
+from runstate_api.cli.spaces.exporter import lines
+from runstate_api.cli.spaces.importer import Importer
+from tests.api.support.server import OPERATOR_KEY, Api, served, serving
 
 HOLDER = {"holder": "w", "holderSession": "w", "leaseSeconds": 3600}
 FAR = "2090-01-01T00:00:00.000Z"

@@ -7,9 +7,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from statemachine.barrier_calls import BarrierAwaited, BarrierView, GetBarrier
-from statemachine.declare import QUERIES
-from tests.statemachine.driver import Driver, Result
+from runstate_statemachine.core.declarations import QUERIES
+from runstate_statemachine.primitives.barriers.handlers import BarrierAwaited, BarrierView, GetBarrier
+from tests.statemachine.support.driver import Driver, Result
 
 
 @pytest.fixture

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from statemachine import barriers
-from statemachine.barriers import ARRIVALS, BARRIERS, CLEARINGS, STEP_RECORDS, Barrier
-from statemachine.context import Context
-from statemachine.entry import SYSTEM
-from tests.statemachine.driver import Driver, Result
+from runstate_statemachine.core.context import Context
+from runstate_statemachine.primitives.barriers import state as barriers
+from runstate_statemachine.primitives.barriers.state import ARRIVALS, BARRIERS, CLEARINGS, STEP_RECORDS, Barrier
+from runstate_statemachine.schema.log_entry import SYSTEM
+from tests.statemachine.support.driver import Driver, Result
 
 DAY_MS = 86_400_000
 

@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 from msgspec import Raw
 
-from tests.statemachine.driver import Driver, Result
-from tests.statemachine.money import Money
+from tests.statemachine.support.driver import Driver, Result
+from tests.statemachine.support.money import Money
 
 ROUNDED = {"budgets": [{"name": "llm", "reserveMinor": "0"}]}
 EXACT = {"budgets": [{"name": "llm", "reserveMinor": "0", "reserve": "0.004"}]}

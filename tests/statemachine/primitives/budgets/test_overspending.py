@@ -8,13 +8,14 @@ from typing import Any
 
 import pytest
 
-from statemachine import machine, reservations
-from statemachine.budgets import BUDGETS
-from statemachine.reservations import RESERVATIONS
-from statemachine.types import MINOR_MAX, time_text
-from tests.statemachine.driver import Driver
-from tests.statemachine.ledger import Ledger
-from tests.statemachine.money import Money
+from runstate_statemachine import machine
+from runstate_statemachine.primitives.budgets import reservations
+from runstate_statemachine.primitives.budgets.reservations import RESERVATIONS
+from runstate_statemachine.primitives.budgets.state import BUDGETS
+from runstate_statemachine.schema.types import MINOR_MAX, time_text
+from tests.statemachine.support.driver import Driver
+from tests.statemachine.support.ledger import Ledger
+from tests.statemachine.support.money import Money
 from tests.tiers import seeds
 
 DAY_MS = 86_400_000

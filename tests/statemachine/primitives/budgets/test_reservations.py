@@ -7,20 +7,20 @@ from collections.abc import Iterator
 import pytest
 
 from ops.bench import dimes
-from statemachine import amounts, budgets, machine, reservations, settlements
-from statemachine.budgets import BUDGETS, Terms
-from statemachine.context import Context
-from statemachine.entry import SYSTEM
-from statemachine.errors import Refused
-from statemachine.machine import Machine
-from statemachine.reservation_records import ENDED, RESERVED
-from statemachine.reservations import RESERVATIONS
-from statemachine.scopes import KEPT_MS
-from statemachine.settlements import ANSWERS
-from statemachine.store import Store
-from statemachine.types import MINOR_MAX, time_text
-from tests.statemachine.driver import Driver
-from tests.statemachine.money import Money
+from runstate_statemachine import machine
+from runstate_statemachine.core.context import Context
+from runstate_statemachine.machine import Machine
+from runstate_statemachine.primitives.budgets import amounts, reservations
+from runstate_statemachine.primitives.budgets import state as budgets
+from runstate_statemachine.primitives.budgets.reservations import ANSWERS, ENDED, RESERVATIONS, RESERVED
+from runstate_statemachine.primitives.budgets.state import BUDGETS, Terms
+from runstate_statemachine.runs.state import KEPT_MS
+from runstate_statemachine.schema.errors import Refused
+from runstate_statemachine.schema.log_entry import SYSTEM
+from runstate_statemachine.schema.types import MINOR_MAX, time_text
+from runstate_statemachine.store.tables import Store
+from tests.statemachine.support.driver import Driver
+from tests.statemachine.support.money import Money
 
 DAY_MS = 86_400_000
 
@@ -311,7 +311,7 @@ def test_one_of_many_parts_is_forgotten_in_steps(driver: Driver, money: Money, m
 
 
 def test_parts_have_a_bound_that_loses_no_money(driver: Driver, money: Money, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("statemachine.reservation_calls.PARTS_MAX", 2)
+    monkeypatch.setattr("runstate_statemachine.primitives.budgets.reservation_handlers.PARTS_MAX", 2)
     held = money.held(10)
     assert [money.settle(held, 1, str(part)).status for part in range(3)] == [200, 200, 409]
     assert money.settle(held, 1, "1").status == 200
@@ -355,11 +355,11 @@ def test_an_answer_is_kept_once(driver: Driver, money: Money) -> None:
     held = money.held(10)
     money.settle(held, 4)
     context = context_of(driver)
-    answered = settlements.recall(context, held, "settle", "k")
+    answered = reservations.recall(context, held, "settle", "k")
     assert answered is not None
     with pytest.raises(AssertionError):
-        settlements.keep(context, answered)
-    assert settlements.recall(context, held, "void", "k") is None
+        reservations.keep(context, answered)
+    assert reservations.recall(context, held, "void", "k") is None
 
 
 # ---------------------------------------------------------------------- who waits

@@ -7,13 +7,15 @@ from typing import Any
 
 import pytest
 
-from statemachine import budget_calls, budget_views, machine, reservations
-from statemachine.budgets import BUDGETS
-from statemachine.declare import OPERATIONS
-from statemachine.reservations import RESERVATIONS
-from statemachine.types import MINOR_MAX, time_text
-from tests.statemachine.driver import Driver
-from tests.statemachine.money import Money
+from runstate_statemachine import machine
+from runstate_statemachine.core.declarations import OPERATIONS
+from runstate_statemachine.primitives.budgets import handlers as budget_handlers
+from runstate_statemachine.primitives.budgets import reservations
+from runstate_statemachine.primitives.budgets.reservations import RESERVATIONS
+from runstate_statemachine.primitives.budgets.state import BUDGETS
+from runstate_statemachine.schema.types import MINOR_MAX, time_text
+from tests.statemachine.support.driver import Driver
+from tests.statemachine.support.money import Money
 
 DAY_MS = 86_400_000
 SETTINGS: dict[str, Any] = {"currency": "USD", "scale": 2, "limitMinor": "100"}
@@ -124,7 +126,7 @@ def test_making_one_by_name_needs_its_settings(driver: Driver, missing: str) -> 
 
 
 def test_a_space_has_so_many(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(budget_calls, "BUDGETS_MAX", 2)
+    monkeypatch.setattr(budget_handlers, "BUDGETS_MAX", 2)
     for name in ("a", "b"):
         assert driver.do("budgets.create", name=name, **SETTINGS).status == 201
     for call in ("budgets.create", "budgets.declare"):
@@ -275,8 +277,8 @@ def test_a_change_after_the_period_does_not_tell_of_the_past(driver: Driver, uns
 
 
 def test_what_is_shown_is_bounded(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(budget_views, "OPEN_SHOWN_MAX", 3)
-    monkeypatch.setattr(budget_views, "ENDED_SHOWN_MAX", 2)
+    monkeypatch.setattr(budget_handlers, "OPEN_SHOWN_MAX", 3)
+    monkeypatch.setattr(budget_handlers, "ENDED_SHOWN_MAX", 2)
     money = Money(driver)
     ended = [money.held(1) for _ in range(3)]
     for one in ended:
@@ -320,7 +322,7 @@ def test_stale_is_who_holds_for_an_hour_without_an_end(driver: Driver) -> None:
     money = Money(driver)
     money.held(1)
     money.held(1, settle_by=time_text(driver.wall_ms + 10 * DAY_MS))
-    driver.apply(advance_ms=budget_views.STALE_MS - 1)
+    driver.apply(advance_ms=budget_handlers.STALE_MS - 1)
     assert [one["stale"] for one in money.view()["reservations"]] == [False, False]
     driver.apply(advance_ms=1)
     assert [one["stale"] for one in money.view()["reservations"]] == [False, True]

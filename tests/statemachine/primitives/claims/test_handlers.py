@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from statemachine import claims
-from statemachine.declare import OPERATIONS
-from statemachine.lines import WAITERS
-from tests.statemachine.driver import Driver, Result
+from runstate_statemachine.core.declarations import OPERATIONS
+from runstate_statemachine.leasing.wait_queue import WAITERS
+from runstate_statemachine.primitives.claims import handlers as claim_handlers
+from tests.statemachine.support.driver import Driver, Result
 
 KEY = "file:report.md"
 
@@ -140,7 +140,7 @@ def test_the_place_names_what_the_node_waits_for(driver: Driver, run: str) -> No
     assert wait is not None
     assert wait.topic(waiting.body) == ("waiters", waiting["waiterId"])
     resumed = wait.resume(waiting.body, True)
-    assert resumed == claims.TakeClaim(waiter_id=waiting["waiterId"], scope_id=run, key=KEY, leave=True)
+    assert resumed == claim_handlers.TakeClaim(waiter_id=waiting["waiterId"], scope_id=run, key=KEY, leave=True)
 
 
 def test_the_lease_begins_when_the_token_is_fetched(driver: Driver, run: str) -> None:

@@ -7,9 +7,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from statemachine.leases import OBSERVATION_TOLD_BYTES_MAX
-from statemachine.owners import ListClaims
-from tests.statemachine.driver import Driver, Result
+from runstate_statemachine.leasing.leases import OBSERVATION_TOLD_BYTES_MAX
+from runstate_statemachine.primitives.claims.handlers import ListClaims
+from tests.statemachine.support.driver import Driver, Result
 
 KEY = "company:acme"
 

@@ -7,12 +7,15 @@ from typing import Any
 
 import pytest
 
-from statemachine import dependents, lines, machine, ownership
-from statemachine.context import Context
-from statemachine.lines import WAITERS
-from statemachine.ownership import CLAIMS, FORGOTTEN_MS, TAKE_MS
-from statemachine.scopes import SCOPES
-from tests.statemachine.driver import Driver, Result
+from runstate_statemachine import machine
+from runstate_statemachine.core import cleanup_hooks
+from runstate_statemachine.core.context import Context
+from runstate_statemachine.leasing import wait_queue
+from runstate_statemachine.leasing.wait_queue import WAITERS
+from runstate_statemachine.primitives.claims import state as claims
+from runstate_statemachine.primitives.claims.state import CLAIMS, FORGOTTEN_MS, TAKE_MS
+from runstate_statemachine.runs.state import SCOPES
+from tests.statemachine.support.driver import Driver, Result
 
 KEY = "company:acme/ü %"
 
@@ -147,7 +150,7 @@ def test_what_a_run_held_goes_with_it(driver: Driver, run: str) -> None:
     context = Context(
         store, driver.space, driver.actor, 99, driver.lease_ms, driver.wall_ms, position=0, entropy=bytes(16)
     )
-    assert [dependents.remove_of_scope(context, run, 2) for _ in range(4)] == [2, 2, 1, 0]
+    assert [cleanup_hooks.remove_of_scope(context, run, 2) for _ in range(4)] == [2, 2, 1, 0]
     assert len(store.rows(CLAIMS)) == 0
     store.undo(0, 0)
 
@@ -201,7 +204,7 @@ def test_a_newcomer_does_not_overtake_the_line_behind_many_who_have_just_gone(
         acquire(driver, run, f"gone{number}", wait_ms=1_000)
     bob = acquire(driver, run, "bob", wait_ms=30_000)
     monkeypatch.setattr(machine, "SWEPT_MAX", 0)
-    monkeypatch.setattr(lines, "PASSED_MAX", 2)
+    monkeypatch.setattr(wait_queue, "PASSED_MAX", 2)
     driver.advance(5_000)
     assert driver.do("claims.release", key=KEY, token=token).status == 200
     assert acquire(driver, run, "cem").code == "CLAIM_HELD"
@@ -245,8 +248,8 @@ def test_an_owner_whose_time_ran_out_fetches_nothing_before_the_sweep(
 
 
 def test_lines_are_of_one_key(driver: Driver) -> None:
-    assert ownership.line_of("scp_1", "a/b").partition("/")[0] == "scp_1"
-    assert ownership.line_of("scp_1", "a/b") != ownership.line_of("scp_1", "a")
+    assert claims.line_of("scp_1", "a/b").partition("/")[0] == "scp_1"
+    assert claims.line_of("scp_1", "a/b") != claims.line_of("scp_1", "a")
 
 
 def test_a_claim_of_another_space_is_not_found_by_its_token(driver: Driver, run: str) -> None:

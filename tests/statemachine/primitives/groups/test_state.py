@@ -7,22 +7,32 @@ from typing import Any
 import msgspec
 import pytest
 
-from statemachine import group_tellings, groups
-from statemachine.context import Context
-from statemachine.entry import SYSTEM
-from statemachine.events import EVENTS
-from statemachine.group_members import MEMBERS, Counts
-from statemachine.group_records import CANCELS_AS, FAILED, FINALIZED, UNREACHABLE, Group, decision
-from statemachine.group_tellings import TELLINGS
-from statemachine.groups import GROUPS, GROUPS_MAX, STEP_RECORDS
-from statemachine.machine import SWEPT_MAX
-from statemachine.message_records import SUCCEEDED, UNSETTLED
-from statemachine.messages import MESSAGES
-from statemachine.scopes import SCOPES
-from statemachine.types import time_text
-from tests.statemachine.driver import Driver
-from tests.statemachine.result import Result
-from tests.statemachine.test_space_deletion import remains
+from runstate_statemachine.core.context import Context
+from runstate_statemachine.core.events import EVENTS
+from runstate_statemachine.machine import SWEPT_MAX
+from runstate_statemachine.primitives.groups import notifications
+from runstate_statemachine.primitives.groups import state as groups
+from runstate_statemachine.primitives.groups.members import MEMBERS, Counts
+from runstate_statemachine.primitives.groups.notifications import TELLINGS
+from runstate_statemachine.primitives.groups.state import (
+    CANCELS_AS,
+    FAILED,
+    FINALIZED,
+    GROUPS,
+    GROUPS_MAX,
+    STEP_RECORDS,
+    UNREACHABLE,
+    Group,
+    decision,
+)
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.queues.records import SUCCEEDED, UNSETTLED
+from runstate_statemachine.runs.state import SCOPES
+from runstate_statemachine.schema.log_entry import SYSTEM
+from runstate_statemachine.schema.types import time_text
+from tests.statemachine.runs.test_space_deletion import remains
+from tests.statemachine.support.driver import Driver
+from tests.statemachine.support.result import Result
 
 DAY_MS = 86_400_000
 ENTRY_CHANGES_MAX = 1_100  # of bookkeeping for one group in one entry
@@ -326,11 +336,11 @@ def test_members_that_end_in_bounded_steps_decide_their_group_at_the_last_one(ma
     assert many.told(made) == (FINALIZED, SUCCEEDED, "all_terminal")
 
 
-@pytest.mark.parametrize("changes_max", [group_tellings.CHANGES_MAX, 30])
+@pytest.mark.parametrize("changes_max", [notifications.CHANGES_MAX, 30])
 def test_the_end_of_a_task_decides_its_groups_at_once_unless_an_entry_changes_too_much(
     many: Work, changes_max: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(group_tellings, "CHANGES_MAX", changes_max)
+    monkeypatch.setattr(notifications, "CHANGES_MAX", changes_max)
     driver = many.driver
     task_id = many.outside("shared")
     made = [many.group("ALL_TERMINAL", expected_members=1) for _ in range(GROUPS_MAX)]

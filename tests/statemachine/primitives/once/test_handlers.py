@@ -7,9 +7,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from statemachine.declare import QUERIES
-from statemachine.once import ERROR_LENGTH_MAX, GetOnce, OnceView
-from tests.statemachine.driver import Driver, Result
+from runstate_statemachine.core.declarations import QUERIES
+from runstate_statemachine.primitives.once.handlers import ERROR_LENGTH_MAX, GetOnce, OnceView
+from tests.statemachine.support.driver import Driver, Result
 
 KEY = "research:ü/1"
 

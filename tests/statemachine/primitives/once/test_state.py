@@ -7,12 +7,14 @@ from typing import Any
 
 import pytest
 
-from statemachine import dependents, machine, results
-from statemachine.context import Context
-from statemachine.results import ONCE
-from statemachine.scopes import SCOPES
-from statemachine.types import PAYLOAD_BYTES_MAX, time_text
-from tests.statemachine.driver import Driver, Result
+from runstate_statemachine import machine
+from runstate_statemachine.core import cleanup_hooks
+from runstate_statemachine.core.context import Context
+from runstate_statemachine.primitives.once import state as once_state
+from runstate_statemachine.primitives.once.state import ONCE
+from runstate_statemachine.runs.state import SCOPES
+from runstate_statemachine.schema.types import PAYLOAD_BYTES_MAX, time_text
+from tests.statemachine.support.driver import Driver, Result
 
 KEY = "summarise:3f9a"
 HOUR_MS = 3_600_000
@@ -76,7 +78,7 @@ def test_as_many_lapses_in_a_row_as_the_space_allows_are_the_end(driver: Driver,
         assert driver.ask("once.get", key=KEY, scope_id=run)["state"] == "OPEN"
         lapse(driver, run, f"w{number}")
     view = driver.ask("once.get", key=KEY, scope_id=run)
-    assert view.body == {"state": "FAILED", "attempts": 0, "lastError": results.lapses_reason(MAX_LAPSES)}
+    assert view.body == {"state": "FAILED", "attempts": 0, "lastError": once_state.lapses_reason(MAX_LAPSES)}
     assert str(MAX_LAPSES) in view["lastError"]
     assert acquire(driver, run).body == view.body
     exhausted = [event for event in events(driver) if event["type"] == "once.exhausted"]
@@ -164,11 +166,11 @@ def test_a_key_ends_once_by_the_one_function(driver: Driver, run: str) -> None:
     store = driver.first.store
     context = Context(store, driver.space, driver.actor, 99, 0, driver.wall_ms, position=0, entropy=bytes(16))
     once = store.rows(ONCE)[(run, KEY)]
-    for end in (results.complete, results.fail, results.lapse):
+    for end in (once_state.complete, once_state.fail, once_state.lapse):
         with pytest.raises(AssertionError):
-            end(context, once, *{results.complete: (b"1",), results.fail: ("x", 1)}.get(end, ()))
+            end(context, once, *{once_state.complete: (b"1",), once_state.fail: ("x", 1)}.get(end, ()))
     with pytest.raises(AssertionError):
-        results._finish(context, once, results.FAILED)
+        once_state._finish(context, once, once_state.FAILED)
     assert not store.changes
 
 
@@ -294,5 +296,5 @@ def test_what_a_run_held_goes_with_it_in_steps(driver: Driver, run: str) -> None
         acquire(driver, run, key=f"k{number}")
     store = driver.first.store
     context = Context(store, driver.space, driver.actor, 99, 0, driver.wall_ms, position=0, entropy=bytes(16))
-    assert [dependents.remove_of_scope(context, run, 2) for _ in range(4)] == [2, 2, 1, 0]
+    assert [cleanup_hooks.remove_of_scope(context, run, 2) for _ in range(4)] == [2, 2, 1, 0]
     store.undo(0, 0)

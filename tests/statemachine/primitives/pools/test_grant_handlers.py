@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from statemachine.pools import SIGNAL_MS
-from tests.statemachine.driver import Driver, Result
+from runstate_statemachine.primitives.pools.state import SIGNAL_MS
+from tests.statemachine.support.driver import Driver, Result
 
 
 @pytest.fixture

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from statemachine.leases import OBSERVATION_TOLD_BYTES_MAX
-from tests.integration.events import all_events
-from tests.statemachine.driver import Driver, Result
+from chaos.harness.events import all_events
+from runstate_statemachine.leasing.leases import OBSERVATION_TOLD_BYTES_MAX
+from tests.statemachine.support.driver import Driver, Result
 
 
 @pytest.fixture

@@ -6,12 +6,13 @@ from typing import Any
 
 import pytest
 
-from statemachine import leases, lines, permits, pools
-from statemachine.context import Context
-from statemachine.events import events_after
-from statemachine.organizations import DEFAULT, ORGANIZATIONS
-from statemachine.pools import GRANTS, HELD, LAPSED, POOLS, RELEASED, SIGNAL_MS, Grant, Pool
-from tests.statemachine.driver import WALL_START_MS, Driver, Result
+from runstate_statemachine.core.context import Context
+from runstate_statemachine.core.events import events_after
+from runstate_statemachine.leasing import leases, wait_queue
+from runstate_statemachine.primitives.pools import state as pools
+from runstate_statemachine.primitives.pools.state import GRANTS, HELD, LAPSED, POOLS, RELEASED, SIGNAL_MS, Grant, Pool
+from runstate_statemachine.tenancy.organizations import DEFAULT, ORGANIZATIONS
+from tests.statemachine.support.driver import WALL_START_MS, Driver, Result
 
 
 @pytest.fixture
@@ -61,9 +62,9 @@ def test_a_release_wakes_one_of_a_thousand_and_nobody_else() -> None:
     assert signals(driver) == 0
     for number in range(20):
         release(driver, held)
-        waiting = [topic for topic in driver.applied.touched if topic[0] == lines.WAITERS.name]
+        waiting = [topic for topic in driver.applied.touched if topic[0] == wait_queue.WAITERS.name]
         touched = [topic for topic in waiting if topic[1] != pool]  # for whoever looks at the line as a whole
-        assert touched == [lines.topic(waiters[number]["waiterId"])], "one topic, so that one poll wakes"
+        assert touched == [wait_queue.topic(waiters[number]["waiterId"])], "one topic, so that one poll wakes"
         assert signals(driver) == number + 1
         held = acquire(driver, pool, run, waiter_id=waiters[number]["waiterId"], lease_seconds=3600)
     assert driver.ask("permits.get", permit_id=pool)["waiting"] == 980
@@ -130,7 +131,7 @@ def test_many_who_have_gone_behind_signalled_ones_hold_nobody_up(driver: Driver)
     first = wait(driver, pool, run, holder="first")
     gone = [
         driver.operation("permits.wait", permit_id=pool, scope_id=other, units=1, holder="gone")
-        for _ in range(lines.PASSED_MAX + 10)
+        for _ in range(wait_queue.PASSED_MAX + 10)
     ]
     driver.apply(gone)
     last = wait(driver, pool, run, holder="last")
@@ -182,7 +183,7 @@ def test_a_lapse_wakes_the_next_one_in_the_same_entry(driver: Driver, run: str) 
     assert state(driver, waiter) == "WAITING"
     driver.apply(advance_ms=1)
     assert state(driver, waiter) == "SIGNALED"
-    assert lines.topic(waiter["waiterId"]) in driver.applied.touched
+    assert wait_queue.topic(waiter["waiterId"]) in driver.applied.touched
 
 
 def test_a_poll_for_a_waiter_ends_when_its_run_does(driver: Driver, run: str) -> None:
@@ -275,8 +276,8 @@ class Inside:
 
     def take(self, units: int, now_ms: int = 0) -> Grant | None:
         context = self.context(now_ms)
-        expected = permits.free(context, self.pool) >= units
-        grant = permits.take(context, self.pool, units, self.run, "ann", "s1", 30)
+        expected = pools.free(context, self.pool) >= units
+        grant = pools.take(context, self.pool, units, self.run, "ann", "s1", 30)
         assert (grant is not None) == expected, "what is said to be free is given, and nothing else"
         return grant
 
@@ -292,21 +293,21 @@ def test_another_primitive_holds_units_and_gives_them_back(inside: Inside) -> No
     first, second = inside.take(2), inside.take(2)
     assert first is not None
     assert second is None
-    assert permits.in_use(inside.context(), inside.pool, 0) == 2
-    permits.renew(inside.context(20_000), first, leases.extended(inside.context(20_000), first.lease, 40))
-    assert permits.free(inside.context(59_999), inside.pool) == 1
-    assert permits.free(inside.context(60_000), inside.pool) == 3
-    permits.give_back(inside.context(50_000), first.id)
-    permits.give_back(inside.context(50_000), first.id)  # again does nothing
-    permits.give_back(inside.context(50_000), "grt_unheard")
+    assert pools.in_use(inside.context(), inside.pool, 0) == 2
+    pools.renew(inside.context(20_000), first, leases.extended(inside.context(20_000), first.lease, 40))
+    assert pools.free(inside.context(59_999), inside.pool) == 1
+    assert pools.free(inside.context(60_000), inside.pool) == 3
+    pools.give_back(inside.context(50_000), first.id)
+    pools.give_back(inside.context(50_000), first.id)  # again does nothing
+    pools.give_back(inside.context(50_000), "grt_unheard")
     assert inside.store.rows(GRANTS)[first.id].state == RELEASED
-    assert permits.free(inside.context(50_000), inside.pool) == 3
+    assert pools.free(inside.context(50_000), inside.pool) == 3
 
 
 def test_what_ran_out_is_lapsed_when_it_is_given_back(inside: Inside) -> None:
     grant = inside.take(1)
     assert grant is not None
-    permits.give_back(inside.context(30_000), grant.id)
+    pools.give_back(inside.context(30_000), grant.id)
     assert inside.store.rows(GRANTS)[grant.id].state == LAPSED
 
 
@@ -315,17 +316,17 @@ def test_another_primitive_does_not_overtake_the_line(inside: Inside) -> None:
     assert held is not None
     context = inside.context()
     place = {"scope_id": inside.run, "holder": "bob", "session": "", "wait_ms": 60_000}
-    waiter = lines.join(context, pools.LINES, inside.pool_id, units=2, **place)
-    permits.give_back(inside.context(), held.id)
+    waiter = wait_queue.join(context, pools.LINES, inside.pool_id, units=2, **place)
+    pools.give_back(inside.context(), held.id)
     assert inside.take(2) is None
     assert inside.take(1) is not None  # beside what is set aside for the one whose turn has come
-    lines.leave(inside.context(), inside.store.rows(lines.WAITERS)[waiter.id])
+    wait_queue.leave(inside.context(), inside.store.rows(wait_queue.WAITERS)[waiter.id])
     assert inside.take(2) is not None
 
 
 def test_units_set_aside_in_vain_are_taken_over_unswept(inside: Inside) -> None:
     place = {"scope_id": inside.run, "holder": "bob", "session": "", "wait_ms": 60_000}
-    lines.join(inside.context(), pools.LINES, inside.pool_id, units=3, **place)
+    wait_queue.join(inside.context(), pools.LINES, inside.pool_id, units=3, **place)
     pools.pass_on(inside.context(), inside.pool_id)
     assert inside.take(1, SIGNAL_MS - 1) is None
     assert inside.take(3, SIGNAL_MS) is not None

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from statemachine import pool_settings
-from tests.statemachine.driver import Driver
+from runstate_statemachine.primitives.pools import handlers as pool_handlers
+from tests.statemachine.support.driver import Driver
 
 
 def test_a_look_up_is_no_entry_and_needs_little(driver: Driver) -> None:
@@ -13,10 +13,10 @@ def test_a_look_up_is_no_entry_and_needs_little(driver: Driver) -> None:
     reader = driver.key("reader", "read")
     machine = driver.first
     for units in (None, 2):
-        request = pool_settings.DeclarePool(name="slots", units=units)
+        request = pool_handlers.DeclarePool(name="slots", units=units)
         found = machine.look_up("permits.declare", request, driver.space, reader)
-        assert found == pool_settings.PoolDeclared(made["id"], "slots", 2, 2)
-    missing = pool_settings.DeclarePool(name="other", units=2)
+        assert found == pool_handlers.PoolDeclared(made["id"], "slots", 2, 2)
+    missing = pool_handlers.DeclarePool(name="other", units=2)
     assert machine.look_up("permits.declare", missing, driver.space, reader) is None
 
 
@@ -31,7 +31,7 @@ def test_a_declaration_that_changes_nothing_leaves_no_audit_row(driver: Driver) 
 
 
 def test_a_space_has_so_many_pools_and_no_more(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pool_settings, "POOLS_MAX", 2)
+    monkeypatch.setattr(pool_handlers, "POOLS_MAX", 2)
     for name in ("one", "two"):
         driver.do("permits.create", name=name, units=1)
     assert driver.do("permits.create", name="three", units=1).code == "RESOURCE_EXHAUSTED"
@@ -41,7 +41,7 @@ def test_a_space_has_so_many_pools_and_no_more(driver: Driver, monkeypatch: pyte
 
 
 def test_an_answer_shows_so_many_grants_and_counts_all(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pool_settings, "GRANTS_SHOWN_MAX", 3)
+    monkeypatch.setattr(pool_handlers, "GRANTS_SHOWN_MAX", 3)
     run = driver.do("scopes.create")["id"]
     for name in ("one", "two"):
         pool = driver.do("permits.create", name=name, units=9)["id"]

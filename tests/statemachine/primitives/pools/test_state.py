@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from statemachine.events import events_after
-from statemachine.machine import SWEPT_MAX
-from statemachine.pools import GRANTS, KEPT_MS, POOLS
-from tests.statemachine.driver import Driver
+from runstate_statemachine.core.events import events_after
+from runstate_statemachine.machine import SWEPT_MAX
+from runstate_statemachine.primitives.pools.state import GRANTS, KEPT_MS, POOLS
+from tests.statemachine.support.driver import Driver
 
 GRANTED = 20_000
 WAITERS = 1_000

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from statemachine.declare import QUERIES
-from statemachine.endings import KEPT_MS
-from tests.statemachine.driver import Driver, Result
+from runstate_statemachine.core.declarations import QUERIES
+from runstate_statemachine.leasing.waiter_outcomes import KEPT_MS
+from tests.statemachine.support.driver import Driver, Result
 
 
 @pytest.fixture

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from statemachine import message_counts
-from tests.statemachine.driver import Driver
+from runstate_statemachine.primitives.queues import counts as queue_counts
+from tests.statemachine.support.driver import Driver
 
 
 def counts(driver: Driver, box: str) -> tuple[int, ...]:
@@ -35,7 +35,7 @@ def test_a_subtree_of_many_messages_is_over_at_once(driver: Driver) -> None:
 
 
 def test_behind_many_runs_the_records_count(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(message_counts, "RUNS_MAX", 1)
+    monkeypatch.setattr(queue_counts, "RUNS_MAX", 1)
     box = driver.do("mailboxes.create", name="jobs")["id"]
     first, second = (driver.do("scopes.create")["id"] for _ in range(2))
     for run in (first, second):

@@ -9,20 +9,22 @@ from typing import Any
 import msgspec
 import pytest
 
-from statemachine import message_records, selection, task_admission
-from statemachine.context import Context, View
-from statemachine.declare import Offer
-from statemachine.mailboxes import MAILBOXES, Mailbox
-from statemachine.message_records import READY, SHELVES, Message
-from statemachine.messages import MESSAGES
-from statemachine.needs import NOTHING, Needs
-from statemachine.organizations import DEFAULT, ORGANIZATIONS
-from statemachine.scopes import SCOPES
-from statemachine.selection import OFFERED_MAX, PASSED_MAX, SHELVES_MAX
-from statemachine.shelves import ShelfIndex
-from statemachine.store import Rows, Table
-from statemachine.task_admission import AdmitTask, TaskAdmitted
-from tests.statemachine.driver import Driver
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import Offer
+from runstate_statemachine.primitives.queues import dispatch
+from runstate_statemachine.primitives.queues import records as queue_records
+from runstate_statemachine.primitives.queues.dispatch import OFFERED_MAX, PASSED_MAX, SHELVES_MAX
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.queues.records import READY, SHELVES, Message
+from runstate_statemachine.primitives.queues.resources import NOTHING, Needs
+from runstate_statemachine.primitives.queues.state import MAILBOXES, Mailbox
+from runstate_statemachine.primitives.tasks import admission
+from runstate_statemachine.primitives.tasks.admission import AdmitTask, TaskAdmitted
+from runstate_statemachine.runs.state import SCOPES
+from runstate_statemachine.store.dispatch_index import ShelfIndex
+from runstate_statemachine.store.tables import Rows, Table
+from runstate_statemachine.tenancy.organizations import DEFAULT, ORGANIZATIONS
+from tests.statemachine.support.driver import Driver
 
 MANY = 100_000
 
@@ -101,11 +103,11 @@ class Yard:
 
     def next_up(self, run: str = "", *, descendants: bool = True, admission: bool = True) -> Message | None:
         given = {"descendants": descendants, "admission": admission}
-        return selection.next_up(self.view(), self.mailbox, run or self.root, **given)
+        return dispatch.next_up(self.view(), self.mailbox, run or self.root, **given)
 
     def offer(self, *, descendants: bool = True, admission: bool = True) -> Offer:
         given = {"descendants": descendants, "admission": admission}
-        return selection.offer(self.view(), self.mailbox, self.root, **given)
+        return dispatch.offer(self.view(), self.mailbox, self.root, **given)
 
     def admit(self) -> TaskAdmitted | None:
         machine = self.driver.first
@@ -113,7 +115,7 @@ class Yard:
         context = Context(machine.store, self.driver.space, self.driver.actor, *clocks, position=0, entropy=bytes(16))
         context.organization = context.rows(ORGANIZATIONS)[DEFAULT]
         given = {"scope_id": self.root, "mailbox_id": self.box, "holder": "bob", "holder_session": "s1"}
-        answer = task_admission.admit(context, AdmitTask(include_descendants=True, **given))
+        answer = admission.admit(context, AdmitTask(include_descendants=True, **given))
         machine.store.settle()
         return answer
 
@@ -243,13 +245,13 @@ def test_a_bounded_number_is_passed_in_one_look(yard: Yard, monkeypatch: pytest.
     assert yard.next_up() is None
     offer = yard.offer()
     assert offer.count == 0
-    touched = {(MESSAGES.name, beside) for beside in message_records.touches(last)}
+    touched = {(MESSAGES.name, beside) for beside in queue_records.touches(last)}
     assert touched.intersection(offer.topics), "the sweep will touch it"
     # The bound is on the whole look, with one more for each shelf.
     for number in range(3, 50):
         for _ in range(PASSED_MAX // 8):
             yard.put(Needs(quotas=(("alw_x", number),)), run=yard.gate(state="CANCELLED"))
-    monkeypatch.setattr(selection, "short", lambda *_: None)
+    monkeypatch.setattr(dispatch, "short", lambda *_: None)
     with looks(yard, monkeypatch) as seen:
         assert yard.next_up() is None
     assert seen.count < 10 * PASSED_MAX
@@ -337,4 +339,4 @@ def test_the_order_is_by_priority_then_by_who_was_ready_first(yard: Yard) -> Non
     yard.cancel_task(first)
     assert yard.next_up() == late
     rows = yard.driver.first.store.rows(MESSAGES)
-    assert rows.shelves(SHELVES).count(message_records.below(yard.box, yard.root), (None, "")) == 1
+    assert rows.shelves(SHELVES).count(queue_records.below(yard.box, yard.root), (None, "")) == 1

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from statemachine import dead_letters
-from statemachine.messages import MESSAGES
-from tests.statemachine.driver import Driver
+from runstate_statemachine.primitives.queues import dead_letters
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from tests.statemachine.support.driver import Driver
 
 
 def filled(driver: Driver) -> str:

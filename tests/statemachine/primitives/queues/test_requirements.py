@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from statemachine.message_records import Message
-from statemachine.messages import MESSAGES
-from statemachine.needs import Needs
-from statemachine.types import MINOR_MAX
-from tests.statemachine.driver import Driver
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.queues.records import Message
+from runstate_statemachine.primitives.queues.resources import Needs
+from runstate_statemachine.schema.types import MINOR_MAX
+from tests.statemachine.support.driver import Driver
 
 
 class Space:

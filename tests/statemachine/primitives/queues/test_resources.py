@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from statemachine import needs
-from statemachine.needs import Needs, Shortage
-from statemachine.store import Topic
-from tests.statemachine.driver import Driver
+from runstate_statemachine.primitives.queues import resources as queue_resources
+from runstate_statemachine.primitives.queues.resources import Needs, Shortage
+from runstate_statemachine.store.tables import Topic
+from tests.statemachine.support.driver import Driver
 
 LEASE = {"holder": "ann", "holder_session": "s1", "lease_seconds": 600}
 
@@ -40,13 +40,13 @@ class Resources:
         return self.driver.first.view(self.driver.space, self.driver.actor)
 
     def short(self, wanted: Needs, limit: str = "") -> list[Shortage]:
-        return list(needs.shortages(self.view(), wanted, limit))
+        return list(queue_resources.shortages(self.view(), wanted, limit))
 
     def times(self, wanted: Needs, limit: str = "", most: int = 1_000) -> int:
         """How often all of it is there, counted up to `most`."""
         if self.short(wanted, limit):
             return 0
-        return min((most, *needs.times(self.view(), wanted, limit).values()))
+        return min((most, *queue_resources.times(self.view(), wanted, limit).values()))
 
     def touched(self) -> set[Topic]:
         return set(self.driver.applied.touched)
@@ -69,8 +69,8 @@ def kinds(found: Iterable[Shortage]) -> list[str]:
 
 
 def test_who_needs_nothing_lacks_nothing(resources: Resources) -> None:
-    assert resources.short(needs.NOTHING) == []
-    assert resources.times(needs.NOTHING, most=7) == 7
+    assert resources.short(queue_resources.NOTHING) == []
+    assert resources.times(queue_resources.NOTHING, most=7) == 7
 
 
 def test_everything_that_is_short_is_told(resources: Resources) -> None:
@@ -142,10 +142,10 @@ def test_a_cooldown_is_over_at_the_time_that_is_named(resources: Resources) -> N
 
 def wakes(resources: Resources, wanted: Needs, limit: str, what: str, **given: Any) -> None:
     """The call makes something be there that is short, and touches what one waits on who heard of the shortage."""
-    shortage = needs.shortage(resources.view(), wanted, limit)
+    shortage = queue_resources.shortage(resources.view(), wanted, limit)
     assert shortage is not None
     assert not resources.driver.do(what, **given).code
-    left = needs.shortage(resources.view(), wanted, limit)
+    left = queue_resources.shortage(resources.view(), wanted, limit)
     assert left is None or left.kind != shortage.kind
     assert resources.touched().intersection(shortage.topics), what
 
@@ -159,7 +159,7 @@ def test_units_that_come_free(resources: Resources) -> None:
 
 def test_units_whose_lease_lapses(resources: Resources) -> None:
     resources.acquire(1)
-    shortage = needs.shortage(resources.view(), resources.needs(units=2), "")
+    shortage = queue_resources.shortage(resources.view(), resources.needs(units=2), "")
     assert shortage is not None
     resources.driver.apply(advance_ms=600_000)
     assert resources.short(resources.needs(units=2)) == []
@@ -202,7 +202,7 @@ def test_money_that_comes_free(resources: Resources) -> None:
     void = {"budget_id": budget, "reservation_id": reserve("50"), "work_key": "w"}
     wakes(resources, wanted, "", "budgets.void", **void)
     settle = {"budget_id": budget, "reservation_id": reserve("50"), "work_key": "w", "amount_minor": "1"}
-    shortage = needs.shortage(resources.view(), wanted, "")
+    shortage = queue_resources.shortage(resources.view(), wanted, "")
     driver.do("budgets.settle", **settle)
     driver.do("budgets.void", budget_id=budget, reservation_id=settle["reservation_id"], work_key="v")
     assert resources.short(wanted) == []
@@ -216,7 +216,7 @@ def test_money_that_nobody_settles_in_time(resources: Resources) -> None:
     driver = resources.driver
     given = {"budget_id": resources.budget, "scope_id": resources.run, "holder": "ann", "amount_minor": "50"}
     driver.do("budgets.reserve", settle_by="2026-01-01T00:00:10Z", **given)
-    shortage = needs.shortage(resources.view(), resources.needs(minor=60), "")
+    shortage = queue_resources.shortage(resources.view(), resources.needs(minor=60), "")
     assert shortage is not None
     driver.apply(advance_ms=10_000)
     assert resources.short(resources.needs(minor=60)) == []
@@ -230,7 +230,7 @@ def test_a_budget_that_starts_afresh(resources: Resources) -> None:
     reserved = driver.do("budgets.reserve", **given)["reservationId"]
     settle = {"budget_id": resources.budget, "reservation_id": reserved, "work_key": "w", "amount_minor": "50"}
     driver.do("budgets.settle", **settle)
-    shortage = needs.shortage(resources.view(), resources.needs(minor=60), "")
+    shortage = queue_resources.shortage(resources.view(), resources.needs(minor=60), "")
     assert shortage is not None
     driver.apply(advance_ms=86_400_000)
     assert resources.short(resources.needs(minor=60)) == []
@@ -244,11 +244,11 @@ def test_a_slot_that_comes_free_and_a_limit_that_is_raised(resources: Resources)
     admitted = driver.do("tasks.admit", scope_id=run, mailbox_id=box, **LEASE)
     settle = {"message_id": admitted["messageId"], "token": admitted["token"]}
     raise_limit = {"work_limit_id": resources.limit, "max_outstanding": 2}
-    wakes(resources, needs.NOTHING, resources.limit, "work-limits.change", **raise_limit)
+    wakes(resources, queue_resources.NOTHING, resources.limit, "work-limits.change", **raise_limit)
     driver.do("work-limits.change", work_limit_id=resources.limit, max_outstanding=1)
-    wakes(resources, needs.NOTHING, resources.limit, "messages.complete", **settle)
+    wakes(resources, queue_resources.NOTHING, resources.limit, "messages.complete", **settle)
 
 
 def test_a_work_limit_that_is_gone_with_its_run(resources: Resources) -> None:
-    (shortage,) = resources.short(needs.NOTHING, "wlm_unheard")
+    (shortage,) = resources.short(queue_resources.NOTHING, "wlm_unheard")
     assert (shortage.kind, shortage.topics, shortage.again_at_ms) == ("work-limit", (), None)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from statemachine.idempotency import ANSWERS
-from tests.statemachine.driver import Driver
+from runstate_statemachine.idempotency.state import ANSWERS
+from tests.statemachine.support.driver import Driver
 
 
 @pytest.mark.parametrize("payload", ["1e999", "-1e400", '{"deep":[1e999]}', '{"token":1,"message":{"id":2}}'])

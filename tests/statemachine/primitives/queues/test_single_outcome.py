@@ -12,11 +12,15 @@ from typing import Any
 
 import pytest
 
-from statemachine import group_records, groups, machine, message_states, messages, scopes, tasks
-from statemachine.group_records import FINALIZED
-from statemachine.message_records import UNSETTLED
-from statemachine.types import time_text
-from tests.statemachine.driver import Driver
+from runstate_statemachine import machine
+from runstate_statemachine.primitives.groups import state as groups
+from runstate_statemachine.primitives.groups.state import FINALIZED
+from runstate_statemachine.primitives.queues import backlog, lifecycle
+from runstate_statemachine.primitives.queues import records as queue_records
+from runstate_statemachine.primitives.queues.records import UNSETTLED
+from runstate_statemachine.runs import state as runs
+from runstate_statemachine.schema.types import time_text
+from tests.statemachine.support.driver import Driver
 from tests.tiers import seeds
 
 STEPS_MS = [1, 500, 1_000, 1_000, 2_000]
@@ -99,12 +103,12 @@ class Walk:
     def ends(self) -> Iterator[tuple[str, tuple[str, str]]]:
         """What is told by now of all that has ended, or had before."""
         view = self.driver.first.view(self.driver.space, self.driver.actor)
-        for message in view.rows(messages.MESSAGES).all():
-            now = message_states.seen(view, message)
+        for message in view.rows(lifecycle.MESSAGES).all():
+            now = queue_records.seen(view, message)
             if now.state not in UNSETTLED or message.id in self.told:
                 yield message.id, (now.state, now.reason)
         for group in view.rows(groups.GROUPS).all():
-            standing = group_records.seen(view, group)
+            standing = groups.seen(view, group)
             if standing.state == FINALIZED or group.id in self.told:
                 yield group.id, (standing.outcome, standing.reason)
 
@@ -116,9 +120,9 @@ class Walk:
 @pytest.fixture(autouse=True)
 def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(machine, "SWEPT_MAX", 1)
-    for module in (scopes, groups):
+    for module in (runs, groups):
         monkeypatch.setattr(module, "STEP_RECORDS", 2)
-    monkeypatch.setattr(tasks, "SWEPT_MAX", 2)
+    monkeypatch.setattr(backlog, "SWEPT_MAX", 2)
 
 
 @seeds(range(30), fast=3)

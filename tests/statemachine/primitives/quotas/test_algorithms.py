@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from statemachine.allowance_meters import (
+from runstate_statemachine.primitives.quotas.algorithms import (
     FIXED,
     LOG_MAX,
     SLICES,
@@ -24,7 +24,7 @@ from statemachine.allowance_meters import (
     used,
     window_start,
 )
-from statemachine.types import COUNT_MAX
+from runstate_statemachine.schema.types import COUNT_MAX
 
 MODES = (FIXED, SLIDING, TOKEN_BUCKET)
 START_MS = 1_767_225_600_000

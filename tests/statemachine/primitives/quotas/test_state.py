@@ -6,15 +6,17 @@ from typing import Any
 
 import pytest
 
-from statemachine import allowance_calls, allowances, lines
-from statemachine.allowances import ALLOWANCES, LINES, SERVED_AT_ONCE, Allowance
-from statemachine.context import Context
-from statemachine.endings import ENDED
-from statemachine.errors import ALLOWANCE_COOLDOWN, ALLOWANCE_EXHAUSTED
-from statemachine.events import events_after
-from statemachine.lines import PASSED_MAX, WAITERS
-from statemachine.types import COUNT_MAX, time_text
-from tests.statemachine.driver import WALL_START_MS, Driver, Result
+from runstate_statemachine.core.context import Context
+from runstate_statemachine.core.events import events_after
+from runstate_statemachine.leasing import wait_queue
+from runstate_statemachine.leasing.wait_queue import PASSED_MAX, WAITERS
+from runstate_statemachine.leasing.waiter_outcomes import ENDED
+from runstate_statemachine.primitives.quotas import handlers as quota_handlers
+from runstate_statemachine.primitives.quotas import state as quotas
+from runstate_statemachine.primitives.quotas.state import ALLOWANCES, LINES, SERVED_AT_ONCE, Allowance
+from runstate_statemachine.schema.errors import ALLOWANCE_COOLDOWN, ALLOWANCE_EXHAUSTED
+from runstate_statemachine.schema.types import COUNT_MAX, time_text
+from tests.statemachine.support.driver import WALL_START_MS, Driver, Result
 
 HOUR_MS = 3_600_000
 MODES = ("FIXED", "SLIDING", "TOKEN_BUCKET")
@@ -223,7 +225,7 @@ def test_the_largest_settings_and_units_make_no_defect(driver: Driver) -> None:
             waiting = driver.do("allowances.wait", units=COUNT_MAX, ttl_seconds=3600, **call)
             assert waiting["state"] == "WAITING"
         refused = driver.do("allowances.consume", units=COUNT_MAX, **call)
-        assert refused.retry_after_ms == allowances.HINT_MS_MAX
+        assert refused.retry_after_ms == quotas.HINT_MS_MAX
         driver.do("allowances.change", allowance_id=allowance, units_limit=1)
         assert driver.do("allowances.consume", **call).code == "ALLOWANCE_EXHAUSTED"
 
@@ -236,11 +238,11 @@ def test_a_hint_too_far_away_to_be_written_is_cut(driver: Driver) -> None:
     for _ in range(3):
         quota.wait(COUNT_MAX)
     refused = quota.consume(COUNT_MAX)
-    assert (refused.code, refused.retry_after_ms) == ("ALLOWANCE_COOLDOWN", allowances.HINT_MS_MAX)
+    assert (refused.code, refused.retry_after_ms) == ("ALLOWANCE_COOLDOWN", quotas.HINT_MS_MAX)
 
 
 def test_a_space_has_so_many_quotas(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(allowance_calls, "ROWS_MAX", 3)
+    monkeypatch.setattr(quota_handlers, "ROWS_MAX", 3)
     settings = {"units_limit": 1, "window_seconds": 1}
     made = [driver.do("allowances.declare", name=f"q{number}", **settings) for number in range(4)]
     assert [result.code for result in made] == ["", "", "", "RESOURCE_EXHAUSTED"]
@@ -276,7 +278,7 @@ def test_a_waiter_of_something_else_is_not_found(driver: Driver) -> None:
     waiter = driver.do("claims.acquire", wait_ms=9_000, **claim)["waiterId"]
     assert driver.ask("allowances.get-waiter", waiter_id=waiter).code == "NOT_FOUND"
     assert driver.do("allowances.cancel-waiter", waiter_id=waiter).code == "NOT_FOUND"
-    assert lines.find(driver.first.view(driver.space, driver.actor), waiter) is not None
+    assert wait_queue.find(driver.first.view(driver.space, driver.actor), waiter) is not None
 
 
 def test_a_deleted_space_leaves_nothing_behind(driver: Driver) -> None:
@@ -306,27 +308,27 @@ def _context(driver: Driver) -> Context:
 def test_others_take_units_only_where_a_newcomer_could(driver: Driver) -> None:
     quota = Quota(driver)
     context = _context(driver)
-    found = allowances.named(context, "q")
+    found = quotas.named(context, "q")
     assert found is not None
-    assert allowances.shortage(context, found, 3) is None
-    consumption = allowances.take(context, found, 2, quota.run, "h")
+    assert quotas.shortage(context, found, 3) is None
+    consumption = quotas.take(context, found, 2, quota.run, "h")
     assert consumption.startswith("con_")
-    shortage = allowances.shortage(context, allowances.find(context, quota.id), 2)
+    shortage = quotas.shortage(context, quotas.find(context, quota.id), 2)
     assert shortage is not None
     assert (shortage.error, shortage.retry_after_ms) == (ALLOWANCE_EXHAUSTED, 60_000)
     with pytest.raises(AssertionError):
-        allowances.take(context, quota.record(), 2, quota.run, "h")
+        quotas.take(context, quota.record(), 2, quota.run, "h")
     driver.first.store.undo(0, 0)
     quota.consume(2)
     waiter = quota.wait(2)
     context = _context(driver)
-    overtaking = allowances.shortage(context, quota.record(), 1)
+    overtaking = quotas.shortage(context, quota.record(), 1)
     assert overtaking is not None
     assert overtaking.error == ALLOWANCE_EXHAUSTED
-    assert allowances.available_at(context, quota.record(), 1) == WALL_START_MS + 60_000
+    assert quotas.available_at(context, quota.record(), 1) == WALL_START_MS + 60_000
     driver.do("allowances.cancel-waiter", waiter_id=waiter)
     driver.do("allowances.cool-down", allowance_id=quota.id, seconds=10)
-    cooling = allowances.shortage(_context(driver), quota.record(), 1)
+    cooling = quotas.shortage(_context(driver), quota.record(), 1)
     assert cooling is not None
     assert (cooling.error, cooling.retry_after_ms) == (ALLOWANCE_COOLDOWN, 10_000)
     assert cooling.details["availableAt"] == time_text(WALL_START_MS + 10_000)
@@ -339,7 +341,7 @@ def test_who_waits_in_vain_makes_room_for_a_newcomer(driver: Driver) -> None:
     assert quota.consume().code == "ALLOWANCE_EXHAUSTED"
     driver.do("allowances.cancel-waiter", waiter_id=waiter)
     assert quota.consume()["remaining"] == 0
-    assert lines.length(_context(driver), LINES, quota.id) == 0
+    assert wait_queue.length(_context(driver), LINES, quota.id) == 0
 
 
 def test_a_dry_run_takes_nothing_and_is_not_remembered(driver: Driver) -> None:

@@ -6,10 +6,10 @@ from collections import Counter
 from random import Random
 from typing import Any
 
-from statemachine.message_records import UNSETTLED
-from statemachine.messages import MESSAGES
-from statemachine.scopes import STEP_RECORDS
-from tests.statemachine.driver import Driver
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.queues.records import UNSETTLED
+from runstate_statemachine.runs.state import STEP_RECORDS
+from tests.statemachine.support.driver import Driver
 from tests.tiers import seeds
 
 STATES = ["PENDING", "RUNNING", "SUCCEEDED", "FAILED", "CANCELLED", "EXPIRED"]

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from statemachine.image_state import content_of
-from tests.statemachine.driver import Driver
-from tests.statemachine.result import Result
+from runstate_statemachine.store.snapshot import content_of
+from tests.statemachine.support.driver import Driver
+from tests.statemachine.support.result import Result
 
 DAY_MS = 86_400_000
 JOBS_A_DAY = 20

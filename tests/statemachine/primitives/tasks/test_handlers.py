@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from statemachine.declare import OPERATIONS, QUERIES
-from statemachine.task_admission import AdmitTask
-from statemachine.task_calls import GetTask
-from tests.statemachine.driver import Driver
+from runstate_statemachine.core.declarations import OPERATIONS, QUERIES
+from runstate_statemachine.primitives.tasks.admission import AdmitTask
+from runstate_statemachine.primitives.tasks.handlers import GetTask
+from tests.statemachine.support.driver import Driver
 
 LEASE = {"holder": "ann", "holder_session": "s1"}
 

@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from statemachine.machine import SWEPT_MAX
-from statemachine.message_records import CANCELLED, EXPIRED, READY, UNSETTLED
-from statemachine.messages import MESSAGES
-from statemachine.scopes import STEP_RECORDS
-from statemachine.types import time_text
-from tests.statemachine.driver import Driver
+from runstate_statemachine.machine import SWEPT_MAX
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.queues.records import CANCELLED, EXPIRED, READY, UNSETTLED
+from runstate_statemachine.runs.state import STEP_RECORDS
+from runstate_statemachine.schema.types import time_text
+from tests.statemachine.support.driver import Driver
 
 MANY = 3 * max(SWEPT_MAX, STEP_RECORDS)
 SECOND = 1_000

@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from statemachine import subscriptions
-from statemachine.messages import MESSAGES
-from statemachine.scopes import KEPT_MS
-from statemachine.subscriptions import CLEARINGS, STEP_RECORDS, SUBSCRIPTIONS
-from tests.statemachine.driver import Driver
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.tasks import subscriptions
+from runstate_statemachine.primitives.tasks.subscriptions import CLEARINGS, STEP_RECORDS, SUBSCRIPTIONS
+from runstate_statemachine.runs.state import KEPT_MS
+from tests.statemachine.support.driver import Driver
 
 DAY_MS = 86_400_000
 

@@ -6,11 +6,10 @@ from typing import Any
 
 import pytest
 
-from statemachine import schedules
-from statemachine.entry import decode_operation
-from statemachine.timer_records import Timer, turns_at
-from statemachine.timers import FIRINGS, TIMERS
-from tests.statemachine.driver import WALL_START_MS, Driver, Result
+from runstate_statemachine.primitives.timers import cron_scheduling
+from runstate_statemachine.primitives.timers.state import FIRINGS, TIMERS, Timer, turns_at
+from runstate_statemachine.schema.log_entry import decode_operation
+from tests.statemachine.support.driver import WALL_START_MS, Driver, Result
 
 MINUTE_MS = 60_000
 
@@ -32,7 +31,7 @@ def record(driver: Driver, timer: str) -> Timer:
 
 
 def asked(driver: Driver) -> list[tuple[str, int | None]]:
-    return [(timer.id, timer.after_ms) for timer in schedules.asking(driver.first.store)]
+    return [(timer.id, timer.after_ms) for timer in cron_scheduling.asking(driver.first.store)]
 
 
 def tell(driver: Driver, timer: str, after_ms: int, fire_at_ms: int | None) -> Result:
@@ -44,7 +43,7 @@ def test_the_operation_says_what_is_next_and_behind_what(driver: Driver, run: st
     timer = arm(driver, run)
     driver.apply(advance_ms=MINUTE_MS)
     at_ms = WALL_START_MS + MINUTE_MS
-    operation = schedules.schedule_operation(record(driver, timer), at_ms + MINUTE_MS)
+    operation = cron_scheduling.schedule_operation(record(driver, timer), at_ms + MINUTE_MS)
     assert decode_operation(operation).space == driver.space
     driver.apply([operation])
     assert (record(driver, timer).fire_at_ms, asked(driver)) == (at_ms + MINUTE_MS, [])

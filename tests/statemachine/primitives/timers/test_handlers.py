@@ -6,10 +6,9 @@ from typing import Any
 
 import pytest
 
-from statemachine.declare import QUERIES
-from statemachine.timer_arming import DeclareTimer
-from statemachine.timer_calls import GetTimer, PollTimers
-from tests.statemachine.driver import WALL_START_MS, Driver, Result
+from runstate_statemachine.core.declarations import QUERIES
+from runstate_statemachine.primitives.timers.handlers import DeclareTimer, GetTimer, PollTimers
+from tests.statemachine.support.driver import WALL_START_MS, Driver, Result
 
 
 @pytest.fixture

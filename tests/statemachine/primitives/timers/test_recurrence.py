@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from statemachine.errors import Refused
-from statemachine.recurrence import CATCH_UP, SKIP, Recurrence, asked_for, facts, following
+from runstate_statemachine.primitives.timers.recurrence import CATCH_UP, SKIP, Recurrence, asked_for, facts, following
+from runstate_statemachine.schema.errors import Refused
 
 DAY_MS = 86_400_000
 

@@ -7,11 +7,10 @@ from typing import Any
 import msgspec
 import pytest
 
-from statemachine.events import events_after
-from statemachine.machine import SWEPT_MAX
-from statemachine.timer_records import Timer, turns_at
-from statemachine.timers import ACKS_KEPT, FIRED_MS, FIRINGS, TIMERS
-from tests.statemachine.driver import WALL_START_MS, Driver
+from runstate_statemachine.core.events import events_after
+from runstate_statemachine.machine import SWEPT_MAX
+from runstate_statemachine.primitives.timers.state import ACKS_KEPT, FIRED_MS, FIRINGS, TIMERS, Timer, turns_at
+from tests.statemachine.support.driver import WALL_START_MS, Driver
 
 DAY_MS = 86_400_000
 HOUR_MS = 3_600_000

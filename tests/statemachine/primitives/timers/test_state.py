@@ -6,14 +6,13 @@ from typing import Any
 
 import pytest
 
-from statemachine import timers
-from statemachine.context import Context
-from statemachine.entry import SYSTEM
-from statemachine.events import events_after
-from statemachine.machine import SWEPT_MAX
-from statemachine.timer_records import Firing, Timer
-from statemachine.timers import FIRINGS, TIMERS
-from tests.statemachine.driver import WALL_START_MS, Driver, Result
+from runstate_statemachine.core.context import Context
+from runstate_statemachine.core.events import events_after
+from runstate_statemachine.machine import SWEPT_MAX
+from runstate_statemachine.primitives.timers import state as timers
+from runstate_statemachine.primitives.timers.state import FIRINGS, TIMERS, Firing, Timer
+from runstate_statemachine.schema.log_entry import SYSTEM
+from tests.statemachine.support.driver import WALL_START_MS, Driver, Result
 
 DAY_MS = 86_400_000
 WEEK_MS = 7 * DAY_MS

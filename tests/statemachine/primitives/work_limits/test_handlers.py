@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.statemachine.driver import Driver
+from tests.statemachine.support.driver import Driver
 
 
 @pytest.fixture

@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
-from statemachine import work_limits
-from statemachine.context import Context
-from statemachine.entry import SYSTEM
-from statemachine.errors import Refused
-from statemachine.scopes import KEPT_MS, SCOPES, TEARDOWNS
-from statemachine.work_limits import LIMITS, SLOTS, WorkLimit
-from tests.statemachine.driver import Driver
+from runstate_statemachine.core.context import Context
+from runstate_statemachine.primitives.work_limits import state as work_limits
+from runstate_statemachine.primitives.work_limits.state import LIMITS, SLOTS, WorkLimit
+from runstate_statemachine.runs.state import KEPT_MS, SCOPES, TEARDOWNS
+from runstate_statemachine.schema.errors import Refused
+from runstate_statemachine.schema.log_entry import SYSTEM
+from tests.statemachine.support.driver import Driver
 
 
 class Work:

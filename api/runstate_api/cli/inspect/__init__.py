@@ -1,0 +1,1 @@
+"""`runstate inspect`: print the WAL or snapshot of a data directory."""

@@ -1,0 +1,1 @@
+"""`runstate up`: a cluster on this machine."""

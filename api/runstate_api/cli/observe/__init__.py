@@ -1,0 +1,1 @@
+"""Read-only commands that show what a space is doing."""

@@ -1,0 +1,1 @@
+"""`runstate space`: manage, export and import spaces."""

@@ -1,0 +1,1 @@
+"""Limits, counters and the interface to the replica."""

@@ -1,0 +1,1 @@
+"""Endpoints for the declared operations and queries."""

@@ -1,0 +1,1 @@
+"""Endpoints that the node serves itself, outside the state machine."""

@@ -1,0 +1,28 @@
+"""Run the server from a source tree: this one, or that of an earlier release."""
+
+import os
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+SOURCE_ROOTS = ("statemachine", "cluster", "api")
+# aiohttp and httpx parse the public CA bundle at startup, which takes 0.1 s in every process. No test needs it.
+NO_PUBLIC_CAS = {"SSL_CERT_FILE": "", "SSL_CERT_DIR": os.devnull}
+
+
+def cli_module(tree: Path = ROOT) -> str:
+    """Return the module that `python -m` runs as the `runstate` command of this tree.
+
+    The name differs in the baseline build. With today's name, Python would run the installed current build instead.
+    """
+    for module, path in (("runstate_api.cli", "api/runstate_api/cli"), ("api.cli", "api/cli")):
+        if (tree / path / "__main__.py").is_file():
+            return module
+    raise AssertionError(f"{tree} is not a runstate source tree")
+
+
+def tree_environ(tree: Path = ROOT) -> dict[str, str]:
+    """Return an environment that imports the server from this tree and ignores the shell's RUNSTATE_* variables."""
+    environ = {name: value for name, value in os.environ.items() if not name.startswith("RUNSTATE_")}
+    roots = [tree / name for name in SOURCE_ROOTS if (tree / name / f"runstate_{name}").is_dir()]
+    environ["PYTHONPATH"] = os.pathsep.join(map(str, [tree, *roots]))
+    return environ | NO_PUBLIC_CAS

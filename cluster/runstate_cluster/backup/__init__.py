@@ -1,0 +1,1 @@
+"""Creating, scheduling and verifying backups."""

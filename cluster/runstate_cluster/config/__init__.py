@@ -1,0 +1,1 @@
+"""Node options and their validation."""

@@ -1,0 +1,1 @@
+"""Consensus: elections, replication, proposals and linearizable reads."""

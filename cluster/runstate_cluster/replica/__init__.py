@@ -1,0 +1,1 @@
+"""The Raft loop and the components that it drives."""

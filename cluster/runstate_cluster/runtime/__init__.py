@@ -1,0 +1,1 @@
+"""Process support and the interfaces to disk, network and clocks."""

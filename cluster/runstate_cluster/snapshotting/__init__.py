@@ -1,0 +1,1 @@
+"""Taking, sending and installing snapshots, and log compaction."""

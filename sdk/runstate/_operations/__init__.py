@@ -1,0 +1,1 @@
+"""Internal: protocol steps shared by handles and verbs."""

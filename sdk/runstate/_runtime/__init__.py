@@ -1,0 +1,1 @@
+"""Internal: the event loop, threads, clocks and call identity."""

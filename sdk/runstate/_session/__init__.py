@@ -1,0 +1,1 @@
+"""Internal: the state that the handles of one client share."""

@@ -1,0 +1,1 @@
+"""Internal: HTTP, retries and failover."""

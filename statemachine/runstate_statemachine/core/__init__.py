@@ -1,0 +1,1 @@
+"""What every operation uses: declarations, the apply context and events."""

@@ -1,0 +1,1 @@
+"""Stored responses, which make retried requests idempotent."""

@@ -1,0 +1,223 @@
+"""Stored responses of requests with an idempotency key, so that a retry gets the first response.
+
+A response is stored if the request changed something. It stays for 15 minutes of lease time, or until the client
+acknowledges it (`acknowledged_keys`). A response that holds a position in a wait queue (`patience`) starts to age when
+the wait times out. Each space has its own size limit, at which new keyed work is refused; no record is evicted.
+
+At feature level 1, all spaces share one limit, at which records older than two minutes are evicted.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from itertools import islice, takewhile
+from typing import Annotated
+
+from msgspec import UNSET, Meta, UnsetType
+
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import operation
+from runstate_statemachine.idempotency import acknowledged_keys
+from runstate_statemachine.schema.errors import IDEMPOTENCY_CONFLICT, SERVICE_RATE_LIMITED, VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.types import Answer, Record, Request
+from runstate_statemachine.store.tables import Due, Ordered, Table, Tally
+from runstate_statemachine.tenancy.spaces import SPACES
+
+KEPT_MS = 15 * 60_000
+KEPT_AT_LEAST_MS = 2 * 60_000
+BYTES_MAX = 256 << 20  # level 1: the limit of all spaces together; level 2: the lowest limit of one space
+SPACE_SHARE = 8  # a space may fill one eighth of its maxBytes with these records
+ACKNOWLEDGED_AT_ONCE = 512
+EVICTED_AT_ONCE = 64
+FORGOTTEN_AT_ONCE = 1_024  # more than one entry brings
+
+_WAITING = 202
+
+
+class Answered(Record, frozen=True):
+    """at_ms: lease time from which on it ages. message_id: has the payload of the body (`stored_payloads`)."""
+
+    space: str
+    key: str
+    fingerprint: bytes
+    status: int
+    body: bytes
+    index: int
+    position: int
+    at_ms: int
+    message_id: str | UnsetType = UNSET
+
+
+class Forgetting(Record, frozen=True):
+    """There while there are answers: one due item for all of them. at_ms: lease time at which the oldest may go.
+
+    It is no further away than an answer is kept: the oldest may begin to age much later than what comes next.
+    """
+
+    at_ms: int
+
+
+def _weight(answered: Answered) -> int:
+    return 256 + len(answered.key) + len(answered.body)
+
+
+OLDEST: Ordered[Answered] = Ordered(group=lambda _: 0, order=lambda a: (a.at_ms, a.index, a.position), rising=True)
+SPACE_BYTES: Tally[Answered] = Tally(group=lambda a: a.space, amount=_weight)
+
+ANSWERS = Table(
+    "idempotency",
+    Answered,
+    key=lambda a: (a.space, a.key),
+    space=lambda a: a.space,
+    weight=_weight,
+    awaited=False,
+    indexes=(OLDEST, SPACE_BYTES),
+)
+
+
+def _forget(context: Context, forgetting: Forgetting) -> None:
+    rows, now_ms = context.rows(ANSWERS), context.lease_now_ms
+    oldest = islice(rows.ordered(OLDEST, 0), FORGOTTEN_AT_ONCE)
+    for answered in list(takewhile(lambda a: a.at_ms + KEPT_MS <= now_ms, oldest)):
+        rows.delete((answered.space, answered.key))
+    left = rows.first(OLDEST, 0)
+    if left is None:
+        context.rows(FORGETTING).delete("answers")
+    else:
+        full_second_ms = -(-(left.at_ms + KEPT_MS) // 1000) * 1000
+        context.rows(FORGETTING).put(Forgetting(min(max(now_ms + 1, full_second_ms), now_ms + KEPT_MS)))
+
+
+FORGETTING = Table(
+    "idempotency_forgetting",
+    Forgetting,
+    key=lambda _: "answers",
+    due=(Due("idempotency.forget", "lease", at=lambda f: f.at_ms, run=_forget),),
+)
+
+
+def recall(view: View, key: str, fingerprint: bytes) -> Answered | None:
+    """The kept answer of the same request, None if there is none.
+
+    Raises IDEMPOTENCY_CONFLICT when the key was used for another request, or its response was acknowledged.
+    """
+    answered = view.rows(ANSWERS).get((view.space, key))
+    if answered is None or answered.at_ms + KEPT_MS <= view.lease_now_ms:
+        if acknowledged_keys.contains(view, key):
+            text = f"the request with idempotency key {key!r} was already applied and its response acknowledged"
+            raise Refused(IDEMPOTENCY_CONFLICT, f"{text}; use a new key for a new request")
+        return None
+    if answered.fingerprint != fingerprint:
+        raise Refused(
+            IDEMPOTENCY_CONFLICT, f"idempotency key {key!r} was used for another request; use a new key for a new one"
+        )
+    return answered
+
+
+def make_room(context: Context) -> None:
+    """Raise SERVICE_RATE_LIMITED unless the space can store another response."""
+    if context.feature_level < 2:
+        _evict(context)
+        return
+    used = context.rows(ANSWERS).tally(SPACE_BYTES, context.space)
+    space = context.rows(SPACES).get(context.space)
+    limit = BYTES_MAX if space is None else max(BYTES_MAX, space.settings.max_bytes // SPACE_SHARE)
+    if used > limit:
+        raise Refused(
+            SERVICE_RATE_LIMITED,
+            f"the idempotency records of this space have reached their limit of {limit} bytes; retry later, "
+            "acknowledge responses (POST /idempotency/acknowledge), or raise the space's maxBytes",
+            retry_after_ms=1_000,
+        )
+
+
+def _evict(context: Context) -> None:
+    """Drop the oldest answers while the bound is exceeded; SERVICE_RATE_LIMITED when they are too young for that."""
+    rows = context.rows(ANSWERS)
+    for _ in range(EVICTED_AT_ONCE):
+        if rows.weight <= BYTES_MAX:
+            return
+        oldest = rows.first(OLDEST, 0)
+        assert oldest is not None
+        if oldest.at_ms + KEPT_AT_LEAST_MS > context.lease_now_ms:
+            wait_ms = oldest.at_ms + KEPT_AT_LEAST_MS - context.lease_now_ms
+            text = "the idempotency store is full; retry later, or run `runstate cluster feature-level 2` to enlarge it"
+            raise Refused(SERVICE_RATE_LIMITED, text, retry_after_ms=wait_ms)
+        rows.delete((oldest.space, oldest.key))
+
+
+def drop(context: Context, key: str) -> None:
+    """Forget the answer of a request whose place in a line came to nothing, so that a repeat tries afresh."""
+    if (context.space, key) in context.rows(ANSWERS):
+        context.rows(ANSWERS).delete((context.space, key))
+
+
+def bar(context: Context, key: str) -> None:
+    """Have whatever comes with that key from now on refused, as long as an answer would be kept."""
+    with suppress(Refused):  # without room for it, what comes late is only not noticed
+        make_room(context)
+        keep(context, key, b"", 0, b"")
+
+
+def keep(
+    context: Context, key: str, fingerprint: bytes, status: int, body: bytes, message_id: str | UnsetType = UNSET
+) -> None:
+    """Keep the answer of an operation that just succeeded and changed something."""
+    context.rows(ANSWERS).put(
+        Answered(
+            space=context.space,
+            key=key,
+            fingerprint=fingerprint,
+            status=status,
+            body=body,
+            index=context.index,
+            position=context.position,
+            at_ms=context.lease_now_ms + context.place_ms,
+            message_id=message_id,
+        )
+    )
+    if not context.rows(FORGETTING):
+        context.rows(FORGETTING).put(Forgetting(context.lease_now_ms + KEPT_MS))
+
+
+class AcknowledgeResponses(Request, frozen=True):
+    """keys: idempotency keys of the form `SESSION:NUMBER[:SUFFIX]` that the client will not send again."""
+
+    keys: Annotated[list[Annotated[str, Meta(min_length=1, max_length=255)]], Meta(max_length=ACKNOWLEDGED_AT_ONCE)]
+
+
+class ResponsesAcknowledged(Answer, frozen=True):
+    """deleted: how many of the keys had a stored response."""
+
+    deleted: int
+
+
+@operation(
+    "idempotency.acknowledge",
+    "POST /idempotency/acknowledge",
+    repeatable=True,
+    urgent=True,
+    since=2,
+)
+def acknowledge(context: Context, request: AcknowledgeResponses) -> ResponsesAcknowledged:
+    """Delete stored responses that the client has received, before their 15 minutes are over.
+
+    A late request with such a key is refused with IDEMPOTENCY_CONFLICT and is not applied again. Keys without a stored
+    response, and keys of requests that are still in a wait queue, are ignored.
+    """
+    rows, deleted = context.rows(ANSWERS), 0
+    masks: dict[acknowledged_keys.BlockId, int] = {}
+    for key in request.keys:
+        location = acknowledged_keys.locate(context, key)
+        if location is None:
+            raise Refused(VALIDATION_FAILED, f"keys: {key!r} must have the form SESSION:NUMBER, such as 'c41f9a:17'")
+        answered = rows.get((context.space, key))
+        if answered is not None and answered.status != _WAITING:
+            block_id, mask = location
+            masks[block_id] = masks.get(block_id, 0) | mask
+            rows.delete((context.space, key))
+            deleted += 1
+    for block_id, mask in sorted(masks.items()):
+        acknowledged_keys.add(context, block_id, mask, KEPT_MS)
+    context.notes += deleted + len(masks)  # housekeeping does not count against a plan
+    return ResponsesAcknowledged(deleted)

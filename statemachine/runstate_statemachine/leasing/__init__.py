@@ -1,0 +1,1 @@
+"""Leases and FIFO wait queues, shared by the primitives."""

@@ -1,0 +1,1 @@
+"""Operations on the cluster itself: genesis, member replacement, restore and feature level."""

@@ -1,0 +1,1 @@
+"""The coordination primitives, one package each."""

@@ -1,0 +1,1 @@
+"""Barriers: wait until enough participants have arrived."""

@@ -1,0 +1,1 @@
+"""Budgets: shared spending limits with reservations."""

@@ -1,0 +1,1 @@
+"""Claims: named locks with leases and fencing tokens."""

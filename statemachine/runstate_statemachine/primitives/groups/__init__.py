@@ -1,0 +1,1 @@
+"""Task groups: finish when enough results have been accepted."""

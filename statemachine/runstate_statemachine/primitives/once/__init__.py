@@ -1,0 +1,1 @@
+"""Once: one stored result per key."""

@@ -1,0 +1,1 @@
+"""Pools: counting semaphores with leases."""

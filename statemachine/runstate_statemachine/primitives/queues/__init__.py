@@ -1,0 +1,1 @@
+"""Queues: at-least-once delivery of messages and tasks."""

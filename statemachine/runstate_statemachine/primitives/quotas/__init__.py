@@ -1,0 +1,1 @@
+"""Quotas: shared rate limits."""

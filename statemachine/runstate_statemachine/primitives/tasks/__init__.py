@@ -1,0 +1,1 @@
+"""Tasks: queued work with a key and exactly one result."""

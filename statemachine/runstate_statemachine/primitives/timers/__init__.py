@@ -1,0 +1,1 @@
+"""Timers: one-shot, interval and cron schedules."""

@@ -1,0 +1,1 @@
+"""Work limits: concurrency limits for the tasks of a run."""

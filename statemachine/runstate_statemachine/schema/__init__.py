@@ -1,0 +1,1 @@
+"""Field types, error codes and the encoding of log entries."""

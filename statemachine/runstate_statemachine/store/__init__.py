@@ -1,0 +1,1 @@
+"""In-memory tables, their indexes and their snapshot encoding."""

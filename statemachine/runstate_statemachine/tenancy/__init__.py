@@ -1,0 +1,1 @@
+"""Organizations, spaces, API keys and plans."""
