@@ -63,7 +63,7 @@ test: check
 
 # Files run in alphabetical order here. By default those with the fewest tests run last, and they take the longest.
 test-slow: $(VENV)/.installed-dev $(VENV)/.installed-test-slow
-	$(BIN)/mypy ops/docs/conf.py ops/release.py
+	$(BIN)/mypy ops/docgen/conf.py ops/release.py
 	$(PYTEST) -n $(SLOW_JOBS) --no-loadscope-reorder --tier slow $(TESTS)
 
 check: $(VENV)/.installed-dev
@@ -94,11 +94,11 @@ generate: $(VENV)/.installed-dev
 	$(BIN)/python -m ops.generate
 
 docs: $(VENV)/.installed-dev $(VENV)/.installed-docs
-	@$(BIN)/python -m sphinx -q -W --keep-going -d build/doctrees ops/docs build/docs
+	@$(BIN)/python -m sphinx -c ops/docgen -q -W --keep-going -d build/doctrees ops/docs build/docs
 	@echo "build/docs/index.html"
 
 docs-links: $(VENV)/.installed-dev $(VENV)/.installed-docs
-	@$(BIN)/python -m sphinx -q -d build/doctrees -b linkcheck ops/docs build/links
+	@$(BIN)/python -m sphinx -c ops/docgen -q -d build/doctrees -b linkcheck ops/docs build/links
 
 bench: $(VENV)/.installed-dev $(VENV)/.installed-bench
 	@$(BIN)/python -m ops.bench $(BENCH)

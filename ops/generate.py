@@ -10,8 +10,8 @@ import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from ops.docs import catalogues, client, measured
-from ops.docs.generated import commands, node_options
+from ops.docgen import catalogs, client_reference.reference, benchmarks
+from ops.docgen.cli_reference import commands, node_options
 from ops.grafana.dashboards import CLUSTER, WORK, written
 from ops.stamps import PLACES, stamped
 
@@ -20,13 +20,13 @@ ROOT = Path(__file__).resolve().parent.parent
 FILES: Mapping[str, Callable[[], str]] = {
     "ops/docs/node-options.md": node_options,
     "ops/docs/commands.md": commands,
-    "ops/docs/client.md": client.reference,
-    "ops/docs/error-codes.md": catalogues.error_codes,
-    "ops/docs/event-types.md": catalogues.event_types,
+    "ops/docs/client.md": client_reference.reference,
+    "ops/docs/error-codes.md": catalogs.error_codes,
+    "ops/docs/event-types.md": catalogs.event_types,
     "ops/grafana/cluster.json": lambda: written(CLUSTER),
     "ops/grafana/work.json": lambda: written(WORK),
     **{name: stamped(name) for name in PLACES},
-    **({measured.PICTURE: measured.picture, "README.md": measured.readme} if measured.FILE.exists() else {}),
+    **({benchmarks.PICTURE: benchmarks.picture, "README.md": benchmarks.readme} if benchmarks.FILE.exists() else {}),
 }
 
 

@@ -13,7 +13,7 @@ from textwrap import fill
 
 from ops.bench.figures import Figure, Run, amount, cells
 
-DOCS = Path(__file__).resolve().parent
+DOCS = Path(__file__).resolve().parent.parent / "docs"
 FILE = DOCS / "figures.json"
 NOT_YET = "Not measured yet: `make bench-peers` does it in ten minutes."
 README = DOCS.parent.parent / "README.md"

@@ -8,8 +8,9 @@ from itertools import groupby
 from pathlib import Path
 from textwrap import dedent
 
-import runstate_statemachine.registry
-from ops.docs.generated import NOTE
+import statemachine.registry
+from api import limits as http
+from ops.docgen.cli_reference import NOTE
 from runstate.codes import CODES
 from runstate_api.core import limits as http
 from runstate_statemachine.core import audit

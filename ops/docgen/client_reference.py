@@ -14,10 +14,8 @@ from typing import Any, is_typeddict
 
 import runstate
 import runstate.testing
-from ops.docs.generated import NOTE
-from runstate import codes, config, errors, signals, units
-from runstate._operations import acquire, charges, event_stream
-from runstate._session import lease
+from ops.docgen.cli_reference import NOTE
+from runstate import codes, config, errors, holds, signals, units
 from runstate.handles import (
     barriers,
     budgets,

@@ -16,7 +16,7 @@ from sphinx.transforms.post_transforms import SphinxPostTransform
 HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE.parent.parent))
 
-from ops.docs import llms, pages  # noqa: E402
+from ops.docgen import llms, pages  # noqa: E402
 
 project = "runstate cluster"
 author = "the authors of runstate cluster"

@@ -9,7 +9,7 @@ import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from ops.docs import pages
+from ops.docgen import pages
 
 # Too long, or of no use to who uses a cluster: listed in llms.txt, and not part of llms-full.txt.
 APART = ("client", "http-reference", "changes", "inside/")

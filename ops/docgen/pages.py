@@ -17,18 +17,18 @@ from collections.abc import Callable, Mapping
 from functools import cache
 from pathlib import Path
 
-from ops.docs import calls, catalogues, measured
+from ops.docgen import benchmarks, catalogs, http_reference
 
-DOCS = Path(__file__).resolve().parent
+DOCS = Path(__file__).resolve().parent.parent / "docs"
 ROOT = DOCS.parent.parent
 
 # What is made when a page is read, for it changes with every declaration.
 MADE: Mapping[str, Callable[[], str]] = {
-    "http-calls": calls.reference,
-    "limits": catalogues.limits,
-    "examples": catalogues.examples,
-    "beside-etcd": measured.beside_etcd,
-    "figures": measured.table,
+    "http-calls": http_reference.reference,
+    "limits": catalogs.limits,
+    "examples": catalogs.examples,
+    "beside-etcd": benchmarks.beside_etcd,
+    "figures": benchmarks.table,
 }
 
 # Where a reader of the site finds what no page includes as a whole.

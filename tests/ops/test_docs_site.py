@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from ops.docs import pages
+from ops.docgen import pages
 
 LINK = re.compile(r"\]\(([^()\s]+)\)")
 
@@ -16,7 +16,18 @@ LINK = re.compile(r"\]\(([^()\s]+)\)")
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("site")
-    command = [sys.executable, "-m", "sphinx", "-q", "-W", "--keep-going", str(pages.DOCS), str(folder)]
+    command = [
+        sys.executable,
+        "-m",
+        "sphinx",
+        "-c",
+        "ops/docgen",
+        "-q",
+        "-W",
+        "--keep-going",
+        str(pages.DOCS),
+        str(folder),
+    ]
     done = subprocess.run(command, cwd=pages.ROOT, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (0, "")
     return folder

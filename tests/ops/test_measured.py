@@ -8,7 +8,7 @@ import pytest
 
 from ops.bench.__main__ import PARTS
 from ops.bench.figures import Figure, Run
-from ops.docs import measured
+from ops.docgen import benchmarks
 
 ABOUT = {"date": "2026-12-01T10:00:00Z", "processor": "P", "cores": 2, "fileSystem": "ext4", "syncMs": 0.15}
 FIGURES = [
@@ -22,29 +22,29 @@ FIGURES = [
 @pytest.fixture(autouse=True)
 def _run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     Run(ABOUT, FIGURES, {"waiting": "it ended with 1"}).write(tmp_path / "figures.json")
-    monkeypatch.setattr(measured, "FILE", tmp_path / "figures.json")
+    monkeypatch.setattr(benchmarks, "FILE", tmp_path / "figures.json")
 
 
 def test_the_table_has_every_figure_and_what_was_missed() -> None:
-    rows = [line for line in measured.table().splitlines() if line.startswith("| ")][1:]
+    rows = [line for line in benchmarks.table().splitlines() if line.startswith("| ")][1:]
     assert len(rows) == 1 + len(FIGURES)
     assert "| 9,000/s | etcd, session lock | 3,000/s | 3.00 | ≥ 3 |" in rows[1]
     assert "| 1.25 | ≤ 0.7, missed |" in rows[2]
     assert "| 0.35 s |  |  |  | ≤ 0.4 s |" in rows[4]
-    assert "Not measured: waiting" in measured.table()
+    assert "Not measured: waiting" in benchmarks.table()
 
 
 def test_who_is_faster_has_the_longer_bar() -> None:
-    drawn = ElementTree.fromstring(measured.picture())
+    drawn = ElementTree.fromstring(benchmarks.picture())
     bars = drawn.findall("{*}rect")
     assert [(bar.get("class"), int(bar.get("width", ""))) for bar in bars] == [("more", 73), ("less", 15), ("less", 92)]
 
 
 def test_the_readme_takes_up_what_was_measured() -> None:
-    text = measured.readme()
+    text = benchmarks.readme()
     assert "on 2026-12-01" in text
     assert "| SIGKILL of the leader to the next acknowledged write | 0.35 s |" in text
-    assert text.count("## ") == measured.README.read_text().count("## ")
+    assert text.count("## ") == benchmarks.README.read_text().count("## ")
 
 
 @pytest.mark.parametrize("part", PARTS)
