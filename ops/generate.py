@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from ops.docgen import catalogs, client_reference.reference, benchmarks
+from ops.docgen import benchmarks, catalogs, client_reference
 from ops.docgen.cli_reference import commands, node_options
 from ops.grafana.dashboards import CLUSTER, WORK, written
 from ops.stamps import PLACES, stamped
