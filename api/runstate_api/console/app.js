@@ -1,29 +1,29 @@
 // The page: which view is shown, when it is made anew, and what its buttons do.
 // A view has `load(args, query)`, which asks the API, and `show(data, args, query)`, which makes the page of it.
 // It is made anew when something happened in the space, at most every second, and now and then for what no event tells.
-import { find, keyEntered, session, signIn, signOut } from './calls.js';
-import { capacity } from './capacity.js';
-import { claim } from './claim.js';
-import { now, tick } from './clock.js';
-import { cluster } from './cluster.js';
-import { closeDialog, tell } from './dialog.js';
-import { events } from './events.js';
-import { failed, frame, loading, NAV } from './frame.js';
-import { goTo, keysHelp } from './goto.js';
-import { set } from './html.js';
+import { find, keyEntered, session, signIn, signOut } from './lib/api.js';
+import { now, tick } from './lib/clock.js';
+import { follow, forget, stream, unfollow } from './lib/event_stream.js';
+import { set } from './lib/html.js';
+import { finished, forgetRate } from './lib/throughput.js';
+import { attention, countNeeds } from './components/alerts.js';
+import { questions } from './components/confirmations.js';
+import { closeDialog, tell } from './components/dialog.js';
+import { signInPage } from './components/onboarding.js';
+import { capacity } from './views/capacity.js';
+import { claim } from './views/claim.js';
+import { cluster } from './views/cluster.js';
+import { events } from './views/events.js';
+import { enterOperator, forgetOperator, handOver } from './views/operator.js';
+import { overview } from './views/overview.js';
+import { queue } from './views/queue.js';
+import { queues } from './views/queues.js';
+import { run } from './views/run.js';
+import { runs } from './views/runs.js';
+import { message, task } from './views/task.js';
+import { goTo, keysHelp } from './command_palette.js';
 import { listen, singleKeys, switchKeys } from './keyboard.js';
-import { attention, countNeeds } from './needs.js';
-import { enterOperator, forgetOperator, handOver } from './operator.js';
-import { overview } from './overview.js';
-import { questions } from './questions.js';
-import { queue } from './queue.js';
-import { queues } from './queues.js';
-import { finished, forgetRate } from './rate.js';
-import { run } from './run.js';
-import { runs } from './runs.js';
-import { signInPage } from './start.js';
-import { follow, forget, stream, unfollow } from './stream.js';
-import { message, task } from './work.js';
+import { failed, frame, loading, NAV } from './layout.js';
 
 const ROUTES = { '': overview, runs, queues, capacity, events, cluster, tasks: task, messages: message, claims: claim };
 const ONE_OF = { runs: run, queues: queue };

@@ -1,9 +1,9 @@
 // Go to: a run, queue, task or view by its name, and the list of keys.
-import { closeDialog, openDialog } from './dialog.js';
-import { find } from './calls.js';
-import { h, set } from './html.js';
-import { activeRuns, learnQueues, runName } from './names.js';
-import { to } from './parts.js';
+import { find } from './lib/api.js';
+import { h, set } from './lib/html.js';
+import { activeRuns, learnQueues, runName } from './lib/names.js';
+import { closeDialog, openDialog } from './components/dialog.js';
+import { to } from './components/widgets.js';
 
 const SHOWN = 9;
 

@@ -1,5 +1,5 @@
 // The keyboard: single keys for the page; tree, tabs and timeline are one Tab stop each and are walked with arrows.
-import { dialogOpen } from './dialog.js';
+import { dialogOpen } from './components/dialog.js';
 
 const $$ = (selector, element = document) => [...element.querySelectorAll(selector)];
 const G_MS = 1200; // between `g` and the letter of a view

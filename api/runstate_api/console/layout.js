@@ -1,9 +1,9 @@
 // What is around every view: the ways to the others, whether it is live, and what is said when a node does not answer.
-import { session } from './calls.js';
-import { clock } from './clock.js';
-import { h } from './html.js';
-import { button, head, icon, id, link, to } from './parts.js';
-import { capital, num } from './words.js';
+import { session } from './lib/api.js';
+import { clock } from './lib/clock.js';
+import { capital, num } from './lib/format.js';
+import { h } from './lib/html.js';
+import { button, head, icon, id, link, to } from './components/widgets.js';
 
 /** path, title, icon, and the key behind `g`. */
 export const NAV = [

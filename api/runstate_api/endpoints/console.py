@@ -1,8 +1,8 @@
-"""The console: a page for people at `/console`, and its files, from the node itself and without a key.
+"""Serve the web console at `/console`. Its static files need no API key.
 
-The files in `api/console/` are what is served: nothing builds them, and nothing on the page comes from anywhere else.
-It asks for a key and then speaks to the API like any client. Keys, names and errors on it come from agents, so the
-headers allow no script but these files, and no HTML but what the one policy of `html.js` makes.
+The files in `console/` are served as they are, with no build step and no external resources. The page asks for an API
+key and then calls the API like any other client. It displays keys, names and errors that agents supply, so the Content
+Security Policy allows only these scripts, and only HTML created by the Trusted Types policy in `lib/html.js`.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ POLICY = "; ".join(
         "trusted-types console",
     )
 )
-# A browser keeps the files and asks each time whether they are still these, so that after an upgrade none is old.
+# `no-cache` makes the browser revalidate each file by its ETag, so it never runs stale files after an upgrade.
 _HEADERS = (
     f"Content-Security-Policy: {POLICY}\r\n"
     "X-Content-Type-Options: nosniff\r\n"
@@ -49,28 +49,40 @@ _HEADERS = (
 
 
 class ConsolePage:
-    """The files, read once."""
+    """The console's files, loaded at startup. A request is only a lookup in this table and never touches the disk."""
 
     def __init__(self) -> None:
-        self._pages: dict[str, tuple[str, Page]] = {}
-        for file in files("runstate_api").joinpath("console").iterdir():
-            _, _, suffix = file.name.rpartition(".")
-            if suffix in CONTENT_TYPES:
-                body = file.read_bytes()
-                tag = f'"{blake2b(body, digest_size=12).hexdigest()}"'
-                page = Page(200, CONTENT_TYPES[suffix], body, f"{_HEADERS}ETag: {tag}\r\n")
-                self._pages[file.name] = tag, page
+        self._pages: dict[tuple[str, ...], tuple[str, Page]] = {}
+        root = files("api").joinpath("console")
+        for entry in root.iterdir():
+            paths = [(entry.name, file.name) for file in entry.iterdir()] if entry.is_dir() else [(entry.name,)]
+            for path in paths:
+                _, _, suffix = path[-1].rpartition(".")
+                if suffix in CONTENT_TYPES:
+                    body = root.joinpath("/".join(path)).read_bytes()
+                    tag = f'"{blake2b(body, digest_size=12).hexdigest()}"'
+                    self._pages[path] = tag, Page(200, CONTENT_TYPES[suffix], body, f"{_HEADERS}ETag: {tag}\r\n")
 
     def endpoints(self) -> list[OwnEndpoint]:
         html = CONTENT_TYPES["html"]
         return [
-            OwnEndpoint("console", "GET", "/console", None, "The console, for people.", self.page, content_type=html),
+            OwnEndpoint("console", "GET", "/console", None, "The web console.", self.page, content_type=html),
             OwnEndpoint(
                 "console.file",
                 "GET",
                 "/console/{file}",
                 None,
-                "What the console is made of.",
+                "A static file of the web console.",
+                self.file,
+                content_type="*/*",
+                errors=(NOT_FOUND,),
+            ),
+            OwnEndpoint(
+                "console.folder-file",
+                "GET",
+                "/console/{folder}/{file}",
+                None,
+                "A static file in a folder of the web console.",
                 self.file,
                 content_type="*/*",
                 errors=(NOT_FOUND,),
@@ -78,20 +90,20 @@ class ConsolePage:
         ]
 
     async def page(self, call: Call) -> Page:
-        return self._answer(call, PAGE)
+        return self._answer(call, (PAGE,))
 
     async def file(self, call: Call) -> Page:
-        (name,) = call.values
-        if not name:  # `/console/`, where the page would look for its files in the wrong place
+        path = tuple(call.values)
+        if path == ("",):  # at `/console/`, the page's relative URLs would resolve to the wrong folder
             return Page(308, CONTENT_TYPES["html"], b"", "Location: ../console\r\n")
-        return self._answer(call, name)
+        return self._answer(call, path)
 
-    def _answer(self, call: Call, name: str) -> Page:
+    def _answer(self, call: Call, path: tuple[str, ...]) -> Page:
         if call.invalid is not None:
             raise call.invalid
-        if name not in self._pages:
-            raise Refused(NOT_FOUND, f"the console has no file {name!r}")
-        tag, page = self._pages[name]
+        if path not in self._pages:
+            raise Refused(NOT_FOUND, f"the console has no file {'/'.join(path)!r}")
+        tag, page = self._pages[path]
         known = call.request.headers.get("If-None-Match", "") if call.request is not None else ""
         if tag in known:
             return Page(304, page.content_type, b"", page.headers)

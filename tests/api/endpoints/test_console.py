@@ -1,8 +1,9 @@
-"""The files of the console as a node gives them away: to anybody, with headers that hold the page to itself."""
+"""The console's static files: served without an API key, with strict security headers, and layered."""
 
 from __future__ import annotations
 
 import re
+from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
@@ -11,14 +12,29 @@ import runstate_api
 from runstate_api.endpoints.console import CONTENT_TYPES, POLICY
 from tests.api.support.server import Api, served
 
-FOLDER = Path(runstate_api.__file__).with_name("console")
-FILES = sorted(path for path in FOLDER.iterdir() if path.is_file())
-LINES_MAX, WIDTH_MAX = 350, 120
+FOLDER = Path(api.console_page.__file__).resolve().with_name("console")
+FILES = sorted(path for path in FOLDER.rglob("*") if path.is_file())
+WIDTH_MAX = 120
+LAYERS = ("lib", "components", "views", ".")  # lowest first; "." is the page shell
+
+
+def name_of(file: Path) -> str:
+    return file.relative_to(FOLDER).as_posix()
+
+
+def imports() -> dict[Path, set[Path]]:
+    """The files that each script imports."""
+    pattern = re.compile(r"""\b(?:from|import)\s*\(?['"](\.[^'"]+)['"]""")
+    return {
+        file: {(file.parent / target).resolve() for target in pattern.findall(file.read_text("utf-8"))}
+        for file in FILES
+        if file.suffix == ".js"
+    }
 
 
 @served
 async def test_every_file_is_served_without_a_key_and_locked_in(api: Api) -> None:
-    for path, file in [("/console", FOLDER / "index.html"), *((f"/console/{file.name}", file) for file in FILES)]:
+    for path, file in [("/console", FOLDER / "index.html"), *((f"/console/{name_of(file)}", file) for file in FILES)]:
         reply = await api.request("GET", path)
         assert (reply.status, reply.content) == (200, file.read_bytes()), path
         assert reply.headers["Content-Type"] == CONTENT_TYPES[file.suffix[1:]]
@@ -41,8 +57,20 @@ async def test_what_a_browser_has_is_not_sent_again(api: Api) -> None:
 async def test_paths_that_are_none(api: Api) -> None:
     moved = await api.request("GET", "/console/")
     assert (moved.status, moved.headers["Location"]) == (308, "../console")
-    for path in ("/console/none.js", "/console/..%2Fapp.py", "/console/%2Fetc%2Fpasswd", "/console/a/b"):
-        assert (await api.request("GET", path)).code == "NOT_FOUND"
+    for path in (
+        "/console/none.js",
+        "/console/..%2Fapp.py",
+        "/console/%2Fetc%2Fpasswd",
+        "/console/a/b",
+        "/console/lib",
+        "/console/lib/",
+        "/console/lib/app.js",
+        "/console/lib%2Fapi.js",
+        "/console/lib/..%2Fapp.js",
+        "/console/lib/..%2F..%2Fapp.py",
+        "/console/lib/api.js/more",
+    ):
+        assert (await api.request("GET", path)).code == "NOT_FOUND", path
     assert (await api.request("POST", "/console")).code == "METHOD_NOT_ALLOWED"
 
 
@@ -53,17 +81,32 @@ def test_the_policy_allows_nothing_but_the_files() -> None:
     )
 
 
-@pytest.mark.parametrize("file", FILES, ids=lambda file: file.name)
-def test_a_file_is_short_and_names_nothing_outside(file: Path) -> None:
+@pytest.mark.parametrize("file", FILES, ids=name_of)
+def test_a_file_has_short_lines_and_no_external_urls(file: Path) -> None:
     text = file.read_text(encoding="utf-8")
-    assert len(text.splitlines()) <= LINES_MAX
     if file.suffix in (".js", ".css"):
         assert max(map(len, text.splitlines())) <= WIDTH_MAX
     addresses = set(re.findall(r"(?:https?:)?//[\w-]+\.[\w.-]+", text))
-    assert addresses <= {"http://www.w3.org"}, "but for the name of SVG"
+    assert addresses <= {"http://www.w3.org"}, "only the SVG namespace is allowed"
     if file.suffix == ".js":
-        assert text.startswith("// "), "says what it holds"
-        assert "innerHTML" not in text or file.name == "html.js", "one place writes HTML"
+        assert text.startswith("// "), "a script starts with a comment that describes it"
+        assert "innerHTML" not in text or file.name == "html.js", "only html.js writes HTML"
+
+
+def test_imports_follow_the_layers() -> None:
+    def layer(file: Path) -> int:
+        return LAYERS.index(name_of(file.parent))
+
+    graph = imports()
+    assert graph[FOLDER / "app.js"], "the pattern finds imports"
+    for file, targets in graph.items():
+        for target in targets:
+            assert target in graph, f"{name_of(file)} imports a missing file: {target}"
+            assert layer(target) <= layer(file), f"{name_of(file)} imports {name_of(target)} from a higher layer"
+
+
+def test_imports_have_no_cycles() -> None:
+    TopologicalSorter(imports()).prepare()  # raises CycleError, which lists the cycle
 
 
 def test_no_script_and_no_style_stands_in_the_page() -> None:

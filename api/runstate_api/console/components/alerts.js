@@ -1,9 +1,9 @@
 // What needs a person: the answer of `/ops/attention` as rows, each a way to where it can be helped.
-import { find } from './calls.js';
-import { ago, left } from './clock.js';
-import { h } from './html.js';
-import { icon, link, to } from './parts.js';
-import { amountOf, budgetShare, listed, many } from './words.js';
+import { find } from '../lib/api.js';
+import { ago, left } from '../lib/clock.js';
+import { amountOf, budgetShare, listed, many } from '../lib/format.js';
+import { h } from '../lib/html.js';
+import { icon, link, to } from './widgets.js';
 
 const FRESH_MS = 1500;
 let [asked, answer] = [0, null];

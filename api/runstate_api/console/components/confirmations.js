@@ -1,9 +1,9 @@
 // What a person can do from here, and what is asked first: its harm in words, from what is true at that moment.
-import { at, change, find, get } from './calls.js';
+import { at, change, find, get } from '../lib/api.js';
+import { budgetSum, many, minor, money } from '../lib/format.js';
+import { h } from '../lib/html.js';
+import { queueName } from '../lib/names.js';
 import { ask } from './dialog.js';
-import { h } from './html.js';
-import { queueName } from './names.js';
-import { budgetSum, many, minor, money } from './words.js';
 
 async function cancelRun(runId) {
   const { run, tasks, workers, waiting, waitingAllowances, waitingClaims } = await get(at`ops/runs/${runId}`);

@@ -1,6 +1,6 @@
 // The one dialog of the page, and the line that tells what became of something.
-import { h, set } from './html.js';
-import { session } from './calls.js';
+import { session } from '../lib/api.js';
+import { h, set } from '../lib/html.js';
 
 const dialog = document.querySelector('#dlg');
 let from = null; // what had the focus before, and gets it back

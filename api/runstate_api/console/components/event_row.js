@@ -1,9 +1,9 @@
 // An event as a person reads it: what kind of thing it is, what it is about, who did what. All of it is a click away.
-import { time } from './clock.js';
-import { h } from './html.js';
-import { runName, runOf, shortId } from './names.js';
-import { icon, link, to } from './parts.js';
-import { amountOf, many } from './words.js';
+import { time } from '../lib/clock.js';
+import { amountOf, many } from '../lib/format.js';
+import { h } from '../lib/html.js';
+import { runName, runOf, shortId } from '../lib/names.js';
+import { icon, link, to } from './widgets.js';
 
 const BEGUN = /^(claim\.acquired|once\.acquired|task\.started|message\.delivered)$/;
 const LOST = /\.(lapsed|dead|exhausted)$|^task\.(failed|expired)$|^once\.failed$|^claim\.revoked$/;

@@ -1,9 +1,9 @@
 // How much is left of what the swarm shares. Pools are slots, quotas a bar a window, budgets spent and reserved: three
 // different things look different.
-import { left } from './clock.js';
-import { h } from './html.js';
-import { bar, link, mut, nothing, slots, to } from './parts.js';
-import { amountOf, budgetShare, many } from './words.js';
+import { left } from '../lib/clock.js';
+import { amountOf, budgetShare, many } from '../lib/format.js';
+import { h } from '../lib/html.js';
+import { bar, link, mut, nothing, slots, to } from './widgets.js';
 
 const windows = { 1: 'second', 60: 'minute', 3600: 'hour', 86400: 'day' };
 export const perWindow = (quota) => windows[quota.windowSeconds] ?? `${quota.windowSeconds} s`;

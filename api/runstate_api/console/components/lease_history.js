@@ -1,14 +1,14 @@
 // Who held what and until when, put together from the events that began and ended it. What began before the oldest
 // of them is known from what is held now.
-import { ms, now } from './clock.js';
-import { tookOver } from './happened.js';
+import { ms, now } from '../lib/clock.js';
+import { tookOver } from './event_row.js';
 
 const BEGINS = ['claim.acquired', 'once.acquired', 'grant.acquired', 'task.started', 'message.delivered'];
 const ENDS = {
   'claim.released': 'done', 'claim.lapsed': 'lost', 'claim.revoked': 'lost',
   'once.completed': 'done', 'once.failed': 'back', 'once.released': 'back', 'once.lapsed': 'lost',
   'grant.released': 'done', 'grant.lapsed': 'lost',
-  'task.succeeded': 'done', 'task.failed': 'back', 'task.retried': 'back', 'task.cancelled': 'back', 
+  'task.succeeded': 'done', 'task.failed': 'back', 'task.retried': 'back', 'task.cancelled': 'back',
   'task.expired': 'back',
   'task.lapsed': 'lost',
   'message.completed': 'done', 'message.dead': 'back', 'message.retried': 'back', 'message.cancelled': 'back',

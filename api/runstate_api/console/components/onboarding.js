@@ -1,7 +1,7 @@
 // Before there is anything to see: the first steps in an empty space, and the page that asks for a key.
-import { session } from './calls.js';
-import { h } from './html.js';
-import { button, head, icon } from './parts.js';
+import { session } from '../lib/api.js';
+import { h } from '../lib/html.js';
+import { button, head, icon } from './widgets.js';
 
 const code = (label, text) =>
   h`<div class="code"><div>${label}${button('copy', 'Copy', 'quiet')}</div><pre tabindex="0">${text}</pre></div>`;

@@ -1,9 +1,9 @@
 // The tree of runs that one belongs to: each with its state and how far its tasks are.
-import { all, at, find } from './calls.js';
-import { h } from './html.js';
-import { knowRuns } from './names.js';
-import { icon, mut, nothing, state } from './parts.js';
-import { many } from './words.js';
+import { all, at, find } from '../lib/api.js';
+import { many } from '../lib/format.js';
+import { h } from '../lib/html.js';
+import { knowRuns } from '../lib/names.js';
+import { icon, mut, nothing, state } from './widgets.js';
 
 const RUNS_MAX = 60;
 

@@ -1,9 +1,9 @@
 // Where the workers of a run meet: barriers, groups, timers and once keys, each as its last event left it.
-import { find } from './calls.js';
-import { left } from './clock.js';
-import { subject } from './happened.js';
-import { h } from './html.js';
-import { nothing, state, table } from './parts.js';
+import { find } from '../lib/api.js';
+import { left } from '../lib/clock.js';
+import { h } from '../lib/html.js';
+import { subject } from './event_row.js';
+import { nothing, state, table } from './widgets.js';
 
 const TYPES = ['barrier', 'group', 'timer', 'once'];
 const TITLES = { barrier: 'Barrier', group: 'Task group', timer: 'Timer', once: 'Once' };
@@ -22,7 +22,7 @@ const WORDS = {
   'once.exhausted': (p) => `Failed for good: ${p.error}`,
 };
 const STATES = {
-  acquired: 'RUNNING', arrived: 'WAITING', created: 'WAITING', reset: 'WAITING', finalized: 'DECIDED', 
+  acquired: 'RUNNING', arrived: 'WAITING', created: 'WAITING', reset: 'WAITING', finalized: 'DECIDED',
   released: 'RELEASED', completed: 'COMPLETED', cancelled: 'CANCELLED', failed: 'PENDING', lapsed: 'LOST',
   exhausted: 'FAILED',
   fired: 'FIRED', acked: 'ACKED',

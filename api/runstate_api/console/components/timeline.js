@@ -1,10 +1,10 @@
 // The timeline of a run: a lane a worker, a bar for all it held, an arrow for a takeover, a mark for a decision.
-import { clock, now, span } from './clock.js';
-import { subject } from './happened.js';
-import { lanes } from './holdings.js';
-import { h } from './html.js';
-import { icon, mut, nothing } from './parts.js';
-import { many } from './words.js';
+import { clock, now, span } from '../lib/clock.js';
+import { many } from '../lib/format.js';
+import { h } from '../lib/html.js';
+import { subject } from './event_row.js';
+import { lanes } from './lease_history.js';
+import { icon, mut, nothing } from './widgets.js';
 
 const LANES_MAX = 30;
 const TRACK_PX = 27;

@@ -1,9 +1,9 @@
 // One sentence for every kind of wait: what it needs, who has it, where in line.
-import { ago, left } from './clock.js';
-import { h } from './html.js';
-import { runName } from './names.js';
-import { icon, link, to } from './parts.js';
-import { listed, many, nth } from './words.js';
+import { ago, left } from '../lib/clock.js';
+import { listed, many, nth } from '../lib/format.js';
+import { h } from '../lib/html.js';
+import { runName } from '../lib/names.js';
+import { icon, link, to } from './widgets.js';
 
 const holders = (place) =>
   place.heldBy?.length

@@ -1,5 +1,5 @@
 // The components that the views share. A state is always a shape and a word; colour only repeats it.
-import { h } from './html.js';
+import { h } from '../lib/html.js';
 
 export const icon = (name) => h`<svg class="i" aria-hidden="true"><use href="#i-${name}"/></svg>`;
 

@@ -1,7 +1,7 @@
 // What happens, as it happens: the events of the space, read with fetch because EventSource cannot send a key.
 // One stream a tab, closed while nobody sees it. It goes on from the last position it was told, so nothing is missed;
 // when that is past the retention, `lost` says so once.
-import { inSpace, send, session } from './calls.js';
+import { inSpace, send, session } from './api.js';
 
 const AGAIN_MS = 2000;
 const KEPT = 4000; // events that a page which is made meanwhile can still look at

@@ -1,5 +1,5 @@
 // Names of what the API tells by its id: runs and queues. An id without a name is shown short.
-import { all, at, find, get } from './calls.js';
+import { all, at, find, get } from './api.js';
 
 const runs = new Map(); // id → its scope, null when it was forgotten
 const queues = new Map(); // id → name

@@ -1,6 +1,6 @@
 // How much work was finished a minute: counted from the events, back as far as one look at them reaches.
+import { find } from './api.js';
 import { ms, now } from './clock.js';
-import { find } from './calls.js';
 
 const FINISHED = ['task.succeeded', 'message.completed', 'once.completed'];
 const MINUTE = 60000;

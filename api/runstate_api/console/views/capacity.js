@@ -1,11 +1,11 @@
 // Capacity: how much is left of what the swarm shares, who has it, and who waits?
-import { at, find, get, may } from './calls.js';
-import { ago, left } from './clock.js';
-import { h } from './html.js';
-import { budgetLevel, cools, nearlySpent, perWindow, poolLevel, quotaLevel } from './levels.js';
-import { learnRuns, runName } from './names.js';
-import { bar, button, facts, head, link, mut, nothing, section, to } from './parts.js';
-import { amountOf, many } from './words.js';
+import { at, find, get, may } from '../lib/api.js';
+import { ago, left } from '../lib/clock.js';
+import { amountOf, many } from '../lib/format.js';
+import { h } from '../lib/html.js';
+import { learnRuns, runName } from '../lib/names.js';
+import { budgetLevel, cools, nearlySpent, perWindow, poolLevel, quotaLevel } from '../components/gauges.js';
+import { bar, button, facts, head, link, mut, nothing, section, to } from '../components/widgets.js';
 
 const LINE_SHOWN = 20;
 

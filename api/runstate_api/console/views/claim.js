@@ -1,10 +1,10 @@
 // A claim: who owns the key, who did, who is next?
-import { at, find, get, may } from './calls.js';
-import { ago, left } from './clock.js';
-import { h } from './html.js';
-import { above, learnRuns, runName } from './names.js';
-import { button, crumbs, facts, head, id, ladder, link, mut, nothing, section, to } from './parts.js';
-import { lasted } from './work.js';
+import { at, find, get, may } from '../lib/api.js';
+import { ago, left } from '../lib/clock.js';
+import { h } from '../lib/html.js';
+import { above, learnRuns, runName } from '../lib/names.js';
+import { button, crumbs, facts, head, id, ladder, link, mut, nothing, section, to } from '../components/widgets.js';
+import { lasted } from './task.js';
 
 const ENDS = {
   released: ['COMPLETED', 'released', () => 'Handed back on its own.'],

@@ -1,9 +1,9 @@
 // Cluster: is it healthy, and what can it still lose? As this node sees it, also when it knows no leader.
-import { find, session } from './calls.js';
-import { h } from './html.js';
+import { find, session } from '../lib/api.js';
+import { listed, many, num } from '../lib/format.js';
+import { h } from '../lib/html.js';
+import { bar, button, facts, head, id, link, mut, say, section, state } from '../components/widgets.js';
 import { memberFacts, operatorPart, operatorView } from './operator.js';
-import { bar, button, facts, head, id, link, mut, say, section, state } from './parts.js';
-import { listed, many, num } from './words.js';
 
 const FAR_BEHIND = 1000; // entries: more than a moment of a busy cluster
 

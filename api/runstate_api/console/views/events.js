@@ -1,10 +1,10 @@
 // Events: what happened, in order? Older ones by pages, new ones from the stream.
-import { find as search, get } from './calls.js';
-import { eventRow, kindOf } from './happened.js';
-import { h } from './html.js';
-import { activeRuns, learnRuns, runName, runOf } from './names.js';
-import { button, head, nothing } from './parts.js';
-import { stream } from './stream.js';
+import { find as search, get } from '../lib/api.js';
+import { stream } from '../lib/event_stream.js';
+import { h } from '../lib/html.js';
+import { activeRuns, learnRuns, runName, runOf } from '../lib/names.js';
+import { eventRow, kindOf } from '../components/event_row.js';
+import { button, head, nothing } from '../components/widgets.js';
 
 const PAGE = 50;
 const MOST = 200;

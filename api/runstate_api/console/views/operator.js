@@ -1,11 +1,11 @@
 // What only the operator of the cluster sees: disks, clocks, certificates, and who changed what. Its key is entered on
 // page of the cluster, and stays in the tab like the other.
-import { send } from './calls.js';
-import { ago, left, ms, now, time } from './clock.js';
-import { ask } from './dialog.js';
-import { h } from './html.js';
-import { button, id, mut, nothing, section, table } from './parts.js';
-import { listed } from './words.js';
+import { send } from '../lib/api.js';
+import { ago, left, ms, now, time } from '../lib/clock.js';
+import { listed } from '../lib/format.js';
+import { h } from '../lib/html.js';
+import { ask } from '../components/dialog.js';
+import { button, id, mut, nothing, section, table } from '../components/widgets.js';
 
 const KEY = 'runstate-operator-key';
 const SHOWN = 20;

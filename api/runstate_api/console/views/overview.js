@@ -1,15 +1,15 @@
 // Overview: what needs me? Until something ever happened in the space, the first steps.
-import { at, find, get } from './calls.js';
-import { ago, left, now } from './clock.js';
-import { eventRow } from './happened.js';
-import { h } from './html.js';
-import { shortLevels } from './levels.js';
-import { activeRuns, learnRuns } from './names.js';
-import { attention, countNeeds, needRow } from './needs.js';
-import { bar, head, link, mut, nothing, section, spark, state, table, to } from './parts.js';
-import { finishedByMinute } from './rate.js';
-import { firstSteps } from './start.js';
-import { Count, many, num } from './words.js';
+import { at, find, get } from '../lib/api.js';
+import { ago, left, now } from '../lib/clock.js';
+import { Count, many, num } from '../lib/format.js';
+import { h } from '../lib/html.js';
+import { activeRuns, learnRuns } from '../lib/names.js';
+import { finishedByMinute } from '../lib/throughput.js';
+import { attention, countNeeds, needRow } from '../components/alerts.js';
+import { eventRow } from '../components/event_row.js';
+import { shortLevels } from '../components/gauges.js';
+import { firstSteps } from '../components/onboarding.js';
+import { bar, head, link, mut, nothing, section, spark, state, table, to } from '../components/widgets.js';
 
 const RUNS_SHOWN = 8;
 const MINUTES_DRAWN = 5; // fewer are no curve

@@ -1,12 +1,14 @@
 // One queue: what holds it back, and what died in it and of what?
-import { at, find, get, may } from './calls.js';
-import { ago, span } from './clock.js';
-import { h } from './html.js';
-import { learnQueues, queueName } from './names.js';
-import { button, crumbs, facts, head, id, link, mut, nothing, say, section, spark, table, to } from './parts.js';
+import { at, find, get, may } from '../lib/api.js';
+import { ago, span } from '../lib/clock.js';
+import { note, trendOf } from '../lib/depth_history.js';
+import { listed, many, num } from '../lib/format.js';
+import { h } from '../lib/html.js';
+import { learnQueues, queueName } from '../lib/names.js';
+import {
+  button, crumbs, facts, head, id, link, mut, nothing, say, section, spark, table, to,
+} from '../components/widgets.js';
 import { heldBack } from './queues.js';
-import { note, trendOf } from './trend.js';
-import { listed, many, num } from './words.js';
 
 const CAUSES_SHOWN = 12;
 const MESSAGES_SHOWN = 20;

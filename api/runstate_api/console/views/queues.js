@@ -1,11 +1,11 @@
 // Queues: what piles up, and what holds it back?
-import { all, find } from './calls.js';
-import { ago, now, span } from './clock.js';
-import { h } from './html.js';
-import { learnQueues } from './names.js';
-import { head, link, mut, nothing, spark, state, table, to } from './parts.js';
-import { note, trendOf } from './trend.js';
-import { many, num } from './words.js';
+import { all, find } from '../lib/api.js';
+import { ago, now, span } from '../lib/clock.js';
+import { note, trendOf } from '../lib/depth_history.js';
+import { many, num } from '../lib/format.js';
+import { h } from '../lib/html.js';
+import { learnQueues } from '../lib/names.js';
+import { head, link, mut, nothing, spark, state, table, to } from '../components/widgets.js';
 
 const UNTAKEN_MS = 30000; // longer than a worker's longest poll: nobody asks
 

@@ -1,17 +1,17 @@
 // A run: why is it not done, and who held what in it?
-import { at, find, get, may } from './calls.js';
-import { ago, left, ms } from './clock.js';
-import { meetingPoints } from './meeting.js';
-import { HOLDING_TYPES, holdings } from './holdings.js';
-import { h } from './html.js';
-import { above, knowRuns, learnQueues, learnRuns, queueName, runName } from './names.js';
-import { attention, needTitle } from './needs.js';
+import { at, find, get, may } from '../lib/api.js';
+import { ago, left, ms } from '../lib/clock.js';
+import { listed, many } from '../lib/format.js';
+import { h } from '../lib/html.js';
+import { above, knowRuns, learnQueues, learnRuns, queueName, runName } from '../lib/names.js';
+import { attention, needTitle } from '../components/alerts.js';
+import { HOLDING_TYPES, holdings } from '../components/lease_history.js';
+import { tree, treeOf } from '../components/run_tree.js';
+import { meetingPoints } from '../components/sync_points.js';
+import { timeline } from '../components/timeline.js';
+import { waitRow, waitsOf } from '../components/waiters.js';
+import { button, crumbs, head, id, link, mut, nothing, say, section, state, table, to } from '../components/widgets.js';
 import { isLate } from './overview.js';
-import { button, crumbs, head, id, link, mut, nothing, say, section, state, table, to } from './parts.js';
-import { timeline } from './timeline.js';
-import { tree, treeOf } from './tree.js';
-import { waitRow, waitsOf } from './waits.js';
-import { listed, many } from './words.js';
 
 const EVENTS_MAX = 1000;
 const TASKS_A_STATE = 25;

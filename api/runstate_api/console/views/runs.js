@@ -1,10 +1,10 @@
 // Runs: which executions of the swarm go on, and which ended lately.
-import { at, find } from './calls.js';
-import { ago } from './clock.js';
-import { h } from './html.js';
-import { activeRuns } from './names.js';
+import { at, find } from '../lib/api.js';
+import { ago } from '../lib/clock.js';
+import { h } from '../lib/html.js';
+import { activeRuns } from '../lib/names.js';
+import { button, head, link, mut, nothing, section, state, table, to } from '../components/widgets.js';
 import { RUN_COLUMNS, runRow } from './overview.js';
-import { button, head, link, mut, nothing, section, state, table, to } from './parts.js';
 
 const PAGE = 25;
 const ENDS = 'scope.cancelled,scope.completed,scope.expired';

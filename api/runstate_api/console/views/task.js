@@ -1,11 +1,13 @@
 // A task, or a message of a queue: why does it not finish, and what was tried?
-import { at, find, get, may } from './calls.js';
-import { ago, left, ms, span, time } from './clock.js';
-import { h } from './html.js';
-import { above, learnQueues, learnRuns, queueName, runName } from './names.js';
-import { attention } from './needs.js';
-import { button, crumbs, facts, head, icon, id, ladder, link, mut, nothing, say, section, state, to } from './parts.js';
-import { amountOf, capital, many } from './words.js';
+import { at, find, get, may } from '../lib/api.js';
+import { ago, left, ms, span, time } from '../lib/clock.js';
+import { amountOf, capital, many } from '../lib/format.js';
+import { h } from '../lib/html.js';
+import { above, learnQueues, learnRuns, queueName, runName } from '../lib/names.js';
+import { attention } from '../components/alerts.js';
+import {
+  button, crumbs, facts, head, icon, id, ladder, link, mut, nothing, say, section, state, to,
+} from '../components/widgets.js';
 
 const OPEN = ['PENDING', 'RUNNING', 'READY', 'DELAYED', 'LEASED'];
 
