@@ -10,14 +10,36 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import Any, NoReturn
 
-from runstate_api.cli import completion
-from runstate_api.cli.admin import backup, cluster, key, org, status, transfer, usage
-from runstate_api.cli.core.errors import EXIT_FAILED, EXIT_USAGE, CommandError
-from runstate_api.cli.inspect import command as inspect_command
-from runstate_api.cli.local import up
-from runstate_api.cli.node import bootstrap, certs, config, recover, restore, serve
-from runstate_api.cli.observe import events, explain, holders, queues, runs, tail, tasks, top, waits
-from runstate_api.cli.spaces import commands as space_commands
+from api.cli import (
+    backup,
+    bootstrap,
+    certs,
+    cluster,
+    completion,
+    config,
+    demo,
+    events,
+    explain,
+    holders,
+    inspect,
+    key,
+    node,
+    org,
+    queues,
+    recover,
+    restore,
+    runs,
+    space,
+    status,
+    tail,
+    tasks,
+    top,
+    transfer,
+    up,
+    usage,
+    waits,
+)
+from api.cli.failure import EXIT_FAILED, EXIT_USAGE, CommandError
 
 
 class _Parser(argparse.ArgumentParser):
@@ -48,7 +70,7 @@ def parser() -> argparse.ArgumentParser:
     )
     command.add_argument("--version", action=_Version, nargs=0, help="show program's version number and exit")
     commands = command.add_subparsers(metavar="COMMAND", required=True)
-    for module in (up, status, runs, tasks, queues, holders, waits, events, explain, tail, top):
+    for module in (up, demo, status, runs, tasks, queues, holders, waits, events, explain, tail, top):
         module.register(commands)
     for module in (org, space_commands, key, usage):
         module.register(commands)

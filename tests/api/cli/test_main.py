@@ -11,7 +11,7 @@ from runstate.version import __version__
 from runstate_api.cli import main
 from runstate_api.cli.core.errors import EXIT_USAGE
 
-COMMANDS = ("up", "status", "space", "key", "node", "bootstrap")
+COMMANDS = ("up", "demo", "status", "space", "key", "node", "bootstrap")
 
 
 @pytest.mark.parametrize("command", COMMANDS)

@@ -196,7 +196,7 @@ def _restore(local: LocalCluster, file: str) -> None:
 
 async def _supervise(local: LocalCluster) -> None:
     supervisor = Supervisor(
-        [_program(member.id, member.config_path, member.log_path) for member in local.members], _say
+        [node_program(member.id, member.config_path, member.log_path) for member in local.members], _say
     )
     stop = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
@@ -218,7 +218,7 @@ async def _supervise(local: LocalCluster) -> None:
         stopping.cancel()
 
 
-def _program(name: str, config_path: Path, log_path: Path) -> Program:
+def node_program(name: str, config_path: Path, log_path: Path) -> Program:
     # -P: the working directory is the user's, and a folder `api` in it is not ours.
     command = (sys.executable, "-P", "-m", "runstate_api.cli", "node", "--config", str(config_path))
     return Program(name, (*command, "--supervisor", str(os.getpid())), log_path)

@@ -1,0 +1,20 @@
+"""Start one demo worker. Arguments: the demo's process ID, and the path of the worker's record file."""
+
+import sys
+from pathlib import Path
+
+from api.cli.failure import EXIT_FAILED
+from api.cli.parent import die_with
+
+
+def main(demo_pid: str, record_path: str) -> int:
+    if not die_with(int(demo_pid)):
+        return EXIT_FAILED
+    from api.cli.demo.worker import work
+
+    work(Path(record_path))
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(*sys.argv[1:]))
