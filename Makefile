@@ -44,11 +44,11 @@ help:
 	@echo "make chaos-long  the same for an hour"
 	@echo "make soak      20 minutes of SDK traffic on three nodes: no stall, no 429, exact totals (MINUTES=2)"
 	@echo "make format    put the code into the house format, and mend what lint can"
-	@echo "make generate  write the generated files"
-	@echo "make docs      the documentation as a site, in build/docs; warnings are errors"
-	@echo "make docs-links  look whether the site's links to others still lead somewhere"
+	@echo "make generate  regenerate the reference pages, benchmark tables and dashboards"
+	@echo "make docs      build the documentation site in build/docs; warnings are errors"
+	@echo "make docs-links  check the site's external links"
 	@echo "make bench     measure a cluster on this machine, in some eight minutes (a part of it: BENCH=\"--parts claims\")"
-	@echo "make bench-peers  the same beside etcd, PostgreSQL and Redis; its figures become those of the documentation"
+	@echo "make bench-peers  also measure etcd, PostgreSQL and Redis, and update the figures in the documentation"
 	@echo "make pins      renew the versions and hashes of what an installation has"
 	@echo "make release   wheels, sources, constraints and chart of this version in dist (ops/RELEASING.md)"
 	@echo "make clean     remove the environment and what builds leave; never data"
@@ -94,11 +94,13 @@ generate: $(VENV)/.installed-dev
 	$(BIN)/python -m ops.generate
 
 docs: $(VENV)/.installed-dev $(VENV)/.installed-docs
-	@$(BIN)/python -m sphinx -c ops/docgen -q -W --keep-going -d build/doctrees ops/docs build/docs
+	@$(BIN)/python -m ops.docgen.pages
+	@$(BIN)/python -m sphinx -c ops/docgen -q -W --keep-going -d build/doctrees build/docs-source build/docs
 	@echo "build/docs/index.html"
 
 docs-links: $(VENV)/.installed-dev $(VENV)/.installed-docs
-	@$(BIN)/python -m sphinx -c ops/docgen -q -d build/doctrees -b linkcheck ops/docs build/links
+	@$(BIN)/python -m ops.docgen.pages
+	@$(BIN)/python -m sphinx -c ops/docgen -q -d build/doctrees -b linkcheck build/docs-source build/links
 
 bench: $(VENV)/.installed-dev $(VENV)/.installed-bench
 	@$(BIN)/python -m ops.bench $(BENCH)

@@ -1,17 +1,18 @@
-"""Writes the files that are derived from declarations, or checks that they are fresh.
+"""Write the generated files, or check that they are up to date.
 
     python -m ops.generate            write them
-    python -m ops.generate --check    exit with 1 and name those that differ
+    python -m ops.generate --check    list the outdated ones and exit with status 1
 
-A generated file is committed, so that it can be read where the code is read; `make check` keeps it true.
+Generated files are committed so that they can be read in the repository. `make check` fails if one is outdated.
 """
 
 import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from ops.docgen import benchmarks, catalogs, client_reference
+from ops.docgen import benchmarks, catalogs, client_reference, http_reference
 from ops.docgen.cli_reference import commands, node_options
+from ops.docgen.markdown import replace_block
 from ops.grafana.dashboards import CLUSTER, WORK, written
 from ops.stamps import PLACES, stamped
 
@@ -23,10 +24,14 @@ FILES: Mapping[str, Callable[[], str]] = {
     "ops/docs/client.md": client_reference.reference,
     "ops/docs/error-codes.md": catalogs.error_codes,
     "ops/docs/event-types.md": catalogs.event_types,
+    "ops/docs/http-reference.md": http_reference.reference,
+    "ops/docs/limits.md": lambda: replace_block(ROOT / "ops/docs/limits.md", catalogs.limits()),
+    "ops/docs/speed.md": lambda: replace_block(ROOT / "ops/docs/speed.md", benchmarks.results()),
+    "ops/docs/pictures/speed.svg": benchmarks.chart,
+    "README.md": benchmarks.readme,
     "ops/grafana/cluster.json": lambda: written(CLUSTER),
     "ops/grafana/work.json": lambda: written(WORK),
     **{name: stamped(name) for name in PLACES},
-    **({benchmarks.PICTURE: benchmarks.picture, "README.md": benchmarks.readme} if benchmarks.FILE.exists() else {}),
 }
 
 
@@ -41,7 +46,7 @@ def main(arguments: list[str]) -> int:
             path.write_text(text, encoding="utf-8")
             print(f"wrote {name}")
     if stale and "--check" in arguments:
-        print(f"not fresh: {', '.join(stale)}; run `make generate` and commit", file=sys.stderr)
+        print(f"generated files are outdated: {', '.join(stale)}; run `make generate` and commit", file=sys.stderr)
         return 1
     return 0
 

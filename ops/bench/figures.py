@@ -1,9 +1,9 @@
-"""What was measured, line by line: a figure of ours, beside another system's where there is one, and its goal.
+"""Benchmark results: each figure with its target and, where there is one, the value of another system.
 
-All figures of one run and the machine that they mean something for are one file, from which the pages of the
-documentation and its picture are made.
+A run's figures and a description of the machine are stored in one file, from which the documentation is generated.
 """
 
+import re
 import statistics
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -14,11 +14,54 @@ import msgspec
 from ops.bench.measure import Row
 from runstate_api.cli.core.table import table
 
+# The labels shown to readers, by a pattern for `Figure.what`. A figure that matches none is shown as it is named.
+# `{previous}` stands for the previous label up to its colon.
+LABELS = {
+    r"claim acquire \+ release, (\d+) in flight": r"Claim acquire + release: throughput, \1 concurrent",
+    r"the same through all nodes, (\d+) in flight": r"Claim acquire + release via all nodes: throughput, \1 concurrent",
+    r"the same, one in flight, median": "Claim acquire + release: median latency, one client",
+    r"the same in batches of (\d+), (\d+) in flight": (
+        r"Claim acquire + release in batches of \1: throughput, \2 concurrent"
+    ),
+    r"a read, never old, (\d+) in flight": r"Linearizable read: throughput, \1 concurrent",
+    r"p99 as a multiple of the median \((.+)\) at half.*": (
+        r"Claims at half load during backups: p99 latency divided by the median (\1)"
+    ),
+    r"task submit \+ admit \+ complete, (\d+) workers": r"Task submit + admit + complete: throughput, \1 workers",
+    r"a replica alone, mixed.*": "State machine only: mixed operations on one core",
+    r"the same, tasks admitted.*": "State machine only: task admissions that need a pool, a quota and a budget",
+    r"(\S+) tasks that are queued:.*": r"CPU time per operation with \1 queued tasks",
+    r"(\S+) claims that are held:.*": r"CPU time per operation with \1 held claims",
+    r"(\S+) tasks that wait for a pool.*": r"CPU time per operation with \1 tasks blocked on a pool",
+    r"(\S+) in line for a quota:.*": r"CPU time per operation with \1 quota waiters",
+    r"SIGKILL of the leader to the next acknowledged write(.*)": (
+        r"Failover: leader SIGKILL to next acknowledged write\1"
+    ),
+    r"the same, the worst": "Failover: slowest",
+    r"a finished task, with (\d+) .*": r"Memory per finished task (\1-character input and result)",
+    r"a node restarts with (\S+) results.*": r"Node restart with \1 results: time until ready",
+    r"an empty node gets them.*": "Snapshot transfer of those results to an empty node: time until ready",
+    r"an image of (\S+) changes.*": r"Writing a snapshot of \1 changes: longest request delay",
+    r"(\S+) long polls a node.*": r"\1 idle long polls per node: CPU of the busiest node",
+    r"the same: entries in the log": "{previous}: log entries written",
+    r"(\S+) leases of (\d+ s) renewed, (\d+) by.*": r"Renewing \1 leases of \2, \3 per request: leases lost",
+    r"(\S+) leases of (\d+ s) renewed, each.*": r"Renewing \1 leases of \2, one per request: leases lost",
+    r"the same: of a core, the leader": "{previous}: CPU of the leader",
+    r"a read by the Python client, (\d+) .*": r"Python client, \1 concurrent: CPU time per read",
+    r"a change, likewise": "{previous}: CPU time per write",
+}
+# Likewise for `Figure.beside`.
+BASELINE_LABELS = {"etcd, a lease a lock": "etcd, new lease per lock", "with 100": "runstate with 100"}
+
 
 class Figure(msgspec.Struct, frozen=True, omit_defaults=True, rename="camel"):
-    """beside: whose `theirs` is. ratio: of ours to theirs, the median of those of each round; then the goal is of it.
+    """One measurement.
 
-    at_most: the goal is a ceiling, and less is better.
+    Attributes:
+        goal: The target. It applies to `ratio` if there is one, and otherwise to `ours`.
+        at_most: Whether lower is better, which makes the target an upper bound.
+        beside: The system or baseline for which `theirs` was measured.
+        ratio: Our value divided by theirs; the median over the rounds.
     """
 
     what: str
@@ -32,7 +75,7 @@ class Figure(msgspec.Struct, frozen=True, omit_defaults=True, rename="camel"):
 
     @property
     def reached(self) -> bool | None:
-        """None without a goal."""
+        """Whether the target was met, or None if there is no target."""
         if self.goal is None:
             return None
         found = self.ours if self.ratio is None else self.ratio
@@ -40,14 +83,14 @@ class Figure(msgspec.Struct, frozen=True, omit_defaults=True, rename="camel"):
 
 
 class Given(msgspec.Struct, frozen=True):
-    """What a part is to do. seconds: of a window. peers: names of the systems to measure beside ours."""
+    """Settings for a benchmark part: the length of a measurement window and the systems to compare with."""
 
     seconds: float = 5.0
     peers: Sequence[str] = ()
 
 
 class Run(msgspec.Struct, frozen=True, rename="camel"):
-    """All of one run. troubles: of the parts that gave no figures, by their names."""
+    """The results of one run. `troubles` maps each part or system that produced no figures to the reason."""
 
     about: Mapping[str, Any]
     figures: Sequence[Figure]
@@ -75,9 +118,11 @@ def compared(
     goals: Mapping[str, float] | None = None,
     of: Callable[[Row], float] = per_second,
 ) -> list[Figure]:
-    """The first system of `rows` beside each of the others, in rounds that they took in turns; alone if there is none.
+    """Compare the first system in `rows` with each of the others, or return its figure alone if there are none.
 
-    goals: of the ratio, by the other's name. of: `per_second` or `p50_ms`.
+    Args:
+        goals: Target ratios, by the name of the other system.
+        of: `per_second` or `p50_ms`.
     """
     ours, *_ = rows.values()
     others = list(rows.items())[1:]
@@ -100,18 +145,30 @@ def compared(
     ]
 
 
+def labelled(figures: Sequence[Figure]) -> list[Figure]:
+    """Return the figures with `what` replaced by a label that makes sense without the preceding rows."""
+    result: list[Figure] = []
+    for figure in figures:
+        matches = (match.expand(text) for name, text in LABELS.items() if (match := re.fullmatch(name, figure.what)))
+        previous = result[-1].what.partition(":")[0] if result else ""
+        label = next(matches, figure.what).replace("{previous}", previous)
+        beside = BASELINE_LABELS.get(figure.beside, figure.beside)
+        result.append(msgspec.structs.replace(figure, what=label, beside=beside))
+    return result
+
+
 def number(value: float) -> str:
-    """As people read it: three digits, or all of a large one."""
+    """Format a number with three significant digits, or as an integer from 100 upwards."""
     return f"{value:,.0f}" if abs(value) >= 100 else f"{value:.3g}"
 
 
 def amount(value: float, unit: str) -> str:
-    """With its unit."""
+    """Format a number with its unit."""
     return f"{number(value)}{'' if unit in {'/s', '%'} else ' '}{unit}".rstrip()
 
 
 def cells(figure: Figure) -> tuple[str, str, str, str, str, str]:
-    """What, ours, beside whom, theirs, ratio, goal."""
+    """Return a table row: measurement, our value, other system, its value, ratio and target."""
     sign = "≤" if figure.at_most else "≥"
     theirs = "" if figure.theirs is None else amount(figure.theirs, figure.unit)
     ratio = "" if figure.ratio is None else f"{figure.ratio:.2f}"
@@ -121,10 +178,10 @@ def cells(figure: Figure) -> tuple[str, str, str, str, str, str]:
 
 
 def report(run: Run) -> str:
-    """All of it as text."""
-    heads = ("WHAT", "OURS", "BESIDE", "THEIRS", "RATIO", "GOAL", "")
-    marks = {None: "", True: "reached", False: "MISSED"}
+    """Format a run as a text table."""
+    heads = ("MEASUREMENT", "RUNSTATE", "COMPARED WITH", "ITS RESULT", "RATIO", "TARGET", "")
+    marks = {None: "", True: "met", False: "MISSED"}
     lines = [f"{name}: {value}" for name, value in run.about.items()]
-    lines += ["", table(heads, [(*cells(figure), marks[figure.reached]) for figure in run.figures])]
-    lines += [f"{name}: no figures, {why}" for name, why in run.troubles.items()]
+    lines += ["", table(heads, [(*cells(figure), marks[figure.reached]) for figure in labelled(run.figures)])]
+    lines += [f"{name}: not measured: {why}" for name, why in run.troubles.items()]
     return "\n".join(lines)

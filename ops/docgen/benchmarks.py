@@ -1,25 +1,30 @@
-"""What `make bench-peers` found, as the documentation tells it: one table, one picture, and a few lines for the README.
+"""Generate the benchmark table, the chart and the README's summary from ops/docs/figures.json.
 
-The figures are in `figures.json`, with the day and the machine. Nothing here is written by hand, so that no page says
-more than was measured.
+`make bench-peers` writes that file. All published figures come from it.
 """
 
 import math
 import re
 from html import escape
 from itertools import groupby
-from pathlib import Path
 from textwrap import fill
 
-from ops.bench.figures import Figure, Run, amount, cells
+from ops.bench.figures import Figure, Run, amount, cells, labelled
+from ops.docgen import markdown
+from ops.docgen.pages import DOCS, ROOT
 
-DOCS = Path(__file__).resolve().parent.parent / "docs"
 FILE = DOCS / "figures.json"
-NOT_YET = "Not measured yet: `make bench-peers` does it in ten minutes."
-README = DOCS.parent.parent / "README.md"
-PICTURE = "ops/docs/pictures/speed.svg"
+README = ROOT / "README.md"
+# Figures measured before this date are marked as coming from an earlier build.
+CURRENT_BUILD_SINCE = "2026-12-25"
 
-_BEGIN, _END = "<!-- Made by `make bench-peers`. -->\n", "<!-- Until here. -->"
+_README_MARKERS = ("<!-- Made by `make bench-peers`. -->\n", "<!-- Until here. -->")
+_HEADLINES = re.compile(r"Claim acquire \+ release:|Linearizable read|Task .* 64 workers|Failover|Memory|Node restart")
+_CAVEATS = (
+    "etcd was measured through its JSON gateway, not gRPC. Redis and the single PostgreSQL server do not replicate. "
+    "Failover was measured with the election timeout of `runstate up` (300-600 ms). Deployed nodes default to "
+    "500-1000 ms, so they take longer to detect a failed leader."
+)
 _STYLE = """\
 .d { --ink: #14201f; --mut: #566464; --line: #838f8f; --sheet: #ffffff; --acc: #0b6b62; }
 @media (prefers-color-scheme: dark) {
@@ -29,103 +34,85 @@ _STYLE = """\
 .d .m { fill: var(--mut); } .d .b { font-weight: 600; } .d .e { text-anchor: end; }
 .d .axis { stroke: var(--line); stroke-dasharray: 2 3; } .d .more { fill: var(--acc); } .d .less { fill: var(--line); }
 """
-_WIDTH, _LABELS, _DOUBLING = 600, 210, 46  # pixels: all, in front of the bars, for each factor of two
-_ONE = _LABELS + 3 * _DOUBLING  # where as fast is
+_WIDTH, _LABEL_WIDTH, _DOUBLING = 600, 210, 46  # pixels; a factor of two takes _DOUBLING
+_MIN_LOG2, _MAX_LOG2 = -4.5, 3.0  # the range of ratios that fits
+_AXIS = round(_LABEL_WIDTH - _MIN_LOG2 * _DOUBLING)  # x of ratio 1
 _PEERS = ("etcd", "PostgreSQL", "Redis")
 
 
-def table() -> str:
-    """All figures, with their goals."""
-    if not FILE.exists():
-        return NOT_YET
+def results() -> str:
+    """Return the generated block of speed.md: the setup, the chart, and every figure with its target."""
     run = Run.read(FILE)
-    lines = [_where(run), "", "| | here | beside | there | ratio | goal |", "| --- | --- | --- | --- | --- | --- |"]
-    for figure in run.figures:
-        what, ours, beside, theirs, ratio, goal = cells(figure)
-        missed = ", missed" if figure.reached is False else ""
-        lines.append(f"| {what} | {ours} | {beside} | {theirs} | {ratio} | {goal}{missed} |")
-    lines += [f"\nNot measured: {name} ({why})." for name, why in run.troubles.items()]
+    rows = []
+    for figure in labelled(run.figures):
+        *values, target = cells(figure)
+        rows.append((*values, f"{target}, missed" if figure.reached is False else target))
+    lines = [_wrap(_setup(run)), "", _wrap(_CAVEATS), ""]
+    lines += ["![Speed of runstate relative to etcd, PostgreSQL and Redis; below 1 is slower](pictures/speed.svg)", ""]
+    lines += markdown.table(("Measurement", "runstate", "Compared with", "Its result", "Ratio", "Target"), rows)
+    lines += [f"\nNot measured: {name} ({reason})." for name, reason in run.troubles.items()]
     return "\n".join(lines)
 
 
-def picture() -> str:
-    """How many times as fast as each of the others, on a scale of doublings."""
-    rows, y = [], 24
-    figures = [figure for figure in Run.read(FILE).figures if figure.beside.startswith(_PEERS)]
-    for what, beside in groupby(figures, lambda figure: figure.what):
-        rows.append(f'<text x="4" y="{y}" class="b">{escape(_whole(what))}</text>')
-        for figure in beside:
-            y += 20
-            rows += _bar(figure, y)
-        y += 30
-    top = f'<text x="{_ONE}" y="{y}" class="m" text-anchor="middle">as fast</text>'
-    axis = f'<line x1="{_ONE}" y1="32" x2="{_ONE}" y2="{y - 14}" class="axis"/>'
-    head = f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {_WIDTH} {y + 10}" class="d" width="{_WIDTH}"'
-    return "\n".join([f'{head} height="{y + 10}">', f"<style>\n{_STYLE}</style>", axis, *rows, top, "</svg>\n"])
-
-
 def readme() -> str:
-    """The README as it is, with what was measured last."""
-    text = README.read_text(encoding="utf-8")
-    if not FILE.exists():
-        return text
-    before, begin, rest = text.partition(_BEGIN)
-    _, end, after = rest.partition(_END)
-    assert begin, f"README.md has no {_BEGIN!r}"
-    assert end, f"README.md has no {_END!r}"
-    return before + begin + _summary() + end + after
-
-
-def beside_etcd() -> str:
-    """How many times as fast as etcd's session lock."""
-    if not FILE.exists():
-        return NOT_YET
-    found = [figure for figure in Run.read(FILE).figures if figure.beside == "etcd, session lock"]
-    told = [
-        f"- {_whole(figure.what)}: **{_times(figure):.1f} times** as fast as etcd's session lock" for figure in found
-    ]
-    return "\n".join(told)
-
-
-def _summary() -> str:
+    """Return the README with the headline figures between its markers."""
     run = Run.read(FILE)
-    alone = [f"| {figure.what} | {amount(figure.ours, figure.unit)} |" for figure in run.figures if _is_told(figure)]
-    told = f"{_where(run)} How many times as fast as each of the others, which ran beside it:"
-    picture = f"![Claims, reads and tasks: times as fast as etcd, PostgreSQL and Redis]({PICTURE})"
-    lines = [fill(told, 120, break_on_hyphens=False), "", picture, ""]
-    return "\n".join([*lines, "| | |", "| --- | --- |", *alone, ""] if alone else lines)
-
-
-def _is_told(figure: Figure) -> bool:
-    return figure.what.startswith(("SIGKILL", "a node restarts", "a finished task"))
-
-
-def _where(run: Run) -> str:
-    about = run.about
-    return (
-        f"Three nodes, their disk and the load on one machine with {about['cores']} cores ({about['processor']}, "
-        f"{about['fileSystem']}, {about['syncMs']:.2g} ms a sync), on {str(about['date'])[:10]}; every write is synced "
-        f"by a majority before it is answered."
+    headlines = [figure for figure in labelled(run.figures) if _HEADLINES.match(figure.what)]
+    rows = []
+    for label, group in groupby(headlines, lambda figure: figure.what):
+        figures = list(group)
+        others = [f"{amount(one.theirs, one.unit)} ({one.beside})" for one in figures if one.theirs is not None]
+        rows.append((label, amount(figures[0].ours, figures[0].unit), "; ".join(others)))
+    table = markdown.table(("Measurement", "runstate", "Other systems"), rows)
+    return markdown.replace_block(
+        README, "\n".join([_wrap(_setup(run)), "", *table, "", _wrap(_CAVEATS)]), _README_MARKERS
     )
 
 
-def _whole(what: str) -> str:
-    """A title that stands alone: in the table some say "the same"."""
-    return re.sub("^the same", "claims", what)
+def chart() -> str:
+    """Return an SVG bar chart of runstate's speed relative to each other system, on a logarithmic scale."""
+    rows = [
+        '<text x="4" y="18" class="b">Speed of runstate relative to each system</text>',
+        '<text x="4" y="36" class="m">Log scale. Below 1, runstate is slower. Above 1, it is faster.</text>',
+    ]
+    y = 68
+    figures = [figure for figure in labelled(Run.read(FILE).figures) if figure.beside.startswith(_PEERS)]
+    for label, group in groupby(figures, lambda figure: figure.what):
+        rows.append(f'<text x="4" y="{y}" class="b">{escape(label)}</text>')
+        top = y + 6
+        for figure in group:
+            y += 20
+            rows += _bar(figure, y)
+        rows.append(f'<line x1="{_AXIS}" y1="{top}" x2="{_AXIS}" y2="{y + 8}" class="axis"/>')
+        y += 30
+    rows.append(f'<text x="{_AXIS}" y="{y - 4}" class="m" text-anchor="middle">1 = same speed</text>')
+    head = f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {_WIDTH} {y + 10}" class="d" width="{_WIDTH}"'
+    return "\n".join([f'{head} height="{y + 10}">', f"<style>\n{_STYLE}</style>", *rows, "</svg>\n"])
 
 
-def _times(figure: Figure) -> float:
-    assert figure.ratio
-    return 1 / figure.ratio if figure.at_most else figure.ratio
+def _setup(run: Run) -> str:
+    about = run.about
+    date = str(about["date"])[:10]
+    build = ", on an earlier build than the current one" if date < CURRENT_BUILD_SINCE else ""
+    return (
+        f"Measured on {date}{build}. Three nodes and the load generator shared one disk and {about['cores']} cores "
+        f"({about['processor']}, {about['fileSystem']}, {about['syncMs']:.2g} ms per fsync). A quorum fsyncs every "
+        f"write before it is acknowledged."
+    )
+
+
+def _wrap(text: str) -> str:
+    return fill(text, 120, break_on_hyphens=False)
 
 
 def _bar(figure: Figure, y: int) -> list[str]:
-    times = _times(figure)
-    length = max(-2.5, min(math.log2(times), 4.0)) * _DOUBLING
-    left, kind = (_ONE, "more") if length >= 0 else (_ONE + length, "less")
-    end = _ONE + max(length, 0) + 6
+    assert figure.ratio
+    speed = 1 / figure.ratio if figure.at_most else figure.ratio
+    length = max(_MIN_LOG2, min(math.log2(speed), _MAX_LOG2)) * _DOUBLING
+    left, kind = (_AXIS, "more") if length >= 0 else (_AXIS + length, "less")
+    end = _AXIS + max(length, 0) + 6
     return [
-        f'<text x="{_LABELS - 4}" y="{y}" class="m e">{escape(figure.beside)}</text>',
+        f'<text x="{_LABEL_WIDTH - 4}" y="{y}" class="m e">{escape(figure.beside)}</text>',
         f'<rect x="{left:.0f}" y="{y - 11}" width="{abs(length):.0f}" height="14" rx="2" class="{kind}"/>',
-        f'<text x="{end:.0f}" y="{y}">{times:.2g} ×</text>',
+        f'<text x="{end:.0f}" y="{y}">{speed:#.2g} ×</text>',
     ]

@@ -1,16 +1,12 @@
-"""What pages say that follows from declarations, examples or measurements elsewhere in the repository."""
+"""Generate the lists of error codes, event types and limits from the server's declarations."""
 
 from __future__ import annotations
 
-import ast
-import re
 from itertools import groupby
-from pathlib import Path
-from textwrap import dedent
 
 import statemachine.registry
 from api import limits as http
-from ops.docgen.cli_reference import NOTE
+from ops.docgen.markdown import GENERATED_NOTE, sentence, table
 from runstate.codes import CODES
 from runstate_api.core import limits as http
 from runstate_statemachine.core import audit
@@ -33,27 +29,26 @@ from runstate_statemachine.schema import types
 from runstate_statemachine.schema.errors import ERRORS, Retry
 from runstate_statemachine.tenancy import api_keys, spaces
 
-assert runstate_statemachine.registry  # declares all events
+assert statemachine.registry  # importing it declares all event types
 
-ROOT = Path(__file__).resolve().parent.parent.parent
-
-AGAIN = {
-    Retry.NEVER: "The same request will not succeed: change something first.",
-    Retry.LATER: "Try again later, after `Retry-After` seconds where the answer has it.",
-    Retry.SAME_KEY: "Send it again with the same idempotency key, to any node.",
+RETRY_ADVICE = {
+    Retry.NEVER: "No. Fix the cause first.",
+    Retry.LATER: "Yes, later. Respect `Retry-After` if the response has it.",
+    Retry.SAME_KEY: "Yes, on any node, with the same idempotency key.",
 }
-THINGS = {
+# Section titles by the prefix of the event type.
+EVENT_SECTIONS = {
     "scope": "Runs",
-    "waiter": "Lines",
+    "waiter": "Wait queues",
     "allowance": "Quotas",
     "space": "Spaces",
     "barrier": "Barriers",
     "budget": "Budgets",
     "claim": "Claims",
     "permit": "Pools",
-    "grant": "Units of pools",
+    "grant": "Pool grants",
     "work-limit": "Work limits",
-    "mailbox": "Mailboxes",
+    "mailbox": "Queues",
     "message": "Messages",
     "task": "Tasks",
     "once": "Once",
@@ -63,88 +58,95 @@ THINGS = {
 
 
 def error_codes() -> str:
-    """From `statemachine/runstate_statemachine/schema/errors.py`, with what the Python client raises."""
+    """Return the text of error-codes.md."""
     lines = [
-        NOTE,
+        GENERATED_NOTE,
         "# Error codes",
         "",
-        "Every code with its HTTP status, whether to try again, and what the Python client raises.",
+        "This page lists each error code with its HTTP status, retry advice and Python exception.",
         "",
-        "Codes are never renamed. [Errors and retries](errors.md) says how to deal with them.",
+        "Codes are never renamed. [Errors and retries](errors.md) explains how to handle them.",
     ]
     for error in ERRORS.values():
-        lines += ["", f"## {error.code}", "", f"**{error.status}**: {error.meaning}. {AGAIN[error.retry]}"]
-        lines += [f"`runstate.{CODES[error.code].kind.__name__}`"]
+        lines += ["", f"## {error.code}", "", sentence(error.meaning), ""]
+        lines += [f"- HTTP status: {error.status}", f"- Retry: {RETRY_ADVICE[error.retry]}"]
+        lines += [f"- Python exception: `runstate.{CODES[error.code].kind.__name__}`"]
     return "\n".join(lines) + "\n"
 
 
 def event_types() -> str:
-    """From the tables of events beside the primitives."""
+    """Return the text of event-types.md."""
     lines = [
-        NOTE,
+        GENERATED_NOTE,
         "# Event types",
         "",
-        "What is written down when something happens, by type. [Events](primitives/events.md) says how to read them.",
+        "This page lists every type of event. [Events](primitives/events.md) explains how to read them.",
     ]
-    for thing, types_ in groupby(sorted(EVENT_TYPES), key=lambda type_: type_.partition(".")[0]):
-        lines += ["", f"## {THINGS.get(thing, thing)}", "", "| | |", "| --- | --- |"]
-        lines += [f"| `{type_}` | {EVENT_TYPES[type_].replace('|', chr(92) + '|')} |" for type_ in types_]
+    by_section = sorted(EVENT_TYPES, key=lambda type_: (_event_section(type_), type_))
+    for title, members in groupby(by_section, key=_event_section):
+        rows = [(f"`{type_}`", sentence(EVENT_TYPES[type_])) for type_ in members]
+        lines += ["", f"## {title}", "", *table(("Type", "Meaning"), rows)]
     return "\n".join(lines) + "\n"
 
 
+def _event_section(event_type: str) -> str:
+    prefix = event_type.partition(".")[0]
+    return EVENT_SECTIONS.get(prefix, prefix)
+
+
 def limits() -> str:
-    """The bounds that a caller can meet, from the constants that hold them."""
+    """Return the tables of limits.md, with the values of the constants that the server enforces."""
     space = spaces.Settings()
     day, hour, minute = 86_400_000, 3_600_000, 60_000
     tables = {
-        "Of a request": {
-            "a JSON value of yours (`payload`, `input`, `result`, `observation`)": f"{types.PAYLOAD_BYTES_MAX:,} bytes",
-            "a body": f"{http.BODY_BYTES:,} bytes, {http.NESTING} levels deep",
-            "headers": f"{http.HEADERS}, {http.HEADER_BYTES:,} bytes together",
-            "operations in a batch": f"{http.BATCH_OPERATIONS}",
-            "how long a request waits (`waitMs`)": f"{types.WAIT_MS_MAX // 1000} s; ask again to wait longer",
-            "a name; a key": "256 characters; 512 characters",
-            "an amount of money": f"{types.MINOR_MAX:,} of the smallest unit",
+        "Requests": {
+            "JSON value (`payload`, `input`, `result`, `observation`)": f"{types.PAYLOAD_BYTES_MAX:,} bytes",
+            "Request body": f"{http.BODY_BYTES:,} bytes, {http.NESTING} levels deep",
+            "Headers": f"{http.HEADERS}, {http.HEADER_BYTES:,} bytes in total",
+            "Operations in a batch": f"{http.BATCH_OPERATIONS}",
+            "Long poll duration (`waitMs`)": f"{types.WAIT_MS_MAX // 1000} s; poll again to wait longer",
+            "Length of a name; of a key": "256 characters; 512 characters",
+            "Amount of money": f"{types.MINOR_MAX:,} minor units",
         },
-        "Of what a space keeps": {
-            "records \\*": f"{space.max_records:,}",
-            "bytes \\*": f"{space.max_bytes >> 30} GiB",
-            "events \\*": f"{space.event_count:,}, and {space.event_days} days",
-            "results of `once` in a run that never ends \\*": f"{space.result_days} days after their last use",
-            "runs that ended, with all that was in them": f"{runs.KEPT_MS // day} days",
-            "answers by idempotency key": f"{idempotency.KEPT_MS // minute} minutes",
-            "plain messages after their end": f"{lifecycle.KEPT_MS // minute} minutes",
-            "settled and voided reservations": f"{reservations.ENDED_KEPT_MS // day} days",
-            "firings that nobody acks": f"{timers.FIRED_MS // day} days",
-            "audit record": f"{audit.KEPT_MS // day} days",
+        "Storage and retention": {
+            "Records per space \\*": f"{space.max_records:,}",
+            "Storage per space \\*": f"{space.max_bytes >> 30} GiB",
+            "Events per space \\*": f"{space.event_count:,}, kept for up to {space.event_days} days",
+            "Retention of `once` results in an active run \\*": f"{space.result_days} days after their last use",
+            "Retention of ended runs and their contents": f"{scopes.KEPT_MS // day} days",
+            "Retention of responses for idempotent retries": f"{idempotency.KEPT_MS // minute} minutes",
+            "Retention of finished plain messages (without a key)": f"{messages.KEPT_MS // minute} minutes",
+            "Retention of settled and voided reservations": f"{reservations.ENDED_KEPT_MS // day} days",
+            "Retention of unacknowledged timer firings": f"{timers.FIRED_MS // day} days",
+            "Retention of the audit log": f"{audit.KEPT_MS // day} days",
         },
-        "Of what is held": {
-            "a lease": f"1 s to 1 hour, renewed as often as you like; {types.LEASE_SECONDS_DEFAULT} s by default",
-            "holding one thing without a break \\*": f"{space.max_hold_seconds // 3600} hours",
-            "holders of a `once` key that vanish in a row, until it has failed \\*": f"{space.max_lapses}",
-            "attempts of a task, unless its mailbox says otherwise": f"{queues.ATTEMPTS_DEFAULT}",
-            "pause between attempts that doubles each time": f"{deliveries.RETRY_MS_MAX // hour} hour at most",
+        "Leases and retries": {
+            "Lease duration": f"1 s to 1 hour, renewable; {types.LEASE_SECONDS_DEFAULT} s by default",
+            "Continuous hold of one lease, including renewals \\*": f"{space.max_hold_seconds // 3600} hours",
+            "Consecutive lease expirations before a `once` key fails \\*": f"{space.max_lapses}",
+            "Attempts per task, unless the queue sets another number": f"{mailboxes.ATTEMPTS_DEFAULT}",
+            "Delay between attempts with exponential backoff": f"{deliveries.RETRY_MS_MAX // hour} hour",
         },
-        "Of how many there may be": {
-            "runs above each other": f"{runs.DEPTH_MAX}",
-            "mailboxes, pools, quotas, budgets, work limits in a space": f"{_common(10_000)} of each",
-            "API keys in a space": f"{api_keys.KEYS_MAX:,}",
-            "tasks in a group; groups that a task is in": f"{groups.MEMBERS_MAX:,}; {groups.GROUPS_MAX}",
-            "who a barrier waits for": f"{barriers.TARGET_MAX:,}",
-            "subscribers of a task": f"{subscriptions.SUBSCRIBERS_MAX:,}",
-            "different needs of the tasks in one mailbox": f"{dispatch.SHELVES_MAX:,}",
-            "firings of one timer that wait for an ack": f"{recurrence.CATCH_UP_MAX}",
-            "parts in which a reservation is settled": f"{reservations.PARTS_MAX:,}",
+        "Object counts": {
+            "Nesting depth of runs": f"{scopes.DEPTH_MAX}",
+            "Queues, pools, quotas, budgets and work limits per space": f"{_shared_limit(10_000)} of each",
+            "API keys per space": f"{keys.KEYS_MAX:,}",
+            "Tasks per group; undecided groups per task": f"{groups.MEMBERS_MAX:,}; {groups.GROUPS_MAX}",
+            "Participants per barrier": f"{barriers.TARGET_MAX:,}",
+            "Subscribers per task": f"{subscriptions.SUBSCRIBERS_MAX:,}",
+            "Distinct sets of task requirements per queue, in one run tree": f"{selection.SHELVES_MAX:,}",
+            "Unacknowledged firings per timer": f"{recurrence.CATCH_UP_MAX}",
+            "Partial settlements per reservation": f"{reservations.PARTS_MAX:,}",
         },
     }
     lines = []
     for title, rows in tables.items():
-        lines += [f"## {title}", "", "| | at most |", "| --- | --- |"]
-        lines += [*(f"| {what} | {bound} |" for what, bound in rows.items()), ""]
+        lines += [f"## {title}", "", *table(("Limit", "Value"), rows.items()), ""]
     return "\n".join(lines)
 
 
-def _common(bound: int) -> str:
+def _shared_limit(bound: int) -> str:
+    """Format a limit that several object types share, and check that they still do."""
     of_each = (
         queues.MAILBOXES_MAX,
         pool_handlers.POOLS_MAX,
@@ -152,22 +154,5 @@ def _common(bound: int) -> str:
         budgets.BUDGETS_MAX,
         work_limits.LIMITS_MAX,
     )
-    assert set(of_each) == {bound}, "they differ now: give each a row"
+    assert set(of_each) == {bound}, "these limits now differ: give each its own row"
     return f"{bound:,}"
-
-
-def examples() -> str:
-    """The client's example programs, each with its docstring as the text before it."""
-    lines = []
-    for path in sorted((ROOT / "sdk/examples").glob("*.py")):
-        source = path.read_text(encoding="utf-8")
-        told = ast.get_docstring(ast.parse(source))
-        assert told, path
-        program = source.partition('"""\n\n')[2]
-        lines += [f"## {path.name}", "", re.sub(r"((?:^    .*\n)+)", _fenced, f"{told}\n", flags=re.M)]
-        lines += [f"```python\n{program}```", ""]
-    return "\n".join(lines)
-
-
-def _fenced(commands: re.Match[str]) -> str:
-    return f"```sh\n{dedent(commands[1])}```\n"

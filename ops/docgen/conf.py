@@ -1,7 +1,7 @@
-"""How Sphinx builds the site: `make docs`. What a page says is put together in `pages.py`.
+"""Sphinx configuration for `make docs`. Sphinx reads the pages that `pages.py` stages in build/docs-source.
 
-A new page is a file here and a line in a `toctree`, most often that of `index.md`. Its first sentence says what it is,
-also in llms.txt. Its programs and commands are run by `tests/ops/test_docs_code.py`.
+To add a page, create a file in ops/docs and list it in a `toctree`, usually in index.md. Its first sentence becomes
+its summary in llms.txt. `tests/ops/test_docs_code.py` runs its code blocks.
 """
 
 import sys
@@ -16,18 +16,17 @@ from sphinx.transforms.post_transforms import SphinxPostTransform
 HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE.parent.parent))
 
-from ops.docgen import llms, pages  # noqa: E402
+from ops.docgen import llms  # noqa: E402
 
 project = "runstate cluster"
 author = "the authors of runstate cluster"
 release = version = installed("runstate-cluster")
 html_title = "runstate cluster"
 extensions = ["myst_parser", "sphinx_copybutton"]
-exclude_patterns = ["__pycache__", "static"]
 
 myst_heading_anchors = 4
 myst_enable_extensions = ["colon_fence"]
-suppress_warnings = ["misc.highlighting_failure"]  # of JSON with an ellipsis
+suppress_warnings = ["misc.highlighting_failure"]  # JSON samples contain ellipses
 copybutton_exclude = ".linenos, .gp, .go"
 
 html_theme = "furo"
@@ -41,13 +40,13 @@ html_show_copyright = False
 html_theme_options = {"sidebar_hide_name": False, "navigation_with_keys": True}
 pygments_style, pygments_dark_style = "friendly", "github-dark"
 
-# Of `make docs-links`. Addresses of a cluster on the reader's machine answer only there.
+# For `make docs-links`: skip the URLs of the reader's local cluster.
 linkcheck_ignore = [r"http://127\.0\.0\.1.*", r"http://localhost.*"]
 linkcheck_anchors_ignore_for_url = [r"https://github\.com/.*"]
 
 
-class DrawnPictures(SphinxPostTransform):
-    """Puts drawings into the page itself, where they take on its colours, in light and in dark."""
+class InlineSvg(SphinxPostTransform):
+    """Inline SVG pictures so that they follow the page's light or dark theme."""
 
     default_priority = 5  # before Sphinx copies images
     formats = ("html",)
@@ -55,30 +54,17 @@ class DrawnPictures(SphinxPostTransform):
     def run(self, **_: object) -> None:
         for image in list(self.document.findall(nodes.image)):
             if image["uri"].endswith(".svg"):
-                drawn = (Path(self.env.srcdir) / image["uri"]).read_text(encoding="utf-8")
+                svg = (Path(self.env.srcdir) / image["uri"]).read_text(encoding="utf-8")
                 label = escape(image["alt"])
-                drawn = drawn.replace("<svg ", f'<svg role="img" aria-label="{label}" ', 1)
-                image.replace_self(nodes.raw("", f'<div class="drawn">{drawn}</div>', format="html"))
+                svg = svg.replace("<svg ", f'<svg role="img" aria-label="{label}" ', 1)
+                image.replace_self(nodes.raw("", f'<div class="drawn">{svg}</div>', format="html"))
 
 
-def _read(app: Sphinx, name: str, source: list[str]) -> None:
-    source[0] = pages.text(name)
-    for file in pages.sources(name):
-        app.env.note_dependency(str(file))
-
-
-def _outdated(*_: object) -> list[str]:
-    """Pages that change with the code, whatever their own files say."""
-    return [name for name in pages.names() if pages.is_made(name)]
-
-
-def _finish(app: Sphinx, error: Exception | None) -> None:
+def _write_llms_files(app: Sphinx, error: Exception | None) -> None:
     if error is None and app.builder.format == "html":
-        llms.write(Path(app.outdir), llms.order(app.env.toctree_includes))
+        llms.write(Path(app.srcdir), Path(app.outdir), llms.order(app.env.toctree_includes))
 
 
 def setup(app: Sphinx) -> None:
-    app.connect("source-read", _read)
-    app.connect("env-get-outdated", _outdated)
-    app.connect("build-finished", _finish)
-    app.add_post_transform(DrawnPictures)
+    app.connect("build-finished", _write_llms_files)
+    app.add_post_transform(InlineSvg)

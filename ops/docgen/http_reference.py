@@ -1,4 +1,4 @@
-"""The HTTP reference: every call of a node, from the document that it serves as `/openapi.json`."""
+"""Generate the HTTP reference from the OpenAPI document that a node serves at `/openapi.json`."""
 
 from __future__ import annotations
 
@@ -9,20 +9,21 @@ from collections.abc import Iterator, Mapping
 from itertools import groupby
 from typing import Any
 
-from runstate_api.app import HttpServer
-from runstate_api.openapi.document import document
-from runstate_api.testing.replica import Clocks, MemoryReplica
+from api.app import HttpServer
+from api.memory_replica import Clocks, MemoryReplica
+from api.openapi import document
+from ops.docgen.markdown import GENERATED_NOTE, sentence, table
 
 Json = Mapping[str, Any]
 
-# Groups of calls in the order in which people need them, by the first word of an operation's name. Others follow.
+# Section titles in page order, by the prefix of the operation name. All other operations go under OTHER_GROUP.
 GROUPS = {
     "runs": "Runs",
     "scopes": "Runs",
     "once": "Once",
     "claims": "Claims",
-    "mailboxes": "Mailboxes and messages",
-    "messages": "Mailboxes and messages",
+    "mailboxes": "Queues and messages",
+    "messages": "Queues and messages",
     "tasks": "Tasks",
     "groups": "Task groups",
     "allowances": "Quotas",
@@ -34,21 +35,33 @@ GROUPS = {
     "barriers": "Barriers",
     "timers": "Timers",
     "events": "Events",
-    "ops": "What is going on",
-    "batch": "Many calls in one",
+    "ops": "Diagnostics",
+    "batch": "Batches",
     "whoami": "Keys",
     "keys": "Keys",
 }
-REST = "The cluster and its nodes"
-ANY_CALL = {"VALIDATION_FAILED", "UNAUTHENTICATED", "FORBIDDEN", "SPACE_SUSPENDED", "INTERNAL", "UNAVAILABLE"} | {
+OTHER_GROUP = "Cluster and administration"
+# Errors that are not repeated under each endpoint.
+COMMON_ERRORS = {"VALIDATION_FAILED", "UNAUTHENTICATED", "FORBIDDEN", "SPACE_SUSPENDED", "INTERNAL", "UNAVAILABLE"} | {
     "IDEMPOTENCY_CONFLICT",
     "SERVICE_RATE_LIMITED",
     "RESOURCE_EXHAUSTED",
 }
 
+INTRODUCTION = """\
+# HTTP reference
 
-def described() -> Json:
-    """The OpenAPI document of this build."""
+This page lists every endpoint with its fields. It is generated from the declarations that validate requests.
+The [HTTP guide](http.md) covers the conventions that apply to all endpoints.
+
+- Paths under `/v1/spaces/{spaceId}` require an API key of that space. Paths under `/admin/v1` require the operator key.
+- Request fields are optional unless marked as required. A response field marked with `?` may be absent.
+- Each endpoint lists only its specific errors. These general errors are not repeated:
+"""
+
+
+def openapi_document() -> Json:
+    """Return the OpenAPI document of this build."""
 
     async def served() -> Json:
         return document(HttpServer(MemoryReplica("", Clocks()), None).endpoints)
@@ -57,66 +70,74 @@ def described() -> Json:
 
 
 def reference() -> str:
-    """As Markdown, a section a group."""
-    whole = described()
+    """Return the text of http-reference.md."""
+    spec = openapi_document()
     calls = [
         (operation, method.upper(), path)
-        for path, methods in whole["paths"].items()
+        for path, methods in spec["paths"].items()
         for method, operation in methods.items()
     ]
-    order = [*dict.fromkeys(GROUPS.values()), REST]
+    order = [*dict.fromkeys(GROUPS.values()), OTHER_GROUP]
     calls.sort(key=lambda call: order.index(_group(call[0])))
-    lines: list[str] = []
+    lines = [GENERATED_NOTE, f"{INTRODUCTION}  {_error_links(sorted(COMMON_ERRORS))}.", ""]
     for group, members in groupby(calls, key=lambda call: _group(call[0])):
         lines += [f"## {group}", ""]
         for operation, method, path in members:
-            lines += _call(operation, method, path, whole["components"]["schemas"])
-    lines += ["## Types", "", "What the answers above name.", ""]
-    for name, schema in _named(whole, "\n".join(lines)):
+            lines += _endpoint(operation, method, path, spec["components"]["schemas"])
+    lines += ["## Types", "", "The requests and responses above use these types.", ""]
+    for name, schema in _linked_types(spec, "\n".join(lines)):
         lines += [f"### {name}", ""]
         if "enum" in schema:
             lines += [f"{_type(schema)}.", ""]
         else:
-            lines += [*_fields(schema["properties"], schema.get("required", []), "field"), ""]
+            lines += [*_fields(schema["properties"], schema.get("required", []), "Field"), ""]
     return "\n".join(lines)
 
 
 def _group(operation: Json) -> str:
-    return GROUPS.get(operation["operationId"].partition(".")[0], REST)
+    return GROUPS.get(operation["operationId"].partition(".")[0], OTHER_GROUP)
 
 
-def _call(operation: Json, method: str, path: str, schemas: Json) -> Iterator[str]:
+def _endpoint(operation: Json, method: str, path: str, schemas: Json) -> Iterator[str]:
     yield from (f"### {operation['operationId']}", "", f"`{method} {path}`", "", _text(operation["description"]), "")
-    given = {p["name"]: p["schema"] for p in operation["parameters"] if p["in"] == "query"}
-    needed = [p["name"] for p in operation["parameters"] if p["in"] == "query" and p["required"]]
-    if given:
-        yield from (*_fields(given, needed, "in the query"), "")
+    query = {p["name"]: p["schema"] for p in operation["parameters"] if p["in"] == "query"}
+    required = [p["name"] for p in operation["parameters"] if p["in"] == "query" and p["required"]]
+    if query:
+        yield from (*_fields(query, required, "Query parameter"), "")
     body = _schema(operation.get("requestBody"))
     if body is not None:
         body = schemas[_name(body)] if "$ref" in body else body
-        yield from (*_fields(body.get("properties", {}), body.get("required", []), "in the body"), "")
-    answers = [_schema(reply) for status, reply in operation["responses"].items() if status[0] == "2"]
-    answer = next((schema for schema in answers if schema is not None), None)
-    if answer is not None and "$ref" in answer:
-        shape = schemas[_name(answer)]
+        if body.get("properties"):
+            yield from (*_fields(body["properties"], body.get("required", []), "Body field"), "")
+    facts = []
+    successes = [_schema(reply) for status, reply in operation["responses"].items() if status[0] == "2"]
+    response = next((schema for schema in successes if schema is not None), None)
+    if response is not None and "$ref" in response:
+        shape = schemas[_name(response)]
         optional = shape["properties"].keys() - set(shape.get("required", []))
         fields = [f"`{name}{'?' if name in optional else ''}`{_link(s)}" for name, s in shape["properties"].items()]
-        yield from (f"Answers {', '.join(fields)}.", "")
-    permissions = operation.get("x-permissions")
-    said = [f"Needs {' or '.join(f'`{p}`' for p in permissions)}."] if permissions else []
+        facts.append(f"- Response: {', '.join(fields) or 'an empty object'}")
+    if permissions := operation.get("x-permissions"):
+        facts.append(f"- Permission: {' or '.join(f'`{p}`' for p in permissions)}")
     codes = re.findall(r"([A-Z_]{4,}):", " ".join(r["description"] for r in operation["responses"].values()))
-    own = [f"[`{code}`](error-codes.md#{code.lower()})" for code in dict.fromkeys(codes) if code not in ANY_CALL]
-    said += [f"Refuses with {', '.join(own)}."] if own else []
-    if said:
-        yield from (" ".join(said), "")
+    if specific := [code for code in dict.fromkeys(codes) if code not in COMMON_ERRORS]:
+        facts.append(f"- Errors: {_error_links(specific)}")
+    if facts:
+        yield from (*facts, "")
 
 
-def _fields(properties: Json, required: list[str], where: str) -> Iterator[str]:
-    yield from (f"| {where} | |", "| --- | --- |")
+def _error_links(codes: list[str]) -> str:
+    return ", ".join(f"[`{code}`](error-codes.md#{code.lower()})" for code in codes)
+
+
+def _fields(properties: Json, required: list[str], heading: str) -> list[str]:
+    """Return a table of fields. It has a description column only if a field has a description."""
+    rows = []
     for name, schema in properties.items():
-        words = [_type(schema), "required" if name in required and where != "field" else ""]
-        said = _text(schema.get("description", ""))
-        yield f"| `{name}` | {', '.join(filter(None, words))}{f'; {said}' if said else ''} |"
+        mark = " (required)" if name in required and heading != "Field" else ""
+        rows.append((f"`{name}`{mark}", _type(schema), sentence(_text(schema.get("description", "")))))
+    columns = 3 if any(description for *_, description in rows) else 2
+    return table((heading, "Type", "Description")[:columns], [row[:columns] for row in rows])
 
 
 def _type(schema: Json) -> str:
@@ -130,27 +151,26 @@ def _type(schema: Json) -> str:
         return " or ".join(f"`{value}`" for value in schema["enum"])
     if schema.get("type") == "array":
         most = f", at most {schema['maxItems']:,}" if "maxItems" in schema else ""
-        return f"list of {_type(schema['items'])}{most}"
+        return f"array of {_type(schema['items'])}{most}"
     if schema.get("format") == "date-time":
-        return "time"
+        return "timestamp"
     low, high = schema.get("minimum"), schema.get("maximum")
     if schema.get("type") == "integer" and high is not None:
-        return f"{low:,} to {high:,}" if high < 2**53 - 1 else f"integer, at least {low:,}"
+        return f"integer, {low:,} to {high:,}" if high < 2**53 - 1 else f"integer, at least {low:,}"
     if schema.get("type") == "string" and "maxLength" in schema:
-        return f"text, at most {schema['maxLength']:,} characters"
-    names = {"string": "text", "integer": "integer", "boolean": "true or false", "object": "object"}
-    return names.get(schema.get("type", ""), "any JSON")
+        return f"string, at most {schema['maxLength']:,} characters"
+    return str(schema["type"]) if schema.get("type") in ("string", "integer", "boolean", "object") else "any JSON"
 
 
 def _link(schema: Json) -> str:
-    """The named type that a field of an answer has, or its elements have."""
+    """Return a link to the named type of a response field or of its elements, if it has one."""
     found = re.search(r"#/components/schemas/(\w+)", json.dumps(schema))
     return f" ([{found[1]}](#{found[1].lower()}))" if found else ""
 
 
-def _named(whole: Json, text: str) -> Iterator[tuple[str, Json]]:
-    """The types that the text links to, and those that they name in turn."""
-    schemas = whole["components"]["schemas"]
+def _linked_types(spec: Json, text: str) -> Iterator[tuple[str, Json]]:
+    """Yield the types that `text` links to, and the types that those refer to."""
+    schemas = spec["components"]["schemas"]
     wanted, seen = re.findall(r"\[(\w+)\]\(#", text), set()
     while wanted:
         name = wanted.pop()
@@ -172,5 +192,5 @@ def _name(schema: Json) -> str:
 
 
 def _text(words: str) -> str:
-    """A docstring as a line of a table, with nothing that Markdown would read as its own."""
-    return " ".join(words.split()).replace("|", "\\|").replace("<", "&lt;").replace("*", "\\*")
+    """Join a description into one line and escape Markdown syntax."""
+    return " ".join(words.split()).replace("<", "&lt;").replace("*", "\\*")

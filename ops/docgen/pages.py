@@ -1,115 +1,106 @@
-"""What each page of the site says, with what it takes from elsewhere in the repository put in its place.
+"""Collect the pages of the documentation site and adapt their links. Run by `make docs` before Sphinx.
 
-A guide that lives beside the code, such as the runbook, is never copied. A page names it as in any MyST document:
+The site consists of the Markdown files in ops/docs, the guides that live next to the code (`GUIDES`) and every
+DESIGN.md. All of them are written for readers of the repository. `stage` copies them into one folder for Sphinx and
+rewrites their relative links:
 
-    ```{include} ../RUNBOOK.md
-    ```
-
-`:start-after:` and `:end-before:` take a part of it. Sphinx, llms-full.txt and the tests all read pages through `text`.
-Links lead to where a reader of the site finds their target, be it a page, a section or a file to load.
+- A link to a page, or to a folder with a DESIGN.md or README.md that is a page, leads to that page.
+- A link to a source file or picture leads to the file, which Sphinx copies into the site.
+- A link to any other folder or Markdown file becomes plain text with its path.
 """
 
 from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Mapping
-from functools import cache
+from collections.abc import Mapping
 from pathlib import Path
 
-from ops.docgen import benchmarks, catalogs, http_reference
+ROOT = Path(__file__).resolve().parent.parent.parent
+DOCS = ROOT / "ops/docs"
+STAGED = ROOT / "build/docs-source"
 
-DOCS = Path(__file__).resolve().parent.parent / "docs"
-ROOT = DOCS.parent.parent
-
-# What is made when a page is read, for it changes with every declaration.
-MADE: Mapping[str, Callable[[], str]] = {
-    "http-calls": http_reference.reference,
-    "limits": catalogs.limits,
-    "examples": catalogs.examples,
-    "beside-etcd": benchmarks.beside_etcd,
-    "figures": benchmarks.table,
+# Page name on the site, as used in a `toctree`, to its file.
+GUIDES = {
+    "changes": "CHANGELOG.md",
+    "chaos": "chaos/README.md",
+    "contributing": "CONTRIBUTING.md",
+    "deploying": "ops/DEPLOYING.md",
+    "operating": "ops/RUNBOOK.md",
+    "proofs": "tests/PROOFS.md",
+    "python": "sdk/README.md",
+    "security": "SECURITY.md",
 }
+# Each DESIGN.md in or below these folders becomes the page `inside/<its folder>`.
+DESIGN_FOLDERS = ("statemachine", "cluster", "api", "sdk", "chaos")
+# Paths that are not on the site, with the page that replaces them in links.
+SUBSTITUTES = {"README.md": "index", "ops/docs": "index", "sdk/examples": "examples"}
 
-# Where a reader of the site finds what no page includes as a whole.
-PLACES = {"README.md": "index.md", "sdk/examples": "examples.md"}
-
-_DIRECTIVE = re.compile(r"^```\{(include|made)\} (\S+)\n((?::[a-z-]+: .*\n)*)```$", re.MULTILINE)
 _FENCED = re.compile(r"(^```.*?^```$)", re.MULTILINE | re.DOTALL)
-_LINK = re.compile(r"\]\(([^()\s]+)\)")
+_LINK = re.compile(r"\[((?:[^\[\]]|\[[^\[\]]*\])*)\]\(([^()\s]+)\)")
 
 
 def names() -> list[str]:
-    """All pages, as Sphinx calls them."""
+    """Return the names of the pages in ops/docs: their relative paths without `.md`."""
     return sorted(str(path.relative_to(DOCS).with_suffix("")) for path in DOCS.rglob("*.md"))
 
 
-def text(name: str) -> str:
-    """A page as Markdown."""
-    page = DOCS / f"{name}.md"
-    return _DIRECTIVE.sub(lambda found: _put_in(found, page), _led(page.read_text(encoding="utf-8"), page, page))
+def sources() -> dict[str, Path]:
+    """Return the file of every page of the site, by page name."""
+    files = {name: DOCS / f"{name}.md" for name in names()} | {name: ROOT / path for name, path in GUIDES.items()}
+    for folder in DESIGN_FOLDERS:
+        for file in sorted((ROOT / folder).rglob("DESIGN.md")):
+            parent = file.parent.relative_to(ROOT)
+            if not any(part.startswith(".") for part in parent.parts):
+                files[f"inside/{parent}"] = file
+    return files
 
 
-def is_made(name: str) -> bool:
-    """Whether something on the page is made of the code."""
-    page = DOCS / f"{name}.md"
-    return any(kind == "made" for kind, *_ in _DIRECTIVE.findall(page.read_text(encoding="utf-8")))
+def stage(folder: Path) -> None:
+    """Write the pages into `folder` and remove obsolete ones. Unchanged files are not touched, so Sphinx skips them."""
+    folder = folder.resolve()
+    files = sources()
+    staged = {file: folder / f"{name}.md" for name, file in files.items()}
+    for obsolete in set(folder.rglob("*.md")) - set(staged.values()):
+        obsolete.unlink()
+    for name, file in files.items():
+        text = _rewrite_links(file, staged, folder)
+        if name.removeprefix("inside/") in DESIGN_FOLDERS:
+            text += _toctree([f"/{other}" for other in files if other.startswith(f"{name}/")])
+        page = staged[file]
+        if not page.exists() or page.read_text(encoding="utf-8") != text:
+            page.parent.mkdir(parents=True, exist_ok=True)
+            page.write_text(text, encoding="utf-8")
 
 
-def sources(name: str) -> list[Path]:
-    """The files that a page includes."""
-    page = DOCS / f"{name}.md"
-    return [file for file, _ in _included(page)]
+def _toctree(entries: list[str]) -> str:
+    return "\n".join(["", "```{toctree}", ":hidden:", "", *entries, "```", ""]) if entries else ""
 
 
-def _put_in(found: re.Match[str], page: Path) -> str:
-    kind, name, options = found.groups()
-    if kind == "made":
-        return MADE[name]()
-    file = (page.parent / name).resolve()
-    part = file.read_text(encoding="utf-8")
-    for option, mark in re.findall(r":([a-z-]+): (.*)\n", options):
-        before, there, after = part.partition(mark.strip('"'))
-        assert there, f"{page.name}: {name} has no {mark}"
-        part = after if option == "start-after" else before
-    return _led(part.strip(), file, page)
+def _rewrite_links(file: Path, staged: Mapping[Path, Path], folder: Path) -> str:
+    """Return the text of `file` with links that work from its staged copy. Code blocks are left unchanged."""
 
+    def rewrite(link: re.Match[str]) -> str:
+        label, (path, hash_sign, anchor) = link[1], link[2].partition("#")
+        target = (file.parent / path).resolve()
+        if not path or not target.is_relative_to(ROOT) or not target.exists():
+            return link[0]  # an anchor, a URL, or a broken link that Sphinx will report
+        name = str(target.relative_to(ROOT))
+        page = next(
+            (staged[one] for one in (target, target / "DESIGN.md", target / "README.md") if one in staged), None
+        )
+        if page is not None:
+            return f"[{label}]({os.path.relpath(page, staged[file].parent)}{hash_sign}{anchor})"
+        if name in SUBSTITUTES:
+            target = folder / f"{SUBSTITUTES[name]}.md"
+        elif target.is_dir() or target.suffix == ".md":
+            return label if name.endswith(label.strip("`/")) else f"{label} (`{name}`)"
+        return f"[{label}]({os.path.relpath(target, staged[file].parent)})"
 
-def _led(part: str, file: Path, page: Path) -> str:
-    """With links that were written for `file` made to be right on `page`. Code is left as it is."""
-    pieces = _FENCED.split(part)
-    pieces[::2] = [_LINK.sub(lambda link: f"]({_target(link[1], file, page)})", piece) for piece in pieces[::2]]
+    pieces = _FENCED.split(file.read_text(encoding="utf-8"))
+    pieces[::2] = [_LINK.sub(rewrite, piece) for piece in pieces[::2]]
     return "".join(pieces)
 
 
-def _target(link: str, file: Path, page: Path) -> str:
-    path, _, anchor = link.partition("#")
-    if not path or "://" in path or path.startswith("mailto:"):
-        return link
-    found = (file.parent / path).resolve()
-    if not found.is_relative_to(ROOT):
-        return link
-    place = _places().get(str(found.relative_to(ROOT)))
-    if place is None and found.parent == ROOT / "sdk/examples":
-        place, anchor = PLACES["sdk/examples"], found.name.replace(".", "")
-    leads_to = found if place is None else DOCS / place
-    return os.path.relpath(leads_to, page.parent) + (f"#{anchor}" if anchor else "")
-
-
-@cache
-def _places() -> Mapping[str, str]:
-    """Files and folders of the repository, each with the page that has it. A folder is where its design is told."""
-    places = {}
-    for name in names():
-        for file, options in _included(DOCS / f"{name}.md"):
-            if not options:
-                source = str(file.relative_to(ROOT))
-                places[source] = f"{name}.md"
-                if file.name == "DESIGN.md":
-                    places[str(file.parent.relative_to(ROOT))] = f"{name}.md"
-    return places | PLACES
-
-
-def _included(page: Path) -> list[tuple[Path, str]]:
-    found = _DIRECTIVE.findall(page.read_text(encoding="utf-8"))
-    return [((page.parent / name).resolve(), options) for kind, name, options in found if kind == "include"]
+if __name__ == "__main__":
+    stage(STAGED)

@@ -1,4 +1,4 @@
-"""The site is built without a warning, so that no page is left out and no link of ours is dead, and is all there."""
+"""The documentation site builds without warnings, and links work both on the site and in the repository."""
 
 import json
 import re
@@ -15,42 +15,29 @@ LINK = re.compile(r"\]\(([^()\s]+)\)")
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    folder = tmp_path_factory.mktemp("site")
-    command = [
-        sys.executable,
-        "-m",
-        "sphinx",
-        "-c",
-        "ops/docgen",
-        "-q",
-        "-W",
-        "--keep-going",
-        str(pages.DOCS),
-        str(folder),
-    ]
-    done = subprocess.run(command, cwd=pages.ROOT, capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stderr) == (0, "")
+    source, folder = tmp_path_factory.mktemp("source"), tmp_path_factory.mktemp("site")
+    pages.stage(source)
+    build(source, folder)
     return folder
 
 
 def test_every_page_can_be_found_by_words_and_read_by_models(site: Path) -> None:
     index = json.loads((site / "searchindex.js").read_text().removeprefix("Search.setIndex(").removesuffix(")"))
-    assert set(index["docnames"]) == set(pages.names())
+    assert set(index["docnames"]) == set(pages.sources())
     listed = (site / "llms.txt").read_text()
-    assert set(re.findall(r"\]\((\S+)\.md\)", listed)) == set(pages.names())
-    assert "{" + "include}" not in (site / "llms-full.txt").read_text()
+    assert set(re.findall(r"\]\((\S+)\.md\)", listed)) == set(pages.sources())
+    assert "{toctree}" not in (site / "llms-full.txt").read_text()
     assert "fencing" in (site / "llms-full.txt").read_text()
 
 
 def test_what_lives_elsewhere_is_on_the_site(site: Path) -> None:
-    """Each from its own file, with links that lead on within the site."""
-    assert "A lost disk" in (site / "operating.html").read_text()
+    """Guides outside ops/docs become pages, and their links stay within the site."""
+    assert "Replace a failed node" in (site / "operating.html").read_text()
     assert 'href="node-options.html"' in (site / "operating.html").read_text()
     assert "claims.acquire" in (site / "http-reference.html").read_text()
 
 
 def test_links_lead_somewhere_in_the_repository_too() -> None:
-    """Most people read these files there, without the site: a page that only includes another tells them nothing."""
     listed = subprocess.run(["git", "ls-files", "*.md"], cwd=pages.ROOT, capture_output=True, text=True, check=False)
     for name in listed.stdout.split():
         path = pages.ROOT / name
@@ -62,11 +49,56 @@ def test_links_lead_somewhere_in_the_repository_too() -> None:
             assert found.exists(), f"{name}: {target}"
             if found.suffix == ".md":
                 text = found.read_text(encoding="utf-8")
-                assert not text.startswith("```{include}"), f"{name}: {target} leads to a page that only includes"
-                assert not anchor or "```{made}" in text or anchor in anchors(text), f"{name}: {target}"
+                assert not anchor or anchor in anchors(text), f"{name}: {target}"
+
+
+def test_pages_use_no_directive_that_hides_content_in_the_repository() -> None:
+    for name, file in pages.sources().items():
+        assert set(re.findall(r"^```\{(\w+)\}", file.read_text(encoding="utf-8"), re.MULTILINE)) <= {"toctree"}, name
+
+
+def test_every_example_is_listed() -> None:
+    links = LINK.findall((pages.DOCS / "examples.md").read_text(encoding="utf-8"))
+    listed = {Path(link).name for link in links if link.endswith(".py")}
+    assert listed == {file.name for file in (pages.ROOT / "sdk/examples").glob("*.py")}
+
+
+def test_links_to_sub_packages_and_sources_work_on_the_site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    root, source, site = tmp_path / "repository", tmp_path / "source", tmp_path / "site"
+    files = {
+        "ops/docs/index.md": "# Home\n\nStart.\n\n```{toctree}\ninside/cluster\n```\n",
+        "cluster/DESIGN.md": (
+            "# Cluster\n\n[Format](wal/DESIGN.md#format), [WAL](wal/), [code](wal/log.py), [peers](net/), "
+            "[notes](net/NOTES.md).\n\n```mermaid\ngraph LR\n```\n"
+        ),
+        "cluster/wal/DESIGN.md": "# WAL\n\n## Format\n\nSee the [overview](../DESIGN.md).\n",
+        "cluster/wal/log.py": "",
+        "cluster/net/NOTES.md": "# Notes\n",
+    }
+    for name, text in files.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(text, encoding="utf-8")
+    with monkeypatch.context() as patch:
+        patch.setattr(pages, "ROOT", root)
+        patch.setattr(pages, "DOCS", root / "ops/docs")
+        patch.setattr(pages, "GUIDES", {})
+        pages.stage(source)
+    build(source, site)
+    html = (site / "inside/cluster.html").read_text()
+    assert 'href="cluster/wal.html#format"' in html
+    assert re.search(r'href="[^"]*_downloads/\w+/log.py"', html)
+    assert "peers (<code" in html
+    assert "cluster/net/NOTES.md" in html
+    assert 'href="../cluster.html"' in (site / "inside/cluster/wal.html").read_text()
+
+
+def build(source: Path, site: Path) -> None:
+    command = [sys.executable, "-m", "sphinx", "-c", "ops/docgen", "-q", "-W", "--keep-going", str(source), str(site)]
+    done = subprocess.run(command, cwd=pages.ROOT, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stderr) == (0, "")
 
 
 def anchors(text: str) -> set[str]:
-    """Of its headings, as GitHub and the site make them."""
+    """Return the anchors that GitHub and the site derive from the headings."""
     headings = re.findall(r"^#+ (.+)$", text, re.MULTILINE)
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}

@@ -1,4 +1,4 @@
-"""What was measured is told as it was found: a goal that was missed says so, and who is faster has the longer bar."""
+"""The published benchmark table, chart and README summary match the measured figures."""
 
 import importlib
 from pathlib import Path
@@ -7,8 +7,8 @@ from xml.etree import ElementTree
 import pytest
 
 from ops.bench.__main__ import PARTS
-from ops.bench.figures import Figure, Run
-from ops.docgen import benchmarks
+from ops.bench.figures import Figure, Run, labelled
+from ops.docgen import benchmarks, pages
 
 ABOUT = {"date": "2026-12-01T10:00:00Z", "processor": "P", "cores": 2, "fileSystem": "ext4", "syncMs": 0.15}
 FIGURES = [
@@ -26,16 +26,16 @@ def _run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_the_table_has_every_figure_and_what_was_missed() -> None:
-    rows = [line for line in benchmarks.table().splitlines() if line.startswith("| ")][1:]
+    rows = [line for line in benchmarks.results().splitlines() if line.startswith("| ")][1:]
     assert len(rows) == 1 + len(FIGURES)
     assert "| 9,000/s | etcd, session lock | 3,000/s | 3.00 | ≥ 3 |" in rows[1]
     assert "| 1.25 | ≤ 0.7, missed |" in rows[2]
     assert "| 0.35 s |  |  |  | ≤ 0.4 s |" in rows[4]
-    assert "Not measured: waiting" in benchmarks.table()
+    assert "Not measured: waiting" in benchmarks.results()
 
 
 def test_who_is_faster_has_the_longer_bar() -> None:
-    drawn = ElementTree.fromstring(benchmarks.picture())
+    drawn = ElementTree.fromstring(benchmarks.chart())
     bars = drawn.findall("{*}rect")
     assert [(bar.get("class"), int(bar.get("width", ""))) for bar in bars] == [("more", 73), ("less", 15), ("less", 92)]
 
@@ -43,8 +43,23 @@ def test_who_is_faster_has_the_longer_bar() -> None:
 def test_the_readme_takes_up_what_was_measured() -> None:
     text = benchmarks.readme()
     assert "on 2026-12-01" in text
-    assert "| SIGKILL of the leader to the next acknowledged write | 0.35 s |" in text
+    assert "| Failover: leader SIGKILL to next acknowledged write | 0.35 s |" in text
+    assert "| 9,000/s | 3,000/s (etcd, session lock) |" in text
+    assert "| 2 ms | 1.6 ms (etcd, session lock); 0.5 ms (Redis, one server) |" in text
     assert text.count("## ") == benchmarks.README.read_text().count("## ")
+
+
+def test_published_figures_state_their_conditions() -> None:
+    for text in (benchmarks.readme(), benchmarks.results()):
+        words = " ".join(text.split())
+        assert "on an earlier build" in words
+        assert "JSON gateway" in words
+        assert "(300-600 ms)" in words
+
+
+def test_every_recorded_figure_has_a_label() -> None:
+    figures = Run.read(pages.DOCS / "figures.json").figures
+    assert [old.what for old, new in zip(figures, labelled(figures), strict=True) if old.what == new.what] == []
 
 
 @pytest.mark.parametrize("part", PARTS)
