@@ -1,24 +1,31 @@
-"""Every program and command of the site runs as it stands there, against a real cluster, and prints what is below it.
+"""Run every program and command in the manual as written, against a real cluster, and check the output shown below it.
 
-What a page includes is tested where it lives: the client's README in `tests/sdk/test_readme.py`.
+The SDK guide is tested in `tests/sdk/test_readme.py`.
 """
 
+import os
 import re
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
-from chaos.harness.cluster import OPERATOR_KEY, Cluster
-from ops.docs import pages
-from tests.integration.doc_examples import Block, reader, run, sections
+from ops.docgen import pages
+from tests.integration.blocks import PortBlock
+from tests.integration.cluster import OPERATOR_KEY, Cluster, tree_environ
+from tests.integration.processes import Program
+from tests.integration.waiting import eventually
+from tests.integration.written import Block, reader, run, sections
 from tests.sdk.pythons import SDK
 
-NOT_RUN_MAX = 3  # blocks that cannot run here, on all pages together
+NOT_RUN_MAX = 3  # blocks that cannot run in a test, across all pages
+OWN_CLUSTER = "runs: with its own cluster"  # marks the blocks of the word-by-word quickstart test
+DEFAULT_PERMISSIONS = ("work", "resource_config", "read")  # of the key that `make up` creates
 README = pages.ROOT / "README.md"
 RUNBOOK = pages.ROOT / "ops/RUNBOOK.md"
-GENERATED = {"client", "commands", "node-options"}
+GENERATED = {"client", "commands", "examples", "http-reference", "node-options"}
 
 
 def blocks(path: Path) -> list[Block]:
@@ -35,24 +42,26 @@ TO_RUN = {name: [block for block in shown if block.note is None] for name, shown
 
 
 def can_follow() -> bool:
-    """Whether this machine has what the pages presuppose."""
+    """Return whether this machine has the tools that the pages use."""
     if not shutil.which("jq") or not shutil.which("curl"):
         return False
     return "--json" in subprocess.run(["curl", "--help", "all"], capture_output=True, text=True, check=False).stdout
 
 
-pytestmark = pytest.mark.skipif(not can_follow(), reason="needs jq, and curl 7.82 or newer")
+needs_curl = pytest.mark.skipif(not can_follow(), reason="needs jq, and curl 7.82 or newer")
 
 
+@needs_curl
 @pytest.mark.parametrize("page", [name for name, found in TO_RUN.items() if found])
 def test_it_runs_and_prints_what_the_page_says(shared_cluster: Cluster, tmp_path: Path, page: str) -> None:
-    """Each page in a space of its own, so that none finds what another one declared."""
-    environ = reader({**shared_cluster.space(page).environ(), "PYTHONPATH": str(SDK)}, "default")
+    """Each page gets its own space, so that it cannot depend on what another page declared."""
+    environ = reader({**shared_cluster.space(page, DEFAULT_PERMISSIONS).environ(), "PYTHONPATH": str(SDK)}, "default")
     run(TO_RUN[page], environ, tmp_path, BEGIN)
 
 
+@needs_curl
 def test_the_commands_of_the_runbook_do_what_they_say(shared_cluster: Cluster, tmp_path: Path) -> None:
-    """Teams, backups, a space that is moved: whatever stands there in a block of its own."""
+    """Run every shell block of the runbook, including those for tenants, backups and moving a space."""
     space = shared_cluster.space("research")
     commands = [
         Block(block.language, block.text.replace("spc_…", space.id))
@@ -62,8 +71,9 @@ def test_the_commands_of_the_runbook_do_what_they_say(shared_cluster: Cluster, t
     run(commands, {**reader(space.environ(), "default"), "RUNSTATE_OPERATOR_KEY": OPERATOR_KEY}, tmp_path)
 
 
+@needs_curl
 def test_a_node_takes_the_configuration_of_the_runbook(tmp_path: Path) -> None:
-    """With the certificates that its text says how to make."""
+    """Check the sample configuration, with certificates created by the commands in the runbook's text."""
     text = RUNBOOK.read_text(encoding="utf-8")
     ((configuration, *_),) = (blocks for title, blocks in sections(text) if title == "On several machines")
     commands = [" ".join(command.split()) for command in re.findall(r"`(runstate certs [^`]*n1[^`]*n3[^`]*)`", text)]
@@ -77,11 +87,46 @@ def test_a_node_takes_the_configuration_of_the_runbook(tmp_path: Path) -> None:
     run([Block("sh", "\n".join(commands))], reader({}, "default"), tmp_path)
 
 
+@pytest.mark.timeout(600)
+def test_the_quickstart_works_word_by_word(tmp_path: Path) -> None:
+    """Follow the first two steps in an empty environment. The command behind `make up` runs on free ports."""
+    up, install, research, run_twice = (block for block in SHOWN["quickstart"] if block.note == OWN_CLUSTER)
+    assert up.text == "make up\n"
+    shutil.copytree(SDK, tmp_path / "sdk", ignore=shutil.ignore_patterns("__pycache__"))
+    (tmp_path / research.file).write_text(research.text)
+    clean = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "RUNSTATE"))}
+    no_operator_key = 'test -z "$RUNSTATE_OPERATOR_KEY"\n'
+    with PortBlock() as block:
+        command = [sys.executable, "-m", "api.cli", "up", "--port", str(block.ports[0])]
+        cluster = Program("up", command, tmp_path / "up.log", environ=tree_environ(), directory=tmp_path)
+        try:
+            for commands in (install.text, run_twice.text + no_operator_key):
+                eventually(lambda: "Ctrl-C stops" in cluster.said(), within_seconds=60, what=cluster.last_words)
+                done = subprocess.run(
+                    ["sh", "-ec", commands], cwd=tmp_path, env=clean, capture_output=True, text=True, check=False
+                )
+                assert done.returncode == 0, done.stderr
+        finally:
+            cluster.close()
+    # The page calls the process that does the work 4211 and the other one 4212. Either can print first.
+    (worker,) = re.findall(r"process (\d+) is doing the work", done.stdout)
+    output = re.sub(r"\d+", lambda pid: "4211" if pid[0] == worker else "4212", done.stdout)
+    assert run_twice.printed
+    assert sorted(output.splitlines()) == sorted(run_twice.printed.splitlines())
+
+
 def test_hardly_anything_is_left_out() -> None:
     assert all(block.language in ("python", "sh") for found in TO_RUN.values() for block in found)
-    left_out = [block for found in SHOWN.values() for block in found if block.note]
+    left_out = [
+        block
+        for page, found in SHOWN.items()
+        for block in found
+        if block.note and (page, block.note) != ("quickstart", OWN_CLUSTER)
+    ]
     elsewhere = [block for block in left_out if block.note and block.note.startswith("runs: in ")]
     assert len(left_out) - len(elsewhere) <= NOT_RUN_MAX
     for block in elsewhere:
         assert block.note
-        assert block.text in (pages.ROOT / block.note.removeprefix("runs: in ")).read_text(), block
+        tested = (pages.ROOT / block.note.removeprefix("runs: in ")).read_text()
+        assert block.text in tested, block
+        assert block.printed is None or block.printed in tested, block
