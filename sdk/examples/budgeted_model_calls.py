@@ -1,11 +1,11 @@
-"""Agents that spend from one budget, and stop before it is overdrawn.
+"""Agents share one budget and stop before they overdraw it.
 
-    runstate up                                    # one shell; it prints lines to paste into the others
-    python sdk/examples/budgeted_model_calls.py    # two or more others, at the same time
+    runstate up                                    # in one shell; paste its export lines into the others
+    python sdk/examples/budgeted_model_calls.py    # in two or more other shells at once
 
-Before each call its worst price is reserved, and after it the true one is charged. So the sum never exceeds the limit,
-whoever calls at the same moment, and whoever dies in the middle of a call. The model is a die. What is spent stays
-spent: `RUNSTATE_RUN=tuesday` before the command begins with a fresh budget.
+Each call reserves its maximum price first, and is charged its actual cost afterwards. The total therefore stays within
+the limit, even when agents call concurrently or die during a call. The model is simulated with random numbers.
+To start again with a new budget, use a new run: put `RUNSTATE_RUN=second` before the command.
 """
 
 import os
@@ -16,13 +16,13 @@ from typing import Any
 import runstate
 
 rs = runstate.Runstate()
-# A budget belongs to the space. With the id of the run in its name, each run has its own.
+# Budgets belong to the space, not to a run. Putting the run ID in the name gives each run its own budget.
 BUDGET = f"model calls of {rs.run_id()}"
 
 
 @rs.budget(BUDGET, reserve="0.25", cost=lambda answer: answer["usd"], limit="5.00")
 def ask(question: str) -> dict[str, Any]:
-    """A model that charges by the word, and at most 25 cents."""
+    """Simulate a model that charges per word, up to 25 cents per call."""
     time.sleep(random.uniform(0.02, 0.1))
     words = random.randint(20, 250)
     return {"text": f"{question} In {words} words…", "usd": round(words / 1000, 2)}
@@ -36,7 +36,7 @@ def main() -> None:
             calls += 1
             print(f"agent {os.getpid()} paid {answer['usd']:.2f} USD", flush=True)
     except runstate.BudgetExceededError as error:
-        print(f"agent {os.getpid()} stops after {calls} calls: {error}")
+        print(f"agent {os.getpid()} stopped after {calls} calls: {error}")
     spent = rs.scope(rs.run_id()).budget(BUDGET).status()["spent"]
     print(f"all agents have spent {spent} of 5.00 USD")
 

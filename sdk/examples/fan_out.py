@@ -1,11 +1,11 @@
-"""Many drafts are begun, and as soon as three good ones are there the others are called off.
+"""Writers work on many drafts, and the rest are cancelled once an editor has accepted three.
 
-    runstate up                            # one shell; it prints lines to paste into the others
-    python sdk/examples/fan_out.py         # two or more others: writers
-    python sdk/examples/fan_out.py pick    # one more: the editor, who ends the run when the choice is made
+    runstate up                            # in one shell; paste its export lines into the others
+    python sdk/examples/fan_out.py         # in two or more other shells: the writers
+    python sdk/examples/fan_out.py pick    # in one more shell: the editor, which finishes the run
 
-What is good is judged where `agather` is called. From the moment in which the third draft is accepted no other one is
-begun. Who is writing one hears of it when its lease is due to be renewed, here after a second or two.
+The `accept` callback runs in the process that calls `agather`. No new draft starts after the third is accepted. A
+writer with a draft in progress learns of the cancellation at its next lease renewal, here within two seconds.
 """
 
 import asyncio
@@ -21,18 +21,18 @@ ANGLES = ["history", "money", "people", "risks", "rivals", "technology", "law", 
 
 @runstate.queue("drafts", concurrency=2, lease="5s")
 async def draft(angle: str) -> dict[str, Any]:
-    """An agent that writes for a while."""
+    """Simulate an agent that takes a few seconds to write a draft."""
     try:
         await asyncio.sleep(random.uniform(0.5, 4))
     except asyncio.CancelledError:
-        print(f"{angle}: called off", flush=True)
+        print(f"{angle}: cancelled", flush=True)
         raise
     print(f"{angle}: written", flush=True)
     return {"text": f"On {angle}, by writer {os.getpid()}", "quality": random.random()}
 
 
 async def write() -> None:
-    print(f"writer {os.getpid()} is there, in run {await runstate.arun_id()}", flush=True)
+    print(f"writer {os.getpid()} started in run {await runstate.arun_id()}", flush=True)
     await runstate.aserve()
 
 

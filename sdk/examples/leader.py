@@ -1,12 +1,14 @@
-"""One leader at a time, also for a database that knows nothing of the cluster.
+"""Processes elect one leader at a time, and use fencing to protect an external database.
 
-    runstate up                      # one shell; it prints lines to paste into the others
-    python sdk/examples/leader.py    # two or more others, at the same time
+    runstate up                      # in one shell; paste its export lines into the others
+    python sdk/examples/leader.py    # in two or more other shells at once
 
-Who owns the claim writes the ledger, three lines a term. A leader that was asleep for longer than its lease believes to
-lead still, and nothing in the cluster can keep it from writing to a database outside. So every owner of a claim has a
-fencing number, higher than all before it in the run, and the database refuses whoever comes with a lower one than it
-has seen. To see that, stop the leader (`kill -STOP`), wait until another one writes, and let it go on (`kill -CONT`).
+The owner of the claim is the leader, and writes three lines to a SQLite ledger per term. A leader that is paused for
+longer than its lease may still try to write when it resumes, and the cluster cannot prevent that. Each write therefore
+carries the claim's generation, which increases with every new owner in the run. The database rejects a generation
+lower than the highest it has seen.
+
+To see this, pause the leader with `kill -STOP`, wait until another process writes, and resume it with `kill -CONT`.
 """
 
 import os
@@ -22,7 +24,7 @@ ME = f"process {os.getpid()}"
 
 
 class Deposed(Exception):
-    """There is a later leader."""
+    """A newer leader has written to the ledger."""
 
 
 def open_ledger(path: Path) -> sqlite3.Connection:
@@ -35,7 +37,7 @@ def open_ledger(path: Path) -> sqlite3.Connection:
 
 
 def write(ledger: sqlite3.Connection, fence: int) -> int:
-    """One more line, in one transaction with the look at who leads. Returns its number."""
+    """Check the fencing number and append a line in one transaction. Return the line number."""
     with ledger:
         if ledger.execute("UPDATE leader SET fence = ? WHERE fence <= ?", [fence, fence]).rowcount == 0:
             raise Deposed(f"term {fence} is over")
@@ -52,11 +54,11 @@ def main() -> None:
         try:
             with leadership.acquire(wait=True, lease_seconds=3) as lease:
                 for _ in range(3):
-                    time.sleep(0.1)  # what a leader thinks about
+                    time.sleep(0.1)  # simulated work
                     number = write(ledger, fence=lease.generation)
-                    print(f"line {number}: {ME} leads, term {lease.generation}", flush=True)
+                    print(f"line {number}: {ME} is the leader, term {lease.generation}", flush=True)
         except (Deposed, runstate.LeaseLostError) as error:
-            print(f"{ME} leads no more: {error}", flush=True)
+            print(f"{ME} lost leadership: {error}", flush=True)
 
 
 if __name__ == "__main__":

@@ -1,11 +1,11 @@
-"""Crawlers that share one site, and one limit: never more than 8 pages a second, however many they are.
+"""Any number of crawlers share one site and one rate limit of 8 pages per second.
 
-    runstate up                                    # one shell; it prints lines to paste into the others
-    python sdk/examples/rate_limited_crawler.py    # two or more others, at the same time
+    runstate up                                    # in one shell; paste its export lines into the others
+    python sdk/examples/rate_limited_crawler.py    # in two or more other shells at once
 
-Each page is fetched once among all of them. Only who fetches it takes a unit of the limit, and when this second is used
-up waits in its line, first come, first served. The site is a small one that each crawler brings along. What a run knows
-it keeps: with `RUNSTATE_RUN=tuesday` before the command they begin afresh.
+Each page is fetched once across all crawlers, and only the crawler that fetches it takes a unit of the quota. When the
+current window is used up, crawlers wait in FIFO order. Each crawler serves its own copy of a small test site.
+Results are stored in the run. To crawl again, use a new run: put `RUNSTATE_RUN=second` before the command.
 """
 
 import os
@@ -23,7 +23,7 @@ fetched: list[str] = []
 
 
 class Site(BaseHTTPRequestHandler):
-    """Page n links to the pages 2n and 2n + 1."""
+    """A test site in which page n links to pages 2n and 2n + 1."""
 
     def do_GET(self) -> None:
         page = int(self.path.strip("/"))
@@ -33,7 +33,7 @@ class Site(BaseHTTPRequestHandler):
         self.wfile.write(links.encode())
 
     def log_message(self, *_: object) -> None:
-        """Nothing: the crawler tells what it fetches."""
+        """Disable the access log, because the crawler prints each fetch."""
 
 
 site = ThreadingHTTPServer(("127.0.0.1", 0), Site)
@@ -43,10 +43,10 @@ threading.Thread(target=site.serve_forever, daemon=True).start()
 @runstate.once
 @runstate.limit("site", max=8, per="second")
 def links(path: str) -> list[str]:
-    """Where a page leads to."""
+    """Fetch a page and return its links."""
     with urlopen(f"http://127.0.0.1:{site.server_port}{path}") as response:
         html = response.read().decode()
-    # Line and end in one piece, else the lines of two threads can run into each other.
+    # Write the text and the newline together, so that output from different threads does not interleave.
     print(f"{time.strftime('%X')} crawler {os.getpid()} fetched {path}\n", end="", flush=True)
     fetched.append(path)
     return re.findall(r'href="([^"]+)"', html)
@@ -59,7 +59,7 @@ def main() -> None:
         while new:
             known |= new
             new = {link for found in threads.map(links, new) for link in found} - known
-    print(f"crawler {os.getpid()} fetched {len(fetched)} of {len(known)} pages, and knows them all")
+    print(f"crawler {os.getpid()} fetched {len(fetched)} of {len(known)} pages and has the results for all of them")
 
 
 if __name__ == "__main__":

@@ -1,11 +1,11 @@
-"""Agents that all want to know everything, and research each company once among them.
+"""Every agent needs a report on every company, but each company is researched only once.
 
-    runstate up                              # one shell; it prints lines to paste into the others
-    python sdk/examples/research_swarm.py    # two or more others, at the same time
+    runstate up                              # in one shell; paste its export lines into the others
+    python sdk/examples/research_swarm.py    # in two or more other shells at once
 
-Who asks first does the work. Whoever asks meanwhile waits, in whichever process, and gets the same report. Kill an
-agent in the middle, and another one takes over what it was at. What a run knows it keeps: with `RUNSTATE_RUN=tuesday`
-before the command they begin afresh.
+The first caller does the work. Concurrent callers in any process wait and get the same report. If you kill an agent,
+another takes over its unfinished work when the lease expires.
+Results are stored in the run. To start again, use a new run: put `RUNSTATE_RUN=second` before the command.
 """
 
 import os
@@ -21,7 +21,7 @@ ME = f"agent {os.getpid()}"
 
 @runstate.once
 def research(company: str) -> dict[str, Any]:
-    """What takes long and costs money: its result is everybody's."""
+    """Simulate slow, expensive work whose result all agents share."""
     time.sleep(random.uniform(0.2, 0.6))
     return {"employees": random.randrange(10, 10_000), "found_by": ME}
 
@@ -31,8 +31,8 @@ def main() -> None:
     for company in random.sample(COMPANIES, len(COMPANIES)):
         report = research(company)
         mine += report["found_by"] == ME
-        print(f"{company:10} {report['employees']:5} employees, says {report['found_by']}", flush=True)
-    print(f"{ME} researched {mine} of {len(COMPANIES)} companies, and knows them all")
+        print(f"{company:10} {report['employees']:5} employees, found by {report['found_by']}", flush=True)
+    print(f"{ME} researched {mine} of {len(COMPANIES)} companies and has all the reports")
 
 
 if __name__ == "__main__":

@@ -1,12 +1,11 @@
-"""A fleet of workers, and somebody who has work for them.
+"""A producer sends jobs to a fleet of workers that share a concurrency limit.
 
-    runstate up                                 # one shell; it prints lines to paste into the others
-    python sdk/examples/worker_fleet.py         # two or more others: workers
-    python sdk/examples/worker_fleet.py send    # one more: it sends documents, and ends the run when all are reviewed
+    runstate up                                 # in one shell; paste its export lines into the others
+    python sdk/examples/worker_fleet.py         # in two or more other shells: the workers
+    python sdk/examples/worker_fleet.py send    # in one more shell: the producer, which finishes the run
 
-A worker does four reviews at once, but all workers together never more than five: each review holds one of five slots.
-A review that fails is tried again, by whoever is free, and so is that of a worker that is killed. The workers end with
-the run.
+Each worker runs up to four reviews at once. Every review holds one of five slots, so the whole fleet runs at most five.
+If a review fails or its worker is killed, any free worker retries it. The workers exit when the run ends.
 """
 
 import os
@@ -22,18 +21,18 @@ DOCUMENTS = [f"report-{number}.pdf" for number in range(30)]
 
 @runstate.queue("reviews", slots="reviewers", attempts=10, concurrency=4)
 def review(document: str) -> dict[str, Any]:
-    """Defined once, for those who send documents and for those who review them."""
+    """Review a document. The producer and the workers share this definition."""
     time.sleep(random.uniform(0.05, 0.3))
     if random.random() < 0.1:
-        # Line and end in one piece, else the lines of two threads can run into each other.
-        print(f"{document}: to be tried again\n", end="", flush=True)
-        raise ValueError("a reviewer sneezed")
+        # Write the text and the newline together, so that output from different threads does not interleave.
+        print(f"{document}: failed, will be retried\n", end="", flush=True)
+        raise ValueError("simulated failure")
     print(f"{document}: reviewed\n", end="", flush=True)
     return {"worker": os.getpid()}
 
 
 def work() -> None:
-    print(f"worker {os.getpid()} is at work in run {runstate.run_id()}", flush=True)
+    print(f"worker {os.getpid()} started in run {runstate.run_id()}", flush=True)
     runstate.serve()
 
 
@@ -42,7 +41,7 @@ def send() -> None:
     results = [job.result() for job in jobs]
     for worker in sorted({result["worker"] for result in results}):
         print(f"worker {worker} reviewed {sum(result['worker'] == worker for result in results)}")
-    print(f"{len(results)} documents are reviewed")
+    print(f"{len(results)} documents reviewed")
     runstate.finish()
 
 

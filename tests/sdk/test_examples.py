@@ -1,4 +1,4 @@
-"""The examples run as their docstrings say: several processes at a time, which all end by themselves."""
+"""Run each example as its docstring describes: several concurrent processes, all of which must exit on their own."""
 
 import re
 import sqlite3
@@ -25,7 +25,7 @@ Start = Callable[..., Program]
 
 @pytest.fixture
 def start(cluster_space: Space, tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Start]:
-    """Starts an example, in the run of this test. Its temporary files are the test's."""
+    """Return a function that starts an example in this test's run and temporary directory."""
     started: list[Program] = []
 
     def begin(example: str, *arguments: str) -> Program:
@@ -47,7 +47,7 @@ def start(cluster_space: Space, tmp_path: Path, request: pytest.FixtureRequest) 
 
 
 def said(*programs: Program) -> str:
-    """By all, which must have ended with success."""
+    """Wait for the programs to exit successfully, and return their combined output."""
     for program in programs:
         assert program.wait(END_SECONDS) == 0, program.last_words()
     return "".join(program.said() for program in programs)
@@ -62,7 +62,7 @@ def test_a_swarm_researches_each_company_once(start: Start) -> None:
     agents = [start("research_swarm") for _ in range(3)]
     text = said(*agents)
     assert sum(map(int, re.findall(r"researched (\d+) of 10", text))) == 10
-    reports = Counter(line for line in text.splitlines() if "says" in line)
+    reports = Counter(line for line in text.splitlines() if "found by" in line)
     assert len(reports) == 10
     assert set(reports.values()) == {3}
 
@@ -78,15 +78,15 @@ def test_agents_never_overdraw_their_budget(start: Start) -> None:
     paid = sum(round(100 * float(usd)) for usd in re.findall(r"paid ([\d.]+)", text))
     seen = [round(100 * float(usd)) for usd in re.findall(r"have spent ([\d.]+) of 5.00", text)]
     assert len(seen) == 2
-    assert max(seen) == paid  # by the one that ended last
+    assert max(seen) == paid  # reported by the last agent to exit
     assert 400 < paid <= 500
 
 
 def test_a_fleet_reviews_everything(start: Start) -> None:
     workers = [start("worker_fleet") for _ in range(2)]
     for worker in workers:
-        eventually(lambda worker=worker: "is at work" in worker.said(), within_seconds=30, what=worker.last_words)
-    assert "30 documents are reviewed" in said(start("worker_fleet", "send"))
+        eventually(lambda worker=worker: "started in run" in worker.said(), within_seconds=30, what=worker.last_words)
+    assert "30 documents reviewed" in said(start("worker_fleet", "send"))
     assert len(set(re.findall(r"(report-\d+).pdf: reviewed", said(*workers)))) == 30
 
 
@@ -98,12 +98,12 @@ def test_the_best_drafts_are_picked_and_the_others_called_off(start: Start) -> N
 
 def test_a_leader_that_slept_writes_nothing(start: Start, tmp_path: Path) -> None:
     sleeper = start("leader")
-    eventually(lambda: "leads, term" in sleeper.said(), within_seconds=30, what=sleeper.last_words)
+    eventually(lambda: "is the leader, term" in sleeper.said(), within_seconds=30, what=sleeper.last_words)
     sleeper.pause()
     other = start("leader")
-    eventually(lambda: "leads, term" in other.said(), within_seconds=30, what=other.last_words)
+    eventually(lambda: "is the leader, term" in other.said(), within_seconds=30, what=other.last_words)
     sleeper.resume()
-    assert re.search(r"leads no more: term \d+ is over", said(sleeper, other))
+    assert re.search(r"lost leadership: term \d+ is over", said(sleeper, other))
     (path,) = tmp_path.glob("ledger-*.db")
     with sqlite3.connect(path) as ledger:
         terms = [fence for (fence,) in ledger.execute("SELECT fence FROM lines ORDER BY number")]
