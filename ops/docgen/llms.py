@@ -37,8 +37,9 @@ def title(text: str) -> str:
 
 def summary(text: str) -> str:
     """Return the first sentence after the title, or the title if the page has no prose."""
-    paragraph = re.split(r"\n\s*\n", text.partition(f"\n# {title(text)}")[2] or text.partition("\n")[2])
-    first = next((part for part in map(str.strip, paragraph) if part and part[0] not in "!<`:|#("), title(text))
+    prose = re.sub(r"^```.*?^```$", "", text, flags=re.MULTILINE | re.DOTALL)
+    paragraphs = filter(None, map(str.strip, re.split(r"\n\s*\n", prose)))
+    first = next((part for part in paragraphs if part[0] not in "!<:|#("), title(text))
     words = re.sub(r"\[([^\]]+)\]\([^)]+\)", r"\1", " ".join(first.split()))
     return words[0].upper() + re.split(r"(?<=[.:!?]) (?=[A-Z`])", words)[0][1:].rstrip(":")
 
