@@ -1,14 +1,14 @@
-# A node, and every other `runstate` command:
+# The image runs a node by default, and can run any other `runstate` command. To build it:
 #
 #     docker build -f ops/Dockerfile -t runstate .
 #
-# The base is fixed by its digest, all packages by the hashes in pinned.txt and pinned-build.txt, so one commit gives one
-# set of files. `make pins` renews the packages; the digest is that of the tag at https://hub.docker.com/_/python.
+# The build is reproducible: the base image is pinned by digest, and all packages by the hashes in pinned.txt and
+# pinned-build.txt. `make pins` updates the packages. Look up the tag's digest at https://hub.docker.com/_/python.
 FROM python:3.13.18-slim-trixie@sha256:e48f59cdba69a3cbd9ed2cf0f348d90d45a8d350d98134cf1070bc106ee9ed90 AS python
 
 FROM python AS build
 WORKDIR /src
-# The epoch is what files in wheels are dated: the earliest that they can be.
+# SOURCE_DATE_EPOCH sets the file timestamps in wheels to 1980, the earliest date that ZIP supports.
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1 PIP_ROOT_USER_ACTION=ignore SOURCE_DATE_EPOCH=315532800
 COPY ops/pinned.txt ops/pinned-build.txt ops/
 RUN python -m pip install --quiet --no-deps --only-binary=:all: --require-hashes -r ops/pinned-build.txt \
@@ -19,7 +19,7 @@ COPY statemachine statemachine
 COPY cluster cluster
 COPY api api
 COPY sdk sdk
-# Python files are compiled here, for whoever runs them can write nowhere: that would cost every start a second and more.
+# Precompile the bytecode. The runtime user cannot cache it, and compiling would add over a second to every start.
 RUN python -m pip wheel --quiet --no-deps --no-build-isolation --wheel-dir /wheels . \
     && python -m venv --without-pip /opt/runstate \
     && python -m pip --python /opt/runstate/bin/python install --quiet --no-deps --no-index --no-compile /wheels/*.whl \
@@ -27,8 +27,8 @@ RUN python -m pip wheel --quiet --no-deps --no-build-isolation --wheel-dir /whee
 
 FROM python
 COPY --from=build /opt/runstate /opt/runstate
-# What a node imports of the standard library, which comes without compiled files.
-RUN /opt/runstate/bin/python -c 'import uvloop, runstate_api.app, runstate_api.cli, runstate_cluster.node' \
+# Compile the standard library modules that a node imports, because the base image has no bytecode.
+RUN /opt/runstate/bin/python -c 'import uvloop, api.app, api.cli, cluster.node' \
     && install -d -m 700 -o 10001 -g 10001 /var/lib/runstate /etc/runstate
 ENV PATH=/opt/runstate/bin:$PATH \
     RUNSTATE_NODE_DATA=/var/lib/runstate/data \
@@ -38,7 +38,7 @@ USER 10001:10001
 WORKDIR /var/lib/runstate
 VOLUME /var/lib/runstate
 EXPOSE 7070 7080
-# Whether it lives. Whether it serves is for balancers: `--ready`.
+# Liveness check. For readiness, as a load balancer needs it, add `--ready`.
 HEALTHCHECK --interval=15s --timeout=5s --start-period=60s CMD ["runstate", "node", "probe"]
 ENTRYPOINT ["runstate"]
 CMD ["node"]

@@ -1,17 +1,17 @@
-# Three nodes in containers on one machine. The image is made from this source.
+# A three-node cluster on one machine. The image is built from this repository.
 #
 #     docker compose -f ops/compose.yaml up --detach
 #     docker compose -f ops/compose.yaml exec n1 runstate status
 #
-# With Prometheus (http://127.0.0.1:9090) and Grafana (http://127.0.0.1:3000): `--profile monitoring` before `up`.
-# Clients on this machine reach the nodes at http://127.0.0.1:7070, 7071 and 7072; containers that join the network
-# `runstate_clients` at http://n1:7070, http://n2:7070 and http://n3:7070.
+# Add `--profile monitoring` before `up` for Prometheus (http://127.0.0.1:9090) and Grafana (http://127.0.0.1:3000).
+# Clients on this machine reach the nodes at http://127.0.0.1:7070, 7071 and 7072. Containers on the network
+# `runstate_clients` reach them at http://n1:7070, http://n2:7070 and http://n3:7070.
 name: runstate
 
 x-container: &container
   image: runstate
   build: {context: .., dockerfile: ops/Dockerfile}
-  init: true # hands signals on, also to a command that does not wait for them
+  init: true # forwards signals, so that commands without a signal handler also stop
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
@@ -29,7 +29,7 @@ x-node: &node
 
 x-options: &options
   RUNSTATE_NODE_PEERS: n1=n1.peers:7080,n2=n2.peers:7080,n3=n3.peers:7080
-  # Nodes listen for each other on the network `peers` alone, and nobody else is in it.
+  # Peer ports listen only on the internal network `peers`, which only the nodes and the bootstrap job join.
   RUNSTATE_NODE_ALLOW_PLAINTEXT_PEERS: "true"
   RUNSTATE_NODE_OPERATOR_KEY_FILE: /etc/runstate/operator.key
   RUNSTATE_ENDPOINTS: http://n1:7070,http://n2:7070,http://n3:7070
@@ -54,7 +54,7 @@ services:
     networks: {clients: {}, peers: {aliases: [n3.peers]}}
     ports: ["127.0.0.1:7072:7070"]
 
-  # Makes a cluster of the three. From the second time on there is nothing left to do, and it says so.
+  # Bootstraps the cluster. It changes nothing if the cluster already exists.
   bootstrap:
     <<: *container
     command: [bootstrap, --wait, "300"]
@@ -63,7 +63,7 @@ services:
     networks: [peers]
     depends_on: [n1, n2, n3]
 
-  # Makes the key of the operator API when there is none.
+  # Generates the operator key if it does not exist.
   operator-key:
     <<: *container
     entrypoint: [sh, -euc]
@@ -83,19 +83,19 @@ services:
       - ./prometheus/alerts.yml:/etc/prometheus/alerts.yml:ro
       - prometheus:/prometheus
     networks: [clients]
-    ports: ["127.0.0.1:9090:9090", "127.0.0.1:3000:3000"] # the second is Grafana's
+    ports: ["127.0.0.1:9090:9090", "127.0.0.1:3000:3000"] # 3000 is Grafana, which shares this network namespace
 
   grafana:
     profiles: [monitoring]
     image: grafana/grafana:13.2.3
     restart: unless-stopped
     logging: *logging
-    environment: {GF_AUTH_ANONYMOUS_ENABLED: "true"} # who comes from this machine may look; `admin` may change
+    environment: {GF_AUTH_ANONYMOUS_ENABLED: "true"} # anonymous users can view; log in as `admin` to edit
     volumes:
       - ./grafana/provisioning:/etc/grafana/provisioning:ro
       - ./grafana:/etc/grafana/dashboards/runstate:ro
       - grafana:/var/lib/grafana
-    network_mode: service:prometheus # which it finds at 127.0.0.1
+    network_mode: service:prometheus # so that it reaches Prometheus at 127.0.0.1
 
 networks:
   clients: {}

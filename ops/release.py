@@ -1,6 +1,6 @@
-"""`make release`: all that is published of one version, in `dist/`. What comes before and after is in RELEASING.md.
+"""`make release`: build the release artifacts in `dist/`. RELEASING.md describes the whole procedure.
 
-The same commit gives the same files: what is in them is dated by the commit.
+The build is reproducible, because file timestamps come from the commit.
 """
 
 import os
@@ -21,7 +21,7 @@ DIST = ROOT / "dist"
 
 def main() -> int:
     if problems := unready():
-        print("not released:", *problems, sep="\n  ", file=sys.stderr)
+        print("cannot build the release:", *problems, sep="\n  ", file=sys.stderr)
         return 1
     shutil.rmtree(DIST, ignore_errors=True)
     os.environ["SOURCE_DATE_EPOCH"] = git("log", "-1", "--format=%ct")
@@ -38,10 +38,10 @@ def main() -> int:
 
 
 def unready() -> list[str]:
-    """What is left to do before this commit can be released."""
+    """Return the problems that prevent a release of this commit."""
     problems = []
     if git("status", "--porcelain"):
-        problems.append("there are changes that are not committed")
+        problems.append("the working tree has changes that are not committed")
     if f"v{__version__}" not in git("tag", "--points-at", "HEAD").split():
         problems.append(f"this commit has no tag v{__version__}, which is the version in sdk/runstate/version.py")
     if not re.search(rf"^## \[{re.escape(__version__)}\] - \d{{4}}-\d\d-\d\d$", changelog(), re.MULTILINE):
@@ -58,10 +58,10 @@ def git(*arguments: str) -> str:
 
 
 def run(*command: str) -> None:
-    """Say nothing unless it fails."""
+    """Run a command. If it fails, print its output and exit."""
     ran = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
     if ran.returncode:
-        sys.exit(f"{ran.stdout}\nnot released: {' '.join(command)} failed")
+        sys.exit(f"{ran.stdout}\ncannot build the release: {' '.join(command)} failed")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The version, in the files that cannot read it from `sdk/runstate/version.py`."""
+"""Copy the version into files that cannot read it from `sdk/runstate/version.py`."""
 
 import re
 from collections.abc import Callable
@@ -8,7 +8,8 @@ from runstate.version import __version__
 
 ROOT = Path(__file__).resolve().parent.parent
 
-# What stands before the version. The client's tests want the cluster of the very same release: both bring `runstate`.
+# For each file, a pattern for the text before the version. The SDK's `testing` extra pins the server to the same
+# release, because both distributions install the `runstate` package.
 PLACES = {
     "ops/helm/Chart.yaml": r"^(?:version|appVersion): ",
     "sdk/pyproject.toml": r"\"runstate-cluster==",
@@ -16,7 +17,7 @@ PLACES = {
 
 
 def stamped(name: str) -> Callable[[], str]:
-    """Gives the text of the file as it is, with the version of now."""
+    """Return a function that produces the file's text with the current version."""
 
     def text() -> str:
         before = (ROOT / name).read_text(encoding="utf-8")

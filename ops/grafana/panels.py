@@ -1,7 +1,7 @@
-"""What a dashboard of Grafana is made of, and its JSON.
+"""Build Grafana dashboard JSON from panel definitions.
 
-Only what we use, with one look for all: a graph tells in its description how to read it, its series are named by
-`legend`. Queries are written without the cluster; each metric gets it here, from the variable at the top of the page.
+All panels share one style. Write queries without a cluster selector: this module adds one to every metric, using the
+dashboard's `cluster` variable.
 """
 
 from __future__ import annotations
@@ -21,10 +21,17 @@ HEIGHT = 8
 
 @dataclass(frozen=True)
 class Panel:
-    """One graph, or one number. queries: PromQL by legend. unit: of Grafana, "short" for plain numbers.
+    """A time series graph or a single statistic.
 
-    about: how to read it. width: of 24 columns. stacked: the series add up to a whole. number: only the last value.
-    highest: of the axis, for what has an end.
+    Attributes:
+        title: The panel's heading.
+        about: The description, which explains how to read the panel.
+        queries: PromQL queries, keyed by legend format.
+        unit: A Grafana unit. Use "short" for plain numbers.
+        width: The width in grid columns, out of 24.
+        stacked: Whether to stack the series, for values that add up to a total.
+        number: Whether to show only the latest value instead of a graph.
+        highest: The maximum of the axis, for bounded values.
     """
 
     title: str
@@ -39,7 +46,7 @@ class Panel:
 
 @dataclass(frozen=True)
 class Dashboard:
-    """rows: the panels below each heading."""
+    """A dashboard. `rows` maps each row heading to its panels."""
 
     uid: str
     title: str
@@ -97,7 +104,7 @@ _VARIABLES = [
 
 
 def of_cluster(query: str) -> str:
-    """The query with its metrics those of the chosen cluster."""
+    """Restrict every metric in the query to the selected cluster."""
     return METRIC.sub(lambda found: f"{found[1]}{{{CLUSTER}{f', {found[2]}' if found[2] else ''}}}", query)
 
 

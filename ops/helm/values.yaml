@@ -1,35 +1,36 @@
-# What a cluster needs before `helm install`, and how it is made, is in ops/DEPLOYING.md.
+# ops/DEPLOYING.md explains how to create the image and the secrets that this chart needs.
 
 image:
-  repository: runstate # in your registry: the image of ops/Dockerfile
-  tag: "" # that of the chart's appVersion
+  repository: runstate # the image built from ops/Dockerfile, in your registry
+  tag: "" # defaults to the chart's appVersion
   pullPolicy: IfNotPresent
 
-# Members of the cluster: 1, 3, 5 or 7. It never changes.
+# Number of nodes: 1, 3, 5 or 7. It cannot be changed after installation.
 nodes: 3
 
-# Secrets that exist already.
+# Names of existing secrets.
 operatorKey:
-  secret: runstate-operator-key # with `operator.key`
+  secret: runstate-operator-key # contains operator.key
 peers:
-  secret: runstate-peers # with ca.pem and, for each node, NODE.pem and NODE.key, as `runstate certs` makes them
-  # Without a secret: talk to each other without TLS, where a network policy keeps everybody else away.
+  secret: runstate-peers # for mTLS; contains ca.pem, and NODE.pem and NODE.key for each node (`runstate certs`)
+  # To disable mTLS, set this to true and `secret` to "". Do so only if your cluster enforces network policies.
   plaintext: false
 https:
-  secret: "" # with tls.crt and tls.key, which name *.RELEASE-nodes.NAMESPACE.svc; without it clients are served plain HTTP
+  # Contains tls.crt and tls.key, covering *.RELEASE-nodes.NAMESPACE.svc. If empty, the nodes serve plain HTTP.
+  secret: ""
 
-# More options of the nodes, by their names in ops/docs/node-options.md, such as: {log_level: debug}
+# Additional node options, as listed in ops/docs/node-options.md. Example: {log_level: debug}
 options: {}
 
 storage:
   size: 20Gi
-  class: "" # the cluster's default; it must give local or block storage, never a network file system
+  class: "" # empty for the default class; must provide local or block storage, not a network file system
 
 resources:
   requests: {cpu: 500m, memory: 1Gi}
   limits: {memory: 4Gi}
 
-# `required`: never two nodes on one machine. `preferred`: where there are not enough machines, for trying it out.
+# `required` puts every node on a different machine. `preferred` lets nodes share a machine, for evaluation.
 antiAffinity: required
 
 podAnnotations:

@@ -1,4 +1,4 @@
-# As prometheus.yml, for the containers of ops/compose.yaml.
+# The equivalent of prometheus.yml for the containers in ops/compose.yaml.
 
 global:
   scrape_interval: 15s

@@ -1,5 +1,5 @@
-# Watches the three nodes of `runstate up` on this machine: run `prometheus --config.file=ops/prometheus/prometheus.yml`.
-# For nodes on their own machines put their `listen` addresses below.
+# Scrapes the three local nodes of `runstate up`. Run `prometheus --config.file=ops/prometheus/prometheus.yml`.
+# For a deployed cluster, replace the targets with the addresses of your nodes.
 
 global:
   scrape_interval: 15s
@@ -9,14 +9,14 @@ rule_files:
   - alerts.yml
 
 scrape_configs:
-  # Alerts and dashboards know a cluster by its job. One more cluster is one more job, whose name begins with `runstate`.
+  # Alerts and dashboards identify a cluster by its job. Add one job per cluster, with a name that starts with `runstate`.
   - job_name: runstate
     static_configs:
       - targets: ["127.0.0.1:7070", "127.0.0.1:7071", "127.0.0.1:7072"]
-    # For nodes that serve HTTPS, with a certificate of a private authority:
+    # For nodes that serve HTTPS with a certificate from a private CA:
     # scheme: https
     # tls_config:
     #   ca_file: /etc/prometheus/https-ca.pem
-    # Queues, quotas, pools and budgets have names only for who has the key of the nodes' `metrics_key_file`:
+    # To label queues, quotas, pools and budgets by name, set `metrics_key_file` on the nodes and send that key:
     # authorization:
     #   credentials_file: /etc/prometheus/runstate.key

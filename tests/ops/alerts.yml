@@ -1,10 +1,10 @@
-# Unit tests of ops/prometheus/alerts.yml, for `promtool test rules`: where an alert must stay silent as well as where it
-# must speak. Those that compare one number with another have none. `RULES` is the path of that file.
+# Unit tests of ops/prometheus/alerts.yml, for `promtool test rules`. Each case checks when an alert fires and when it
+# does not. Simple threshold rules have no test. test_alerts.py replaces `RULES` with the path of the rules file.
 rule_files: [RULES]
 evaluation_interval: 15s
 
 tests:
-  - name: a cluster without a leader is told once, and a change of leader is none
+  - name: a missing leader raises one alert, and a leader change raises none
     interval: 15s
     input_series:
       - {series: 'runstate_raft_is_leader{job="runstate", instance="a"}', values: "1x4 0x20"}
@@ -15,9 +15,9 @@ tests:
         alertname: RunstateNoLeader
         exp_alerts:
           - exp_labels: {job: runstate, severity: critical}
-            exp_annotations: {summary: "runstate has no leader: nothing is answered"}
+            exp_annotations: {summary: "runstate has no leader and is not serving requests"}
 
-  - name: one lost leader is an election, one every few minutes is trouble
+  - name: repeated leader changes raise an alert, and a single one does not
     interval: 1m
     input_series:
       - {series: 'runstate_raft_leaderships_total{job="runstate", instance="a"}', values: "1x20 1+1x20"}
@@ -30,7 +30,7 @@ tests:
           - exp_labels: {job: runstate, severity: warning}
             exp_annotations: {summary: "runstate elected a leader 9 times in 15 minutes"}
 
-  - name: a disk is slow when most of its syncs are
+  - name: a disk is slow when its p90 fsync latency exceeds 50 ms
     interval: 1m
     input_series:
       - {series: 'runstate_raft_sync_seconds_bucket{job="runstate", instance="a", le="0.05"}', values: "0+95x30"}
@@ -44,9 +44,9 @@ tests:
         alertname: RunstateDiskSlow
         exp_alerts:
           - exp_labels: {job: runstate, instance: b, severity: warning}
-            exp_annotations: {summary: "a sync of the disk of b takes 100ms"}
+            exp_annotations: {summary: "p90 fsync latency on b is 100ms"}
 
-  - name: a backup is old when nobody has written one for twice the time, and without a directory there is none
+  - name: a backup is overdue after two intervals, unless scheduled backups are disabled
     interval: 1m
     input_series:
       - {series: 'runstate_raft_backup_seconds{job="runstate", instance="a"}', values: "0x300"}
@@ -63,7 +63,7 @@ tests:
           - exp_labels: {job: runstate, severity: warning}
             exp_annotations: {summary: "the last backup of runstate is 2h 20m 0s old"}
 
-  - name: due work is late only if it is for every node, for one may be behind or cut off
+  - name: scheduled actions must be overdue on every node, because one node may be lagging or partitioned
     interval: 1m
     input_series:
       - {series: 'runstate_machine_due_late_seconds{job="runstate", instance="a", clock="lease"}', values: "60+60x20"}
@@ -74,9 +74,9 @@ tests:
         alertname: RunstateDueWorkLate
         exp_alerts:
           - exp_labels: {job: runstate, clock: lease, severity: warning}
-            exp_annotations: {summary: "what is due in runstate is 4m 0s late"}
+            exp_annotations: {summary: "lease expiries or timers in runstate are 4m 0s overdue"}
 
-  - name: refusals are no failures, nor is a node that says that it is not ready
+  - name: 4xx responses and failed readiness probes do not count as failures
     interval: 1m
     input_series:
       - {series: 'runstate_requests_total{job="runstate", instance="a", operation="claims.acquire", status="200"}', values: "0+90x30"}
@@ -89,9 +89,9 @@ tests:
         alertname: RunstateRequestsFail
         exp_alerts:
           - exp_labels: {job: runstate, severity: warning}
-            exp_annotations: {summary: "10% of the requests to runstate fail"}
+            exp_annotations: {summary: "10% of the requests to runstate are failing"}
 
-  - name: a plan is told of before its end
+  - name: a plan raises an alert before it is exhausted
     interval: 1m
     input_series:
       - {series: 'runstate_organization_operations_used_ratio{job="runstate", organization="acme"}', values: "0.5x10 0.9x10"}
@@ -101,9 +101,9 @@ tests:
         alertname: RunstatePlanNearlyUsedUp
         exp_alerts:
           - exp_labels: {job: runstate, organization: acme, severity: warning}
-            exp_annotations: {summary: "acme has done 90% of its operations this month"}
+            exp_annotations: {summary: "acme has used 90% of its monthly operations"}
 
-  - name: leases lost are counted over all kinds and over a change of leader
+  - name: expired leases are summed across lease types and leader changes
     interval: 1m
     input_series:
       - {series: 'runstate_events_total{job="runstate", instance="a", space="s", type="claim.lapsed"}', values: "0+3x8 24x12"}
@@ -115,4 +115,4 @@ tests:
         alertname: RunstateLeasesLost
         exp_alerts:
           - exp_labels: {job: runstate, space: s, severity: warning}
-            exp_annotations: {summary: "27 leases were lost in s within 10 minutes"}
+            exp_annotations: {summary: "27 leases expired in s within 10 minutes"}

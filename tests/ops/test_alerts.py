@@ -1,4 +1,4 @@
-"""The alert rules: they are valid, speak when they must and are silent else, and the runbook says what to do."""
+"""The alert rules are valid, fire only when they should, and each have an entry in the runbook."""
 
 from __future__ import annotations
 

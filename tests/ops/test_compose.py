@@ -1,4 +1,4 @@
-"""`ops/compose.yaml`: engines take it, and what it tells its containers is right. The image is tested by itself."""
+"""`ops/compose.yaml` is valid and configures its containers correctly. `test_dockerfile.py` tests the image."""
 
 import json
 import subprocess
@@ -36,7 +36,7 @@ def test_all_that_it_names_is_there() -> None:
 @pytest.mark.parametrize("name", [*NODES, "bootstrap"])
 def test_a_container_gets_options_that_a_node_takes(name: str, tmp_path: Path) -> None:
     (tmp_path / "operator.key").write_text("x")
-    environ = SERVICES[name]["environment"] | {"RUNSTATE_NODE_LISTEN": "0.0.0.0:7070"}  # of the image
+    environ = SERVICES[name]["environment"] | {"RUNSTATE_NODE_LISTEN": "0.0.0.0:7070"}  # set by the image
     environ["RUNSTATE_NODE_DATA"] = str(tmp_path / "data")
     assert environ["RUNSTATE_NODE_OPERATOR_KEY_FILE"] == KEY
     config = load(None, environ | {"RUNSTATE_NODE_OPERATOR_KEY_FILE": str(tmp_path / "operator.key")}, {})
@@ -47,7 +47,7 @@ def test_a_container_gets_options_that_a_node_takes(name: str, tmp_path: Path) -
 
 
 def test_members_talk_in_a_network_where_nobody_else_is() -> None:
-    """They do so without TLS."""
+    """The peer network must be isolated, because peer traffic does not use TLS."""
     assert COMPOSE["networks"]["peers"] == {"internal": True}
     assert {name for name, service in SERVICES.items() if "peers" in service.get("networks", ())} == {
         *NODES,

@@ -1,4 +1,4 @@
-"""The chart in `ops/helm`: rendered by Helm itself, held against the schemas of Kubernetes, and run as processes."""
+"""Render the chart in `ops/helm`, validate it against the Kubernetes schemas, and run its pods as processes."""
 
 import re
 import sys
@@ -18,7 +18,7 @@ from chaos.harness.ports import PortBlock
 from chaos.harness.processes import Program
 
 CHART = Path(__file__).resolve().parents[2] / "ops" / "helm"
-KUBERNETES = ("1.27", "1.37")  # the oldest that the chart allows, and the newest whose schemas are here
+KUBERNETES = ("1.27", "1.37")  # the oldest that the chart allows, and the newest with available schemas
 PLAINTEXT = {"peers": {"secret": "", "plaintext": True}}
 ALL_OTHERWISE = PLAINTEXT | {
     "https": {"secret": "https"},
@@ -31,7 +31,7 @@ ALL_OTHERWISE = PLAINTEXT | {
 
 
 def rendered(values: dict[str, Any]) -> dict[str, dict[str, Any]]:
-    """The manifests by kind and name."""
+    """Render the chart and return its manifests by kind and name."""
     with helm.Chart.load(str(CHART)) as chart:
         files = chart.render(values, name="runstate", namespace="prod")
     manifests = [one for name, text in files.items() if name.endswith(".yaml") for one in yaml.safe_load_all(text)]
@@ -80,7 +80,7 @@ def test_options_reach_the_node_as_they_are_written() -> None:
 
 
 def test_a_job_that_does_something_else_has_another_name() -> None:
-    """For a job cannot be changed; and one that does the same is not run again."""
+    """A Job is immutable, so a changed Job needs a new name. An unchanged Job must not run again."""
 
     def job(values: dict[str, Any]) -> str:
         (name,) = (name for name in rendered(values) if name.startswith("Job/"))
@@ -90,7 +90,7 @@ def test_a_job_that_does_something_else_has_another_name() -> None:
 
 
 def environ_of(container: dict[str, Any], pod: str) -> dict[str, str]:
-    """The variables of a container as its pod gets them."""
+    """Return a container's environment variables, expanded as Kubernetes would expand them in this pod."""
     environ: dict[str, str] = {}
     for variable in container["env"]:
         value = variable.get("value", pod)
@@ -106,7 +106,7 @@ def ports() -> Iterator[list[int]]:
 
 
 def test_its_pods_become_a_cluster(tmp_path: Path, ports: list[int]) -> None:
-    """As processes of this machine: with the variables of the pods, the secrets as files, and other addresses."""
+    """Run the pods as local processes, with their environment, the secrets as files, and loopback addresses."""
     manifests = rendered({"options": SMALL_DISK})
     pods = [f"runstate-{number}" for number in range(3)]
     secrets = tmp_path / "secrets"

@@ -1,4 +1,4 @@
-"""What a release goes by: versions, the list of changes, and the hashes that installations and the image trust."""
+"""Release inputs: the version, the changelog and the hash-pinned requirements."""
 
 import re
 import subprocess
@@ -17,7 +17,7 @@ KINDS = {"Added", "Changed", "Deprecated", "Removed", "Fixed", "Security"}
 
 
 def pinned(name: str) -> dict[str, str]:
-    """Versions by package. Each has a hash, or pip would refuse the file."""
+    """Return the pinned version of each package. Every entry must have a hash, or pip rejects the file."""
     found = {}
     for entry in re.split(r"\n(?=\w)", (ROOT / "ops" / name).read_text(encoding="utf-8"))[1:]:
         requirement = Requirement(entry.split(" \\")[0])

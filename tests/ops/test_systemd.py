@@ -1,4 +1,4 @@
-"""The unit in `ops/systemd`: valid and restricted. `test_dockerfile.py` runs a node under it."""
+"""The unit in `ops/systemd` is valid and sandboxed. `test_dockerfile.py` runs a node under it."""
 
 import re
 import shutil
@@ -12,7 +12,7 @@ from tests.ops.booted import SYSTEMD
 FOLDER = Path(__file__).resolve().parents[2] / "ops" / "systemd"
 UNIT = FOLDER / "runstate.service"
 NODE = "/opt/runstate/bin/runstate"
-EXPOSURE_MAX = 1.5  # of 10; of Debian's own services, few are below 8
+EXPOSURE_MAX = 1.5  # out of 10; few of Debian's own services score below 8
 
 pytestmark = needs_systemd = pytest.mark.skipif(
     shutil.which("systemd-analyze") is None or not SYSTEMD.exists(),
@@ -21,7 +21,7 @@ pytestmark = needs_systemd = pytest.mark.skipif(
 
 
 def test_the_unit_is_valid(tmp_path: Path) -> None:
-    there = tmp_path / UNIT.name  # where its program is, for this is looked at too
+    there = tmp_path / UNIT.name  # a copy with an existing executable, because `verify` checks for it
     there.write_text(UNIT.read_text().replace(NODE, "/bin/true"))
     ran = subprocess.run(["systemd-analyze", "verify", str(there)], capture_output=True, text=True, check=False)
     assert UNIT.name not in ran.stderr, ran.stderr

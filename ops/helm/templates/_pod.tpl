@@ -1,4 +1,4 @@
-{{/* What the pods of the nodes and that of the bootstrap share. */}}
+{{/* Templates shared by the node pods and the bootstrap pod. */}}
 
 {{- define "runstate.selector" -}}
 app.kubernetes.io/name: runstate
@@ -19,12 +19,12 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{ if .Values.https.secret }}https{{ else }}http{{ end }}
 {{- end }}
 
-{{/* The address of a pod without its name in front. */}}
+{{/* The DNS suffix of the pods. */}}
 {{- define "runstate.domain" -}}
 {{ .Release.Name }}-nodes.{{ .Release.Namespace }}.svc
 {{- end }}
 
-{{/* All options but `id`, which is set before them. */}}
+{{/* All node options except `id`, which the caller must set first. */}}
 {{- define "runstate.options" -}}
 {{- $members := list }}
 {{- $urls := list }}
@@ -33,7 +33,7 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- $members = append $members (printf "%s=%s.%s:7080" $id $id (include "runstate.domain" $)) }}
 {{- $urls = append $urls (printf "%s://%s.%s:7070" (include "runstate.scheme" $) $id (include "runstate.domain" $)) }}
 {{- end -}}
-- name: RUNSTATE_ENDPOINTS # for commands in the pod
+- name: RUNSTATE_ENDPOINTS # for CLI commands run in the pod
   value: {{ join "," $urls }}
 - name: RUNSTATE_NODE_PEERS
   value: {{ join "," $members }}
@@ -62,7 +62,7 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- end }}
 {{- range $name, $value := .Values.options }}
 - name: RUNSTATE_NODE_{{ upper $name }}
-  value: {{ kindIs "float64" $value | ternary (int64 $value) $value | toString | quote }} # 1000000 would be 1e+06
+  value: {{ kindIs "float64" $value | ternary (int64 $value) $value | toString | quote }} # int64 keeps 1000000 from rendering as 1e+06
 {{- end }}
 {{- end }}
 
@@ -89,7 +89,7 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- end }}
 {{- end }}
 
-{{/* Nobody of the pod is root, and nothing of it may be written but its volumes. */}}
+{{/* Run as a non-root user, with write access to the volumes only. */}}
 {{- define "runstate.podSecurity" -}}
 runAsNonRoot: true
 runAsUser: 10001

@@ -25,8 +25,8 @@ spec:
   volumes: {{- include "runstate.volumes" . | nindent 4 }}
 {{- end -}}
 {{- $pod := include "runstate.bootstrapPod" . -}}
-# Makes a cluster of the nodes once they run. To run it again changes nothing, so a new release may bring a new one; a job
-# cannot be changed, and so its name follows from what it does.
+# Bootstraps the cluster when all nodes are running. Bootstrapping is idempotent, so an upgrade may run it again.
+# A Job's pod template is immutable, so the Job's name includes a hash of the template.
 apiVersion: batch/v1
 kind: Job
 metadata:

@@ -1,4 +1,4 @@
-# For clients: whichever node is ready.
+# Client service: routes to any ready node.
 apiVersion: v1
 kind: Service
 metadata:
@@ -11,7 +11,7 @@ spec:
   ports:
     - {name: http, port: 7070, targetPort: http}
 ---
-# Gives each node a name of its own, by which the others and clients that want all of them find it.
+# Headless service: gives each node a stable DNS name, for peers and for clients that list every endpoint.
 apiVersion: v1
 kind: Service
 metadata:
@@ -19,7 +19,7 @@ metadata:
   labels: {{- include "runstate.labels" . | nindent 4 }}
 spec:
   clusterIP: None
-  # They must find each other before they are ready.
+  # Peers must be able to resolve each other before they become ready.
   publishNotReadyAddresses: true
   selector:
     {{- include "runstate.selector" . | nindent 4 }}
@@ -28,7 +28,7 @@ spec:
     - {name: http, port: 7070, targetPort: http}
     - {name: peers, port: 7080, targetPort: peers}
 ---
-# Clients may come from anywhere, to where members talk to each other only those of this release.
+# The HTTP port is open to all sources. The peer port is open only to pods of this release.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

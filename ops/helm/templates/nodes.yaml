@@ -6,7 +6,7 @@ metadata:
 spec:
   replicas: {{ .Values.nodes }}
   serviceName: {{ .Release.Name }}-nodes
-  # None is ready before all run and are bootstrapped. Updates go one by one all the same.
+  # No pod is ready until all are running and bootstrapped, so they must start in parallel. Updates are still rolling.
   podManagementPolicy: Parallel
   minReadySeconds: 5
   selector:
@@ -48,7 +48,7 @@ spec:
           ports:
             - {name: http, containerPort: 7070}
             - {name: peers, containerPort: 7080}
-          # A node with millions of records reads them first; it answers meanwhile.
+          # Loading millions of records takes time. The node responds to /healthz while it loads them.
           startupProbe:
             httpGet: {path: /healthz, port: http, scheme: {{ include "runstate.scheme" . | upper }}}
             periodSeconds: 5
@@ -64,7 +64,7 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 2
-          # New connections end here until all machines know that this pod goes.
+          # Keep accepting connections until the pod's removal from the Service has propagated.
           lifecycle: {preStop: {exec: {command: [sleep, "3"]}}}
           resources: {{- toYaml .Values.resources | nindent 12 }}
           volumeMounts:
@@ -81,7 +81,7 @@ spec:
         {{- end }}
         resources: {requests: {storage: {{ .Values.storage.size }}}}
 ---
-# So that machines are serviced one after the other.
+# Lets a drain evict only one node at a time.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

@@ -1,4 +1,4 @@
-# Goes to /etc/grafana/provisioning/dashboards/; the dashboards to the folder below.
+# Install in /etc/grafana/provisioning/dashboards/. Copy the dashboard JSON files to the path below.
 apiVersion: 1
 providers:
   - name: runstate

@@ -1,4 +1,4 @@
-# Goes to /etc/grafana/provisioning/datasources/.
+# Install in /etc/grafana/provisioning/datasources/.
 apiVersion: 1
 datasources:
   - name: Prometheus
