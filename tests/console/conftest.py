@@ -1,4 +1,4 @@
-"""One node with a swarm in it and one browser for all tests of the console; each test has a tab of its own."""
+"""Fixtures for the console tests: one node with sample data, one browser, and a new tab per test."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -42,7 +42,7 @@ def swarm_in(space: Space) -> Swarm:
 
 @pytest.fixture(scope="package")
 def browser() -> Iterator[Browser]:
-    """Not of the session: Playwright keeps a loop running in this thread, and other tests run their own."""
+    """Not session-scoped: Playwright keeps an event loop running in this thread, and other tests run their own."""
     with sync_playwright() as playwright:
         launched = launch(playwright)
         yield launched
@@ -51,7 +51,7 @@ def browser() -> Iterator[Browser]:
 
 @pytest.fixture
 def console(browser: Browser, cluster: Cluster, space: Space, swarm: Swarm) -> Iterator[Screen]:
-    """The console with the swarm in it, signed in with a key that may do everything."""
+    """The console with sample data, signed in with a key that has every permission."""
     with screen(browser, cluster.nodes[0].url) as shown:
         shown.sign_in(space.key)
         yield shown

@@ -1,6 +1,6 @@
-"""A swarm with real trouble in it, made by the calls that agents make: what the console has to show.
+"""Sample data for the console, created through the API: runs, queues, expired leases, dead letters and waiters.
 
-Leases are long where somebody works and a second where somebody was lost, so that the takeovers are real ones.
+Active workers have long leases. Crashed workers have one-second leases, so the takeovers really happen.
 """
 
 from collections.abc import Callable
@@ -17,7 +17,7 @@ CAUSE = "HTTP 403 from api.firmdata.example"
 
 @dataclass
 class Swarm:
-    """Ids of what the tests look for, by name."""
+    """IDs of the sample resources, by name."""
 
     do: Do
     runs: dict[str, str] = field(default_factory=dict)
@@ -27,7 +27,7 @@ class Swarm:
     budget: str = ""
 
     def claim(self, key: str, holder: str, run: str, seconds: int = HELD_SECONDS) -> dict[str, Any]:
-        """Own the key, as soon as whoever was lost has lost it."""
+        """Acquire the claim, waiting for the previous holder's lease to expire."""
         body = {"key": key, "scopeId": self.runs[run], "leaseSeconds": seconds, "waitMs": 10_000}
         return self.do("POST", "/claims", body | _who(holder))
 

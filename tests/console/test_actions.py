@@ -1,4 +1,4 @@
-"""What a person can do from the console: asked first, done once, true afterwards."""
+"""Console actions require confirmation, are sent once, and take effect on the server."""
 
 from playwright.sync_api import Browser, Request, expect
 
@@ -12,12 +12,12 @@ def test_a_run_is_cancelled_after_its_name_was_typed(console: Screen, swarm: Swa
     swarm.submit("pages", "verify", "doomed")
     console.open("runs", run)
     console.button("Cancel run…").click()
-    expect(console.dialog).to_contain_text("1 waiting task becomes cancelled")
-    expect(console.button("Keep it running")).to_be_focused()
-    expect(console.button("Cancel the run")).to_be_disabled()
+    expect(console.dialog).to_contain_text("This cancels 1 pending task")
+    expect(console.button("Keep running")).to_be_focused()
+    expect(console.button("Cancel run").last).to_be_disabled()
     console.dialog.get_by_role("textbox").fill("doomed")
-    console.button("Cancel the run").click()
-    console.is_told("doomed is cancelled.")
+    console.button("Cancel run").last.click()
+    console.expect_toast("Run doomed cancelled.")
     expect(console.heading).to_contain_text("cancelled")
     assert swarm.do("GET", f"/scopes/{run}")["effective"] == "CANCELLED"
 
@@ -26,17 +26,17 @@ def test_a_task_is_cancelled_or_left(console: Screen, swarm: Swarm) -> None:
     task = swarm.submit("not wanted", "editor-inbox", "nightly-eval")
     console.open("tasks", task)
     console.button("Cancel task…").click()
-    console.button("Leave it").click()
+    console.button("Keep task").click()
     expect(console.button("Cancel task…")).to_be_focused()
     assert swarm.do("GET", f"/tasks/{task}")["state"] == "PENDING"
     console.button("Cancel task…").click()
-    console.button("Cancel the task").click()
-    console.is_told("not wanted is cancelled.")
+    console.button("Cancel task").last.click()
+    console.expect_toast("Task not wanted cancelled.")
     assert swarm.do("GET", f"/tasks/{task}")["state"] == "CANCELLED"
 
 
 def dead(swarm: Swarm, queue: str, *keys: str) -> str:
-    """A queue in which messages with these keys died of one cause."""
+    """Create a queue with one dead letter per key, all with the same failure reason."""
     mailbox: str = swarm.do("POST", "/mailboxes", {"name": queue, "maxAttempts": 1})["id"]
     scope = {"scopeId": swarm.runs["nightly-eval"]}
     for key in keys:
@@ -58,38 +58,38 @@ def test_dead_messages_are_requeued_and_discarded_by_their_cause(console: Screen
     console.button("Requeue 2…").click()
     expect(console.dialog).to_contain_text(CAUSE)
     console.button("Requeue 2").last.click()
-    console.is_told("2 messages ready again.")
+    console.expect_toast("2 messages requeued.")
     assert counts(swarm, again) == (2, 0)
     console.open("queues", gone)
     console.button("Discard 3…").click()
     expect(console.dialog).to_contain_text("This cannot be undone.")
     console.button("Discard 3").last.click()
-    console.is_told("3 messages discarded.")
-    expect(console.main).to_contain_text("None. A message comes here when its last attempt fails")
+    console.expect_toast("3 messages discarded.")
+    expect(console.main).to_contain_text("No dead letters. A message is dead-lettered when its last attempt fails")
     assert counts(swarm, gone) == (0, 0)
 
 
 def test_a_claim_is_taken_by_force_but_not_from_the_next_owner(console: Screen, swarm: Swarm) -> None:
     first = swarm.claim("file:report", "writer-1", "report")
     console.open("claims", swarm.runs["report"], "file:report")
-    console.button("Release by force…").click()
+    console.button("Force release…").click()
     console.dialog.get_by_role("textbox").fill("file:report")
-    # Meanwhile it changes hands.
+    # Another worker acquires the claim while the dialog is open.
     swarm.do("POST", "/claims/file%3Areport/release", {"token": first["token"]})
     second = swarm.claim("file:report", "writer-2", "report")
     console.accepted.append("status of 409")
-    console.button("Release by force").last.click()
+    console.button("Force release").last.click()
     expect(console.dialog.get_by_role("alert")).to_contain_text("CONFLICT")
     assert swarm.do("POST", "/claims/file%3Areport/verify", {"token": second["token"]})["valid"]
-    console.button("Leave it").click()
+    console.button("Cancel").click()
 
     expect(console.main).to_contain_text("Fencing generation 2")
-    console.button("Release by force…").click()
-    expect(console.dialog).to_contain_text("Take claim file:report from writer-2?")
+    console.button("Force release…").click()
+    expect(console.dialog).to_contain_text("Force release claim file:report held by writer-2?")
     console.dialog.get_by_role("textbox").fill("file:report")
-    console.button("Release by force").last.click()
-    console.is_told("file:report was taken from writer-2.")
-    expect(console.main).to_contain_text("taken away")
+    console.button("Force release").last.click()
+    console.expect_toast("Claim file:report revoked from writer-2.")
+    expect(console.main).to_contain_text("writer-2 revoked")
     assert not swarm.do("POST", "/claims/file%3Areport/verify", {"token": second["token"]})["valid"]
 
 
@@ -101,16 +101,20 @@ def test_a_budget_is_raised_once_and_never_below_what_is_committed(console: Scre
     sent: list[Request] = []
     console.page.on("request", lambda request: sent.append(request) if request.method == "PATCH" else None)
     console.open("capacity")
-    console.main.locator(f"[data-key={budget}]").get_by_role("button", name="Change the limit…").click()
+    console.main.locator(f"[data-key={budget}]").get_by_role("button", name="Change limit…").click()
     field = console.dialog.get_by_label("New limit in EUR")
     expect(field).to_have_value("100.00")
-    for text, problem in (("90", "Less than the 95.00 EUR"), ("1.234", "at most 2 digits"), ("much", "An amount")):
+    for text, problem in (
+        ("90", "at least the 95.00 EUR"),
+        ("1.234", "at most 2 decimal"),
+        ("much", "Enter an amount"),
+    ):
         field.fill(text)
-        console.button("Change the limit").last.click()
+        console.button("Change limit").last.click()
         expect(console.dialog.get_by_role("alert")).to_contain_text(problem)
     field.fill("250.5")
-    console.button("Change the limit").last.dblclick()
-    console.is_told("The limit of fares is 250.50 EUR.")
+    console.button("Change limit").last.dblclick()
+    console.expect_toast("Limit of fares changed to 250.50 EUR.")
     assert swarm.do("GET", f"/budgets/{budget}")["limitMinor"] == "25050"
     assert len(sent) == 1
     assert sent[0].headers["idempotency-key"]
@@ -125,4 +129,6 @@ def test_a_key_that_may_only_read_is_told_what_it_lacks(
         console.sign_in(key)
         console.open("tasks", swarm.tasks["verify:globex-revenue"])
         expect(console.button("Cancel task…")).to_be_disabled()
-        expect(console.button("Cancel task…")).to_have_attribute("title", "The key lacks the permission work")
+        expect(console.button("Cancel task…")).to_have_attribute(
+            "title", "Requires an API key with the work permission"
+        )

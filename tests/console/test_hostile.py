@@ -1,4 +1,4 @@
-"""What agents write stays text, wherever it is shown: keys, names of workers, errors."""
+"""Keys, worker names and errors supplied by agents are always rendered as text, never as HTML."""
 
 from playwright.sync_api import expect
 
@@ -23,11 +23,11 @@ def test_markup_in_names_and_errors_is_text(console: Screen, swarm: Swarm) -> No
 
 def test_markup_in_a_question_and_in_the_list_of_targets_is_text(console: Screen, swarm: Swarm) -> None:
     console.open("claims", swarm.runs["verify"], HOSTILE)
-    console.button("Release by force…").click()
-    expect(console.dialog).to_contain_text(f"Take claim {HOSTILE} from {HOSTILE}?")
+    console.button("Force release…").click()
+    expect(console.dialog).to_contain_text(f"Force release claim {HOSTILE} held by {HOSTILE}?")
     expect(console.dialog.locator("img")).to_have_count(0)
-    console.button("Leave it").click()
+    console.button("Cancel").click()
     console.page.keyboard.press("/")
-    console.page.get_by_placeholder("Run, task, claim, queue or identifier").fill("<img")
+    console.page.get_by_placeholder("Run, task, claim, queue or ID").fill("<img")
     expect(console.dialog).to_contain_text(HOSTILE)
     expect(console.dialog.locator("img")).to_have_count(0)

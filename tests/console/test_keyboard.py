@@ -1,4 +1,4 @@
-"""Everything can be reached without a pointer, and the focus is where one expects it."""
+"""Keyboard navigation and focus management."""
 
 from playwright.sync_api import expect
 
@@ -40,7 +40,7 @@ def test_tree_and_tabs_are_walked_with_arrows(console: Screen, swarm: Swarm) -> 
     press("ArrowRight")
     press("ArrowDown")
     expect(console.page.locator(f"[data-run='{swarm.runs['discover']}']")).to_be_focused()
-    console.page.get_by_role("tab", name="Waits").focus()
+    console.page.get_by_role("tab", name="Waiters").focus()
     press("ArrowRight")
     expect(console.page.get_by_role("tab", name="Tasks")).to_be_focused()
     expect(console.page.get_by_role("tabpanel")).to_contain_text("verify:globex-revenue")
@@ -54,7 +54,7 @@ def test_single_keys_can_be_switched_off_and_are_dead_while_typing(console: Scre
     expect(console.heading).to_have_text("Events")
     console.heading.focus()
     press("?")
-    console.page.get_by_label("Single-key shortcuts are on").uncheck()
+    console.page.get_by_label("Enable single-key shortcuts").uncheck()
     press("Escape")
     expect(console.dialog).to_be_hidden()
     press("/")

@@ -1,4 +1,4 @@
-"""The page follows what happens, stops when it is told to, and says when its node is gone."""
+"""Live updates, pausing, sign-in, and losing the connection to the node."""
 
 from playwright.sync_api import Browser, expect
 
@@ -40,10 +40,10 @@ def test_an_empty_space_has_first_steps_until_something_happens(browser: Browser
     empty = cluster.space("empty")
     with screen(browser, cluster.nodes[0].url) as console:
         console.sign_in(empty.key)
-        expect(console.heading).to_have_text("Nothing has run here yet")
+        expect(console.heading).to_have_text("Get started")
         expect(console.main).to_contain_text(f"export RUNSTATE_SPACE_ID={empty.id}")
         empty.do(cluster.nodes[0], "PUT", "/runs/first", {})
-        expect(console.heading).to_have_text("Nothing needs you")
+        expect(console.heading).to_have_text("No alerts")
 
 
 def test_a_key_stays_in_its_tab_and_in_no_address(browser: Browser, cluster: Cluster, space: Space) -> None:
@@ -52,14 +52,14 @@ def test_a_key_stays_in_its_tab_and_in_no_address(browser: Browser, cluster: Clu
         addresses: list[str] = []
         console.page.on("request", lambda request: addresses.append(request.url))
         console.page.goto(f"{console.url}/console")
-        console.page.get_by_label("API key of a space").fill("rsk_of-nobody")
+        console.page.get_by_label("API key", exact=True).fill("rsk_of-nobody")
         console.page.keyboard.press("Enter")
-        expect(console.page.get_by_role("alert")).to_contain_text("No space knows this key.")
+        expect(console.page.get_by_role("alert")).to_contain_text("Invalid API key.")
         console.sign_in(space.key)
         console.page.reload()
         console.heading.wait_for()
         console.button("Sign out").click()
-        expect(console.page.get_by_label("API key of a space")).to_be_focused()
+        expect(console.page.get_by_label("API key", exact=True)).to_be_focused()
         assert console.page.evaluate("sessionStorage.length") == 0
         assert console.page.evaluate("Object.keys(localStorage).length") == 0
         assert not any(space.key in address for address in [*addresses, console.page.url])
@@ -70,10 +70,10 @@ def test_a_node_that_is_gone_and_comes_back(console: Screen, cluster: Cluster, s
     console.accepted += ["ERR_CONNECTION", "ERR_INCOMPLETE", "ERR_EMPTY", "status of 503"]
     console.open("runs", swarm.runs["market-map-q3"])
     node.program.kill()
-    expect(console.page.get_by_role("alert")).to_contain_text("This node does not answer.")
-    expect(console.heading).to_contain_text("market-map-q3")  # what was shown stays
+    expect(console.page.get_by_role("alert")).to_contain_text("This node is not responding.")
+    expect(console.heading).to_contain_text("market-map-q3")  # the old content stays
     console.button("Cancel run…").click()
-    console.is_told("Not connected: nothing can be changed now.")
+    console.expect_toast("Cannot make changes while disconnected.")
     cluster.restart([node])
     expect(console.page.get_by_role("alert")).to_be_hidden()
     expect(console.button("Live")).to_be_visible()

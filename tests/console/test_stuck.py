@@ -1,4 +1,4 @@
-"""What takes far too long, which only a server whose time can be moved has within a test."""
+"""Stuck tasks. This uses the in-memory server, whose clock the test can advance."""
 
 from playwright.sync_api import Browser, expect
 
@@ -30,12 +30,12 @@ def test_a_task_that_takes_far_too_long_is_told_everywhere(browser: Browser) -> 
 
         with screen(browser, server.url) as console:
             console.sign_in(server.api_key)
-            expect(console.heading).to_have_text("One thing needs you")
-            console.page.get_by_role("link", name="globex seems stuck").click()
+            expect(console.heading).to_have_text("1 alert")
+            console.page.get_by_role("link", name="globex may be stuck").click()
             expect(console.heading).to_contain_text("globex stuck")
-            expect(console.main).to_contain_text("Why does it not finish?")
-            expect(console.main).to_contain_text("An attempt usually takes20 s")
+            expect(console.main).to_contain_text("Possibly stuck:")
+            expect(console.main).to_contain_text("Typical duration20 s")
             assert stuck in console.page.url
             console.open("runs", swarm.runs["verify"])
-            expect(console.main).to_contain_text("globex seems stuck")
+            expect(console.main).to_contain_text("globex may be stuck")
             expect(console.page.get_by_role("button", name="checker-4: task globex")).to_have_class("seg stuck")

@@ -1,4 +1,4 @@
-"""Every view says what is true of the swarm, on a desk and on a phone, light and dark."""
+"""Every view shows the sample data correctly, on a desktop and a phone, in the light and dark themes."""
 
 import pytest
 from playwright.sync_api import Browser, expect
@@ -8,59 +8,65 @@ from tests.console.conftest import swarm_in
 from tests.console.screen import Screen, screen
 from tests.console.swarm import CAUSE, Swarm
 
-# A view, by names of the swarm, and what must stand in it.
+# Each view's route, with names in place of IDs, and the text that it must contain.
 VIEWS: dict[str, list[str]] = {
     "": [
-        "reader-7 stopped renewing",
+        "Lease expired for worker reader-7",
         "It held claim company:globex; checker-4 took over.",
-        "Budget llm-spend is 94 % committed",
+        "Budget llm-spend is 94% spent or reserved",
         "441.1804 spent and 29.8996 reserved of 500.00 USD.",
-        "3 messages of queue enrich are dead",
+        "Queue enrich has 3 dead letters",
         "“provider returned 429”",
         "checker-4 took over from reader-7, generation 3",
-        "5 of 5 held, 2 wait",
+        "5 of 5 in use, 2 waiters",
         "412 of 600 per day",
-        "28.92 USD left",
+        "28.92 USD available",
     ],
     "runs": ["market-map-q3", "4 / 7", "market-map-q2", "cancelled"],
     "runs/market-map-q3": [
-        "Why is it not done? 3 tasks are left: 1 run, 2 wait.",
-        "reader-6 waits for 1 of pool browser: 0 of 5 free, held by reader-3 (2) and reader-9 (3); first in line.",
-        "probe-1 waits for 2 of pool browser",
-        "writer-2 and writer-1 wait at barrier report-ready: 2 of 3 arrived, 1 missing.",
+        "Status: 3 tasks remaining: 1 running, 2 pending.",
+        (
+            "reader-6 is waiting for 1 unit of pool browser: 0 of 5 available, "
+            "held by reader-3 (2) and reader-9 (3); queue position 1."
+        ),
+        "probe-1 is waiting for 2 units of pool browser",
+        "writer-2 and writer-1 are waiting at barrier report-ready: 2 of 3 arrived, 1 remaining.",
     ],
     "runs/market-map-q3?tab=tasks": ["verify:globex-revenue", "checker-4", "page:hooli/jobs", "pending"],
-    "runs/market-map-q3?tab=workers": ["reader-9", "3 of pool browser", "task verify:globex-revenue"],
-    "runs/market-map-q3?tab=meeting": ["Ran once, by planner-1; everybody gets its result.", "2 of 3 arrived"],
+    "runs/market-map-q3?tab=workers": ["reader-9", "3 units of pool browser", "task verify:globex-revenue"],
+    "runs/market-map-q3?tab=meeting": [
+        "Completed by planner-1. All callers receive the stored result.",
+        "2 of 3 arrived",
+    ],
     "tasks/verify:globex-revenue": [
         "Attempt 3 on checker-4",
         "ReadTimeout: filings.example, 30 s",
-        "reader-11 lease lost",
+        "reader-11 lease expired",
         '"company": "verify:globex-revenue"',
     ],
-    "tasks/page:hooli/jobs": ["Why does it not start?", "browser"],
+    "tasks/page:hooli/jobs": ["Not started:", "browser"],
     "claims/verify/company:globex": [
         "Held by checker-4",
         "Fencing generation 3",
-        "reader-7 lease lost",
+        "reader-7 lease expired",
         "scout-4 released",
     ],
-    "queues": ["2 ready, 1 in flight, 3 dead.", "inbox, in order", "browser"],
+    "queues": ["2 ready, 1 in flight, 3 dead letters.", "inbox (strict FIFO)", "browser"],
     "queues/enrich": [CAUSE, "umbrella", "tyrell", "Requeue 2…"],
     "capacity": [
-        "5 of 5 held, 2 wait",
-        "Nobody may take units for another",
+        "5 of 5 in use, 2 waiters",
+        "No units are granted until the cooldown ends",
         "441.1804 USD",
-        "0 of 24 tasks unfinished",
+        "0 of 24 tasks outstanding",
     ],
     "events": ["once.completed", "claim.acquired", "market-map-q3"],
-    "cluster": ["Healthy", "n1 leads", "survives a kill, not the loss of its disk"],
+    "cluster": ["Healthy", "Leader n1", "survives a crash, but not the loss of the disk"],
 }
 
 
 @pytest.fixture(scope="module")
 def space(cluster: Cluster) -> Space:
-    """Of these tests alone, so that what others did is in no sum."""
+    """A separate space, so that other test modules do not affect the totals."""
     return cluster.space("seen")
 
 
@@ -116,7 +122,7 @@ def test_the_timeline_shows_who_took_over(console: Screen, swarm: Swarm) -> None
     lost = console.page.get_by_role("button", name="reader-7: claim company:globex, generation 2")
     expect(lost).to_have_class("seg lost")
     lost.focus()
-    expect(console.page.locator("#tip")).to_contain_text("lease lost")
+    expect(console.page.locator("#tip")).to_contain_text("lease expired")
 
 
 def test_events_are_found_by_kind_run_and_text(console: Screen, swarm: Swarm) -> None:
@@ -126,7 +132,7 @@ def test_events_are_found_by_kind_run_and_text(console: Screen, swarm: Swarm) ->
     expect(rows).to_have_count(2)
     console.page.get_by_placeholder("Key, worker or type").fill("globex-rev")
     expect(rows).to_have_count(1)
-    assert "kind=take" in console.page.url  # so that it can be sent to a colleague
+    assert "kind=take" in console.page.url  # the URL of a filtered view can be shared
     console.open("events", query=f"run={swarm.runs['nightly-eval']}")
     expect(rows).to_have_count(1)
 
@@ -134,7 +140,7 @@ def test_events_are_found_by_kind_run_and_text(console: Screen, swarm: Swarm) ->
 def test_an_operator_sees_disks_and_who_changed_what(console: Screen) -> None:
     console.open("cluster")
     console.accepted.append("status of 401")
-    for key, answer in (("rsop_of-nobody", "The cluster does not know this key."), (OPERATOR_KEY, "Free on its disk")):
+    for key, answer in (("rsop_of-nobody", "Invalid operator key."), (OPERATOR_KEY, "Free disk space")):
         console.page.get_by_label("Operator key").fill(key)
         console.page.keyboard.press("Enter")
         expect(console.main).to_contain_text(answer)

@@ -1,20 +1,20 @@
-// The page: which view is shown, when it is made anew, and what its buttons do.
-// A view has `load(args, query)`, which asks the API, and `show(data, args, query)`, which makes the page of it.
-// It is made anew when something happened in the space, at most every second, and now and then for what no event tells.
-import { find, keyEntered, session, signIn, signOut } from './lib/api.js';
+// Entry point: routing, refreshing, sign-in and event handlers.
+// A view has `load(args, query)`, which calls the API, and `show(data, args, query)`, which renders the result.
+// The current view is refreshed after an event, at most once a second, and periodically for changes without events.
+import { find, session, signIn, signOut, storedKey } from './lib/api.js';
 import { now, tick } from './lib/clock.js';
-import { follow, forget, stream, unfollow } from './lib/event_stream.js';
+import { resetStream, subscribe, unsubscribe } from './lib/event_stream.js';
 import { set } from './lib/html.js';
-import { finished, forgetRate } from './lib/throughput.js';
-import { attention, countNeeds } from './components/alerts.js';
-import { questions } from './components/confirmations.js';
-import { closeDialog, tell } from './components/dialog.js';
+import { countFinished, resetThroughput } from './lib/throughput.js';
+import { countAlerts, fetchAlerts } from './components/alerts.js';
+import { confirmations } from './components/confirmations.js';
+import { closeDialog, toast } from './components/dialog.js';
 import { signInPage } from './components/onboarding.js';
 import { capacity } from './views/capacity.js';
 import { claim } from './views/claim.js';
 import { cluster } from './views/cluster.js';
 import { events } from './views/events.js';
-import { enterOperator, forgetOperator, handOver } from './views/operator.js';
+import { clearOperatorKey, setOperatorKey, transferLeadership } from './views/operator.js';
 import { overview } from './views/overview.js';
 import { queue } from './views/queue.js';
 import { queues } from './views/queues.js';
@@ -23,77 +23,77 @@ import { runs } from './views/runs.js';
 import { message, task } from './views/task.js';
 import { goTo, keysHelp } from './command_palette.js';
 import { listen, singleKeys, switchKeys } from './keyboard.js';
-import { failed, frame, loading, NAV } from './layout.js';
+import { failed, layout, loading, NAV } from './layout.js';
 
 const ROUTES = { '': overview, runs, queues, capacity, events, cluster, tasks: task, messages: message, claims: claim };
-const ONE_OF = { runs: run, queues: queue };
-const APART_MS = 1000; // between two looks while things happen, or several times as long as one takes
-const APART_LOOKS = 4;
-const IDLE_MS = 6000; // and while nothing does: renewals and what time brings are no events
+const DETAIL_VIEWS = { runs: run, queues: queue };
+const REFRESH_MS = 1000; // minimum refresh interval while events arrive
+const REFRESH_FACTOR = 4; // the interval is also at least this many times the duration of the last refresh
+const IDLE_MS = 6000; // refresh interval without events; lease renewals, for example, emit none
 const SKELETON_MS = 300;
-const SILENT_MS = 16000; // the stream says something every 10 s
+const SILENT_MS = 16000; // the event stream sends a heartbeat every 10 s
 
 const app = document.querySelector('#app');
-const page = { live: true, lost: false, needs: 0, others: [], shownAt: 0 };
-let place = null; // what is shown: {first, args, query, path, view, data, error}
-let looked = 0; // when the last look ended
-let took = 0; // how long it took
-let looking = false;
-let wanted = false; // something happened since the last look began
+const page = { live: true, lost: false, alerts: 0, others: [], shownAt: 0 };
+let route = null; // the current route: {first, args, query, path, view, data, error}
+let refreshedAt = 0; // when the last refresh ended
+let refreshMs = 0; // how long it took
+let refreshing = false;
+let dirty = false; // an event has arrived since the last refresh began
 
-function where() {
+function parseRoute() {
   const [path, query] = location.hash.slice(2).split(/\?(.*)/);
   const [first, ...args] = path.split('/').map(decodeURIComponent);
   const known = first in ROUTES ? first : '';
-  const view = (args.length && ONE_OF[known]) || ROUTES[known];
+  const view = (args.length && DETAIL_VIEWS[known]) || ROUTES[known];
   return { first: known, args, path, view, query: Object.fromEntries(new URLSearchParams(query)) };
 }
 
 function draw() {
   if (!session.whoami) return;
-  const { view, data, error, args, query, first, path } = place;
+  const { view, data, error, args, query, first, path } = route;
   app.className = '';
   const content = error ? failed(error) : data ? view.show(data, args, query) : loading();
-  set(app, frame(content, first, path, page));
+  set(app, layout(content, first, path, page));
   document.title = `${view.title(args)} · ${session.whoami.spaceName} · runstate`;
   tick();
 }
 
-/** Ask the API for what is shown, and show it. What was there stays until then, also when there is no answer. */
-async function look() {
-  const here = place;
-  const turn = (here.turn = (here.turn ?? 0) + 1);
+/** Reload and render the current view. The old content stays on screen while loading, and if the request fails. */
+async function refresh() {
+  const here = route;
+  const sequence = (here.sequence = (here.sequence ?? 0) + 1);
   const began = Date.now();
-  [looking, wanted] = [true, false];
+  [refreshing, dirty] = [true, false];
   try {
-    const [data, needed] = await Promise.all([here.view.load(here.args, here.query), attention()]);
-    if (here.turn !== turn) return; // a later look was faster
-    page.needs = countNeeds(needed);
+    const [data, alertReport] = await Promise.all([here.view.load(here.args, here.query), fetchAlerts()]);
+    if (here.sequence !== sequence) return; // a later refresh has superseded this one
+    page.alerts = countAlerts(alertReport);
     Object.assign(here, { data, error: null });
     page.shownAt = now();
     page.lost = false;
   } catch (error) {
-    if (error.status === 401) return leave('No space knows this key any more. It was revoked or has expired.');
+    if (error.status === 401) return showSignIn('Signed out: the API key was revoked or has expired.');
     if (!error.status && !(error instanceof TypeError || error.name === 'TimeoutError')) console.error(error);
     page.lost = !error.status;
     if (!here.data || error.status === 404 || error.status === 403) here.error = error;
   } finally {
-    [looking, looked, took] = [false, Date.now(), Date.now() - began];
+    [refreshing, refreshedAt, refreshMs] = [false, Date.now(), Date.now() - began];
   }
-  if (here === place) draw();
+  if (here === route) draw();
 }
 
-/** A new page takes the focus to its heading; another tab or filter of the same page does not. */
+/** Show the route in the URL. A new page moves the focus to its heading; a change of tab or filter does not. */
 async function visit() {
-  const [before, first] = [place, place === null];
-  place = where();
-  const same = before?.path === place.path;
-  if (same) Object.assign(place, { data: before.data });
-  const here = place;
-  const late = setTimeout(() => here === place && !here.data && draw(), SKELETON_MS);
-  await look();
+  const [before, first] = [route, route === null];
+  route = parseRoute();
+  const same = before?.path === route.path;
+  if (same) Object.assign(route, { data: before.data });
+  const here = route;
+  const late = setTimeout(() => here === route && !here.data && draw(), SKELETON_MS);
+  await refresh();
   clearTimeout(late);
-  if (here !== place) return;
+  if (here !== route) return;
   if (same) document.querySelector('[role=tab][aria-selected=true]:not(:focus)')?.focus({ preventScroll: true });
   else {
     scrollTo(0, 0);
@@ -101,10 +101,10 @@ async function visit() {
   }
 }
 
-/** New rows come in only at the top, and never under the pointer or the focus. */
-function bring() {
-  if (!place?.data || !place.view.hear) return;
-  const count = place.view.hear(place.data, place.query);
+/** Add streamed events to the feed, or offer a button if the user has paused, scrolled, or is using the feed. */
+function showNewEvents() {
+  if (!route?.data || !route.view.takeStreamed) return;
+  const count = route.view.takeStreamed(route.data, route.query);
   const [feed, newer] = [document.querySelector('#feed'), document.querySelector('#newer')];
   if (!count) return;
   if (page.live && scrollY < 200 && !feed?.matches(':hover, :focus-within')) return draw();
@@ -112,17 +112,17 @@ function bring() {
   newer.textContent = `Show ${count} new`;
 }
 
-function begin() {
-  follow({
-    heard(fresh) {
-      wanted = true;
-      finished(fresh);
-      bring();
+function connect() {
+  subscribe({
+    onEvents(fresh) {
+      dirty = true;
+      countFinished(fresh);
+      showNewEvents();
     },
-    opened(lost) {
-      wanted = true;
-      if (lost) tell('Events between were not seen: they are past what is kept.');
-      if (place?.data && place.view.hear) look();
+    onOpen(lost) {
+      dirty = true;
+      if (lost) toast('Some events were missed because they are past the retention period.');
+      if (route?.data && route.view.takeStreamed) refresh();
     },
   });
   find('ops/cluster').then((cluster) => {
@@ -132,28 +132,28 @@ function begin() {
 
 setInterval(() => {
   if (!session.whoami || document.hidden) return;
-  const lost = page.lost || Date.now() - session.heard > SILENT_MS;
+  const lost = page.lost || Date.now() - session.lastResponseAt > SILENT_MS;
   if (lost !== page.lost) [page.lost] = [lost, draw()];
   if (!page.live) return;
   if (!page.lost) tick();
-  const due = Date.now() - looked > Math.max(wanted ? APART_MS : IDLE_MS, took * APART_LOOKS);
-  if (!looking && due && !(place.view.hear && place.data)) look();
+  const due = Date.now() - refreshedAt > Math.max(dirty ? REFRESH_MS : IDLE_MS, refreshMs * REFRESH_FACTOR);
+  if (!refreshing && due && !(route.view.takeStreamed && route.data)) refresh();
 }, 500);
 
 document.addEventListener('visibilitychange', () => {
   if (!session.whoami) return;
-  if (document.hidden) unfollow();
-  else begin();
+  if (document.hidden) unsubscribe();
+  else connect();
 });
 
-// ---------------------------------------------------------------- who looks
+// ---------------------------------------------------------------- sign-in
 
-function leave(error = '') {
+function showSignIn(error = '') {
   signOut();
-  forgetOperator();
-  forget();
-  forgetRate();
-  place = null;
+  clearOperatorKey();
+  resetStream();
+  resetThroughput();
+  route = null;
   app.className = 'bare';
   document.title = 'Sign in · runstate';
   app.replaceChildren();
@@ -161,47 +161,47 @@ function leave(error = '') {
   document.querySelector('#k').focus();
 }
 
-async function enter(key) {
-  const said = document.querySelector('#k-e');
+async function submitKey(key) {
+  const errorLine = document.querySelector('#k-e');
   try {
     await signIn(key);
   } catch (error) {
-    const words =
+    const text =
       error.status === 401
-        ? 'No space knows this key. It may be revoked or expired.'
+        ? 'Invalid API key. It may have been revoked or have expired.'
         : error.status
           ? error.message
-          : 'The node did not answer.';
-    if (!said) return leave(words);
-    said.textContent = words;
+          : 'The node did not respond.';
+    if (!errorLine) return showSignIn(text);
+    errorLine.textContent = text;
     document.querySelector('#k').ariaInvalid = 'true';
     return document.querySelector('#k').focus();
   }
   app.replaceChildren();
-  begin();
+  connect();
   return visit();
 }
 
 // ---------------------------------------------------------------- buttons and fields
 
-const deeds = {
-  ...questions,
+const actions = {
+  ...confirmations,
   goTo: () => goTo(NAV),
   help: () => keysHelp(NAV, singleKeys()),
   close: closeDialog,
-  retry: look,
-  handOver,
-  forgetOperator() {
-    forgetOperator();
-    look();
+  retry: refresh,
+  transferLeadership,
+  clearOperatorKey() {
+    clearOperatorKey();
+    refresh();
   },
   signOut() {
     closeDialog();
-    leave();
+    showSignIn();
   },
   live() {
     page.live = !page.live;
-    if (page.live) look();
+    if (page.live) refresh();
     else draw();
   },
   newer() {
@@ -216,7 +216,7 @@ const deeds = {
     localStorage.setItem('theme', (root.dataset.theme = dark ? 'light' : 'dark'));
   },
   query(name, value) {
-    location.hash = `#/${place.path}?${new URLSearchParams({ ...place.query, [name]: value })}`;
+    location.hash = `#/${route.path}?${new URLSearchParams({ ...route.query, [name]: value })}`;
   },
 };
 
@@ -224,7 +224,7 @@ async function copy(button) {
   const text = button.closest('.code').querySelector('pre');
   try {
     await navigator.clipboard.writeText(text.textContent);
-    tell('Copied.');
+    toast('Copied.');
   } catch {
     getSelection().selectAllChildren(text);
   }
@@ -235,11 +235,11 @@ document.addEventListener('click', async ({ target }) => {
   if (button?.dataset.act === 'copy') return copy(button);
   if (button) {
     const { act, args } = button.dataset;
-    if (act in questions && page.lost) return tell('Not connected: nothing can be changed now.');
+    if (act in confirmations && page.lost) return toast('Cannot make changes while disconnected.');
     try {
-      await deeds[act](...JSON.parse(args ?? '[]'));
+      await actions[act](...JSON.parse(args ?? '[]'));
     } catch (error) {
-      tell(error.status ? `${error.code}: ${error.message}` : 'The node did not answer.');
+      toast(error.status ? `${error.code}: ${error.message}` : 'The node did not respond.');
     }
   } else if (target.id === 'dlg') closeDialog();
   else if (item && item.ariaExpanded && target.closest('.tog'))
@@ -248,8 +248,8 @@ document.addEventListener('click', async ({ target }) => {
 });
 for (const type of ['pointerover', 'focusin']) {
   document.addEventListener(type, ({ target }) => {
-    const told = target.closest?.('[data-tip]');
-    if (told) document.querySelector('#tip').textContent = told.dataset.tip;
+    const source = target.closest?.('[data-tip]');
+    if (source) document.querySelector('#tip').textContent = source.dataset.tip;
   });
 }
 document.addEventListener('input', ({ target }) => {
@@ -264,14 +264,14 @@ document.addEventListener('input', ({ target }) => {
 document.addEventListener('submit', (event) => {
   if (event.target.matches('[data-filter], [data-login], [data-operator]')) event.preventDefault();
   if (event.target.matches('[data-operator]')) {
-    enterOperator(event.target.elements.key.value.trim());
-    look();
+    setOperatorKey(event.target.elements.key.value.trim());
+    refresh();
   }
-  if (event.target.matches('[data-login]')) enter(document.querySelector('#k').value.trim());
+  if (event.target.matches('[data-login]')) submitKey(document.querySelector('#k').value.trim());
 });
-document.querySelector('#dlg').addEventListener('close', ({ target }) => target.returnValue === 'done' && look());
+document.querySelector('#dlg').addEventListener('close', ({ target }) => target.returnValue === 'done' && refresh());
 addEventListener('hashchange', () => session.whoami && visit());
-listen(deeds, NAV);
+listen(actions, NAV);
 
-if (keyEntered()) enter(keyEntered());
-else leave();
+if (storedKey()) submitKey(storedKey());
+else showSignIn();

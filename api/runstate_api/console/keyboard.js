@@ -1,8 +1,8 @@
-// The keyboard: single keys for the page; tree, tabs and timeline are one Tab stop each and are walked with arrows.
+// Keyboard shortcuts. The run tree, the tabs and the timeline are one Tab stop each and are navigated with arrow keys.
 import { dialogOpen } from './components/dialog.js';
 
 const $$ = (selector, element = document) => [...element.querySelectorAll(selector)];
-const G_MS = 1200; // between `g` and the letter of a view
+const G_MS = 1200; // time allowed between `g` and the letter of a view
 
 let on = localStorage.getItem('keys') !== 'off';
 export const singleKeys = () => on;
@@ -15,7 +15,7 @@ function rove(from, to) {
   to.focus();
 }
 
-const WALKS = {
+const ARROW_HANDLERS = {
   '[role=treeitem]'(item, key) {
     const shown = $$('[role=treeitem]').filter((one) => one.offsetParent);
     const [i, expanded] = [shown.indexOf(item), item.ariaExpanded];
@@ -53,32 +53,32 @@ const WALKS = {
   },
 };
 
-/** deeds: {goTo, help, live, theme}. views: [path, title, icon, letter]. */
-export function listen(deeds, views) {
+/** Install the key handler. actions: {goTo, help, live, theme}. views: [path, title, icon, letter]. */
+export function listen(actions, views) {
   let g = 0;
   document.addEventListener('keydown', (event) => {
     const { key, target } = event;
-    const does = (deed) => {
+    const handle = (action) => {
       event.preventDefault();
-      deed?.();
+      action?.();
     };
-    if ((event.ctrlKey || event.metaKey) && key === 'k') return does(deeds.goTo);
+    if ((event.ctrlKey || event.metaKey) && key === 'k') return handle(actions.goTo);
     if (event.ctrlKey || event.metaKey || event.altKey) return;
     const typing = target.matches('select, textarea, input:not([type=radio], [type=checkbox])');
-    const walk = key.startsWith('Arrow') && Object.keys(WALKS).find((selector) => target.matches(selector));
-    if (walk && !(typing && /Left|Right/.test(key))) return does(() => WALKS[walk](target, key));
-    if (key === 'Enter' && target.dataset.pal != null) return does(() => document.querySelector('.pal a')?.click());
-    if (key === 'Enter' && target.matches('[role=treeitem]')) return does(() => target.click());
+    const walk = key.startsWith('Arrow') && Object.keys(ARROW_HANDLERS).find((selector) => target.matches(selector));
+    if (walk && !(typing && /Left|Right/.test(key))) return handle(() => ARROW_HANDLERS[walk](target, key));
+    if (key === 'Enter' && target.dataset.pal != null) return handle(() => document.querySelector('.pal a')?.click());
+    if (key === 'Enter' && target.matches('[role=treeitem]')) return handle(() => target.click());
     if (!on || typing || dialogOpen() || !document.querySelector('.nav')) return;
     const view = Date.now() - g < G_MS && views.find(([, , , letter]) => letter === key);
     g = 0;
-    if (view) return does(() => (location.hash = `#/${view[0]}`));
+    if (view) return handle(() => (location.hash = `#/${view[0]}`));
     const rows = $$('main .key');
     const at = rows.indexOf(document.activeElement);
     const single = {
-      '/': deeds.goTo, '?': deeds.help, p: deeds.live, t: deeds.theme, g: () => (g = Date.now()),
+      '/': actions.goTo, '?': actions.help, p: actions.live, t: actions.theme, g: () => (g = Date.now()),
       j: () => (rows[at + 1] ?? rows[at])?.focus(), k: () => rows[Math.max(at - 1, 0)]?.focus(),
     };
-    if (single[key]) does(single[key]);
+    if (single[key]) handle(single[key]);
   });
 }

@@ -1,139 +1,141 @@
-// What a person can do from here, and what is asked first: its harm in words, from what is true at that moment.
+// Actions that change state. Each opens a confirmation that describes its consequences, based on current data.
 import { at, change, find, get } from '../lib/api.js';
-import { budgetSum, many, minor, money } from '../lib/format.js';
+import { budgetSum, minor, money, pluralize } from '../lib/format.js';
 import { h } from '../lib/html.js';
 import { queueName } from '../lib/names.js';
-import { ask } from './dialog.js';
+import { confirmAction } from './dialog.js';
 
 async function cancelRun(runId) {
   const { run, tasks, workers, waiting, waitingAllowances, waitingClaims } = await get(at`ops/runs/${runId}`);
   const [name, waits] = [run.name ?? run.id, waiting.length + waitingAllowances.length + waitingClaims.length];
-  ask({
+  confirmAction({
     title: `Cancel ${name} and its child runs?`,
     what: [
-      `${many(tasks.PENDING ?? 0, 'waiting task becomes', 'waiting tasks become')} cancelled, and ${many(waits,
-        'wait ends', 'waits end')}.`,
+      `This cancels ${pluralize(tasks.PENDING ?? 0, 'pending task')} and removes ${pluralize(waits, 'waiter')}.`,
       workers.length
-        ? `${many(workers.length, 'worker is', 'workers are')} not killed: they learn of it with their ` +
-          'next call. What they hand back is still recorded.'
-        : 'Nobody works in it now.',
-      'Nothing new starts in it. This cannot be undone; its name is free for a fresh run.',
+        ? `${pluralize(workers.length, 'worker')} will not be killed. Workers see the cancellation on their ` +
+          'next request, and results that they submit are still recorded.'
+        : 'No workers are active in this run.',
+      'No new work can start in the run. This cannot be undone, but a new run can reuse the name.',
     ],
     type: name,
-    verb: 'Cancel the run',
-    keep: 'Keep it running',
+    verb: 'Cancel run',
+    keep: 'Keep running',
     run: async (_, key) => {
       await change('POST', at`scopes/${runId}/cancel`, {}, key);
-      return `${name} is cancelled.`;
+      return `Run ${name} cancelled.`;
     },
   });
 }
 
 async function cancelTask(taskId) {
   const task = await get(at`tasks/${taskId}`);
-  ask({
+  confirmAction({
     title: `Cancel task ${task.taskKey}?`,
     what: [
-      `It is cancelled at once, also for ${task.subscribers > 1 ? `the ${
-        task.subscribers} that wait` : 'whoever waits'} for its result. This cannot be undone.`,
-      task.holder && `${task.holder} is not killed. Its next renewal or result is refused (STALE_CLAIM).`,
-      task.requirements?.pools?.length > 0 && task.holder && 'What it holds of pools is free again.',
+      `The task is cancelled immediately for ${
+        task.subscribers > 1 ? `all ${task.subscribers} subscribers` : 'any subscriber'}. This cannot be undone.`,
+      task.holder && `${task.holder} will not be killed. Its next renewal or result is rejected with STALE_CLAIM.`,
+      task.requirements?.pools?.length > 0 && task.holder && 'Its pool units are released.',
       task.requirements?.budgets?.length > 0 &&
         task.holder &&
-        'What it reserved of budgets stays reserved until it is settled, voided, or an hour has passed.',
+        'Its budget reservations remain until they are settled or voided, or for one hour.',
     ],
-    verb: 'Cancel the task',
-    keep: 'Leave it',
+    verb: 'Cancel task',
+    keep: 'Keep task',
     run: async (_, key) => {
       const { state } = await change('POST', at`tasks/${taskId}/cancel`, { reason: 'cancelled in the console' }, key);
       return state === 'CANCELLED'
-        ? `${task.taskKey} is cancelled.`
-        : `${task.taskKey} had ended before: ${state.toLowerCase()}.`;
+        ? `Task ${task.taskKey} cancelled.`
+        : `Task ${task.taskKey} had already ended: ${state.toLowerCase()}.`;
     },
   });
 }
 
 const forceRelease = (scopeId, key, generation, holder, next) =>
-  ask({
-    title: `Take claim ${key} from ${holder}?`,
+  confirmAction({
+    title: `Force release claim ${key} held by ${holder}?`,
     what: [
-      'Its token is void at once: its next renewal or release is refused (STALE_CLAIM).',
+      'The token becomes invalid immediately. The next renewal or release is rejected with STALE_CLAIM.',
       next
-        ? `${next}, first in line, becomes the owner with generation ${generation + 1}.`
-        : `The next who asks becomes the owner, with generation ${generation + 1}.`,
-      `${holder} is not stopped. If it writes to a system that does not compare generations, both may write.`,
+        ? `The first waiter, ${next}, acquires the claim with generation ${generation + 1}.`
+        : `The next client to request the claim acquires it with generation ${generation + 1}.`,
+      `${holder} will not be stopped. Both holders can write to any system that does not check the generation.`,
     ],
     type: key,
-    verb: 'Release by force',
-    keep: 'Leave it',
+    verb: 'Force release',
+    keep: 'Cancel',
     run: async (_, idempotencyKey) => {
-      // With the generation, a page that is old cannot take the key from the next owner.
-      const body = { scopeId, generation, reason: 'released by force in the console' };
+      // Sending the generation stops an outdated page from revoking a later holder's claim.
+      const body = { scopeId, generation, reason: 'force released in the console' };
       await change('POST', at`claims/${key}/revoke`, body, idempotencyKey);
-      return `${key} was taken from ${holder}.`;
+      return `Claim ${key} revoked from ${holder}.`;
     },
   });
 
-/** Requeue or discard all that died of one cause, a bounded piece after the other. */
-async function throughAll(mailboxId, deed, reason, key) {
-  let [changed, skipped, cursor, piece] = [0, 0, null, 0];
+/** Requeue or discard every dead letter with the given reason, in batches. */
+async function applyToDeadLetters(mailboxId, action, reason, key) {
+  let [changed, skipped, cursor, batch] = [0, 0, null, 0];
   do {
     const body = { reason, ...(cursor && { cursor }) };
-    const answer = await change('POST', at`mailboxes/${mailboxId}/dead/${deed}`, body, `${key}-${piece++}`);
-    [changed, skipped, cursor] = [changed + answer.changed, skipped + answer.skipped, answer.nextCursor];
+    const response = await change('POST', at`mailboxes/${mailboxId}/dead/${action}`, body, `${key}-${batch++}`);
+    [changed, skipped, cursor] = [changed + response.changed, skipped + response.skipped, response.nextCursor];
   } while (cursor);
-  return `${many(changed, 'message')} ${deed === 'requeue' ? 'ready again' : 'discarded'}${skipped ? `; ${
-    skipped} stay dead, for their run has ended or their deadline passed` : ''}.`;
+  return `${pluralize(changed, 'message')} ${action === 'requeue' ? 'requeued' : 'discarded'}${skipped ? `; ${
+    skipped} skipped because the run has ended or the deadline has passed` : ''}.`;
 }
 
-const requeueWords = (queue, cause) => [
-  `Ready again in queue ${queue}, at the end of the line, with all attempts anew.`,
-  h`They were killed by “${cause}”. If the cause is still there, they come back here.`,
+const requeueEffects = (queue, cause) => [
+  `Requeued messages go to the back of queue ${queue}, and their attempt count is reset.`,
+  h`Failure reason: “${cause}”. Fix the cause first, or they will be dead-lettered again.`,
 ];
 const requeue = (mailboxId, reason, count) =>
-  ask({
-    title: `Requeue ${many(count, 'dead message')}?`,
-    what: requeueWords(queueName(mailboxId), reason),
+  confirmAction({
+    title: `Requeue ${pluralize(count, 'dead letter')}?`,
+    what: requeueEffects(queueName(mailboxId), reason),
     verb: `Requeue ${count}`,
-    keep: 'Not now',
+    keep: 'Cancel',
     safe: true,
-    run: (_, key) => throughAll(mailboxId, 'requeue', reason, key),
+    run: (_, key) => applyToDeadLetters(mailboxId, 'requeue', reason, key),
   });
 const discard = (mailboxId, reason, count) =>
-  ask({
-    title: `Discard ${many(count, 'dead message')} for good?`,
+  confirmAction({
+    title: `Permanently discard ${pluralize(count, 'dead letter')}?`,
     what: [
-      h`All with “${reason}” are deleted, payloads too. This cannot be undone.`,
-      'Their events stay until the retention ends.',
+      h`This deletes every dead letter with the reason “${reason}”, including its payload. This cannot be undone.`,
+      'Their events are kept for the retention period.',
     ],
     verb: `Discard ${count}`,
-    keep: 'Keep them',
-    run: (_, key) => throughAll(mailboxId, 'discard', reason, key),
+    keep: 'Cancel',
+    run: (_, key) => applyToDeadLetters(mailboxId, 'discard', reason, key),
   });
 
 async function requeueOne(messageId, mailboxId) {
   const message = await find(at`messages/${messageId}`);
-  ask({
+  confirmAction({
     title: 'Requeue this message?',
-    what: requeueWords(queueName(mailboxId), message?.reason ?? 'unknown'),
-    verb: 'Requeue it',
-    keep: 'Not now',
+    what: requeueEffects(queueName(mailboxId), message?.reason ?? 'unknown'),
+    verb: 'Requeue',
+    keep: 'Cancel',
     safe: true,
     run: async (_, key) => {
       await change('POST', at`messages/${messageId}/requeue`, {}, key);
-      return 'It is ready again.';
+      return 'Message requeued.';
     },
   });
 }
 const discardOne = (messageId) =>
-  ask({
-    title: 'Discard this message for good?',
-    what: ['It is deleted, its payload too. This cannot be undone.', 'Its events stay until the retention ends.'],
-    verb: 'Discard it',
-    keep: 'Keep it',
+  confirmAction({
+    title: 'Permanently discard this message?',
+    what: [
+      'This deletes the message and its payload. This cannot be undone.',
+      'Its events are kept for the retention period.',
+    ],
+    verb: 'Discard',
+    keep: 'Cancel',
     run: async (_, key) => {
       await change('POST', at`messages/${messageId}/discard`, {}, key);
-      return 'It is discarded.';
+      return 'Message discarded.';
     },
   });
 
@@ -143,11 +145,12 @@ async function changeLimit(budgetId) {
   const amount = (value) => money(value, scale, currency);
   const unit = 10n ** BigInt(12 - scale);
   const committed = (budgetSum(budget, 'spent', 'reserved') + unit - 1n) / unit;
-  ask({
-    title: `Change the limit of ${name}`,
+  confirmAction({
+    title: `Change the limit of budget ${name}`,
     what: [
-      `Now ${amount(budget.limitMinor)}. ${amount(committed)} are spent or reserved; it cannot go below that.`,
-      'Tasks that wait for money start as soon as there is enough.',
+      `The current limit is ${amount(budget.limitMinor)}.`,
+      `The new limit must cover the ${amount(committed)} already spent or reserved.`,
+      'Tasks blocked by this budget start as soon as enough is available.',
     ],
     field: {
       label: `New limit in ${currency}`,
@@ -155,18 +158,20 @@ async function changeLimit(budgetId) {
       check: (text) => {
         const value = minor(text, scale);
         if (value === null)
-          return scale ? `An amount such as 600.00, with at most ${scale} digits behind the point.` : 'A whole amount.';
-        return BigInt(value) < committed ? `Less than the ${amount(committed)} that are spent or reserved.` : null;
+          return scale ? `Enter an amount with at most ${pluralize(scale, 'decimal place')}.` : 'Enter a whole number.';
+        return BigInt(value) < committed ? `Enter at least the ${amount(committed)} already spent or reserved.` : null;
       },
     },
-    verb: 'Change the limit',
-    keep: 'Leave it',
+    verb: 'Change limit',
+    keep: 'Cancel',
     safe: true,
     run: async (text, key) => {
       const { limitMinor } = await change('PATCH', at`budgets/${budgetId}`, { limitMinor: minor(text, scale) }, key);
-      return `The limit of ${name} is ${amount(limitMinor)}.`;
+      return `Limit of ${name} changed to ${amount(limitMinor)}.`;
     },
   });
 }
 
-export const questions = { cancelRun, cancelTask, forceRelease, requeue, discard, requeueOne, discardOne, changeLimit };
+export const confirmations = {
+  cancelRun, cancelTask, forceRelease, requeue, discard, requeueOne, discardOne, changeLimit,
+};

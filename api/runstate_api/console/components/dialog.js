@@ -1,9 +1,9 @@
-// The one dialog of the page, and the line that tells what became of something.
+// The page's modal dialog, the confirmation form, and toast notifications.
 import { session } from '../lib/api.js';
 import { h, set } from '../lib/html.js';
 
 const dialog = document.querySelector('#dlg');
-let from = null; // what had the focus before, and gets it back
+let from = null; // the element that regains the focus when the dialog closes
 
 export function openDialog(content, closed) {
   if (!dialog.open) from = document.activeElement;
@@ -21,19 +21,20 @@ export const closeDialog = () => dialog.close();
 export const dialogOpen = () => dialog.open;
 
 let clearing = 0;
-export function tell(text) {
-  const line = document.querySelector('#say');
+export function toast(text) {
+  const line = document.querySelector('#toast');
   line.textContent = text;
   clearTimeout(clearing);
   clearing = setTimeout(() => (line.textContent = ''), 8000);
 }
 
-/** Ask before harm: what happens, to whom, what does not happen. The button says the verb, and the safe answer has the
- *  focus. type: what must be typed first. field: {label, value, check(text)}; check gives what is wrong, or null.
- *  run(text): does it and says what was done. */
-export function ask({ title, what, type, field, verb, keep, safe, run }) {
-  const idempotencyKey = crypto.randomUUID(); // of the question: a double click or a repeat is one change
-  const audit = h`<p class="note">Done with the key “${session.whoami.name ?? session.whoami.keyId}”.</p>`;
+/** Ask the user to confirm an action. The dismiss button has the focus.
+ *  what: the consequences. verb, keep: labels of the confirm and dismiss buttons. safe: the action is not destructive.
+ *  type: text that the user must type first. field: {label, value, check(text)}; check returns an error or null.
+ *  run(text, idempotencyKey): performs the action and returns the text of the toast. */
+export function confirmAction({ title, what, type, field, verb, keep, safe, run }) {
+  const idempotencyKey = crypto.randomUUID(); // one per dialog, so a double click or a retry applies once
+  const audit = h`<p class="note">Using API key “${session.whoami.name ?? session.whoami.keyId}”.</p>`;
   const typed =
     type &&
     h`<label>Type <b class="id">${type}</b> to confirm<input type="text" autocomplete="off" spellcheck="false"
@@ -42,7 +43,7 @@ export function ask({ title, what, type, field, verb, keep, safe, run }) {
     field &&
     h`<label>${field.label}<input type="text" inputmode="decimal" autocomplete="off" value="${field.value}"
       data-field></label>`;
-  openDialog(h`<form data-question><h2 id="dlg-t">${title}</h2><ul
+  openDialog(h`<form data-confirm><h2 id="dlg-t">${title}</h2><ul
     class="what">${what.filter(Boolean).map((line) => h`<li>${line}</li>`)}</ul>${typed}${input}
 <p class="badt" role="alert" id="dlg-e"></p>${audit}<div class="acts"><button type="button" class="btn"
   data-act="close" autofocus>${keep}</button><button class="btn ${safe ? 'prim' : 'danger'}" data-do
@@ -58,12 +59,12 @@ export function ask({ title, what, type, field, verb, keep, safe, run }) {
     if (error.textContent) return;
     button.disabled = true;
     try {
-      tell(await run(text, idempotencyKey));
+      toast(await run(text, idempotencyKey));
       dialog.close('done');
-    } catch (refused) {
-      error.textContent = refused.code
-        ? `${refused.code}: ${refused.message}`
-        : 'No answer. It may have been done; a repeat is safe.';
+    } catch (failure) {
+      error.textContent = failure.code
+        ? `${failure.code}: ${failure.message}`
+        : 'The node did not respond. The change may have been applied; it is safe to retry.';
       button.disabled = false;
     }
   });

@@ -1,6 +1,6 @@
-// An event as a person reads it: what kind of thing it is, what it is about, who did what. All of it is a click away.
+// One row of an event feed: the event's type, subject and summary, with its JSON in an expandable section.
 import { time } from '../lib/clock.js';
-import { amountOf, many } from '../lib/format.js';
+import { amountOf, pluralize } from '../lib/format.js';
 import { h } from '../lib/html.js';
 import { runName, runOf, shortId } from '../lib/names.js';
 import { icon, link, to } from './widgets.js';
@@ -12,14 +12,14 @@ const DECIDED = /^scope\.(?!created)|^barrier\.released$|^task\.cancelled$/;
 export const tookOver = ({ type, payload }) =>
   BEGUN.test(type) && payload.previousHolder != null && /LAPSED|REVOKED|undefined/.test(payload.previousEnd);
 
-/** "take", "bad", "dec" or "": what a person looks for first. */
+/** Classify an event: "take" (takeover), "bad" (failure), "dec" (state change) or "" (routine). */
 export function kindOf(event) {
   if (tookOver(event)) return 'take';
   return LOST.test(event.type) ? 'bad' : DECIDED.test(event.type) || CHANGED.test(event.type) ? 'dec' : '';
 }
 
-/** Where the thing is that the event is about; null where there is no page for it. */
-function placeOf({ aggregate: { type, id }, scopeId, payload }) {
+/** The URL of the event's subject, or null if it has no page. */
+function urlOf({ aggregate: { type, id }, scopeId, payload }) {
   switch (type) {
     case 'claim':
       return to('claims', scopeId, id);
@@ -54,15 +54,15 @@ export const subject = ({ aggregate, payload }) =>
   runOf(aggregate.id)?.name ??
   shortId(aggregate.id);
 
-/** Who did what, beyond what the type says already. */
-function words({ type, payload: p }) {
+/** Summarize the payload: holder, attempt, amounts and reason. */
+function summary({ type, payload: p }) {
   const generation = p.generation > 1 && /^(claim|once)/.test(type) ? `generation ${p.generation}` : '';
   const attempt = p.attempt > 1 ? `attempt ${p.attempt}` : '';
   const amount = ['amount', 'charged', 'released'].find((field) => p[`${field}Minor`] != null);
   const parts = [
     tookOver({ type, payload: p }) ? `${p.holder} took over from ${p.previousHolder}` : p.holder,
     generation || attempt,
-    p.units != null && type !== 'permit.created' && many(p.units, 'unit'),
+    p.units != null && type !== 'permit.created' && pluralize(p.units, 'unit'),
     amount != null && amountOf(p, amount, p.scale ?? 0, p.currency),
     p.limitMinor != null && `limit ${amountOf(p, 'limit', p.scale ?? 0, p.currency)}`,
     type.startsWith('barrier') && p.target != null && `${p.arrived ?? 0} of ${p.target} arrived`,
@@ -73,15 +73,15 @@ function words({ type, payload: p }) {
 }
 
 export const eventRow = (event) => {
-  const [kind, place] = [kindOf(event), placeOf(event)];
+  const [kind, url] = [kindOf(event), urlOf(event)];
   const shape = { take: 'swap', dec: 'mark', bad: 'lost' }[kind] ?? 'wait';
   const about = subject(event);
   return h`<li class="ev ${kind}" data-key="${event.eventId}">${time(event.createdAt)}<span class="g">${icon(
     shape,
-  )}</span><div><code>${event.type}</code> <b>${place ? link(place, about) : about}</b> <span>${words(
+  )}</span><div><code>${event.type}</code> <b>${url ? link(url, about) : about}</b> <span>${summary(
     event,
   )}</span></div>${
     event.scopeId ? link(to('runs', event.scopeId), runName(event.scopeId), 'mut run') : h`<span class="run"></span>`
-  }<details><summary aria-label="All of the event"></summary><pre>${JSON.stringify(event, null,
+  }<details><summary aria-label="Show event JSON"></summary><pre>${JSON.stringify(event, null,
     1)}</pre></details></li>`;
 };

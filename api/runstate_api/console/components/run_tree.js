@@ -1,13 +1,13 @@
-// The tree of runs that one belongs to: each with its state and how far its tasks are.
+// The tree that a run belongs to, with the state and task progress of each run.
 import { all, at, find } from '../lib/api.js';
-import { many } from '../lib/format.js';
+import { pluralize } from '../lib/format.js';
 import { h } from '../lib/html.js';
-import { knowRuns } from '../lib/names.js';
-import { icon, mut, nothing, state } from './widgets.js';
+import { cacheRuns } from '../lib/names.js';
+import { emptyState, icon, mut, state } from './widgets.js';
 
 const RUNS_MAX = 60;
 
-/** The runs below a root, level by level until there are enough. `below(id)`: ids of one's subtree, itself first. */
+/** Load a root's descendants breadth-first, up to RUNS_MAX. `below(id)` lists a run's ID and its descendants' IDs. */
 export async function treeOf(root) {
   const children = new Map();
   const found = [root];
@@ -17,7 +17,7 @@ export async function treeOf(root) {
     children.set(scope.id, some);
     found.push(...some);
   }
-  knowRuns(found);
+  cacheRuns(found);
   const views = await Promise.all(
     found.slice(0, RUNS_MAX).map((scope) => find(at`ops/runs/${scope.id}`, { limit: 1 })),
   );
@@ -28,13 +28,13 @@ export async function treeOf(root) {
 
 export const tree = (family, selected) =>
   h`<ul role="tree" aria-label="Runs">${item(family, family.root, selected, 0)}</ul>${
-    family.more && nothing(`The first ${many(RUNS_MAX, 'run')}; there are more.`)}`;
+    family.more && emptyState(`Showing the first ${pluralize(RUNS_MAX, 'run')}.`)}`;
 
 function item(family, scope, selected, depth) {
   const children = family.children.get(scope.id) ?? [];
   const tasks = family.tasks.get(scope.id) ?? {};
   const total = Object.values(tasks).reduce((a, b) => a + b, 0);
-  const progress = total > 0 && h`<span class="vh">tasks done </span>${tasks.SUCCEEDED ?? 0}${mut(`/${total}`)}`;
+  const progress = total > 0 && h`<span class="vh">tasks succeeded </span>${tasks.SUCCEEDED ?? 0}${mut(`/${total}`)}`;
   return h`<li role="treeitem" aria-level="${depth + 1}" ${children.length > 0 && h`aria-expanded="true"`}
     aria-selected="${String(scope.id === selected)}" tabindex="${
     scope.id === selected ? 0 : -1

@@ -1,51 +1,51 @@
-// The timeline of a run: a lane a worker, a bar for all it held, an arrow for a takeover, a mark for a decision.
+// A run's timeline: a lane per worker, a bar per lease, an arrow per takeover and a marker per state change.
 import { clock, now, span } from '../lib/clock.js';
-import { many } from '../lib/format.js';
+import { pluralize } from '../lib/format.js';
 import { h } from '../lib/html.js';
 import { subject } from './event_row.js';
 import { lanes } from './lease_history.js';
-import { icon, mut, nothing } from './widgets.js';
+import { emptyState, icon, mut } from './widgets.js';
 
 const LANES_MAX = 30;
 const TRACK_PX = 27;
-const TRACKS_MAX = 4; // what one worker holds at the same time; more of it lies on top of each other
+const TRACKS_MAX = 4; // rows per worker for concurrent leases; further leases overlap
 const NAMED_PERCENT = 6; // a narrower bar has no room for a name
 const ENDS = {
-  done: 'handed back',
-  held: 'still held',
-  lost: 'lease lost',
-  back: 'handed back without a result',
-  stuck: 'far longer than usual',
+  done: 'succeeded or released',
+  held: 'active',
+  lost: 'lease expired or revoked',
+  aborted: 'failed or cancelled',
+  stuck: 'possibly stuck',
 };
 const STEPS_S = [1, 5, 10, 30, 60, 120, 300, 600, 1800, 3600, 7200, 21600, 86400];
 
 export function timeline(held, decisions, from) {
   const { rows, hidden } = lanes(held, LANES_MAX);
-  if (!rows.length) return nothing('Nobody has held anything here yet.');
+  if (!rows.length) return emptyState('No worker activity yet.');
   const until = now();
   const begin = Math.max(from, Math.min(...held.segments.map((segment) => segment.from))) - 500;
   const percent = (t) => ((Math.max(0, t - begin) / (until - begin)) * 100).toFixed(2);
   const drawn = rows.map(([who, segments]) => [who, tracked(merged(segments, begin, until))]);
   const [top, below] = [new Map(), (bars) => Math.max(...bars.map((bar) => bar.track)) + 1];
   drawn.reduce((y, [who, bars]) => (top.set(who, y), y + below(bars) * TRACK_PX), 0);
-  const hops = (who) =>
-    held.hops.filter((hop) => hop.from === who && top.has(hop.to) && hop.to !== who && hop.at > begin);
+  const takeovers = (who) =>
+    held.takeovers.filter(({ from, to, at }) => from === who && top.has(to) && to !== who && at > begin);
   const marks = decisions.filter((event) => Date.parse(event.createdAt) > begin);
-  return h`<div class="tl" role="group" aria-label="Timeline: who held what. Arrow keys walk.">
+  return h`<div class="tl" role="group" aria-label="Timeline of leases by worker. Navigate with the arrow keys.">
 <div class="axis"><span></span><div>${ticks(begin, until).map((t) => h`<i
   data-x="${percent(t)}">${clock(t).replace(/.* /, '')}</i>`)}<i data-x="100">now</i></div></div>
-<div class="marks">${mut('Decisions')}<div>${marks.map((event, i) => mark(event, percent, i))}</div></div>
+<div class="marks">${mut('State changes')}<div>${marks.map((event, i) => mark(event, percent, i))}</div></div>
 <ol>${drawn.map(
     ([who, bars]) =>
       h`<li data-key="${who}"><span class="id" title="${who}">${who}</span><div class="lane"
         data-d="${below(bars)}">${bars.map(
         (one) => bar(one, percent, until),
-      )}${hops(who).map((hop) => arrow(hop, top.get(hop.to) - top.get(who), percent))}</div></li>`,
+      )}${takeovers(who).map((takeover) => arrow(takeover, top.get(takeover.to) - top.get(who), percent))}</div></li>`,
   )}</ol>
-${hidden > 0 && nothing(`${many(hidden, 'more worker')} without trouble not shown.`)}
-<p class="tip" id="tip" aria-live="polite" data-theirs>Point at a bar, or walk with the arrow keys.</p>
+${hidden > 0 && emptyState(`${pluralize(hidden, 'more worker')} not shown.`)}
+<p class="tip" id="tip" aria-live="polite" data-preserve>Hover over a bar or use the arrow keys for details.</p>
 <ul class="legend">${Object.entries(ENDS).map(([c, words]) => h`<li><i class="seg ${c}"></i>${words}</li>`)}<li
-  class="hops"><i class="hopi"></i>takeover</li><li>${icon('mark')}decision</li></ul></div>`;
+  class="takeovers"><i class="takeover-key"></i>takeover</li><li>${icon('mark')}state change</li></ul></div>`;
 }
 
 function ticks(begin, until) {
@@ -53,10 +53,10 @@ function ticks(begin, until) {
   const first = Math.ceil(begin / step) * step;
   return Array.from({ length: 8 }, (_, i) => first + i * step).filter(
     (t) => t > begin + (until - begin) / 12 && t < until - step / 2,
-  ); // labels have a width
+  ); // leave room for the labels at both ends
 }
 
-/** Bars under two pixels that follow each other become one, so that a lane of thousands stays a lane. */
+/** Merge consecutive bars narrower than about two pixels, so that a lane with thousands of leases stays readable. */
 function merged(segments, begin, until) {
   const least = (until - begin) / 300;
   const found = [];
@@ -65,13 +65,13 @@ function merged(segments, begin, until) {
     const small = segment.to - segment.from < least && segment.end === 'done';
     if (small && last?.small && segment.from - last.to < least) {
       Object.assign(last, { to: segment.to, count: last.count + 1 });
-      last.what = `${last.count} short ones`;
+      last.what = `${last.count} short leases`;
     } else found.push({ ...segment, small, count: 1 });
   }
   return found;
 }
 
-/** Side by side what is held at the same time: each bar in the first track that is free. */
+/** Assign each bar to the first free track, so that concurrent leases do not overlap. */
 function tracked(bars) {
   const ends = [];
   for (const bar of bars) {
@@ -93,9 +93,10 @@ function bar(segment, percent, until) {
   }: ${tip}" tabindex="${segment.to === until ? 0 : -1}">${named}</button>`;
 }
 
-const arrow = (hop, down, percent) =>
-  h`<span class="hop ${down < 0 && 'up'}" role="img" data-x="${percent(hop.at)}" data-rise="${Math.abs(down)}px"
-    aria-label="Takeover: ${hop.to} from ${hop.from}, ${hop.what}"></span>`;
+const arrow = (takeover, down, percent) =>
+  h`<span class="takeover ${down < 0 && 'up'}" role="img" data-x="${percent(takeover.at)}"
+    data-rise="${Math.abs(down)}px"
+    aria-label="Takeover: ${takeover.to} from ${takeover.from}, ${takeover.what}"></span>`;
 
 function mark(event, percent, i) {
   const tip = `${clock(Date.parse(event.createdAt))}  ${event.type} ${subject(event)}`;

@@ -1,39 +1,44 @@
-// One sentence for every kind of wait: what it needs, who has it, where in line.
+// Rows for waiters on pools, quotas, claims and barriers: the resource, its holders and the queue position.
 import { ago, left } from '../lib/clock.js';
-import { listed, many, nth } from '../lib/format.js';
+import { joinNames, pluralize } from '../lib/format.js';
 import { h } from '../lib/html.js';
 import { runName } from '../lib/names.js';
 import { icon, link, to } from './widgets.js';
 
-const holders = (place) =>
-  place.heldBy?.length
-    ? h`, held by ${listed(place.heldBy.map((held) => held.holder + (held.units > 1 ? ` (${held.units})` : '')))}`
+const holders = (waiter) =>
+  waiter.heldBy?.length
+    ? h`, held by ${joinNames(waiter.heldBy.map((held) => held.holder + (held.units > 1 ? ` (${held.units})` : '')))}`
     : '';
-const inLine = (place) => (place.position ? h`; ${nth(place.position)} in line` : '');
+const position = (waiter) => (waiter.position ? h`; queue position ${waiter.position}` : '');
 
-const WORDS = {
+const DESCRIPTIONS = {
   pool: (w) => {
     if (w.state === 'SIGNALED')
-      return h`has ${w.units} of pool ${capacity(w.permit)} set aside, and has yet to take them`;
-    const full = w.of != null && h`: ${w.free} of ${w.of} free`;
-    return h`waits for ${w.units} of pool ${capacity(w.permit)}${full}${holders(w)}${inLine(w)}`;
+      return h`has ${pluralize(w.units, 'unit')} of pool ${capacity(w.permit)} reserved but not yet acquired`;
+    const full = w.of != null && h`: ${w.free} of ${w.of} available`;
+    return h`is waiting for ${pluralize(w.units, 'unit')} of pool ${capacity(w.permit)}${full}${holders(w)}${
+      position(w)}`;
   },
   quota: (w) => {
-    const cools = w.until && h`: it cools down for another ${left(w.until)}`;
-    const short = !w.until && w.of != null && h`: ${w.free} of ${w.of} left in this window`;
-    return h`waits for ${many(w.units, 'unit')} of quota ${capacity(w.allowance)}${cools || short}${inLine(w)}`;
+    const cooldown = w.until && h`: cooldown ends in ${left(w.until)}`;
+    const short = !w.until && w.of != null && h`: ${w.free} of ${w.of} remaining in this window`;
+    return h`is waiting for ${pluralize(w.units, 'unit')} of quota ${capacity(w.allowance)}${
+      cooldown || short}${position(w)}`;
   },
-  claim: (w) => h`waits for claim ${link(to('claims', w.scopeId, w.key), w.key)}${holders(w)}${inLine(w)}`,
-  barrier: (w) => h`at barrier ${w.name ?? w.barrierId}: ${w.arrived} of ${w.target} arrived, ${w.missing} missing`,
+  claim: (w) => h`is waiting for claim ${link(to('claims', w.scopeId, w.key), w.key)}${holders(w)}${position(w)}`,
+  barrier: (w) => h`at barrier ${w.name ?? w.barrierId}: ${w.arrived} of ${w.target} arrived, ${w.missing} remaining`,
 };
 const capacity = (name) => link(to('capacity'), name);
 
-/** Everything that waits, of an answer of `/ops/waits` or `/ops/runs`, the oldest first. */
-export function waitsOf(answer) {
-  const kinds = { pool: answer.waiting, quota: answer.waitingAllowances, claim: answer.waitingClaims };
-  const found = Object.entries(kinds).flatMap(([kind, places]) => (places ?? []).map((place) => ({ kind, ...place })));
-  for (const barrier of answer.waitingBarriers ?? []) {
-    const who = barrier.arrivalKeys?.length ? listed(barrier.arrivalKeys) : many(barrier.arrived, 'arrival');
+/** All waiters in a response from `/ops/waits` or `/ops/runs`, oldest first. */
+export function waitersOf(response) {
+  const kinds = { pool: response.waiting, quota: response.waitingAllowances, claim: response.waitingClaims };
+  const found = Object.entries(kinds).flatMap(([kind, waiters]) =>
+    (waiters ?? []).map((waiter) => ({ kind, ...waiter })));
+  for (const barrier of response.waitingBarriers ?? []) {
+    const who = barrier.arrivalKeys?.length
+      ? joinNames(barrier.arrivalKeys)
+      : pluralize(barrier.arrived, 'participant');
     const waiterId = barrier.barrierId;
     found.push({
       kind: 'barrier',
@@ -47,10 +52,10 @@ export function waitsOf(answer) {
   return found.sort((a, b) => ((a.since ?? '') < (b.since ?? '') ? -1 : 1));
 }
 
-export const waitRow = (w, from) =>
+export const waiterRow = (w, from) =>
   h`<li class="row" data-key="${w.waiterId}"><span class="g">${icon('wait')}</span><p><b>${w.holder}</b> ${
-    w.kind === 'barrier' && (w.plural ? 'wait ' : 'waits ')
-  }${WORDS[w.kind](w)}.${w.scopeId !== from && h` <span class="mut">${runName(w.scopeId)}</span>`}</p><span
+    w.kind === 'barrier' && (w.plural ? 'are waiting ' : 'is waiting ')
+  }${DESCRIPTIONS[w.kind](w)}.${w.scopeId !== from && h` <span class="mut">${runName(w.scopeId)}</span>`}</p><span
     class="when">${ago(
     w.since,
   )}</span></li>`;

@@ -1,4 +1,4 @@
-// The components that the views share. A state is always a shape and a word; colour only repeats it.
+// Small shared widgets. A status always has an icon and a label, so it never depends on colour alone.
 import { h } from '../lib/html.js';
 
 export const icon = (name) => h`<svg class="i" aria-hidden="true"><use href="#i-${name}"/></svg>`;
@@ -21,27 +21,27 @@ export const link = (href, text, cls = '') => h`<a href="${href}" class="${cls}"
 export const id = (text) => h`<span class="id">${text}</span>`;
 export const mut = (text) => h`<span class="mut">${text}</span>`;
 
-/** parts: [percent, class]; the label says the same in words. */
+/** A stacked bar. parts: [percent, class]. label: the text alternative. */
 export const bar = (label, ...parts) =>
   h`<div class="bar" role="img" aria-label="${label}">${parts.map(([w, c]) => h`<i class="${c}"
     data-w="${w}"></i>`)}</div>`;
 
 const SLOTS_MAX = 40;
-/** A pool is a row of slots, each held or free; a large one is a bar. */
+/** A pool as a row of used and free slots, or as a bar if the pool is large. */
 export const slots = (total, used, cls) => {
-  const label = `${used} of ${total} held`;
+  const label = `${used} of ${total} in use`;
   if (total > SLOTS_MAX) return bar(label, [(used / total) * 100, cls]);
   const each = Array.from({ length: total }, (_, i) => h`<i class="${i < used && cls}"></i>`);
   return h`<div class="slots" role="img" aria-label="${label}">${each}</div>`;
 };
 
-/** A line of [time, number], drawn over its own time. */
+/** A sparkline of [time, value] points. */
 export const spark = (points, label) => {
   if (points.length < 2) return mut('–');
   const [from, last, most] = [points[0][0], points.at(-1)[0], Math.max(1, ...points.map(([, n]) => n))];
   const x = (t) => (((t - from) / (last - from || 1)) * 100).toFixed(1);
   const path = points.map(([t, n]) => `${x(t)} ${(30 - (n / most) * 27).toFixed(1)}`).join('L');
-  const words = `${label}: from ${points[0][1]} to ${points.at(-1)[1]}, at most ${most}`;
+  const words = `${label}: from ${points[0][1]} to ${points.at(-1)[1]}, peak ${most}`;
   return h`<svg class="spark" viewBox="0 0 100 32" preserveAspectRatio="none" role="img" aria-label="${words}"><path
     class="area" d="M${path}L100 32L0 32Z"/><path d="M${path}"/></svg>`;
 };
@@ -51,8 +51,8 @@ export const head = (title, sub, right) =>
 export const section = (title, body, aside, cls = '') =>
   h`<section class="${cls}"><div class="sechead"><h2>${title}</h2>${aside}</div>${body}</section>`;
 
-/** Rows restack into cards on a phone, so roles are written out. rows: [key, cells]. A column that begins with "#"
- *  holds numbers, one with "~" sentences. */
+/** A table. rows: [key, cells]. A column title starts with "#" for numbers or "~" for long text.
+ *  ARIA roles are explicit because rows are restyled as cards on a phone. */
 export const table = (columns, rows, cls = '') => {
   const n = (column) => ({ '#': 'n', '~': 't' })[column[0]] ?? '';
   const title = (column) => column.replace(/^[#~]/, '');
@@ -63,25 +63,25 @@ export const table = (columns, rows, cls = '') => {
     data-key="${key}">${cells.map(cell)}</tr>`)}</tbody></table>`;
 };
 
-/** A button that does something: `act` names it, `args` are its arguments. without: the permission that is missing. */
+/** A button that calls the action named `act` with `args`. without: a missing permission, which disables it. */
 export const button = (act, label, cls = '', args = [], without = false) =>
   h`<button class="btn ${cls}" data-act="${act}" data-args="${JSON.stringify(args)}" ${
-    without && h`disabled title="The key lacks the permission ${without}"`
+    without && h`disabled title="Requires an API key with the ${without} permission"`
   }>${label}</button>`;
 
 export const crumbs = (...links) =>
   h`<nav class="crumbs" aria-label="Breadcrumb">${links.map((l) => h`${l}<span aria-hidden="true">/</span>`)}</nav>`;
-export const facts = (rows) =>
+export const detailList = (rows) =>
   h`<dl class="facts">${rows.map((row) => row && h`<div><dt>${row[0]}</dt><dd>${row[1]}</dd></div>`)}</dl>`;
-export const say = (text, shape = 'warn') => h`<p class="say ${shape}">${icon(shape)}<span>${text}</span></p>`;
-export const nothing = (text) => h`<p class="mut none">${text}</p>`;
+export const banner = (text, shape = 'warn') => h`<p class="banner ${shape}">${icon(shape)}<span>${text}</span></p>`;
+export const emptyState = (text) => h`<p class="mut none">${text}</p>`;
 
-/** Attempts of a task or owners of a key, newest first.
- *  rungs: {number, who, state, word, why, from, to}; `to` is missing for the one that holds it now. */
-export const ladder = (label, rungs, times) =>
-  h`<ol class="ladder">${rungs.map((r) => {
+/** The attempts of a task or the holders of a claim, newest first.
+ *  entries: {number, who, state, word, why, from, to}; the current entry has no `to`. */
+export const historyList = (label, entries, times) =>
+  h`<ol class="history">${entries.map((r) => {
     const tone = r.state === 'HELD' || r.state === 'STUCK' ? 'cur' : /LOST|FAILED|REVOKED/.test(r.state) ? 'bad' : '';
-    return h`<li class="rung ${tone}" data-key="${label}-${r.number}"><span class="gen"><span
+    return h`<li class="entry ${tone}" data-key="${label}-${r.number}"><span class="gen"><span
       class="vh">${label} </span>${
       r.number
     }</span><div><p><b class="id">${r.who}</b> ${state(r.state, r.word)}</p><p>${r.why}</p></div><span

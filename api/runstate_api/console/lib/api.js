@@ -1,24 +1,24 @@
-// Calls of the API by this node, with the key that was entered. The key lives in this tab's session storage, never in
-// an address, and is gone with the tab.
-import { learn } from './clock.js';
+// HTTP client for the node that served the page. The API key is kept in the tab's session storage, never in a URL,
+// and is discarded when the tab closes.
+import { syncClock } from './clock.js';
 
 const KEY = 'runstate-key';
-/** whoami: of the key, null before it is known. heard: when this node last said anything, in ms of this browser.
- *  entry: the log entry that was read last. */
-export const session = { whoami: null, heard: Date.now(), entry: 0 };
-export const keyEntered = () => sessionStorage.getItem(KEY);
-export const may = (permission) => session.whoami?.permissions.includes(permission) ?? false;
+/** whoami: the key's identity, null until signed in. lastResponseAt: when the node last sent data, in browser time.
+ *  entry: the highest Raft log index seen in a response. */
+export const session = { whoami: null, lastResponseAt: Date.now(), entry: 0 };
+export const storedKey = () => sessionStorage.getItem(KEY);
+export const hasPermission = (permission) => session.whoami?.permissions.includes(permission) ?? false;
 
-export class Refusal extends Error {
+export class ApiError extends Error {
   constructor(status, { code, message, requestId, details }) {
     super(message);
     Object.assign(this, { status, code, requestId, details });
   }
 }
 
-const ANSWER_MS = 15000; // a node without a leader holds a call for 8 s
+const TIMEOUT_MS = 15000; // longer than the 8 s for which a node waits for a leader
 
-export async function send(method, path, { body, idempotencyKey, key = keyEntered(), signal, headers } = {}) {
+export async function send(method, path, { body, idempotencyKey, key = storedKey(), signal, headers } = {}) {
   const response = await fetch(path, {
     method,
     body: body && JSON.stringify(body),
@@ -31,16 +31,16 @@ export async function send(method, path, { body, idempotencyKey, key = keyEntere
     cache: 'no-store',
     credentials: 'omit',
     redirect: 'error',
-    signal: signal ?? AbortSignal.timeout(ANSWER_MS),
+    signal: signal ?? AbortSignal.timeout(TIMEOUT_MS),
   });
-  session.heard = Date.now();
+  session.lastResponseAt = Date.now();
   session.entry = Math.max(session.entry, parseInt(response.headers.get('X-Raft-Index')) || 0);
-  learn(response.headers.get('Date'), true);
-  if (!response.ok) throw new Refusal(response.status, (await response.json()).error);
+  syncClock(response.headers.get('Date'), true);
+  if (!response.ok) throw new ApiError(response.status, (await response.json()).error);
   return response;
 }
 
-/** A path of the space: at`claims/${key}/revoke`, with every value encoded. */
+/** Template tag that URL-encodes each value of a path: at`claims/${key}/revoke`. */
 export const at = (parts, ...values) => parts.reduce((all, part, i) => all + encodeURIComponent(values[i - 1]) + part);
 export const inSpace = (path, query = {}) => {
   const given = Object.entries(query).filter(([, value]) => value != null && value !== '');
@@ -49,12 +49,12 @@ export const inSpace = (path, query = {}) => {
 };
 
 export async function get(path, query) {
-  const answer = await (await send('GET', inSpace(path, query))).json();
-  learn(answer.now);
-  return answer;
+  const body = await (await send('GET', inSpace(path, query))).json();
+  syncClock(body.now);
+  return body;
 }
 
-/** The same, but null where there is no such thing: what was forgotten, or a call that this node does not have. */
+/** Like `get`, but returns null on 404: the resource was purged, or an older node lacks the endpoint. */
 export async function find(path, query) {
   try {
     return await get(path, query);
@@ -64,7 +64,7 @@ export async function find(path, query) {
   }
 }
 
-/** All pages of a list, up to so many rows. */
+/** Fetch every page of a list, up to `most` rows. */
 export async function all(path, name, query, most = 1000) {
   const found = [];
   let cursor;
@@ -76,12 +76,12 @@ export async function all(path, name, query, most = 1000) {
   return found;
 }
 
-/** A change, with a key that makes a repeat the same request. */
+/** Send a write. The idempotency key makes it safe to retry. */
 export async function change(method, path, body, idempotencyKey) {
   return (await send(method, inSpace(path), { body, idempotencyKey })).json();
 }
 
-/** Learn whose the key is, and keep it. Raises Refusal. */
+/** Validate an API key and store it. Throws ApiError if the node rejects it. */
 export async function signIn(key) {
   session.whoami = await (await send('GET', 'v1/whoami', { key })).json();
   sessionStorage.setItem(KEY, key);

@@ -1,19 +1,19 @@
-// The cluster's time, never the browser's own: what the last answer said, and what has passed since. Texts that tell an
-// age or what is left tick in place.
+// Cluster time, estimated from the last response plus the time elapsed since, so a wrong browser clock has no effect.
+// Also renders ages and countdowns, which `tick` updates in place.
 import { h } from './html.js';
 
-let offset = 0; // cluster's time less that of this browser, in ms
+let offset = 0; // cluster time minus browser time, in ms
 let exact = false;
 
-/** Take the time from an answer. text: RFC 3339, or the Date header when `whole` seconds are all there is. */
-export function learn(text, whole = false) {
+/** Set the offset from a response. text: RFC 3339, or the Date header if `whole` (it has only whole seconds). */
+export function syncClock(text, whole = false) {
   if (!text || (whole && exact)) return;
   offset = Date.parse(text) - Date.now();
   exact ||= !whole;
 }
 
 export const now = () => Date.now() + offset;
-/** A moment in ms, of RFC 3339 or of ms. */
+/** Convert a timestamp (RFC 3339 or ms) to ms. */
 export const ms = (t) => (typeof t === 'number' ? t : Date.parse(t));
 
 export function span(ms) {
@@ -26,7 +26,7 @@ export function span(ms) {
 }
 
 const two = (n) => String(n).padStart(2, '0');
-/** Local time of day; of another day, with the date. */
+/** Format a local time of day, with the date unless it is today. */
 export function clock(ms) {
   const t = new Date(ms);
   const time = `${two(t.getHours())}:${two(t.getMinutes())}:${two(t.getSeconds())}`;
@@ -34,15 +34,15 @@ export function clock(ms) {
 }
 
 const iso = (ms) => new Date(ms).toISOString();
-const told = (ms, text, data) => h`<time datetime="${iso(ms)}" title="${iso(ms)}" ${data}>${text}</time>`;
+const timeElement = (ms, text, data) => h`<time datetime="${iso(ms)}" title="${iso(ms)}" ${data}>${text}</time>`;
 const until = (ms) => (ms > now() ? span(ms - now()) : 'now');
 
-/** How long ago a moment is, how long it is to one, and its time of day; of RFC 3339 or ms. */
-export const ago = (t) => (t ? ((t = ms(t)), told(t, span(now() - t), h`data-ago="${t}"`)) : '–');
-export const left = (t) => (t ? ((t = ms(t)), told(t, until(t), h`data-left="${t}"`)) : '–');
-export const time = (t) => (t ? told(ms(t), clock(ms(t))) : '–');
+/** Render a timestamp (RFC 3339 or ms) as an age, a countdown or a time of day. */
+export const ago = (t) => (t ? ((t = ms(t)), timeElement(t, span(now() - t), h`data-ago="${t}"`)) : '–');
+export const left = (t) => (t ? ((t = ms(t)), timeElement(t, until(t), h`data-left="${t}"`)) : '–');
+export const time = (t) => (t ? timeElement(ms(t), clock(ms(t))) : '–');
 
-/** Write the texts anew that depend on the time. */
+/** Update every age and countdown on the page. */
 export function tick() {
   const write = (element, text) => element.textContent !== text && (element.textContent = text);
   for (const e of document.querySelectorAll('[data-ago]')) write(e, span(now() - e.dataset.ago));

@@ -1,18 +1,19 @@
-// What happens, as it happens: the events of the space, read with fetch because EventSource cannot send a key.
-// One stream a tab, closed while nobody sees it. It goes on from the last position it was told, so nothing is missed;
-// when that is past the retention, `lost` says so once.
+// The space's server-sent event stream. It is read with fetch, because EventSource cannot send an API key.
+// Each tab has one stream, which is closed while the tab is hidden. A reconnect resumes from the last cursor, so no
+// event is missed unless that cursor is past the retention period.
 import { inSpace, send, session } from './api.js';
 
-const AGAIN_MS = 2000;
-const KEPT = 4000; // events that a page which is made meanwhile can still look at
+const RECONNECT_MS = 2000;
+const KEPT = 4000; // recent events buffered for views that are still loading
 
-/** recent: newest last. open: whether events come in now. */
+/** recent: buffered events, newest last. open: whether the stream is connected. */
 export const stream = { recent: [], open: false };
 let cursor = null;
 let closing = null;
 
-/** heard(events): of each piece that comes in. opened(lost): the stream stands, anew or again. */
-export async function follow({ heard, opened }) {
+/** Read the stream until `unsubscribe`, reconnecting after errors. Calls onEvents(events) for each batch, onOpen(false)
+ *  on each connection, and onOpen(true) when the cursor has expired and events were missed. */
+export async function subscribe({ onEvents, onOpen }) {
   const stop = (closing = new AbortController());
   while (!stop.signal.aborted) {
     let lost = false;
@@ -20,40 +21,40 @@ export async function follow({ heard, opened }) {
       const headers = cursor ? { 'Last-Event-ID': cursor } : {};
       const response = await send('GET', inSpace('watch/stream'), { signal: stop.signal, headers });
       stream.open = true;
-      opened(false);
-      await read(response.body, heard);
+      onOpen(false);
+      await read(response.body, onEvents);
     } catch (error) {
       if (error.code === 'CURSOR_EXPIRED') [cursor, lost] = [null, true];
     }
     stream.open = false;
-    if (lost) opened(true);
-    else if (!stop.signal.aborted) await new Promise((go) => setTimeout(go, AGAIN_MS));
+    if (lost) onOpen(true);
+    else if (!stop.signal.aborted) await new Promise((go) => setTimeout(go, RECONNECT_MS));
   }
 }
 
-export const unfollow = () => closing?.abort();
+export const unsubscribe = () => closing?.abort();
 
-/** Forget everything, for another key. */
-export function forget() {
-  unfollow();
+/** Close the stream and clear its state, on sign-out. */
+export function resetStream() {
+  unsubscribe();
   cursor = null;
   stream.recent = [];
 }
 
-async function read(body, heard) {
+async function read(body, onEvents) {
   const reader = body.pipeThrough(new TextDecoderStream()).getReader();
   let rest = '';
   for (;;) {
     const { done, value } = await reader.read();
     if (done) return;
-    session.heard = Date.now();
+    session.lastResponseAt = Date.now();
     const blocks = (rest + value).split('\n\n');
     rest = blocks.pop();
     const events = blocks.map(parse).filter(Boolean);
     if (events.length) {
       stream.recent.push(...events);
       if (stream.recent.length > KEPT) stream.recent = stream.recent.slice(-KEPT / 2);
-      heard(events);
+      onEvents(events);
     }
   }
 }

@@ -1,23 +1,19 @@
-// Numbers, money and lists as a sentence has them.
+// Formatting and parsing of numbers, money and lists.
 
-export const nth = (n) => ['first', 'second', 'third', 'fourth', 'fifth', 'sixth'][n - 1] ?? `${n}th`;
-const SMALL = ['No', 'One', 'Two', 'Three', 'Four', 'Five', 'Six', 'Seven', 'Eight', 'Nine', 'Ten'];
-/** A number at the beginning of a sentence. */
-export const Count = (n) => SMALL[n] ?? num(n);
 export const num = (n) => String(n).replace(/\B(?=(\d{3})+$)/g, '\u202f');
-/** With a capital, as a sentence begins. */
-export const capital = (text) => text.charAt(0).toUpperCase() + text.slice(1);
+/** Capitalize the first letter. */
+export const capitalize = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 /** "1 task", "3 tasks". */
-export const many = (n, one, more = `${one}s`) => `${num(n)} ${n === 1 ? one : more}`;
+export const pluralize = (n, one, more = `${one}s`) => `${num(n)} ${n === 1 ? one : more}`;
 
-/** Minor units as digits, never a float. */
+/** Format an amount given in minor units, without converting it to a float. */
 export function money(minor, scale = 2, currency = '') {
   const digits = String(minor).padStart(scale + 1, '0');
   const whole = num(digits.slice(0, digits.length - scale));
   return whole + (scale ? `.${digits.slice(-scale)}` : '') + (currency && ` ${currency}`);
 }
 
-/** An amount of a budget, reservation or event: the exact field if the node sent one, else its minor units. */
+/** Format an amount of a budget, reservation or event. Prefers the exact decimal field to its minor units. */
 export function amountOf(row, field, scale = row.scale, currency = '') {
   if (row[field] == null) return money(row[`${field}Minor`], scale, currency);
   const [whole, places = ''] = row[field].split('.');
@@ -28,21 +24,21 @@ export function amountOf(row, field, scale = row.scale, currency = '') {
 export const budgetSum = (budget, ...fields) =>
   fields.reduce((sum, field) => sum + BigInt(minor(amountOf(budget, field), 12)), 0n);
 
-/** The same in percent of its limit. */
+/** The sum of these fields as a percentage of the budget's limit. */
 export const budgetShare = (budget, ...fields) => share(budgetSum(budget, ...fields), budgetSum(budget, 'limit'));
 
-/** What a person typed as an amount, in minor units; null when it is none. */
+/** Parse an amount into minor units. Returns null if the text is not a valid amount. */
 export function minor(text, scale) {
   const found = /^(\d+)(?:\.(\d*))?$/.exec(text.replace(/[\s\u202f,_]/g, ''));
   const part = found?.[2] ?? '';
   return found && part.length <= scale ? String(BigInt(found[1] + part.padEnd(scale, '0'))) : null;
 }
 
-/** Share of a whole in percent, also of amounts beyond exact floats. */
+/** A percentage, computed with BigInt because amounts can exceed the precision of a float. */
 const share = (part, whole) => (BigInt(whole) ? Number((BigInt(part) * 10000n) / BigInt(whole)) / 100 : 0);
 
 /** "a", "a and b", "a, b and 3 more". */
-export function listed(names, most = 3) {
+export function joinNames(names, most = 3) {
   if (names.length < 2) return names[0] ?? '';
   const shown = names.slice(0, names.length > most + 1 ? most : names.length);
   const rest = names.length - shown.length;

@@ -1,5 +1,5 @@
-// From values to the page: templates that escape, and the one place that writes HTML.
-// Keys, names and errors come from agents, so whatever is not itself an `h` result becomes text.
+// Escaping HTML templates and DOM patching. This is the only module that writes HTML.
+// Keys, names and errors come from agents, so every value is escaped unless it is itself an `h` result.
 
 class Safe {
   constructor(html) {
@@ -13,13 +13,13 @@ const put = (value) => {
   return Array.isArray(value) ? value.map(put).join('') : escape(value);
 };
 
-/** A template whose values are escaped, but those that are `h` results themselves; null and false are nothing. */
+/** Template tag that escapes its values, except nested `h` results. null and false render as nothing. */
 export const h = (parts, ...values) => new Safe(parts.reduce((all, part, i) => all + put(values[i - 1]) + part));
 
 const policy = globalThis.trustedTypes?.createPolicy('console', { createHTML: (html) => html });
 
-/** Make the inside of an element what the template says, and touch only what differs: what has the focus, is open or
- *  was typed stays. */
+/** Patch an element's children to match a template. Only differences are applied, which preserves the focus, open
+ *  sections and typed text. */
 export function set(element, template) {
   const fresh = document.createElement('template');
   fresh.innerHTML = policy ? policy.createHTML(put(template)) : put(template);
@@ -29,7 +29,7 @@ export function set(element, template) {
   }
 }
 
-// Sizes go through the CSSOM, so that the policy can forbid style attributes.
+// Sizes are set through the CSSOM, because the Content Security Policy forbids style attributes.
 const SIZES = [
   ['w', (style, value) => (style.width = `${value}%`)],
   ['x', (style, value) => (style.left = `${value}%`)],
@@ -42,12 +42,12 @@ const alike = (a, b) => a.nodeType === b.nodeType && a.nodeName === b.nodeName;
 
 function children(old, fresh) {
   const known = new Map();
-  [...old.childNodes].forEach((node, place) => keyOf(node) && known.set(keyOf(node), { node, place }));
+  [...old.childNodes].forEach((node, index) => keyOf(node) && known.set(keyOf(node), { node, index }));
   const wanted = [...fresh.childNodes];
-  // Rows do not jump: while somebody points at a list or is in it, they keep their places and new ones come last.
+  // While a list is hovered or focused, existing rows keep their order and new rows are appended.
   if (known.size && old.matches?.('ol:hover, ul:hover, tbody:hover, :is(ol, ul, tbody):focus-within')) {
-    const place = (node) => known.get(keyOf(node))?.place ?? 1e9;
-    wanted.sort((a, b) => place(a) - place(b));
+    const index = (node) => known.get(keyOf(node))?.index ?? 1e9;
+    wanted.sort((a, b) => index(a) - index(b));
   }
   let at = old.firstChild;
   for (const node of wanted) {
@@ -69,21 +69,23 @@ function children(old, fresh) {
   }
 }
 
-// What the person changed and the page must not take back.
-const THEIRS = { DETAILS: ['open'], INPUT: ['value', 'checked', 'type'], SELECT: ['value'], LI: ['aria-expanded'] };
+// Attributes that the user controls. A refresh must not reset them.
+const USER_ATTRIBUTES = {
+  DETAILS: ['open'], INPUT: ['value', 'checked', 'type'], SELECT: ['value'], LI: ['aria-expanded'],
+};
 
 function update(old, fresh) {
   if (old.nodeType !== Node.ELEMENT_NODE) {
     if (old.nodeValue !== fresh.nodeValue) old.nodeValue = fresh.nodeValue;
     return;
   }
-  const theirs = ['style', 'tabindex', ...(THEIRS[old.nodeName] ?? [])];
+  const preserved = ['style', 'tabindex', ...(USER_ATTRIBUTES[old.nodeName] ?? [])];
   for (const { name } of [...old.attributes]) {
-    if (!fresh.hasAttribute(name) && !theirs.includes(name)) old.removeAttribute(name);
+    if (!fresh.hasAttribute(name) && !preserved.includes(name)) old.removeAttribute(name);
   }
   for (const { name, value } of fresh.attributes) {
-    if (old.getAttribute(name) !== value && !theirs.includes(name)) old.setAttribute(name, value);
+    if (old.getAttribute(name) !== value && !preserved.includes(name)) old.setAttribute(name, value);
   }
-  // The clock writes some texts, and what the pointer tells is not the template's.
-  if (!['ago', 'left', 'theirs'].some((name) => name in old.dataset)) children(old, fresh);
+  // Leave content that other code maintains: ages, countdowns and elements marked `data-preserve`.
+  if (!['ago', 'left', 'preserve'].some((name) => name in old.dataset)) children(old, fresh);
 }

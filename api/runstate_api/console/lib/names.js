@@ -1,43 +1,43 @@
-// Names of what the API tells by its id: runs and queues. An id without a name is shown short.
+// Cache of run and queue names by ID. An ID without a known name is abbreviated.
 import { all, at, find, get } from './api.js';
 
-const runs = new Map(); // id → its scope, null when it was forgotten
+const runs = new Map(); // id → run, or null if it was purged
 const queues = new Map(); // id → name
-const ASKED_AT_ONCE = 40;
+const BATCH_SIZE = 40;
 
-export const knowRuns = (scopes) => scopes.forEach((scope) => scope && runs.set(scope.id, scope));
+export const cacheRuns = (scopes) => scopes.forEach((scope) => scope && runs.set(scope.id, scope));
 export const runOf = (id) => runs.get(id) ?? null;
 export const shortId = (id) => (id.length > 14 ? `${id.slice(0, 4)}…${id.slice(-6)}` : id);
 export const runName = (id) => runs.get(id)?.name ?? (id ? shortId(id) : '');
 export const queueName = (id) => queues.get(id) ?? (id ? shortId(id) : '');
 
-/** Ask for the names of runs that are not known yet, and of those above them. */
-export async function learnRuns(ids) {
-  for (let unknown = fresh(ids); unknown.length;) {
+/** Fetch the runs that are not cached yet, and their ancestors. */
+export async function loadRuns(ids) {
+  for (let unknown = uncached(ids); unknown.length;) {
     const found = await Promise.all(
-      unknown.slice(0, ASKED_AT_ONCE).map(async (id) => [id, await find(at`scopes/${id}`)]),
+      unknown.slice(0, BATCH_SIZE).map(async (id) => [id, await find(at`scopes/${id}`)]),
     );
     found.forEach(([id, scope]) => runs.set(id, scope));
-    unknown = fresh(found.map(([, scope]) => scope?.parentId));
+    unknown = uncached(found.map(([, scope]) => scope?.parentId));
   }
 }
-const fresh = (ids) => [...new Set(ids)].filter((id) => id && !runs.has(id));
+const uncached = (ids) => [...new Set(ids)].filter((id) => id && !runs.has(id));
 
-/** The active runs of the space, known by name from then on. */
+/** Fetch and cache the active runs of the space. */
 export async function activeRuns() {
   const found = await all('scopes', 'scopes', { state: 'ACTIVE' }, 2000);
-  knowRuns(found);
+  cacheRuns(found);
   return found;
 }
 
-export async function learnQueues() {
+export async function loadQueues() {
   const { mailboxes } = await get('mailboxes');
   mailboxes.forEach((mailbox) => queues.set(mailbox.id, mailbox.name));
   return mailboxes;
 }
 
-/** The runs above one, the root first. */
-export function above(id) {
+/** The cached ancestors of a run, root first. */
+export function ancestors(id) {
   const found = [];
   for (let scope = runs.get(id); scope?.parentId;) {
     scope = runs.get(scope.parentId);

@@ -1,4 +1,4 @@
-// How much work was finished a minute: counted from the events, back as far as one look at them reaches.
+// Completions per minute, counted from the latest page of past events and then from the event stream.
 import { find } from './api.js';
 import { ms, now } from './clock.js';
 
@@ -6,28 +6,28 @@ const FINISHED = ['task.succeeded', 'message.completed', 'once.completed'];
 const MINUTE = 60000;
 const MINUTES = 60;
 
-let since = null; // the first whole minute that is counted; null before anything was looked at
-let behind = ''; // the event that was counted last
+let since = null; // the first fully counted minute; null until past events are loaded
+let lastEventId = ''; // the newest event counted
 const minutes = new Map();
 
 const count = (events) => {
   for (const event of events) {
-    if (event.eventId <= behind || !FINISHED.includes(event.type)) continue;
+    if (event.eventId <= lastEventId || !FINISHED.includes(event.type)) continue;
     const minute = Math.floor(ms(event.createdAt) / MINUTE);
     minutes.set(minute, (minutes.get(minute) ?? 0) + 1);
   }
-  behind = events.reduce((last, event) => (event.eventId > last ? event.eventId : last), behind);
+  lastEventId = events.reduce((last, event) => (event.eventId > last ? event.eventId : last), lastEventId);
 };
 
-/** Count what the stream brings; only once the past has been looked at, so that nothing is counted twice. */
-export const finished = (events) => since !== null && count(events);
-export function forgetRate() {
+/** Count streamed events. They are ignored until past events are loaded, so that none is counted twice. */
+export const countFinished = (events) => since !== null && count(events);
+export function resetThroughput() {
   since = null;
-  behind = '';
+  lastEventId = '';
   minutes.clear();
 }
 
-/** [minute in ms, number] of the last hour, the running minute left out. */
+/** [start of minute in ms, count] for the last hour, excluding the current minute. */
 export async function finishedByMinute() {
   if (since === null) {
     const page = await find('events', { types: FINISHED.join(','), order: 'newest', limit: 1000 });

@@ -1,13 +1,13 @@
-// Capacity: how much is left of what the swarm shares, who has it, and who waits?
-import { at, find, get, may } from '../lib/api.js';
+// Capacity page: the utilization, holders and waiters of pools, quotas, budgets and work limits.
+import { at, find, get, hasPermission } from '../lib/api.js';
 import { ago, left } from '../lib/clock.js';
-import { amountOf, many } from '../lib/format.js';
+import { amountOf, pluralize } from '../lib/format.js';
 import { h } from '../lib/html.js';
-import { learnRuns, runName } from '../lib/names.js';
-import { budgetLevel, cools, nearlySpent, perWindow, poolLevel, quotaLevel } from '../components/gauges.js';
-import { bar, button, facts, head, link, mut, nothing, section, to } from '../components/widgets.js';
+import { loadRuns, runName } from '../lib/names.js';
+import { budgetGauge, inCooldown, nearlySpent, perWindow, poolGauge, quotaGauge } from '../components/gauges.js';
+import { bar, button, detailList, emptyState, head, link, mut, section, to } from '../components/widgets.js';
 
-const LINE_SHOWN = 20;
+const WAITERS_SHOWN = 20;
 
 async function load() {
   const [{ permits }, { allowances }, { budgets }, { workLimits }, waits] = await Promise.all([
@@ -16,60 +16,61 @@ async function load() {
   const reserved = budgets.filter((budget) => Number(budget.reserved ?? budget.reservedMinor) > 0).slice(0, 20);
   const detailed = await Promise.all(reserved.map((budget) => find(at`budgets/${budget.id}`)));
   const reservations = new Map(detailed.filter(Boolean).map((budget) => [budget.id, budget.reservations ?? []]));
-  await learnRuns(workLimits.map((limit) => limit.scopeId));
+  await loadRuns(workLimits.map((limit) => limit.scopeId));
   return { permits, allowances, budgets, workLimits, waits, reservations };
 }
 
-const part = (key, name, words, level, body, open) =>
-  h`<details class="cap" data-key="${key}" ${open && 'open'}><summary><b>${name}</b>${mut(words)}${level}</summary>${
+const part = (key, name, words, gauge, body, open) =>
+  h`<details class="cap" data-key="${key}" ${open && 'open'}><summary><b>${name}</b>${mut(words)}${gauge}</summary>${
     body}</details>`;
-const waiting = (n) => n > 0 && h`, <b class="warnt">${many(n, 'waits', 'wait')}</b>`;
-const line = (places) =>
-  places.length
-    ? h`<ol class="line num">${places.slice(0, LINE_SHOWN).map((place) => h`<li data-key="${place.waiterId}"><b
-      class="id">${place.holder}</b><span>${place.units}</span>${mut(ago(place.since))}</li>`)}</ol>${
-        places.length > LINE_SHOWN && nothing(`and ${places.length - LINE_SHOWN} more`)
+const waiting = (n) => n > 0 && h`, <b class="warnt">${pluralize(n, 'waiter')}</b>`;
+const waiterList = (waiters) =>
+  waiters.length
+    ? h`<ol class="clients num">${waiters.slice(0, WAITERS_SHOWN).map((waiter) => h`<li data-key="${waiter.waiterId}"><b
+      class="id">${waiter.holder}</b><span>${waiter.units}</span>${mut(ago(waiter.since))}</li>`)}</ol>${
+        waiters.length > WAITERS_SHOWN && emptyState(`and ${waiters.length - WAITERS_SHOWN} more`)
       }`
-    : nothing('Nobody.');
+    : emptyState('No waiters.');
 
 function pool(one, waits) {
-  const places = (waits?.waiting ?? []).filter((place) => place.permitId === one.id);
+  const waiters = (waits?.waiting ?? []).filter((waiter) => waiter.permitId === one.id);
   const held = one.grants.map(
     (grant) =>
       h`<li data-key="${grant.id}"><b class="id">${grant.holder}</b><span>${grant.units}</span>${
-        mut(h`lease ends in ${left(grant.leaseExpiresAt)}`)}</li>`,
+        mut(h`lease expires in ${left(grant.leaseExpiresAt)}`)}</li>`,
   );
-  const blocking = places[0]?.units > one.unitsAvailable && places.some((place) => place.units <= one.unitsAvailable);
-  const body = h`<div class="two"><div><h3>Held by</h3>${held.length ? h`<ol
-    class="line">${held}</ol>` : nothing('Nobody.')}${
-    one.grantCount > held.length && nothing(`and ${one.grantCount - held.length} more`)
-  }</div><div><h3>In line</h3>${line(places)}${blocking && h`<p
-    class="note">${places[0].holder} wants ${
-      places[0].units}. Until so many are free, those behind it wait as well.</p>`}</div></div>`;
+  const blocking =
+    waiters[0]?.units > one.unitsAvailable && waiters.some((waiter) => waiter.units <= one.unitsAvailable);
+  const body = h`<div class="two"><div><h3>Holders</h3>${held.length ? h`<ol
+    class="clients">${held}</ol>` : emptyState('No holders.')}${
+    one.grantCount > held.length && emptyState(`and ${one.grantCount - held.length} more`)
+  }</div><div><h3>Waiters</h3>${waiterList(waiters)}${blocking && h`<p
+    class="note">The first waiter, ${waiters[0].holder}, needs ${
+      pluralize(waiters[0].units, 'unit')}. Later waiters are blocked until it is served.</p>`}</div></div>`;
   return part(
     one.id,
     one.name,
-    h`${one.unitsInUse} of ${one.unitsTotal} held${waiting(one.waiting)}`,
-    poolLevel(one),
+    h`${one.unitsInUse} of ${one.unitsTotal} in use${waiting(one.waiting)}`,
+    poolGauge(one),
     body,
     one.waiting > 0,
   );
 }
 
 function quota(one, waits) {
-  const places = (waits?.waitingAllowances ?? []).filter((place) => place.allowanceId === one.id);
-  const words = cools(one)
-    ? h`<p>Nobody may take units for another <b>${left(one.cooldownUntil)}</b>. Then the line is served in order.</p>`
-    : h`<p>${many(one.remaining, 'unit is', 'units are')} left in this window.</p>`;
-  const body = h`<div class="two"><div>${words}</div><div><h3>In line</h3>${line(places)}</div></div>`;
+  const waiters = (waits?.waitingAllowances ?? []).filter((waiter) => waiter.allowanceId === one.id);
+  const words = inCooldown(one)
+    ? h`<p>No units are granted until the cooldown ends in <b>${left(one.cooldownUntil)}</b>.</p>`
+    : h`<p>${pluralize(one.remaining, 'unit')} remaining in this window.</p>`;
+  const body = h`<div class="two"><div>${words}</div><div><h3>Waiters</h3>${waiterList(waiters)}</div></div>`;
   return part(
     one.id,
     one.name,
-    h`${cools(one) ? h`cools down for ${left(one.cooldownUntil)}` : `${one.consumed} of ${one.unitsLimit} per ${
+    h`${inCooldown(one) ? h`cooldown ends in ${left(one.cooldownUntil)}` : `${one.consumed} of ${one.unitsLimit} per ${
       perWindow(one)}`}${waiting(one.waiting)}`,
-    quotaLevel(one),
+    quotaGauge(one),
     body,
-    cools(one) || one.waiting > 0,
+    inCooldown(one) || one.waiting > 0,
   );
 }
 
@@ -77,21 +78,22 @@ function budget(one, reservations) {
   const amount = (field, row = one) => amountOf(row, field, one.scale, one.currency);
   const stale = reservations.filter((reservation) => reservation.stale);
   const note = stale.length
-    ? h`<p>${many(stale.length, 'reservation')} had no charge for over an hour, the first of ${stale[0].holder}: ${
+    ? h`<p>${pluralize(stale.length, 'stale reservation')} (open for over an hour). ${stale[0].holder} holds ${
       amount('reserved', stale[0])}.</p>`
-    : nothing('No reservation is stale.');
-  const change = button('changeLimit', 'Change the limit…', '', [one.id], !may('resource_config') && 'resource_config');
-  const body = h`<div class="two">${facts([
+    : emptyState('No stale reservations.');
+  const change = button('changeLimit', 'Change limit…', '', [one.id],
+    !hasPermission('resource_config') && 'resource_config');
+  const body = h`<div class="two">${detailList([
     [h`<i class="sw ${nearlySpent(one) ? 'warn' : 'acc'}"></i>Spent`, amount('spent')],
-    [h`<i class="sw res"></i>Reserved, not spent yet`, amount('reserved')],
-    [h`<i class="sw"></i>Left`, amount('available')],
-    one.resetsAt && ['Starts afresh', h`in ${left(one.resetsAt)}`],
+    [h`<i class="sw res"></i>Reserved`, amount('reserved')],
+    [h`<i class="sw"></i>Available`, amount('available')],
+    one.resetsAt && ['Resets', h`in ${left(one.resetsAt)}`],
   ])}<div>${note}${change}</div></div>`;
   return part(
     one.id,
     one.name,
-    `${amount('available')} left of ${amountOf(one, 'limit')}`,
-    budgetLevel(one),
+    `${amount('available')} available of ${amountOf(one, 'limit')}`,
+    budgetGauge(one),
     body,
     nearlySpent(one),
   );
@@ -99,9 +101,9 @@ function budget(one, reservations) {
 
 function workLimit(one) {
   const full = one.outstanding >= one.maxOutstanding;
-  const words = `${one.outstanding} of ${many(one.maxOutstanding, 'task')} unfinished`;
+  const words = `${one.outstanding} of ${pluralize(one.maxOutstanding, 'task')} outstanding`;
   const body = h`<p>In run ${link(to('runs', one.scopeId), runName(one.scopeId))}.${
-    full && ' Nothing more starts that names it until one of them ends.'}</p>`;
+    full && ' The limit is reached. No more tasks that use it can start until one ends.'}</p>`;
   return part(
     one.id,
     one.name,
@@ -112,7 +114,7 @@ function workLimit(one) {
   );
 }
 
-const kind = (title, aside, things, none) => section(title, things.length ? things : nothing(none), mut(aside));
+const kind = (title, aside, things, none) => section(title, things.length ? things : emptyState(none), mut(aside));
 const show = ({
   permits,
   allowances,
@@ -120,25 +122,25 @@ const show = ({
   workLimits,
   waits,
   reservations,
-}) => h`${head('Capacity', 'What the swarm shares, who has it, and who waits. Waiting is first come, first served.')}
+}) => h`${head('Capacity', 'Usage of shared resources. Waiters are served in FIFO order.')}
 ${kind(
   'Pools',
-  'slots held while work runs',
+  'concurrency limits',
   permits.map((one) => pool(one, waits)),
-  'None.',
+  'No pools.',
 )}
 ${kind(
   'Quotas',
-  'units per window',
+  'rate limits',
   allowances.map((one) => quota(one, waits)),
-  'None.',
+  'No quotas.',
 )}
 ${kind(
   'Budgets',
-  'reserved before, settled after',
+  'spending limits',
   budgets.map((one) => budget(one, reservations.get(one.id) ?? [])),
-  'None.',
+  'No budgets.',
 )}
-${kind('Work limits', 'unfinished tasks of a run', workLimits.map(workLimit), 'None.')}`;
+${kind('Work limits', 'outstanding tasks per run', workLimits.map(workLimit), 'No work limits.')}`;
 
 export const capacity = { title: () => 'Capacity', load, show };

@@ -1,15 +1,17 @@
-// A claim: who owns the key, who did, who is next?
-import { at, find, get, may } from '../lib/api.js';
+// Claim page: the current holder, previous holders and waiters.
+import { at, find, get, hasPermission } from '../lib/api.js';
 import { ago, left } from '../lib/clock.js';
 import { h } from '../lib/html.js';
-import { above, learnRuns, runName } from '../lib/names.js';
-import { button, crumbs, facts, head, id, ladder, link, mut, nothing, section, to } from '../components/widgets.js';
-import { lasted } from './task.js';
+import { ancestors, loadRuns, runName } from '../lib/names.js';
+import {
+  button, crumbs, detailList, emptyState, head, historyList, id, link, mut, section, to,
+} from '../components/widgets.js';
+import { entryTimes } from './task.js';
 
 const ENDS = {
-  released: ['COMPLETED', 'released', () => 'Handed back on its own.'],
-  lapsed: ['LOST', 'lease lost', () => 'It did not renew in time. From then on its token is refused.'],
-  revoked: ['REVOKED', 'taken away', (p) => p.reason ?? 'Released by force.'],
+  released: ['COMPLETED', 'released', () => 'Released by the holder.'],
+  lapsed: ['LOST', 'lease expired', () => 'The holder did not renew its lease in time. Its token is now rejected.'],
+  revoked: ['REVOKED', 'revoked', (p) => p.reason ?? 'Force released.'],
 };
 
 async function load([scopeId, key]) {
@@ -17,64 +19,66 @@ async function load([scopeId, key]) {
     get('claims', { scopeId, key }),
     get(at`ops/runs/${scopeId}`),
     find('events', { aggregate: `claim:${key}`, scopeId, order: 'newest', limit: 200 }),
-    learnRuns([scopeId]),
+    loadRuns([scopeId]),
   ]);
-  const inLine = view.waitingClaims.filter((place) => place.key === key && place.scopeId === scopeId);
+  const waiters = view.waitingClaims.filter((waiter) => waiter.key === key && waiter.scopeId === scopeId);
   const events = (past?.events ?? []).filter((event) => event.scopeId === scopeId).toReversed();
-  return { claim: claims[0], inLine, events };
+  return { claim: claims[0], waiters, events };
 }
 
 function owners(events, claim) {
   const found = [];
   for (const { type, payload, createdAt } of events) {
-    const happened = type.split('.')[1];
-    if (happened === 'acquired')
-      found.push({ number: payload.generation, who: payload.holder, from: createdAt, state: 'HELD', word: 'owns it' });
-    else if (ENDS[happened] && found.length && found.at(-1).number === payload.generation) {
-      const [state, word, why] = ENDS[happened];
+    const verb = type.split('.')[1];
+    if (verb === 'acquired')
+      found.push({ number: payload.generation, who: payload.holder, from: createdAt, state: 'HELD', word: 'held' });
+    else if (ENDS[verb] && found.length && found.at(-1).number === payload.generation) {
+      const [state, word, why] = ENDS[verb];
       Object.assign(found.at(-1), { to: createdAt, state, word, why: why(payload) });
     }
   }
   const current = found.at(-1);
   if (current && !current.to && claim)
-    current.why = h`Its lease ends in ${left(claim.leaseExpiresAt)} unless it renews.`;
+    current.why = h`Lease expires in ${left(claim.leaseExpiresAt)} unless renewed.`;
   return found.reverse();
 }
 
-function show({ claim, inLine, events }, [scopeId, key]) {
-  const rungs = owners(events, claim);
+function show({ claim, waiters, events }, [scopeId, key]) {
+  const entries = owners(events, claim);
   const held = claim?.leaseExpiresAt != null;
   const sub = held
     ? h`Held by <b class="id">${claim.holder}</b> for ${ago(claim.acquiredAt)}. Fencing generation <b>${
       claim.generation}</b>.`
-    : h`Free: the next who asks becomes its owner${claim && h`, with generation <b>${claim.generation + 1}</b>`}.`;
+    : h`Not held. The next client to request it acquires it${
+      claim && h` with generation <b>${claim.generation + 1}</b>`}.`;
   const force =
     held &&
     button(
       'forceRelease',
-      'Release by force…',
+      'Force release…',
       'danger',
-      [scopeId, key, claim.generation, claim.holder, inLine[0]?.holder ?? ''],
-      !may('admin') && 'admin',
+      [scopeId, key, claim.generation, claim.holder, waiters[0]?.holder ?? ''],
+      !hasPermission('admin') && 'admin',
     );
-  const line = inLine.map(
-    (place) => h`<li data-key="${place.waiterId}"><b class="id">${place.holder}</b>${mut(ago(place.since))}</li>`,
+  const waiterItems = waiters.map(
+    (waiter) => h`<li data-key="${waiter.waiterId}"><b class="id">${waiter.holder}</b>${mut(ago(waiter.since))}</li>`,
   );
-  return h`${crumbs(...[...above(scopeId), { id: scopeId }].map((run) => link(to('runs', run.id), runName(run.id))))}
+  return h`${crumbs(...[...ancestors(scopeId), { id: scopeId }].map((run) =>
+    link(to('runs', run.id), runName(run.id))))}
 ${head(h`<span class="kind">Claim</span> ${key}`, sub, force)}
-<div class="split"><div>${section('Who owned it', rungs.length ? ladder('Generation', rungs,
-  lasted) : nothing('Nobody, as far as events are kept.'), rungs.length > 1 && mut('newest first'))}</div>
-<div class="side">${section('Waiting for it', line.length ? h`<ol
-  class="line">${line}</ol>` : nothing('Nobody.'))}${section(
-    'Facts',
-    facts([
+<div class="split"><div>${section('Holder history', entries.length ? historyList('Generation', entries,
+  entryTimes) : emptyState('No holders in the retention period.'), entries.length > 1 && mut('newest first'))}</div>
+<div class="side">${section('Waiters', waiterItems.length ? h`<ol
+  class="clients">${waiterItems}</ol>` : emptyState('No waiters.'))}${section(
+    'Details',
+    detailList([
       ['Run', link(to('runs', scopeId), runName(scopeId))],
       claim && ['Generation', claim.generation],
-      held && ['Lease ends', h`in ${left(claim.leaseExpiresAt)}`],
-      claim && ['Identifier', id(claim.claimId)],
+      held && ['Lease expires', h`in ${left(claim.leaseExpiresAt)}`],
+      claim && ['ID', id(claim.claimId)],
     ]),
-  )}<p class="note">An outside system is safe when it remembers the highest generation it has seen and
-refuses a lower one.</p></div></div>`;
+  )}<p class="note">Use the generation as a fencing token: an external system should store the highest generation it
+has seen and reject writes with a lower one.</p></div></div>`;
 }
 
 export const claim = { title: ([, key]) => key, load, show };

@@ -1,44 +1,46 @@
-// Events: what happened, in order? Older ones by pages, new ones from the stream.
+// Events page: a filterable event log. Past events are fetched in pages, and new ones come from the stream.
 import { find as search, get } from '../lib/api.js';
 import { stream } from '../lib/event_stream.js';
 import { h } from '../lib/html.js';
-import { activeRuns, learnRuns, runName, runOf } from '../lib/names.js';
+import { activeRuns, loadRuns, runName, runOf } from '../lib/names.js';
 import { eventRow, kindOf } from '../components/event_row.js';
-import { button, head, nothing } from '../components/widgets.js';
+import { button, emptyState, head } from '../components/widgets.js';
 
 const PAGE = 50;
 const MOST = 200;
 const RUNS_LISTED = 100;
-const LOOKS_MAX = 10; // pages that one load reads at most, however few match
+const PAGES_MAX = 10; // maximum pages fetched per load, even if few events match
 const KINDS = {
-  '': ['Everything', ''],
+  '': ['All', ''],
   take: ['Takeovers', 'TAKEOVER'],
-  dec: ['Decisions', 'DECISION'],
-  bad: ['Losses', 'LOSS'],
+  dec: ['State changes', 'DECISION'],
+  bad: ['Failures', 'LOSS'],
   task: ['Tasks', 'task.*,message.*,group.*'],
   claim: ['Claims', 'claim.*,once.*'],
   cap: ['Capacity', 'permit.*,grant.*,allowance.*,budget.*,work-limit.*'],
 };
 
-/** Pages from the newest back, until there are enough that match. */
+/** Fetch pages, newest first, until enough events match. */
 async function load(_, { kind = '', run, find: text, more }) {
-  const [wanted, judged] = [PAGE * Math.min(MOST / PAGE, Number(more) || 1), /^[A-Z]+$/.test(KINDS[kind]?.[1])];
+  const [wanted, notable] = [PAGE * Math.min(MOST / PAGE, Number(more) || 1), /^[A-Z]+$/.test(KINDS[kind]?.[1])];
   const query = {
     scopeId: run,
     limit: text ? 1000 : PAGE,
-    ...(judged ? { kind: KINDS[kind][1] } : { types: KINDS[kind]?.[1], order: 'newest' }),
+    ...(notable ? { kind: KINDS[kind][1] } : { types: KINDS[kind]?.[1], order: 'newest' }),
   };
   const found = [];
-  let [cursor, looks] = [null, 0];
+  let [cursor, pages] = [null, 0];
   do {
-    looks += 1;
-    const page = judged ? await search('ops/history', { ...query, cursor }) : await get('events', { ...query, cursor });
+    pages += 1;
+    const page = notable
+      ? await search('ops/history', { ...query, cursor })
+      : await get('events', { ...query, cursor });
     const events = page?.events ?? page?.history ?? [];
     found.push(...events.filter((event) => matches(event, { find: text })));
-    cursor = judged ? page?.nextCursor : page.more && page.nextCursor;
-  } while (cursor && found.length < wanted && looks < LOOKS_MAX * (Number(more) || 1));
+    cursor = notable ? page?.nextCursor : page.more && page.nextCursor;
+  } while (cursor && found.length < wanted && pages < PAGES_MAX * (Number(more) || 1));
   const active = await activeRuns();
-  await learnRuns([run, ...found.map((event) => event.scopeId)]);
+  await loadRuns([run, ...found.map((event) => event.scopeId)]);
   const last = found.reduce((newest, event) => (event.eventId > newest ? event.eventId : newest), '');
   return {
     events: found,
@@ -50,16 +52,16 @@ async function load(_, { kind = '', run, find: text, more }) {
   };
 }
 
-/** Take what the stream brought since. Returns how many rows there are to add. */
-function hear(data, query) {
+/** Buffer the matching events streamed since the last call. Returns the number of rows not yet shown. */
+function takeStreamed(data, query) {
   const fresh = stream.recent.filter((event) => event.eventId > data.last);
   data.last = fresh.at(-1)?.eventId ?? data.last;
   data.held = [...fresh.filter((event) => matches(event, query)).toReversed(), ...data.held].slice(0, MOST);
-  learnRuns(fresh.map((event) => event.scopeId));
+  loadRuns(fresh.map((event) => event.scopeId));
   return data.held.length;
 }
 
-/** Whether an event of the stream belongs to what is shown. */
+/** Whether an event passes the filters. */
 export function matches(event, { kind, run, find: text }) {
   if (run && !inside(event.scopeId, run)) return false;
   if (text && !JSON.stringify([event.type, event.aggregate, event.payload]).toLowerCase().includes(text.toLowerCase()))
@@ -78,9 +80,9 @@ function show(data, _, query) {
   data.events = shown;
   const roots = active.filter((run) => !run.parentId).map((run) => run.id);
   const runs = [...new Set([query.run, ...roots.reverse()])].filter(Boolean).slice(0, RUNS_LISTED);
-  return h`${head('Events', 'Every change of state, in the order it was decided. None is lost, doubled or reordered.')}
+  return h`${head('Events', 'The event log of this space in commit order, newest first, with no gaps or duplicates.')}
 <form class="filters" data-filter role="search" aria-label="Filter events"><fieldset><legend
-  class="vh">Kind</legend>${Object.entries(
+  class="vh">Category</legend>${Object.entries(
     KINDS,
   ).map(
     ([key, [title]]) =>
@@ -88,13 +90,13 @@ function show(data, _, query) {
         ${(query.kind ?? '') === key && 'checked'}>${title}</label>`,
   )}</fieldset><select name="run" aria-label="Run"><option value="">All runs</option>${runs.map(
     (id) => h`<option value="${id}" ${query.run === id && 'selected'}>${runName(id)}</option>`,
-  )}</select><input name="find" type="search" aria-label="Text" placeholder="Key, worker or type"
+  )}</select><input name="find" type="search" aria-label="Search" placeholder="Key, worker or type"
     value="${query.find}"></form>
-<button class="newer" id="newer" data-act="newer" hidden data-theirs></button>
+<button class="newer" id="newer" data-act="newer" hidden data-preserve></button>
 ${shown.length ? h`<ol class="feed full" id="feed" aria-label="Events, newest first">${
-  shown.map(eventRow)}</ol>` : nothing('No event that is still kept matches.')}
-<p class="mut foot">${more > 0 && button('query', 'Show older', '', ['more', more])}${full && `The newest ${
-  MOST}. For older ones choose a kind or a run, or read them with the API.`}</p>`;
+  shown.map(eventRow)}</ol>` : emptyState('No matching events in the retention period.')}
+<p class="mut foot">${more > 0 && button('query', 'Show older', '', ['more', more])}${full && `Showing the newest ${
+  MOST}. To see older events, filter by category or run, or use the API.`}</p>`;
 }
 
-export const events = { title: () => 'Events', load, show, hear };
+export const events = { title: () => 'Events', load, show, takeStreamed };

@@ -1,27 +1,27 @@
-// What only the operator of the cluster sees: disks, clocks, certificates, and who changed what. Its key is entered on
-// page of the cluster, and stays in the tab like the other.
+// The parts of the Cluster page that require the operator key: disks, clocks, certificates, the audit log and
+// leadership transfer. Like the API key, the operator key is kept in the tab's session storage.
 import { send } from '../lib/api.js';
 import { ago, left, ms, now, time } from '../lib/clock.js';
-import { listed } from '../lib/format.js';
+import { joinNames } from '../lib/format.js';
 import { h } from '../lib/html.js';
-import { ask } from '../components/dialog.js';
-import { button, id, mut, nothing, section, table } from '../components/widgets.js';
+import { confirmAction } from '../components/dialog.js';
+import { button, emptyState, id, mut, section, table } from '../components/widgets.js';
 
 const KEY = 'runstate-operator-key';
 const SHOWN = 20;
-const SOON_MS = 30 * 86400000; // a certificate that ends within a month is to be renewed
+const SOON_MS = 30 * 86400000; // highlight certificates that expire within 30 days
 const LOW_BYTES = 2 ** 30;
-const FAR_MS = 500; // between clocks
+const FAR_MS = 500; // highlight larger clock offsets
 
-let refused = '';
+let keyError = '';
 const key = () => sessionStorage.getItem(KEY);
-export const forgetOperator = () => sessionStorage.removeItem(KEY);
-export function enterOperator(text) {
+export const clearOperatorKey = () => sessionStorage.removeItem(KEY);
+export function setOperatorKey(text) {
   sessionStorage.setItem(KEY, text);
-  refused = '';
+  keyError = '';
 }
 
-/** Members by id, and the newest changes; null without a key that the cluster knows. */
+/** Fetch the members by ID and the latest audit entries. Returns null without a valid operator key. */
 export async function operatorView() {
   if (!key()) return null;
   try {
@@ -30,8 +30,8 @@ export async function operatorView() {
     return { members: new Map(cluster.members.map((member) => [member.id, member])), audit };
   } catch (error) {
     if (error.status !== 401) throw error;
-    forgetOperator();
-    refused = 'The cluster does not know this key.';
+    clearOperatorKey();
+    keyError = 'Invalid operator key.';
     return null;
   }
 }
@@ -39,25 +39,25 @@ export async function operatorView() {
 const hot = (text, bad) => (bad ? h`<b class="warnt">${text}</b>` : text);
 const size = (bytes) => (bytes < 2 ** 30 ? `${Math.round(bytes / 2 ** 20)} MB` : `${(bytes / 2 ** 30).toFixed(1)} GB`);
 
-/** Further facts about a member. */
-export const memberFacts = (member) =>
+/** Extra detail rows for a member. */
+export const memberDetails = (member) =>
   member && [
-    member.freeBytes != null && ['Free on its disk', hot(size(member.freeBytes), member.freeBytes < LOW_BYTES)],
+    member.freeBytes != null && ['Free disk space', hot(size(member.freeBytes), member.freeBytes < LOW_BYTES)],
     member.clockOffsetMs != null && [
-      'Clock off by',
+      'Clock offset',
       hot(`${member.clockOffsetMs} ms`, Math.abs(member.clockOffsetMs) > FAR_MS),
     ],
     member.certificateExpiresAt && [
-      'Certificate ends in',
+      'Certificate expires in',
       hot(left(member.certificateExpiresAt), ms(member.certificateExpiresAt) - now() < SOON_MS),
     ],
   ];
 
 const request = (row) => {
-  const told = Object.entries(row.request ?? {}).map(
+  const fields = Object.entries(row.request ?? {}).map(
     ([name, value]) => `${name} ${typeof value === 'object' ? JSON.stringify(value) : value}`,
   );
-  return told.length ? listed(told, 6) : mut('–');
+  return fields.length ? joinNames(fields, 6) : mut('–');
 };
 const auditRow = (row) => [
   row.id,
@@ -73,32 +73,32 @@ const auditRow = (row) => [
 export const operatorPart = (view) =>
   view
     ? section(
-        'Changes by operators and of settings',
+        'Audit log',
         view.audit.length
-          ? table(['When', 'What', 'Key', '~With', '#Age'], view.audit.map(auditRow))
-          : nothing('None that is still kept.'),
-        button('forgetOperator', 'Forget the operator key', 'quiet'),
+          ? table(['Time', 'Operation', 'Key', '~Parameters', '#Age'], view.audit.map(auditRow))
+          : emptyState('No entries in the retention period.'),
+        button('clearOperatorKey', 'Clear operator key', 'quiet'),
       )
     : section(
-        'For the operator',
+        'Operator access',
         h`<form class="filters narrow" data-operator><input type="password" name="key" aria-label="Operator key"
           placeholder="Operator key" autocomplete="off" required><button
-          class="btn">Show disks, clocks and changes</button></form><p class="badt" role="alert">${refused}</p>`,
+          class="btn">Show node details and audit log</button></form><p class="badt" role="alert">${keyError}</p>`,
       );
 
-export const handOver = (leader) =>
-  ask({
-    title: `Hand leadership over from ${leader}?`,
+export const transferLeadership = (leader) =>
+  confirmAction({
+    title: `Transfer leadership from ${leader}?`,
     what: [
-      'The follower that is furthest takes over within moments. Calls in that time are held, not refused.',
-      'Leases are not lost by it.',
+      'The most up-to-date follower becomes the leader. Requests during the transfer are delayed, not rejected.',
+      'Workers keep their leases.',
     ],
-    verb: 'Hand over',
-    keep: 'Leave it',
+    verb: 'Transfer',
+    keep: 'Cancel',
     safe: true,
     run: async () => {
       const response = await send('POST', 'admin/v1/cluster/transfer', { body: {}, key: key() });
       const { leader: next, term } = await response.json();
-      return `${next} leads, term ${term}.`;
+      return `${next} is now the leader, term ${term}.`;
     },
   });

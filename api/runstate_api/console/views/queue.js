@@ -1,14 +1,14 @@
-// One queue: what holds it back, and what died in it and of what?
-import { at, find, get, may } from '../lib/api.js';
+// Queue page: depth, blocking reason, settings, and dead letters grouped by failure reason.
+import { at, find, get, hasPermission } from '../lib/api.js';
 import { ago, span } from '../lib/clock.js';
-import { note, trendOf } from '../lib/depth_history.js';
-import { listed, many, num } from '../lib/format.js';
+import { depthHistory, recordDepths } from '../lib/depth_history.js';
+import { joinNames, num, pluralize } from '../lib/format.js';
 import { h } from '../lib/html.js';
-import { learnQueues, queueName } from '../lib/names.js';
+import { loadQueues, queueName } from '../lib/names.js';
 import {
-  button, crumbs, facts, head, id, link, mut, nothing, say, section, spark, table, to,
+  banner, button, crumbs, detailList, emptyState, head, id, link, mut, section, spark, table, to,
 } from '../components/widgets.js';
-import { heldBack } from './queues.js';
+import { blockedReason } from './queues.js';
 
 const CAUSES_SHOWN = 12;
 const MESSAGES_SHOWN = 20;
@@ -18,9 +18,9 @@ async function load([mailboxId]) {
     find(at`ops/queues/${mailboxId}`),
     get(at`mailboxes/${mailboxId}`),
     find(at`mailboxes/${mailboxId}/dead/causes`),
-    learnQueues(),
+    loadQueues(),
   ]);
-  if (queue) note([queue]);
+  if (queue) recordDepths([queue]);
   const shown = (causes?.causes ?? []).slice(0, CAUSES_SHOWN);
   const dead = await Promise.all(
     shown.map(({ reason }) => get(at`mailboxes/${mailboxId}/dead`, { reason, limit: MESSAGES_SHOWN })),
@@ -44,60 +44,60 @@ function group({ reason, count, messages }, i, queue) {
   ]);
   return h`<details class="grp" data-key="${reason}" ${!i && 'open'}><summary><b>${reason}</b>${
     mut(num(count))}</summary>
-<div class="acts">${button('requeue', `Requeue ${num(count)}…`, '', args, !may('work') && 'work')}${button('discard',
-  `Discard ${num(count)}…`, 'danger', args, !may('work') && 'work')}</div>
-${table(['Message', '#Attempts', '#Died'], rows, 'dead')}${count > messages.length && nothing(`The first ${
+<div class="acts">${button('requeue', `Requeue ${num(count)}…`, '', args, !hasPermission('work') && 'work')}${
+  button('discard', `Discard ${num(count)}…`, 'danger', args, !hasPermission('work') && 'work')}</div>
+${table(['Message', '#Attempts', '#Failed'], rows, 'dead')}${count > messages.length && emptyState(`Showing the first ${
   messages.length} of ${num(count)}.`)}</details>`;
 }
 
-const wants = ({ requirements, workLimit, could }) => {
+const describeRequirements = ({ requirements, workLimit, could }) => {
   const { pools = [], quotas = [], budgets = [] } = requirements ?? {};
   const things = [
-    ...pools.map((pool) => `${pool.units} of pool ${pool.name}`),
-    ...quotas.map((quota) => `${quota.units} of quota ${quota.name}`),
-    ...budgets.map((budget) => `money of budget ${budget.name}`),
-    ...(workLimit ? [`a place under work limit ${workLimit}`] : []),
+    ...pools.map((pool) => `${pluralize(pool.units, 'unit')} of pool ${pool.name}`),
+    ...quotas.map((quota) => `${pluralize(quota.units, 'unit')} of quota ${quota.name}`),
+    ...budgets.map((budget) => `funds from budget ${budget.name}`),
+    ...(workLimit ? [`a slot in work limit ${workLimit}`] : []),
   ];
-  if (!things.length) return 'nothing: the next free worker takes them';
-  return `${listed(things)}${could ? ', which is there' : ''}`;
+  if (!things.length) return 'no requirements';
+  return `${joinNames(things)}${could ? ' (available)' : ''}`;
 };
 
 function show({ queue, causes, all }) {
-  const why = heldBack(queue);
+  const why = blockedReason(queue);
   const sub = h`${num(queue.ready)} ready, ${num(queue.leased)} in flight${queue.delayed > 0 && `, ${
-    num(queue.delayed)} for later`}.${
-    queue.oldestReadyAt && h` The oldest has waited ${ago(queue.oldestReadyAt)}.`
-  } ${queue.mode === 'INBOX' ? 'Strictly in order' : 'Oldest first'}, ${many(queue.maxAttempts, 'attempt')}.`;
+    num(queue.delayed)} delayed`}.${
+    queue.oldestReadyAt && h` Oldest ready message: ${ago(queue.oldestReadyAt)}.`
+  } ${queue.mode === 'INBOX' ? 'Strict FIFO' : 'Oldest first'}, up to ${pluralize(queue.maxAttempts, 'attempt')}.`;
   const needs = (queue.needs ?? []).map(
-    (wanted) => h`<li><b>${num(wanted.count)}</b><span>${wants(wanted)}</span></li>`,
+    (wanted) => h`<li><b>${num(wanted.count)}</b><span>${describeRequirements(wanted)}</span></li>`,
   );
-  const trend = trendOf(queue.mailboxId);
-  return h`${crumbs(link(to('queues'), 'queues'))}
+  const trend = depthHistory(queue.mailboxId);
+  return h`${crumbs(link(to('queues'), 'Queues'))}
 ${head(queue.name, sub)}
-${why && say(h`<b>What holds it back?</b> ${why}.`)}
+${why && banner(h`<b>Delivery stalled:</b> ${why}.`)}
 <div class="split"><div>${section(
-    'Dead messages',
+    'Dead letters',
     causes.length
-      ? h`${nothing('Grouped by what killed them. They stay until you decide.')}${causes.map((cause,
-        i) => group(cause, i, queue))}${all.causes.length > causes.length && nothing(`${
-          many(all.causes.length - causes.length, 'more cause')}.`)}`
-      : nothing('None. A message comes here when its last attempt fails, and waits for you to requeue or discard it.'),
+      ? h`${emptyState('Grouped by failure reason. Requeue or discard them.')}${causes.map((cause,
+        i) => group(cause, i, queue))}${all.causes.length > causes.length && emptyState(`${
+          pluralize(all.causes.length - causes.length, 'more reason')} not shown.`)}`
+      : emptyState('No dead letters. A message is dead-lettered when its last attempt fails.'),
   )}</div>
-<div class="side">${section('Ready, by what they need', needs.length ? h`<ul
-  class="mini">${needs}</ul>` : nothing('Nothing is ready.'))}${
-    trend.length > 1 && section('Ready, while you look', spark(trend, 'Ready'))
+<div class="side">${section('Ready messages by requirement', needs.length ? h`<ul
+  class="mini">${needs}</ul>` : emptyState('No ready messages.'))}${
+    trend.length > 1 && section('Depth (live)', spark(trend, 'Ready'))
   }${section(
-    'Facts',
-    facts([
+    'Details',
+    detailList([
       queue.usualMs != null && [
-        'An attempt usually takes',
+        'Typical duration',
         queue.usualMs < 1000 ? 'less than 1 s' : span(queue.usualMs),
       ],
       queue.longestSince && ['Longest running', ago(queue.longestSince)],
-      queue.lastTakenAt && ['Somebody last took work', h`${ago(queue.lastTakenAt)} ago`],
-      queue.backlogLimit != null && ['Takes at most', num(queue.backlogLimit)],
-      ['Tried again after', queue.retryDelaySeconds ? span(queue.retryDelaySeconds * 1000) : 'no pause'],
-      ['Identifier', id(queue.mailboxId)],
+      queue.lastTakenAt && ['Last delivery', h`${ago(queue.lastTakenAt)} ago`],
+      queue.backlogLimit != null && ['Backlog limit', num(queue.backlogLimit)],
+      ['Retry delay', queue.retryDelaySeconds ? span(queue.retryDelaySeconds * 1000) : 'none'],
+      ['ID', id(queue.mailboxId)],
     ]),
   )}</div></div>`;
 }

@@ -1,41 +1,41 @@
-// Queues: what piles up, and what holds it back?
+// Queues page: the depth, dead letters and blocking reason of each queue.
 import { all, find } from '../lib/api.js';
 import { ago, now, span } from '../lib/clock.js';
-import { note, trendOf } from '../lib/depth_history.js';
-import { many, num } from '../lib/format.js';
+import { depthHistory, recordDepths } from '../lib/depth_history.js';
+import { num, pluralize } from '../lib/format.js';
 import { h } from '../lib/html.js';
-import { learnQueues } from '../lib/names.js';
-import { head, link, mut, nothing, spark, state, table, to } from '../components/widgets.js';
+import { loadQueues } from '../lib/names.js';
+import { emptyState, head, link, mut, spark, state, table, to } from '../components/widgets.js';
 
-const UNTAKEN_MS = 30000; // longer than a worker's longest poll: nobody asks
+const UNTAKEN_MS = 30000; // exceeds the longest long poll, so no worker is polling
 
 async function load() {
   const queues = (await find('ops/queues', { limit: 1 })) ? await all('ops/queues', 'queues', {}, 1000) : [];
-  note(queues);
-  await learnQueues();
+  recordDepths(queues);
+  await loadQueues();
   return { queues };
 }
 
-/** Why what is ready is not taken, in words; null when nothing holds it back. */
-export function heldBack(queue) {
+/** Why ready messages are not being delivered, or null if the queue is not blocked. */
+export function blockedReason(queue) {
   if (!queue.ready) return null;
   const untaken = queue.untakenSince && now() - Date.parse(queue.untakenSince);
-  if (untaken > UNTAKEN_MS) return `no worker has asked for ${span(untaken)}`;
+  if (untaken > UNTAKEN_MS) return `no worker has polled for ${span(untaken)}`;
   const kept = (queue.needs ?? []).find((wanted) => !wanted.could);
   if (!kept) return null;
   const count = kept.count === queue.ready ? 'all' : `${num(kept.count)} of ${num(queue.ready)}`;
-  return kept.shortages.length ? `${count}: ${kept.shortages[0].message}` : `${count} cannot start yet`;
+  return kept.shortages.length ? `${count} blocked: ${kept.shortages[0].message}` : `${count} cannot start yet`;
 }
 
 const row = (queue) => {
-  const why = heldBack(queue);
+  const why = blockedReason(queue);
   return [
     queue.mailboxId,
     [
       h`${link(to('queues', queue.mailboxId), queue.name, 'key')}${
-        queue.mode === 'INBOX' && h`<small>inbox, in order</small>`}`,
-      why ? state('STUCK', why) : mut('nothing'),
-      spark(trendOf(queue.mailboxId), 'Ready'),
+        queue.mode === 'INBOX' && h`<small>inbox (strict FIFO)</small>`}`,
+      why ? state('STUCK', why) : mut('–'),
+      spark(depthHistory(queue.mailboxId), 'Ready'),
       num(queue.ready),
       num(queue.leased),
       ago(queue.oldestReadyAt),
@@ -48,22 +48,26 @@ const row = (queue) => {
 function show({ queues }) {
   const sum = (name) => queues.reduce((total, queue) => total + queue[name], 0);
   const oldest = queues.map((queue) => queue.oldestReadyAt).filter(Boolean).sort()[0];
-  const sub = h`${num(sum('ready'))} ready, ${num(sum('leased'))} in flight, ${num(sum('dead'))} dead.${
-    oldest && h` The oldest has waited ${ago(oldest)}.`}`;
-  const trouble = (queue) => (heldBack(queue) ? 2 : 0) + (queue.dead ? 1 : 0);
-  const sorted = [...queues].sort((a, b) => trouble(b) - trouble(a) || b.ready - a.ready || (a.name < b.name ? -1 : 1));
+  const sub = h`${num(sum('ready'))} ready, ${num(sum('leased'))} in flight, ${pluralize(sum('dead'), 'dead letter')}.${
+    oldest && h` Oldest ready message: ${ago(oldest)}.`}`;
+  const severity = (queue) => (blockedReason(queue) ? 2 : 0) + (queue.dead ? 1 : 0);
+  const sorted = [...queues].sort(
+    (a, b) => severity(b) - severity(a) || b.ready - a.ready || (a.name < b.name ? -1 : 1),
+  );
   const columns = [
     'Queue',
-    '~What holds it back',
-    'Ready, while you look',
+    '~Blocked by',
+    'Depth (live)',
     '#Ready',
     '#In flight',
     '#Oldest',
-    '#Dead',
-    '#Usually takes',
+    '#Dead letters',
+    '#Typical duration',
   ];
-  return h`${head('Queues', queues.length ? sub : many(0, 'queue'))}
-${queues.length ? table(columns, sorted.map(row)) : nothing('None. Whoever names one first makes it.')}`;
+  return h`${head('Queues', queues.length ? sub : pluralize(0, 'queue'))}
+${queues.length
+  ? table(columns, sorted.map(row))
+  : emptyState('A queue is created when a client first uses its name.')}`;
 }
 
 export const queues = { title: () => 'Queues', load, show };

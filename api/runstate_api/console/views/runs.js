@@ -1,9 +1,9 @@
-// Runs: which executions of the swarm go on, and which ended lately.
+// Runs page: active and recently ended top-level runs.
 import { at, find } from '../lib/api.js';
 import { ago } from '../lib/clock.js';
 import { h } from '../lib/html.js';
 import { activeRuns } from '../lib/names.js';
-import { button, head, link, mut, nothing, section, state, table, to } from '../components/widgets.js';
+import { button, emptyState, head, link, mut, section, state, table, to } from '../components/widgets.js';
 import { RUN_COLUMNS, runRow } from './overview.js';
 
 const PAGE = 25;
@@ -40,12 +40,12 @@ const show = ({
   runs,
   over,
   next,
-}) => h`${head('Runs', 'Every execution of a swarm in this space. A stopped run refuses new work in all its subtree.')}
+}) => h`${head('Runs', 'Top-level runs in this space. When a run ends, it and its child runs reject new work.')}
 ${section('Active', runs.length ? table(RUN_COLUMNS,
-  runs.map(runRow)) : nothing('None. A run begins with the first call that names it.'))}
-${roots.length > runs.length && h`<p class="mut">${runs.length} of ${roots.length}, newest first. ${button('query',
-  'Show more', 'quiet', ['more', next])}</p>`}
-${section('Ended', over.length ? table(['Run', 'State', '#Ended', 'Identifier'], over.map(endedRow),
-  'ended') : nothing('None that is still kept.'))}`;
+  runs.map(runRow)) : emptyState('No active runs. A run is created when a client first uses its name.'))}
+${roots.length > runs.length && h`<p class="mut">Showing ${runs.length} of ${roots.length}, newest first. ${
+  button('query', 'Show more', 'quiet', ['more', next])}</p>`}
+${section('Ended', over.length ? table(['Run', 'State', '#Ended', 'ID'], over.map(endedRow),
+  'ended') : emptyState('No runs ended in the retention period.'))}`;
 
 export const runs = { title: () => 'Runs', load, show };
