@@ -30,10 +30,11 @@ PIP := PYTHONWARNINGS=ignore $(BIN)/python -m pip --disable-pip-version-check --
 # One worker runs all tests of a file, so that they share its cluster, browser or wheel.
 PYTEST = $(BIN)/python -m pytest --dist loadfile
 
-.PHONY: help install up test test-slow check simulate chaos chaos-long soak format generate docs docs-links bench bench-peers pins release clean
+.PHONY: help install demo up test test-slow check simulate chaos chaos-long soak format generate docs docs-links bench bench-peers pins release clean
 .DEFAULT_GOAL := help
 
 help:
+	@echo "make demo      run workers on a temporary cluster, kill a worker and the leader, and check the outcome"
 	@echo "make up        start a cluster of three nodes on this machine (flags: UP=\"--nodes 1\")"
 	@echo "make install   make the environment alone, with the command .venv/bin/runstate"
 	@echo "make test      make check, then the fast tests (some: TESTS=tests/cluster)"
@@ -54,6 +55,9 @@ help:
 	@echo "make clean     remove the environment and what builds leave; never data"
 
 install: $(VENV)/.installed
+
+demo: $(VENV)/.installed
+	@exec $(BIN)/runstate demo
 
 up: $(VENV)/.installed
 	@exec $(BIN)/runstate up $(UP)

@@ -28,7 +28,7 @@ RUN python -m pip wheel --quiet --no-deps --no-build-isolation --wheel-dir /whee
 FROM python
 COPY --from=build /opt/runstate /opt/runstate
 # Compile the standard library modules that a node imports, because the base image has no bytecode.
-RUN /opt/runstate/bin/python -c 'import uvloop, api.app, api.cli, cluster.node' \
+RUN /opt/runstate/bin/python -c 'import uvloop, runstate_api.app, runstate_api.cli, runstate_cluster.node' \
     && install -d -m 700 -o 10001 -g 10001 /var/lib/runstate /etc/runstate
 ENV PATH=/opt/runstate/bin:$PATH \
     RUNSTATE_NODE_DATA=/var/lib/runstate/data \

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from itertools import groupby
 
-import statemachine.registry
-from api import limits as http
 from ops.docgen.markdown import GENERATED_NOTE, sentence, table
 from runstate.codes import CODES
 from runstate_api.core import limits as http
+from runstate_statemachine import registry
 from runstate_statemachine.core import audit
 from runstate_statemachine.core.declarations import EVENT_TYPES
 from runstate_statemachine.idempotency import state as idempotency
@@ -29,7 +28,7 @@ from runstate_statemachine.schema import types
 from runstate_statemachine.schema.errors import ERRORS, Retry
 from runstate_statemachine.tenancy import api_keys, spaces
 
-assert statemachine.registry  # importing it declares all event types
+assert registry  # importing it declares all event types
 
 RETRY_ADVICE = {
     Retry.NEVER: "No. Fix the cause first.",
@@ -113,9 +112,9 @@ def limits() -> str:
             "Storage per space \\*": f"{space.max_bytes >> 30} GiB",
             "Events per space \\*": f"{space.event_count:,}, kept for up to {space.event_days} days",
             "Retention of `once` results in an active run \\*": f"{space.result_days} days after their last use",
-            "Retention of ended runs and their contents": f"{scopes.KEPT_MS // day} days",
+            "Retention of ended runs and their contents": f"{runs.KEPT_MS // day} days",
             "Retention of responses for idempotent retries": f"{idempotency.KEPT_MS // minute} minutes",
-            "Retention of finished plain messages (without a key)": f"{messages.KEPT_MS // minute} minutes",
+            "Retention of finished plain messages (without a key)": f"{lifecycle.KEPT_MS // minute} minutes",
             "Retention of settled and voided reservations": f"{reservations.ENDED_KEPT_MS // day} days",
             "Retention of unacknowledged timer firings": f"{timers.FIRED_MS // day} days",
             "Retention of the audit log": f"{audit.KEPT_MS // day} days",
@@ -124,17 +123,17 @@ def limits() -> str:
             "Lease duration": f"1 s to 1 hour, renewable; {types.LEASE_SECONDS_DEFAULT} s by default",
             "Continuous hold of one lease, including renewals \\*": f"{space.max_hold_seconds // 3600} hours",
             "Consecutive lease expirations before a `once` key fails \\*": f"{space.max_lapses}",
-            "Attempts per task, unless the queue sets another number": f"{mailboxes.ATTEMPTS_DEFAULT}",
+            "Attempts per task, unless the queue sets another number": f"{queues.ATTEMPTS_DEFAULT}",
             "Delay between attempts with exponential backoff": f"{deliveries.RETRY_MS_MAX // hour} hour",
         },
         "Object counts": {
-            "Nesting depth of runs": f"{scopes.DEPTH_MAX}",
+            "Nesting depth of runs": f"{runs.DEPTH_MAX}",
             "Queues, pools, quotas, budgets and work limits per space": f"{_shared_limit(10_000)} of each",
-            "API keys per space": f"{keys.KEYS_MAX:,}",
+            "API keys per space": f"{api_keys.KEYS_MAX:,}",
             "Tasks per group; undecided groups per task": f"{groups.MEMBERS_MAX:,}; {groups.GROUPS_MAX}",
             "Participants per barrier": f"{barriers.TARGET_MAX:,}",
             "Subscribers per task": f"{subscriptions.SUBSCRIBERS_MAX:,}",
-            "Distinct sets of task requirements per queue, in one run tree": f"{selection.SHELVES_MAX:,}",
+            "Distinct sets of task requirements per queue, in one run tree": f"{dispatch.SHELVES_MAX:,}",
             "Unacknowledged firings per timer": f"{recurrence.CATCH_UP_MAX}",
             "Partial settlements per reservation": f"{reservations.PARTS_MAX:,}",
         },

@@ -4,10 +4,10 @@ import argparse
 from collections.abc import Iterator
 from typing import Any
 
-from api.cli import parser
-from api.cli.reload import RELOADED
-from cluster.config import OPTIONS
 from ops.docgen.markdown import GENERATED_NOTE, sentence, table
+from runstate_api.cli import parser
+from runstate_api.cli.node.serve import RELOADED
+from runstate_cluster.config.node_config import OPTIONS
 
 
 def node_options() -> str:

@@ -9,10 +9,10 @@ from collections.abc import Iterator, Mapping
 from itertools import groupby
 from typing import Any
 
-from api.app import HttpServer
-from api.memory_replica import Clocks, MemoryReplica
-from api.openapi import document
 from ops.docgen.markdown import GENERATED_NOTE, sentence, table
+from runstate_api.app import HttpServer
+from runstate_api.openapi.document import document
+from runstate_api.testing.replica import Clocks, MemoryReplica
 
 Json = Mapping[str, Any]
 

@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 
+from chaos.harness.cluster import OPERATOR_KEY, Cluster, tree_environ
+from chaos.harness.ports import PortBlock
+from chaos.harness.processes import Program
+from chaos.harness.waiting import eventually
 from ops.docgen import pages
-from tests.integration.blocks import PortBlock
-from tests.integration.cluster import OPERATOR_KEY, Cluster, tree_environ
-from tests.integration.processes import Program
-from tests.integration.waiting import eventually
-from tests.integration.written import Block, reader, run, sections
+from tests.integration.doc_examples import Block, reader, run, sections
 from tests.sdk.pythons import SDK
 
 NOT_RUN_MAX = 3  # blocks that cannot run in a test, across all pages
@@ -97,7 +97,7 @@ def test_the_quickstart_works_word_by_word(tmp_path: Path) -> None:
     clean = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "RUNSTATE"))}
     no_operator_key = 'test -z "$RUNSTATE_OPERATOR_KEY"\n'
     with PortBlock() as block:
-        command = [sys.executable, "-m", "api.cli", "up", "--port", str(block.ports[0])]
+        command = [sys.executable, "-m", "runstate_api.cli", "up", "--port", str(block.ports[0])]
         cluster = Program("up", command, tmp_path / "up.log", environ=tree_environ(), directory=tmp_path)
         try:
             for commands in (install.text, run_twice.text + no_operator_key):

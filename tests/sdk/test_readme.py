@@ -12,12 +12,8 @@ from pathlib import Path
 import pytest
 
 import runstate
-from chaos.harness.builds import tree_environ
-from chaos.harness.ports import PortBlock
-from chaos.harness.processes import Program
-from chaos.harness.waiting import eventually
 from runstate.testing import Server
-from tests.integration.written import Block, reader, run, sections
+from tests.integration.doc_examples import Block, reader, run, sections
 from tests.sdk.pythons import SDK
 
 README = SDK / "README.md"

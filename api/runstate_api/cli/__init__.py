@@ -10,36 +10,14 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import Any, NoReturn
 
-from api.cli import (
-    backup,
-    bootstrap,
-    certs,
-    cluster,
-    completion,
-    config,
-    demo,
-    events,
-    explain,
-    holders,
-    inspect,
-    key,
-    node,
-    org,
-    queues,
-    recover,
-    restore,
-    runs,
-    space,
-    status,
-    tail,
-    tasks,
-    top,
-    transfer,
-    up,
-    usage,
-    waits,
-)
-from api.cli.failure import EXIT_FAILED, EXIT_USAGE, CommandError
+from runstate_api.cli import completion, demo
+from runstate_api.cli.admin import backup, cluster, key, org, status, transfer, usage
+from runstate_api.cli.core.errors import EXIT_FAILED, EXIT_USAGE, CommandError
+from runstate_api.cli.inspect import command as inspect_command
+from runstate_api.cli.local import up
+from runstate_api.cli.node import bootstrap, certs, config, recover, restore, serve
+from runstate_api.cli.observe import events, explain, holders, queues, runs, tail, tasks, top, waits
+from runstate_api.cli.spaces import commands as space_commands
 
 
 class _Parser(argparse.ArgumentParser):
@@ -74,20 +52,9 @@ def parser() -> argparse.ArgumentParser:
         module.register(commands)
     for module in (org, space_commands, key, usage):
         module.register(commands)
-    for module in (
-        serve,
-        cluster,
-        config,
-        transfer,
-        bootstrap,
-        backup,
-        restore,
-        recover,
-        inspect_command,
-        certs,
-        completion,
-    ):
+    for module in (serve, cluster, config, transfer, bootstrap, backup, restore, recover, inspect_command, certs):
         module.register(commands)
+    completion.register(commands, command)
     return command
 
 

@@ -12,6 +12,7 @@ of the flag before the cursor.
 import argparse
 import shlex
 from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -177,7 +178,7 @@ SCRIPTS = {"bash": bash, "zsh": zsh, "fish": fish}
 FILES = {"PATH": "file", "DIR": "folder"}
 
 
-def register(commands: "Commands") -> None:
+def register(commands: "Commands", root: argparse.ArgumentParser) -> None:
     completion = commands.add_parser(
         "completion",
         help="print completion for a shell",
@@ -186,13 +187,11 @@ def register(commands: "Commands") -> None:
         "`compinit`) or ~/.config/fish/config.fish.",
     )
     completion.add_argument("shell", metavar="SHELL", choices=tuple(SCRIPTS), help=", ".join(SCRIPTS))
-    completion.set_defaults(run=_run)
+    completion.set_defaults(run=partial(_run, root))
 
 
-def _run(arguments: argparse.Namespace) -> int:
-    from runstate_api.cli import parser  # which imports this module
-
-    print(SCRIPTS[arguments.shell](list(commands("runstate", parser()))), end="")
+def _run(root: argparse.ArgumentParser, arguments: argparse.Namespace) -> int:
+    print(SCRIPTS[arguments.shell](list(commands("runstate", root))), end="")
     return 0
 
 

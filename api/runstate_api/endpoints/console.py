@@ -53,7 +53,7 @@ class ConsolePage:
 
     def __init__(self) -> None:
         self._pages: dict[tuple[str, ...], tuple[str, Page]] = {}
-        root = files("api").joinpath("console")
+        root = files("runstate_api").joinpath("console")
         for entry in root.iterdir():
             paths = [(entry.name, file.name) for file in entry.iterdir()] if entry.is_dir() else [(entry.name,)]
             for path in paths:

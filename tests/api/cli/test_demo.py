@@ -16,16 +16,16 @@ from typing import Any
 import psutil
 import pytest
 
-from api.cli import main
-from api.cli.demo import session
-from api.cli.demo.checks import Check, Evidence, Failover, Result, check_rate, run_checks
-from api.cli.demo.display import Display
-from api.cli.demo.records import CallFinished, CallStarted, Grant, Record, append_record, read_records
-from api.cli.demo.workload import CALLS_PER_WINDOW, JOBS, NODES, RESERVE_USD, WORKERS
-from api.cli.failure import EXIT_FAILED
-from tests.integration.cluster import tree_environ
-from tests.integration.processes import Program
-from tests.integration.waiting import eventually
+from chaos.harness.cluster import tree_environ
+from chaos.harness.processes import Program
+from chaos.harness.waiting import eventually
+from runstate_api.cli import main
+from runstate_api.cli.core.errors import EXIT_FAILED
+from runstate_api.cli.demo import session
+from runstate_api.cli.demo.checks import Check, Evidence, Failover, Result, check_rate, run_checks
+from runstate_api.cli.demo.display import Display
+from runstate_api.cli.demo.records import CallFinished, CallStarted, Grant, Record, append_record, read_records
+from runstate_api.cli.demo.workload import CALLS_PER_WINDOW, JOBS, NODES, RESERVE_USD, WORKERS
 
 # Two jobs. The first attempt at job 2 was killed during its model call.
 GOOD = Evidence(
@@ -147,7 +147,7 @@ def test_terminal_keeps_the_progress_bar_below_the_steps(monkeypatch: pytest.Mon
 
 
 def test_help_does_not_load_the_sdk() -> None:
-    code = "import sys, api.cli; api.cli.parser(); assert 'runstate' not in sys.modules"
+    code = "import sys, runstate_api.cli as cli; cli.parser(); assert 'runstate' not in sys.modules"
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
@@ -166,7 +166,7 @@ def demo(tmp_path: Path) -> Iterator[Program]:
             "RUNSTATE_CA_FILE": str(tmp_path / "missing.pem"),
             "RUNSTATE_NODE_DATA": str(tmp_path / "project" / ".runstate" / "data"),
         }
-        command = [sys.executable, "-m", "api.cli", "demo"]
+        command = [sys.executable, "-m", "runstate_api.cli", "demo"]
         program = Program("demo", command, tmp_path / "output", environ=environ, directory=tmp_path / "project")
         try:
             yield program

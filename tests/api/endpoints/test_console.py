@@ -12,7 +12,7 @@ import runstate_api
 from runstate_api.endpoints.console import CONTENT_TYPES, POLICY
 from tests.api.support.server import Api, served
 
-FOLDER = Path(api.console_page.__file__).resolve().with_name("console")
+FOLDER = Path(runstate_api.__file__).resolve().with_name("console")
 FILES = sorted(path for path in FOLDER.rglob("*") if path.is_file())
 WIDTH_MAX = 120
 LAYERS = ("lib", "components", "views", ".")  # lowest first; "." is the page shell

@@ -16,7 +16,7 @@ import argparse
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from api.cli.commands import Commands
+    from runstate_api.cli.core.types import Commands
 
 
 def register(commands: "Commands") -> None:
@@ -32,6 +32,6 @@ def register(commands: "Commands") -> None:
 
 
 def _run(arguments: argparse.Namespace) -> int:
-    from api.cli.demo.session import run_demo
+    from runstate_api.cli.demo.session import run_demo
 
     return run_demo()

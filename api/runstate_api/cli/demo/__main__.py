@@ -3,14 +3,14 @@
 import sys
 from pathlib import Path
 
-from api.cli.failure import EXIT_FAILED
-from api.cli.parent import die_with
+from runstate_api.cli.core.errors import EXIT_FAILED
+from runstate_api.cli.node.parent_watch import die_with
 
 
 def main(demo_pid: str, record_path: str) -> int:
     if not die_with(int(demo_pid)):
         return EXIT_FAILED
-    from api.cli.demo.worker import work
+    from runstate_api.cli.demo.worker import work
 
     work(Path(record_path))
     return 0

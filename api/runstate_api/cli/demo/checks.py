@@ -6,8 +6,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from decimal import Decimal
 
-from api.cli.demo.records import CallFinished, CallStarted, Grant, Record
-from api.cli.demo.workload import CALLS_PER_WINDOW, RESERVE_USD, WINDOW_SECONDS
+from runstate_api.cli.demo.records import CallFinished, CallStarted, Grant, Record
+from runstate_api.cli.demo.workload import CALLS_PER_WINDOW, RESERVE_USD, WINDOW_SECONDS
 
 # The cluster's clock counts whole milliseconds and may run 0.1% fast, so a window can be 2 ms shorter on our clock.
 _SHORTEST_WINDOW_SECONDS = WINDOW_SECONDS * 0.998

@@ -5,7 +5,7 @@ import time
 from collections.abc import Sequence
 from typing import TextIO
 
-from api.cli.demo.checks import Check
+from runstate_api.cli.demo.checks import Check
 
 _BAR_WIDTH = 30
 _JOBS_PER_LINE = 20  # when the output is not a terminal

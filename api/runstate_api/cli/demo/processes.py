@@ -6,9 +6,9 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 
-from api.cli.demo.records import SUFFIX
-from api.cli.supervisor import Program, Supervisor
-from api.cli.up import STOP_SECONDS
+from runstate_api.cli.demo.records import SUFFIX
+from runstate_api.cli.local.supervisor import Program, Supervisor
+from runstate_api.cli.local.up import STOP_SECONDS
 
 
 def worker_program(name: str, directory: Path) -> Program:

@@ -8,16 +8,16 @@ from decimal import Decimal
 from typing import Any
 
 import runstate
-from api.cli.demo import workload
-from api.cli.demo.checks import Evidence, Failover, Result
-from api.cli.demo.display import Display
-from api.cli.demo.processes import Processes, worker_program
-from api.cli.demo.records import CallStarted, read_records
-from api.cli.failure import CommandError
-from api.cli.local_cluster import LocalCluster, Member
-from api.cli.local_start import prepare
-from api.cli.probe import probe
-from api.cli.up import node_program
+from runstate_api.cli.client.readiness import probe
+from runstate_api.cli.core.errors import CommandError
+from runstate_api.cli.demo import workload
+from runstate_api.cli.demo.checks import Evidence, Failover, Result
+from runstate_api.cli.demo.display import Display
+from runstate_api.cli.demo.processes import Processes, worker_program
+from runstate_api.cli.demo.records import CallStarted, read_records
+from runstate_api.cli.local.directory import LocalCluster, Member
+from runstate_api.cli.local.provisioning import prepare
+from runstate_api.cli.local.up import node_program
 
 POLL_SECONDS = 0.1
 # The demo gives up on a step that makes no progress for this long. It is generous, for machines under heavy load.

@@ -13,13 +13,13 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 
-from api.cli.demo.checks import Evidence, run_checks
-from api.cli.demo.display import Display
-from api.cli.demo.processes import Processes
-from api.cli.demo.scenario import POLL_SECONDS, run_scenario
-from api.cli.demo.workload import NODES
-from api.cli.failure import EXIT_FAILED, CommandError
-from api.cli.local_cluster import LocalCluster, free_block
+from runstate_api.cli.core.errors import EXIT_FAILED, CommandError
+from runstate_api.cli.demo.checks import Evidence, run_checks
+from runstate_api.cli.demo.display import Display
+from runstate_api.cli.demo.processes import Processes
+from runstate_api.cli.demo.scenario import POLL_SECONDS, run_scenario
+from runstate_api.cli.demo.workload import NODES
+from runstate_api.cli.local.directory import LocalCluster, free_block
 
 # Above the default ports of `runstate up`, and below the ports that the kernel assigns to outgoing connections.
 # A random start keeps two demos that begin at the same time apart.

@@ -12,8 +12,8 @@ from decimal import Decimal
 from pathlib import Path
 
 import runstate
-from api.cli.demo.records import CallFinished, CallStarted, Grant, append_record
-from api.cli.demo.workload import BUDGET, LEASE_SECONDS, QUEUE, QUOTA, RESERVE_USD, STUCK_JOB
+from runstate_api.cli.demo.records import CallFinished, CallStarted, Grant, append_record
+from runstate_api.cli.demo.workload import BUDGET, LEASE_SECONDS, QUEUE, QUOTA, RESERVE_USD, STUCK_JOB
 
 USD_PER_TOKEN = Decimal("0.00000125")
 
