@@ -41,7 +41,7 @@ class _Version(argparse.Action):
 
 def parser() -> argparse.ArgumentParser:
     """The whole command line; also what the reference in the documentation is generated from."""
-    command = _Parser(
+    command: argparse.ArgumentParser = _Parser(
         prog="runstate",
         description="A self-hosted coordination cluster for agent swarms.",
         epilog="`runstate up` starts a cluster on this machine. `runstate COMMAND --help` says more about a command.",
