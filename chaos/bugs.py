@@ -12,10 +12,10 @@ from typing import Any
 import msgspec
 
 from runstate_api import cli
-from runstate_api.longpoll.watchers import Hub
+from runstate_api.longpoll.watchers import WatchRegistry
 from runstate_cluster.raft.replication import Replication
-from runstate_cluster.replica.sync_policy import Durability
-from runstate_cluster.wal.log import Journal
+from runstate_cluster.replica.sync_policy import SyncPolicy
+from runstate_cluster.wal.log import Wal
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.diagnostics.watch import Filter
 from runstate_statemachine.idempotency import state as idempotency
@@ -57,16 +57,16 @@ def sometimes(turns: int, lied: Callable[..., Any]) -> Callable[[Any], Any]:
 @bug
 def acknowledge_before_the_sync() -> None:
     """What is in memory counts as being on disk, where it comes now and then."""
-    replace(Durability, "sync", lambda old: sometimes(SYNCED, lambda durability: None)(_sync))
-    replace(Journal, "dirty", lambda old: property(lambda journal: False))
-    replace(Durability, "begin", lambda old: lambda durability, callers: False)
-    replace(Journal, "durable_index", lambda old: property(lambda journal: journal.last_index))
-    replace(Journal, "durable_term", lambda old: property(Journal.getCurrentTerm))
-    replace(Journal, "durable_vote", lambda old: property(Journal.getVotedForNodeId))
+    replace(SyncPolicy, "sync", lambda old: sometimes(SYNCED, lambda durability: None)(_sync))
+    replace(Wal, "dirty", lambda old: property(lambda journal: False))
+    replace(SyncPolicy, "start_background", lambda old: lambda durability, callers: False)
+    replace(Wal, "durable_index", lambda old: property(lambda journal: journal.last_index))
+    replace(Wal, "durable_term", lambda old: property(Wal.getCurrentTerm))
+    replace(Wal, "durable_vote", lambda old: property(Wal.getVotedForNodeId))
 
 
-def _sync(durability: Durability) -> None:
-    durability._syncs.run()
+def _sync(durability: SyncPolicy) -> None:
+    durability._syncer.run()
 
 
 @bug
@@ -122,7 +122,7 @@ def hand_out_after_cancel() -> None:
 @bug
 def one_slot_too_many() -> None:
     """A pool gives one unit more than it has."""
-    replace(pools, "spare", lambda spare: lambda view, pool: spare(view, pool) + 1)
+    replace(pools, "spare_units", lambda spare: lambda view, pool: spare(view, pool) + 1)
 
 
 @bug
@@ -134,7 +134,7 @@ def charge_twice() -> None:
             None if action == reservations.SETTLE else recall(view, reservation_id, action, work_key)
         )
 
-    replace(reservations, "recall", make)
+    replace(reservations, "find_response", make)
 
 
 @bug
@@ -166,7 +166,7 @@ def wake_too_early() -> None:
 @bug
 def lose_a_wake() -> None:
     """Every other entry wakes none of those who wait for what it changed."""
-    replace(Hub, "_on_applied", sometimes(2, lambda hub, index, applied: None))
+    replace(WatchRegistry, "_on_applied", sometimes(2, lambda hub, index, applied: None))
 
 
 @bug

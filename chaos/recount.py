@@ -11,9 +11,9 @@ from runstate_statemachine.machine import Machine
 from runstate_statemachine.primitives.queues.counts import Counts, counts
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import DEAD, DELAYED, LEASED, READY
-from runstate_statemachine.primitives.queues.state import MAILBOXES
+from runstate_statemachine.primitives.queues.state import QUEUES
 from runstate_statemachine.runs import state as runs
-from runstate_statemachine.runs.state import SCOPES
+from runstate_statemachine.runs.state import RUNS
 from runstate_statemachine.schema.log_entry import SYSTEM
 
 
@@ -35,11 +35,11 @@ def miscounted(machine: Machine) -> Iterator[str]:
     view = machine.view("", SYSTEM)
     there: Counter[tuple[str, str]] = Counter()
     for message in view.rows(MESSAGES).all():
-        scope = view.rows(SCOPES).get(message.scope_id)
+        scope = view.rows(RUNS).get(message.scope_id)
         over = scope is None or runs.effective(view, scope) != runs.ACTIVE
         if not (over and message.state in (READY, DELAYED)):  # pending work of a run that has ended is none
             there[message.mailbox_id, message.state] += 1
-    for mailbox in view.rows(MAILBOXES).all():
+    for mailbox in view.rows(QUEUES).all():
         found = Counts(*(there[mailbox.id, state] for state in (READY, DELAYED, LEASED, DEAD)))
         told = counts(view, mailbox)
         if told != found:

@@ -20,7 +20,7 @@ from runstate_cluster.raft.messages import AnyFrame
 from runstate_cluster.raft.proposal_queue import NOT_LEADER
 from runstate_cluster.runtime.failpoints import POINTS
 from runstate_cluster.runtime.metrics import Metrics
-from runstate_statemachine.core.cleanup_hooks import IN_SCOPES, IN_SPACES
+from runstate_statemachine.core.cleanup_hooks import RUN_HOOKS, SPACE_HOOKS
 from runstate_statemachine.core.declarations import EVENT_TYPES, OPERATIONS, QUERIES
 from runstate_statemachine.leasing.wait_queue import KINDS
 from runstate_statemachine.schema.errors import ERRORS
@@ -60,8 +60,8 @@ def declared_names():
         "operations": sorted(OPERATIONS),
         "queries": sorted(QUERIES),
         "due kinds": sorted(DUE_KINDS),
-        "run cleanup hooks": sorted(IN_SCOPES),
-        "space cleanup hooks": sorted(IN_SPACES),
+        "run cleanup hooks": sorted(RUN_HOOKS),
+        "space cleanup hooks": sorted(SPACE_HOOKS),
         "wait queue kinds": sorted(KINDS),
         "event types": sorted(EVENT_TYPES),
         "error codes": sorted(ERRORS),

@@ -15,51 +15,51 @@ from time import perf_counter
 from aiohttp import HttpVersion10, StreamReader, web
 
 from runstate_api.auth.authentication import Authenticator
-from runstate_api.auth.rate_limits import Callers
-from runstate_api.core.counters import Measures
-from runstate_api.core.error_mapping import as_refused
-from runstate_api.core.limits import HOLD_SECONDS
+from runstate_api.auth.rate_limits import RateLimiter
+from runstate_api.core.counters import HttpCounters
+from runstate_api.core.error_mapping import to_api_error
+from runstate_api.core.limits import LEADER_WAIT_SECONDS
 from runstate_api.dispatch.body_guard import BodyGuard
-from runstate_api.dispatch.not_found import Nowhere
-from runstate_api.http.body import Held, read_body
+from runstate_api.dispatch.not_found import NotFoundHandler
+from runstate_api.http.body import BodyBudget, read_body
 from runstate_api.http.connection import Connection
-from runstate_api.http.endpoint import Endpoint, NoAnswer
+from runstate_api.http.endpoint import Endpoint, NoResponse
 from runstate_api.http.request import Call
-from runstate_api.http.response import Rendered, Responder
+from runstate_api.http.response import RenderedResponse, Responder
 from runstate_api.http.router import Router
-from runstate_api.http.streaming import Streamed
+from runstate_api.http.streaming import StreamedResponse
 from runstate_api.http.urls import segments, split_target
 from runstate_statemachine.core.declarations import Access
 from runstate_statemachine.machine import Outcome
-from runstate_statemachine.schema.errors import Refused
+from runstate_statemachine.schema.errors import ApiError
 
 _log = logging.getLogger("runstate.http")
 
 
-class Front:
+class RequestHandler:
     def __init__(
         self,
         router: Router,
-        nowhere: Nowhere,
+        nowhere: NotFoundHandler,
         authenticator: Authenticator,
-        callers: Callers,
+        callers: RateLimiter,
         guard: BodyGuard,
         responder: Responder,
-        measures: Measures,
+        measures: HttpCounters,
     ) -> None:
         self._router = router
-        self._nowhere = nowhere
+        self._not_found = nowhere
         self._authenticator = authenticator
-        self._callers = callers
+        self._rate_limiter = callers
         self._guard = guard
         self._responder = responder
-        self._measures = measures
+        self._counters = measures
         self._prefix = f"req_{secrets.token_hex(5)}"
         self._numbers = count(1)
         self._now = asyncio.get_running_loop().time
         self.draining = False
         self.in_flight = 0
-        self.held = Held()
+        self.body_budget = BodyBudget()
         self._idle: asyncio.Future[None] | None = None
 
     def request_id(self) -> str:
@@ -68,7 +68,7 @@ class Front:
 
     async def handle(
         self, connection: Connection, request: web.BaseRequest, body: bytes | None
-    ) -> Rendered | web.StreamResponse | None:
+    ) -> RenderedResponse | web.StreamResponse | None:
         """Return the response to a request, or None if the connection must close without one.
 
         body: None if it has not arrived completely. A small body usually arrives with the headers.
@@ -84,7 +84,7 @@ class Front:
             headers.get("Idempotency-Key"),
             connection,
             started,
-            started + HOLD_SECONDS,
+            started + LEADER_WAIT_SECONDS,
         )
         call.request = request
         # The parser takes the last trailer behind a chunked body for a header of the next request, a key for instance.
@@ -100,30 +100,30 @@ class Front:
                 call.body = body
             else:
                 keep_alive = await self._read_body(call, request.content) and keep_alive
-            self._callers.admit(call, endpoint)
+            self._rate_limiter.admit(call, endpoint)
             if call.body and endpoint.access is not None:
                 await self._guard.admit(call, endpoint.access)
-            result = await endpoint.answer(call)
+            result = await endpoint.handle(call)
             if isinstance(result, Outcome):
                 code = result.code
-            elif isinstance(result, Streamed):
+            elif isinstance(result, StreamedResponse):
                 self._count(endpoint, result.response.status, code, call, begun)
                 return result.response
             response = self._responder.render(call.id, result, keep_alive=keep_alive, with_body=call.method != "HEAD")
         except Exception as error:
-            if isinstance(error, NoAnswer | ConnectionError) or connection.lost:
-                self._count_unanswered(connection)
+            if isinstance(error, NoResponse | ConnectionError) or connection.lost:
+                self._count_no_response(connection)
                 return None
-            refused = as_refused(error, call.id)
+            refused = to_api_error(error, call.id)
             code = refused.error.code
             keep_alive = keep_alive and request.content.is_eof()  # an unread body would delay the next request
-            response = self._responder.refused(
+            response = self._responder.render_error(
                 call.id, refused, call.read_index, keep_alive=keep_alive, with_body=call.method != "HEAD"
             )
         finally:
             self.in_flight -= 1
             if call.held_bytes:
-                self.held.give_back(call.held_bytes)
+                self.body_budget.release(call.held_bytes)
             if self._idle is not None and not self.in_flight and not self._idle.done():
                 self._idle.set_result(None)
         self._count(endpoint, response.status, code, call, begun)
@@ -138,8 +138,8 @@ class Front:
     async def _read_body(self, call: Call, content: StreamReader) -> bool:
         """Whether the whole body was read; what is wrong with it otherwise is for the endpoint to tell."""
         try:
-            call.body = await read_body(call, content, self.held)
-        except Refused as invalid:
+            call.body = await read_body(call, content, self.body_budget)
+        except ApiError as invalid:
             call.invalid = call.invalid or invalid
             return False
         return True
@@ -147,14 +147,14 @@ class Front:
     def _find(self, call: Call) -> Endpoint:
         try:
             parts = segments(call.path)
-        except Refused as invalid:
+        except ApiError as invalid:
             call.invalid = invalid
             parts = call.path.split("/")[1:]
         found = self._router.match(call.method, parts)
         if found is None and call.method == "HEAD":
             found = self._router.match("GET", parts)
         if found is None:
-            return self._nowhere.endpoint(call, parts)
+            return self._not_found.endpoint(call, parts)
         endpoint, values = found
         if endpoint.access is Access.SPACE:
             call.space, *call.values = values
@@ -162,17 +162,17 @@ class Front:
             call.values = values
         return endpoint
 
-    def _count_unanswered(self, connection: Connection) -> None:
+    def _count_no_response(self, connection: Connection) -> None:
         if connection.lost:
-            self._measures.gone += 1
+            self._counters.disconnected += 1
         else:
-            self._measures.unanswered += 1
+            self._counters.no_response += 1
 
     def _count(self, endpoint: Endpoint, status: int, code: str, call: Call, begun: float) -> None:
-        self._measures.requests[endpoint.name, status, code] += 1
+        self._counters.requests[endpoint.name, status, code] += 1
         if not call.waited:
             # Not by the loop's time, which stands still within a turn and goes in whole milliseconds.
-            self._measures.seconds[endpoint.name].observe(perf_counter() - begun)
+            self._counters.seconds[endpoint.name].observe(perf_counter() - begun)
         if _log.isEnabledFor(logging.DEBUG):
             milliseconds, about = 1000 * (perf_counter() - begun), {"request_id": call.id}
             _log.debug("%s: %s in %.1f ms", endpoint.name, f"{status} {code}".rstrip(), milliseconds, extra=about)

@@ -19,7 +19,7 @@ from chaos.harness.events import all_events
 from chaos.harness.load.record import Request
 from runstate_cluster.raft.state import ENTRY
 from runstate_cluster.wal.archive import read_archive
-from runstate_cluster.wal.log import Journal, LogEntry
+from runstate_cluster.wal.log import LogEntry, Wal
 from runstate_statemachine.core.declarations import OPERATIONS
 from runstate_statemachine.machine import Machine
 from runstate_statemachine.schema.log_entry import decode_entry, decode_operation
@@ -56,7 +56,7 @@ def images_installed(cluster: Cluster) -> int:
 
 
 def _journal(node: Node) -> Iterator[LogEntry]:
-    journal = Journal(str(node.data / "journal"))
+    journal = Wal(str(node.data / "journal"))
     try:
         index = journal.first_index
         while some := journal.entries(index, _SLICE):
@@ -98,7 +98,7 @@ class Replay:
                     asked.name, json.loads(asked.arguments), outcome.status, body, outcome.replayed
                 )
                 # What is repeatable by nature keeps no record, nor does an acquire or an admission that got nothing.
-                kept = not OPERATIONS[asked.name].repeatable and body.get("state", "ACQUIRED") == "ACQUIRED"
+                kept = not OPERATIONS[asked.name].idempotent and body.get("state", "ACQUIRED") == "ACQUIRED"
                 kept = kept and outcome.status != 204
                 if asked.idempotency is not None and kept and outcome.status < 300 and not outcome.replayed:
                     self.keys[asked.idempotency[0]] += 1

@@ -104,14 +104,14 @@ def nursery(member: str) -> Nursery:
 def main() -> int:
     """In the nursery: give birth whenever told to, and tell each one's end."""
     from runstate_api.cli.node.parent_watch import die_with
-    from runstate_api.dispatch.operations import door
+    from runstate_api.dispatch.operations import decoder_for
     from runstate_statemachine.core.declarations import OPERATIONS
 
     for module in LOADED:
         import_module(module)
     for declared in OPERATIONS.values():
         if declared.path:
-            door(declared)
+            decoder_for(declared)
     gc.freeze()
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the tests, which end what they started
     asked, own_pid = socket.socket(fileno=0), os.getpid()

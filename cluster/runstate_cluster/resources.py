@@ -8,37 +8,37 @@ import os
 from dataclasses import dataclass
 
 from runstate_cluster.bootstrap.genesis import await_genesis
-from runstate_cluster.bootstrap.protocol import Answers
+from runstate_cluster.bootstrap.protocol import BootstrapResponder
 from runstate_cluster.config.node_config import NodeConfig
-from runstate_cluster.replica.disk_monitor import DiskMarks, LocalDisk, prepare
+from runstate_cluster.replica.disk_monitor import DiskThresholds, LocalDisk, prepare_disk
 from runstate_cluster.runtime.disk_thread import DiskThread
 from runstate_cluster.runtime.failpoints import Failpoints
-from runstate_cluster.runtime.fatal import Fatal, SyncWatch, fatal
+from runstate_cluster.runtime.fatal import Fatal, SyncWatchdog, fatal
 from runstate_cluster.runtime.version import release
-from runstate_cluster.storage.crash_recovery import ImageGround
-from runstate_cluster.storage.data_directory import IMAGE_FOLDER, DataDirectory, open_data_directory
-from runstate_cluster.storage.snapshot_directory import DiskImages
-from runstate_cluster.storage.snapshot_settings import ImageLimits
+from runstate_cluster.storage.crash_recovery import SnapshotResources
+from runstate_cluster.storage.data_directory import SNAPSHOT_FOLDER, DataDirectory, open_data_directory
+from runstate_cluster.storage.snapshot_directory import SnapshotDirectory
+from runstate_cluster.storage.snapshot_settings import SnapshotSettings
 from runstate_cluster.tls.reloader import certificates_of
 from runstate_cluster.transport.handshake import PROTOCOL, PeerInfo
 from runstate_cluster.transport.peers import PeerTransport
-from runstate_cluster.transport.rollback_detection import PeerLives
-from runstate_cluster.wal.log import FORMAT, Journal
-from runstate_cluster.wal.syncer import JournalSync
+from runstate_cluster.transport.rollback_detection import BootHistory
+from runstate_cluster.wal.log import FORMAT, Wal
+from runstate_cluster.wal.syncer import WalSyncer
 from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 
 
 @dataclass
-class NodeGround:
+class NodeResources:
     """Made by `open_ground`; closed once, last of all."""
 
     directory: DataDirectory
     disk: LocalDisk
-    journal: Journal
-    images: ImageGround
+    wal: Wal
+    snapshots: SnapshotResources
     transport: PeerTransport
-    sync_watch: SyncWatch
-    syncs: JournalSync
+    sync_watchdog: SyncWatchdog
+    syncer: WalSyncer
 
     @property
     def incarnation(self) -> int:
@@ -46,14 +46,14 @@ class NodeGround:
 
     async def close(self) -> None:
         await self.transport.close()
-        self.syncs.close()  # watched to the end: the disk may hang
-        self.sync_watch.stop()
-        self.images.worker.close()
-        self.journal.close()
+        self.syncer.close()  # watched to the end: the disk may hang
+        self.sync_watchdog.stop()
+        self.snapshots.worker.close()
+        self.wal.close()
         self.directory.close()
 
 
-async def open_ground(config: NodeConfig, end: Fatal = fatal) -> NodeGround:
+async def open_resources(config: NodeConfig, end: Fatal = fatal) -> NodeResources:
     """Open everything; wait for genesis when there is none yet. The transport is not started.
 
     end: ends the node when something underneath it fails for good.
@@ -61,16 +61,16 @@ async def open_ground(config: NodeConfig, end: Fatal = fatal) -> NodeGround:
     """
     certificates = certificates_of(config)
     directory = open_data_directory(config.data, config.id)
-    marks = DiskMarks.of(config)
+    marks = DiskThresholds.from_config(config)
     disk = LocalDisk(directory.path, marks.size)
     try:
-        prepare(disk, marks)
-        if not directory.has_journal:
+        prepare_disk(disk, marks)
+        if not directory.has_wal:
             await await_genesis(config, directory, certificates=certificates)
         points = Failpoints(config.failpoints)
-        life, lives = directory.begin_life()
-        journal = directory.open_journal(points)
-        folder = DiskImages(directory.path / IMAGE_FOLDER)
+        life, lives = directory.record_boot()
+        journal = directory.open_wal(points)
+        folder = SnapshotDirectory(directory.path / SNAPSHOT_FOLDER)
     except BaseException:
         directory.close()
         raise
@@ -94,13 +94,13 @@ async def open_ground(config: NodeConfig, end: Fatal = fatal) -> NodeGround:
         heartbeat_ms=config.heartbeat_ms,
         certificates=certificates,
         allow_plaintext=config.allow_plaintext_peers,
-        answer_stranger=Answers(directory, config.peers.keys(), journal.genesis),
-        lives=PeerLives(directory.path, lambda: journal.durable_term, directory.condemn),
+        answer_stranger=BootstrapResponder(directory, config.peers.keys(), journal.genesis),
+        lives=BootHistory(directory.path, lambda: journal.durable_term, directory.condemn),
         end=end,
     )
-    limits = ImageLimits(kept_entries=config.log_kept_entries)
-    images = ImageGround(folder, DiskThread(end), journal.identity, limits, points, directory.condemn)
-    sync_watch = SyncWatch(end)
+    limits = SnapshotSettings(kept_entries=config.log_kept_entries)
+    images = SnapshotResources(folder, DiskThread(end), journal.identity, limits, points, directory.condemn)
+    sync_watch = SyncWatchdog(end)
     sync_watch.start()
-    syncs = JournalSync(journal, sync_watch, DiskThread(end, "journal"), points)
-    return NodeGround(directory, disk, journal, images, transport, sync_watch, syncs)
+    syncs = WalSyncer(journal, sync_watch, DiskThread(end, "journal"), points)
+    return NodeResources(directory, disk, journal, images, transport, sync_watch, syncs)

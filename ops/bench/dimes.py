@@ -80,7 +80,7 @@ class Bank:
     def require(self, spent: int, reserved: int, limit: int) -> None:
         """What is spent, reserved and left, to the cent; and one dime more than is left is refused. Raises Wrong."""
         request = OneBudget(budget_id=self._budget["budgetId"])
-        view = self.machine.answer("budgets.get", request, self._space, self._key)
+        view = self.machine.query("budgets.get", request, self._space, self._key)
         sums = tuple(int(sum_) for sum_ in (view.spent_minor, view.reserved_minor, view.available_minor))
         if sums != (spent, reserved, limit - spent - reserved):
             raise Wrong(f"spent, reserved and available are {sums}, not {(spent, reserved, limit - spent - reserved)}")

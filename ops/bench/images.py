@@ -22,17 +22,17 @@ import uvloop
 
 from runstate_api.cli.local.directory import free_block
 from runstate_cluster.runtime.disk_thread import DiskThread
-from runstate_cluster.runtime.gc_tuning import calm_collector
+from runstate_cluster.runtime.gc_tuning import tune_gc
 from runstate_cluster.storage.data_directory import open_data_directory
-from runstate_cluster.storage.snapshot import Image
-from runstate_cluster.storage.snapshot_directory import DiskImages
-from runstate_cluster.wal.log import Journal, JournalIdentity
+from runstate_cluster.storage.snapshot import Snapshot
+from runstate_cluster.storage.snapshot_directory import SnapshotDirectory
+from runstate_cluster.wal.log import Wal, WalIdentity
 from runstate_statemachine.leasing.leases import Lease
 from runstate_statemachine.machine import Machine
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import SUCCEEDED, Message, id_of
 from runstate_statemachine.schema.log_entry import decode_entry, genesis_entry
-from runstate_statemachine.store.snapshot import Frozen
+from runstate_statemachine.store.snapshot import FrozenState
 
 NODES = ("n1", "n2", "n3")
 FIRST_INDEX = 10  # of the log of those that have the image; an empty node needs more than that
@@ -73,7 +73,7 @@ def fill(machine: Machine, numbers: Sequence[int], token: str = "0" * 32) -> Non
     rows = machine.store.rows(MESSAGES)
     for number in numbers:
         rows.put(record(number, token))
-    machine.store.settle()
+    machine.store.commit()
 
 
 # ---------------------------------------------------------------------- written behind
@@ -96,11 +96,11 @@ async def writes(records: int, dirty: int, rounds: int) -> list[Write]:
 
     with tempfile.TemporaryDirectory(prefix="bench-", dir=_BUILD) as folder:
         machine, worker = Machine(), DiskThread(end)  # type: ignore[arg-type]
-        image = Image("image-1", DiskImages(Path(folder)).open("image-1"), JournalIdentity("cls_bench", "n1", 1))
+        image = Snapshot("image-1", SnapshotDirectory(Path(folder)).open("image-1"), WalIdentity("cls_bench", "n1", 1))
         machine.freeze()
         fill(machine, range(records))
         await worker.run(lambda: image.write(machine.freeze(), 1, 1))
-        calm_collector()  # as a node does
+        tune_gc()  # as a node does
         found = []
         for index in range(2, rounds + 2):
             fill(machine, range(index % 7, records, records // dirty)[:dirty], token=f"{index:032x}")
@@ -113,7 +113,7 @@ async def writes(records: int, dirty: int, rounds: int) -> list[Write]:
                 await asyncio.sleep(0.001)
                 held_s, seen = max(held_s, time.perf_counter() - seen - 0.001), time.perf_counter()
             found.append(Write(time.perf_counter() - began, freeze_s, held_s))
-        worker.do(image.close)
+        worker.submit(image.close)
         worker.close()
     return found
 
@@ -141,18 +141,18 @@ class Prepared:
         for name, directory in directories.items():
             directory.write_genesis(genesis)
             if name != "n3":
-                journal = directory.open_journal()
+                journal = directory.open_wal()
                 self._begin_log(journal)
-                images = DiskImages(directory.path / "image")
-                image = Image("image-1", images.open("image-1"), journal.identity)
-                image.write(Frozen(frozen.values, dict(frozen.dirty)), FIRST_INDEX, 2)
+                images = SnapshotDirectory(directory.path / "image")
+                image = Snapshot("image-1", images.open("image-1"), journal.identity)
+                image.write(FrozenState(frozen.values, dict(frozen.dirty)), FIRST_INDEX, 2)
                 image.close()
                 images.switch("image-1")
                 journal.close()
             directory.close()
 
     @staticmethod
-    def _begin_log(journal: Journal) -> None:
+    def _begin_log(journal: Wal) -> None:
         journal.setCurrentTerm(2, None)
         for index in range(2, FIRST_INDEX + 1):
             journal.add(b"\x01", index, 2)

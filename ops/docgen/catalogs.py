@@ -112,12 +112,12 @@ def limits() -> str:
             "Storage per space \\*": f"{space.max_bytes >> 30} GiB",
             "Events per space \\*": f"{space.event_count:,}, kept for up to {space.event_days} days",
             "Retention of `once` results in an active run \\*": f"{space.result_days} days after their last use",
-            "Retention of ended runs and their contents": f"{runs.KEPT_MS // day} days",
-            "Retention of responses for idempotent retries": f"{idempotency.KEPT_MS // minute} minutes",
-            "Retention of finished plain messages (without a key)": f"{lifecycle.KEPT_MS // minute} minutes",
-            "Retention of settled and voided reservations": f"{reservations.ENDED_KEPT_MS // day} days",
-            "Retention of unacknowledged timer firings": f"{timers.FIRED_MS // day} days",
-            "Retention of the audit log": f"{audit.KEPT_MS // day} days",
+            "Retention of ended runs and their contents": f"{runs.RETENTION_MS // day} days",
+            "Retention of responses for idempotent retries": f"{idempotency.RETENTION_MS // minute} minutes",
+            "Retention of finished plain messages (without a key)": f"{lifecycle.RETENTION_MS // minute} minutes",
+            "Retention of settled and voided reservations": f"{reservations.ENDED_RETENTION_MS // day} days",
+            "Retention of unacknowledged timer firings": f"{timers.ACK_TIMEOUT_MS // day} days",
+            "Retention of the audit log": f"{audit.RETENTION_MS // day} days",
         },
         "Leases and retries": {
             "Lease duration": f"1 s to 1 hour, renewable; {types.LEASE_SECONDS_DEFAULT} s by default",
@@ -133,7 +133,7 @@ def limits() -> str:
             "Tasks per group; undecided groups per task": f"{groups.MEMBERS_MAX:,}; {groups.GROUPS_MAX}",
             "Participants per barrier": f"{barriers.TARGET_MAX:,}",
             "Subscribers per task": f"{subscriptions.SUBSCRIBERS_MAX:,}",
-            "Distinct sets of task requirements per queue, in one run tree": f"{dispatch.SHELVES_MAX:,}",
+            "Distinct sets of task requirements per queue, in one run tree": f"{dispatch.BUCKETS_MAX:,}",
             "Unacknowledged firings per timer": f"{recurrence.CATCH_UP_MAX}",
             "Partial settlements per reservation": f"{reservations.PARTS_MAX:,}",
         },
@@ -147,9 +147,9 @@ def limits() -> str:
 def _shared_limit(bound: int) -> str:
     """Format a limit that several object types share, and check that they still do."""
     of_each = (
-        queues.MAILBOXES_MAX,
+        queues.QUEUES_MAX,
         pool_handlers.POOLS_MAX,
-        quotas.ROWS_MAX,
+        quotas.QUOTAS_MAX,
         budgets.BUDGETS_MAX,
         work_limits.LIMITS_MAX,
     )

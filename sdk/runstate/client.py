@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any, TypeVar, overload
 
-from runstate._runtime.loop import awaited, waited
+from runstate._runtime.loop import run_async, run_sync
 from runstate._session.session import Space
 from runstate.config import Options
 from runstate.handles.clients import BlockingHandles
@@ -65,15 +65,15 @@ class Runstate(WatchVerbs, WorkVerbs, CapacityVerbs, BudgetVerbs, TimingVerbs, S
             )
         )
 
-    def _begin(self, space: Space, *, owner: bool) -> None:
-        super()._begin(space, owner=owner)
+    def _bind(self, space: Space, *, owner: bool) -> None:
+        super()._bind(space, owner=owner)
         self._run = Run(space)
 
     @classmethod
     def _in(cls, run: Run) -> Runstate:
         """A client in that run, through connections that others close."""
         view = cls.__new__(cls)
-        view._begin(run.space, owner=False)
+        view._bind(run.space, owner=False)
         view._run = run
         return view
 
@@ -95,27 +95,27 @@ class Runstate(WatchVerbs, WorkVerbs, CapacityVerbs, BudgetVerbs, TimingVerbs, S
 
     def run_id(self) -> str:
         """The id of the run, joined now if it was not yet."""
-        return waited(self._run.join()).id
+        return run_sync(self._run.join()).id
 
     async def arun_id(self) -> str:
         """As `run_id`."""
-        return (await awaited(self._run.join())).id
+        return (await run_async(self._run.join())).id
 
     def stop(self) -> None:
         """Let nothing new start in the run and below it. Work that is under way sees its signal set."""
-        waited(self._run.end("cancel"))
+        run_sync(self._run.end("cancel"))
 
     async def astop(self) -> None:
         """As `stop`."""
-        await awaited(self._run.end("cancel"))
+        await run_async(self._run.end("cancel"))
 
     def finish(self) -> None:
         """As `stop`, and say that the run is done."""
-        waited(self._run.end("complete"))
+        run_sync(self._run.end("complete"))
 
     async def afinish(self) -> None:
         """As `finish`."""
-        await awaited(self._run.end("complete"))
+        await run_async(self._run.end("complete"))
 
     def context(self) -> RunContext | None:
         """What the work that calls this runs under: its run, signal, attempt and key. None outside of any."""

@@ -107,10 +107,10 @@ def resolve_config(**options: Any) -> Config:
 
 def resolve(options: Options) -> Config:
     """As `resolve_config`, of options that are kept."""
-    api_key = _word(options.api_key, "api_key")
+    api_key = _read_credential(options.api_key, "api_key")
     if not api_key:
         raise ConfigError("no API key: pass api_key, or set RUNSTATE_API_KEY, which `runstate up` prints")
-    space_id = _word(options.space_id, "space_id")
+    space_id = _read_credential(options.space_id, "space_id")
     if not space_id:
         raise ConfigError("no space: pass space_id, or set RUNSTATE_SPACE_ID")
     run = options.run if options.run is not None else _environ("RUNSTATE_RUN") or DEFAULT_RUN
@@ -133,7 +133,7 @@ def resolve(options: Options) -> Config:
         timeout=timeout,
         attempt_seconds=min(attempt, timeout),
         retries=None if options.retries is None else check_count(options.retries, "retries", 0),
-        ca_file=_authority(options.ca_file or _environ("RUNSTATE_CA_FILE")),
+        ca_file=_check_ca_file(options.ca_file or _environ("RUNSTATE_CA_FILE")),
     )
 
 
@@ -175,7 +175,7 @@ def _url(text: str, where: str) -> str:
     return text.rstrip("/")
 
 
-def _authority(path: str | None) -> str | None:
+def _check_ca_file(path: str | None) -> str | None:
     if path is not None:
         try:
             ssl.create_default_context(cafile=path)
@@ -184,7 +184,7 @@ def _authority(path: str | None) -> str | None:
     return path
 
 
-def _word(given: str | None, what: str) -> str | None:
+def _read_credential(given: str | None, what: str) -> str | None:
     """As it was given, or is in the environment, without the white space that comes along out of a file."""
     word = str(given or "").strip() or _environ(f"RUNSTATE_{what.upper()}")
     if word and not (word.isprintable() and " " not in word):

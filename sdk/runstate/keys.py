@@ -62,10 +62,10 @@ def canonical_json(value: Any) -> str:
 
     Tuples are lists; dataclasses and pydantic models are objects of their fields.
     """
-    return "".join(_written(value, "$", 0))
+    return "".join(_encode(value, "$", 0))
 
 
-def _written(value: Any, path: str, depth: int) -> Iterator[str]:
+def _encode(value: Any, path: str, depth: int) -> Iterator[str]:
     if depth > _NESTING:
         raise ConfigError(f"{path[:80]}…: nested over {_NESTING} deep; pass key= to name this work")
     match value:
@@ -82,7 +82,7 @@ def _written(value: Any, path: str, depth: int) -> Iterator[str]:
             for index, item in enumerate(value):
                 if index:
                     yield ","
-                yield from _written(item, f"{path}[{index}]", depth + 1)
+                yield from _encode(item, f"{path}[{index}]", depth + 1)
             yield "]"
         case _:
             yield from _object(_fields(value, path), path, depth)
@@ -108,7 +108,7 @@ def _object(fields: Mapping[Any, Any], path: str, depth: int) -> Iterator[str]:
     yield "{"
     for index, name in enumerate(sorted(fields, key=_code_units)):
         yield f",{_text(name)}:" if index else f"{_text(name)}:"
-        yield from _written(fields[name], f"{path}.{name}", depth + 1)
+        yield from _encode(fields[name], f"{path}.{name}", depth + 1)
     yield "}"
 
 

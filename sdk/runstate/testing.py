@@ -38,8 +38,8 @@ from itertools import count
 from typing import Any
 
 import runstate
-from runstate._runtime.loop import waited
-from runstate._session.session import Core, cores
+from runstate._runtime.loop import run_sync
+from runstate._session.session import Session, all_sessions
 from runstate.errors import ConfigError
 from runstate.handles.clients import AsyncRunstate
 from runstate.units import Duration, check_count, parse_duration
@@ -50,25 +50,25 @@ __all__ = ["Server", "server"]
 class Server:
     """A cluster of one, empty at first. url: of its API. space_id, api_key: of its one space, with all permissions."""
 
-    def __init__(self, host: _Host, feature_level: int | None = None) -> None:
+    def __init__(self, host: _ServerProcess, feature_level: int | None = None) -> None:
         self._host = host
-        opened = host.do("open", feature_level=feature_level)
+        opened = host.request("open", feature_level=feature_level)
         self._number: int = opened["server"]
         self.url: str = opened["url"]
         self.space_id: str = opened["space_id"]
         self.api_key: str = opened["api_key"]
-        self._cores: list[Core] = []
+        self._sessions: list[Session] = []
 
     def client(self, **options: Any) -> runstate.Runstate:
         """A client of its own, with the options of `Runstate`. It is closed with the server."""
         client = runstate.Runstate(**{**self._options(), **options})
-        self._cores.append(client._space.core)
+        self._sessions.append(client._space.session)
         return client
 
     def async_client(self, **options: Any) -> AsyncRunstate:
         """As `client`, for asynchronous code."""
         client = AsyncRunstate(**{**self._options(), **options})
-        self._cores.append(client._space.core)
+        self._sessions.append(client._space.session)
         return client
 
     def environ(self) -> dict[str, str]:
@@ -86,31 +86,31 @@ class Server:
         Nobody renewed anything meanwhile. What the clients of this process held for less than that is lost, and they
         know it when this returns. Moments that code tells by this machine's clock are that much too early from now on.
         """
-        self._host.do("advance", server=self._number, seconds=parse_duration(seconds, "seconds"))
-        for core in cores():
-            waited(core.look_anew())
+        self._host.request("advance", server=self._number, seconds=parse_duration(seconds, "seconds"))
+        for core in all_sessions():
+            run_sync(core.resync())
 
     def _options(self) -> dict[str, Any]:
         return {"api_key": self.api_key, "space_id": self.space_id, "endpoints": self.url}
 
     @contextmanager
-    def _everywhere(self) -> Iterator[None]:
+    def _as_default(self) -> Iterator[None]:
         """What is not told otherwise uses it, also clients that were made before."""
-        before, default = {name: os.environ.get(name) for name in self.environ()}, runstate._default._space.core
+        before, default = {name: os.environ.get(name) for name in self.environ()}, runstate._default._space.session
         options = default.options
         _set_environ(self.environ())
         default.restore(options.changed(**self._options()))
         try:
             yield
         finally:
-            waited(default.close())
+            run_sync(default.close())
             default.restore(options)
             _set_environ(before)
 
     def _close(self) -> None:
-        for core in self._cores:
-            waited(core.close())
-        self._host.do("close", server=self._number)
+        for core in self._sessions:
+            run_sync(core.close())
+        self._host.request("close", server=self._number)
 
 
 @contextmanager
@@ -124,7 +124,7 @@ def server(*, feature_level: int | None = None) -> Iterator[Server]:
         check_count(feature_level, "feature_level", 1, 2)
     opened = Server(_host(), feature_level)
     try:
-        with opened._everywhere():
+        with opened._as_default():
             yield opened
     finally:
         opened._close()
@@ -132,9 +132,9 @@ def server(*, feature_level: int | None = None) -> Iterator[Server]:
 
 def _set_environ(values: Mapping[str, str | None]) -> None:
     """And have clients that live by them read them anew."""
-    living = [core for core in cores() if core.options.api_key is None]
+    living = [core for core in all_sessions() if core.options.api_key is None]
     for core in living:
-        waited(core.close())
+        run_sync(core.close())
     for name, value in values.items():
         if value is None:
             os.environ.pop(name, None)
@@ -144,7 +144,7 @@ def _set_environ(values: Mapping[str, str | None]) -> None:
         core.restore(core.options)
 
 
-class _Host:
+class _ServerProcess:
     """The process that all servers of this one live in. See `runstate_api.testing.server` for what is said to it."""
 
     def __init__(self) -> None:
@@ -156,7 +156,7 @@ class _Host:
         self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         atexit.register(self._end)
 
-    def do(self, what: str, **arguments: Any) -> dict[str, Any]:
+    def request(self, what: str, **arguments: Any) -> dict[str, Any]:
         """Say it, and wait for the answer. Raises ConfigError when there is none."""
         process = self._process
         assert process.stdin is not None
@@ -187,12 +187,12 @@ class _Host:
 
 
 _starting = threading.Lock()
-_started: _Host | None = None
+_started: _ServerProcess | None = None
 
 
-def _host() -> _Host:
+def _host() -> _ServerProcess:
     global _started
     with _starting:
         if _started is None or not _started.alive:
-            _started = _Host()
+            _started = _ServerProcess()
         return _started

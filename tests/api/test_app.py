@@ -12,7 +12,7 @@ import uvloop
 
 from runstate_api.app import serve_http
 from runstate_api.auth.credentials import KeyFileError
-from runstate_api.core.limits import FAREWELL_SECONDS
+from runstate_api.core.limits import IDLE_DRAIN_SECONDS
 from runstate_cluster.config.node_config import NodeConfig
 from tests.api.dispatch.test_operations import eventually
 from tests.api.support.replica import LocalReplica
@@ -61,7 +61,7 @@ async def test_what_is_in_flight_is_answered_before_it_stops(api: Api) -> None:
     run = await api.run()
     api.replica.led = False
     write = asyncio.create_task(api.call("PUT", "/runs/late", {}))
-    await eventually(lambda: api.server.front.in_flight == 1)
+    await eventually(lambda: api.server.handler.in_flight == 1)
     stopping = asyncio.create_task(api.server.stop(5.0))
     await asyncio.sleep(0.05)
     assert not stopping.done()
@@ -69,7 +69,7 @@ async def test_what_is_in_flight_is_answered_before_it_stops(api: Api) -> None:
     reply = await write
     assert reply.status == 201
     await stopping
-    assert api.server._http.room.count == 0
+    assert api.server._http.limiter.count == 0
     assert run
 
 
@@ -78,7 +78,7 @@ async def test_a_client_that_sends_while_it_stops_is_answered_and_told_to_go(api
     await api.run()  # leaves a connection that is kept alive
     stopping = asyncio.create_task(api.server.stop(5.0))
     await asyncio.sleep(0)
-    assert api.server.front.draining
+    assert api.server.handler.draining
     reply = await api.call("PUT", "/runs/late", {})
     assert (reply.status, reply.headers["Connection"]) == (201, "close")
     await asyncio.wait_for(stopping, 0.5)
@@ -87,9 +87,9 @@ async def test_a_client_that_sends_while_it_stops_is_answered_and_told_to_go(api
 @served
 async def test_a_connection_that_says_nothing_does_not_hold_it_up(api: Api) -> None:
     await api.run()
-    assert api.server._http.room.count == 1
-    await asyncio.wait_for(api.server.stop(5.0), FAREWELL_SECONDS + 1)
-    assert api.server._http.room.count == 0
+    assert api.server._http.limiter.count == 1
+    await asyncio.wait_for(api.server.stop(5.0), IDLE_DRAIN_SECONDS + 1)
+    assert api.server._http.limiter.count == 0
 
 
 @served
@@ -97,7 +97,7 @@ async def test_polls_are_answered_early_when_it_stops(api: Api) -> None:
     run = await api.run()
     await api.call("POST", "/once/acquire", {"key": "w", "scopeId": run, "holder": "h", "holderSession": "s"})
     poll = asyncio.create_task(api.call("GET", f"/once?scopeId={run}&key=w&waitMs=30000"))
-    await eventually(lambda: len(api.server._hub) == 1)
+    await eventually(lambda: len(api.server._registry) == 1)
     await api.server.stop(5.0)
     assert (await poll)["state"] == "HELD"
 
@@ -106,7 +106,7 @@ async def test_polls_are_answered_early_when_it_stops(api: Api) -> None:
 async def test_what_does_not_end_in_time_is_cut_off(api: Api) -> None:
     api.replica.led = False
     write = asyncio.create_task(api.call("PUT", "/runs/late", {}))
-    await eventually(lambda: api.server.front.in_flight == 1)
+    await eventually(lambda: api.server.handler.in_flight == 1)
     await api.server.stop(0.05)
     with pytest.raises(aiohttp.ClientError):
         await write

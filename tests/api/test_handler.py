@@ -9,7 +9,7 @@ import re
 import pytest
 
 from runstate_api.core.limits import BODY_BYTES
-from runstate_api.http.node_endpoint import OwnEndpoint
+from runstate_api.http.node_endpoint import NodeEndpoint
 from runstate_api.http.request import Call
 from tests.api.support.server import OPERATOR_KEY, Api, served, serving
 
@@ -149,8 +149,8 @@ async def _broken(_: Call) -> None:
 def test_a_defect_is_told_in_the_envelope_and_logged(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario() -> None:
         async with serving() as api:
-            endpoint = OwnEndpoint("broken", "GET", "/healthz", None, "It fails.", _broken)  # type: ignore[arg-type]
-            api.server.front._router._root.literals["healthz"].methods["GET"] = endpoint
+            endpoint = NodeEndpoint("broken", "GET", "/healthz", None, "It fails.", _broken)  # type: ignore[arg-type]
+            api.server.handler._router._root.literals["healthz"].methods["GET"] = endpoint
             reply = await api.request("GET", "/healthz")
             assert (reply.status, reply.code) == (500, "INTERNAL")
             assert "RuntimeError" in reply.error["message"]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from chaos.recount import Recount
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
-from runstate_statemachine.primitives.queues.records import IN_STATE, READY
+from runstate_statemachine.primitives.queues.records import READY, STATE_COUNTS
 from tests.statemachine.support.driver import Driver
 
 
@@ -20,7 +20,7 @@ def test_a_sum_that_is_wrong_is_told() -> None:
     recount.look(driver.first)
     assert (recount.seconds, recount.wrong) == (1, [])
 
-    sums = driver.first.store.rows(MESSAGES)._indexes[IN_STATE].sums  # type: ignore[attr-defined]
+    sums = driver.first.store.rows(MESSAGES)._indexes[STATE_COUNTS].sums  # type: ignore[attr-defined]
     sums[box, READY] += 1
     recount.look(driver.first)
     assert len(recount.wrong) == 1

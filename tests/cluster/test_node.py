@@ -6,7 +6,7 @@ import pytest
 
 from runstate_cluster.node import Replica, Unavailable
 from runstate_cluster.raft.state import Role
-from runstate_statemachine.machine import Applied
+from runstate_statemachine.machine import ApplyResult
 from tests.simulation.cluster import SimulatedCluster, simulate
 from tests.simulation.lone import LoneNode, alone
 
@@ -105,10 +105,10 @@ def test_ready_means_a_leader_and_what_was_committed_before() -> None:
         late.crash()
         for number in range(50):
             await cluster.write(leader.id, b"w%d" % number)
-        committed = leader.core.engine.commit_index
+        committed = leader.core.state.commit_index
         await late.start()
         await cluster.until(lambda: late.running.ready)
-        assert late.core.engine.applied_index >= committed
+        assert late.core.state.applied_index >= committed
         cluster.network.isolate(late.id)
         await cluster.until(lambda: not late.running.ready)
 
@@ -120,7 +120,7 @@ def test_subscribers_see_every_entry_once_and_in_order_with_the_state_applied() 
         node = cluster["n2"]
         seen: list[tuple[int, int]] = []
 
-        def applied(index: int, applied: Applied) -> None:
+        def applied(index: int, applied: ApplyResult) -> None:
             assert node.running.machine.index == index
             seen.append((index, len(applied.outcomes)))
 
@@ -144,7 +144,7 @@ def test_a_restart_replays_the_log_to_the_same_state() -> None:
         for node in cluster.nodes.values():
             node.crash()
         await cluster["n1"].start()
-        assert cluster["n1"].core.engine.role is Role.FOLLOWER
+        assert cluster["n1"].core.state.role is Role.FOLLOWER
         await cluster.until(lambda: cluster["n1"].running.machine.index >= index - 1)  # the hint may lag behind
         await cluster["n2"].start()
         await cluster.elected()
@@ -197,7 +197,7 @@ def test_readers_are_told_the_time_at_every_node_also_when_nothing_was_written_f
         await cluster.write(leader.id, b"w")
         written_ms = leader.running.machine.wall_now_ms
         await asyncio.sleep(30)
-        told = [node.running.machine.view("", b"").told_now_ms for node in cluster.nodes.values()]
+        told = [node.running.machine.view("", b"").read_now_ms for node in cluster.nodes.values()]
         assert max(told) - min(told) < 200
         true_ms = cluster["n1"].clocks.wall_ms()
         assert abs(told[0] - true_ms) < 500

@@ -13,10 +13,10 @@ from chaos.harness.ports import free_addresses
 from runstate_cluster.bootstrap.genesis import bootstrap
 from runstate_cluster.config.node_config import NodeConfig
 from runstate_cluster.node import OutcomeUnknown, Replica, Unavailable
-from runstate_cluster.resources import NodeGround, open_ground
+from runstate_cluster.resources import NodeResources, open_resources
 from runstate_cluster.storage.data_directory import DataDirectoryError
 from runstate_cluster.wal.archive import read_archive
-from runstate_cluster.wal.log import Journal
+from runstate_cluster.wal.log import Wal
 from runstate_cluster.wal.syncer import FLUSH
 from tests.cluster.support.loops import LOOPS, AsyncioLoop, LoopFactory, run, until
 from tests.simulation.cluster import SimulatedCluster
@@ -96,7 +96,7 @@ def test_an_archive_gets_what_is_in_the_log(tmp_path: Path) -> None:
         for number in range(5):
             await write(replica, b"w%d" % number)
         await replica.stop(1.0)
-        journal = Journal(str(tmp_path / "n1" / "journal"))
+        journal = Wal(str(tmp_path / "n1" / "journal"))
         assert list(read_archive(tmp_path / "archive" / "n1.log")) == journal.entries(1, 100)
         journal.close()
 
@@ -109,7 +109,7 @@ def test_a_directory_has_one_node(tmp_path: Path) -> None:
         replica = Replica(config)
         await begin([replica])
         with pytest.raises(DataDirectoryError, match="in use"):
-            await open_ground(config)
+            await open_resources(config)
         await replica.stop(0.0)
 
     run(AsyncioLoop, work())
@@ -118,7 +118,7 @@ def test_a_directory_has_one_node(tmp_path: Path) -> None:
 def test_a_start_that_is_given_up_gives_up_the_directory(tmp_path: Path) -> None:
     async def work() -> None:
         (config,) = configs(tmp_path, 1)
-        starting = asyncio.ensure_future(open_ground(config))
+        starting = asyncio.ensure_future(open_resources(config))
         await until(lambda: (tmp_path / "n1" / "identity.json").exists())
         starting.cancel()
         with pytest.raises(asyncio.CancelledError):
@@ -144,13 +144,13 @@ def test_a_disk_that_hangs_in_a_flush_ends_a_node_that_stops(tmp_path: Path) -> 
         (config,) = configs(tmp_path, 1)
         replica = Replica(config, end=end)
         await begin([replica])
-        ground, core = replica._ground, replica._core
-        assert isinstance(ground, NodeGround)
+        ground, core = replica._resources, replica._raft
+        assert isinstance(ground, NodeResources)
         assert core is not None
-        ground.sync_watch._looks_max = 1
-        ground.syncs._points.arm(FLUSH, lambda _: hangs.wait(10))
+        ground.sync_watchdog._max_polls = 1
+        ground.syncer._points.arm(FLUSH, lambda _: hangs.wait(10))
         writes = [asyncio.ensure_future(write(replica, b"w%d" % number)) for number in range(16)]
-        await until(lambda: core.durability.under_way)
+        await until(lambda: core.sync_policy.in_progress)
         await replica.stop(0.0)
         answers = await asyncio.gather(*writes, return_exceptions=True)
         assert all(isinstance(answer, OutcomeUnknown | Unavailable) for answer in answers)

@@ -25,10 +25,10 @@ from runstate_statemachine.core.declarations import (  # noqa: E402
     operation,
 )
 from runstate_statemachine.schema.types import (  # noqa: E402
-    Answer,
     Name,
     Record,
     Request,
+    Response,
 )
 from runstate_statemachine.store.tables import Table  # noqa: E402
 
@@ -43,7 +43,7 @@ class Greet(Request, frozen=True):
     name: Name
 
 
-class Greeted(Answer, frozen=True):
+class Greeted(Response, frozen=True):
     times: int
 
 
@@ -66,7 +66,7 @@ def main() -> int:
     assert registry.PRIMITIVES
     declared = OPERATIONS["scopes.create"]
 
-    def create(context: Context, request: object) -> Answer | None:
+    def create(context: Context, request: object) -> Response | None:
         answer = declared.apply(context, request)
         if context.feature_level < NEXT or answer is None:
             return answer

@@ -160,7 +160,7 @@ def test_a_directory_that_moved_to_another_machine_is_the_same_disk(cluster: Clu
     cluster.configure(moved, data=str(moved.data.with_name("elsewhere")))
     for _ in range(3):
         directory = open_data_directory(moved.data.with_name("elsewhere"), moved.id)
-        directory.begin_life()
+        directory.record_boot()
         directory.close()
     cluster.restart([moved])
     assert space.do(moved, "PUT", "/runs/after", {})

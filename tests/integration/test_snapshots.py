@@ -13,9 +13,9 @@ from chaos.harness.load.start import Load
 from chaos.harness.waiting import eventually
 from runstate_cluster.snapshotting.installer import FILLED, FILLING, LOADED, MARKED, REPLACED, SWITCHED, SYNCED
 from runstate_cluster.storage import snapshot
-from runstate_cluster.storage.snapshot import Image
-from runstate_cluster.storage.snapshot_directory import DiskImages
-from runstate_cluster.wal.log import Journal
+from runstate_cluster.storage.snapshot import Snapshot
+from runstate_cluster.storage.snapshot_directory import SnapshotDirectory
+from runstate_cluster.wal.log import Wal
 from runstate_statemachine.machine import Machine
 from runstate_statemachine.schema.log_entry import decode_entry
 from tests.cluster.support.snapshots import loaded
@@ -30,14 +30,14 @@ def check_images(cluster: Cluster) -> None:
     """Each stopped node's image, with its digests, is what the log makes of the entries up to there."""
     log = committed_log(cluster)
     for node in cluster.nodes:
-        folder = DiskImages(node.data / "image")
+        folder = SnapshotDirectory(node.data / "image")
         name = folder.current()
         assert name is not None
         assert folder.names() == [name]
-        journal = Journal(str(node.data / "journal"))
+        journal = Wal(str(node.data / "journal"))
         assert journal.mark is None
         owner = journal.identity
-        opened = Image(name, folder.open(name), owner)
+        opened = Snapshot(name, folder.open(name), owner)
         assert journal.first_index <= opened.index <= journal.last_index
         machine = Machine()
         for command, index, _ in log[: opened.index]:

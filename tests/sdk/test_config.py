@@ -91,7 +91,7 @@ def test_workers_have_a_name(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_the_key_is_never_shown() -> None:
     config = resolve_config(api_key="rsk_secret")
     assert "rsk_secret" not in repr(config)
-    assert "rsk_secret" not in repr(Runstate(api_key="rsk_secret")._space.core.options)
+    assert "rsk_secret" not in repr(Runstate(api_key="rsk_secret")._space.session.options)
 
 
 def test_options_can_be_changed_later() -> None:
@@ -108,6 +108,6 @@ def test_a_handle_finds_its_client_again_in_another_process() -> None:
     handle = pickle.loads(pickle.dumps(first.scope("scp_1").claim("k")))
     again = pickle.loads(pickle.dumps(first.scope("scp_1").claim("k")))
     assert (handle.scope_id, handle.key) == ("scp_1", "k")
-    assert handle._space.core is again._space.core
-    assert handle._space.core.config.endpoints == ("http://a", "http://b")
-    assert handle._space.core.session != first._space.core.session
+    assert handle._space.session is again._space.session
+    assert handle._space.session.config.endpoints == ("http://a", "http://b")
+    assert handle._space.session.id != first._space.session.id

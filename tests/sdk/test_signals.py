@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from runstate import StoppedError
-from runstate._runtime.shutdown import asked_to_end
-from runstate._runtime.sync_bridge import blocking
+from runstate._runtime.shutdown import handle_shutdown_signals
+from runstate._runtime.sync_bridge import run_coroutine
 from runstate.signals import Flag
 
 
@@ -56,7 +56,7 @@ def test_a_signal_may_be_set_by_a_handler_that_interrupts_whoever_uses_it() -> N
 
 
 def test_sigterm_asks_the_process_to_end_and_ctrl_c_after_it_is_raised() -> None:
-    with asked_to_end() as asked:
+    with handle_shutdown_signals() as asked:
         told: list[bool] = []
         asked.add_callback(lambda: told.append(True))
         signal.raise_signal(signal.SIGTERM)
@@ -83,7 +83,7 @@ def test_ctrl_c_cancels_what_blocks_and_breaks_off_nothing_else() -> None:
             said.append("tidied up")
 
     with pytest.raises(KeyboardInterrupt):
-        blocking(work())
+        run_coroutine(work())
     assert said == ["went on", "tidied up"]
     assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
 
@@ -95,4 +95,4 @@ def test_a_second_ctrl_c_is_raised_at_once() -> None:
         pytest.fail("it went on")
 
     with pytest.raises(KeyboardInterrupt):
-        blocking(work())
+        run_coroutine(work())

@@ -97,7 +97,7 @@ def test_a_run_that_one_test_stopped_is_a_fresh_one_in_the_next(monkeypatch: pyt
     assert len(calls) == 2
     assert os.environ["RUNSTATE_API_KEY"] == "of-the-developer"
     assert "RUNSTATE_ENDPOINTS" not in os.environ
-    assert runstate._default._space.core.options == runstate.config.Options()
+    assert runstate._default._space.session.options == runstate.config.Options()
 
 
 def test_the_process_ends_with_the_one_that_started_it() -> None:

@@ -15,7 +15,7 @@ from runstate_cluster.config.node_config import NodeConfig
 from runstate_cluster.node import OutcomeUnknown, Unavailable
 from runstate_cluster.raft.state import ENTRY
 from runstate_cluster.runtime.interfaces import LogRecord, Message
-from runstate_cluster.storage.snapshot_settings import ImageLimits
+from runstate_cluster.storage.snapshot_settings import SnapshotSettings
 from runstate_statemachine.machine import Outcome
 from runstate_statemachine.schema.log_entry import (
     OPERATOR,
@@ -51,9 +51,9 @@ WRITE = "organizations.create"  # the operation by which clients write
 class SimulatedCluster:
     """Nodes with ids n1, n2, … that share one genesis. Also the judge of what must hold at every moment."""
 
-    def __init__(self, loop: VirtualLoop, seed: int, size: int = 3, limits: ImageLimits | None = None) -> None:
+    def __init__(self, loop: VirtualLoop, seed: int, size: int = 3, limits: SnapshotSettings | None = None) -> None:
         self.loop = loop
-        self.limits = limits or ImageLimits()
+        self.limits = limits or SnapshotSettings()
         self.seed = seed
         self.rng = random.Random(seed)
         self.network = Network(random.Random(f"{seed} network"))
@@ -97,7 +97,7 @@ class SimulatedCluster:
         def applied(index: int, _: object) -> None:
             compare(index)
             assert node.disk.records[-1][1] >= index, f"{node.id} applied entry {index} before it was durable there"
-            record = node.core.engine.records(index, 1, 1)[0]
+            record = node.core.state.records(index, 1, 1)[0]
             assert self.history.setdefault(index, record) == record, f"{node.id} has another entry {index}"
 
         def jumped(index: int) -> None:
@@ -160,8 +160,8 @@ class SimulatedCluster:
 
     def leader(self) -> SimulatedNode | None:
         """The one that leads the highest term and has applied its no-op."""
-        leaders = [n for n in self.alive if n.running._core is not None and n.core.leads()]
-        return max(leaders, key=lambda node: node.core.engine.term, default=None)
+        leaders = [n for n in self.alive if n.running._raft is not None and n.core.is_active_leader()]
+        return max(leaders, key=lambda node: node.core.state.term, default=None)
 
     async def elected(self, among: Sequence[str] = (), seconds: float = 10.0) -> SimulatedNode:
         """Wait for a leader, of these nodes."""
@@ -177,13 +177,13 @@ class SimulatedCluster:
 
     def settled(self) -> bool:
         """Whether all nodes run and have applied the same log to its end."""
-        if len(self.alive) < len(self.nodes) or any(node.running._core is None for node in self.alive):
+        if len(self.alive) < len(self.nodes) or any(node.running._raft is None for node in self.alive):
             return False
         states = {
-            (n.core.engine.applied_index, n.core.engine.last_index, n.core.engine.term, n.running.machine.chain)
+            (n.core.state.applied_index, n.core.state.last_index, n.core.state.term, n.running.machine.chain)
             for n in self.alive
         }
-        return len(states) == 1 and all(n.core.engine.applied_index == n.core.engine.last_index for n in self.alive)
+        return len(states) == 1 and all(n.core.state.applied_index == n.core.state.last_index for n in self.alive)
 
     # ------------------------------------------------------------------ work
 
@@ -233,7 +233,7 @@ class SimulatedCluster:
         for node in self.nodes.values():
             entries = [record for record in node.disk.records if record[0][0] == ENTRY]
             assert all(self.history[record[1]] == record for record in entries), f"the log of {node.id} differs"
-            assert node.disk.records[-1][1] == node.core.engine.last_index
+            assert node.disk.records[-1][1] == node.core.state.last_index
             digest = content_of(node.running.machine.store).digest
             assert digest == content_of(self[self.ids[0]].running.machine.store).digest, f"{node.id} has other records"
         names = _names_in(record for _, record in sorted(self.history.items()))
@@ -257,7 +257,7 @@ def simulate(
     seed: int = 1,
     size: int = 3,
     start: bool = True,
-    limits: ImageLimits | None = None,
+    limits: SnapshotSettings | None = None,
 ) -> T:
     """Run a scenario on a fresh cluster in virtual time; its nodes are started unless told otherwise."""
     loop = VirtualLoop()

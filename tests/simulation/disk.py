@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from runstate_cluster.runtime.interfaces import InstallMark, LogRecord
-from runstate_cluster.transport.rollback_detection import Met
+from runstate_cluster.transport.rollback_detection import SeenBoot
 
 
 @dataclass
@@ -37,7 +37,7 @@ class Disk:
     takes_s: Callable[[], float] = lambda: 0.0
     drafts: dict[str, dict[bytes, bytes]] = field(default_factory=dict)
     lives: list[int] = field(default_factory=list)
-    met: dict[str, Met] = field(default_factory=dict)
+    met: dict[str, SeenBoot] = field(default_factory=dict)
     condemned: str | None = None
 
     def copy(self) -> Disk:
@@ -95,18 +95,18 @@ class SimulatedSpace:
         return self.disk.ballast_bytes > 0
 
     def make_ballast(self) -> None:
-        self.give_up_ballast()
+        self.release_ballast()
         if self.disk.free_bytes < self.size:
             raise OSError(errno.ENOSPC, "No space left on device")
         self.disk.free_bytes -= self.size
         self.disk.ballast_bytes = self.size
 
-    def give_up_ballast(self) -> None:
+    def release_ballast(self) -> None:
         self.disk.free_bytes += self.disk.ballast_bytes
         self.disk.ballast_bytes = 0
 
 
-class SimulatedJournal:
+class SimulatedWal:
     """The interface of `runstate_cluster.wal.log.Journal` over a Disk. Opening it again is what a restart does."""
 
     def __init__(self, disk: Disk) -> None:

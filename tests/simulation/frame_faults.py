@@ -23,11 +23,11 @@ class FrameFaults(Faults):
 
         if node is not None:
             for kind in self.rng.sample(sorted(RECEIVED), KINDS_AT_ONCE):
-                node.core._points.arm(RECEIVED[kind], act, self.rng.randint(1, 4))
+                node.core._failpoints.arm(RECEIVED[kind], act, self.rng.randint(1, 4))
         return False
 
     def over(self) -> None:
         for node in self.cluster.nodes.values():
             if node.begun:
                 for point in RECEIVED.values():
-                    node.core._points.disarm(point)
+                    node.core._failpoints.disarm(point)

@@ -41,7 +41,7 @@ class History:
                 outcomes = machine.apply(index, entry).outcomes
                 for position, told in enumerate(zip(entry.operations, outcomes, strict=True)):
                     decided[index, position] = told
-        assert not machine.defects
+        assert not machine.internal_errors
         for operation, outcome in self.told:
             there, came_to = decided[outcome.index, outcome.position]
             if outcome.replayed:

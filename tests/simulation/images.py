@@ -14,8 +14,8 @@ from contextlib import contextmanager
 from typing import Any, TypeVar
 
 from runstate_cluster.runtime.fatal import Fatal, guarded
-from runstate_cluster.runtime.interfaces import ImageSnapshot, ImageTransaction
-from runstate_cluster.storage.snapshot_format import META_KEY, ImageError
+from runstate_cluster.runtime.interfaces import SnapshotReader, SnapshotTransaction
+from runstate_cluster.storage.snapshot_format import META_KEY, SnapshotError
 from tests.simulation.disk import Disk
 from tests.simulation.virtual_loop import NodeEnded
 
@@ -24,7 +24,7 @@ T = TypeVar("T")
 Records = dict[bytes, bytes]
 
 
-class SimulatedImages:
+class SimulatedSnapshotStore:
     """`runstate_cluster.runtime.interfaces.ImageFolder` over a Disk. Opening it again is what a restart does."""
 
     def __init__(self, disk: Disk) -> None:
@@ -60,7 +60,7 @@ class SimulatedFile:
         self._closed = False
 
     @contextmanager
-    def transaction(self) -> Iterator[ImageTransaction]:
+    def transaction(self) -> Iterator[SnapshotTransaction]:
         assert not self._closed
         transaction = _Transaction(self._records)
         yield transaction
@@ -71,9 +71,9 @@ class SimulatedFile:
             self._records = transaction.records
             self._disk.images[self._name] = self._records
 
-    def snapshot(self) -> ImageSnapshot:
+    def reader(self) -> SnapshotReader:
         assert not self._closed
-        return _Snapshot(self._records)
+        return _Reader(self._records)
 
     def flush(self) -> None:
         with self._disk.step("flush"):
@@ -97,7 +97,7 @@ class _Transaction:
         return self.records.pop(key, None)
 
 
-class _Snapshot:
+class _Reader:
     def __init__(self, records: Records) -> None:
         self._records = records
         self._names = sorted(name for name in records if name != META_KEY)
@@ -142,7 +142,7 @@ class SimulatedThread:
         self._done = False  # the first job is, its result is on the way
         self._dead = False
 
-    def do(self, job: Callable[[], T], done: Callable[[T], None] = lambda _: None) -> None:
+    def submit(self, job: Callable[[], T], done: Callable[[T], None] = lambda _: None) -> None:
         if not self._dead:
             self._jobs.append((job, done))
             if len(self._jobs) == 1:
@@ -180,19 +180,19 @@ class SimulatedThread:
         def tried() -> Callable[[], None]:
             try:
                 result = job()
-            except (ImageError, OSError) as error:
+            except (SnapshotError, OSError) as error:
                 raised = error
                 return lambda: future.set_exception(raised)
             return lambda: future.set_result(result)
 
-        self.do(tried, lambda tell: None if future.done() else tell())
+        self.submit(tried, lambda tell: None if future.done() else tell())
         return await future
 
     @property
     def idle(self) -> bool:
         return not self._jobs
 
-    def look(self, passed_s: float) -> None:
+    def check_hang(self, passed_s: float) -> None:
         pass
 
     def close(self) -> None:

@@ -30,9 +30,9 @@ class LeaderFaults(Faults):
 
     def hand_over(self) -> bool:
         leader = self.cluster.leader()
-        if leader is None or not leader.core.handover.begin(leader.clocks.monotonic(), lambda given_up: None):
+        if leader is None or not leader.core.transfer.begin(leader.clocks.monotonic(), lambda given_up: None):
             return False
-        leader.core.kick()
+        leader.core.schedule()
         return True
 
     def hand_over_three_times(self) -> None:
@@ -97,7 +97,7 @@ class LeaderDeath:
             if message["type"] != "append_entries" or not self._has_first_entry(message):
                 return True
             self._victim, self._lucky = (sender, message["term"]), receiver
-            self._entry = self._cluster[sender].core.engine.no_op_index
+            self._entry = self._cluster[sender].core.state.no_op_index
             if self.moment == UNSENT:
                 self._cluster.loop.call_soon(self._die_soon)
         leader, term = self._victim

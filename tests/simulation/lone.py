@@ -14,19 +14,27 @@ from pysyncobj.transport import Transport
 from runstate_cluster.config.node_config import NodeConfig
 from runstate_cluster.node import Replica
 from runstate_cluster.raft import messages
-from runstate_cluster.raft.messages import AnyFrame, Appended, AppendEntries, PreVote, PreVoteAnswer, RequestVote, Vote
-from runstate_cluster.replica.loop import Core
+from runstate_cluster.raft.messages import (
+    AnyFrame,
+    AppendEntries,
+    AppendResponse,
+    PreVote,
+    PreVoteResponse,
+    RequestVote,
+    Vote,
+)
+from runstate_cluster.replica.loop import RaftLoop
 from runstate_cluster.runtime.fatal import Fatal, guarded
 from runstate_cluster.runtime.interfaces import Message
-from runstate_cluster.storage.crash_recovery import ImageGround
-from runstate_cluster.storage.snapshot_settings import ImageLimits
+from runstate_cluster.storage.crash_recovery import SnapshotResources
+from runstate_cluster.storage.snapshot_settings import SnapshotSettings
 from runstate_cluster.transport.handshake import PeerInfo
-from runstate_cluster.transport.rollback_detection import PeerLives
-from runstate_cluster.wal.records import JournalIdentity
+from runstate_cluster.transport.rollback_detection import BootHistory
+from runstate_cluster.wal.records import WalIdentity
 from runstate_statemachine.schema.log_entry import OPERATOR, encode_entry, encode_operation, genesis_entry
 from tests.simulation.cluster import ELECTION_TIMEOUT_MS, WALL_MS, SimulatedClocks
-from tests.simulation.disk import Disk, SimulatedJournal, SimulatedSpace
-from tests.simulation.images import SimulatedImages, SimulatedThread
+from tests.simulation.disk import Disk, SimulatedSpace, SimulatedWal
+from tests.simulation.images import SimulatedSnapshotStore, SimulatedThread
 from tests.simulation.virtual_loop import NodeEnded, VirtualLoop
 
 T = TypeVar("T")
@@ -51,7 +59,7 @@ class ScriptedTransport(Transport):  # type: ignore[misc]
         self.sent: list[tuple[str, Message]] = []
         self.cut: set[str] = set()
         self.before_send: Callable[[Message], None] = lambda message: None
-        self.lives = PeerLives()
+        self.boot_history = BootHistory()
 
     async def start(self) -> None:
         for peer in self.nodes:
@@ -72,7 +80,7 @@ class ScriptedTransport(Transport):  # type: ignore[misc]
         url, incarnation = f"http://{node_id}.test", INCARNATIONS[node_id]
         return None if node_id in self.cut else PeerInfo(1, "lone", node_id, incarnation, 1, 1, url, None)
 
-    def certificate_ends(self) -> dict[str, float]:
+    def certificate_expiries(self) -> dict[str, float]:
         return {}
 
     def send(self, node: Node, message: Message) -> bool:
@@ -86,7 +94,7 @@ class ScriptedTransport(Transport):  # type: ignore[misc]
 class ScriptedSyncs:
     """`runstate_cluster.runtime.interfaces.SyncPort` without a wait. behind: flush behind the loop whenever asked to, until `finish`."""
 
-    def __init__(self, journal: SimulatedJournal, guard: Callable[[Callable[[], None]], None]) -> None:
+    def __init__(self, journal: SimulatedWal, guard: Callable[[Callable[[], None]], None]) -> None:
         self._journal = journal
         self._guard = guard
         self._done: Callable[[float], None] | None = None
@@ -134,20 +142,20 @@ class LoneNode:
         self.disk = Disk.with_genesis(genesis_entry("lone", INCARNATIONS, WALL_MS, bytes(16)))
         self.ended: str | None = None
         self.starts = 0
-        self.limits = ImageLimits()
+        self.limits = SnapshotSettings()
         self.replica: Replica
         self.transport: ScriptedTransport
 
     @property
-    def journal(self) -> SimulatedJournal:
-        journal = self.core.engine.journal
-        assert isinstance(journal, SimulatedJournal)
+    def wal(self) -> SimulatedWal:
+        journal = self.core.state.wal
+        assert isinstance(journal, SimulatedWal)
         return journal
 
     @property
-    def core(self) -> Core:
-        assert self.replica._core is not None
-        return self.replica._core
+    def core(self) -> RaftLoop:
+        assert self.replica._raft is not None
+        return self.replica._raft
 
     async def start(self) -> None:
         self.starts += 1
@@ -173,14 +181,16 @@ class LoneNode:
         )
         await self.replica.start()
 
-    async def _ground(self, config: NodeConfig, end: Fatal) -> "_Ground":
+    async def _ground(self, config: NodeConfig, end: Fatal) -> "_Resources":
         incarnation = INCARNATIONS["n1"]
         self.thread = SimulatedThread(end, random.Random(self.starts))
-        owner = JournalIdentity("lone", "n1", incarnation)
-        images = ImageGround(SimulatedImages(self.disk), self.thread, owner, self.limits, condemn=self.disk.condemn)
-        journal = SimulatedJournal(self.disk)
+        owner = WalIdentity("lone", "n1", incarnation)
+        images = SnapshotResources(
+            SimulatedSnapshotStore(self.disk), self.thread, owner, self.limits, condemn=self.disk.condemn
+        )
+        journal = SimulatedWal(self.disk)
         self.syncs = ScriptedSyncs(journal, guarded(self._end, "a journal sync", lambda act: act()))
-        return _Ground(journal, SimulatedSpace(self.disk), images, self.transport, incarnation, self.syncs)
+        return _Resources(journal, SimulatedSpace(self.disk), images, self.transport, incarnation, self.syncs)
 
     def _end(self, reason: str, error: BaseException | None = None) -> NoReturn:
         self.ended = self.ended or reason
@@ -237,12 +247,12 @@ class LoneNode:
 
     async def lead(self) -> int:
         """Win an election with the vote of n2; n2 then has the whole log. Returns the term."""
-        engine = self.core.engine
+        engine = self.core.state
         while not engine.is_leader:
             await asyncio.sleep(0.01)
             for to, frame in self.take():
                 if to == "n2" and isinstance(frame, PreVote):
-                    self.give("n2", PreVoteAnswer(frame.term - 1, frame.nonce, True, 1002))
+                    self.give("n2", PreVoteResponse(frame.term - 1, frame.nonce, True, 1002))
                 elif to == "n2" and isinstance(frame, RequestVote):
                     self.give("n2", Vote(frame.term, True, 1002, self.clocks.wall_ms()))
         await self.turn()
@@ -253,22 +263,25 @@ class LoneNode:
 
     def acknowledge(self, peer: str, index: int | None = None, round: int | None = None) -> None:
         """The peer acknowledges the log up to index (default: its end), for the latest round (default)."""
-        engine = self.core.engine
+        engine = self.core.state
         last = engine.last_index if index is None else index
         answered = self.core.replication.round if round is None else round
         self.give(
-            peer, Appended(engine.term, answered, INCARNATIONS[peer], True, last, last + 1, last, self.clocks.wall_ms())
+            peer,
+            AppendResponse(
+                engine.term, answered, INCARNATIONS[peer], True, last, last + 1, last, self.clocks.wall_ms()
+            ),
         )
 
 
 @dataclass
-class _Ground:
-    journal: SimulatedJournal
+class _Resources:
+    wal: SimulatedWal
     disk: SimulatedSpace
-    images: ImageGround
+    snapshots: SnapshotResources
     transport: ScriptedTransport
     incarnation: int
-    syncs: "ScriptedSyncs"
+    syncer: "ScriptedSyncs"
 
     async def close(self) -> None:
         pass

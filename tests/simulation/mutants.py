@@ -20,14 +20,14 @@ from runstate_cluster.raft.clocks import LeaseClock
 from runstate_cluster.raft.election import Election
 from runstate_cluster.raft.follower import AppendHandler
 from runstate_cluster.raft.quorum import Quorum
-from runstate_cluster.raft.read_index import Reads
+from runstate_cluster.raft.read_index import ReadQueue
 from runstate_cluster.raft.replication import Progress, Replication
-from runstate_cluster.raft.state import Engine
+from runstate_cluster.raft.state import RaftState
 from runstate_cluster.raft.syncobj import log as log_view
 from runstate_cluster.raft.syncobj import node as raft_node
 from runstate_cluster.raft.syncobj.consensus import Consensus
 from runstate_cluster.raft.syncobj.node import Peer, RaftNode
-from runstate_cluster.replica.dispatch import Arrivals
+from runstate_cluster.replica.dispatch import Dispatcher
 from runstate_cluster.snapshotting import installer as snapshotting_installer
 from runstate_cluster.storage import crash_recovery
 from tests.simulation.seeds import attempt
@@ -46,8 +46,8 @@ def mutant(break_it: Mutant) -> Mutant:
 # ---------------------------------------------------------------------- guards around PySyncObj
 
 
-def _acknowledged_in_any_term(arrivals, node_id, frame, now, on_appended=Arrivals._on_appended):
-    return on_appended(arrivals, node_id, structs.replace(frame, term=max(frame.term, arrivals._core.engine.term)), now)
+def _acknowledged_in_any_term(arrivals, node_id, frame, now, on_appended=Dispatcher._on_append_response):
+    return on_appended(arrivals, node_id, structs.replace(frame, term=max(frame.term, arrivals._raft.state.term)), now)
 
 
 # Mutant name: (owner, guard, the replacement that leaves PySyncObj's own behaviour).
@@ -64,7 +64,7 @@ UNGUARDED = {
     "compacted-entries-mismatch": (Consensus, "_is_compacted", lambda *_: False),
     "commits-an-unverified-tail": (Consensus, "_verified_commit_index", lambda _, sent: sent.commit_index),
     "reads-the-whole-tail": (log_view, "TAIL_READ_ENTRIES", 1 << 62),
-    "stale-acknowledgements-count": (Arrivals, "_on_appended", _acknowledged_in_any_term),
+    "stale-acknowledgements-count": (Dispatcher, "_on_append_response", _acknowledged_in_any_term),
     "match-survives-a-lost-disk": (Consensus, "reset_match_index", lambda *_: None),
     "leader-counts-what-it-has-not-synced": (Consensus, "_is_log_durable", lambda *_: True),
     "any-disk-acknowledges": (Consensus, "_voter_or_placeholder", lambda _, member, voting: Peer(member)),
@@ -85,13 +85,13 @@ MUTANTS |= {name: methodcaller("setattr", *change) for name, change in UNGUARDED
 @mutant
 def unlisted_disks_count(patch: pytest.MonkeyPatch) -> None:
     """Votes and acknowledgements of a disk that nobody has admitted count like those of the one that was lost."""
-    patch.setattr(Quorum, "lists", lambda quorum, node_id, incarnation: node_id in quorum.members)
+    patch.setattr(Quorum, "is_voter", lambda quorum, node_id, incarnation: node_id in quorum.members)
 
 
 @mutant
 def stands_before_it_has_applied(patch: pytest.MonkeyPatch) -> None:
     """A node judges by a list of members that may be an old one."""
-    patch.setattr(Election, "_knows_the_members", lambda election: True)
+    patch.setattr(Election, "_is_membership_current", lambda election: True)
 
 
 @mutant
@@ -120,10 +120,10 @@ def commits_entries_of_earlier_terms(patch: pytest.MonkeyPatch) -> None:
     """By counting alone (paper, figure 8)."""
 
     def advance_commit(replication: Any) -> bool:
-        engine = replication._engine
-        reached = {node: p.match_index for node, p in replication._listed()}
-        if engine.journal.durable_term == engine.term and replication._quorum.lists_me:
-            reached[engine.node_id] = engine.journal.durable_index
+        engine = replication._state
+        reached = {node: p.match_index for node, p in replication._voters()}
+        if engine.wal.durable_term == engine.term and replication._quorum.self_is_voter:
+            reached[engine.node_id] = engine.wal.durable_index
         index = replication._quorum.reached_by_majority(reached)
         if index <= engine.commit_index:
             return False
@@ -140,19 +140,19 @@ def late_refusals_move_back(patch: pytest.MonkeyPatch) -> None:
     def disagreed(replication: Any, node_id: str, progress: Progress, frame: Any) -> None:
         replication._probe_from(progress, max(frame.hint, 2))
 
-    patch.setattr(Replication, "_disagreed", disagreed)
+    patch.setattr(Replication, "_on_rejection", disagreed)
 
 
 @mutant
 def late_refusals_expel(patch: pytest.MonkeyPatch) -> None:
     """One below match is taken for a disk that lost something, although it is older than what made match."""
-    disagreed = Replication._disagreed
+    disagreed = Replication._on_rejection
 
     def believed(replication: Any, node_id: str, progress: Progress, frame: Any) -> None:
         progress.match_round = 0
         disagreed(replication, node_id, progress, frame)
 
-    patch.setattr(Replication, "_disagreed", believed)
+    patch.setattr(Replication, "_on_rejection", believed)
 
 
 @mutant
@@ -166,7 +166,7 @@ def match_falls(patch: pytest.MonkeyPatch) -> None:
         progress.consensus.acknowledge(node_id, frame.match_index)
         progress.next_index = progress.match_index + 1
 
-    patch.setattr(Replication, "_agreed", agreed)
+    patch.setattr(Replication, "_on_success", agreed)
 
 
 # ---------------------------------------------------------------------- images
@@ -175,16 +175,16 @@ def match_falls(patch: pytest.MonkeyPatch) -> None:
 @mutant
 def installs_below_what_is_committed(patch: pytest.MonkeyPatch) -> None:
     """An image is taken whatever this node has already."""
-    on_install = snapshotting_installer.Installer.on_install
+    on_install = snapshotting_installer.SnapshotInstaller.on_install
 
     def taken(installer: Any, node_id: str, frame: Any, now: float) -> None:
-        engine = installer._engine
+        engine = installer._state
         with pytest.MonkeyPatch.context() as meanwhile:
-            meanwhile.setattr(Engine, "commit_index", property(lambda one: -1 if one is engine else 0))
-            meanwhile.setattr(snapshotting_installer, "holds", lambda *_: False)
+            meanwhile.setattr(RaftState, "commit_index", property(lambda one: -1 if one is engine else 0))
+            meanwhile.setattr(snapshotting_installer, "has_entry", lambda *_: False)
             on_install(installer, node_id, frame, now)
 
-    patch.setattr(snapshotting_installer.Installer, "on_install", taken)
+    patch.setattr(snapshotting_installer.SnapshotInstaller, "on_install", taken)
 
 
 @mutant
@@ -195,9 +195,9 @@ def an_install_clears_a_log_that_holds_its_entry(patch: pytest.MonkeyPatch) -> N
         journal.clear()
         journal.add(mark.command, mark.index, mark.term)
 
-    patch.setattr(snapshotting_installer, "holds", lambda *_: False)
-    patch.setattr(snapshotting_installer, "begin_log", begin_log)
-    patch.setattr(crash_recovery, "begin_log", begin_log)
+    patch.setattr(snapshotting_installer, "has_entry", lambda *_: False)
+    patch.setattr(snapshotting_installer, "align_log", begin_log)
+    patch.setattr(crash_recovery, "align_log", begin_log)
 
 
 # ---------------------------------------------------------------------- reads and connections
@@ -206,23 +206,23 @@ def an_install_clears_a_log_that_holds_its_entry(patch: pytest.MonkeyPatch) -> N
 @mutant
 def rounds_of_another_term_count(patch: pytest.MonkeyPatch) -> None:
     """Who answers a leader of an earlier term tells it the round of the frame, and confirms one of the present."""
-    answer = AppendHandler._answer
+    answer = AppendHandler._respond
 
     def with_any_round(handler: Any, node_id: str, round_: int, *more: Any, **named: Any) -> None:
         answer(handler, node_id, round_ or 1_000_000, *more, **named)
 
-    patch.setattr(AppendHandler, "_answer", with_any_round)
+    patch.setattr(AppendHandler, "_respond", with_any_round)
 
 
 @mutant
 def numbers_of_reads_begin_at_zero(patch: pytest.MonkeyPatch) -> None:
     """In every process: the answer to one that has ended passes for a new one."""
-    make = Reads.__init__
+    make = ReadQueue.__init__
 
     def made(reads: Any, *parts: Any, session: int) -> None:
         make(reads, *parts, session=0)
 
-    patch.setattr(Reads, "__init__", made)
+    patch.setattr(ReadQueue, "__init__", made)
 
 
 @mutant
@@ -245,20 +245,20 @@ def lease_time_begins_at_zero(patch: pytest.MonkeyPatch) -> None:
 
     def lead(clock: Any, logged_ms: int, now: float) -> None:
         clock._start_ms = clock._stamped_ms = logged_ms
-        clock._led_since = clock._looked_at = now
+        clock._led_since = clock._checked_at = now
 
-    patch.setattr(LeaseClock, "lead", lead)
+    patch.setattr(LeaseClock, "start_leading", lead)
 
 
 @mutant
 def no_standstill(patch: pytest.MonkeyPatch) -> None:
     """Lease time runs from the first moment of a leadership, before anybody could renew."""
-    patch.setattr("runstate_cluster.raft.clocks.STANDSTILL_S", 0.0)
+    patch.setattr("runstate_cluster.raft.clocks.LEASE_GRACE_S", 0.0)
 
 
 @mutant
 def lease_time_runs_while_the_leader_sleeps(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(LeaseClock, "look", lambda clock, now: None)
+    patch.setattr(LeaseClock, "skip_stall", lambda clock, now: None)
 
 
 def main() -> int:

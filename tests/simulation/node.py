@@ -11,15 +11,15 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from runstate_cluster.config.node_config import NodeConfig
 from runstate_cluster.node import Replica
-from runstate_cluster.replica.loop import Core
-from runstate_cluster.replica.ticker import Pulse
-from runstate_cluster.runtime.fatal import SYNC_HANGS_S, Fatal, guarded
-from runstate_cluster.storage.crash_recovery import ImageGround
-from runstate_cluster.wal.records import JournalIdentity
+from runstate_cluster.replica.loop import RaftLoop
+from runstate_cluster.replica.ticker import Ticker
+from runstate_cluster.runtime.fatal import SYNC_TIMEOUT_S, Fatal, guarded
+from runstate_cluster.storage.crash_recovery import SnapshotResources
+from runstate_cluster.wal.records import WalIdentity
 from tests.simulation.clocks import SimulatedClocks
-from tests.simulation.disk import Disk, SimulatedJournal, SimulatedSpace
-from tests.simulation.images import SimulatedImages, SimulatedThread
-from tests.simulation.transport import SimulatedLives, SimulatedTransport
+from tests.simulation.disk import Disk, SimulatedSpace, SimulatedWal
+from tests.simulation.images import SimulatedSnapshotStore, SimulatedThread
+from tests.simulation.transport import SimulatedBootHistory, SimulatedTransport
 from tests.simulation.virtual_loop import NodeEnded, VirtualLoop
 
 if TYPE_CHECKING:
@@ -29,19 +29,19 @@ JOB_TAKES_S = (0.0005, 0.02)  # a job of the image thread
 
 
 @dataclass
-class SimulatedGround:
+class SimulatedResources:
     node: SimulatedNode
-    journal: SimulatedJournal
+    wal: SimulatedWal
     disk: SimulatedSpace
-    images: ImageGround
+    snapshots: SnapshotResources
     transport: SimulatedTransport
     incarnation: int
 
-    syncs: SimulatedSyncs
+    syncer: SimulatedSyncs
 
     async def close(self) -> None:
         await self.transport.close()
-        self.images.worker.close()
+        self.snapshots.worker.close()
 
 
 @dataclass
@@ -49,7 +49,7 @@ class SimulatedSyncs:
     """`runstate_cluster.runtime.interfaces.SyncPort` over a node's disk."""
 
     node: SimulatedNode
-    journal: SimulatedJournal
+    journal: SimulatedWal
     ends_at: float = 0.0  # the flush behind the loop
 
     def run(self) -> float:
@@ -98,7 +98,7 @@ class SimulatedSyncs:
 
     def _takes_s(self) -> float:
         seconds = self.node.disk.takes_s() if self.journal.dirty else 0.0
-        if seconds >= SYNC_HANGS_S:
+        if seconds >= SYNC_TIMEOUT_S:
             self.node.hang(self.journal)
         return seconds
 
@@ -162,15 +162,15 @@ class SimulatedNode:
         return self.replica
 
     @property
-    def core(self) -> Core:
-        core = self.running._core
+    def core(self) -> RaftLoop:
+        core = self.running._raft
         assert core is not None
         return core
 
     @property
     def begun(self) -> bool:
         """Whether a process runs that has read its disk."""
-        return self.replica is not None and self.replica._core is not None
+        return self.replica is not None and self.replica._raft is not None
 
     @property
     def awake(self) -> bool:
@@ -219,20 +219,22 @@ class SimulatedNode:
             with contextlib.suppress(NodeEnded):
                 task.result()
 
-    async def _ground(self, config: NodeConfig, end: Fatal) -> SimulatedGround:
+    async def _ground(self, config: NodeConfig, end: Fatal) -> SimulatedResources:
         cluster = self.cluster
         if self.disk.condemned is not None:
             end(f"this node cannot start: {self.disk.condemned}")
         self.disk.lives.append(random.Random(f"{cluster.seed} {self.id} {self.starts} life").getrandbits(62))
-        lives = SimulatedLives(self.disk)
+        lives = SimulatedBootHistory(self.disk)
         transport = SimulatedTransport(cluster.network, self.id, self.incarnation, cluster.ids, lives, end)
         rng = random.Random(f"{cluster.seed} {self.id} {self.starts} thread")
         self.thread = SimulatedThread(end, rng, JOB_TAKES_S, lambda act: cluster.network.when_awake(self.id, act))
-        owner = JournalIdentity("simulated", self.id, self.incarnation)
-        images = ImageGround(SimulatedImages(self.disk), self.thread, owner, cluster.limits, condemn=self.disk.condemn)
-        journal, space = SimulatedJournal(self.disk), SimulatedSpace(self.disk)
+        owner = WalIdentity("simulated", self.id, self.incarnation)
+        images = SnapshotResources(
+            SimulatedSnapshotStore(self.disk), self.thread, owner, cluster.limits, condemn=self.disk.condemn
+        )
+        journal, space = SimulatedWal(self.disk), SimulatedSpace(self.disk)
         self.syncs = syncs = SimulatedSyncs(self, journal)
-        return SimulatedGround(self, journal, space, images, transport, self.incarnation, syncs)
+        return SimulatedResources(self, journal, space, images, transport, self.incarnation, syncs)
 
     def _end(self, reason: str, error: BaseException | None = None) -> NoReturn:
         if self.ended is None and not self._hangs:
@@ -298,15 +300,15 @@ class SimulatedNode:
             self.clocks.run_at(self._rate)
             self._rate = None
 
-    def _stand_still(self) -> Pulse:
-        pulse = self.core._pulse
+    def _stand_still(self) -> Ticker:
+        pulse = self.core._ticker
         self.cluster.network.pause(self.id)
         if pulse._timer is not None:
             pulse._timer.cancel()
         pulse._timer, pulse._loop = None, _Asleep(self.cluster.loop)  # type: ignore[assignment]
         return pulse
 
-    def _wake(self, pulse: Pulse, life: asyncio.Future[None]) -> None:
+    def _wake(self, pulse: Ticker, life: asyncio.Future[None]) -> None:
         if life.done():
             return
         self._let_clock_run()
@@ -317,24 +319,24 @@ class SimulatedNode:
         assert isinstance(asleep, _Asleep)
         if pulse._timer is not None:
             pulse._timer.cancel()
-        pulse._ring()
+        pulse._fire()
         asleep.wake()
         self.cluster.loop.call_soon(self._read_on, pulse)
 
-    def _read_on(self, pulse: Pulse) -> None:
+    def _read_on(self, pulse: Ticker) -> None:
         if not pulse._closed:
             self.cluster.network.resume(self.id)
 
     # ------------------------------------------------------------------ its disk
 
-    def hang(self, journal: SimulatedJournal) -> NoReturn:
+    def hang(self, journal: SimulatedWal) -> NoReturn:
         """The disk takes the write, or not, and never says so: the watch over syncs ends the process."""
         if self.cluster.rng.random() < 0.5:
             journal.sync()
         self._hangs = True
         if self.id not in self.cluster.network.paused:
             self._stand_still()
-        self.cluster.loop.call_later(SYNC_HANGS_S, self._sync_watch, self.starts)
+        self.cluster.loop.call_later(SYNC_TIMEOUT_S, self._sync_watch, self.starts)
         raise NodeEnded("a sync hangs")
 
     def _sync_watch(self, starts: int) -> None:

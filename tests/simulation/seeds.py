@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from types import FrameType
 
 from runstate_cluster.node import OutcomeUnknown, Unavailable
-from runstate_cluster.storage.snapshot_settings import ImageLimits
+from runstate_cluster.storage.snapshot_settings import SnapshotSettings
 from tests.simulation.cluster import SimulatedCluster, simulate
 from tests.simulation.trouble import Trouble
 from tests.simulation.work import Workers
@@ -29,14 +29,14 @@ LIMPS_S = 2.0
 NOBODY_WAITS_S = 7_500.0  # when the trouble is over, for longer than a machine is suspended
 
 # In two of three clusters the log is trimmed so early that who was away for a while needs an image.
-EARLY = ImageLimits(
+EARLY = SnapshotSettings(
     every_s=0.3,
     kept_entries=10,
     chunk_bytes=20_000,
     window_chunks=2,
     transfer_log_bytes=100_000,
     stalled_s=5.0,
-    again_s=0.2,
+    retry_s=0.2,
     compare_every_s=2.0,
 )
 
@@ -128,7 +128,7 @@ async def limp(cluster: SimulatedCluster) -> None:
             cluster.network.block(other, victim)
         if how != "deaf":
             cluster.network.block(victim, other)
-    term = (await cluster.elected(others, seconds=GOES_ON_S)).core.engine.term
+    term = (await cluster.elected(others, seconds=GOES_ON_S)).core.state.term
     for moment in ("at once", "later"):
         for node_id in others:
             with contextlib.suppress(OutcomeUnknown):  # it may have been on its way to the one that is gone
@@ -136,7 +136,7 @@ async def limp(cluster: SimulatedCluster) -> None:
             await cluster.write(node_id, f"{node_id} goes on {moment}".encode(), GOES_ON_S)
             await cluster.read(node_id, GOES_ON_S)
         await asyncio.sleep(LIMPS_S)
-    terms = max(cluster[node_id].core.engine.term for node_id in others) - term
+    terms = max(cluster[node_id].core.state.term for node_id in others) - term
     assert terms <= 1, f"{victim}, {how}, costs the others {terms} terms in {LIMPS_S * 2} s"
     cluster.network.heal()
     if cluster[victim].replica is None:

@@ -40,7 +40,7 @@ class Load:
 async def trimmed(cluster: SimulatedCluster, beyond: int) -> None:
     """Wait until no running node has the log up to this index any more."""
     await cluster.until(
-        lambda: all(n.core.engine.first_index > beyond + 1 for n in cluster.alive), 60, "the log is trimmed"
+        lambda: all(n.core.state.first_index > beyond + 1 for n in cluster.alive), 60, "the log is trimmed"
     )
 
 
@@ -61,7 +61,7 @@ def test_a_node_that_was_away_for_long_is_caught_up_under_load(seed: int) -> Non
         late = follower(cluster)
         load = Load(cluster, cluster.ids)
         await asyncio.sleep(1)
-        behind = late.core.engine.last_index
+        behind = late.core.state.last_index
         late.crash()
         await trimmed(cluster, behind)
         await late.start()
@@ -69,7 +69,7 @@ def test_a_node_that_was_away_for_long_is_caught_up_under_load(seed: int) -> Non
         await cluster.write(late.id, b"through it")
         await load.stop()
         await settle(cluster)
-        assert late.core.engine.first_index > behind
+        assert late.core.state.first_index > behind
 
     simulate(scenario, seed=seed, limits=EARLY)
 
@@ -100,12 +100,12 @@ def test_all_nodes_restart_from_their_images(seed: int) -> None:
         for _ in range(3):
             await cluster.elected()
             load = Load(cluster, cluster.ids)
-            await trimmed(cluster, max(n.core.engine.first_index for n in cluster.alive))
+            await trimmed(cluster, max(n.core.state.first_index for n in cluster.alive))
             for node in cluster.nodes.values():
                 node.crash()
             for node in cluster.nodes.values():
                 await node.start()
-                assert node.core.engine.applied_index >= node.core.engine.first_index > 1
+                assert node.core.state.applied_index >= node.core.state.first_index > 1
             await load.stop()
             await settle(cluster)
         assert cluster.installs == 0
@@ -120,10 +120,10 @@ def test_a_follower_that_is_cut_off_and_comes_back_gets_an_image_while_it_serves
         others = [i for i in cluster.ids if i != late.id]
         load = Load(cluster, others)
         await asyncio.sleep(0.5)
-        behind = late.core.engine.last_index
+        behind = late.core.state.last_index
         cluster.network.isolate(late.id)
         await asyncio.sleep(3)  # its connections are given up
-        await cluster.until(lambda: all(cluster[i].core.engine.first_index > behind + 1 for i in others), 60)
+        await cluster.until(lambda: all(cluster[i].core.state.first_index > behind + 1 for i in others), 60)
         cluster.network.heal()
         await cluster.until(lambda: cluster.installs == 1, 30, "an install")
         assert late.starts == 1
@@ -166,7 +166,7 @@ def kill_while_it_catches_up(at: int) -> str | None:
         late = cluster["n3"] if cluster.leader() is not cluster["n3"] else cluster["n2"]
         load = Load(cluster, [i for i in cluster.ids if i != late.id], 0.05)
         await asyncio.sleep(0.5)
-        behind = late.core.engine.last_index
+        behind = late.core.state.last_index
         late.crash()
         await trimmed(cluster, behind)
         killer = Killer(late, at)

@@ -52,7 +52,7 @@ class Outages:
         lease_now_ms = leader.running.machine.lease_now_ms
         if lease_now_ms > self._logged_ms:
             self._logged_ms, self._ran_s = lease_now_ms, 0.0
-        return now - self._led_since.setdefault(leader.core.engine.term, now) >= STANDSTILL_S
+        return now - self._led_since.setdefault(leader.core.state.term, now) >= STANDSTILL_S
 
     def _is_reached(self, leader_id: str) -> bool:
         """Whether a majority can exchange messages with it."""

@@ -28,7 +28,7 @@ def test_a_thread_of_a_suspended_machine_does_nothing_until_it_wakes() -> None:
         assert node.thread is not None
         node.sleep(1.0, suspended=True)
         slept_at = cluster.loop.now
-        node.thread.do(lambda: done.append(cluster.loop.now - slept_at))
+        node.thread.submit(lambda: done.append(cluster.loop.now - slept_at))
         await cluster.until(lambda: bool(done), 3.0)
         assert 0.999 < done[0] < 1.1
 
@@ -62,9 +62,9 @@ def test_a_node_whose_last_image_fails_while_it_stops_stops_all_the_same() -> No
             done.append("tried")
             raise OSError(5, "Input/output error")
 
-        node.thread.do(lambda: done.append("first"))
-        node.thread.do(fail)
-        node.thread.do(lambda: done.append("not done any more"))
+        node.thread.submit(lambda: done.append("first"))
+        node.thread.submit(fail)
+        node.thread.submit(lambda: done.append("not done any more"))
         node.thread.close()
         assert done == ["first", "tried"]
 

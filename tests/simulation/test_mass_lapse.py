@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from runstate_cluster.raft.proposal_queue import ENTRY_OPERATIONS, IN_FLIGHT
-from runstate_statemachine.machine import Applied
-from runstate_statemachine.primitives.claims.state import CLAIMS, HELD_IN_SCOPE
+from runstate_cluster.raft.proposal_queue import MAX_ENTRY_OPERATIONS, MAX_IN_FLIGHT
+from runstate_statemachine.machine import ApplyResult
+from runstate_statemachine.primitives.claims.state import CLAIMS, HELD_IN_RUN
 from runstate_statemachine.schema.log_entry import OPERATOR, encode_operation
 from tests.simulation.cluster import SimulatedCluster, SimulatedNode, simulate
 
@@ -24,7 +24,7 @@ LAPSING = 4_000
 LIVE = 2_000
 LEASE_S = 10
 ROUNDS = 4  # of renewals, each a third of the lease after the one before: the lapse is in the middle of them
-AT_ONCE = 2 * ENTRY_OPERATIONS
+AT_ONCE = 2 * MAX_ENTRY_OPERATIONS
 SHARE = 256  # of the leases that lapse, for one entry
 
 
@@ -75,9 +75,9 @@ class Watch:
         node.running.subscribe(self._applied)
 
     def _count(self) -> int:
-        return self._rows.count(HELD_IN_SCOPE, self._scope)
+        return self._rows.count(HELD_IN_RUN, self._scope)
 
-    def _applied(self, index: int, applied: Applied) -> None:
+    def _applied(self, index: int, applied: ApplyResult) -> None:
         before, self.held = self.held, self._count()
         self.entries += 1
         if before > self.held:
@@ -120,7 +120,7 @@ def test_thousands_of_leases_lapse_in_a_second_and_as_many_live_on() -> None:
         assert sum(watch.lapsed) == LAPSING
         assert max(watch.lapsed) <= SHARE
         # Whoever renews stands behind what is on its way and those who renew with it, never behind all that lapses.
-        assert max(waited) <= IN_FLIGHT + AT_ONCE // ENTRY_OPERATIONS + 1, max(waited)
+        assert max(waited) <= MAX_IN_FLIGHT + AT_ONCE // MAX_ENTRY_OPERATIONS + 1, max(waited)
         await cluster.until(cluster.settled, 10, "all nodes are equal")
         cluster.check_log()
 

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from runstate_cluster.runtime.fatal import InvariantBroken
+from runstate_cluster.runtime.fatal import InvariantViolation
 from tests.cluster.raft import (
     test_clocks,
     test_consensus,
@@ -85,5 +85,5 @@ def test_each_guard_around_pysyncobj_has_a_mutant():
 @pytest.mark.parametrize("name", NOTICED_BY)
 def test_a_rule_that_is_broken_is_noticed(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     MUTANTS[name](monkeypatch)
-    with pytest.raises((AssertionError, InvariantBroken)):
+    with pytest.raises((AssertionError, InvariantViolation)):
         NOTICED_BY[name]()

@@ -21,7 +21,7 @@ def test_one_way_alone_is_cut_for_a_minute(leads: bool, hears: bool) -> None:
         leader = await cluster.elected()
         victim = leader.id if leads else next(node_id for node_id in cluster.ids if node_id != leader.id)
         others = [node_id for node_id in cluster.ids if node_id != victim]
-        term = leader.core.engine.term
+        term = leader.core.state.term
         for other in others:
             cluster.network.block(*((victim, other) if hears else (other, victim)))
         ends_at = cluster.loop.now + CUT_S
@@ -36,7 +36,7 @@ def test_one_way_alone_is_cut_for_a_minute(leads: bool, hears: bool) -> None:
         cluster.network.heal()
         await cluster.write(victim, b"last")
         await cluster.until(cluster.settled, what="the node is as far as the others")
-        assert cluster[victim].core.engine.term - term <= TERMS, "it disturbs the others"
+        assert cluster[victim].core.state.term - term <= TERMS, "it disturbs the others"
         cluster.check_log()
 
     simulate(scenario)
@@ -48,17 +48,17 @@ def test_a_follower_that_the_leader_alone_does_not_reach_disturbs_nobody() -> No
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         victim, third = (node_id for node_id in cluster.ids if node_id != leader.id)
-        term = leader.core.engine.term
+        term = leader.core.state.term
         cluster.network.block(leader.id, victim)
         cluster.network.block(victim, leader.id)
         await asyncio.sleep(CUT_S / 2)  # nothing is written: its log is as good as any
-        assert (leader.core.leads(), leader.core.engine.term) == (True, term)
+        assert (leader.core.is_active_leader(), leader.core.state.term) == (True, term)
         for number in range(5):
             await cluster.write(third, b"w%d" % number, seconds=WITHOUT_A_LEADER_S)
         cluster.network.heal()
         await cluster.write(victim, b"last")
         await cluster.until(cluster.settled, what="the node is as far as the others")
-        assert leader.core.engine.term == term
+        assert leader.core.state.term == term
         cluster.check_log()
 
     simulate(scenario)

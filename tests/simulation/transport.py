@@ -9,7 +9,7 @@ from pysyncobj.transport import Transport
 
 from runstate_cluster.runtime.interfaces import Message
 from runstate_cluster.transport.handshake import PeerInfo
-from runstate_cluster.transport.rollback_detection import PROMISES, PeerLives
+from runstate_cluster.transport.rollback_detection import PROMISES, BootHistory
 from tests.simulation.disk import Disk
 from tests.simulation.network import Connection, Network
 
@@ -23,14 +23,14 @@ class SimulatedTransport(Transport):  # type: ignore[misc]
         node_id: str,
         incarnation: int,
         peer_ids: list[str],
-        lives: SimulatedLives,
+        lives: SimulatedBootHistory,
         end: Callable[[str], object],
     ) -> None:
         super().__init__(None, None, [])
         self.network = network
         self.node_id = node_id
         self.incarnation = incarnation
-        self.lives = lives
+        self.boot_history = lives
         self._end = end
         self._infos: dict[str, PeerInfo] = {}  # what peers said on their current connections
         self._last: dict[str, Message] = {}  # and what was promised there last
@@ -45,22 +45,22 @@ class SimulatedTransport(Transport):  # type: ignore[misc]
         self.network.leave(self)
 
     def hello(self) -> PeerInfo:
-        return self.lives.info(self.node_id, self.incarnation)
+        return self.boot_history.info(self.node_id, self.incarnation)
 
     def outdated(self, info: PeerInfo) -> str | None:
-        return self.lives.outdated(info)
+        return self.boot_history.detect_rollback(info)
 
     def refused(self, peer_id: str, reason: str) -> None:
-        self._end(self.lives.refused_by(peer_id, reason))
+        self._end(self.boot_history.on_rejected(peer_id, reason))
 
     def peer_info(self, node_id: str) -> PeerInfo | None:
         peer = self.network.transports.get(node_id)
         return None if node_id not in self.current or peer is None else peer.hello()
 
-    def certificate_ends(self) -> dict[str, float]:
+    def certificate_expiries(self) -> dict[str, float]:
         return {}
 
-    def find_at(self, addresses: Mapping[str, str]) -> None:
+    def set_addresses(self, addresses: Mapping[str, str]) -> None:
         """Members are found by their names here, wherever they are."""
 
     def send(self, node: Node, message: Message) -> bool:
@@ -72,7 +72,7 @@ class SimulatedTransport(Transport):  # type: ignore[misc]
         return True
 
     def connected(self, info: PeerInfo, connection: Connection) -> None:
-        self.lives.meet(info)
+        self.boot_history.record_boot(info)
         self._forget(info.node_id)
         self._infos[info.node_id] = info
         self.current[info.node_id] = connection
@@ -86,7 +86,7 @@ class SimulatedTransport(Transport):  # type: ignore[misc]
 
     def _forget(self, peer_id: str) -> None:
         if peer_id in self._last:
-            self.lives.heard(self._infos[peer_id], self._last.pop(peer_id))
+            self.boot_history.record_term(self._infos[peer_id], self._last.pop(peer_id))
 
     def receive(self, peer_id: str, connection: Connection, message: Message) -> None:
         if self.current.get(peer_id) is connection:
@@ -95,13 +95,13 @@ class SimulatedTransport(Transport):  # type: ignore[misc]
             self._onMessageReceived(self.nodes[peer_id], message)
 
 
-class SimulatedLives(PeerLives):
+class SimulatedBootHistory(BootHistory):
     """What a process remembers of its peers' disks, over a Disk."""
 
     def __init__(self, disk: Disk) -> None:
         super().__init__(None, lambda: disk.term, disk.condemn)
         self._disk = disk
-        self._met = dict(disk.met)
+        self._seen = dict(disk.met)
 
     def info(self, node_id: str, incarnation: int) -> PeerInfo:
         """What this node says of itself."""
@@ -110,9 +110,9 @@ class SimulatedLives(PeerLives):
             1, "simulated", node_id, incarnation, 1, 1, url, None, len(disk.lives), tuple(disk.lives), disk.term
         )
 
-    def meet(self, info: PeerInfo) -> None:
-        before = self._met.get(info.node_id)
-        super().meet(info)
-        met = self._met.get(info.node_id)
+    def record_boot(self, info: PeerInfo) -> None:
+        before = self._seen.get(info.node_id)
+        super().record_boot(info)
+        met = self._seen.get(info.node_id)
         if met is not None and (before is None or (before.incarnation, before.id) != (met.incarnation, met.id)):
-            self._disk.met = dict(self._met)
+            self._disk.met = dict(self._seen)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import random
 
-from runstate_cluster.replica.disk_monitor import LOOK_S
+from runstate_cluster.replica.disk_monitor import POLL_S
 from tests.simulation.cluster import SimulatedCluster
 from tests.simulation.disk_faults import Replacement
 from tests.simulation.faults import ENDS, ClockFaults, DiskFaults, Faults, LinkFaults, ProcessFaults, awake
@@ -75,7 +75,7 @@ class Trouble:
         for part in self.parts:
             part.over()
         await self.start_all()
-        await asyncio.sleep(LOOK_S + 1.0)  # then all know that there is room on all disks
+        await asyncio.sleep(POLL_S + 1.0)  # then all know that there is room on all disks
         await cluster.until(lambda: self.replacement.idle, 60, "who has an empty disk is admitted")
         unexpected = [(n, reason) for n, reason in cluster.ends if not any(known in reason for known in ENDS)]
         assert not unexpected, unexpected

@@ -70,7 +70,7 @@ def test_one_outcome_an_operation_in_order_each_seeing_those_before(driver: Driv
 def test_a_defect_is_undone_and_internal_on_all_replicas(
     driver: Driver, specimens: SimpleNamespace, fault: str
 ) -> None:
-    defects = driver.first.defects
+    defects = driver.first.internal_errors
     with driver.expecting_defects() as met:
         before, bad, after = driver.apply(
             [driver.operation("specimens.put", id="a"), driver.operation("specimens.put", id="b", fault=fault),
@@ -79,7 +79,7 @@ def test_a_defect_is_undone_and_internal_on_all_replicas(
     assert (before.status, after.status) == (201, 201)
     assert (bad.status, bad.code) == (500, "INTERNAL")
     assert type(met[0]).__name__ in bad.message
-    assert driver.first.defects == defects + len(met) == 1
+    assert driver.first.internal_errors == defects + len(met) == 1
     assert sorted(runs(driver, specimens)) == ["a", "c"]
 
 
@@ -257,7 +257,7 @@ def test_a_due_item_with_a_defect_is_undone_and_does_not_stop_the_others(
         assert runs(driver, specimens) == {"a": 0, "b": 1}
         assert driver.first.due_lease_ms == 10
         driver.apply(lease_ms=21)
-    assert driver.first.defects == len(met) == 2
+    assert driver.first.internal_errors == len(met) == 2
     assert runs(driver, specimens) == {"a": 0, "b": 1}
 
 
@@ -295,8 +295,8 @@ def test_new_work_in_a_full_space_is_refused_and_hand_backs_go_on(driver: Driver
 def test_numbers_that_outcomes_follow_from_are_those_of_this_feature_level() -> None:
     """Another number makes other outcomes: a node of another build must not have it before the level is raised."""
     assert (SWEPT_MAX, CHANGED_MAX) == (256, 16_384)
-    assert (idempotency.KEPT_MS, idempotency.KEPT_AT_LEAST_MS, idempotency.BYTES_MAX) == (900_000, 120_000, 2**28)
-    assert (events.TRIM, run_state.DEPTH_MAX, run_state.KEPT_MS) == (256, 64, 604_800_000)
+    assert (idempotency.RETENTION_MS, idempotency.RETENTION_MIN_MS, idempotency.BYTES_MAX) == (900_000, 120_000, 2**28)
+    assert (events.TRIM, run_state.DEPTH_MAX, run_state.RETENTION_MS) == (256, 64, 604_800_000)
 
 
 # ---------------------------------------------------------------------- chain

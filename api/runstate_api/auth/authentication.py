@@ -9,7 +9,7 @@ from __future__ import annotations
 from hashlib import sha256
 
 from runstate_api.auth.credentials import Credentials
-from runstate_statemachine.schema.errors import UNAUTHENTICATED, Refused
+from runstate_statemachine.schema.errors import UNAUTHENTICATED, ApiError
 from runstate_statemachine.schema.log_entry import OPERATOR
 
 
@@ -22,12 +22,12 @@ class Authenticator:
     def actor(self, header: str | None) -> bytes:
         """The actor that an Authorization header makes. Raises UNAUTHENTICATED when it holds no bearer key."""
         if header is None:
-            raise Refused(UNAUTHENTICATED, "the call needs a key: send Authorization: Bearer KEY")
+            raise ApiError(UNAUTHENTICATED, "the call needs a key: send Authorization: Bearer KEY")
         if header[:7].lower() != "bearer ":
-            raise Refused(UNAUTHENTICATED, "the Authorization header must read: Bearer KEY")
+            raise ApiError(UNAUTHENTICATED, "the Authorization header must read: Bearer KEY")
         secret = header[7:].strip()
         if not secret:
-            raise Refused(UNAUTHENTICATED, "the Authorization header has no key behind Bearer")
+            raise ApiError(UNAUTHENTICATED, "the Authorization header has no key behind Bearer")
         actor = sha256(secret.encode("utf-8", "surrogateescape")).digest()
         # Digests are looked up, which nobody can choose byte by byte: how long it takes tells nothing of a key.
         if actor in self._credentials.operators:

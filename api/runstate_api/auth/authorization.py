@@ -11,12 +11,12 @@ from runstate_api.http.request import Call
 from runstate_statemachine.core.declarations import QUERIES, Operation, Query
 from runstate_statemachine.machine import Outcome
 from runstate_statemachine.primitives.queues import stored_payloads
-from runstate_statemachine.schema.errors import Refused
+from runstate_statemachine.schema.errors import ApiError
 from runstate_statemachine.tenancy.api_keys import ApiKey
-from runstate_statemachine.tenancy.authorization import identify, permit
+from runstate_statemachine.tenancy.authorization import authenticate, require_permission
 
 
-class Gate:
+class Authorizer:
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
 
@@ -26,16 +26,16 @@ class Gate:
         A key that has ended is none: who has it could fill the log with renewals, which no rate bounds.
         """
         try:
-            identify(self._replica.machine.view(call.space, call.actor), declared)
-        except Refused:
+            authenticate(self._replica.machine.view(call.space, call.actor), declared)
+        except ApiError:
             return False
         return True
 
     def key_of(self, actor: bytes) -> ApiKey | None:
         """The key that somebody has shown, as far as this node knows; None for one that opens nothing, or no more."""
         try:
-            return identify(self._replica.machine.view("", actor), QUERIES["whoami"])
-        except Refused:
+            return authenticate(self._replica.machine.view("", actor), QUERIES["whoami"])
+        except ApiError:
             return None
 
     async def require(self, call: Call, declared: Operation | Query) -> ApiKey | None:
@@ -46,7 +46,7 @@ class Gate:
         await self._replica.read(call.deadline)
         machine = self._replica.machine
         call.read_index = machine.index
-        return identify(machine.view(call.space, call.actor), declared)
+        return authenticate(machine.view(call.space, call.actor), declared)
 
     async def admit(self, call: Call, declared: Operation | Query) -> Outcome | None:
         """Everything that is checked before the validity of a call: key and space, idempotency record, permission.
@@ -55,17 +55,17 @@ class Gate:
         IDEMPOTENCY_CONFLICT.
         """
         key = await self.require(call, declared)
-        if isinstance(declared, Operation) and not declared.repeatable and (keyed := _idempotency(call)) is not None:
+        if isinstance(declared, Operation) and not declared.idempotent and (keyed := _idempotency(call)) is not None:
             view = self._replica.machine.view(call.space, call.actor)
             answered = stored_payloads.recall(view, *keyed)
             if answered is not None:
                 return Outcome(answered.status, "", answered.body, answered.index, answered.position, replayed=True)
-        permit(key, declared)
+        require_permission(key, declared)
         return None
 
 
 def _idempotency(call: Call) -> tuple[str, bytes] | None:
     try:
         return call.idempotency()
-    except Refused:
+    except ApiError:
         return None

@@ -13,9 +13,9 @@ from hashlib import sha256
 from pathlib import Path
 from typing import NoReturn
 
-from runstate_api.http.tls import HttpsCertificate, https_of
+from runstate_api.http.tls import HttpsCertificate, load_certificate
 from runstate_cluster.config.node_config import NodeConfig
-from runstate_cluster.runtime.file_watcher import LOOK_SECONDS, WatchedFiles
+from runstate_cluster.runtime.file_watcher import POLL_INTERVAL_S, FileWatcher
 
 KEY_CHARACTERS_MIN = 16
 KEY_CHARACTERS_MAX = 1024
@@ -42,29 +42,29 @@ class Credentials:
         self.operators = operators
         self.metrics = metrics
         self.https = https
-        self._files: list[Callable[[], object]] = [] if https is None else [https.look]
+        self._files: list[Callable[[], object]] = [] if https is None else [https.reload]
 
     def watch(self, what: str, path: Path, read: Callable[[], None]) -> None:
         """Read the keys of a file, and again whenever it has changed. Raises KeyFileError."""
-        files = WatchedFiles(what, [path], read, KeyFileError)
+        files = FileWatcher(what, [path], read, KeyFileError)
 
         def look() -> None:
-            if files.look():
+            if files.poll():
                 log.info("new %s are in use", what)
 
         self._files.append(look)
 
-    async def keep_up(self) -> NoReturn:
+    async def reload_forever(self) -> NoReturn:
         """Look for replaced files now and then. Ends by being cancelled."""
         while True:
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_INTERVAL_S)
             for look in self._files:
                 look()
 
 
-def credentials_of(config: NodeConfig) -> Credentials:
+def load_credentials(config: NodeConfig) -> Credentials:
     """Those that the configuration names. Raises KeyFileError and CertificateError."""
-    credentials = Credentials(https=https_of(config))
+    credentials = Credentials(https=load_certificate(config))
 
     def read_operators() -> None:
         credentials.operators = read_keys(config.operator_key_file, "operator_key_file") or frozenset()

@@ -8,30 +8,30 @@ from __future__ import annotations
 import asyncio
 from typing import NoReturn
 
-from runstate_api.auth.rate_limits import Callers
-from runstate_api.core.limits import HOLD_SECONDS
+from runstate_api.auth.rate_limits import RateLimiter
+from runstate_api.core.limits import LEADER_WAIT_SECONDS
 from runstate_api.core.replica import OutcomeUnknown, Replica, Unavailable
 from runstate_statemachine.schema.log_entry import SYSTEM
 from runstate_statemachine.tenancy.api_keys import USES_MAX, uses_operation
 from runstate_statemachine.tenancy.key_last_used import is_noted
 
-PAUSE_SECONDS = 60.0
+REPORT_INTERVAL_SECONDS = 60.0
 
 
-async def tell_uses(callers: Callers, replica: Replica) -> None:
+async def report_used_keys(callers: RateLimiter, replica: Replica) -> None:
     """Once: those whose last use is not known to the hour."""
     now, view = asyncio.get_running_loop().time(), replica.machine.view("", SYSTEM)
     used = [key_id for key_id in callers.take_used(now) if not is_noted(view, key_id)]
     for first in range(0, len(used), USES_MAX):
         operation = uses_operation(used[first : first + USES_MAX])
         try:
-            await replica.propose(operation, urgent=False, deadline=now + HOLD_SECONDS)
+            await replica.propose(operation, urgent=False, deadline=now + LEADER_WAIT_SECONDS)
         except (OutcomeUnknown, Unavailable):
             return
 
 
-async def keep_telling_uses(callers: Callers, replica: Replica) -> NoReturn:
+async def report_used_keys_forever(callers: RateLimiter, replica: Replica) -> NoReturn:
     """Ends by being cancelled."""
     while True:
-        await asyncio.sleep(PAUSE_SECONDS)
-        await tell_uses(callers, replica)
+        await asyncio.sleep(REPORT_INTERVAL_SECONDS)
+        await report_used_keys(callers, replica)

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 from runstate_api.core.limits import ClientLimits
 from runstate_api.http.endpoint import Endpoint
 from runstate_api.http.request import Call
-from runstate_statemachine.schema.errors import RATE_LIMITED, SERVICE_RATE_LIMITED, Refused
+from runstate_statemachine.schema.errors import RATE_LIMITED, SERVICE_RATE_LIMITED, ApiError
 from runstate_statemachine.schema.log_entry import OPERATOR
 from runstate_statemachine.tenancy.api_keys import ApiKey
 
@@ -24,11 +24,11 @@ WINDOW_SECONDS = 5.0
 class _Meter:
     """made_up_at: loop time from which on there is room again. seconds: that one request takes."""
 
-    __slots__ = ("made_up_at", "seconds")
+    __slots__ = ("allowed_at", "interval_seconds")
 
     def __init__(self, rate: int) -> None:
-        self.made_up_at = 0.0
-        self.seconds = 1 / rate if rate else 0.0
+        self.allowed_at = 0.0
+        self.interval_seconds = 1 / rate if rate else 0.0
 
 
 class _Caller(_Meter):
@@ -43,38 +43,38 @@ class _Caller(_Meter):
         self.used = False
 
 
-class Callers:
+class RateLimiter:
     def __init__(
         self, limits: ClientLimits, find: Callable[[bytes], ApiKey | None], endpoints: Iterable[Endpoint]
     ) -> None:
         """find: the key of this hash, as far as this node knows; None for one that has ended."""
         self._limits = limits
         self._find = find
-        self._free = frozenset(endpoint.name for endpoint in endpoints if _is_free(endpoint))
+        self._exempt = frozenset(endpoint.name for endpoint in endpoints if _is_exempt(endpoint))
         self._node = _Meter(limits.rate_of_node)
         self._spaces: dict[str, _Meter] = {}  # as many as there are spaces
         self._operator = _Caller(0, _Meter(0), None)
-        self._strangers = _Caller(limits.rate_of_key, _Meter(0), None)
+        self._unknown = _Caller(limits.rate_of_key, _Meter(0), None)
         self._callers: dict[bytes, _Caller] = {}
 
     def admit(self, call: Call, endpoint: Endpoint) -> None:
         """Count a call. Raises RATE_LIMITED or SERVICE_RATE_LIMITED."""
         caller = self._callers.get(call.actor)
         if caller is None:
-            caller = self._meet(call.actor)
-        if caller is not self._strangers:
+            caller = self._register(call.actor)
+        if caller is not self._unknown:
             caller.used = True
             if call.connection is not None:
-                call.connection.known = True
-        if endpoint.name in self._free or caller is self._operator:
+                call.connection.authenticated = True
+        if endpoint.name in self._exempt or caller is self._operator:
             return
         now, space, node = call.started, caller.space, self._node
-        if caller.made_up_at > now or space.made_up_at > now or node.made_up_at > now:
-            raise self._refusal(caller, now)
+        if caller.allowed_at > now or space.allowed_at > now or node.allowed_at > now:
+            raise self._limit_error(caller, now)
         least = now - WINDOW_SECONDS
-        caller.made_up_at = (caller.made_up_at if caller.made_up_at > least else least) + caller.seconds
-        space.made_up_at = (space.made_up_at if space.made_up_at > least else least) + space.seconds
-        node.made_up_at = (node.made_up_at if node.made_up_at > least else least) + node.seconds
+        caller.allowed_at = (caller.allowed_at if caller.allowed_at > least else least) + caller.interval_seconds
+        space.allowed_at = (space.allowed_at if space.allowed_at > least else least) + space.interval_seconds
+        node.allowed_at = (node.allowed_at if node.allowed_at > least else least) + node.interval_seconds
 
     def take_used(self, now: float) -> list[str]:
         """The ids of the keys that were used since this was asked last. Forgets who makes no difference any more, and
@@ -83,40 +83,40 @@ class Callers:
         kept = {
             actor: caller
             for actor, caller in self._callers.items()
-            if caller.made_up_at > now - WINDOW_SECONDS and self._find(actor) is not None
+            if caller.allowed_at > now - WINDOW_SECONDS and self._find(actor) is not None
         }
         for caller in kept.values():
             caller.used = False
         self._callers = kept
         return used
 
-    def _meet(self, actor: bytes) -> _Caller:
+    def _register(self, actor: bytes) -> _Caller:
         if actor == OPERATOR:
             return self._operator
         key = self._find(actor) if actor else None
         if key is None:
-            return self._strangers
+            return self._unknown
         space = self._spaces.get(key.space)
         if space is None:
             space = self._spaces[key.space] = _Meter(self._limits.rate_of_space)
         caller = self._callers[actor] = _Caller(self._limits.rate_of_key, space, key.id)
         return caller
 
-    def _refusal(self, caller: _Caller, now: float) -> Refused:
-        if caller.made_up_at > now:
-            whose, rate, until = "the key", self._limits.rate_of_key, caller.made_up_at
-        elif caller.space.made_up_at > now:
-            whose, rate, until = "the space", self._limits.rate_of_space, caller.space.made_up_at
+    def _limit_error(self, caller: _Caller, now: float) -> ApiError:
+        if caller.allowed_at > now:
+            whose, rate, until = "the key", self._limits.rate_of_key, caller.allowed_at
+        elif caller.space.allowed_at > now:
+            whose, rate, until = "the space", self._limits.rate_of_space, caller.space.allowed_at
         else:
-            whose, rate, until = "this node", self._limits.rate_of_node, self._node.made_up_at
-        return Refused(
+            whose, rate, until = "this node", self._limits.rate_of_node, self._node.allowed_at
+        return ApiError(
             SERVICE_RATE_LIMITED if whose == "this node" else RATE_LIMITED,
             f"{whose} has had its {rate} requests a second here; renewals and hand-backs are always taken",
             retry_after_ms=int(1000 * (until - now)) + 1,
         )
 
 
-def _is_free(endpoint: Endpoint) -> bool:
+def _is_exempt(endpoint: Endpoint) -> bool:
     """Whether it is never refused for a rate. A batch is not, but each of its operations by itself."""
     if endpoint.access is None or endpoint.name == "batch":
         return True

@@ -10,7 +10,7 @@ from collections import defaultdict
 from runstate_cluster.runtime.metrics import Histogram
 
 
-class Measures:
+class HttpCounters:
     """requests: by (operation, status, code). seconds: to answer, by operation, without those that wait on purpose.
 
     commit_seconds: from the proposal of an operation to its outcome at this node.
@@ -21,6 +21,6 @@ class Measures:
         self.seconds: dict[str, Histogram] = defaultdict(Histogram)
         self.commit_seconds = Histogram()
         self.forwarded = 0  # operations that this node sent on to the leader
-        self.unanswered = 0  # connections closed because nobody knows the outcome
-        self.woken_in_vain = 0  # parked requests that were proposed and found that somebody else was first
-        self.gone = 0  # requests whose client did not wait for the answer
+        self.no_response = 0  # connections closed because nobody knows the outcome
+        self.empty_wakeups = 0  # parked requests that were proposed and found that somebody else was first
+        self.disconnected = 0  # requests whose client did not wait for the answer

@@ -19,19 +19,23 @@ HEADER_BYTES = 16_384
 HEADERS = 100
 PIPELINED_BYTES = 131_072  # received behind a request in progress, after which the node stops reading the connection
 CONNECTIONS = 20_000
-GREETINGS = 500  # of TLS that are under way at once
-GREETING_SECONDS = 10.0  # from the connection to the end of the greeting
+TLS_HANDSHAKES = 500  # of TLS that are under way at once
+TLS_HANDSHAKE_SECONDS = 10.0  # from the connection to the end of the greeting
 IDLE_SECONDS = 75.0  # of a connection between two requests, and before the first one
 HEAD_SECONDS = 10.0  # from the first byte of a request to the end of its headers
 READER_SECONDS = 20.0  # in which a client must take READER_BYTES of a large answer, or else it loses the connection
 READER_BYTES = 32_768
 UNREAD_BYTES = 256 << 20  # of answers that their readers are slow to take, all together
-SILENCE_SECONDS = 30.0  # for which the kernel waits for a sign of a client that has got something, or that says nothing
+TCP_TIMEOUT_SECONDS = (
+    30.0  # for which the kernel waits for a sign of a client that has got something, or that says nothing
+)
 LINGER_SECONDS = 2.0  # for which the rest of a refused body is read and dropped, so that its sender sees the answer
 
-HOLD_SECONDS = 8.0  # for which a request waits for a leader, see the wire contract, "Writes"
+LEADER_WAIT_SECONDS = 8.0  # for which a request waits for a leader, see the wire contract, "Writes"
 OPERATION_MS = 10_000  # lease time after which an operation must not be applied any more; HOLD_SECONDS and some slack
-FAREWELL_SECONDS = 1.0  # for which a node that stops still answers on connections that it has, and closes each with it
+IDLE_DRAIN_SECONDS = (
+    1.0  # for which a node that stops still answers on connections that it has, and closes each with it
+)
 GRACE_SECONDS = 1.0  # for which a place in a line is kept for a client that comes back with its idempotency key
 
 NESTING = 64  # of JSON

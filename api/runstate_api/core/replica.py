@@ -9,10 +9,10 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from typing import Protocol
 
 from runstate_cluster.backup.format import BackupError
-from runstate_cluster.raft.leadership_transfer import HandoverRefused
-from runstate_cluster.raft.proposer import Exhausted, OutcomeUnknown, Unavailable
+from runstate_cluster.raft.leadership_transfer import TransferRejected
+from runstate_cluster.raft.proposer import DiskExhausted, OutcomeUnknown, Unavailable
 from runstate_cluster.runtime.metrics import Metrics
-from runstate_statemachine.machine import Applied, Machine, Outcome
+from runstate_statemachine.machine import ApplyResult, Machine, Outcome
 
 
 class MemberStatus(Protocol):
@@ -120,7 +120,7 @@ class Replica(Protocol):
     def lease_now_ms(self) -> int:
         """The best estimate of the cluster's lease time."""
 
-    def subscribe(self, callback: Callable[[int, Applied], None]) -> None:
+    def subscribe(self, callback: Callable[[int, ApplyResult], None]) -> None:
         """Call back with index and effect of every entry, right after it was applied."""
 
     def subscribe_jumps(self, callback: Callable[[int], None]) -> None:
@@ -134,11 +134,11 @@ class Replica(Protocol):
 
 __all__ = [
     "BackupError",
-    "Exhausted",
-    "HandoverRefused",
+    "DiskExhausted",
     "MemberStatus",
     "OutcomeUnknown",
     "Replica",
     "Status",
+    "TransferRejected",
     "Unavailable",
 ]

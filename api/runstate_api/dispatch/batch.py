@@ -12,25 +12,25 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import UNSET, Meta, Raw, UnsetType
 
-from runstate_api.auth.authorization import Gate
-from runstate_api.auth.rate_limits import Callers
-from runstate_api.core.counters import Measures
-from runstate_api.core.error_mapping import as_refused
+from runstate_api.auth.authorization import Authorizer
+from runstate_api.auth.rate_limits import RateLimiter
+from runstate_api.core.counters import HttpCounters
+from runstate_api.core.error_mapping import to_api_error
 from runstate_api.core.limits import BATCH_OPERATIONS, PARSE_BYTES
 from runstate_api.core.replica import Replica
 from runstate_api.dispatch.body_guard import BodyGuard
-from runstate_api.dispatch.not_found import Nowhere, stand_in
+from runstate_api.dispatch.not_found import NotFoundHandler, placeholder_query
 from runstate_api.dispatch.operations import OperationEndpoint
-from runstate_api.http.endpoint import Endpoint, NoAnswer
-from runstate_api.http.node_endpoint import OwnEndpoint
+from runstate_api.http.endpoint import Endpoint, NoResponse
+from runstate_api.http.node_endpoint import NodeEndpoint
 from runstate_api.http.request import Call
-from runstate_api.http.response import pause_seconds, with_request_id
+from runstate_api.http.response import retry_after_seconds, with_request_id
 from runstate_api.http.router import PREFIXES, Router
 from runstate_api.http.urls import segments, split_target
 from runstate_api.validation.error_messages import bounds, decode_body
 from runstate_statemachine.core.declarations import Access
-from runstate_statemachine.machine import Outcome, refusal
-from runstate_statemachine.schema.errors import VALIDATION_FAILED, Refused
+from runstate_statemachine.machine import Outcome, error_outcome
+from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
 
 
 class BatchItem(msgspec.Struct, frozen=True, rename="camel", forbid_unknown_fields=True):
@@ -62,23 +62,23 @@ class BatchResults(msgspec.Struct, frozen=True, rename="camel"):
     results: list[BatchResult]
 
 
-class Batches:
-    def __init__(self, replica: Replica, guard: BodyGuard, measures: Measures) -> None:
+class BatchEndpoint:
+    def __init__(self, replica: Replica, guard: BodyGuard, measures: HttpCounters) -> None:
         self._guard = guard
-        self._gate = Gate(replica)
-        self._measures = measures
+        self._authorizer = Authorizer(replica)
+        self._counters = measures
         self._decode = msgspec.json.Decoder(Batch).decode
         self._bounds = bounds(Batch)
         self._router: Router
-        self._nowhere: Nowhere
-        self._callers: Callers
+        self._not_found: NotFoundHandler
+        self._rate_limiter: RateLimiter
 
-    def begin(self, router: Router, nowhere: Nowhere, callers: Callers) -> None:
+    def bind(self, router: Router, nowhere: NotFoundHandler, callers: RateLimiter) -> None:
         """Where the operations are looked up: the table that this endpoint is part of itself. callers: count them."""
-        self._router, self._nowhere, self._callers = router, nowhere, callers
+        self._router, self._not_found, self._rate_limiter = router, nowhere, callers
 
-    def endpoint(self) -> OwnEndpoint:
-        return OwnEndpoint(
+    def endpoint(self) -> NodeEndpoint:
+        return NodeEndpoint(
             "batch",
             "POST",
             PREFIXES[Access.SPACE] + "/batch",
@@ -94,11 +94,11 @@ class Batches:
     async def respond(self, call: Call) -> Outcome:
         try:
             items = self._read(call)
-        except Refused:
-            await self._gate.admit(call, stand_in(Access.SPACE))
+        except ApiError:
+            await self._authorizer.admit(call, placeholder_query(Access.SPACE))
             raise
         if not items:
-            await self._gate.require(call, stand_in(Access.SPACE))
+            await self._authorizer.require(call, placeholder_query(Access.SPACE))
         answers = await asyncio.gather(*await self._start(call, items), return_exceptions=True)
         results: list[BatchResult] = []
         last = (call.read_index, 0)
@@ -108,7 +108,7 @@ class Batches:
             retry_after: float | UnsetType = UNSET
             if answer.status >= 400:
                 body = with_request_id(answer.body, call.id)
-                retry_after = pause_seconds(answer.status, answer.retry_after_ms) or UNSET
+                retry_after = retry_after_seconds(answer.status, answer.retry_after_ms) or UNSET
             else:
                 body = answer.body or b"null"
             last = max(last, (answer.index, answer.position))
@@ -120,7 +120,7 @@ class Batches:
         if call.invalid is not None:
             raise call.invalid
         if call.query:
-            raise Refused(VALIDATION_FAILED, "query: a batch takes no query parameters")
+            raise ApiError(VALIDATION_FAILED, "query: a batch takes no query parameters")
         return decode_body(self._decode, call.body, self._bounds).operations
 
     async def _start(self, call: Call, items: list[BatchItem]) -> list[asyncio.Task[Outcome]]:
@@ -133,14 +133,14 @@ class Batches:
                 if size > PARSE_BYTES:
                     await self._guard.pace(call.space, size)
                     size = 0
-                tasks.append(asyncio.create_task(self._one(call, item)))
+                tasks.append(asyncio.create_task(self._run_item(call, item)))
         except asyncio.CancelledError:
             for task in tasks:
                 task.cancel()
             raise
         return tasks
 
-    async def _one(self, batch: Call, item: BatchItem) -> Outcome:
+    async def _run_item(self, batch: Call, item: BatchItem) -> Outcome:
         path, query = split_target(item.path)
         prefix = f"/v1/spaces/{batch.space}"
         call = Call(
@@ -158,28 +158,28 @@ class Batches:
         call.body = b"" if body == b"null" else body
         endpoint = self._find(call)
         try:
-            self._callers.admit(call, endpoint)
-            outcome: Any = await endpoint.answer(call)
-        except NoAnswer:
+            self._rate_limiter.admit(call, endpoint)
+            outcome: Any = await endpoint.handle(call)
+        except NoResponse:
             raise
         except Exception as error:
-            outcome = refusal(as_refused(error, call.id), call.read_index, 0)
+            outcome = error_outcome(to_api_error(error, call.id), call.read_index, 0)
         assert isinstance(outcome, Outcome)
-        self._measures.requests[endpoint.name, outcome.status, outcome.code] += 1
+        self._counters.requests[endpoint.name, outcome.status, outcome.code] += 1
         return outcome
 
     def _find(self, call: Call) -> Endpoint:
         try:
             parts = segments(call.path)
-        except Refused as invalid:
+        except ApiError as invalid:
             call.invalid = invalid
             parts = call.path.split("/")[1:]
         found = self._router.match(call.method, parts)
         if found is None:
-            return self._nowhere.endpoint(call, parts)
+            return self._not_found.endpoint(call, parts)
         endpoint, values = found
         if not isinstance(endpoint, OperationEndpoint) or endpoint.access is not Access.SPACE:
-            why = Refused(VALIDATION_FAILED, f"path: {call.method} {call.path[:200]} is no operation for a batch")
-            return self._nowhere.refusing(Access.SPACE, why)
+            why = ApiError(VALIDATION_FAILED, f"path: {call.method} {call.path[:200]} is no operation for a batch")
+            return self._not_found.error_endpoint(Access.SPACE, why)
         call.values = values[1:]
         return endpoint

@@ -9,21 +9,21 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 
-from runstate_api.auth.authorization import Gate
+from runstate_api.auth.authorization import Authorizer
 from runstate_api.core.limits import PARSE_BYTES, PARSE_BYTES_FREE
 from runstate_api.core.replica import Replica
-from runstate_api.dispatch.not_found import stand_in
+from runstate_api.dispatch.not_found import placeholder_query
 from runstate_api.http.request import Call
 from runstate_statemachine.core.declarations import Access
-from runstate_statemachine.schema.errors import SPACE_SUSPENDED, Refused
-from runstate_statemachine.tenancy.authorization import identify
+from runstate_statemachine.schema.errors import SPACE_SUSPENDED, ApiError
+from runstate_statemachine.tenancy.authorization import authenticate
 
 
 class BodyGuard:
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self._gate = Gate(replica)
-        self._declared = {access: stand_in(access) for access in Access}
+        self._authorizer = Authorizer(replica)
+        self._declared = {access: placeholder_query(access) for access in Access}
         self._lock = asyncio.Lock()
         self._space_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._bytes = 0  # admitted since the last pause
@@ -32,10 +32,10 @@ class BodyGuard:
         """Return when the call's body may be parsed. Raises UNAUTHENTICATED, FORBIDDEN or Unavailable."""
         declared = self._declared[access]
         try:
-            identify(self._replica.machine.view(call.space, call.actor), declared)
-        except Refused as refused:
+            authenticate(self._replica.machine.view(call.space, call.actor), declared)
+        except ApiError as refused:
             if refused.error is not SPACE_SUSPENDED:  # the key is valid; a batch reports this for each item
-                await self._gate.require(call, declared)  # this node may lag behind a new key
+                await self._authorizer.require(call, declared)  # this node may lag behind a new key
         if len(call.body) > PARSE_BYTES_FREE:
             await self.pace(call.space, len(call.body))
 

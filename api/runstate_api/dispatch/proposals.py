@@ -7,35 +7,35 @@ from time import perf_counter
 
 import msgspec
 
-from runstate_api.auth.authorization import Gate
-from runstate_api.core.counters import Measures
-from runstate_api.core.limits import HOLD_SECONDS, OPERATION_MS
+from runstate_api.auth.authorization import Authorizer
+from runstate_api.core.counters import HttpCounters
+from runstate_api.core.limits import LEADER_WAIT_SECONDS, OPERATION_MS
 from runstate_api.core.replica import OutcomeUnknown, Replica
-from runstate_api.http.endpoint import NoAnswer
+from runstate_api.http.endpoint import NoResponse
 from runstate_api.http.request import Call
 from runstate_api.longpoll.in_flight import InFlight
-from runstate_api.longpoll.parking import Parking
-from runstate_api.longpoll.watchers import Hub
+from runstate_api.longpoll.parking import ParkedRequests
+from runstate_api.longpoll.watchers import WatchRegistry
 from runstate_statemachine.core.declarations import Operation
-from runstate_statemachine.machine import Outcome, refusal
-from runstate_statemachine.schema.errors import UNAVAILABLE, Refused
+from runstate_statemachine.machine import Outcome, error_outcome
+from runstate_statemachine.schema.errors import UNAVAILABLE, ApiError
 from runstate_statemachine.schema.log_entry import encode_operation
 from runstate_statemachine.schema.types import Request
 
 
-class Writes:
-    def __init__(self, replica: Replica, hub: Hub, measures: Measures) -> None:
+class WritePath:
+    def __init__(self, replica: Replica, hub: WatchRegistry, measures: HttpCounters) -> None:
         self.replica = replica
-        self.hub = hub
-        self.measures = measures
-        self.gate = Gate(replica)
+        self.registry = hub
+        self.counters = measures
+        self.authorizer = Authorizer(replica)
         self.in_flight: InFlight = {}
-        self.parking = Parking(replica, hub, measures)
+        self.parked = ParkedRequests(replica, hub, measures)
         self.now = asyncio.get_running_loop().time
 
-    def hold(self, call: Call) -> None:
+    def reset_deadline(self, call: Call) -> None:
         """Let the call wait for a leader from now on for as long as one that has just come."""
-        call.deadline = self.now() + HOLD_SECONDS
+        call.deadline = self.now() + LEADER_WAIT_SECONDS
 
     async def look_up(self, declared: Operation, call: Call, request: Request) -> Outcome | None:
         """What the operation answers without an entry, None if it must be proposed. Raises Refused or Unavailable."""
@@ -63,22 +63,22 @@ class Writes:
         replica, machine = self.replica, self.replica.machine
         while True:
             if not replica.metrics.is_leader:
-                self.measures.forwarded += 1
+                self.counters.forwarded += 1
             expires_ms = max(replica.lease_now_ms(), machine.lease_now_ms) + OPERATION_MS
             data = encode_operation(declared.name, call.space, call.actor, expires_ms, idempotency, arguments)
             try:
                 outcome = await replica.propose(data, urgent=declared.urgent, deadline=call.deadline)
             except OutcomeUnknown:
-                if idempotency is None and not declared.repeatable and not safe:
-                    raise NoAnswer from None
+                if idempotency is None and not declared.idempotent and not safe:
+                    raise NoResponse from None
                 how = "as it is" if idempotency is None and not safe else "with the same idempotency key"
                 text = f"the outcome is not known yet; repeat the request {how} to settle it"
-                outcome = refusal(Refused(UNAVAILABLE, text), 0, 0)
+                outcome = error_outcome(ApiError(UNAVAILABLE, text), 0, 0)
                 break
             # A node that has just started, or was cut off, does not know how far lease time has come, and so gives less
             # time than it means to. It knows once it has applied the refusal, and then there may be time left.
             expired = outcome.code == UNAVAILABLE.code and machine.lease_now_ms > expires_ms
             if not expired or self.now() >= call.deadline:
                 break
-        self.measures.commit_seconds.observe(perf_counter() - begun)
+        self.counters.commit_seconds.observe(perf_counter() - begun)
         return outcome

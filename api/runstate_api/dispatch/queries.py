@@ -15,24 +15,24 @@ from typing import Any
 import msgspec
 
 from runstate_api.dispatch.operations import confirm_pool_waiter
-from runstate_api.dispatch.proposals import Writes
-from runstate_api.http.endpoint import NoAnswer
+from runstate_api.dispatch.proposals import WritePath
+from runstate_api.http.endpoint import NoResponse
 from runstate_api.http.request import Call
 from runstate_api.http.router import PREFIXES, fields_of
-from runstate_api.longpoll.client_presence import Presence
-from runstate_api.longpoll.watchers import Over
-from runstate_api.validation.decoders import QueryDoor
+from runstate_api.longpoll.client_presence import ClientPresence
+from runstate_api.longpoll.watchers import EndReason
+from runstate_api.validation.decoders import QueryDecoder
 from runstate_statemachine.core.declarations import Access, Query
 from runstate_statemachine.machine import Outcome
-from runstate_statemachine.schema.errors import Refused
+from runstate_statemachine.schema.errors import ApiError
 
 _encode = msgspec.json.Encoder().encode
 
 
 @cache
-def _door(declared: Query) -> QueryDoor:
+def _decoder_for(declared: Query) -> QueryDecoder:
     """Return the query's request parser. It is stateless and slow to build, so all servers of a process share it."""
-    return QueryDoor(declared, fields_of(declared.path))
+    return QueryDecoder(declared, fields_of(declared.path))
 
 
 class QueryEndpoint:
@@ -40,45 +40,45 @@ class QueryEndpoint:
 
     rate_limit_exempt = False
 
-    def __init__(self, declared: Query, writes: Writes) -> None:
+    def __init__(self, declared: Query, writes: WritePath) -> None:
         self.declared = declared
         self.name = declared.name
         self.method = declared.method
         self.template = PREFIXES[declared.access] + declared.path
         self.access: Access | None = declared.access
-        self.door = _door(declared)
+        self.decoder = _decoder_for(declared)
         self._writes = writes
         self._replica = writes.replica
-        self._hub = writes.hub
-        self._gate = writes.gate
+        self._registry = writes.registry
+        self._authorizer = writes.authorizer
         self._now = asyncio.get_running_loop().time
 
-    async def answer(self, call: Call) -> Outcome:
+    async def handle(self, call: Call) -> Outcome:
         try:
             if call.invalid is not None:
                 raise call.invalid
-            request = self.door.read(call.values, call.query, call.body)
-        except Refused:
-            await self._gate.admit(call, self.declared)
+            request = self.decoder.read(call.values, call.query, call.body)
+        except ApiError:
+            await self._authorizer.admit(call, self.declared)
             raise
         await self._replica.read(call.deadline)
-        answer = await self._confirm_and_ask(call, request)
+        answer = await self._confirm_and_query(call, request)
         if self.declared.settled is not None and not self.declared.settled(answer):
             until = call.started + _wait_seconds(request)
             if until > self._now() and call.connection is not None:
                 answer = await self._poll(call, request, answer, until)
         return Outcome(200, "", _encode(answer), call.read_index, 0)
 
-    async def _confirm_and_ask(self, call: Call, request: Any) -> Any:
-        answer = self._ask(call, request)
+    async def _confirm_and_query(self, call: Call, request: Any) -> Any:
+        answer = self._query(call, request)
         if self.name == "permit-waiters.get" and await confirm_pool_waiter(self._writes, call, request.waiter_id):
-            return self._ask(call, request)
+            return self._query(call, request)
         return answer
 
-    def _ask(self, call: Call, request: Any) -> Any:
+    def _query(self, call: Call, request: Any) -> Any:
         machine = self._replica.machine
         call.read_index = machine.index
-        return machine.answer(self.name, request, call.space, call.actor)
+        return machine.query(self.name, request, call.space, call.actor)
 
     async def _poll(self, call: Call, request: Any, answer: Any, until: float) -> Any:
         declared, machine = self.declared, self._replica.machine
@@ -86,16 +86,16 @@ class QueryEndpoint:
         assert declared.settled is not None
         assert call.connection is not None
         call.waited = True
-        with self._hub.room(call.actor), closing(Presence()) as presence:
+        with self._registry.reserve(call.actor), closing(ClientPresence()) as presence:
             presence.join(call.connection)
-            with self._hub.poll(presence, until) as poll:
-                while not declared.settled(answer) and poll.over is None:
+            with self._registry.poll(presence, until) as poll:
+                while not declared.settled(answer) and poll.end_reason is None:
                     if declared.again is not None:
                         request = declared.again(request, answer)
-                    await poll.touched(declared.topics(machine.view(call.space, call.actor), request))
-                    if poll.over is Over.GONE:
-                        raise NoAnswer
-                    answer = await self._confirm_and_ask(call, request)
+                    await poll.wait_touched(declared.topics(machine.view(call.space, call.actor), request))
+                    if poll.end_reason is EndReason.GONE:
+                        raise NoResponse
+                    answer = await self._confirm_and_query(call, request)
         return answer
 
 

@@ -21,7 +21,7 @@ from runstate_cluster.replica import cron
 from runstate_statemachine.core.declarations import Operation
 from runstate_statemachine.machine import Outcome
 from runstate_statemachine.primitives.timers.recurrence import ZONE_DEFAULT
-from runstate_statemachine.schema.errors import UNAVAILABLE, VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.errors import UNAVAILABLE, VALIDATION_FAILED, ApiError
 
 SECRET_BYTES = 32
 SECRET_PREFIX = "rsk_"
@@ -29,41 +29,41 @@ SECRET_PREFIX = "rsk_"
 Propose = Callable[[Operation, Call, tuple[str, bytes] | None, bytes], Awaitable[Outcome]]
 
 
-class Fronting:
+class ServerFields:
     def __init__(self, declared: Operation, replica: Replica) -> None:
-        assert declared.front_fields in (("hash",), ("incarnation",), ("first_ms",), ("spoken",)), declared.name
+        assert declared.server_fields in (("hash",), ("incarnation",), ("first_ms",), ("spoken",)), declared.name
         self._declared = declared
         self._replica = replica
-        self._reading = asyncio.Lock()
+        self._cron_lock = asyncio.Lock()
 
     async def check(self, arguments: bytes) -> None:
         """What of the arguments only a node can judge. Raises VALIDATION_FAILED."""
-        if self._declared.front_fields != ("first_ms",) or (line := _cron_line(arguments)) is None:
+        if self._declared.server_fields != ("first_ms",) or (line := _cron_expression(arguments)) is None:
             return
-        async with self._one_a_pass():
+        async with self._throttle_cron():
             try:
-                cron.require_sound(*line, self._replica.machine.wall_now_ms)
+                cron.validate(*line, self._replica.machine.wall_now_ms)
             except cron.CronError as error:
-                raise Refused(VALIDATION_FAILED, str(error)) from None
+                raise ApiError(VALIDATION_FAILED, str(error)) from None
 
     async def run(
         self, call: Call, idempotency: tuple[str, bytes] | None, arguments: bytes, propose: Propose
     ) -> Outcome:
         """Propose the operation with what the node adds, and add to its first answer what only the caller may see."""
-        if self._declared.front_fields == ("incarnation",):
+        if self._declared.server_fields == ("incarnation",):
             return await propose(self._declared, call, idempotency, self._with_incarnation(call, arguments))
-        if self._declared.front_fields == ("spoken",):
+        if self._declared.server_fields == ("spoken",):
             levels = {member.id: member.feature_level for member in self._replica.status().members}
             spoken = {name: level for name, level in levels.items() if level is not None}
-            return await propose(self._declared, call, idempotency, _with(arguments, "spoken", spoken))
-        if self._declared.front_fields == ("first_ms",):
+            return await propose(self._declared, call, idempotency, _add_field(arguments, "spoken", spoken))
+        if self._declared.server_fields == ("first_ms",):
             return await propose(self._declared, call, idempotency, await self._with_first_time(call, arguments))
         secret = SECRET_PREFIX + secrets.token_urlsafe(SECRET_BYTES)
         hashed = b64encode(sha256(secret.encode()).digest()).decode()
-        outcome = await propose(self._declared, call, idempotency, _with(arguments, "hash", hashed))
+        outcome = await propose(self._declared, call, idempotency, _add_field(arguments, "hash", hashed))
         if outcome.status >= 400 or outcome.replayed:
             return outcome
-        return Outcome(outcome.status, "", _with(outcome.body, "key", secret), outcome.index, outcome.position)
+        return Outcome(outcome.status, "", _add_field(outcome.body, "key", secret), outcome.index, outcome.position)
 
     def _with_incarnation(self, call: Call, arguments: bytes) -> bytes:
         (node_id,) = call.values
@@ -71,29 +71,29 @@ class Fronting:
             return arguments  # the machine says that there is no such member
         incarnation = self._replica.incarnation_of(node_id)
         if incarnation is None:
-            raise Refused(UNAVAILABLE, f"{node_id} is not connected to this node; start it, or ask another node")
-        return _with(arguments, "incarnation", incarnation)
+            raise ApiError(UNAVAILABLE, f"{node_id} is not connected to this node; start it, or ask another node")
+        return _add_field(arguments, "incarnation", incarnation)
 
     async def _with_first_time(self, call: Call, arguments: bytes) -> bytes:
-        line = _cron_line(arguments)
+        line = _cron_expression(arguments)
         if line is None:
             return arguments
         await self._replica.read(call.deadline)  # so that this node knows what time it is
-        async with self._one_a_pass():
-            now_ms = self._replica.machine.view(call.space, call.actor).told_now_ms
+        async with self._throttle_cron():
+            now_ms = self._replica.machine.view(call.space, call.actor).read_now_ms
             first_ms = cron.next_ms(*line, now_ms)
         assert first_ms is not None, line
-        return _with(arguments, "firstMs", first_ms)
+        return _add_field(arguments, "firstMs", first_ms)
 
     @asynccontextmanager
-    async def _one_a_pass(self) -> AsyncIterator[None]:
+    async def _throttle_cron(self) -> AsyncIterator[None]:
         """A line that comes rarely or never takes 10 ms to read: one a pass of the loop, also out of one batch."""
-        async with self._reading:
+        async with self._cron_lock:
             await asyncio.sleep(0)
             yield
 
 
-def _cron_line(arguments: bytes) -> tuple[str, str] | None:
+def _cron_expression(arguments: bytes) -> tuple[str, str] | None:
     """The cron line and time zone that a request for a timer names."""
     if b'"cron"' not in arguments:
         return None
@@ -101,7 +101,7 @@ def _cron_line(arguments: bytes) -> tuple[str, str] | None:
     return (given["cron"], given.get("timeZone", ZONE_DEFAULT)) if "cron" in given else None
 
 
-def _with(body: bytes, name: str, value: str | int | dict[str, int]) -> bytes:
+def _add_field(body: bytes, name: str, value: str | int | dict[str, int]) -> bytes:
     """The JSON object with one more field."""
     separator = b"" if body == b"{}" else b","
     return body[:-1] + separator + f'"{name}":{json.dumps(value)}}}'.encode()

@@ -7,17 +7,17 @@ from __future__ import annotations
 
 import msgspec
 
-from runstate_api.auth.authorization import Gate
-from runstate_api.core.replica import HandoverRefused, Replica
-from runstate_api.dispatch.not_found import stand_in
+from runstate_api.auth.authorization import Authorizer
+from runstate_api.core.replica import Replica, TransferRejected
+from runstate_api.dispatch.not_found import placeholder_query
 from runstate_api.endpoints.cluster_health import state_of
 from runstate_api.http.endpoint import Page
-from runstate_api.http.node_endpoint import OwnEndpoint
+from runstate_api.http.node_endpoint import NodeEndpoint
 from runstate_api.http.request import Call
 from runstate_api.http.response import JSON
 from runstate_api.validation.error_messages import bounds, decode_body
 from runstate_statemachine.core.declarations import Access
-from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, UNAVAILABLE, VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, UNAVAILABLE, VALIDATION_FAILED, ApiError
 from runstate_statemachine.schema.log_entry import OPERATOR
 from runstate_statemachine.schema.types import Id, Request, time_text
 
@@ -81,14 +81,14 @@ _decode_transfer = msgspec.json.Decoder(Transfer).decode
 _TRANSFER_BOUNDS = bounds(Transfer)
 
 
-class Admin:
+class AdminEndpoints:
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self._gate = Gate(replica)
+        self._authorizer = Authorizer(replica)
 
-    def endpoints(self) -> list[OwnEndpoint]:
+    def endpoints(self) -> list[NodeEndpoint]:
         return [
-            OwnEndpoint(
+            NodeEndpoint(
                 "cluster.show",
                 "GET",
                 "/admin/v1/cluster",
@@ -97,7 +97,7 @@ class Admin:
                 self.cluster,
                 response=ClusterView,
             ),
-            OwnEndpoint(
+            NodeEndpoint(
                 "cluster.transfer",
                 "POST",
                 "/admin/v1/cluster/transfer",
@@ -118,18 +118,18 @@ class Admin:
         target = _read(call).node_id
         members = self._replica.machine.member_ids()
         if target is not None and target not in members:
-            raise Refused(NOT_FOUND, f"nodeId: {target!r} is no member; the members are {', '.join(sorted(members))}")
+            raise ApiError(NOT_FOUND, f"nodeId: {target!r} is no member; the members are {', '.join(sorted(members))}")
         try:
             leader = await self._replica.transfer(target, call.deadline)
-        except HandoverRefused as refused:
-            raise Refused(CONFLICT, str(refused)) from None
+        except TransferRejected as refused:
+            raise ApiError(CONFLICT, str(refused)) from None
         status = self._replica.status()
         url = next((member.http_url for member in status.members if member.id == leader), None)
         return Page(200, JSON, msgspec.json.encode(TransferredView(leader=leader, leader_url=url, term=status.term)))
 
     async def _require_operator(self, call: Call) -> None:
         if call.actor != OPERATOR:
-            await self._gate.require(call, stand_in(Access.OPERATOR))
+            await self._authorizer.require(call, placeholder_query(Access.OPERATOR))
 
     async def cluster(self, call: Call) -> Page:
         await self._require_operator(call)
@@ -174,5 +174,5 @@ class Admin:
 
 def _read(call: Call) -> Transfer:
     if call.query:
-        raise Refused(VALIDATION_FAILED, "query: takes no parameters")
+        raise ApiError(VALIDATION_FAILED, "query: takes no parameters")
     return decode_body(_decode_transfer, call.body, _TRANSFER_BOUNDS)

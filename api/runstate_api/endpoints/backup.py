@@ -11,20 +11,20 @@ import logging
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 
-from runstate_api.auth.authorization import Gate
+from runstate_api.auth.authorization import Authorizer
 from runstate_api.core.replica import BackupError, Replica
-from runstate_api.dispatch.not_found import stand_in
-from runstate_api.http.endpoint import NoAnswer, Page, Result
-from runstate_api.http.node_endpoint import OwnEndpoint
+from runstate_api.dispatch.not_found import placeholder_query
+from runstate_api.http.endpoint import NoResponse, Page, Result
+from runstate_api.http.node_endpoint import NodeEndpoint
 from runstate_api.http.request import Call
-from runstate_api.http.streaming import Streamed
+from runstate_api.http.streaming import StreamedResponse
 from runstate_cluster.backup.create import STALLED_S
 from runstate_statemachine.core.declarations import Access
-from runstate_statemachine.schema.errors import SERVICE_RATE_LIMITED, UNAVAILABLE, Refused
+from runstate_statemachine.schema.errors import SERVICE_RATE_LIMITED, UNAVAILABLE, ApiError
 from runstate_statemachine.schema.log_entry import OPERATOR
 
 OCTETS = "application/octet-stream"
-AT_ONCE = 2
+CONCURRENT_BACKUPS_MAX = 2
 
 _log = logging.getLogger("runstate.http")
 
@@ -35,11 +35,11 @@ class BackupStream:
     def __init__(self, replica: Replica, draining: Callable[[], bool]) -> None:
         self._replica = replica
         self._draining = draining
-        self._gate = Gate(replica)
+        self._authorizer = Authorizer(replica)
         self._running = 0
 
-    def endpoint(self) -> OwnEndpoint:
-        return OwnEndpoint(
+    def endpoint(self) -> NodeEndpoint:
+        return NodeEndpoint(
             "cluster.backup",
             "GET",
             "/admin/v1/backup",
@@ -53,11 +53,13 @@ class BackupStream:
 
     async def respond(self, call: Call) -> Result:
         if call.actor != OPERATOR:
-            await self._gate.require(call, stand_in(Access.OPERATOR))
+            await self._authorizer.require(call, placeholder_query(Access.OPERATOR))
         if call.invalid is not None:
             raise call.invalid
-        if self._running >= AT_ONCE:
-            raise Refused(SERVICE_RATE_LIMITED, f"this node gives {AT_ONCE} backups already: ask another, or later")
+        if self._running >= CONCURRENT_BACKUPS_MAX:
+            raise ApiError(
+                SERVICE_RATE_LIMITED, f"this node gives {CONCURRENT_BACKUPS_MAX} backups already: ask another, or later"
+            )
         self._running += 1
         try:
             async with aclosing(await self._replica.backup(call.deadline)) as parts:
@@ -67,7 +69,7 @@ class BackupStream:
 
     async def _send(self, call: Call, parts: AsyncGenerator[bytes, None]) -> Result:
         call.waited = True
-        response = Streamed(call, OCTETS)
+        response = StreamedResponse(call, OCTETS)
         try:
             async for part in parts:
                 if self._draining():
@@ -77,10 +79,10 @@ class BackupStream:
             await response.end()
         except (BackupError, ConnectionError, TimeoutError) as error:
             if isinstance(error, BackupError) and not call.streaming:
-                raise Refused(UNAVAILABLE, f"no backup can be had from this node: {error}") from None
+                raise ApiError(UNAVAILABLE, f"no backup can be had from this node: {error}") from None
             why = f"no progress for {STALLED_S:.0f} s" if isinstance(error, TimeoutError) else error
             _log.warning("a backup was broken off: %s", why, extra={"request_id": call.id})
             if call.connection is not None:
                 call.connection.drop()  # what waits to be sent would be taken for the end of a good one
-            raise NoAnswer from None
+            raise NoResponse from None
         return response

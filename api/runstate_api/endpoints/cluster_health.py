@@ -20,22 +20,22 @@ from typing import Any, Literal, TypeAlias
 
 import msgspec
 
-from runstate_api.auth.authorization import Gate
+from runstate_api.auth.authorization import Authorizer
 from runstate_api.core.replica import MemberStatus, Replica, Status, Unavailable
-from runstate_api.dispatch.not_found import stand_in
+from runstate_api.dispatch.not_found import placeholder_query
 from runstate_api.dispatch.queries import QueryEndpoint
 from runstate_api.http.endpoint import Page
-from runstate_api.http.node_endpoint import OwnEndpoint
+from runstate_api.http.node_endpoint import NodeEndpoint
 from runstate_api.http.request import Call
 from runstate_api.http.response import JSON
 from runstate_api.http.router import PREFIXES
 from runstate_statemachine.core.declarations import READ, Access
-from runstate_statemachine.diagnostics.alert_types import Trouble, many
+from runstate_statemachine.diagnostics.alert_types import Trouble, pluralize
 from runstate_statemachine.diagnostics.alerts import Attention
-from runstate_statemachine.schema.errors import Refused
-from runstate_statemachine.tenancy.authorization import identify, permit
+from runstate_statemachine.schema.errors import ApiError
+from runstate_statemachine.tenancy.authorization import authenticate, require_permission
 
-CONFIRMED_SECONDS = 1.0  # for which a key that this node knows waits for a leader to confirm it
+CONFIRM_TIMEOUT_SECONDS = 1.0  # for which a key that this node knows waits for a leader to confirm it
 
 State: TypeAlias = Literal["leader", "follower", "candidate", "unreachable"]
 
@@ -65,14 +65,14 @@ class ClusterHealth(msgspec.Struct, frozen=True, rename="camel"):
     members: list[MemberHealth]
 
 
-class Wellness:
+class ClusterHealthEndpoint:
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self._gate = Gate(replica)
-        self._asked = replace(stand_in(Access.SPACE), permissions=READ)
+        self._authorizer = Authorizer(replica)
+        self._declared = replace(placeholder_query(Access.SPACE), permissions=READ)
 
-    def endpoint(self) -> OwnEndpoint:
-        return OwnEndpoint(
+    def endpoint(self) -> NodeEndpoint:
+        return NodeEndpoint(
             "ops.cluster",
             "GET",
             PREFIXES[Access.SPACE] + "/ops/cluster",
@@ -85,10 +85,10 @@ class Wellness:
     async def respond(self, call: Call) -> Page:
         known = self._is_known(call)
         if known:
-            call.deadline = min(call.deadline, asyncio.get_running_loop().time() + CONFIRMED_SECONDS)
+            call.deadline = min(call.deadline, asyncio.get_running_loop().time() + CONFIRM_TIMEOUT_SECONDS)
         if self._replica.status().leader_id is not None or not known:
             try:
-                await self._gate.admit(call, self._asked)
+                await self._authorizer.admit(call, self._declared)
             except Unavailable:  # it has not noticed yet that its leader is gone
                 if not known:
                     raise
@@ -99,8 +99,10 @@ class Wellness:
     def _is_known(self, call: Call) -> bool:
         """Whether this node's own state lets the caller ask."""
         try:
-            permit(identify(self._replica.machine.view(call.space, call.actor), self._asked), self._asked)
-        except Refused:
+            require_permission(
+                authenticate(self._replica.machine.view(call.space, call.actor), self._declared), self._declared
+            )
+        except ApiError:
             return False
         return True
 
@@ -135,24 +137,24 @@ def state_of(member: MemberStatus, status: Status) -> State:
     return "follower" if member.connected else "unreachable"
 
 
-class AttentionEndpoint(QueryEndpoint):
+class AlertsEndpoint(QueryEndpoint):
     """`ops.attention`, behind its path."""
 
-    def _ask(self, call: Call, request: Any) -> Attention:
-        answer: Attention = super()._ask(call, request)
-        found = list(troubles(health_of(self._replica)))
+    def _query(self, call: Call, request: Any) -> Attention:
+        answer: Attention = super()._query(call, request)
+        found = list(cluster_alerts(health_of(self._replica)))
         counts = dict(Counter[str](one.kind for one in found))
         return msgspec.structs.replace(
             answer, attention=[*found, *answer.attention], counts={**counts, **answer.counts}
         )
 
 
-def troubles(health: ClusterHealth) -> Iterator[Trouble]:
+def cluster_alerts(health: ClusterHealth) -> Iterator[Trouble]:
     """What needs a person of the cluster, as one of its nodes sees it."""
     if health.refuses_new_work:
         text = "The disks of the cluster are nearly full: new work is refused, renewals and hand-backs go on."
         yield Trouble(kind="DISK", severity="bad", id=health.leader or "", name=health.leader or "", message=text)
-    left = many(health.may_lose, "more node")
+    left = pluralize(health.may_lose, "more node")
     rest = f"It goes on when {left} {'is' if health.may_lose == 1 else 'are'} lost."
     if not health.may_lose:
         rest = "When one more node is lost, nothing is answered until it is back."

@@ -11,9 +11,9 @@ from hashlib import blake2b
 from importlib.resources import files
 
 from runstate_api.http.endpoint import Page
-from runstate_api.http.node_endpoint import OwnEndpoint
+from runstate_api.http.node_endpoint import NodeEndpoint
 from runstate_api.http.request import Call
-from runstate_statemachine.schema.errors import NOT_FOUND, Refused
+from runstate_statemachine.schema.errors import NOT_FOUND, ApiError
 
 PAGE = "index.html"
 CONTENT_TYPES = {
@@ -63,11 +63,11 @@ class ConsolePage:
                     tag = f'"{blake2b(body, digest_size=12).hexdigest()}"'
                     self._pages[path] = tag, Page(200, CONTENT_TYPES[suffix], body, f"{_HEADERS}ETag: {tag}\r\n")
 
-    def endpoints(self) -> list[OwnEndpoint]:
+    def endpoints(self) -> list[NodeEndpoint]:
         html = CONTENT_TYPES["html"]
         return [
-            OwnEndpoint("console", "GET", "/console", None, "The web console.", self.page, content_type=html),
-            OwnEndpoint(
+            NodeEndpoint("console", "GET", "/console", None, "The web console.", self.page, content_type=html),
+            NodeEndpoint(
                 "console.file",
                 "GET",
                 "/console/{file}",
@@ -77,7 +77,7 @@ class ConsolePage:
                 content_type="*/*",
                 errors=(NOT_FOUND,),
             ),
-            OwnEndpoint(
+            NodeEndpoint(
                 "console.folder-file",
                 "GET",
                 "/console/{folder}/{file}",
@@ -90,19 +90,19 @@ class ConsolePage:
         ]
 
     async def page(self, call: Call) -> Page:
-        return self._answer(call, (PAGE,))
+        return self._serve(call, (PAGE,))
 
     async def file(self, call: Call) -> Page:
         path = tuple(call.values)
         if path == ("",):  # at `/console/`, the page's relative URLs would resolve to the wrong folder
             return Page(308, CONTENT_TYPES["html"], b"", "Location: ../console\r\n")
-        return self._answer(call, path)
+        return self._serve(call, path)
 
-    def _answer(self, call: Call, path: tuple[str, ...]) -> Page:
+    def _serve(self, call: Call, path: tuple[str, ...]) -> Page:
         if call.invalid is not None:
             raise call.invalid
         if path not in self._pages:
-            raise Refused(NOT_FOUND, f"the console has no file {'/'.join(path)!r}")
+            raise ApiError(NOT_FOUND, f"the console has no file {'/'.join(path)!r}")
         tag, page = self._pages[path]
         known = call.request.headers.get("If-None-Match", "") if call.request is not None else ""
         if tag in known:

@@ -9,11 +9,11 @@ from msgspec import UNSET, UnsetType
 
 from runstate_api.core.replica import Replica
 from runstate_api.http.endpoint import Page
-from runstate_api.http.node_endpoint import OwnEndpoint
+from runstate_api.http.node_endpoint import NodeEndpoint
 from runstate_api.http.request import Call
 from runstate_api.http.response import JSON, with_request_id
-from runstate_statemachine.machine import refusal
-from runstate_statemachine.schema.errors import UNAVAILABLE, Refused
+from runstate_statemachine.machine import error_outcome
+from runstate_statemachine.schema.errors import UNAVAILABLE, ApiError
 
 
 class Alive(msgspec.Struct, frozen=True, rename="camel"):
@@ -35,17 +35,17 @@ class Readiness(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True)
     reason: str | UnsetType = UNSET
 
 
-class Health:
+class ProbeEndpoints:
     """draining: whether this front takes no new requests any more."""
 
     def __init__(self, replica: Replica, draining: Callable[[], bool]) -> None:
         self._replica = replica
         self._draining = draining
 
-    def endpoints(self) -> list[OwnEndpoint]:
+    def endpoints(self) -> list[NodeEndpoint]:
         return [
-            OwnEndpoint("healthz", "GET", "/healthz", None, "The process lives.", self.alive, response=Alive),
-            OwnEndpoint(
+            NodeEndpoint("healthz", "GET", "/healthz", None, "The process lives.", self.alive, response=Alive),
+            NodeEndpoint(
                 "readyz",
                 "GET",
                 "/readyz",
@@ -78,7 +78,7 @@ class Health:
         )
         if not reason:
             return Page(200, JSON, body)
-        error = with_request_id(refusal(Refused(UNAVAILABLE, reason), 0, 0).body, call.id)
+        error = with_request_id(error_outcome(ApiError(UNAVAILABLE, reason), 0, 0).body, call.id)
         return Page(503, JSON, body[:-1] + b"," + error[1:])
 
     def _reason(self) -> str:

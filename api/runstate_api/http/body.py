@@ -9,31 +9,31 @@ from aiohttp.http import HttpProcessingError
 
 from runstate_api.core.limits import BODIES_BYTES, BODY_BYTES, BODY_BYTES_FREE, BODY_SECONDS
 from runstate_api.http.request import Call
-from runstate_statemachine.schema.errors import SERVICE_RATE_LIMITED, VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.errors import SERVICE_RATE_LIMITED, VALIDATION_FAILED, ApiError
 
 _CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
 
 
-class Held:
+class BodyBudget:
     """Bytes of large bodies that a node holds, of all requests together. bytes_max: how many it may."""
 
     def __init__(self, bytes_max: int = BODIES_BYTES) -> None:
         self.bytes = 0
         self._bytes_max = bytes_max
 
-    def take(self, more: int) -> None:
+    def acquire(self, more: int) -> None:
         """Raises SERVICE_RATE_LIMITED, and then takes nothing."""
         if self.bytes + more > self._bytes_max:
             text = f"the node holds its maximum of {self._bytes_max} bytes of large bodies"
-            raise Refused(SERVICE_RATE_LIMITED, text, retry_after_ms=1000)
+            raise ApiError(SERVICE_RATE_LIMITED, text, retry_after_ms=1000)
         self.bytes += more
 
-    def give_back(self, fewer: int) -> None:
+    def release(self, fewer: int) -> None:
         self.bytes -= fewer
         assert self.bytes >= 0, self.bytes
 
 
-async def read_body(call: Call, content: StreamReader, held: Held) -> bytes:
+async def read_body(call: Call, content: StreamReader, held: BodyBudget) -> bytes:
     """All of the call's body. held: asked for room for a large one before it is kept; the call has to give it back.
 
     Raises VALIDATION_FAILED when the body is too long, comes too slowly or is broken, else SERVICE_RATE_LIMITED.
@@ -58,15 +58,15 @@ async def read_body(call: Call, content: StreamReader, held: Held) -> bytes:
                 if size > BODY_BYTES:
                     raise _too_long()
                 if size > BODY_BYTES_FREE:
-                    held.take(size - call.held_bytes)
+                    held.acquire(size - call.held_bytes)
                     call.held_bytes = size
                 parts.append(part)
     except TimeoutError:
-        raise Refused(VALIDATION_FAILED, f"body: did not come within {BODY_SECONDS:g} s") from None
+        raise ApiError(VALIDATION_FAILED, f"body: did not come within {BODY_SECONDS:g} s") from None
     except (web.RequestPayloadError, HttpProcessingError):  # their text may quote the request
-        raise Refused(VALIDATION_FAILED, "body: is broken: its chunked encoding is invalid") from None
+        raise ApiError(VALIDATION_FAILED, "body: is broken: its chunked encoding is invalid") from None
     return b"".join(parts)
 
 
-def _too_long() -> Refused:
-    return Refused(VALIDATION_FAILED, f"body exceeds {BODY_BYTES} bytes")
+def _too_long() -> ApiError:
+    return ApiError(VALIDATION_FAILED, f"body exceeds {BODY_BYTES} bytes")

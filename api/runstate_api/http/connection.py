@@ -15,14 +15,14 @@ from typing import TypeAlias, cast
 from aiohttp import web
 
 from runstate_api.core import limits
-from runstate_api.core.error_mapping import as_refused
-from runstate_api.http.connection_limits import Room, address_of
-from runstate_api.http.pause_detector import StallWatch
+from runstate_api.core.error_mapping import to_api_error
+from runstate_api.http.connection_limits import ConnectionLimiter, address_of
+from runstate_api.http.pause_detector import PauseDetector
 from runstate_api.http.protocol import HttpProtocol, make_server
 from runstate_api.http.read_ahead import ReadAhead
-from runstate_api.http.response import Rendered, Responder
-from runstate_api.http.slow_clients import Readers
-from runstate_statemachine.schema.errors import VALIDATION_FAILED, Refused
+from runstate_api.http.response import RenderedResponse, Responder
+from runstate_api.http.slow_clients import SlowClients
+from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
 
 
 class _Sent(web.StreamResponse):
@@ -59,7 +59,7 @@ class Connection(asyncio.Protocol):
         "_request",
         "_watchers",
         "address",
-        "known",
+        "authenticated",
         "transport",
     )
 
@@ -74,7 +74,7 @@ class Connection(asyncio.Protocol):
         self._watchers: list[Callable[[], None]] = []
         self.transport: asyncio.Transport | None = None
         self.address = ""
-        self.known = False
+        self.authenticated = False
 
     def watch(self, callback: Callable[[], None]) -> None:
         self._watchers.append(callback)
@@ -88,12 +88,12 @@ class Connection(asyncio.Protocol):
         return self.transport is None or self.transport.is_closing()
 
     @property
-    def quiet(self) -> bool:
+    def idle(self) -> bool:
         """No request is arriving or in progress."""
         return self._request is None and self._head_deadline is None
 
     @property
-    def serving(self) -> asyncio.Task[None] | None:
+    def task(self) -> asyncio.Task[None] | None:
         """The task that serves the current request, if there is one."""
         return None if self._request is None else self._request.task
 
@@ -102,7 +102,7 @@ class Connection(asyncio.Protocol):
         if self.transport is not None and not self.lost:
             self.transport.close()
 
-    def close_unanswered(self) -> web.StreamResponse:
+    def close_without_response(self) -> web.StreamResponse:
         """Close the connection. Returns the response that aiohttp requires of a handler; it is never sent."""
         self.close()
         return web.Response(status=500)
@@ -122,16 +122,16 @@ class Connection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
         self.address = address_of(transport.get_extra_info("peername"))
-        refused = self._all.enter(self)
+        refused = self._all.add(self)
         if refused is not None:
-            self.refuse(refused)
+            self.reject(refused)
             return
         self._read_ahead.transport = self.transport
         self._http = HttpProtocol(self._all.server, self)
         self._http.connection_made(transport)
 
     def data_received(self, data: bytes) -> None:
-        if self._http is None or self._all.stall_watch.stood_still():
+        if self._http is None or self._all.pause_detector.check():
             return
         idle = self._request is None
         ahead = self._request is None or self._request.content.is_eof()
@@ -150,15 +150,15 @@ class Connection(asyncio.Protocol):
         """The client reads more slowly than it is answered."""
         if self._http is not None and self.transport is not None:
             self._http.pause_writing()
-            self._all.readers.enter(self, self.transport)
+            self._all.slow_clients.add(self, self.transport)
 
     def resume_writing(self) -> None:
         if self._http is not None:
             self._http.resume_writing()
-        self._all.readers.leave(self)
+        self._all.slow_clients.remove(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._all.leave(self)
+        self._all.remove(self)
         if self._http is not None:
             self._http.connection_lost(exc)
         # A node runs no full garbage collection, so a reference cycle would leak the connection.
@@ -181,8 +181,8 @@ class Connection(asyncio.Protocol):
         response = await self._all.handle(self, request, body)
         del body  # may be large, and the client slow
         if response is None:
-            return self.close_unanswered()
-        if isinstance(response, Rendered):
+            return self.close_without_response()
+        if isinstance(response, RenderedResponse):
             self.write(response.data)
             response = _SENT[response.keep_alive and not self.lost]
             await request.writer.drain()
@@ -202,30 +202,32 @@ class Connection(asyncio.Protocol):
             self._head_timer = self._loop.call_at(self._head_deadline, self._check_head)
         else:
             text = f"request: its headers did not come within {limits.HEAD_SECONDS:g} s"
-            self.refuse(Refused(VALIDATION_FAILED, text))
+            self.reject(ApiError(VALIDATION_FAILED, text))
 
-    def refuse(self, error: Exception) -> None:
+    def reject(self, error: Exception) -> None:
         """Send an error that occurred outside the request handler, and close the connection."""
-        self.write(self._all.refusal(error))
+        self.write(self._all.render_error(error))
         self.close()
 
 
 Handle: TypeAlias = Callable[
-    [Connection, web.BaseRequest, bytes | None], Awaitable[Rendered | web.StreamResponse | None]
+    [Connection, web.BaseRequest, bytes | None], Awaitable[RenderedResponse | web.StreamResponse | None]
 ]
 
 
 class Connections:
     """Called, it makes the protocol of a new one. handle: gives the answer to a request, whatever happens."""
 
-    def __init__(self, handle: Handle, responder: Responder, request_id: Callable[[], str], room: Room) -> None:
+    def __init__(
+        self, handle: Handle, responder: Responder, request_id: Callable[[], str], room: ConnectionLimiter
+    ) -> None:
         self.handle = handle
         self.server = make_server()
         self._responder = responder
         self._request_id = request_id
-        self.room = room
-        self.readers = Readers()
-        self.stall_watch = StallWatch(self.drop_all)
+        self.limiter = room
+        self.slow_clients = SlowClients()
+        self.pause_detector = PauseDetector(self.drop_all)
         self._open: set[Connection] = set()
         self._empty: asyncio.Future[None] | None = None
 
@@ -235,16 +237,16 @@ class Connections:
     def __iter__(self) -> Iterator[Connection]:
         return iter(list(self._open))
 
-    def enter(self, connection: Connection) -> Refused | None:
+    def add(self, connection: Connection) -> ApiError | None:
         """A connection was made; why it cannot stay, if so."""
         self._open.add(connection)
-        return self.room.enter(connection)
+        return self.limiter.add(connection)
 
-    def leave(self, connection: Connection) -> None:
+    def remove(self, connection: Connection) -> None:
         """It has ended."""
         self._open.discard(connection)
-        self.room.leave(connection)
-        self.readers.leave(connection)
+        self.limiter.remove(connection)
+        self.slow_clients.remove(connection)
         if not self._open and self._empty is not None and not self._empty.done():
             self._empty.set_result(None)
 
@@ -254,17 +256,17 @@ class Connections:
             self._empty = asyncio.get_running_loop().create_future()
             await asyncio.wait((self._empty,), timeout=seconds)
 
-    def close_quiet(self) -> None:
+    def close_idle(self) -> None:
         """End those on which nothing is being answered."""
         for connection in self:
-            if connection.quiet:
+            if connection.idle:
                 connection.close()
 
-    async def end(self, seconds: float) -> None:
+    async def close_all(self, seconds: float) -> None:
         """End them all. What is being answered has that long."""
-        self.close_quiet()
+        self.close_idle()
         await self.wait_empty(seconds)
-        late = [connection.serving for connection in self if connection.serving is not None]
+        late = [connection.task for connection in self if connection.task is not None]
         self.drop_all()
         for task in late:
             task.cancel()
@@ -275,7 +277,7 @@ class Connections:
         for connection in self:
             connection.drop()
 
-    def refusal(self, error: Exception) -> bytes:
+    def render_error(self, error: Exception) -> bytes:
         """Render the response to an error that occurred outside the request handler."""
         request_id = self._request_id()
-        return self._responder.refused(request_id, as_refused(error, request_id), 0, keep_alive=False).data
+        return self._responder.render_error(request_id, to_api_error(error, request_id), 0, keep_alive=False).data

@@ -13,8 +13,8 @@ import resource
 from collections import OrderedDict
 from typing import TYPE_CHECKING
 
-from runstate_api.core.limits import CONNECTIONS, GREETINGS
-from runstate_statemachine.schema.errors import SERVICE_RATE_LIMITED, Refused
+from runstate_api.core.limits import CONNECTIONS, TLS_HANDSHAKES
+from runstate_statemachine.schema.errors import SERVICE_RATE_LIMITED, ApiError
 
 if TYPE_CHECKING:
     from runstate_api.http.connection import Connection
@@ -22,47 +22,49 @@ if TYPE_CHECKING:
 RETRY_MS = 1_000
 
 
-class Room:
+class ConnectionLimiter:
     """count: connections that are open. most: how many there may be. most_of_address: of them from one address, 0 for
     no other bound than that."""
 
     def __init__(self, most: int, most_of_address: int = 0) -> None:
         self.count = 0
-        self.most = most
-        self.most_of_address = most_of_address
-        self.turned_out = 0  # strangers that made room
-        self._of_address: dict[str, int] = {}
-        self._strangers: OrderedDict[Connection, None] = OrderedDict()  # oldest first; some have become known since
+        self.limit = most
+        self.limit_per_address = most_of_address
+        self.evicted = 0  # strangers that made room
+        self._per_address: dict[str, int] = {}
+        self._unauthenticated: OrderedDict[Connection, None] = (
+            OrderedDict()
+        )  # oldest first; some have become known since
 
-    def enter(self, connection: Connection) -> Refused | None:
+    def add(self, connection: Connection) -> ApiError | None:
         """A connection was made; why it cannot stay, if so. It is counted until it leaves."""
-        address, full = connection.address, self.count >= self.most
+        address, full = connection.address, self.count >= self.limit
         self.count += 1
-        here = self._of_address[address] = self._of_address.get(address, 0) + 1
-        if 0 < self.most_of_address < here:
-            text = f"{address} has its maximum of {self.most_of_address} connections to this node"
-            return Refused(SERVICE_RATE_LIMITED, text, retry_after_ms=RETRY_MS)
-        if full and not self._turn_out_a_stranger():
-            text = f"the node has its maximum of {self.most} connections"
-            return Refused(SERVICE_RATE_LIMITED, text, retry_after_ms=RETRY_MS)
-        self._strangers[connection] = None
+        here = self._per_address[address] = self._per_address.get(address, 0) + 1
+        if 0 < self.limit_per_address < here:
+            text = f"{address} has its maximum of {self.limit_per_address} connections to this node"
+            return ApiError(SERVICE_RATE_LIMITED, text, retry_after_ms=RETRY_MS)
+        if full and not self._evict_unauthenticated():
+            text = f"the node has its maximum of {self.limit} connections"
+            return ApiError(SERVICE_RATE_LIMITED, text, retry_after_ms=RETRY_MS)
+        self._unauthenticated[connection] = None
         return None
 
-    def leave(self, connection: Connection) -> None:
+    def remove(self, connection: Connection) -> None:
         """It has ended."""
         self.count -= 1
-        self._strangers.pop(connection, None)
-        left = self._of_address[connection.address] - 1
+        self._unauthenticated.pop(connection, None)
+        left = self._per_address[connection.address] - 1
         if left:
-            self._of_address[connection.address] = left
+            self._per_address[connection.address] = left
         else:
-            del self._of_address[connection.address]
+            del self._per_address[connection.address]
 
-    def _turn_out_a_stranger(self) -> bool:
-        while self._strangers:
-            connection, _ = self._strangers.popitem(last=False)
-            if not connection.known:
-                self.turned_out += 1
+    def _evict_unauthenticated(self) -> bool:
+        while self._unauthenticated:
+            connection, _ = self._unauthenticated.popitem(last=False)
+            if not connection.authenticated:
+                self.evicted += 1
                 connection.drop()
                 return True
         return False
@@ -86,7 +88,9 @@ def address_of(peer: object) -> str:
     return str(ipaddress.IPv6Network((int(address) >> 64 << 64, 64)))
 
 
-RESERVED = 256 + GREETINGS  # journal, connections of other members, listening sockets, standard streams; greetings
+RESERVED_FILES = (
+    256 + TLS_HANDSHAKES
+)  # journal, connections of other members, listening sockets, standard streams; greetings
 
 
 def connections_allowed(most: int = CONNECTIONS) -> int:
@@ -95,8 +99,8 @@ def connections_allowed(most: int = CONNECTIONS) -> int:
     most: connections that are wanted.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = most + RESERVED
+    wanted = most + RESERVED_FILES
     if soft != resource.RLIM_INFINITY and soft < wanted:
         soft = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-    return most if soft == resource.RLIM_INFINITY else max(1, min(most, soft - RESERVED))
+    return most if soft == resource.RLIM_INFINITY else max(1, min(most, soft - RESERVED_FILES))

@@ -6,12 +6,12 @@ from dataclasses import dataclass
 from typing import Protocol, TypeAlias
 
 from runstate_api.http.request import Call
-from runstate_api.http.streaming import Streamed
+from runstate_api.http.streaming import StreamedResponse
 from runstate_statemachine.core.declarations import Access
 from runstate_statemachine.machine import Outcome
 
 
-class NoAnswer(Exception):
+class NoResponse(Exception):
     """The outcome is unknown and a repeat would not be safe: the connection is closed without an answer."""
 
 
@@ -25,7 +25,7 @@ class Page:
     headers: str = ""
 
 
-Result: TypeAlias = Outcome | Page | Streamed  # the last one has been sent already
+Result: TypeAlias = Outcome | Page | StreamedResponse  # the last one has been sent already
 
 
 class Endpoint(Protocol):
@@ -45,4 +45,4 @@ class Endpoint(Protocol):
     @property
     def rate_limit_exempt(self) -> bool: ...
 
-    async def answer(self, call: Call) -> Result: ...
+    async def handle(self, call: Call) -> Result: ...

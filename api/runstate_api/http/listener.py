@@ -15,17 +15,17 @@ import ssl
 from collections.abc import Callable
 from typing import Any
 
-from runstate_api.core.limits import GREETING_SECONDS, GREETINGS, SILENCE_SECONDS
+from runstate_api.core.limits import TCP_TIMEOUT_SECONDS, TLS_HANDSHAKE_SECONDS, TLS_HANDSHAKES
 
 BACKLOG = 1024
-NO_FILE_LEFT_SECONDS = 0.2
+ACCEPT_RETRY_SECONDS = 0.2
 
 _log = logging.getLogger("runstate.http")
 
 Accept = Callable[[], asyncio.BaseProtocol]
 
 
-class Listening:
+class Listener:
     """Made by `listen`; closed once."""
 
     def __init__(self, server: asyncio.Server, accepting: list[asyncio.Task[None]]) -> None:
@@ -40,8 +40,11 @@ class Listening:
 
 
 async def listen(
-    accept: Accept, where: socket.socket | tuple[str, int], context: ssl.SSLContext | None, greetings: int = GREETINGS
-) -> Listening:
+    accept: Accept,
+    where: socket.socket | tuple[str, int],
+    context: ssl.SSLContext | None,
+    greetings: int = TLS_HANDSHAKES,
+) -> Listener:
     """Accept connections at an address, or on a socket that is bound already. context: for TLS, None for plain HTTP.
 
     Raises OSError when the address is taken.
@@ -55,24 +58,24 @@ async def listen(
     accepting = []
     for bound in server.sockets:
         listening = socket.socket(fileno=os.dup(bound.fileno()))
-        _expect_signs_of_life(listening)
+        _enable_keepalive(listening)
         if context is None:
             listening.close()
         else:
             listening.setblocking(False)
             listening.listen(BACKLOG)
-            accepting.append(asyncio.create_task(_Greeter(accept, context, greetings).run(listening)))
-    return Listening(server, accepting)
+            accepting.append(asyncio.create_task(_TlsAcceptor(accept, context, greetings).run(listening)))
+    return Listener(server, accepting)
 
 
-class _Greeter:
+class _TlsAcceptor:
     """greetings: how many there may be at once."""
 
     def __init__(self, accept: Accept, context: ssl.SSLContext, greetings: int) -> None:
         self._accept = accept
         self._context = context
-        self._greetings = greetings
-        self._greeted: dict[asyncio.Task[None], None] = {}  # oldest first
+        self._handshakes_max = greetings
+        self._handshakes: dict[asyncio.Task[None], None] = {}  # oldest first
 
     async def run(self, listening: socket.socket) -> None:
         """Ends by being cancelled."""
@@ -83,22 +86,22 @@ class _Greeter:
                     connection, _ = await loop.sock_accept(listening)
                 except OSError as error:
                     _log.warning("a client could not be let in: %s", error.strerror)
-                    await asyncio.sleep(NO_FILE_LEFT_SECONDS)
+                    await asyncio.sleep(ACCEPT_RETRY_SECONDS)
                     continue
-                if len(self._greeted) >= self._greetings:
-                    next(iter(self._greeted)).cancel()
-                task = asyncio.create_task(self._greet(connection))
-                self._greeted[task] = None
-                task.add_done_callback(self._greeted.pop)
+                if len(self._handshakes) >= self._handshakes_max:
+                    next(iter(self._handshakes)).cancel()
+                task = asyncio.create_task(self._handshake(connection))
+                self._handshakes[task] = None
+                task.add_done_callback(self._handshakes.pop)
         finally:
             listening.close()
-            for task in list(self._greeted):
+            for task in list(self._handshakes):
                 task.cancel()
 
-    async def _greet(self, connection: socket.socket) -> None:
+    async def _handshake(self, connection: socket.socket) -> None:
         try:
             await asyncio.get_running_loop().connect_accepted_socket(
-                self._accept, connection, ssl=self._context, ssl_handshake_timeout=GREETING_SECONDS
+                self._accept, connection, ssl=self._context, ssl_handshake_timeout=TLS_HANDSHAKE_SECONDS
             )
         except (OSError, TimeoutError) as error:
             _log.debug("a client that speaks no TLS, or not ours: %s", error)
@@ -108,9 +111,9 @@ class _Greeter:
             raise
 
 
-def _expect_signs_of_life(listening: socket.socket) -> None:
+def _enable_keepalive(listening: socket.socket) -> None:
     """Have the kernel end connections of clients that vanished, or that take nothing: what is accepted inherits it."""
-    seconds = round(SILENCE_SECONDS)
+    seconds = round(TCP_TIMEOUT_SECONDS)
     listening.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, seconds)
     listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, seconds // 3)

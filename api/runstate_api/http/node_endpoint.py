@@ -16,7 +16,7 @@ from runstate_statemachine.schema.types import Request
 
 
 @dataclass(frozen=True, slots=True)
-class OwnEndpoint:
+class NodeEndpoint:
     """respond: gives the result, and judges the caller itself where access names a key.
 
     request, response: types of the bodies for the schema, None for none or no JSON. query: the request whose fields are
@@ -37,5 +37,5 @@ class OwnEndpoint:
     errors: tuple[ErrorCode, ...] = ()
     rate_limit_exempt: bool = False
 
-    async def answer(self, call: Call) -> Result:
+    async def handle(self, call: Call) -> Result:
         return await self.respond(call)

@@ -13,13 +13,13 @@ import asyncio
 import logging
 from collections.abc import Callable
 
-LOOK_SECONDS = 1.0
+TICK_SECONDS = 1.0
 STALL_SECONDS = 10.0
 
 _log = logging.getLogger("runstate.http")
 
 
-class StallWatch:
+class PauseDetector:
     """Calls `drop` when the loop has stood still for more than STALL_SECONDS."""
 
     def __init__(self, drop: Callable[[], None]) -> None:
@@ -27,23 +27,23 @@ class StallWatch:
         self._loop = asyncio.get_running_loop()
         self._time = self._loop.time
         self._last = self._time()
-        self._late = LOOK_SECONDS + STALL_SECONDS
-        self._timer = self._loop.call_later(LOOK_SECONDS, self._look)
+        self._threshold_seconds = TICK_SECONDS + STALL_SECONDS
+        self._timer = self._loop.call_later(TICK_SECONDS, self._tick)
 
     def close(self) -> None:
         self._timer.cancel()
 
-    def stood_still(self) -> bool:
+    def check(self) -> bool:
         """Whether the loop stood still just now; then everything has been dropped."""
         now = self._time()
-        if now - self._last <= self._late:
+        if now - self._last <= self._threshold_seconds:
             return False
         _log.warning("the loop stood still for %.1f s; dropping the connections of clients unread", now - self._last)
         self._last = now
         self._drop()
         return True
 
-    def _look(self) -> None:
-        self.stood_still()
+    def _tick(self) -> None:
+        self.check()
         self._last = self._time()
-        self._timer = self._loop.call_later(LOOK_SECONDS, self._look)
+        self._timer = self._loop.call_later(TICK_SECONDS, self._tick)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from aiohttp import web
 
 from runstate_api.core import limits
-from runstate_statemachine.schema.errors import VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
 
 if TYPE_CHECKING:
     from runstate_api.http.connection import Connection
@@ -41,7 +41,7 @@ def make_server() -> web.Server:
         try:
             return default_factory(message, payload, protocol, *others)
         except ValueError:  # invalid IDNA in an absolute URL; uncaught, it leaves the connection open and unserved
-            protocol.owner.refuse(_malformed("the host in its URL is invalid"))
+            protocol.owner.reject(_malformed("the host in its URL is invalid"))
             raise asyncio.CancelledError from None  # ends aiohttp's task for this connection
 
     return web.Server(_dispatch, request_factory=make_request)
@@ -79,14 +79,14 @@ class HttpProtocol(web.RequestHandler):
     ) -> web.StreamResponse:
         """Report malformed HTTP or an exception of the handler, and end the connection."""
         if status == 400:
-            self.owner.refuse(_malformed(_describe(message or "")))
+            self.owner.reject(_malformed(_describe(message or "")))
         elif isinstance(exc, Exception) and not self.owner.lost:
-            self.owner.refuse(exc)
-        return self.owner.close_unanswered()
+            self.owner.reject(exc)
+        return self.owner.close_without_response()
 
 
-def _malformed(reason: str) -> Refused:
-    return Refused(VALIDATION_FAILED, f"request: is not valid HTTP: {reason}")
+def _malformed(reason: str) -> ApiError:
+    return ApiError(VALIDATION_FAILED, f"request: is not valid HTTP: {reason}")
 
 
 def _describe(message: str) -> str:

@@ -10,7 +10,7 @@ from hashlib import blake2b
 from typing import TYPE_CHECKING
 
 from runstate_api.core.limits import IDEMPOTENCY_KEY_CHARACTERS
-from runstate_statemachine.schema.errors import VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
 
 if TYPE_CHECKING:
     from aiohttp import web
@@ -77,7 +77,7 @@ class Call:
         self.read_index = 0
         self.request: web.BaseRequest | None = None
         self.values: list[str] = []
-        self.invalid: Refused | None = None
+        self.invalid: ApiError | None = None
         self.streaming = False
         self.waited = False
 
@@ -90,10 +90,12 @@ class Call:
         if key is None:
             return None
         if not 0 < len(key) <= IDEMPOTENCY_KEY_CHARACTERS:
-            raise Refused(VALIDATION_FAILED, f"Idempotency-Key: must have 1 to {IDEMPOTENCY_KEY_CHARACTERS} characters")
+            raise ApiError(
+                VALIDATION_FAILED, f"Idempotency-Key: must have 1 to {IDEMPOTENCY_KEY_CHARACTERS} characters"
+            )
         try:
             key.encode()
             asked = f"{self.method} {self.path}\n".encode()
         except UnicodeEncodeError:  # bytes that are no UTF-8 come as lone surrogates
-            raise Refused(VALIDATION_FAILED, "Idempotency-Key: must be UTF-8") from None
+            raise ApiError(VALIDATION_FAILED, "Idempotency-Key: must be UTF-8") from None
         return key, blake2b(asked + self.body, digest_size=FINGERPRINT_BYTES).digest()

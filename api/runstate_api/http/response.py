@@ -15,8 +15,8 @@ from typing import NamedTuple
 from runstate_api.core.limits import RETRY_AFTER_SECONDS
 from runstate_api.core.replica import Replica
 from runstate_api.http.endpoint import Page
-from runstate_statemachine.machine import Outcome, refusal
-from runstate_statemachine.schema.errors import METHOD_NOT_ALLOWED, Refused
+from runstate_statemachine.machine import Outcome, error_outcome
+from runstate_statemachine.schema.errors import METHOD_NOT_ALLOWED, ApiError
 
 JSON = "application/json"
 RETRY_AFTER_DEFAULT_MS = {429: 1_000, 503: 500}
@@ -25,7 +25,7 @@ _REFRESH_SECONDS = 0.1
 _STATUS_LINES = {int(status): f"HTTP/1.1 {int(status)} {status.phrase}\r\n" for status in HTTPStatus}
 
 
-class Rendered(NamedTuple):
+class RenderedResponse(NamedTuple):
     """A response as bytes. keep_alive: whether the connection goes on behind it."""
 
     status: int
@@ -51,24 +51,24 @@ class Responder:
         extra: str = "",
         keep_alive: bool = True,
         with_body: bool = True,
-    ) -> Rendered:
+    ) -> RenderedResponse:
         """extra: further header lines, each with its line end. with_body: not for HEAD."""
         if self._time() >= self._fresh_until:
-            self.look()
+            self.refresh()
         if isinstance(result, Page):
             body, about = result.body, f"Content-Type: {result.content_type}\r\n{result.headers}"
             about += _retry_after(result.status, None)
         else:
-            body, about = self._of_outcome(request_id, result)
+            body, about = self._render_outcome(request_id, result)
         length = "" if result.status in (204, 304) else f"Content-Length: {len(body)}\r\n"
         closing = "" if keep_alive else "Connection: close\r\n"
         head = (
             f"{_STATUS_LINES[result.status]}{about}{length}X-Request-Id: {request_id}\r\n"
             f"{extra}{closing}{self._tail}\r\n"
         ).encode()
-        return Rendered(result.status, head + body if with_body else head, keep_alive)
+        return RenderedResponse(result.status, head + body if with_body else head, keep_alive)
 
-    def _of_outcome(self, request_id: str, outcome: Outcome) -> tuple[bytes, str]:
+    def _render_outcome(self, request_id: str, outcome: Outcome) -> tuple[bytes, str]:
         about = f"Content-Type: {JSON}\r\n" if outcome.body else ""
         if outcome.index:
             about += f"X-Raft-Index: {outcome.index}/{outcome.position}\r\n"
@@ -80,27 +80,27 @@ class Responder:
             about += "WWW-Authenticate: Bearer\r\n"
         return with_request_id(outcome.body, request_id), about
 
-    def refused(self, request_id: str, refused: Refused, index: int, **options: bool) -> Rendered:
+    def render_error(self, request_id: str, refused: ApiError, index: int, **options: bool) -> RenderedResponse:
         """The response to a refusal of this node's own. index: of the state it was judged by, 0 without one."""
         extra = ""
         if refused.error is METHOD_NOT_ALLOWED:
             extra = f"Allow: {', '.join(refused.details['allow'])}\r\n"
-        return self.render(request_id, refusal(refused, index, 0), extra=extra, **options)
+        return self.render(request_id, error_outcome(refused, index, 0), extra=extra, **options)
 
     def leader_url(self) -> str | None:
         """Of the node that leads, as of now."""
         return self._replica.status().leader_url
 
-    def look(self) -> None:
+    def refresh(self) -> None:
         """See to it that the next answers tell the leader and the time of now."""
         status = self._replica.status()
         leader = f"X-Raft-Leader: {status.leader_url}\r\n" if status.leader_url else ""
-        told_ms = self._replica.machine.told_wall_ms()  # 0 as long as this node has not heard the cluster's time
+        told_ms = self._replica.machine.read_wall_ms()  # 0 as long as this node has not heard the cluster's time
         self._tail = f"{leader}Date: {formatdate(told_ms / 1000 or None, usegmt=True)}\r\n"
         self._fresh_until = self._time() + _REFRESH_SECONDS if leader else 0.0
 
 
-def pause_seconds(status: int, wait_ms: int | None) -> float | None:
+def retry_after_seconds(status: int, wait_ms: int | None) -> float | None:
     """After which a repeat makes sense, where a wait is known or the status asks for one."""
     if wait_ms is None:
         wait_ms = RETRY_AFTER_DEFAULT_MS.get(status)
@@ -112,7 +112,7 @@ def pause_seconds(status: int, wait_ms: int | None) -> float | None:
 
 def _retry_after(status: int, wait_ms: int | None) -> str:
     """The header line of that."""
-    seconds = pause_seconds(status, wait_ms)
+    seconds = retry_after_seconds(status, wait_ms)
     return "" if seconds is None else f"Retry-After: {seconds:g}\r\n"
 
 

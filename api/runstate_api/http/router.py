@@ -62,7 +62,7 @@ class Router:
 
     def allowed(self, segments: Sequence[str]) -> list[str]:
         """The methods that the path has, sorted; none for an unknown path."""
-        return sorted({method for node in _ends(self._root, segments, 0) for method in node.methods})
+        return sorted({method for node in _matching_nodes(self._root, segments, 0) for method in node.methods})
 
 
 def fields_of(template: str) -> list[str]:
@@ -100,11 +100,11 @@ def _find(node: _Node, method: str, segments: Sequence[str], depth: int, values:
     return None
 
 
-def _ends(node: _Node, segments: Sequence[str], depth: int) -> Iterator[_Node]:
+def _matching_nodes(node: _Node, segments: Sequence[str], depth: int) -> Iterator[_Node]:
     if depth == len(segments):
         yield node
         return
     if (literal := node.literals.get(segments[depth])) is not None:
-        yield from _ends(literal, segments, depth + 1)
+        yield from _matching_nodes(literal, segments, depth + 1)
     if node.any is not None:
-        yield from _ends(node.any, segments, depth + 1)
+        yield from _matching_nodes(node.any, segments, depth + 1)

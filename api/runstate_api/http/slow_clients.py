@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from runstate_api.http.connection import Connection
 
 
-class Readers:
+class SlowClients:
     """Connections with more to be sent than the kernel takes. bytes: of them all, as each began to wait."""
 
     def __init__(self, bytes_max: int = limits.UNREAD_BYTES) -> None:
@@ -24,36 +24,36 @@ class Readers:
         self._bytes_max = bytes_max
         self._slow: OrderedDict[Connection, tuple[asyncio.Transport, int, asyncio.TimerHandle]] = OrderedDict()
 
-    def enter(self, connection: Connection, transport: asyncio.Transport) -> None:
+    def add(self, connection: Connection, transport: asyncio.Transport) -> None:
         """It is written faster than it is read from now on."""
         left = transport.get_write_buffer_size()
         self.bytes += left
-        self._slow[connection] = transport, left, self._judge_later(connection, left)
+        self._slow[connection] = transport, left, self._schedule_check(connection, left)
         while self.bytes > self._bytes_max:
             slowest = next(iter(self._slow))
             self._drop(slowest)
 
-    def leave(self, connection: Connection) -> None:
+    def remove(self, connection: Connection) -> None:
         """It has caught up, or has ended; may be said of any connection."""
         if connection in self._slow:
             _, left, timer = self._slow.pop(connection)
             self.bytes -= left
             timer.cancel()
 
-    def _judge_later(self, connection: Connection, left: int) -> asyncio.TimerHandle:
+    def _schedule_check(self, connection: Connection, left: int) -> asyncio.TimerHandle:
         loop = asyncio.get_running_loop()
-        return loop.call_later(limits.READER_SECONDS, self._judge, connection, left)
+        return loop.call_later(limits.READER_SECONDS, self._check_progress, connection, left)
 
-    def _judge(self, connection: Connection, before: int) -> None:
+    def _check_progress(self, connection: Connection, before: int) -> None:
         """Nothing is added meanwhile, for whoever writes waits."""
         transport, counted, _ = self._slow[connection]
         left = transport.get_write_buffer_size()
         if before - left < limits.READER_BYTES:
             self._drop(connection)
         else:
-            self._slow[connection] = transport, counted, self._judge_later(connection, left)
+            self._slow[connection] = transport, counted, self._schedule_check(connection, left)
 
     def _drop(self, connection: Connection) -> None:
         transport, _, _ = self._slow[connection]
-        self.leave(connection)
+        self.remove(connection)
         transport.abort()  # also of a connection that is closing, which waits for its reader as well

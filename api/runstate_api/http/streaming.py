@@ -14,7 +14,7 @@ from runstate_api.http.request import Call
 SERVER = "runstate"  # aiohttp's default Server header reveals its version and Python's
 
 
-class Streamed:
+class StreamedResponse:
     """A 200 response whose headers are sent with the first part."""
 
     def __init__(self, call: Call, content_type: str, headers: Mapping[str, str] | None = None) -> None:

@@ -12,8 +12,8 @@ from pathlib import Path
 
 from runstate_cluster.config.addresses import parse_url
 from runstate_cluster.config.node_config import NodeConfig
-from runstate_cluster.runtime.file_watcher import WatchedFiles
-from runstate_cluster.tls.contexts import CertificateError, prove, reason
+from runstate_cluster.runtime.file_watcher import FileWatcher
+from runstate_cluster.tls.contexts import CertificateError, reason, verify_own_certificate
 from runstate_cluster.tls.reloader import day
 
 log = logging.getLogger("runstate.http")
@@ -29,17 +29,17 @@ class HttpsCertificate:
         self._paths = (certificate, key)
         self._hostname = hostname
         self._current: ssl.SSLContext
-        self._files = WatchedFiles("certificate and key for clients", self._paths, self._read, CertificateError)
+        self._files = FileWatcher("certificate and key for clients", self._paths, self._read, CertificateError)
         self.context = _context(*self._paths)
         # Asked at every greeting, also by clients that name no host.
-        self.context.sni_callback = self._greet
+        self.context.sni_callback = self._select_context
 
-    def look(self) -> None:
+    def reload(self) -> None:
         """Take up files that have changed."""
-        if self._files.look():
+        if self._files.poll():
             log.info("a new certificate for clients is in use; it ends on %s", day(self.ends_at))
 
-    def _greet(self, connection: ssl.SSLObject, _name: str | None, _context: ssl.SSLContext) -> None:
+    def _select_context(self, connection: ssl.SSLObject, _name: str | None, _context: ssl.SSLContext) -> None:
         connection.context = self._current
 
     def _read(self) -> None:
@@ -50,7 +50,7 @@ class HttpsCertificate:
         client.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         try:
             client.load_verify_locations(certificate)
-            self.ends_at = prove(current, client, self._hostname).ends_at
+            self.ends_at = verify_own_certificate(current, client, self._hostname).ends_at
         except (CertificateError, OSError) as error:
             said = reason(error) if isinstance(error, OSError) else error
             raise CertificateError(
@@ -68,7 +68,7 @@ def _context(certificate: Path, key: Path) -> ssl.SSLContext:
     return context
 
 
-def https_of(config: NodeConfig) -> HttpsCertificate | None:
+def load_certificate(config: NodeConfig) -> HttpsCertificate | None:
     """As the configuration says, None for plain HTTP. Raises CertificateError."""
     if config.https_certificate is None or config.https_key is None:
         return None

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from urllib.parse import unquote_to_bytes
 
-from runstate_statemachine.schema.errors import VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
 
 _SHOWN_MAX = 100  # characters of a caller's own text in a message
 _BROKEN = re.compile(r"%(?![0-9A-Fa-f]{2})")
@@ -44,17 +44,17 @@ def parameters(query: str) -> dict[str, str]:
         name = _decode(name, "query")
         shown = name[:_SHOWN_MAX]
         if name in found:
-            raise Refused(VALIDATION_FAILED, f"{shown}: given twice in the query")
+            raise ApiError(VALIDATION_FAILED, f"{shown}: given twice in the query")
         found[name] = _decode(value, shown)
     return found
 
 
 def _decode(text: str, field: str) -> str:
     if _BROKEN.search(text):
-        raise Refused(
+        raise ApiError(
             VALIDATION_FAILED, f"{field}: has a % that two hexadecimal digits do not follow; write %25 for it"
         )
     try:
         return unquote_to_bytes(text.encode("utf-8", "surrogateescape")).decode("utf-8")
     except UnicodeDecodeError:
-        raise Refused(VALIDATION_FAILED, f"{field}: is not UTF-8 once it is percent-decoded") from None
+        raise ApiError(VALIDATION_FAILED, f"{field}: is not UTF-8 once it is percent-decoded") from None

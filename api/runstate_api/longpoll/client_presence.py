@@ -12,7 +12,7 @@ from collections.abc import Callable
 from runstate_api.http.connection import Connection
 
 
-class Presence:
+class ClientPresence:
     """grace_seconds: how long nobody may be there before they count as gone."""
 
     __slots__ = ("_callbacks", "_connections", "_grace_seconds", "_loop", "_timer", "gone")
@@ -26,13 +26,13 @@ class Presence:
         self.gone = False
 
     @property
-    def here(self) -> bool:
+    def connected(self) -> bool:
         """Somebody is connected at this moment."""
         return bool(self._connections)
 
     def join(self, connection: Connection) -> None:
         if connection.lost or connection in self._connections:
-            self._consider()
+            self._check_gone()
             return
         if self._timer is not None:
             self._timer.cancel()
@@ -40,7 +40,7 @@ class Presence:
 
         def lost() -> None:
             self._connections.pop(connection, None)
-            self._consider()
+            self._check_gone()
 
         self._connections[connection] = lost
         connection.watch(lost)
@@ -62,15 +62,15 @@ class Presence:
     def off_gone(self, callback: Callable[[], None]) -> None:
         self._callbacks.remove(callback)
 
-    def _consider(self) -> None:
+    def _check_gone(self) -> None:
         if self._connections or self.gone or self._timer is not None:
             return
         if self._grace_seconds:
-            self._timer = self._loop.call_later(self._grace_seconds, self._leave)
+            self._timer = self._loop.call_later(self._grace_seconds, self._mark_gone)
         else:
-            self._leave()
+            self._mark_gone()
 
-    def _leave(self) -> None:
+    def _mark_gone(self) -> None:
         self._timer = None
         self.gone = True
         for callback in list(self._callbacks):

@@ -15,10 +15,10 @@ from typing import TypeAlias
 
 from runstate_api.core.limits import GRACE_SECONDS
 from runstate_api.http.connection import Connection
-from runstate_api.longpoll.client_presence import Presence
+from runstate_api.longpoll.client_presence import ClientPresence
 
 
-class Running:
+class InFlightOperation:
     """One operation under way, used as a context manager by the call that runs it. key: with its space."""
 
     __slots__ = ("_all", "_ended", "_key", "joined", "presence")
@@ -28,9 +28,9 @@ class Running:
         self._key = key
         self._ended: asyncio.Future[None] | None = None
         self.joined: list[Connection] = []  # of repeats that came before it began to wait
-        self.presence: Presence | None = None  # while it waits on purpose
+        self.presence: ClientPresence | None = None  # while it waits on purpose
 
-    def __enter__(self) -> Running:
+    def __enter__(self) -> InFlightOperation:
         self._all[self._key] = self
         return self
 
@@ -53,16 +53,16 @@ class Running:
         await asyncio.shield(self._ended)
 
 
-InFlight: TypeAlias = dict[tuple[str, str], Running]
+InFlight: TypeAlias = dict[tuple[str, str], InFlightOperation]
 
 
 @contextmanager
-def attended(connection: Connection | None, running: Running | None) -> Iterator[Presence]:
+def track_presence(connection: Connection | None, running: InFlightOperation | None) -> Iterator[ClientPresence]:
     """Who wants the answer of an operation that waits on purpose: its caller, and those who repeat it.
 
     running: of an operation with an idempotency key; its caller may go and come back within a moment.
     """
-    with closing(Presence(0.0 if running is None else GRACE_SECONDS)) as presence:
+    with closing(ClientPresence(0.0 if running is None else GRACE_SECONDS)) as presence:
         joined = [] if running is None else running.joined
         if running is not None:
             running.presence = presence

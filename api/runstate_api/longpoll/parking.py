@@ -9,38 +9,38 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Hashable
 
-from runstate_api.core.counters import Measures
+from runstate_api.core.counters import HttpCounters
 from runstate_api.core.replica import Replica
-from runstate_api.http.endpoint import NoAnswer
+from runstate_api.http.endpoint import NoResponse
 from runstate_api.http.request import Call
-from runstate_api.longpoll.in_flight import Running, attended
-from runstate_api.longpoll.waiter_groups import Contention, Crowd, Place
-from runstate_api.longpoll.watchers import Hub, Over
+from runstate_api.longpoll.in_flight import InFlightOperation, track_presence
+from runstate_api.longpoll.waiter_groups import Contention, Waiter, WaiterGroup
+from runstate_api.longpoll.watchers import EndReason, WatchRegistry
 from runstate_statemachine.core.declarations import Operation
 from runstate_statemachine.machine import Outcome
 from runstate_statemachine.schema.types import Request
 
-NOTHING = 204
+NO_CONTENT = 204
 
 
-def _in_vain(outcome: Outcome) -> bool:
+def _found_nothing(outcome: Outcome) -> bool:
     """Return whether there was nothing to deliver. A replayed 204 is final: its key can never get a delivery."""
-    return outcome.status == NOTHING and not outcome.replayed
+    return outcome.status == NO_CONTENT and not outcome.replayed
 
 
-class Parking:
+class ParkedRequests:
     """All crowds of one node."""
 
-    def __init__(self, replica: Replica, hub: Hub, measures: Measures) -> None:
+    def __init__(self, replica: Replica, hub: WatchRegistry, measures: HttpCounters) -> None:
         self._replica = replica
-        self._hub = hub
-        self._measures = measures
+        self._registry = hub
+        self._counters = measures
         self._contention = Contention()
-        self._crowds: dict[Hashable, Crowd] = {}
+        self._groups: dict[Hashable, WaiterGroup] = {}
 
     def __len__(self) -> int:
         """Crowds at this moment."""
-        return len(self._crowds)
+        return len(self._groups)
 
     async def serve(
         self,
@@ -48,7 +48,7 @@ class Parking:
         call: Call,
         request: Request,
         wait_ms: int,
-        running: Running | None,
+        running: InFlightOperation | None,
         confirm: Callable[[], Awaitable[Outcome | None]],
         propose: Callable[[], Awaitable[Outcome]],
     ) -> Outcome:
@@ -60,62 +60,62 @@ class Parking:
         """
         until = call.started + wait_ms / 1000
         patient = wait_ms > 0 and call.connection is not None
-        place = Place(request, call.actor)
-        crowd = self._crowd(declared, call.space, request)
+        place = Waiter(request, call.actor)
+        crowd = self._group(declared, call.space, request)
         try:
-            if not crowd.serve_at_once(place):
+            if not crowd.try_wake(place):
                 kept = await confirm()
                 if kept is not None:
                     return kept
-                crowd = self._crowd(declared, call.space, request)  # the first one may have ended meanwhile
+                crowd = self._group(declared, call.space, request)  # the first one may have ended meanwhile
                 crowd.enter(place, patient=patient)
             if running is None and call.connection is not None and call.connection.lost:
-                raise NoAnswer
+                raise NoResponse
             if place.woken:
                 outcome = await self._propose(crowd, place, propose)
-                if not _in_vain(outcome) or not patient:
+                if not _found_nothing(outcome) or not patient:
                     return outcome
             elif not patient:
-                return self._nothing()
+                return self._no_content()
             call.waited = True
-            with attended(call.connection, running) as presence, self._hub.poll(presence, until) as poll:
+            with track_presence(call.connection, running) as presence, self._registry.poll(presence, until) as poll:
                 place.poll = poll
                 while True:
-                    while place.stands and await poll.touched(()):
+                    while place.queued and await poll.wait_touched(()):
                         pass
-                    if poll.over is Over.GONE or not presence.here:
-                        raise NoAnswer  # also for a moment: it takes nothing, and who comes back stands at the end
+                    if poll.end_reason is EndReason.GONE or not presence.connected:
+                        raise NoResponse  # also for a moment: it takes nothing, and who comes back stands at the end
                     if place.failure is not None:
                         call.read_index = place.failed_at
                         raise place.failure
-                    if poll.over is not None:
-                        return self._nothing()
+                    if poll.end_reason is not None:
+                        return self._no_content()
                     outcome = await self._propose(crowd, place, propose)
-                    if not _in_vain(outcome):
+                    if not _found_nothing(outcome):
                         return outcome
         finally:
             crowd.leave(place)
 
-    async def _propose(self, crowd: Crowd, place: Place, propose: Callable[[], Awaitable[Outcome]]) -> Outcome:
+    async def _propose(self, crowd: WaiterGroup, place: Waiter, propose: Callable[[], Awaitable[Outcome]]) -> Outcome:
         outcome = await propose()
-        if _in_vain(outcome):
-            self._measures.woken_in_vain += 1
-            crowd.put_back(place, outcome.index)
+        if _found_nothing(outcome):
+            self._counters.empty_wakeups += 1
+            crowd.requeue(place, outcome.index)
         return outcome
 
-    def _nothing(self) -> Outcome:
-        return Outcome(NOTHING, "", b"", self._replica.machine.index, 0)
+    def _no_content(self) -> Outcome:
+        return Outcome(NO_CONTENT, "", b"", self._replica.machine.index, 0)
 
-    def _crowd(self, declared: Operation, space: str, request: Request) -> Crowd:
+    def _group(self, declared: Operation, space: str, request: Request) -> WaiterGroup:
         assert declared.park is not None
-        key = (space, declared.name, declared.park.crowd(request))
-        crowd = self._crowds.get(key)
+        key = (space, declared.name, declared.park.group(request))
+        crowd = self._groups.get(key)
         if crowd is None:
-            crowd = self._crowds[key] = Crowd(
-                self._replica, self._hub, self._contention, declared.name, space, lambda: self._drop(key)
+            crowd = self._groups[key] = WaiterGroup(
+                self._replica, self._registry, self._contention, declared.name, space, lambda: self._drop(key)
             )
         return crowd
 
     def _drop(self, key: Hashable) -> None:
-        if key in self._crowds and self._crowds[key].empty:
-            del self._crowds[key]
+        if key in self._groups and self._groups[key].empty:
+            del self._groups[key]

@@ -19,78 +19,78 @@ from enum import Enum
 from typing import Protocol
 
 from runstate_api.core.replica import Replica
-from runstate_api.longpoll.client_presence import Presence
-from runstate_statemachine.machine import Applied
-from runstate_statemachine.schema.errors import RATE_LIMITED, Refused
+from runstate_api.longpoll.client_presence import ClientPresence
+from runstate_statemachine.machine import ApplyResult
+from runstate_statemachine.schema.errors import RATE_LIMITED, ApiError
 from runstate_statemachine.store.tables import Topic
 
-REMEMBERED = 64  # entries; a caller learns its outcome a few entries later at most
+RECENT_ENTRIES = 64  # entries; a caller learns its outcome a few entries later at most
 
 
-class Over(Enum):
+class EndReason(Enum):
     """Why a poll waits no longer."""
 
-    TIME = "its time is up"
+    TIMEOUT = "its time is up"
     GONE = "its client has gone"
     DRAINING = "the node drains"
 
 
-class Sleeper(Protocol):
+class Watcher(Protocol):
     """What a touched topic wakes. `wake` is called while an entry is applied, and at times for nothing: it must be
     quick, and neither read the machine nor register anything."""
 
     def wake(self) -> None: ...
 
 
-class Hub:
+class WatchRegistry:
     """All polls of one node. of_key_max: how many requests of one key may wait, 0 for any number."""
 
     def __init__(self, replica: Replica, of_key_max: int = 0) -> None:
         self._replica = replica
-        self._of_key_max = of_key_max
-        self._of_key: dict[bytes, int] = {}
+        self._per_key_max = of_key_max
+        self._per_key: dict[bytes, int] = {}
         # In the order in which they came to wait: who had the last thing that was scarce stands behind all others.
-        self._waiting: dict[Topic, dict[Sleeper, None]] = {}
+        self._watchers: dict[Topic, dict[Watcher, None]] = {}
         self._polls: set[Poll] = set()
-        self._recent: deque[tuple[int, Sequence[Topic]]] = deque(maxlen=REMEMBERED)
-        self._jumped_index = 0  # below it nobody knows what was touched
+        self._recent: deque[tuple[int, Sequence[Topic]]] = deque(maxlen=RECENT_ENTRIES)
+        self._snapshot_index = 0  # below it nobody knows what was touched
         self._draining = False
         replica.subscribe(self._on_applied)
-        replica.subscribe_jumps(self._on_jump)
+        replica.subscribe_jumps(self._on_snapshot)
 
     def __len__(self) -> int:
         """Polls in flight."""
         return len(self._polls)
 
-    def poll(self, presence: Presence, until: float) -> Poll:
+    def poll(self, presence: ClientPresence, until: float) -> Poll:
         """A poll, to be used as a context manager, in the room of whoever waits. until: loop time in seconds."""
         return Poll(self, presence, until)
 
     @contextmanager
-    def room(self, actor: bytes) -> Iterator[None]:
+    def reserve(self, actor: bytes) -> Iterator[None]:
         """For a request that may come to wait, from before it waits for anything: so many that come at once count too.
 
         Raises RATE_LIMITED when the key has as many of them as it may.
         """
-        there = self._of_key.get(actor, 0)
-        if 0 < self._of_key_max <= there:
-            text = f"waitMs: the key has its maximum of {self._of_key_max} requests that wait at this node"
-            raise Refused(RATE_LIMITED, text, retry_after_ms=1000)
-        self._of_key[actor] = there + 1
+        there = self._per_key.get(actor, 0)
+        if 0 < self._per_key_max <= there:
+            text = f"waitMs: the key has its maximum of {self._per_key_max} requests that wait at this node"
+            raise ApiError(RATE_LIMITED, text, retry_after_ms=1000)
+        self._per_key[actor] = there + 1
         try:
             yield
         finally:
-            left = self._of_key[actor] - 1
+            left = self._per_key[actor] - 1
             if left:
-                self._of_key[actor] = left
+                self._per_key[actor] = left
             else:
-                del self._of_key[actor]
+                del self._per_key[actor]
 
     def drain(self) -> None:
         """End all polls, and every later one at once."""
         self._draining = True
         for poll in list(self._polls):
-            poll.end(Over.DRAINING)
+            poll.end(EndReason.DRAINING)
 
     @property
     def draining(self) -> bool:
@@ -98,7 +98,7 @@ class Hub:
 
     def touched_since(self, index: int, topics: Sequence[Topic]) -> bool:
         """Whether an entry above the index touched one of the topics, as far as that is remembered; else True."""
-        if index < self._jumped_index:
+        if index < self._snapshot_index:
             return True
         recent = self._recent
         if not recent or recent[-1][0] <= index:
@@ -114,31 +114,31 @@ class Hub:
     def leave(self, poll: Poll) -> None:
         self._polls.discard(poll)
 
-    def register(self, sleeper: Sleeper, topics: Sequence[Topic]) -> None:
+    def register(self, sleeper: Watcher, topics: Sequence[Topic]) -> None:
         for topic in topics:
-            self._waiting.setdefault(topic, {})[sleeper] = None
+            self._watchers.setdefault(topic, {})[sleeper] = None
 
-    def forget(self, sleeper: Sleeper, topics: Sequence[Topic]) -> None:
+    def unregister(self, sleeper: Watcher, topics: Sequence[Topic]) -> None:
         for topic in topics:
-            waiting = self._waiting.get(topic)
+            waiting = self._watchers.get(topic)
             if waiting is not None:
                 waiting.pop(sleeper, None)
                 if not waiting:
-                    del self._waiting[topic]
+                    del self._watchers[topic]
 
-    def _on_applied(self, index: int, applied: Applied) -> None:
+    def _on_applied(self, index: int, applied: ApplyResult) -> None:
         touched = applied.touched
         self._recent.append((index, touched))
-        if self._waiting:
+        if self._watchers:
             for topic in touched:
-                for sleeper in self._waiting.get(topic, ()):
+                for sleeper in self._watchers.get(topic, ()):
                     sleeper.wake()
 
-    def _on_jump(self, index: int) -> None:
+    def _on_snapshot(self, index: int) -> None:
         """An image took the place of the node's state: whatever anybody waits for may have happened."""
         self._recent.clear()
-        self._jumped_index = index
-        for waiting in self._waiting.values():
+        self._snapshot_index = index
+        for waiting in self._watchers.values():
             for sleeper in waiting:
                 sleeper.wake()
 
@@ -146,57 +146,57 @@ class Hub:
 class Poll:
     """One poll. `over` says why it has ended, None while it has not."""
 
-    __slots__ = ("_hub", "_loop", "_presence", "_timer", "_until", "_wakening", "over")
+    __slots__ = ("_loop", "_presence", "_registry", "_timer", "_until", "_wakeup", "end_reason")
 
-    def __init__(self, hub: Hub, presence: Presence, until: float) -> None:
-        self._hub = hub
+    def __init__(self, hub: WatchRegistry, presence: ClientPresence, until: float) -> None:
+        self._registry = hub
         self._loop = asyncio.get_running_loop()
         self._presence = presence
         self._until = until
         self._timer: asyncio.TimerHandle | None = None
-        self._wakening: asyncio.Future[None] | None = None
-        self.over: Over | None = None
+        self._wakeup: asyncio.Future[None] | None = None
+        self.end_reason: EndReason | None = None
 
     def __enter__(self) -> Poll:
-        self._hub.enter(self)
-        self._timer = self._loop.call_at(self._until, self.end, Over.TIME)
+        self._registry.enter(self)
+        self._timer = self._loop.call_at(self._until, self.end, EndReason.TIMEOUT)
         self._presence.on_gone(self._gone)
-        if self._hub.draining:
-            self.end(Over.DRAINING)
+        if self._registry.draining:
+            self.end(EndReason.DRAINING)
         return self
 
     def __exit__(self, *_: object) -> None:
         assert self._timer is not None
         self._timer.cancel()
         self._presence.off_gone(self._gone)
-        self._hub.leave(self)
+        self._registry.leave(self)
 
-    async def touched(self, topics: Sequence[Topic], since: int | None = None) -> bool:
+    async def wait_touched(self, topics: Sequence[Topic], since: int | None = None) -> bool:
         """Wait until an entry touches one of the topics. False when the poll is over instead.
 
         since: an index of an entry; what later ones touched counts already.
         """
-        if self.over is not None:
+        if self.end_reason is not None:
             return False
-        if since is not None and self._hub.touched_since(since, topics):
+        if since is not None and self._registry.touched_since(since, topics):
             return True
-        self._wakening = self._loop.create_future()
-        self._hub.register(self, topics)
+        self._wakeup = self._loop.create_future()
+        self._registry.register(self, topics)
         try:
-            await self._wakening
+            await self._wakeup
         finally:
-            self._hub.forget(self, topics)
-            self._wakening = None
-        return self.over is None
+            self._registry.unregister(self, topics)
+            self._wakeup = None
+        return self.end_reason is None
 
     def wake(self) -> None:
-        if self._wakening is not None and not self._wakening.done():
-            self._wakening.set_result(None)
+        if self._wakeup is not None and not self._wakeup.done():
+            self._wakeup.set_result(None)
 
-    def end(self, why: Over) -> None:
-        if self.over is None:
-            self.over = why
+    def end(self, why: EndReason) -> None:
+        if self.end_reason is None:
+            self.end_reason = why
         self.wake()
 
     def _gone(self) -> None:
-        self.end(Over.GONE)
+        self.end(EndReason.GONE)

@@ -18,27 +18,27 @@ from prometheus_client.registry import Collector
 
 from runstate_api.auth.authentication import Authenticator
 from runstate_api.auth.credentials import Credentials
-from runstate_api.core.counters import Measures
+from runstate_api.core.counters import HttpCounters
 from runstate_api.core.replica import Replica
 from runstate_api.http.endpoint import Page
-from runstate_api.http.node_endpoint import OwnEndpoint
+from runstate_api.http.node_endpoint import NodeEndpoint
 from runstate_api.http.request import Call
 from runstate_api.http.tls import HttpsCertificate
-from runstate_api.metrics.raft import buckets, histogram, raft
+from runstate_api.metrics.raft import buckets, histogram, raft_metrics
 from runstate_api.metrics.state_machine import MachineMetrics
-from runstate_api.metrics.utilization import LevelMetrics
-from runstate_statemachine.schema.errors import UNAUTHENTICATED, Refused
+from runstate_api.metrics.utilization import UtilizationMetrics
+from runstate_statemachine.schema.errors import UNAUTHENTICATED, ApiError
 
 TEXT_FORMAT = "text/plain; version=0.0.4; charset=utf-8"
 
 
-class Counts(Collector):
+class NodeCollector(Collector):
     """connections, in_flight, long_polls: how many there are now."""
 
     def __init__(
         self,
         replica: Replica,
-        measures: Measures,
+        measures: HttpCounters,
         connections: Callable[[], int],
         in_flight: Callable[[], int],
         long_polls: Callable[[], int],
@@ -46,10 +46,10 @@ class Counts(Collector):
         https: HttpsCertificate | None,
     ) -> None:
         self._replica = replica
-        self._measures = measures
-        self._turned_out = turned_out
+        self._counters = measures
+        self._evicted = turned_out
         self._https = https
-        self._now = {
+        self._gauges = {
             "runstate_connections": ("connections of clients", connections),
             "runstate_requests_in_flight": ("requests that have no answer yet, long polls included", in_flight),
             "runstate_long_polls": ("requests that wait for something to happen", long_polls),
@@ -57,7 +57,7 @@ class Counts(Collector):
 
     def collect(self) -> Iterator[Metric]:
         yield from self._http()
-        yield from raft(self._replica.metrics)
+        yield from raft_metrics(self._replica.metrics)
         yield from self._members()
 
     def _members(self) -> Iterator[Metric]:
@@ -80,7 +80,7 @@ class Counts(Collector):
         yield ends
 
     def _http(self) -> Iterator[Metric]:
-        measures = self._measures
+        measures = self._counters
         requests = CounterMetricFamily(
             "runstate_requests", "answered requests and operations of batches", labels=("operation", "status", "code")
         )
@@ -102,20 +102,20 @@ class Counts(Collector):
         yield CounterMetricFamily(
             "runstate_requests_unanswered",
             "connections closed because nobody knows the outcome and a repeat would not be safe",
-            value=measures.unanswered,
+            value=measures.no_response,
         )
         yield CounterMetricFamily(
             "runstate_requests_woken_in_vain",
             "times that a request which waits for something to be handed out was proposed and found nothing",
-            value=measures.woken_in_vain,
+            value=measures.empty_wakeups,
         )
         yield CounterMetricFamily(
-            "runstate_requests_gone", "requests whose client left before the answer", value=measures.gone
+            "runstate_requests_gone", "requests whose client left before the answer", value=measures.disconnected
         )
         yield CounterMetricFamily(
             "runstate_connections_turned_out",
             "connections without a known key that were ended because the node had its maximum",
-            value=self._turned_out(),
+            value=self._evicted(),
         )
         if self._https is not None:
             yield GaugeMetricFamily(
@@ -123,26 +123,26 @@ class Counts(Collector):
                 "Unix time at which the certificate ends that clients of this node see",
                 value=self._https.ends_at,
             )
-        for name, (about, read) in self._now.items():
+        for name, (about, read) in self._gauges.items():
             yield GaugeMetricFamily(name, about, value=read())
 
 
 class MetricsPage:
     """credentials: with the keys that the page wants; where it wants none, it names nothing."""
 
-    def __init__(self, counts: Counts, replica: Replica, credentials: Credentials) -> None:
+    def __init__(self, counts: NodeCollector, replica: Replica, credentials: Credentials) -> None:
         self._credentials = credentials
         self._authenticator = Authenticator(Credentials())
         names = credentials.metrics is not None
-        self._levels = LevelMetrics(replica, names)
+        self._utilization = UtilizationMetrics(replica, names)
         self._registry = CollectorRegistry()
-        for collector in (counts, MachineMetrics(replica, names), self._levels):
+        for collector in (counts, MachineMetrics(replica, names), self._utilization):
             self._registry.register(collector)
         ProcessCollector(registry=self._registry)
-        self._making: asyncio.Future[Page] | None = None
+        self._rendering: asyncio.Future[Page] | None = None
 
-    def endpoint(self) -> OwnEndpoint:
-        return OwnEndpoint(
+    def endpoint(self) -> NodeEndpoint:
+        return NodeEndpoint(
             "metrics",
             "GET",
             "/metrics",
@@ -157,26 +157,26 @@ class MetricsPage:
         if self._credentials.metrics is not None:
             header = None if call.request is None else call.request.headers.get("Authorization")
             if self._authenticator.actor(header) not in self._credentials.metrics:
-                raise Refused(UNAUTHENTICATED, "this is not the key of metrics_key_file")
+                raise ApiError(UNAUTHENTICATED, "this is not the key of metrics_key_file")
         # Anybody may ask, and it takes a while: who asks meanwhile gets the page that is being made.
-        if self._making is None:
-            self._making = asyncio.ensure_future(self._make())
-            self._making.add_done_callback(self._made)
-        return await asyncio.shield(self._making)
+        if self._rendering is None:
+            self._rendering = asyncio.ensure_future(self._render())
+            self._rendering.add_done_callback(self._on_rendered)
+        return await asyncio.shield(self._rendering)
 
-    def _made(self, _: asyncio.Future[Page]) -> None:
-        self._making = None
+    def _on_rendered(self, _: asyncio.Future[Page]) -> None:
+        self._rendering = None
 
-    async def _make(self) -> Page:
-        await self._levels.look()
+    async def _render(self) -> Page:
+        await self._utilization.refresh()
         written = []
         for family in self._registry.collect():
-            written.append(generate_latest(_One(family)))
+            written.append(generate_latest(_SingleFamily(family)))
             await asyncio.sleep(0)  # there are thousands of lines
         return Page(200, TEXT_FORMAT, b"".join(written))
 
 
-class _One(Collector):
+class _SingleFamily(Collector):
     """One family by itself, so that it can be written by itself."""
 
     def __init__(self, family: Metric) -> None:

@@ -30,7 +30,7 @@ GAUGES = {
 }
 
 
-def raft(metrics: Metrics) -> Iterator[Metric]:
+def raft_metrics(metrics: Metrics) -> Iterator[Metric]:
     for field in fields(metrics):
         value = getattr(metrics, field.name)
         name = f"runstate_raft_{field.name}"

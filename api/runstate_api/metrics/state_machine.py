@@ -13,7 +13,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 
 from runstate_api.core.replica import Replica
 from runstate_statemachine.core.declarations import EVENT_TYPES
-from runstate_statemachine.machine import Applied
+from runstate_statemachine.machine import ApplyResult
 from runstate_statemachine.schema.errors import ERRORS
 from runstate_statemachine.store.tables import TABLES, Store
 from runstate_statemachine.tenancy.spaces import SPACES
@@ -31,13 +31,13 @@ class MachineMetrics:
         self._spaces: dict[str, str] = {}  # id to name
         # Everything from 0 on, for Prometheus takes no notice of the first value that it sees of a counter.
         self._outcomes = dict.fromkeys(("", *ERRORS), 0)  # by code, "" for success
-        self._events = {} if names else self._none("")  # by space and type
+        self._events = {} if names else self._zero_counts("")  # by space and type
         replica.subscribe(self._on_applied)
 
     def collect(self) -> Iterator[Metric]:
         replica, machine = self._replica, self._replica.machine
         yield CounterMetricFamily(
-            "runstate_machine_defects", "operations and due items undone for a defect", value=machine.defects
+            "runstate_machine_defects", "operations and due items undone for a defect", value=machine.internal_errors
         )
         outcomes = CounterMetricFamily(
             "runstate_machine_operations",
@@ -65,7 +65,7 @@ class MachineMetrics:
         )
         clocks = (
             ("lease", replica.lease_now_ms()),
-            ("wall", machine.told_wall_ms()),
+            ("wall", machine.read_wall_ms()),
         )
         for clock, now_ms in clocks:
             due = machine.store.due[clock]
@@ -75,13 +75,13 @@ class MachineMetrics:
         yield items
         yield late
 
-    def _on_applied(self, index: int, applied: Applied) -> None:
+    def _on_applied(self, index: int, applied: ApplyResult) -> None:
         if not self._replica.metrics.is_leader:
             return
         for outcome in applied.outcomes:
             self._outcomes[outcome.code] += 1
         store, events = self._replica.machine.store, self._events
-        for space, (_, type_, *_) in applied.told:
+        for space, (_, type_, *_) in applied.events:
             counted = self._label(store, space), type_
             events[counted] = events.get(counted, 0) + 1
 
@@ -93,9 +93,9 @@ class MachineMetrics:
         if not self._names or space is None or len(self._spaces) == SPACES_MAX:
             return ""
         self._spaces[space_id] = space.name
-        self._events |= self._none(space_id)
+        self._events |= self._zero_counts(space_id)
         return space_id
 
     @staticmethod
-    def _none(space: str) -> dict[tuple[str, str], int]:
+    def _zero_counts(space: str) -> dict[tuple[str, str], int]:
         return {(space, type_): 0 for type_ in EVENT_TYPES}

@@ -20,16 +20,16 @@ from prometheus_client.core import GaugeMetricFamily, Metric
 from runstate_api.core.replica import Replica
 from runstate_api.metrics.state_machine import SPACE_LABELS
 from runstate_statemachine.diagnostics import utilization
-from runstate_statemachine.diagnostics.utilization import Level
+from runstate_statemachine.diagnostics.utilization import Utilization
 from runstate_statemachine.schema.log_entry import SYSTEM
 from runstate_statemachine.tenancy.spaces import SPACES
 
 ORGANIZATION_LABELS = ("organization_id", "organization")
 NAMED_MAX = 50
-THINGS_MAX = 10_000  # that one look goes through; how many are left out is told
+OBJECTS_MAX = 10_000  # that one look goes through; how many are left out is told
 SLICE = 50  # things measured at a stretch, which takes about a millisecond
 PAUSE_S = 0.004
-EVERY_S = 10.0
+REFRESH_INTERVAL_S = 10.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +42,7 @@ class Family:
     name: str
     kind: str
     amount: str
-    about: str
+    description: str
     scale: int = 1
     others: str | None = "sum"
 
@@ -77,17 +77,19 @@ FAMILIES = (
 )
 
 
-class Largest:
+class TopObjects:
     """Things of one kind as they are measured: the most notable ones, and the others as one."""
 
     def __init__(self, most: int) -> None:
         self._most = most
-        self._heap: list[tuple[tuple[int, int], int, Level]] = []  # the least notable first; the number parts equals
+        self._heap: list[
+            tuple[tuple[int, int], int, Utilization]
+        ] = []  # the least notable first; the number parts equals
         self._added = 0
         self.sums: dict[str, int] = {}  # over the others, by amount
         self.highest: dict[str, int] = {}
 
-    def add(self, level: Level) -> None:
+    def add(self, level: Utilization) -> None:
         self._added += 1
         item = (level.rank, self._added, level)
         if len(self._heap) < self._most:
@@ -98,36 +100,36 @@ class Largest:
             self.sums[name] = self.sums.get(name, 0) + amount
             self.highest[name] = max(self.highest.get(name, 0), amount)
 
-    def named(self) -> list[Level]:
+    def named(self) -> list[Utilization]:
         return [level for _, _, level in sorted(self._heap, reverse=True)]
 
 
-class LevelMetrics:
+class UtilizationMetrics:
     """names: whether anything is named; else each kind is told as one."""
 
     def __init__(self, replica: Replica, names: bool) -> None:
         self._replica = replica
         self._named_max = NAMED_MAX if names else 0
-        self._looking = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._fresh_until = float("-inf")
-        self._found: dict[str, Largest] = {}
+        self._found: dict[str, TopObjects] = {}
         self._left_out = 0
 
-    async def look(self) -> None:
+    async def refresh(self) -> None:
         """Have something to collect that is at most EVERY_S old."""
-        async with self._looking:
+        async with self._lock:
             now = asyncio.get_running_loop().time
             if self._replica.metrics.is_leader and now() >= self._fresh_until:
                 await self._measure()
-                self._fresh_until = now() + EVERY_S
+                self._fresh_until = now() + REFRESH_INTERVAL_S
 
     async def _measure(self) -> None:
         seen, now = 0, partial(self._replica.machine.view, "", SYSTEM)
         found = {
-            kind: Largest(self._named_max)
+            kind: TopObjects(self._named_max)
             for kind in (utilization.ORGANIZATION, utilization.SPACE, *(kind.name for kind in utilization.KINDS))
         }
-        for kind, level in islice(utilization.look(now), THINGS_MAX):
+        for kind, level in islice(utilization.scan(now), OBJECTS_MAX):
             found[kind].add(level)
             seen += 1
             if seen % SLICE == 0:
@@ -145,12 +147,12 @@ class LevelMetrics:
             value=self._left_out,
         )
 
-    def _gauge(self, family: Family, found: Largest) -> Metric:
+    def _gauge(self, family: Family, found: TopObjects) -> Metric:
         money, spaces = family.others is None, self._replica.machine.store.rows(SPACES)
         labels = (*SPACE_LABELS, *([] if family.kind == "space" else [family.kind]), *(["currency"] if money else []))
         if family.kind == utilization.ORGANIZATION:
             labels = ORGANIZATION_LABELS
-        gauge = GaugeMetricFamily(f"runstate_{family.name}", family.about, labels=labels)
+        gauge = GaugeMetricFamily(f"runstate_{family.name}", family.description, labels=labels)
         for level in found.named():
             space = spaces.get(level.space)
             values = (level.space, "" if space is None else space.name, level.name, level.currency)

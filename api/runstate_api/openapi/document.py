@@ -14,13 +14,13 @@ from typing import Any
 from runstate_api.dispatch.operations import OperationEndpoint
 from runstate_api.dispatch.queries import QueryEndpoint
 from runstate_api.http.endpoint import Endpoint, Page
-from runstate_api.http.node_endpoint import OwnEndpoint
+from runstate_api.http.node_endpoint import NodeEndpoint
 from runstate_api.http.request import Call
 from runstate_api.http.response import JSON
 from runstate_api.http.router import fields_of
-from runstate_api.openapi.schemas import Described, Schemas
+from runstate_api.openapi.schemas import DescribedSchema, Schemas
 from runstate_api.openapi.yaml_writer import yaml_text
-from runstate_api.validation.decoders import OperationDoor
+from runstate_api.validation.decoders import OperationDecoder
 from runstate_statemachine.core.declarations import EVENT_TYPES, OPERATIONS, Access, Operation, Query
 from runstate_statemachine.schema import errors
 from runstate_statemachine.schema.errors import ErrorCode
@@ -83,48 +83,48 @@ def _operation(endpoint: Endpoint, schemas: Schemas) -> dict[str, Any]:
     parameters = [_parameter("path", name, {"type": "string"}) for name in fields_of(endpoint.template)]
     match endpoint:
         case OperationEndpoint(declared=declared):
-            described |= _words(declared.doc)
+            described |= _summary_and_description(declared.doc)
             described["x-permissions"] = sorted(declared.permissions) if endpoint.access is Access.SPACE else []
             described["x-events"] = list(declared.events)
             _bounds(parameters, schemas.fields(declared.request, "path"))
-            if not declared.repeatable:
+            if not declared.idempotent:
                 parameters.append(_parameter("header", "Idempotency-Key", _KEY_SCHEMA))
-            described |= _body(endpoint.door, declared, schemas)
-            answer: dict[str, Any] | None = schemas.answer(declared.answer)
+            described |= _body(endpoint.decoder, declared, schemas)
+            answer: dict[str, Any] | None = schemas.reference(declared.response)
             codes = (
                 *declared.errors,
-                *(() if declared.repeatable else _KEYED),
+                *(() if declared.idempotent else _KEYED),
                 *(() if declared.urgent else _NEW_WORK),
                 *(_PLANNED if declared.access is Access.SPACE and not declared.urgent else ()),
             )
             made = declared.method == "POST" and declared.park is None
             created = "201" if made else "200"
         case QueryEndpoint(declared=query):
-            described |= _words(query.doc)
+            described |= _summary_and_description(query.doc)
             described["x-permissions"] = sorted(query.permissions) if endpoint.access is Access.SPACE else []
             found = schemas.fields(query.request, "query")
             _bounds(parameters, found)
-            if endpoint.door.body is not None:
-                described |= _body(endpoint.door.body, query, schemas)
+            if endpoint.decoder.body is not None:
+                described |= _body(endpoint.decoder.body, query, schemas)
             else:
                 parameters += _query(found, fields_of(endpoint.template))
-            answer, codes, created = schemas.answer(query.answer), query.errors, "200"
-        case OwnEndpoint():
-            described |= _words(endpoint.doc)
+            answer, codes, created = schemas.reference(query.response), query.errors, "200"
+        case NodeEndpoint():
+            described |= _summary_and_description(endpoint.doc)
             if endpoint.query is not None:
                 parameters += _query(schemas.fields(endpoint.query, "query"), ())
             if endpoint.request is not None:
-                schema = schemas.answer(endpoint.request)
+                schema = schemas.reference(endpoint.request)
                 described["requestBody"] = {"required": True, "content": {JSON: {"schema": schema}}}
-            answer = None if endpoint.response is None else schemas.answer(endpoint.response)
+            answer = None if endpoint.response is None else schemas.reference(endpoint.response)
             codes, created = endpoint.errors, "200"
         case _:
             raise AssertionError(endpoint)
     described["parameters"] = parameters
-    content_type = endpoint.content_type if isinstance(endpoint, OwnEndpoint) else JSON
+    content_type = endpoint.content_type if isinstance(endpoint, NodeEndpoint) else JSON
     besides: dict[str, Any] = {}
     if isinstance(endpoint, OperationEndpoint):
-        besides = _NOTHING if endpoint.declared.park else _IN_LINE if _stays(endpoint.declared) else {}
+        besides = _NO_CONTENT if endpoint.declared.park else _WAITING if _keeps_position(endpoint.declared) else {}
     described["responses"] = _success(created, answer, content_type) | besides | _failures(endpoint.access, codes)
     return described
 
@@ -132,14 +132,14 @@ def _operation(endpoint: Endpoint, schemas: Schemas) -> dict[str, Any]:
 _KEY_SCHEMA = {"type": "string", "minLength": 1, "maxLength": 255}
 
 
-def _body(door: OperationDoor, declared: Operation | Query, schemas: Schemas) -> dict[str, Any]:
+def _body(door: OperationDecoder, declared: Operation | Query, schemas: Schemas) -> dict[str, Any]:
     if not door.body_names:
         return {}
     body = schemas.request(declared.request, door.body_names, declared.name)
     return {"requestBody": {"required": body.required, "content": {JSON: {"schema": body.schema}}}}
 
 
-def _words(doc: str) -> dict[str, str]:
+def _summary_and_description(doc: str) -> dict[str, str]:
     text = " ".join(line.strip() for line in doc.strip().splitlines())
     summary, stop, _ = text.partition(". ")
     return {"summary": (summary + stop).strip().rstrip("."), "description": text}
@@ -149,7 +149,7 @@ def _parameter(place: str, name: str, schema: dict[str, Any], required: bool = F
     return {"name": name, "in": place, "required": required or place == "path", "schema": schema}
 
 
-def _query(fields: dict[str, Described], in_path: Iterable[str]) -> list[dict[str, Any]]:
+def _query(fields: dict[str, DescribedSchema], in_path: Iterable[str]) -> list[dict[str, Any]]:
     left = {name: field for name, field in fields.items() if name not in in_path}
     return [_parameter("query", name, field.schema, required=field.required) for name, field in left.items()]
 
@@ -165,7 +165,7 @@ def _headers(*names: str) -> dict[str, Any]:
     return {name: {"$ref": f"#/components/headers/{name}"} for name in names}
 
 
-_NOTHING = {
+_NO_CONTENT = {
     "204": {
         "description": "there is nothing to hand out, nor came anything in the time that was waited",
         "headers": _headers("X-Request-Id", "X-Raft-Index", "X-Raft-Leader"),
@@ -173,12 +173,12 @@ _NOTHING = {
 }
 
 
-def _stays(declared: Operation) -> bool:
+def _keeps_position(declared: Operation) -> bool:
     """Whether a place in line outlasts its request, for a caller who asks for that."""
     return declared.wait is not None and OPERATIONS[declared.wait.take].lookup is None
 
 
-_IN_LINE = {
+_WAITING = {
     "202": {
         "description": "the caller stands in line, and stays there for `ttlSeconds`: the same request with the same "
         "Idempotency-Key goes on in its place",
@@ -262,35 +262,35 @@ class OpenApiPages:
     def __init__(self) -> None:
         self._endpoints: Iterable[Endpoint] = ()
         self._pages: tuple[Page, Page] | None = None
-        self._answering = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
-    def begin(self, endpoints: Iterable[Endpoint]) -> None:
+    def bind(self, endpoints: Iterable[Endpoint]) -> None:
         """What the document describes: all endpoints, these two included."""
         self._endpoints = endpoints
 
-    def endpoints(self) -> list[OwnEndpoint]:
+    def endpoints(self) -> list[NodeEndpoint]:
         about = "This document"
         return [
-            OwnEndpoint("openapi.json", "GET", "/openapi.json", None, f"{about} as JSON.", self.as_json),
-            OwnEndpoint(
+            NodeEndpoint("openapi.json", "GET", "/openapi.json", None, f"{about} as JSON.", self.as_json),
+            NodeEndpoint(
                 "openapi.yaml", "GET", "/openapi.yaml", None, f"{about} as YAML.", self.as_yaml, content_type=YAML
             ),
         ]
 
     async def as_json(self, _: Call) -> Page:
-        return (await self._made())[0]
+        return (await self._get_pages())[0]
 
     async def as_yaml(self, _: Call) -> Page:
-        return (await self._made())[1]
+        return (await self._get_pages())[1]
 
-    async def _made(self) -> tuple[Page, Page]:
-        async with self._answering:
+    async def _get_pages(self) -> tuple[Page, Page]:
+        async with self._lock:
             if self._pages is None:
-                self._pages = await asyncio.to_thread(self._make)
+                self._pages = await asyncio.to_thread(self._render)
             await asyncio.sleep(0)
             return self._pages
 
-    def _make(self) -> tuple[Page, Page]:
+    def _render(self) -> tuple[Page, Page]:
         described = document(self._endpoints)
         text = json.dumps(described, ensure_ascii=False, separators=(",", ":"))
         return Page(200, JSON, text.encode()), Page(200, YAML, yaml_text(described).encode())

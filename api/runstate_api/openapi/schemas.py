@@ -9,13 +9,13 @@ from typing import Any
 
 import msgspec
 
-from runstate_api.validation.request_types import part
+from runstate_api.validation.request_types import partial_struct
 
 _REF = "#/components/schemas/{name}"
 
 
 @dataclass(frozen=True)
-class Described:
+class DescribedSchema:
     schema: dict[str, Any]
     required: bool
 
@@ -30,28 +30,28 @@ class Schemas:
     def components(self) -> dict[str, Any]:
         return dict(sorted(self._components.items()))
 
-    def request(self, request: type[Any], names: Sequence[str], operation: str) -> Described:
+    def request(self, request: type[Any], names: Sequence[str], operation: str) -> DescribedSchema:
         """The body of an operation: the fields of its request with these names. required: it must not be empty."""
         title = "".join(word.capitalize() for word in re.split(r"[.\-_]", operation)) + "Request"
-        body = part(request, names, title, lenient=False)
+        body = partial_struct(request, names, title, lenient=False)
         needed = any(field.required for field in msgspec.structs.fields(body))
-        return Described(self.answer(body), needed)
+        return DescribedSchema(self.reference(body), needed)
 
-    def answer(self, answer: type[Any]) -> dict[str, Any]:
+    def reference(self, answer: type[Any]) -> dict[str, Any]:
         """A reference to the schema of a struct."""
         (reference,), components = msgspec.json.schema_components([answer], ref_template=_REF)
         for name, schema in components.items():
             self._add(name, schema)
         return reference
 
-    def fields(self, request: type[Any], place: str) -> dict[str, Described]:
+    def fields(self, request: type[Any], place: str) -> dict[str, DescribedSchema]:
         """The schema of each field of a request, for parameters of a path or a query."""
         found = {}
         for field in msgspec.structs.fields(request):
             (schema,), components = msgspec.json.schema_components([field.type], ref_template=_REF)
             for name, inner in components.items():
                 self._add(name, inner)
-            found[field.encode_name] = Described(_portable(_without_null(schema)), field.required)
+            found[field.encode_name] = DescribedSchema(_portable(_without_null(schema)), field.required)
         return found
 
     def _add(self, name: str, schema: dict[str, Any]) -> None:

@@ -14,18 +14,18 @@ import time
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from dataclasses import dataclass
 
-from runstate_api.core.replica import HandoverRefused, OutcomeUnknown
+from runstate_api.core.replica import OutcomeUnknown, TransferRejected
 from runstate_cluster.backup.create import back_up_machine
-from runstate_cluster.replica.cron_scheduler import Schedules
+from runstate_cluster.replica.cron_scheduler import CronScheduler
 from runstate_cluster.runtime.failpoints import Failpoints
-from runstate_cluster.runtime.log_throttle import Defects
+from runstate_cluster.runtime.log_throttle import InternalErrorLog
 from runstate_cluster.runtime.metrics import Metrics
-from runstate_statemachine.machine import Applied, Machine, Outcome
+from runstate_statemachine.machine import ApplyResult, Machine, Outcome
 from runstate_statemachine.schema.log_entry import FEATURE_LEVEL, decode_entry, encode_entry, genesis_entry
 
 NODE = "n1"
 INCARNATION = 7
-MOMENTS_MAX = 10_000  # that `advance` stops at; beyond them, all that is due happens at the end
+ADVANCE_STEPS_MAX = 10_000  # that `advance` stops at; beyond them, all that is due happens at the end
 PAUSE_MS = 1
 
 log = logging.getLogger("api.memory_replica")
@@ -97,14 +97,14 @@ class MemoryReplica:
         self.url = url
         self.clocks = clocks
         self.machine = Machine()
-        self.machine.on_defect = Defects(log).tell
-        self.machine.told_wall_ms = lambda: self.clocks.wall_ms
+        self.machine.on_internal_error = InternalErrorLog(log).report
+        self.machine.read_wall_ms = lambda: self.clocks.wall_ms
         self.metrics = Metrics(is_leader=1)
         self.draining = False
         self.paused = False  # for `Schedules`, whose log this is
-        self._schedules = Schedules(self.machine, self, Failpoints())
+        self._schedules = CronScheduler(self.machine, self, Failpoints())
         self._waiting: list[tuple[bytes, bool, asyncio.Future[Outcome]]] = []
-        self._subscribers: list[Callable[[int, Applied], None]] = []
+        self._subscribers: list[Callable[[int, ApplyResult], None]] = []
         self._timer: asyncio.TimerHandle | None = None
         genesis = genesis_entry(
             "cls_memory", members or {NODE: INCARNATION}, clocks.wall_ms, os.urandom(16), feature_level
@@ -131,7 +131,7 @@ class MemoryReplica:
 
     async def transfer(self, node_id: str | None, deadline: float) -> str:
         if node_id not in (None, NODE):
-            raise HandoverRefused(f"{node_id} does not follow at the moment, or does not count")
+            raise TransferRejected(f"{node_id} does not follow at the moment, or does not count")
         return NODE
 
     async def read(self, deadline: float) -> int:
@@ -150,7 +150,7 @@ class MemoryReplica:
     def incarnation_of(self, node_id: str) -> int | None:
         return INCARNATION if node_id == NODE else None
 
-    def subscribe(self, callback: Callable[[int, Applied], None]) -> None:
+    def subscribe(self, callback: Callable[[int, ApplyResult], None]) -> None:
         self._subscribers.append(callback)
 
     def subscribe_jumps(self, callback: Callable[[int], None]) -> None:
@@ -184,7 +184,7 @@ class MemoryReplica:
             subscriber(index, applied)
         return applied.outcomes
 
-    def append_own(self, operations: list[bytes]) -> int:
+    def append_internal(self, operations: list[bytes]) -> int:
         """As `append`, of what the leader says by itself. Returns the entry's index."""
         MemoryReplica.append(self, operations)
         return self.machine.index
@@ -199,10 +199,10 @@ class MemoryReplica:
 
     # ------------------------------------------------------------------ time
 
-    def run_by_itself(self) -> None:
+    def start(self) -> None:
         """Work off what is due whenever it is, from now on."""
-        self.subscribe(lambda index, applied: self._plan())
-        self._plan()
+        self.subscribe(lambda index, applied: self._schedule_due())
+        self._schedule_due()
 
     def stop(self) -> None:
         """Work off nothing more by itself."""
@@ -213,20 +213,20 @@ class MemoryReplica:
     def advance(self, ms: int) -> None:
         """Let that much time pass at once. What falls due in it happens at its moment, one after the other."""
         until_ms = self.clocks.lease_ms + ms
-        for _ in range(MOMENTS_MAX):
+        for _ in range(ADVANCE_STEPS_MAX):
             left_ms, due_ms = max(until_ms - self.clocks.lease_ms, 0), self._due_in_ms()
             if due_ms is None or due_ms > left_ms:
                 self.clocks.advance(left_ms)
                 break
             self.clocks.advance(max(due_ms, 0))
-            self.work_off()
+            self.process_due()
         else:
             self.clocks.advance(max(until_ms - self.clocks.lease_ms, 0))
-        self.work_off()
+        self.process_due()
 
-    def work_off(self) -> None:
+    def process_due(self) -> None:
         """Do one entry's worth of what is due, and say when timers with a cron line come next."""
-        self._schedules.turn(time.monotonic())
+        self._schedules.step(time.monotonic())
         MemoryReplica.append(self, [])
 
     def _due_in_ms(self) -> int | None:
@@ -237,11 +237,11 @@ class MemoryReplica:
         ahead += [0] if self._schedules.due_at() <= time.monotonic() else []
         return min(ahead, default=None)
 
-    def _plan(self) -> None:
+    def _schedule_due(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
         due_ms = self._due_in_ms()
         if due_ms is not None and not self.paused:
             seconds = max(due_ms, PAUSE_MS) / 1000
-            self._timer = asyncio.get_running_loop().call_later(seconds, self.work_off)
+            self._timer = asyncio.get_running_loop().call_later(seconds, self.process_due)

@@ -57,13 +57,13 @@ class MemoryServer:
 
     async def start(self) -> None:
         """Answer requests, and do what falls due."""
-        self.replica.run_by_itself()
+        self.replica.start()
         await self._http.listen(self._listening, "", 0)
 
     def advance(self, ms: int) -> None:
         """Let that much time pass at once."""
         self.replica.advance(ms)
-        self._http.responder.look()
+        self._http.responder.refresh()
 
     async def stop(self) -> None:
         """At once: who waits is answered early, and who is not answered has no use for it."""
@@ -84,7 +84,7 @@ class Servers:
         self._servers: dict[int, MemoryServer] = {}
         self._numbers = count(1)
 
-    async def do(self, command: dict[str, Any]) -> dict[str, Any]:
+    async def execute(self, command: dict[str, Any]) -> dict[str, Any]:
         """Follow one command. Returns its answer."""
         if command["do"] == "open":
             server, number = MemoryServer(command.get("feature_level")), next(self._numbers)
@@ -103,7 +103,7 @@ async def serve(commands: asyncio.StreamReader) -> None:
     servers = Servers()
     while line := await commands.readline():
         command = json.loads(line)
-        print(json.dumps({"number": command["number"], **await servers.do(command)}), flush=True)
+        print(json.dumps({"number": command["number"], **await servers.execute(command)}), flush=True)
 
 
 async def _main() -> None:

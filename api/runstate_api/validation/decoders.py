@@ -15,11 +15,11 @@ import msgspec
 from msgspec import UNSET, Raw
 
 from runstate_api.http.urls import parameters
-from runstate_api.validation.error_messages import bounds, decode_body, sentence
-from runstate_api.validation.payloads import compacted
-from runstate_api.validation.request_types import WAITS, base_types, part, payload_paths
+from runstate_api.validation.error_messages import bounds, decode_body, format_validation_error
+from runstate_api.validation.payloads import compact_payload
+from runstate_api.validation.request_types import WAITS, base_types, partial_struct, payload_paths
 from runstate_statemachine.core.declarations import Operation, Query
-from runstate_statemachine.schema.errors import VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
 from runstate_statemachine.schema.types import NULL, PAYLOAD_BYTES_MAX
 
 _INTEGER = re.compile(r"-?[0-9]{1,4000}", re.ASCII)
@@ -28,7 +28,7 @@ _BOOLEANS = {"true": True, "false": False}
 _encode = msgspec.json.Encoder().encode
 
 
-class Asked(NamedTuple):
+class DecodedOperation(NamedTuple):
     """A call of an operation that the door let through.
 
     idempotency: the client's key and the fingerprint of its request. arguments: JSON. wait_ms: how long it would wait.
@@ -39,20 +39,20 @@ class Asked(NamedTuple):
     wait_ms: int
 
 
-class OperationDoor:
+class OperationDecoder:
     """Reads the arguments of an operation, or of a query by POST, which has a body too. fields: those in its path, in
     order."""
 
     def __init__(self, declared: Operation | Query, fields: Sequence[str]) -> None:
         title = _title(declared.name)
         names = [field.encode_name for field in msgspec.structs.fields(declared.request)]
-        made_here = declared.front_fields if isinstance(declared, Operation) else ()
+        made_here = declared.server_fields if isinstance(declared, Operation) else ()
         fronted = [field.encode_name for field in msgspec.structs.fields(declared.request) if field.name in made_here]
         self._fields = list(fields)
         self._bounds = bounds(declared.request)
         self.body_names = [name for name in names if name not in fields and name not in fronted]
-        self.body_type = part(declared.request, self.body_names, title)
-        self._path_type = part(declared.request, fields, title + "Path") if fields else None
+        self.body_type = partial_struct(declared.request, self.body_names, title)
+        self._path_type = partial_struct(declared.request, fields, title + "Path") if fields else None
         self._decode = msgspec.json.Decoder(self.body_type).decode
         self._payloads = payload_paths(self.body_type)
         self.has_payload = bool(self._payloads)
@@ -68,7 +68,7 @@ class OperationDoor:
         values: of the path's fields, decoded. Raises VALIDATION_FAILED.
         """
         if query:
-            _refuse_parameters(query)
+            _reject_parameters(query)
         decoded = decode_body(self._decode, body, self._bounds)
         if not body.isascii():
             _require_utf_8(body)
@@ -78,7 +78,7 @@ class OperationDoor:
         arguments = _encode(decoded)
         if self._path_type is not None:
             in_path = _encode(
-                _converted(dict(zip(self._fields, values, strict=True)), self._path_type, self._bounds, "path")
+                _convert(dict(zip(self._fields, values, strict=True)), self._path_type, self._bounds, "path")
             )
             arguments = in_path if arguments == b"{}" else in_path[:-1] + b"," + arguments[1:]
         return arguments, wait_ms
@@ -95,7 +95,7 @@ class OperationDoor:
                 if path[-1] in self._needs_payload:
                     setattr(holder, path[-1], NULL)
                 continue
-            setattr(holder, path[-1], Raw(compacted(".".join(path), bytes(value), bytes_max)))
+            setattr(holder, path[-1], Raw(compact_payload(".".join(path), bytes(value), bytes_max)))
 
     def _clamp(self, decoded: Any) -> int:
         for name, most in self._waits:
@@ -107,7 +107,7 @@ class OperationDoor:
         return 0
 
 
-class QueryDoor:
+class QueryDecoder:
     """Reads the request of one query. fields: those in its path, in order.
 
     body: of a query by POST, whose request comes as that of an operation does; None for a GET, which has none.
@@ -115,7 +115,7 @@ class QueryDoor:
 
     def __init__(self, declared: Query, fields: Sequence[str]) -> None:
         self.request = declared.request
-        self.body = OperationDoor(declared, fields) if declared.method == "POST" else None
+        self.body = OperationDecoder(declared, fields) if declared.method == "POST" else None
         self._decode = msgspec.json.Decoder(declared.request).decode
         self._fields = list(fields)
         self._bounds = bounds(declared.request)
@@ -135,19 +135,19 @@ class QueryDoor:
         if query:
             for name, text in parameters(query).items():
                 if name in self._fields or name not in self._coercions:
-                    raise Refused(VALIDATION_FAILED, f"{name[:100]}: unknown query parameter")
+                    raise ApiError(VALIDATION_FAILED, f"{name[:100]}: unknown query parameter")
                 given[name] = self._coercions[name](text)
             for name, most in self._waits.items():
                 if isinstance(given.get(name), int):
                     given[name] = min(given[name], most)
-        return _converted(given, self.request, self._bounds, "query")
+        return _convert(given, self.request, self._bounds, "query")
 
 
-def _converted(values: Mapping[str, Any], into: type[Any], bounds: Mapping[str, str], whole: str) -> Any:
+def _convert(values: Mapping[str, Any], into: type[Any], bounds: Mapping[str, str], whole: str) -> Any:
     try:
         return msgspec.convert(values, into)
     except msgspec.ValidationError as error:
-        raise Refused(VALIDATION_FAILED, sentence(str(error), bounds, whole)) from None
+        raise ApiError(VALIDATION_FAILED, format_validation_error(str(error), bounds, whole)) from None
 
 
 def _integer(text: str) -> Any:
@@ -159,16 +159,16 @@ def _boolean(text: str) -> Any:
     return _BOOLEANS.get(text, text)
 
 
-def _refuse_parameters(query: str) -> None:
+def _reject_parameters(query: str) -> None:
     for name in parameters(query):
-        raise Refused(VALIDATION_FAILED, f"{name[:100]}: unknown query parameter; this call takes none")
+        raise ApiError(VALIDATION_FAILED, f"{name[:100]}: unknown query parameter; this call takes none")
 
 
 def _require_utf_8(body: bytes) -> None:
     try:
         body.decode("utf-8")
     except UnicodeDecodeError as error:
-        raise Refused(VALIDATION_FAILED, f"body: is not UTF-8 at byte {error.start}") from None
+        raise ApiError(VALIDATION_FAILED, f"body: is not UTF-8 at byte {error.start}") from None
 
 
 def _title(name: str) -> str:

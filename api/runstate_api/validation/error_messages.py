@@ -20,7 +20,7 @@ from msgspec import inspect
 
 from runstate_api.core.limits import DIAGNOSED_BYTES, NESTING
 from runstate_statemachine.schema import types
-from runstate_statemachine.schema.errors import VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
 
 # The path consists of declared names, so it is short. The reason may quote a megabyte of the caller's text.
 _AT = re.compile(r" - at `\$\.?([^`]*)`\Z")
@@ -51,7 +51,7 @@ def bounds(request: type[Any]) -> dict[str, str]:
     return dict(_fields(info, ""))
 
 
-def sentence(message: str, bounds: Mapping[str, str], whole: str = "body") -> str:
+def format_validation_error(message: str, bounds: Mapping[str, str], whole: str = "body") -> str:
     """The message of a msgspec.ValidationError, for a person. whole: what holds the fields, to name when none is."""
     at = _AT.search(message, max(len(message) - _AT_MAX, 0))
     reason, path = (message, "") if at is None else (message[: at.start()], at[1])
@@ -74,7 +74,7 @@ def _fields(info: inspect.StructType, prefix: str) -> Iterator[tuple[str, str]]:
 def _walk(type_: inspect.Type, name: str) -> Iterator[tuple[str, str]]:
     if isinstance(type_, inspect.Metadata):
         type_ = type_.type
-    yield name, _words(type_)
+    yield name, _describe_type(type_)
     for inner in type_.types if isinstance(type_, inspect.UnionType) else (type_,):
         match inner:
             case inspect.StructType():
@@ -85,13 +85,13 @@ def _walk(type_: inspect.Type, name: str) -> Iterator[tuple[str, str]]:
                 pass
 
 
-def _words(type_: inspect.Type) -> str:
+def _describe_type(type_: inspect.Type) -> str:
     match type_:
         case inspect.Metadata(type=described):
-            return _words(described)
+            return _describe_type(described)
         case inspect.UnionType(types=inner):
             kept = [one for one in inner if not isinstance(one, inspect.NoneType)]
-            return " or ".join(_words(one) for one in kept)
+            return " or ".join(_describe_type(one) for one in kept)
         case inspect.BoolType():
             return "true or false"
         case inspect.IntType():
@@ -109,7 +109,7 @@ def _words(type_: inspect.Type) -> str:
             return "one of " + ", ".join(sorted(str(value) for value in values))
         case inspect.ListType() | inspect.VarTupleType():
             words = "a list" + _range(type_.min_length, type_.max_length, " items")
-            return f"{words}, each {_words(type_.item_type)}"
+            return f"{words}, each {_describe_type(type_.item_type)}"
         case inspect.StructType() | inspect.DictType():
             return "a JSON object"
         case inspect.RawType() | inspect.AnyType():
@@ -143,9 +143,9 @@ def decode_body(decode: Callable[[bytes], T], body: bytes, bounds: Mapping[str, 
     try:
         return decode(body or b"{}")
     except msgspec.ValidationError as error:
-        raise Refused(VALIDATION_FAILED, sentence(str(error), bounds)) from None
+        raise ApiError(VALIDATION_FAILED, format_validation_error(str(error), bounds)) from None
     except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as error:
-        raise Refused(VALIDATION_FAILED, explain(body, error)) from None
+        raise ApiError(VALIDATION_FAILED, explain(body, error)) from None
 
 
 def explain(body: bytes, error: Exception) -> str:
@@ -168,7 +168,7 @@ def _by_field(text: str) -> str:
     except (ValueError, RecursionError):
         return ""
     for name, inner in value.items() if isinstance(value, dict) else ():
-        if found := _damage([inner, name]):
+        if found := _find_invalid_value([inner, name]):
             return f"{_SURROGATE.sub('?', name)[:100]}: {found}"
     return ""
 
@@ -183,7 +183,7 @@ def _by_offset(body: bytes, reason: str) -> str:
     return f"body: is not valid JSON: {reason.removeprefix('JSON is malformed: ')}"
 
 
-def _damage(stack: list[Any]) -> str:
+def _find_invalid_value(stack: list[Any]) -> str:
     while stack:
         value = stack.pop()
         if isinstance(value, list):

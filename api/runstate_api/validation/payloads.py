@@ -11,7 +11,7 @@ import re
 import msgspec
 
 from runstate_api.core.limits import NESTING
-from runstate_statemachine.schema.errors import VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
 from runstate_statemachine.schema.types import PAYLOAD_BYTES_MAX
 
 _STRING = re.compile(rb'"(?:[^"\\]|\\.)*+"')
@@ -20,7 +20,7 @@ _SAVED_BYTES_MAX = 5  # by unescaping one escape
 _encode_lines = msgspec.json.Encoder().encode_lines
 
 
-def compacted(field: str, text: bytes, bytes_max: int = PAYLOAD_BYTES_MAX) -> bytes:
+def compact_payload(field: str, text: bytes, bytes_max: int = PAYLOAD_BYTES_MAX) -> bytes:
     """The compact, unescaped text of a JSON value that is known to be well-formed.
 
     field: its name, for the message. bytes_max: of the compact text. Raises VALIDATION_FAILED over that, or when it is
@@ -29,15 +29,15 @@ def compacted(field: str, text: bytes, bytes_max: int = PAYLOAD_BYTES_MAX) -> by
     try:
         compact = msgspec.json.format(text, indent=-1)
     except RecursionError:
-        raise Refused(VALIDATION_FAILED, f"{field}: is nested more than {NESTING} deep") from None
+        raise ApiError(VALIDATION_FAILED, f"{field}: is nested more than {NESTING} deep") from None
     size = len(compact)
     if (b"\\u" in compact or b"\\/" in compact) and size - compact.count(b"\\") * _SAVED_BYTES_MAX <= bytes_max:
         compact = _unescape(compact)
         size = len(compact)
     if size > bytes_max:
-        raise Refused(VALIDATION_FAILED, f"{field}: exceeds {bytes_max} bytes as compact UTF-8")
+        raise ApiError(VALIDATION_FAILED, f"{field}: exceeds {bytes_max} bytes as compact UTF-8")
     if deeper_than(compact, NESTING):
-        raise Refused(VALIDATION_FAILED, f"{field}: is nested more than {NESTING} deep")
+        raise ApiError(VALIDATION_FAILED, f"{field}: is nested more than {NESTING} deep")
     return compact
 
 

@@ -12,7 +12,7 @@ from runstate_statemachine.tenancy.organizations import ORGANIZATIONS
 from runstate_statemachine.tenancy.spaces import SPACES
 
 
-class Plans:
+class PlanLimits:
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
 

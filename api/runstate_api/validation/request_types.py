@@ -26,7 +26,9 @@ WAITS = {"wait_ms": WAIT_MS_MAX, "wait_seconds": WAIT_MS_MAX // 1000}  # clamped
 _lenient: dict[type[Any], type[Any]] = {}
 
 
-def part(request: type[Any], names: Collection[str], title: str, *, lenient: bool = True) -> type[msgspec.Struct]:
+def partial_struct(
+    request: type[Any], names: Collection[str], title: str, *, lenient: bool = True
+) -> type[msgspec.Struct]:
     """A struct of some of a request's fields, chosen by their names on the wire.
 
     title: its name in schemas. lenient: optional fields may be null. Not frozen, unknown fields are refused.
@@ -59,9 +61,9 @@ def _struct(title: str, fields: list[FieldInfo], lenient: bool, within: bool) ->
             required = within and field.required
             definitions.append((field.name, Raw) if required else (field.name, Raw | UnsetType, UNSET))
         elif field.required:
-            definitions.append((field.name, _loosened(field.type) if lenient else field.type))
+            definitions.append((field.name, _allow_null(field.type) if lenient else field.type))
         elif lenient:
-            definitions.append((field.name, _loosened(field.type) | None, None))
+            definitions.append((field.name, _allow_null(field.type) | None, None))
         else:
             definitions.append((field.name, field.type, _default(field)))
     return msgspec.defstruct(
@@ -80,17 +82,17 @@ def _default(field: FieldInfo) -> Any:
     return field.default
 
 
-def _loosened(declared: Any) -> Any:
+def _allow_null(declared: Any) -> Any:
     """The type with null allowed for the optional fields of every struct in it."""
     origin, args = get_origin(declared), get_args(declared)
     if origin is Annotated:
         inner, *metas = args
-        loose = _loosened(inner)
+        loose = _allow_null(inner)
         return declared if loose is inner else Annotated[(loose, *metas)]
     if origin in (Union, types.UnionType):
-        return reduce(or_, [_loosened(one) for one in args if one is not UnsetType])
+        return reduce(or_, [_allow_null(one) for one in args if one is not UnsetType])
     if origin is not None:
-        return origin[tuple(_loosened(one) for one in args)]
+        return origin[tuple(_allow_null(one) for one in args)]
     if isinstance(declared, type) and issubclass(declared, msgspec.Struct):
         if declared not in _lenient:
             _lenient[declared] = _struct(

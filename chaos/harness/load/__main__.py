@@ -15,7 +15,7 @@ import aiohttp
 from chaos.harness.load.client import ATTEMPT_SECONDS, Client
 from chaos.harness.load.pace import BURST_SIGNAL, Pace
 from chaos.harness.load.work import KINDS, repeat
-from runstate_api.core.limits import FAREWELL_SECONDS
+from runstate_api.core.limits import IDLE_DRAIN_SECONDS
 
 
 async def run(arguments: argparse.Namespace, records: int) -> None:
@@ -30,7 +30,7 @@ async def run(arguments: argparse.Namespace, records: int) -> None:
             timeout=aiohttp.ClientTimeout(total=ATTEMPT_SECONDS, connect=2.0),
             # A node that stops closes connections that are idle for a second. Whoever sends on one just then gets no
             # answer and cannot know why, so none is used again that has been idle for half as long.
-            connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=FAREWELL_SECONDS / 2),
+            connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=IDLE_DRAIN_SECONDS / 2),
         ) as session,
         asyncio.TaskGroup() as group,
     ):

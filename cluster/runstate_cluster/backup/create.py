@@ -12,23 +12,23 @@ import asyncio
 from collections.abc import AsyncGenerator, Iterator
 from functools import partial
 
-from runstate_cluster.backup.format import BackupError, Writer, head_of
+from runstate_cluster.backup.format import BackupError, Writer, make_header
 from runstate_cluster.runtime import failpoints
-from runstate_cluster.runtime.interfaces import ImageSnapshot
-from runstate_cluster.snapshotting.coordinator import Imaging
-from runstate_cluster.storage.crash_recovery import ImageGround
-from runstate_cluster.storage.snapshot_format import ImageError, seal
+from runstate_cluster.runtime.interfaces import SnapshotReader
+from runstate_cluster.snapshotting.coordinator import SnapshotCoordinator
+from runstate_cluster.storage.crash_recovery import SnapshotResources
+from runstate_cluster.storage.snapshot_format import SnapshotError, seal
 from runstate_statemachine.machine import Machine
-from runstate_statemachine.store.snapshot import Content, content_of, records_of
+from runstate_statemachine.store.snapshot import ContentDigest, content_of, records_of
 
 PART = failpoints.declare("backup.part", "a part of a backup is about to be read")
 STALLED_S = 30.0
-LONGEST_S = 3600.0
+MAX_DURATION_S = 3600.0
 PART_BYTES = 256 << 10
 
 
 async def back_up(
-    imaging: Imaging, ground: ImageGround, index: int, node_id: str, now_ms: int
+    imaging: SnapshotCoordinator, ground: SnapshotResources, index: int, node_id: str, now_ms: int
 ) -> AsyncGenerator[bytes, None]:
     """The bytes of a backup that has everything up to this entry at least, in parts.
 
@@ -36,38 +36,40 @@ async def back_up(
     image, or when another one took its place meanwhile. Must be closed when it is not read to its end.
     """
     worker, now = ground.worker, asyncio.get_running_loop().time
-    ends_at = now() + LONGEST_S
+    ends_at = now() + MAX_DURATION_S
     try:
         async with asyncio.timeout(STALLED_S):
-            image = await imaging.reach(index)
+            image = await imaging.wait_for_index(index)
     except TimeoutError:
         raise BackupError(f"the image of this node is more than {STALLED_S:.0f} s behind: is its disk slow?") from None
     try:
-        meta, snapshot = await worker.run(image.snapshot)
-    except ImageError as error:
+        meta, snapshot = await worker.run(image.reader)
+    except SnapshotError as error:
         raise BackupError(str(error)) from error
     try:
-        content = Content(meta.content, meta.records)
-        writer = Writer(head_of(meta.values, content, meta.index, meta.term, node_id, now_ms))
+        content = ContentDigest(meta.content, meta.records)
+        writer = Writer(make_header(meta.values, content, meta.index, meta.term, node_id, now_ms))
         yield writer.begin()
         name: bytes | None = None
         while True:
-            name, part = await worker.run(partial(_part, ground, snapshot, writer, name))
+            name, part = await worker.run(partial(_read_part, ground, snapshot, writer, name))
             yield part
             if name is None:
                 return
             if now() > ends_at:
-                raise BackupError(f"it was taken away too slowly: after {LONGEST_S / 60:.0f} minutes it was not whole")
-    except (ImageError, OSError) as error:
+                raise BackupError(
+                    f"it was taken away too slowly: after {MAX_DURATION_S / 60:.0f} minutes it was not whole"
+                )
+    except (SnapshotError, OSError) as error:
         raise BackupError(f"{error}; perhaps the leader's image took its place: try again") from error
     finally:
-        worker.do(snapshot.close)
+        worker.submit(snapshot.close)
 
 
 def back_up_machine(machine: Machine, node_id: str) -> Iterator[bytes]:
     """The same of a machine that is in memory alone, and therefore small."""
     values = machine.values
-    writer = Writer(head_of(values, content_of(machine.store), values.index, 1, node_id, machine.told_wall_ms()))
+    writer = Writer(make_header(values, content_of(machine.store), values.index, 1, node_id, machine.read_wall_ms()))
     yield writer.begin()
     part, size = list[tuple[bytes, bytes]](), 0
     for name, data in sorted(records_of(machine.store)):
@@ -80,8 +82,8 @@ def back_up_machine(machine: Machine, node_id: str) -> Iterator[bytes]:
     yield writer.end()
 
 
-def _part(
-    ground: ImageGround, snapshot: ImageSnapshot, writer: Writer, name: bytes | None
+def _read_part(
+    ground: SnapshotResources, snapshot: SnapshotReader, writer: Writer, name: bytes | None
 ) -> tuple[bytes | None, bytes]:
     """In the image thread: the next part, and the name of its last record; None with the end."""
     ground.points.reach(PART)

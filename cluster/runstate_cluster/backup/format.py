@@ -18,14 +18,20 @@ import msgspec
 
 from runstate_cluster.storage.snapshot_format import data_of, hash_of
 from runstate_statemachine.schema.types import time_text
-from runstate_statemachine.store.snapshot import Content, ImageStateError, Values, check_values, record_hash
+from runstate_statemachine.store.snapshot import (
+    ContentDigest,
+    SnapshotStateError,
+    SnapshotValues,
+    check_values,
+    record_hash,
+)
 
 FORMAT = 1
 FRAME_BYTES_MAX = 8 << 20  # a record has at most some MiB, and a chunk ends with the one that fills it
-HEAD_BYTES_MAX = 64 << 10
+HEADER_BYTES_MAX = 64 << 10
 DIGEST_BYTES = 16
 
-_HEAD = b'{"runstateBackup":'
+_HEADER_PREFIX = b'{"runstateBackup":'
 _encode = msgspec.msgpack.Encoder().encode
 _records = msgspec.msgpack.Decoder(list[tuple[bytes, bytes]])
 
@@ -45,7 +51,7 @@ class BackupError(Exception):
     """The backup cannot be made or used. The message says what is wrong."""
 
 
-class Head(msgspec.Struct, frozen=True, rename="camel"):
+class BackupHeader(msgspec.Struct, frozen=True, rename="camel"):
     """What a backup is of. index, term: the log entry that it ends with; everything up to there is in it. taken_at: by
     the cluster's time. content, records: digest and number of its records. The rest are the machine's own values;
     machine_index is below index where the last entries were none for the machine.
@@ -67,8 +73,8 @@ class Head(msgspec.Struct, frozen=True, rename="camel"):
     chain: str
 
     @property
-    def values(self) -> Values:
-        return Values(
+    def values(self) -> SnapshotValues:
+        return SnapshotValues(
             self.image_format,
             self.feature_level,
             self.cluster_id,
@@ -79,9 +85,11 @@ class Head(msgspec.Struct, frozen=True, rename="camel"):
         )
 
 
-def head_of(values: Values, content: Content, index: int, term: int, node_id: str, now_ms: int) -> Head:
+def make_header(
+    values: SnapshotValues, content: ContentDigest, index: int, term: int, node_id: str, now_ms: int
+) -> BackupHeader:
     """content: of all records. index, term: of the log entry behind which they were so. now_ms: the wall time."""
-    return Head(
+    return BackupHeader(
         FORMAT,
         values.cluster_id,
         node_id,
@@ -102,10 +110,10 @@ def head_of(values: Values, content: Content, index: int, term: int, node_id: st
 class Writer:
     """Makes the bytes of one backup, in order: `begin`, `add` as often as there are records, `end`."""
 
-    def __init__(self, head: Head) -> None:
+    def __init__(self, head: BackupHeader) -> None:
         self._head = head
         self._digest = b""
-        self._content = Content()
+        self._content = ContentDigest()
 
     def begin(self) -> bytes:
         line = msgspec.json.encode(self._head) + b"\n"
@@ -141,16 +149,16 @@ class Reader:
     def __init__(self, source: Source, sink: Sink | None = None) -> None:
         self._source = source
         self._sink = sink
-        line = source.readline(HEAD_BYTES_MAX)
-        self.head = _read_head(line)
+        line = source.readline(HEADER_BYTES_MAX)
+        self.head = _read_header(line)
         self._digest = _digest(b"", line)
-        self._take(line)
+        self._copy_to_sink(line)
         self.bytes = len(line)
         self.tables: Counter[str] = Counter()
 
     def __iter__(self) -> Iterator[tuple[bytes, bytes]]:
         """(name, content) of every record. The last one has come only when the iteration has ended without an error."""
-        content = Content()
+        content = ContentDigest()
         for records in self._chunks():
             for name, stored in records:
                 content.add(record_hash(name, data_of(stored)))
@@ -175,19 +183,19 @@ class Reader:
 
     def _body(self) -> bytes:
         """Of the next frame; empty at the end."""
-        start = self._exactly(4 + DIGEST_BYTES)
+        start = self._read_exactly(4 + DIGEST_BYTES)
         length = int.from_bytes(start[:4], "big")
         if length > FRAME_BYTES_MAX:
             raise self._damaged("a part says that it is larger than any is")
-        body = self._exactly(length)
+        body = self._read_exactly(length)
         self._digest = _digest(self._digest, body)
         if self._digest != start[4:]:
             raise self._damaged("a checksum does not match")
-        self._take(start + body)
+        self._copy_to_sink(start + body)
         self.bytes += len(start) + length
         return body
 
-    def _exactly(self, count: int) -> bytes:
+    def _read_exactly(self, count: int) -> bytes:
         data = b""
         while len(data) < count:
             more = self._source.read(count - len(data))
@@ -196,7 +204,7 @@ class Reader:
             data += more
         return data
 
-    def _take(self, data: bytes) -> None:
+    def _copy_to_sink(self, data: bytes) -> None:
         if self._sink is not None:
             self._sink.write(data)
 
@@ -204,10 +212,10 @@ class Reader:
         return BackupError(f"it is damaged behind byte {self.bytes}: {what}")
 
 
-def _read_head(line: bytes) -> Head:
+def _read_header(line: bytes) -> BackupHeader:
     if not line:
         raise BackupError("it is empty")
-    if not line.startswith(_HEAD):
+    if not line.startswith(_HEADER_PREFIX):
         raise BackupError("it is no backup of a runstate cluster")
     if not line.endswith(b"\n"):
         raise BackupError("it is cut off in its first line")
@@ -215,11 +223,11 @@ def _read_head(line: bytes) -> Head:
         version = msgspec.json.decode(line, type=dict[str, object])["runstateBackup"]
         if version != FORMAT:
             raise BackupError(f"it has format {version}, this release reads {FORMAT}: use a newer release")
-        head = msgspec.json.decode(line, type=Head)
+        head = msgspec.json.decode(line, type=BackupHeader)
         check_values(head.values)
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
         raise BackupError(f"its first line is damaged: {error}") from error
-    except ImageStateError as error:
+    except SnapshotStateError as error:
         raise BackupError(str(error)) from error
     return head
 

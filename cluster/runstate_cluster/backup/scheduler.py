@@ -35,18 +35,18 @@ from runstate_cluster.runtime.metrics import Metrics
 
 T = TypeVar("T")
 
-LOOK_S = 10.0
-AGAIN_S = 60.0  # after one that failed
-APART_S = 60.0  # between the moments at which two nodes would begin
-READ_S = 8.0  # for the node to have what the cluster has
-_BACKUP, _DRAFT = ".backup", ".unfinished"
-_NAME = re.compile(rf"runstate-(\d{{8}}T\d{{6}}Z)-([A-Za-z0-9_-]+)-([0-9a-f]{{8}})({_BACKUP}|{_DRAFT})")
+CHECK_INTERVAL_S = 10.0
+RETRY_S = 60.0  # after one that failed
+STAGGER_S = 60.0  # between the moments at which two nodes would begin
+READ_INDEX_TIMEOUT_S = 8.0  # for the node to have what the cluster has
+_BACKUP, _UNFINISHED = ".backup", ".unfinished"
+_NAME = re.compile(rf"runstate-(\d{{8}}T\d{{6}}Z)-([A-Za-z0-9_-]+)-([0-9a-f]{{8}})({_BACKUP}|{_UNFINISHED})")
 _TIME = "%Y%m%dT%H%M%SZ"
 
 log = logging.getLogger("cluster.scheduled_backups")
 
 
-class Backed(Protocol):
+class BackupSource(Protocol):
     """What is backed up."""
 
     @property
@@ -61,10 +61,10 @@ class Backed(Protocol):
     async def backup(self, deadline: float) -> AsyncGenerator[bytes, None]: ...
 
 
-class ScheduledBackups:
+class BackupScheduler:
     """replica: of a node whose configuration names a `backup_directory`. now: Unix seconds."""
 
-    def __init__(self, replica: Backed, now: Callable[[], float] = time.time) -> None:
+    def __init__(self, replica: BackupSource, now: Callable[[], float] = time.time) -> None:
         config = replica.config
         assert config.backup_directory is not None
         self._replica = replica
@@ -75,57 +75,59 @@ class ScheduledBackups:
         self._low_bytes = config.disk_low_mib << 20
         self._node_id = config.id
         self._members = list(config.peers)
-        self._begun_s = 0.0  # when it looked first
+        self._first_check_s = 0.0  # when it looked first
         self._thread: threading.Thread | None = None
         replica.metrics.backup_every_seconds = self._every_s
 
     async def run(self) -> None:
         """Until it is cancelled."""
         while True:
-            pause_s = LOOK_S
+            pause_s = CHECK_INTERVAL_S
             try:
-                await self.look()
+                await self.back_up_if_due()
             except (BackupError, Unavailable, OSError) as error:  # TimeoutError is an OSError
                 log.error("no backup could be written into %s: %s", self._folder, error or "it does not answer")
-                pause_s = AGAIN_S
+                pause_s = RETRY_S
             await asyncio.sleep(pause_s)
 
-    async def look(self) -> None:
+    async def back_up_if_due(self) -> None:
         """See how old the newest backup is, and take one if it is this node's turn. Raises what `run` logs."""
-        newest_s, others_write = await self._apart(self._look_around)
+        newest_s, others_write = await self._in_thread(self._scan)
         self._replica.metrics.backup_seconds = newest_s
         leader_id = self._replica.status().leader_id
         place = sorted(self._members, key=lambda member: (member == leader_id, member)).index(self._node_id)
         # Where there was never one, everybody waits for its turn too, from its first look on.
-        self._begun_s = self._begun_s or self._now()
-        due_s = max(newest_s + self._every_s, self._begun_s) + place * APART_S
+        self._first_check_s = self._first_check_s or self._now()
+        due_s = max(newest_s + self._every_s, self._first_check_s) + place * STAGGER_S
         if self._replica.ready and self._now() >= due_s and not others_write:
-            await self._take()
+            await self._back_up()
             self._replica.metrics.backup_seconds = self._now()
 
-    async def _take(self) -> None:
+    async def _back_up(self) -> None:
         at = datetime.fromtimestamp(self._now(), UTC).strftime(_TIME)
         path = self._folder / f"runstate-{at}-{self._node_id}-{self._cluster}{_BACKUP}"
-        draft = path.with_suffix(_DRAFT)
+        draft = path.with_suffix(_UNFINISHED)
         size = 0
         try:
-            file = await self._apart(partial(self._create, draft))
+            file = await self._in_thread(partial(self._create, draft))
             try:
-                async with aclosing(await self._replica.backup(asyncio.get_running_loop().time() + READ_S)) as parts:
+                async with aclosing(
+                    await self._replica.backup(asyncio.get_running_loop().time() + READ_INDEX_TIMEOUT_S)
+                ) as parts:
                     async for part in parts:
-                        await self._apart(partial(self._write, file, part))
+                        await self._in_thread(partial(self._write, file, part))
                         size += len(part)
             finally:
-                await self._apart(file.close)
-            await self._apart(partial(self._keep, draft, path))
+                await self._in_thread(file.close)
+            await self._in_thread(partial(self._publish, draft, path))
         finally:
             with suppress(OSError):
-                await self._apart(partial(draft.unlink, missing_ok=True))
+                await self._in_thread(partial(draft.unlink, missing_ok=True))
         log.info("the cluster is backed up in %s, %d bytes", path, size)
 
     # ------------------------------------------------------------------ in a thread, for the disk may hang
 
-    async def _apart(self, job: Callable[[], T]) -> T:
+    async def _in_thread(self, job: Callable[[], T]) -> T:
         """Have a thread of its own do it. Raises what the job raises, and TimeoutError while one hangs."""
         if self._thread is not None and self._thread.is_alive():
             raise TimeoutError
@@ -158,7 +160,7 @@ class ScheduledBackups:
         One that says it was taken later than now is from a time when the clock was wrong. It counts as the oldest: else
         no other would be taken until then, or kept.
         """
-        found, latest_s = [], self._now() + APART_S
+        found, latest_s = [], self._now() + STAGGER_S
         for at_s, _, file in self._files(_BACKUP):
             found.append((at_s if at_s <= latest_s else 0.0, file))
         return sorted(found)
@@ -176,24 +178,24 @@ class ScheduledBackups:
         """As names of files have it."""
         return self._replica.cluster_id[:8]
 
-    def _look_around(self) -> tuple[float, bool]:
+    def _scan(self) -> tuple[float, bool]:
         """When the newest backup was taken, 0 for none, and whether another node is writing one."""
         newest_s = max((at_s for at_s, _ in self._backups()), default=0.0)
-        drafts = [file for _, node_id, file in self._files(_DRAFT) if node_id != self._node_id]
-        return newest_s, any(time.time() - file.stat().st_mtime < APART_S for file in drafts)
+        drafts = [file for _, node_id, file in self._files(_UNFINISHED) if node_id != self._node_id]
+        return newest_s, any(time.time() - file.stat().st_mtime < STAGGER_S for file in drafts)
 
     def _create(self, draft: Path) -> BinaryIO:
-        for _, node_id, left in list(self._files(_DRAFT)):
+        for _, node_id, left in list(self._files(_UNFINISHED)):
             if node_id == self._node_id:  # by a life that was killed
                 left.unlink(missing_ok=True)
         return os.fdopen(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb")
 
     def _write(self, file: BinaryIO, part: bytes) -> None:
         if free_bytes(self._folder) < self._low_bytes:
-            self._make_room()
+            self._free_space()
         file.write(part)
 
-    def _make_room(self) -> None:
+    def _free_space(self) -> None:
         """Let go of the oldest ones that go anyway once there is one more, as far as it takes. Raises BackupError."""
         for _, old in self._backups()[: -max(1, self._kept - 1)]:
             old.unlink(missing_ok=True)
@@ -204,7 +206,7 @@ class ScheduledBackups:
             "backups that are to be kept (backups_kept) may go for it"
         )
 
-    def _keep(self, draft: Path, path: Path) -> None:
+    def _publish(self, draft: Path, path: Path) -> None:
         """Make it durable, give it its name, and let go of the oldest ones."""
         with draft.open("rb") as file:
             os.fsync(file.fileno())

@@ -10,10 +10,10 @@ from typing import Any
 
 import msgspec
 
-from runstate_cluster.backup.format import BackupError, Head, Reader, Source
+from runstate_cluster.backup.format import BackupError, BackupHeader, Reader, Source
 from runstate_statemachine.machine import Machine
 from runstate_statemachine.registry import PRIMITIVES
-from runstate_statemachine.store.snapshot import ImageStateError, Loader
+from runstate_statemachine.store.snapshot import Loader, SnapshotStateError
 from runstate_statemachine.store.tables import TABLES, Table
 from runstate_statemachine.tenancy.spaces import SPACES
 
@@ -21,7 +21,7 @@ assert PRIMITIVES  # with them every table is declared
 
 
 @dataclass
-class SpaceKept:
+class SpaceSummary:
     """name: for people, "" for one that is not there any more."""
 
     name: str = ""
@@ -29,18 +29,18 @@ class SpaceKept:
 
 
 @dataclass(frozen=True)
-class Contents:
+class BackupSummary:
     """head: of the backup. bytes: its size. spaces: by id. tables: records of each kind."""
 
-    head: Head
+    head: BackupHeader
     bytes: int
     tables: dict[str, int]
-    spaces: dict[str, SpaceKept] = field(default_factory=dict)
+    spaces: dict[str, SpaceSummary] = field(default_factory=dict)
 
 
-def look_through(reader: Reader) -> Contents:
+def verify_backup(reader: Reader) -> BackupSummary:
     """Raises BackupError for a backup that is not whole, or that this build cannot read."""
-    spaces: dict[str, SpaceKept] = {}
+    spaces: dict[str, SpaceSummary] = {}
     decoders: dict[bytes, tuple[Table[Any], Any]] = {}
     for name, data in reader:
         kind = name.partition(b"\x00")[0]
@@ -51,10 +51,10 @@ def look_through(reader: Reader) -> Contents:
         except (KeyError, UnicodeError, msgspec.DecodeError) as error:
             raise BackupError(f"record {name[:80]!r} is none of this release: {error}") from error
         if table is SPACES:
-            spaces.setdefault(record.id, SpaceKept()).name = record.name
+            spaces.setdefault(record.id, SpaceSummary()).name = record.name
         if space:  # answers to the operator's calls are of none
-            spaces.setdefault(space, SpaceKept()).records += 1
-    return Contents(reader.head, reader.bytes, dict(sorted(reader.tables.items())), dict(sorted(spaces.items())))
+            spaces.setdefault(space, SpaceSummary()).records += 1
+    return BackupSummary(reader.head, reader.bytes, dict(sorted(reader.tables.items())), dict(sorted(spaces.items())))
 
 
 def _decoder(kind: bytes) -> tuple[Table[Any], Any]:
@@ -62,14 +62,14 @@ def _decoder(kind: bytes) -> tuple[Table[Any], Any]:
     return table, msgspec.msgpack.Decoder(table.record).decode
 
 
-def machine_of(source: Source) -> tuple[Machine, Head]:
+def load_machine(source: Source) -> tuple[Machine, BackupHeader]:
     """The machine that was backed up. It takes as much memory as a node. Raises BackupError as `look_through`."""
     loader, reader = Loader(), Reader(source)
     try:
         for name, data in reader:
             loader.add(name, data)
         deque(loader.finish(), 0)
-    except ImageStateError as error:
+    except SnapshotStateError as error:
         raise BackupError(str(error)) from error
     machine = Machine()
     machine.restore(reader.head.values, loader.store)

@@ -26,19 +26,19 @@ from runstate_cluster.raft.state import ENTRY, NO_OP
 from runstate_cluster.runtime import failpoints
 from runstate_cluster.runtime.disk_thread import DiskThread
 from runstate_cluster.runtime.fatal import fatal
-from runstate_cluster.storage.crash_recovery import ImageGround, recover
+from runstate_cluster.storage.crash_recovery import SnapshotResources, recover
 from runstate_cluster.storage.data_directory import (
     IDENTITY_FILE,
-    IMAGE_FOLDER,
+    SNAPSHOT_FOLDER,
     DataDirectory,
     DataDirectoryError,
     open_data_directory,
 )
-from runstate_cluster.storage.snapshot_directory import DiskImages
-from runstate_cluster.storage.snapshot_format import META_KEY, ImageError, decode_meta, encode_meta
-from runstate_cluster.wal.log import Journal, JournalError
-from runstate_cluster.wal.records import JournalIdentity, JournalState, LogEntry
-from runstate_cluster.wal.store import JournalStore
+from runstate_cluster.storage.snapshot_directory import SnapshotDirectory
+from runstate_cluster.storage.snapshot_format import META_KEY, SnapshotError, decode_meta, encode_meta
+from runstate_cluster.wal.log import Wal, WalError
+from runstate_cluster.wal.records import LogEntry, WalIdentity, WalState
+from runstate_cluster.wal.store import WalStore
 from runstate_statemachine.core.cluster_record import cluster
 from runstate_statemachine.machine import Machine
 from runstate_statemachine.membership.replacement import recover_operation
@@ -60,7 +60,7 @@ class RecoveryError(Exception):
 
 
 @dataclass(frozen=True)
-class LastCopy:
+class ReplicaSummary:
     """What a directory holds. members: the ones that counted by its state, with their incarnations. others: every other
     member. condemned: why no node may start on it any more; None if one may."""
 
@@ -80,7 +80,7 @@ class LastCopy:
         return self.members.get(self.node_id) == self.incarnation
 
 
-async def look_at(path: Path, node_id: str) -> LastCopy:
+async def inspect_replica(path: Path, node_id: str) -> ReplicaSummary:
     """What a recovery of this directory would begin with. Changes nothing but what a start does too.
 
     Raises RecoveryError as `recover_cluster`.
@@ -92,13 +92,13 @@ async def look_at(path: Path, node_id: str) -> LastCopy:
                 f"a recovery of {path} as cluster {directory.recovering_to} was interrupted: confirm it again to go on"
             )
         return await _read(directory)
-    except (JournalError, ImageError, FormatError) as error:
+    except (WalError, SnapshotError, FormatError) as error:
         raise RecoveryError(str(error)) from error
     finally:
         directory.close()
 
 
-async def recover_cluster(path: Path, node_id: str, points: failpoints.Failpoints | None = None) -> LastCopy:
+async def recover_cluster(path: Path, node_id: str, points: failpoints.Failpoints | None = None) -> ReplicaSummary:
     """Make a new cluster of the copy in this data directory, or finish what an earlier call began. Returns what it is.
 
     Raises RecoveryError when the directory is in use, of another node, without a journal or damaged, or when its node
@@ -116,7 +116,7 @@ async def recover_cluster(path: Path, node_id: str, points: failpoints.Failpoint
                 )
             directory.plan_recovery(secrets.token_hex(16))
             points.reach(PLANNED)
-        await _own(directory, points)
+        await _change_owner(directory, points)
         points.reach(OWNED)
         made = await _read(directory)
         if made.cluster_id != directory.recovering_to or made.members != {node_id: directory.incarnation}:
@@ -125,7 +125,7 @@ async def recover_cluster(path: Path, node_id: str, points: failpoints.Failpoint
         directory.finish_recovery()
         points.reach(ENDED)
         return made
-    except (JournalError, ImageError, FormatError, lmdb.Error, OSError) as error:
+    except (WalError, SnapshotError, FormatError, lmdb.Error, OSError) as error:
         raise RecoveryError(str(error)) from error
     finally:
         directory.close()
@@ -138,7 +138,7 @@ def _open(path: Path, node_id: str) -> DataDirectory:
         directory = open_data_directory(path, node_id, recovering=True)
     except DataDirectoryError as error:
         raise RecoveryError(str(error)) from error
-    if not directory.has_journal:
+    if not directory.has_wal:
         directory.close()
         raise RecoveryError(
             f"{path} is a node's that never had a journal: there is nothing to recover. Start its nodes and run "
@@ -147,14 +147,14 @@ def _open(path: Path, node_id: str) -> DataDirectory:
     return directory
 
 
-async def _read(directory: DataDirectory) -> LastCopy:
+async def _read(directory: DataDirectory) -> ReplicaSummary:
     """Bring image and log together as a start does, and apply the whole log to see that it can be."""
-    journal = directory.open_journal()
+    journal = directory.open_wal()
     try:
-        machine, _ = await _state(directory, journal)
+        machine, _ = await _replay(directory, journal)
         known = cluster(machine.store)
         assert known is not None
-        return LastCopy(
+        return ReplicaSummary(
             directory.node_id,
             directory.incarnation,
             known.cluster_id,
@@ -169,13 +169,13 @@ async def _read(directory: DataDirectory) -> LastCopy:
         journal.close()
 
 
-async def _state(directory: DataDirectory, journal: Journal) -> tuple[Machine, int]:
+async def _replay(directory: DataDirectory, journal: Wal) -> tuple[Machine, int]:
     """The machine behind the last entry of the log, and the index of the image that it began with, 0 without one."""
     worker, machine = DiskThread(fatal), Machine()
     try:
-        ground = ImageGround(DiskImages(directory.path / IMAGE_FOLDER), worker, journal.identity)
+        ground = SnapshotResources(SnapshotDirectory(directory.path / SNAPSHOT_FOLDER), worker, journal.identity)
         image = await recover(journal, ground, machine)
-        worker.do(image.close)
+        worker.submit(image.close)
     finally:
         worker.close()
     index = image.index + 1
@@ -190,29 +190,29 @@ async def _state(directory: DataDirectory, journal: Journal) -> tuple[Machine, i
     return machine, image.index
 
 
-async def _own(directory: DataDirectory, points: failpoints.Failpoints) -> None:
+async def _change_owner(directory: DataDirectory, points: failpoints.Failpoints) -> None:
     """Log and image become the new cluster's, the log with the entry that makes it so."""
     assert directory.recovering_to is not None
-    journal = directory.open_journal()
+    journal = directory.open_wal()
     old, new = journal.identity, msgspec.structs.replace(journal.identity, cluster_id=directory.recovering_to)
     try:
         if old != new:
-            machine, image_index = await _state(directory, journal)
-            state, entries = _with_last_entry(journal, machine, new, max(image_index, journal.first_index))
+            machine, image_index = await _replay(directory, journal)
+            state, entries = _with_recovery_entry(journal, machine, new, max(image_index, journal.first_index))
     finally:
         journal.close()
     if old != new:
-        store = JournalStore(directory.journal_path, points=points)
+        store = WalStore(directory.wal_path, points=points)
         try:
             store.commit(state, entries, identity=new)
         finally:
             store.close()
-    _own_image(directory, new)
+    _change_snapshot_owner(directory, new)
 
 
-def _with_last_entry(
-    journal: Journal, machine: Machine, new: JournalIdentity, first_index: int
-) -> tuple[JournalState, list[LogEntry]]:
+def _with_recovery_entry(
+    journal: Wal, machine: Machine, new: WalIdentity, first_index: int
+) -> tuple[WalState, list[LogEntry]]:
     """The log from first_index on, which the image ends with, and the entry of the recovery; with term and vote.
 
     The clocks of that entry are those of the state: nothing becomes due by it.
@@ -222,17 +222,17 @@ def _with_last_entry(
     entry = encode_entry(machine.lease_now_ms, machine.wall_now_ms, secrets.token_bytes(16), [operation], [("", 0, 0)])
     entries = journal.entries(first_index, index - first_index)
     entries.append((bytes((ENTRY,)) + entry, index, term))
-    return JournalState(term, new.node_id, index, first_index, index, term), entries
+    return WalState(term, new.node_id, index, first_index, index, term), entries
 
 
-def _own_image(directory: DataDirectory, new: JournalIdentity) -> None:
-    folder = DiskImages(directory.path / IMAGE_FOLDER)
+def _change_snapshot_owner(directory: DataDirectory, new: WalIdentity) -> None:
+    folder = SnapshotDirectory(directory.path / SNAPSHOT_FOLDER)
     name = folder.current()
     if name is None:
         return
     file = folder.open(name)
     try:
-        snapshot = file.snapshot()
+        snapshot = file.reader()
         try:
             data = snapshot.meta()
         finally:

@@ -18,15 +18,15 @@ from collections.abc import Mapping
 from runstate_cluster.bootstrap.protocol import (
     FRAME_MAX_BYTES,
     WRITTEN,
-    Answers,
+    BootstrapResponder,
+    BootstrapStatus,
     RequestError,
     RequestRefused,
-    Standing,
-    ask_standing,
     deliver_genesis,
+    query_status,
 )
 from runstate_cluster.config.node_config import NodeConfig
-from runstate_cluster.runtime.log_throttle import Complaints
+from runstate_cluster.runtime.log_throttle import ConnectionWarnings
 from runstate_cluster.storage.data_directory import DataDirectory, DataDirectoryError, read_genesis
 from runstate_cluster.tls.reloader import PeerCertificates
 from runstate_cluster.transport.connection import OTHER_SIDE_CLOSED, Connection
@@ -40,7 +40,7 @@ log = logging.getLogger("cluster.bootstrap")
 BOOTSTRAP_SECONDS = 30.0
 _REQUEST_SECONDS = 2.0
 _RETRY_SECONDS = 0.1
-_LOOK_AROUND_SECONDS = 1.0
+_DISCOVERY_SECONDS = 1.0
 _CONNECTIONS_MAX = 64
 _CONNECTION_SECONDS = 10.0
 
@@ -60,7 +60,7 @@ async def bootstrap(
     Raises BootstrapError when a node cannot be reached, belongs to another cluster, or lost its disk since.
     """
     deadline = asyncio.get_running_loop().time() + timeout_seconds
-    asked = await asyncio.gather(*(_ask(name, peers[name], context, deadline) for name in sorted(peers)))
+    asked = await asyncio.gather(*(_query(name, peers[name], context, deadline) for name in sorted(peers)))
     standings = {standing.node_id: standing for standing in asked}
     cluster_id, genesis = _genesis_of(standings)
     for name, standing in standings.items():
@@ -69,7 +69,7 @@ async def bootstrap(
     return cluster_id
 
 
-def _genesis_of(standings: Mapping[str, Standing]) -> tuple[str, bytes]:
+def _genesis_of(standings: Mapping[str, BootstrapStatus]) -> tuple[str, bytes]:
     """(cluster id, genesis) that some of them have already, or new ones.
 
     Raises BootstrapError when they are not one cluster, or one that has lost disks.
@@ -106,10 +106,10 @@ def _genesis_of(standings: Mapping[str, Standing]) -> tuple[str, bytes]:
     return cluster_id, genesis
 
 
-async def _ask(name: str, address: str, context: ssl.SSLContext | None, deadline: float) -> Standing:
+async def _query(name: str, address: str, context: ssl.SSLContext | None, deadline: float) -> BootstrapStatus:
     while True:
         try:
-            return await ask_standing(name, address, context, _REQUEST_SECONDS)
+            return await query_status(name, address, context, _REQUEST_SECONDS)
         except RequestError as error:
             await _pause_or_raise(error, f"{name} at {address}: {error}. Start all nodes first.", deadline)
 
@@ -144,15 +144,15 @@ async def await_genesis(
     A node whose disk was lost finds its cluster by itself, and follows it. Raises TransportError when it cannot
     listen, JournalError when the journal cannot be written.
     """
-    waiting = _Waiting(config, directory)
+    waiting = _BootstrapServer(config, directory)
     listener = await listen_for_peers(
-        waiting.accepted, config.peer_listen or config.peers[config.id], certificates, config.allow_plaintext_peers
+        waiting.accept, config.peer_listen or config.peers[config.id], certificates, config.allow_plaintext_peers
     )
     log.info(
         "%s has no journal yet (incarnation %d): it waits for `runstate bootstrap`", config.id, directory.incarnation
     )
     tasks = [
-        asyncio.create_task(_look_around(config, directory, waiting, certificates)),
+        asyncio.create_task(_discover_cluster(config, directory, waiting, certificates)),
         asyncio.create_task(waiting.written.wait(), name="genesis"),
     ]
     if certificates is not None:
@@ -170,18 +170,18 @@ async def await_genesis(
     log.info("%s is a member of cluster %s", config.id, directory.cluster_id)
 
 
-class _Waiting:
+class _BootstrapServer:
     """The connections of a node without a journal; owner of each, see `runstate_cluster.transport.connection`."""
 
     def __init__(self, config: NodeConfig, directory: DataDirectory) -> None:
         self._members = config.peers.keys()
         self._directory = directory
-        self._answers = Answers(directory, self._members)
+        self._responder = BootstrapResponder(directory, self._members)
         self._connections: set[Connection] = set()
-        self._complaints = Complaints(log)
+        self._warnings = ConnectionWarnings(log)
         self.written = asyncio.Event()
 
-    def accepted(self) -> Connection:
+    def accept(self) -> Connection:
         return Connection(self, None, FRAME_MAX_BYTES)
 
     def on_open(self, connection: Connection) -> None:
@@ -196,9 +196,9 @@ class _Waiting:
             if isinstance(frame, list) and frame[:1] == [HELLO]:
                 reason = f"{self._directory.node_id} has no journal yet: it waits to be bootstrapped"
                 connection.close("it said hello before the bootstrap", encode_frame(refusal_frame(reason)))
-            elif connection.certified is not None and not connection.certified.names & self._members:
+            elif connection.certificate is not None and not connection.certificate.names & self._members:
                 connection.close("its certificate speaks for no member")
-            elif (answer := self._answers(frame)) is None:
+            elif (answer := self._responder(frame)) is None:
                 connection.close("it sent something that is no bootstrap frame")
             else:
                 connection.send(encode_frame(answer))
@@ -207,7 +207,7 @@ class _Waiting:
 
     def on_lost(self, connection: Connection, reason: str) -> None:
         if connection in self._connections and reason != OTHER_SIDE_CLOSED:
-            self._complaints.tell(connection.host, reason)
+            self._warnings.warn(connection.host, reason)
         self._connections.discard(connection)
 
     def close_old(self, now: float) -> None:
@@ -222,32 +222,32 @@ class _Waiting:
             connection.close("no reason to complain", b"")
 
 
-async def _look_around(
-    config: NodeConfig, directory: DataDirectory, waiting: _Waiting, certificates: PeerCertificates | None
+async def _discover_cluster(
+    config: NodeConfig, directory: DataDirectory, waiting: _BootstrapServer, certificates: PeerCertificates | None
 ) -> None:
     """Ask the other members until one has a genesis that lists this node, and begin with it."""
-    complaints = Complaints(log)
+    complaints = ConnectionWarnings(log)
     while True:
-        await asyncio.sleep(_LOOK_AROUND_SECONDS)
+        await asyncio.sleep(_DISCOVERY_SECONDS)
         waiting.close_old(asyncio.get_running_loop().time())
         for name in sorted(config.peers.keys() - {config.id}):
             try:
                 context = None if certificates is None else certificates.client
-                standing = await ask_standing(name, config.peers[name], context, _REQUEST_SECONDS)
+                standing = await query_status(name, config.peers[name], context, _REQUEST_SECONDS)
             except RequestError:
                 continue
-            if standing.genesis is None or standing.cluster_id is None or directory.has_journal:
+            if standing.genesis is None or standing.cluster_id is None or directory.has_wal:
                 continue
             try:
-                _begin(config, directory, standing.genesis, standing.cluster_id)
+                _adopt_genesis(config, directory, standing.genesis, standing.cluster_id)
             except (ValueError, DataDirectoryError) as error:
-                complaints.tell(name, f"its genesis does not fit this node: {error}")
+                complaints.warn(name, f"its genesis does not fit this node: {error}")
             else:
                 waiting.written.set()
                 return
 
 
-def _begin(config: NodeConfig, directory: DataDirectory, entry: bytes, cluster_id: str) -> None:
+def _adopt_genesis(config: NodeConfig, directory: DataDirectory, entry: bytes, cluster_id: str) -> None:
     genesis = read_genesis(entry)
     if genesis.members.keys() != config.peers.keys():
         raise ValueError(f"it lists {', '.join(genesis.members)}, the configuration {', '.join(config.peers)}")
@@ -272,4 +272,4 @@ def _begin(config: NodeConfig, directory: DataDirectory, entry: bytes, cluster_i
     )
 
 
-__all__ = ["Answers", "BootstrapError", "await_genesis", "bootstrap"]
+__all__ = ["BootstrapError", "BootstrapResponder", "await_genesis", "bootstrap"]

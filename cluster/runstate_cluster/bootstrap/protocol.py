@@ -12,19 +12,19 @@ import msgspec
 
 from runstate_cluster.config.addresses import parse_address
 from runstate_cluster.storage.data_directory import DataDirectory, DataDirectoryError, read_genesis
-from runstate_cluster.tls.contexts import certified
+from runstate_cluster.tls.contexts import peer_certificate
 from runstate_cluster.transport.framing import LENGTH_BYTES, FramingError, body_length, decode_body, encode_frame
 from runstate_cluster.transport.handshake import PROTOCOL, refusal_frame, refusal_reason
-from runstate_cluster.wal.log import JournalError
+from runstate_cluster.wal.log import WalError
 
 FRAME_MAX_BYTES = 64 << 10
 WRITTEN = ["written"]
-_ASK = "bootstrap?"
-_STANDING = "bootstrap"
+_QUERY = "bootstrap?"
+_STATUS = "bootstrap"
 _GENESIS = "genesis"
 
 
-class Standing(msgspec.Struct, frozen=True, array_like=True):
+class BootstrapStatus(msgspec.Struct, frozen=True, array_like=True):
     """How far a node is. cluster_id and genesis (the encoded entry 1): None while its journal is empty."""
 
     protocol: int
@@ -34,7 +34,7 @@ class Standing(msgspec.Struct, frozen=True, array_like=True):
     genesis: bytes | None
 
 
-class Answers:
+class BootstrapResponder:
     """A node's side. members: the ids in its `peers`. genesis: entry 1 of its journal."""
 
     def __init__(self, directory: DataDirectory, members: Collection[str], genesis: bytes | None = None) -> None:
@@ -44,15 +44,15 @@ class Answers:
 
     def __call__(self, frame: object) -> list[object] | None:
         """The answer to a frame; None when it is none of ours."""
-        if frame == [_ASK]:
-            standing = Standing(
+        if frame == [_QUERY]:
+            standing = BootstrapStatus(
                 PROTOCOL,
                 self._directory.node_id,
                 self._directory.incarnation,
                 self._directory.cluster_id,
                 self._genesis,
             )
-            return [_STANDING, *msgspec.structs.astuple(standing)]
+            return [_STATUS, *msgspec.structs.astuple(standing)]
         if isinstance(frame, list) and len(frame) == 2 and frame[0] == _GENESIS and isinstance(frame[1], bytes):
             refusal = self._write(frame[1])
             return [*WRITTEN] if refusal is None else refusal_frame(refusal)
@@ -70,7 +70,7 @@ class Answers:
                     f"configured with {', '.join(sorted(self._members))}"
                 )
             self._directory.write_genesis(entry)
-        except (ValueError, DataDirectoryError, JournalError) as error:
+        except (ValueError, DataDirectoryError, WalError) as error:
             return str(error)
         self._genesis = entry
         return None
@@ -84,13 +84,15 @@ class RequestRefused(RequestError):
     """The node answered and said no; asking again would be in vain."""
 
 
-async def ask_standing(node_id: str, address: str, context: ssl.SSLContext | None, timeout_seconds: float) -> Standing:
+async def query_status(
+    node_id: str, address: str, context: ssl.SSLContext | None, timeout_seconds: float
+) -> BootstrapStatus:
     """Ask the node that should be at "host:port". Raises RequestError."""
-    answer = await _request(node_id, address, context, [_ASK], timeout_seconds)
-    if not isinstance(answer, list) or answer[:1] != [_STANDING] or answer[1:2] != [PROTOCOL]:
+    answer = await _request(node_id, address, context, [_QUERY], timeout_seconds)
+    if not isinstance(answer, list) or answer[:1] != [_STATUS] or answer[1:2] != [PROTOCOL]:
         raise RequestRefused("it does not answer as a node of this release")
     try:
-        standing = msgspec.convert(answer[1:], Standing, builtin_types=(bytes,))
+        standing = msgspec.convert(answer[1:], BootstrapStatus, builtin_types=(bytes,))
     except msgspec.ValidationError as error:
         raise RequestRefused(f"its answer is malformed: {error}") from None
     if standing.genesis is not None:
@@ -125,7 +127,7 @@ async def _request(
             )
             try:
                 encrypted = writer.get_extra_info("ssl_object")
-                if encrypted is not None and node_id not in certified(encrypted).names:
+                if encrypted is not None and node_id not in peer_certificate(encrypted).names:
                     raise RequestRefused(f"the certificate at {address} does not speak for {node_id}")
                 writer.write(encode_frame(frame))
                 length = body_length(await reader.readexactly(LENGTH_BYTES), FRAME_MAX_BYTES)

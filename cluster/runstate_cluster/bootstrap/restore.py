@@ -20,47 +20,47 @@ from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
 
-from runstate_cluster.backup.format import BackupError, Head, Source
-from runstate_cluster.backup.verify import machine_of
-from runstate_cluster.bootstrap.force_new_cluster import LastCopy, RecoveryError, look_at
+from runstate_cluster.backup.format import BackupError, BackupHeader, Source
+from runstate_cluster.backup.verify import load_machine
+from runstate_cluster.bootstrap.force_new_cluster import RecoveryError, ReplicaSummary, inspect_replica
 from runstate_cluster.runtime import failpoints
 from runstate_cluster.runtime.filesystem import make_directory, sync_directory
 from runstate_cluster.storage.data_directory import (
-    IMAGE_FOLDER,
-    JOURNAL_FOLDER,
+    SNAPSHOT_FOLDER,
+    WAL_FOLDER,
     DataDirectory,
     DataDirectoryError,
     open_data_directory,
 )
-from runstate_cluster.storage.snapshot import Image
-from runstate_cluster.storage.snapshot_directory import DiskImages
-from runstate_cluster.storage.snapshot_format import ImageError, ImageMeta, seal
+from runstate_cluster.storage.snapshot import Snapshot
+from runstate_cluster.storage.snapshot_directory import SnapshotDirectory
+from runstate_cluster.storage.snapshot_format import SnapshotError, SnapshotMeta, seal
 from runstate_cluster.wal.archive import Archive
 from runstate_cluster.wal.log import FORMAT
-from runstate_cluster.wal.records import ENTRY_COMMAND, JournalError, JournalIdentity, JournalState
-from runstate_cluster.wal.store import JournalStore
+from runstate_cluster.wal.records import ENTRY_COMMAND, WalError, WalIdentity, WalState
+from runstate_cluster.wal.store import WalStore
 from runstate_statemachine.machine import Machine
 from runstate_statemachine.membership.restore import Restore, restore_operation
 from runstate_statemachine.schema.log_entry import decode_entry, encode_entry, genesis_entry
 from runstate_statemachine.schema.types import time_text
-from runstate_statemachine.store.snapshot import Content, records_of
+from runstate_statemachine.store.snapshot import ContentDigest, records_of
 
-DRAFT_FOLDER = "restoring"
-RECORDS_AT_ONCE = 4096
-CLOCK_OFF_MS = 10_000
+STAGING_FOLDER = "restoring"
+BATCH_RECORDS = 4096
+CLOCK_TOLERANCE_MS = 10_000
 
 log = logging.getLogger("cluster.restoration")
 
 LOADED = failpoints.declare("restore.loaded", "a backup is read; nothing of the new cluster is written yet")
 WRITTEN = failpoints.declare("restore.written", "image and journal of the new cluster are durable, not in place yet")
-IMAGED = failpoints.declare("restore.imaged", "the image is in place and the journal is not")
+SNAPSHOT_IN_PLACE = failpoints.declare("restore.imaged", "the image is in place and the journal is not")
 
 
 @dataclass(frozen=True)
-class _Beginning:
+class _InitialLog:
     """What the new cluster's log begins with."""
 
-    identity: JournalIdentity
+    identity: WalIdentity
     genesis: bytes
     entry: bytes
     index: int
@@ -75,7 +75,7 @@ async def restore_cluster(
     *,
     archive: Path | None = None,
     points: failpoints.Failpoints | None = None,
-) -> LastCopy:
+) -> ReplicaSummary:
     """Make a cluster of the backup that `source` reads, on this data directory. Returns what it is.
 
     members: all that it shall have, this node included. archive: the node's `journal_archive`.
@@ -86,9 +86,9 @@ async def restore_cluster(
         directory = open_data_directory(path, node_id)
         try:
             _require_empty(directory)
-            machine, head = machine_of(source)
+            machine, head = load_machine(source)
             points.reach(LOADED)
-            beginning = _begin(machine, head, directory, members)
+            beginning = _apply_restore_entry(machine, head, directory, members)
             _write(machine, beginning, directory.path, points)
             del machine  # the check below makes another one of the same size
         finally:
@@ -97,8 +97,8 @@ async def restore_cluster(
             kept = Archive(archive, node_id)
             kept.add(beginning.index, beginning.term, ENTRY_COMMAND + beginning.entry)
             kept.close()
-        return await look_at(path, node_id)
-    except (DataDirectoryError, ImageError, JournalError, RecoveryError) as error:
+        return await inspect_replica(path, node_id)
+    except (DataDirectoryError, SnapshotError, WalError, RecoveryError) as error:
         raise BackupError(str(error)) from error
     except OSError as error:
         raise BackupError(
@@ -107,19 +107,21 @@ async def restore_cluster(
 
 
 def _require_empty(directory: DataDirectory) -> None:
-    if directory.has_journal:
+    if directory.has_wal:
         raise BackupError(
             f"{directory.path} holds {directory.node_id} of cluster {directory.cluster_id}, and is left as it is: a "
             "backup is restored to an empty directory. Move it away"
         )
-    for left in (DRAFT_FOLDER, IMAGE_FOLDER):  # by a restore that was interrupted
+    for left in (STAGING_FOLDER, SNAPSHOT_FOLDER):  # by a restore that was interrupted
         shutil.rmtree(directory.path / left, ignore_errors=True)
 
 
-def _begin(machine: Machine, head: Head, directory: DataDirectory, members: list[str]) -> _Beginning:
+def _apply_restore_entry(
+    machine: Machine, head: BackupHeader, directory: DataDirectory, members: list[str]
+) -> _InitialLog:
     """Apply the entry with which the new cluster begins."""
     now_ms = time.time_ns() // 1_000_000
-    if now_ms < machine.wall_now_ms - CLOCK_OFF_MS:
+    if now_ms < machine.wall_now_ms - CLOCK_TOLERANCE_MS:
         log.warning(
             "the clock of this machine says %s, and the backup has what was done at %s: whichever is wrong, set it "
             "right before this backup is restored again, for ids and generations go by it",
@@ -144,34 +146,34 @@ def _begin(machine: Machine, head: Head, directory: DataDirectory, members: list
     # As after a recovery, entry 1 names the first cluster, and no disk that another member comes with.
     listed = {member: incarnation if member == node_id else 0 for member in members}
     genesis = genesis_entry(head.cluster_id, listed, now_ms, secrets.token_bytes(16), machine.feature_level)
-    identity = JournalIdentity(request.cluster_id, node_id, incarnation, FORMAT, machine.feature_level)
-    return _Beginning(identity, genesis, entry, index, term)
+    identity = WalIdentity(request.cluster_id, node_id, incarnation, FORMAT, machine.feature_level)
+    return _InitialLog(identity, genesis, entry, index, term)
 
 
-def _write(machine: Machine, beginning: _Beginning, path: Path, points: failpoints.Failpoints) -> None:
-    draft = path / DRAFT_FOLDER
+def _write(machine: Machine, beginning: _InitialLog, path: Path, points: failpoints.Failpoints) -> None:
+    draft = path / STAGING_FOLDER
     make_directory(draft)
-    _write_image(machine, beginning, DiskImages(draft / IMAGE_FOLDER))
+    _write_snapshot(machine, beginning, SnapshotDirectory(draft / SNAPSHOT_FOLDER))
     index, term = beginning.index, beginning.term
-    store = JournalStore(str(draft / JOURNAL_FOLDER), create=True)
+    store = WalStore(str(draft / WAL_FOLDER), create=True)
     try:
-        state = JournalState(term, beginning.identity.node_id, index, index, index, term)
+        state = WalState(term, beginning.identity.node_id, index, index, index, term)
         entries = [(ENTRY_COMMAND + beginning.entry, index, term)]
         store.commit(state, entries, identity=beginning.identity, genesis=beginning.genesis)
     finally:
         store.close()
-    sync_directory(draft / JOURNAL_FOLDER)
+    sync_directory(draft / WAL_FOLDER)
     points.reach(WRITTEN)
-    os.rename(draft / IMAGE_FOLDER, path / IMAGE_FOLDER)
+    os.rename(draft / SNAPSHOT_FOLDER, path / SNAPSHOT_FOLDER)
     sync_directory(path)
-    points.reach(IMAGED)
-    os.rename(draft / JOURNAL_FOLDER, path / JOURNAL_FOLDER)
+    points.reach(SNAPSHOT_IN_PLACE)
+    os.rename(draft / WAL_FOLDER, path / WAL_FOLDER)
     sync_directory(path)
     draft.rmdir()
 
 
-def _write_image(machine: Machine, beginning: _Beginning, folder: DiskImages) -> None:
-    name, content = "image-1", Content()
+def _write_snapshot(machine: Machine, beginning: _InitialLog, folder: SnapshotDirectory) -> None:
+    name, content = "image-1", ContentDigest()
 
     def sealed() -> Iterator[tuple[bytes, bytes]]:
         for record, data in records_of(machine.store):
@@ -179,13 +181,13 @@ def _write_image(machine: Machine, beginning: _Beginning, folder: DiskImages) ->
             content.add(hashed)
             yield record, stored
 
-    image = Image(name, folder.open(name, draft=True), beginning.identity)
+    image = Snapshot(name, folder.open(name, draft=True), beginning.identity)
     try:
         records = sealed()
-        while some := list(islice(records, RECORDS_AT_ONCE)):
+        while some := list(islice(records, BATCH_RECORDS)):
             image.fill(some)
         owner, index, term = beginning.identity, beginning.index, beginning.term
-        image.finish(ImageMeta(owner, index, term, content.digest, content.records, machine.values))
+        image.finish(SnapshotMeta(owner, index, term, content.digest, content.records, machine.values))
     finally:
         image.close()
     folder.switch(name)

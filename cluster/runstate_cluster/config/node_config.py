@@ -28,8 +28,8 @@ from runstate_cluster.config.addresses import is_loopback, is_wildcard, parse_ad
 from runstate_cluster.config.options import (
     CONFIG_FILE_VARIABLE,
     ConfigError,
-    Given,
     Option,
+    RawValue,
     convert,
     from_environment,
     from_file,
@@ -54,7 +54,7 @@ _FILES = (
     "tls_key",
 )
 
-Broken = Iterator[tuple[str, str]]
+Violations = Iterator[tuple[str, str]]
 
 
 def is_node_id(text: str) -> bool:
@@ -62,7 +62,7 @@ def is_node_id(text: str) -> bool:
     return _NODE_ID.fullmatch(text) is not None
 
 
-def broken_rules(config: "NodeConfig") -> list[tuple[str, str]]:
+def find_violations(config: "NodeConfig") -> list[tuple[str, str]]:
     """Every (option, what is right) that this configuration breaks; empty when it is good."""
     return [
         *_identity(config),
@@ -77,7 +77,7 @@ def broken_rules(config: "NodeConfig") -> list[tuple[str, str]]:
     ]
 
 
-def _identity(config: "NodeConfig") -> Broken:
+def _identity(config: "NodeConfig") -> Violations:
     if not is_node_id(config.id):
         yield "id", "must be 1 to 63 letters, digits, - and _, starting with a letter or digit"
     for name in config.peers:
@@ -90,7 +90,7 @@ def _identity(config: "NodeConfig") -> Broken:
         yield "peers", f"must list 1, 3, 5 or 7 members, not {len(config.peers)}: an even one adds no safety"
 
 
-def _addresses(config: "NodeConfig") -> Broken:
+def _addresses(config: "NodeConfig") -> Violations:
     if parse_address(config.listen) is None:
         yield "listen", _ADDRESS
     elif not config.advertise:
@@ -109,7 +109,7 @@ def _addresses(config: "NodeConfig") -> Broken:
         yield "peer_listen", "must differ from listen: clients and members are served on different ports"
 
 
-def _https(config: "NodeConfig") -> Broken:
+def _https(config: "NodeConfig") -> Violations:
     if (config.https_certificate is None) != (config.https_key is None):
         missing = "https_certificate" if config.https_certificate is None else "https_key"
         yield missing, "is needed as well: https_certificate and https_key go together"
@@ -117,7 +117,7 @@ def _https(config: "NodeConfig") -> Broken:
         yield "advertise", "must begin with https://, for clients are served over TLS (https_certificate)"
 
 
-def _clients(config: "NodeConfig") -> Broken:
+def _clients(config: "NodeConfig") -> Violations:
     for name in ("rate_of_key", "rate_of_space", "rate_of_node", "polls_of_key", "connections_of_address"):
         if not 0 <= getattr(config, name) <= CLIENTS_MAX:
             yield name, f"must be 0, for any number, or up to {CLIENTS_MAX}"
@@ -125,7 +125,7 @@ def _clients(config: "NodeConfig") -> Broken:
         yield "connections", f"must be 1 to {CLIENTS_MAX}"
 
 
-def _tls(config: "NodeConfig") -> Broken:
+def _tls(config: "NodeConfig") -> Violations:
     paths = {"tls_ca": config.tls_ca, "tls_certificate": config.tls_certificate, "tls_key": config.tls_key}
     missing = [name for name, path in paths.items() if path is None]
     if 0 < len(missing) < len(paths):
@@ -145,7 +145,7 @@ def _tls(config: "NodeConfig") -> Broken:
             return
 
 
-def _timing(config: "NodeConfig") -> Broken:
+def _timing(config: "NodeConfig") -> Violations:
     shortest, longest = config.election_timeout_ms
     if config.heartbeat_ms < 1:
         yield "heartbeat_ms", "must be 1 or more"
@@ -160,7 +160,7 @@ def _timing(config: "NodeConfig") -> Broken:
         yield "election_timeout_ms", f"the first must be at least {MIN_HEARTBEATS_PER_ELECTION} heartbeats, {least}"
 
 
-def _disk(config: "NodeConfig") -> Broken:
+def _disk(config: "NodeConfig") -> Violations:
     low, ballast, stop, size = (
         config.disk_low_mib,
         config.disk_ballast_mib,
@@ -179,7 +179,7 @@ def _disk(config: "NodeConfig") -> Broken:
         yield "ballast_size_mib", f"must be at most {low - ballast}, or giving it up would let new work in again"
 
 
-def _backups(config: "NodeConfig") -> Broken:
+def _backups(config: "NodeConfig") -> Violations:
     if not 1 <= config.backup_minutes <= 525_600:
         yield "backup_minutes", "must be 1 to 525600, a year"
     if config.backups_kept < 1:
@@ -189,7 +189,7 @@ def _backups(config: "NodeConfig") -> Broken:
         yield "backup_directory", "must be a directory"
 
 
-def _files(config: "NodeConfig") -> Broken:
+def _files(config: "NodeConfig") -> Violations:
     for name in _FILES:
         path: Path | None = getattr(config, name)
         if path is None:
@@ -337,7 +337,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     ] = None
 
 
-def _declared() -> dict[str, Option]:
+def _declared_options() -> dict[str, Option]:
     hints = get_type_hints(NodeConfig, include_extras=True)
     options = {}
     for field in msgspec.structs.fields(NodeConfig):
@@ -347,10 +347,10 @@ def _declared() -> dict[str, Option]:
     return options
 
 
-OPTIONS: Mapping[str, Option] = _declared()
+OPTIONS: Mapping[str, Option] = _declared_options()
 
 
-class Configured(msgspec.Struct, frozen=True):
+class LoadedConfig(msgspec.Struct, frozen=True):
     """A checked configuration. origins: where each value came from, by option; "default" and "derived" for the rest."""
 
     config: NodeConfig
@@ -359,10 +359,10 @@ class Configured(msgspec.Struct, frozen=True):
 
 def load(path: str | Path | None, environ: Mapping[str, str], flags: Mapping[str, object]) -> NodeConfig:
     """The configuration that `configured` gives."""
-    return configured(path, environ, flags).config
+    return load_with_origins(path, environ, flags).config
 
 
-def configured(path: str | Path | None, environ: Mapping[str, str], flags: Mapping[str, object]) -> Configured:
+def load_with_origins(path: str | Path | None, environ: Mapping[str, str], flags: Mapping[str, object]) -> LoadedConfig:
     """Read the options of a node and check them.
 
     path: a TOML file, or None for the one that `RUNSTATE_NODE_CONFIG` names, or none at all.
@@ -371,14 +371,14 @@ def configured(path: str | Path | None, environ: Mapping[str, str], flags: Mappi
     Relative paths belong to the file's folder when they come from the file, else to the working directory.
     """
     problems: list[str] = []
-    given: dict[str, Given] = {}
+    given: dict[str, RawValue] = {}
     file = path or environ.get(CONFIG_FILE_VARIABLE)
     if file:
         given |= from_file(OPTIONS, Path(file), problems)
     given |= from_environment(OPTIONS, environ, problems)
     for name, value in flags.items():
         if value is not None:
-            given[name] = Given(value, OPTIONS[name].flag, Path.cwd())
+            given[name] = RawValue(value, OPTIONS[name].flag, Path.cwd())
 
     values: dict[str, Any] = {}
     for name, option in OPTIONS.items():
@@ -398,14 +398,14 @@ def configured(path: str | Path | None, environ: Mapping[str, str], flags: Mappi
 
     origins = {name: _origin(option, given.get(name), config) for name, option in OPTIONS.items()}
     problems = [
-        f"{name} = {show(getattr(config, name))} ({origins[name]}): {rule}" for name, rule in broken_rules(config)
+        f"{name} = {show(getattr(config, name))} ({origins[name]}): {rule}" for name, rule in find_violations(config)
     ]
     if problems:
         raise ConfigError("\n".join(problems))
-    return Configured(config, origins)
+    return LoadedConfig(config, origins)
 
 
-def _origin(option: Option, given: Given | None, config: NodeConfig) -> str:
+def _origin(option: Option, given: RawValue | None, config: NodeConfig) -> str:
     if given is not None:
         return given.origin
     return "default" if getattr(config, option.name) == option.default else "derived"

@@ -30,7 +30,7 @@ class ConfigError(ValueError):
     """Options that do not fit. The message has one line a problem: the option, its value and origin, what is right."""
 
 
-class _NoPathError(Exception):
+class _InvalidPathError(Exception):
     """A text that is no path. No ValueError, for msgspec would keep its reason to itself."""
 
 
@@ -56,7 +56,7 @@ class Option(msgspec.Struct, frozen=True):
         return self.default is msgspec.NODEFAULT
 
 
-class Given(msgspec.Struct, frozen=True):
+class RawValue(msgspec.Struct, frozen=True):
     """A value as it was written, and where."""
 
     value: object
@@ -64,7 +64,7 @@ class Given(msgspec.Struct, frozen=True):
     folder: Path
 
 
-def from_file(options: Options, path: Path, problems: list[str]) -> dict[str, Given]:
+def from_file(options: Options, path: Path, problems: list[str]) -> dict[str, RawValue]:
     """What a TOML file gives, by option. problems: gets what is no option. Raises ConfigError when it is none."""
     try:
         with path.open("rb") as file:
@@ -84,10 +84,10 @@ def from_file(options: Options, path: Path, problems: list[str]) -> dict[str, Gi
         raise ConfigError(f"config = {str(path)!r}: is nested too deep") from None
     origin, folder = f"file {path}", path.resolve().parent
     problems += [f"{name} ({origin}): {_unknown(name, list(options))}" for name in content if name not in options]
-    return {name: Given(value, origin, folder) for name, value in content.items() if name in options}
+    return {name: RawValue(value, origin, folder) for name, value in content.items() if name in options}
 
 
-def from_environment(options: Options, environ: Mapping[str, str], problems: list[str]) -> dict[str, Given]:
+def from_environment(options: Options, environ: Mapping[str, str], problems: list[str]) -> dict[str, RawValue]:
     """The same of the variables that begin with ENVIRONMENT_PREFIX."""
     by_variable = {option.variable: option for option in options.values()}
     given = {}
@@ -95,7 +95,7 @@ def from_environment(options: Options, environ: Mapping[str, str], problems: lis
         if not variable.startswith(ENVIRONMENT_PREFIX) or not value or variable == CONFIG_FILE_VARIABLE:
             continue
         if variable in by_variable:
-            given[by_variable[variable].name] = Given(value, variable, Path.cwd())
+            given[by_variable[variable].name] = RawValue(value, variable, Path.cwd())
         elif not _FOREIGN_VARIABLE.match(variable):
             problems.append(f"{variable}: {_unknown(variable, list(by_variable))}")
     return given
@@ -106,7 +106,7 @@ def _unknown(name: str, known: list[str]) -> str:
     return "is no option" + (f"; did you mean {close[0]}?" if close else f"; the options are {', '.join(known)}")
 
 
-def convert(option: Option, given: Given) -> object:
+def convert(option: Option, given: RawValue) -> object:
     """The typed value of what was written. Text such as `a=b,c=d` is split, so that every source can say everything."""
     value = given.value
     kind = get_origin(option.type) or option.type
@@ -123,7 +123,7 @@ def convert(option: Option, given: Given) -> object:
         converted = msgspec.convert(
             value, option.type, strict=not isinstance(given.value, str), dec_hook=_path(given.folder)
         )
-    except _NoPathError as error:
+    except _InvalidPathError as error:
         raise ValueError(str(error)) from None
     except msgspec.ValidationError:
         raise ValueError(f"expected {_expected(option)}") from None
@@ -139,9 +139,9 @@ def _path(folder: Path) -> Callable[[type, object], Path]:
             with suppress(FileNotFoundError, NotADirectoryError):
                 path.stat()  # `exists` says no more than no from Python 3.13 on
         except OSError as error:
-            raise _NoPathError(f"is no path that can be used: {error.strerror}") from None
+            raise _InvalidPathError(f"is no path that can be used: {error.strerror}") from None
         except (RuntimeError, ValueError) as error:  # a loop of links, no such home, U+0000
-            raise _NoPathError(f"is no path that can be used: {error}") from None
+            raise _InvalidPathError(f"is no path that can be used: {error}") from None
         return path
 
     return convert

@@ -15,14 +15,14 @@ Without such a majority it runs on and raises an alarm. So one bad clock can nei
 from collections.abc import Mapping
 
 from runstate_cluster.raft.quorum import Quorum
-from runstate_cluster.runtime.fatal import InvariantBroken
+from runstate_cluster.runtime.fatal import InvariantViolation
 
-STANDSTILL_S = 1.0
+LEASE_GRACE_S = 1.0
 AGREEMENT_MS = 2_000
-STEP_MS = 1_000  # beyond it a leader steps; below it steers
-FASTEST = 1.001
-SLOWEST = 0.95
-SAMPLE_LIVES_S = 10.0
+STEP_THRESHOLD_MS = 1_000  # beyond it a leader steps; below it steers
+MAX_RATE = 1.001
+MIN_RATE = 0.95
+SAMPLE_TTL_S = 10.0
 ROUNDING_S = 0.0001  # a time that is reached is reached in whole milliseconds as well
 
 
@@ -32,51 +32,51 @@ class LeaseClock:
     """
 
     def __init__(self, longest_s: float) -> None:
-        self._longest_s = longest_s
+        self._max_timeout_s = longest_s
         self._heard_ms = 0
         self._heard_at = float("-inf")
         self._start_ms = 0
         self._led_since: float | None = None
-        self._looked_at = float("-inf")
+        self._checked_at = float("-inf")
         self._stamped_ms = 0
 
-    def hear(self, lease_now_ms: int, now: float) -> None:
+    def on_heartbeat(self, lease_now_ms: int, now: float) -> None:
         """A heartbeat told the leader's lease time."""
         if lease_now_ms >= self._heard_ms:
             self._heard_ms = lease_now_ms
             self._heard_at = now
 
-    def lead(self, logged_ms: int, now: float) -> None:
+    def start_leading(self, logged_ms: int, now: float) -> None:
         """This node leads from now on. logged_ms: lease time of the last entry in its log."""
         self._start_ms = self._stamped_ms = max(logged_ms, self._heard_ms)
-        self._led_since = self._looked_at = now
+        self._led_since = self._checked_at = now
 
-    def look(self, now: float) -> None:
+    def skip_stall(self, now: float) -> None:
         """At the leader, before anything is stamped in a turn: the time for which it stood still does not count."""
         if self._led_since is not None:
-            if now - self._looked_at > self._longest_s:
-                self._start_ms = max(self._stamped_ms, self.now_ms(self._looked_at))
+            if now - self._checked_at > self._max_timeout_s:
+                self._start_ms = max(self._stamped_ms, self.now_ms(self._checked_at))
                 self._led_since = now
-            self._looked_at = now
+            self._checked_at = now
 
-    def stop(self, now: float) -> None:
+    def stop_leading(self, now: float) -> None:
         """This node leads no more."""
         if self._led_since is not None:
-            self.look(now)
-            self.hear(self.now_ms(now), now)
+            self.skip_stall(now)
+            self.on_heartbeat(self.now_ms(now), now)
             self._led_since = None
 
     def now_ms(self, now: float) -> int:
         """At the leader: lease time. Elsewhere: the best estimate; it stands still when no leader is heard."""
         if self._led_since is None:
-            return self._heard_ms + int(1000 * min(max(now - self._heard_at, 0.0), self._longest_s))
-        return self._start_ms + int(1000 * max(now - self._led_since - STANDSTILL_S, 0.0))
+            return self._heard_ms + int(1000 * min(max(now - self._heard_at, 0.0), self._max_timeout_s))
+        return self._start_ms + int(1000 * max(now - self._led_since - LEASE_GRACE_S, 0.0))
 
     def stamp(self, now: float) -> int:
         """At the leader: lease time for an entry or a heartbeat."""
         stamp = self.now_ms(now)
         if self._led_since is None or stamp < self._stamped_ms:
-            raise InvariantBroken(f"lease time {self._stamped_ms} would become {stamp}")
+            raise InvariantViolation(f"lease time {self._stamped_ms} would become {stamp}")
         self._stamped_ms = stamp
         return stamp
 
@@ -86,7 +86,7 @@ class LeaseClock:
             return float("inf")
         if lease_ms <= self._start_ms:
             return self._led_since
-        return self._led_since + STANDSTILL_S + (lease_ms - self._start_ms) / 1000 + ROUNDING_S
+        return self._led_since + LEASE_GRACE_S + (lease_ms - self._start_ms) / 1000 + ROUNDING_S
 
 
 class WallClock:
@@ -97,30 +97,30 @@ class WallClock:
         self._base_ms = 0.0  # wall time at _base_at, running at _rate from there
         self._base_at = float("-inf")
         self._rate = 1.0
-        self._leads = False
+        self._is_leader = False
         self._samples: dict[str, tuple[float, float]] = {}  # peer to (clock minus our monotonic in ms, heard at)
         self._stamped_ms = 0
         self.alarm = False
 
-    def hear(self, wall_now_ms: int, now: float) -> None:
+    def on_heartbeat(self, wall_now_ms: int, now: float) -> None:
         """A heartbeat told the cluster's wall time."""
         self._base_ms, self._base_at, self._rate = float(wall_now_ms), now, 1.0
 
-    def sample(self, node_id: str, wall_ms: int, now: float) -> None:
+    def record_sample(self, node_id: str, wall_ms: int, now: float) -> None:
         """A peer told its own clock."""
         self._samples[node_id] = (wall_ms - now * 1000, now)
 
-    def lead(self, logged_ms: int, own_ms: int, now: float) -> None:
+    def start_leading(self, logged_ms: int, own_ms: int, now: float) -> None:
         """This node leads from now on. logged_ms: wall time of the last entry in its log. own_ms: its own clock."""
         self._base_ms = max(float(logged_ms), self._at(now))
         self._base_at, self._rate = now, 1.0
-        self._leads = True
+        self._is_leader = True
         self._stamped_ms = logged_ms
-        self.steer(own_ms, now)
+        self.adjust(own_ms, now)
 
-    def stop(self) -> None:
+    def stop_leading(self) -> None:
         """This node leads no more; it extrapolates until it hears a heartbeat."""
-        self._leads = False
+        self._is_leader = False
         self._rate = 1.0
         self.alarm = False
 
@@ -136,34 +136,34 @@ class WallClock:
     def stamp(self, now: float) -> int:
         """At the leader: wall time for an entry or a heartbeat."""
         stamp = self.now_ms(now)
-        if not self._leads or stamp < self._stamped_ms:
-            raise InvariantBroken(f"wall time {self._stamped_ms} would become {stamp}")
+        if not self._is_leader or stamp < self._stamped_ms:
+            raise InvariantViolation(f"wall time {self._stamped_ms} would become {stamp}")
         self._stamped_ms = stamp
         return stamp
 
     def reaches_at(self, wall_ms: int) -> float:
         """At the leader: the monotonic reading at which wall time reaches wall_ms, if it runs on as it does."""
-        if not self._leads:
+        if not self._is_leader:
             return float("inf")
         return self._base_at + (wall_ms - self._base_ms) / 1000 / self._rate + ROUNDING_S
 
-    def is_off(self, own_ms: int, now: float) -> bool:
+    def is_skewed(self, own_ms: int, now: float) -> bool:
         """Whether this node's own clock is far from the wall time that the last leader told."""
         return self._base_at != float("-inf") and abs(own_ms - self._at(now)) > AGREEMENT_MS
 
-    def steer(self, own_ms: int, now: float) -> None:
+    def adjust(self, own_ms: int, now: float) -> None:
         """At the leader, a few times a second: approach the members' median. own_ms: this node's own clock."""
-        if not self._leads:
+        if not self._is_leader:
             return
         current = self._at(now)
-        target = self._agreed(own_ms, now)
+        target = self._majority_median(own_ms, now)
         self.alarm = target is None
-        if target is not None and target - current > STEP_MS:
+        if target is not None and target - current > STEP_THRESHOLD_MS:
             current, rate = target, 1.0
         elif target is None or abs(target - current) < 1.0:
             rate = 1.0
         else:
-            rate = FASTEST if target > current else SLOWEST
+            rate = MAX_RATE if target > current else MIN_RATE
         self._base_ms, self._base_at, self._rate = current, now, rate
 
     def offsets_ms(self, own_ms: int, now: float) -> dict[str, int]:
@@ -171,7 +171,7 @@ class WallClock:
         told_ms = self._at(now)
         return {node_id: int(clock_ms - told_ms) for node_id, clock_ms in self._clocks(own_ms, now).items()}
 
-    def _agreed(self, own_ms: int, now: float) -> float | None:
+    def _majority_median(self, own_ms: int, now: float) -> float | None:
         """The median of the listed members' clocks, if a majority of them is near it."""
         clocks = sorted(self._clocks(own_ms, now).values())
         median = clocks[(len(clocks) - 1) // 2]
@@ -182,6 +182,6 @@ class WallClock:
         clocks = {self._quorum.node_id: float(own_ms)}
         for node_id in self._quorum.members:
             offset_ms, heard_at = self._samples.get(node_id, (0.0, float("-inf")))
-            if node_id != self._quorum.node_id and now - heard_at <= SAMPLE_LIVES_S:
+            if node_id != self._quorum.node_id and now - heard_at <= SAMPLE_TTL_S:
                 clocks[node_id] = offset_ms + now * 1000
         return clocks

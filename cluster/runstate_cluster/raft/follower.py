@@ -8,11 +8,11 @@ from collections.abc import Callable
 
 from runstate_cluster.raft.clocks import LeaseClock, WallClock
 from runstate_cluster.raft.election import Election
-from runstate_cluster.raft.messages import Appended, AppendEntries
+from runstate_cluster.raft.messages import AppendEntries, AppendResponse
 from runstate_cluster.raft.outbox import Outbox
 from runstate_cluster.raft.quorum import Quorum
-from runstate_cluster.raft.state import Engine
-from runstate_cluster.runtime.fatal import InvariantBroken
+from runstate_cluster.raft.state import RaftState
+from runstate_cluster.runtime.fatal import InvariantViolation
 from runstate_cluster.runtime.interfaces import Clocks
 
 
@@ -23,7 +23,7 @@ class AppendHandler:
 
     def __init__(
         self,
-        engine: Engine,
+        engine: RaftState,
         outbox: Outbox,
         quorum: Quorum,
         clocks: Clocks,
@@ -33,14 +33,14 @@ class AppendHandler:
         on_news: Callable[[str, AppendEntries], None],
         free_bytes: Callable[[], int],
     ) -> None:
-        self._engine = engine
+        self._state = engine
         self._outbox = outbox
         self._quorum = quorum
         self._clocks = clocks
         self._election = election
         self._lease_clock = lease_clock
         self._wall_clock = wall_clock
-        self._on_news = on_news
+        self._on_leader_message = on_news
         self._free_bytes = free_bytes
         self._acknowledged = (0, 0)  # (term, the highest match told to its leader)
 
@@ -48,40 +48,40 @@ class AppendHandler:
     def acknowledged_index(self) -> int:
         """The highest match told to the leader of the current term."""
         term, match_index = self._acknowledged
-        return match_index if term == self._engine.term else 0
+        return match_index if term == self._state.term else 0
 
-    def hear(self, node_id: str, term: int, now: float) -> bool:
+    def accept_leader(self, node_id: str, term: int, now: float) -> bool:
         """A leader's frame arrived. Returns whether it leads the current term; then this node follows it."""
-        if term < self._engine.term:
+        if term < self._state.term:
             return False
-        self._election.see_term(term, now)
-        self._engine.follow(node_id)
-        self._election.heard_from_leader(now)
+        self._election.observe_term(term, now)
+        self._state.follow(node_id)
+        self._election.on_leader_contact(now)
         return True
 
     def on_append_entries(self, node_id: str, frame: AppendEntries, now: float) -> None:
-        engine = self._engine
-        if not self.hear(node_id, frame.term, now):
+        engine = self._state
+        if not self.accept_leader(node_id, frame.term, now):
             # Of an earlier term, and rounds count within a term: the sender may lead a later one by now.
-            self._answer(node_id, 0, success=False, match_index=0, hint=0)
+            self._respond(node_id, 0, success=False, match_index=0, hint=0)
             return
-        self._lease_clock.hear(frame.lease_now_ms, now)
-        self._wall_clock.hear(frame.wall_now_ms, now)
+        self._lease_clock.on_heartbeat(frame.lease_now_ms, now)
+        self._wall_clock.on_heartbeat(frame.wall_now_ms, now)
         acknowledged = self.acknowledged_index
         if engine.last_index < acknowledged:
-            raise InvariantBroken(
+            raise InvariantViolation(
                 f"the log ends at {engine.last_index}, but {acknowledged} was acknowledged in term {engine.term}"
             )
         success, next_index = engine.consensus.append_entries(node_id, frame)
         if not success:
-            self._answer(node_id, frame.round, success=False, match_index=0, hint=self._retry_index(next_index))
+            self._respond(node_id, frame.round, success=False, match_index=0, hint=self._retry_index(next_index))
         elif not frame.quiet:
             self.acknowledge(node_id, frame.round, next_index - 1)
-        self._on_news(node_id, frame)
+        self._on_leader_message(node_id, frame)
 
     def _retry_index(self, index: int) -> int:
         """Extend PySyncObj's back-off from one conflicting entry to its whole term (paper, end of 5.3)."""
-        engine = self._engine
+        engine = self._state
         if index <= engine.last_index:
             term = engine.term_at(index)
             while index - 1 > engine.commit_index and engine.term_at(index - 1) == term:
@@ -93,14 +93,14 @@ class AppendHandler:
 
         round_: of the leader's frame that this answers.
         """
-        self._acknowledged = (self._engine.term, max(match_index, self.acknowledged_index))
-        self._answer(node_id, round_, success=True, match_index=match_index, hint=match_index + 1)
+        self._acknowledged = (self._state.term, max(match_index, self.acknowledged_index))
+        self._respond(node_id, round_, success=True, match_index=match_index, hint=match_index + 1)
 
-    def _answer(self, node_id: str, round_: int, success: bool, match_index: int, hint: int) -> None:
-        engine = self._engine
+    def _respond(self, node_id: str, round_: int, success: bool, match_index: int, hint: int) -> None:
+        engine = self._state
         self._outbox.put(
             node_id,
-            Appended(
+            AppendResponse(
                 engine.term,
                 round_,
                 self._quorum.incarnation,

@@ -16,42 +16,42 @@ import random
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from runstate_cluster.raft.messages import HandOver, NotHandedOver, Transfer
+from runstate_cluster.raft.messages import TimeoutNow, TransferFailure, TransferRequest
 from runstate_cluster.raft.outbox import Outbox
-from runstate_cluster.raft.proposal_queue import Intake
+from runstate_cluster.raft.proposal_queue import ProposalQueue
 from runstate_cluster.raft.proposer import Unavailable
 from runstate_cluster.raft.replication import Replication
-from runstate_cluster.raft.state import Engine
+from runstate_cluster.raft.state import RaftState
 
 log = logging.getLogger("cluster.handover")
 
 
-class Handover:
+class LeadershipTransfer:
     def __init__(
         self,
-        engine: Engine,
+        engine: RaftState,
         outbox: Outbox,
         replication: Replication,
-        intake: Intake,
+        intake: ProposalQueue,
         rng: random.Random,
         longest_s: float,
     ) -> None:
-        self._engine = engine
+        self._state = engine
         self._outbox = outbox
         self._replication = replication
-        self._intake = intake
+        self._queue = intake
         self._rng = rng
-        self._longest_s = longest_s
+        self._max_timeout_s = longest_s
         self._target: str | None = None
-        self.undone = ""  # why the last one was
-        self._asked = False
-        self._ends_at = 0.0
+        self.abort_reason = ""  # why the last one was
+        self._sent = False
+        self._deadline = 0.0
         self._on_end: Callable[[bool], None] = lambda _: None
 
-    def refusal(self, now: float, target: str | None = None) -> str | None:
+    def rejection_reason(self, now: float, target: str | None = None) -> str | None:
         """Why there is none to this follower (None: to any); None when it can begin."""
-        if not self._engine.is_leader:
-            return f"{self._engine.node_id} does not lead"
+        if not self._state.is_leader:
+            return f"{self._state.node_id} does not lead"
         if self._target is not None:
             return f"leadership is being handed over to {self._target} already"
         candidates = self._candidates(now)
@@ -64,39 +64,39 @@ class Handover:
     def _candidates(self, now: float) -> list[str]:
         """The listed followers that answer, the one with the longest log last."""
         match_index = {node: progress.match_index for node, progress in self._replication.progress.items()}
-        answering = self._replication.answered_since(now - self._longest_s)
-        return sorted(filter(self._engine.is_connected, answering), key=lambda node: (match_index[node], node))
+        answering = self._replication.responded_since(now - self._max_timeout_s)
+        return sorted(filter(self._state.is_connected, answering), key=lambda node: (match_index[node], node))
 
     def begin(self, now: float, on_end: Callable[[bool], None], target: str | None = None) -> bool:
         """Hand over to this follower (None: to the one that is furthest). Returns whether that can begin (`refusal`).
 
         on_end: then called once, with whether leadership was given up.
         """
-        if self.refusal(now, target) is not None:
+        if self.rejection_reason(now, target) is not None:
             return False
         self._target = target or self._candidates(now)[-1]
-        self._asked = False
-        self._ends_at = now + self._longest_s
+        self._sent = False
+        self._deadline = now + self._max_timeout_s
         self._on_end = on_end
-        self._intake.paused = True
+        self._queue.paused = True
         log.info("handing leadership over to %s", self._target)
         return True
 
-    def turn(self) -> None:
+    def step(self) -> None:
         """Ask the target once it has everything."""
         target = self._target
-        if target is not None and not self._asked and self._replication.is_caught_up(target):
-            self._asked = True
-            engine = self._engine
-            self._outbox.put(target, Transfer(engine.term, self._rng.getrandbits(62) | 1, engine.last_index))
+        if target is not None and not self._sent and self._replication.is_caught_up(target):
+            self._sent = True
+            engine = self._state
+            self._outbox.put(target, TimeoutNow(engine.term, self._rng.getrandbits(62) | 1, engine.last_index))
 
     def tick(self, now: float) -> None:
         """Undo a handover that takes too long, or whose target is gone."""
         target = self._target
-        if target is not None and (now >= self._ends_at or not self._engine.is_connected(target)):
-            self.undone = f"{target} did not take over in time; {self._engine.node_id} leads on"
-            log.warning("%s", self.undone)
-            self._intake.paused = False
+        if target is not None and (now >= self._deadline or not self._state.is_connected(target)):
+            self.abort_reason = f"{target} did not take over in time; {self._state.node_id} leads on"
+            log.warning("%s", self.abort_reason)
+            self._queue.paused = False
             self._end(False)
 
     def stop(self) -> None:
@@ -109,30 +109,30 @@ class Handover:
         self._on_end(given_up)
 
 
-class HandoverRefused(Exception):
+class TransferRejected(Exception):
     """Leadership cannot be handed over, or not to that member. The message says why."""
 
 
 @dataclass
-class _Wish:
+class _Request:
     """asked_term: of the leader that was told; 0 before."""
 
     target: str | None
     deadline: float
     future: asyncio.Future[str]
-    asked_term: int = 0
+    sent_term: int = 0
 
-    def refuse(self, error: Exception) -> None:
+    def fail(self, error: Exception) -> None:
         if not self.future.done():
             self.future.set_exception(error)
 
 
-class HandoverRequests:
-    def __init__(self, engine: Engine, outbox: Outbox, handover: Handover) -> None:
-        self._engine = engine
+class TransferRequests:
+    def __init__(self, engine: RaftState, outbox: Outbox, handover: LeadershipTransfer) -> None:
+        self._state = engine
         self._outbox = outbox
-        self._handover = handover
-        self._wishes: dict[int, _Wish] = {}
+        self._transfer = handover
+        self._requests: dict[int, _Request] = {}
         self._number = 0
 
     def submit(self, target: str | None, deadline: float) -> asyncio.Future[str]:
@@ -142,69 +142,69 @@ class HandoverRequests:
         """
         future: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self._number += 1
-        self._wishes[self._number] = _Wish(target, deadline, future)
+        self._requests[self._number] = _Request(target, deadline, future)
         return future
 
     def tick(self, now: float) -> None:
         """Called several times a second."""
-        for number, wish in list(self._wishes.items()):
+        for number, wish in list(self._requests.items()):
             if not wish.future.done():
-                self._look_at(number, wish, now)
+                self._advance(number, wish, now)
             if wish.future.done():
-                del self._wishes[number]
+                del self._requests[number]
 
-    def _look_at(self, number: int, wish: _Wish, now: float) -> None:
-        engine = self._engine
+    def _advance(self, number: int, wish: _Request, now: float) -> None:
+        engine = self._state
         leader_id = engine.leader_id
         if leader_id is not None and wish.target == leader_id:
             wish.future.set_result(leader_id)
-        elif leader_id is not None and engine.term > wish.asked_term > 0:
+        elif leader_id is not None and engine.term > wish.sent_term > 0:
             if wish.target is None:
                 wish.future.set_result(leader_id)
             else:
-                wish.refuse(Unavailable(f"{leader_id} leads now, and not {wish.target}"))
+                wish.fail(Unavailable(f"{leader_id} leads now, and not {wish.target}"))
         elif now >= wish.deadline:
-            wish.refuse(Unavailable("nobody took leadership over in time"))
-        elif leader_id == engine.node_id and not wish.asked_term:
-            wish.asked_term = engine.term
-            refusal = self._handover.refusal(now, wish.target)
+            wish.fail(Unavailable("nobody took leadership over in time"))
+        elif leader_id == engine.node_id and not wish.sent_term:
+            wish.sent_term = engine.term
+            refusal = self._transfer.rejection_reason(now, wish.target)
             if refusal is not None:
-                wish.refuse(HandoverRefused(refusal))
-            self._handover.begin(now, lambda given_up: self._ended(number, given_up), wish.target)
-        elif leader_id is not None and not wish.asked_term and engine.is_connected(leader_id):
-            wish.asked_term = engine.term
-            self._outbox.put(leader_id, HandOver(engine.term, number, wish.target))
+                wish.fail(TransferRejected(refusal))
+            self._transfer.begin(now, lambda given_up: self._on_transfer_end(number, given_up), wish.target)
+        elif leader_id is not None and not wish.sent_term and engine.is_connected(leader_id):
+            wish.sent_term = engine.term
+            self._outbox.put(leader_id, TransferRequest(engine.term, number, wish.target))
 
-    def _ended(self, number: int, given_up: bool) -> None:
-        if not given_up and number in self._wishes:
-            self._wishes[number].refuse(Unavailable(self._handover.undone))
+    def _on_transfer_end(self, number: int, given_up: bool) -> None:
+        if not given_up and number in self._requests:
+            self._requests[number].fail(Unavailable(self._transfer.abort_reason))
 
     # ------------------------------------------------------------------ frames
 
-    def on_hand_over(self, node_id: str, frame: HandOver, now: float) -> None:
+    def on_request(self, node_id: str, frame: TransferRequest, now: float) -> None:
         """At the leader: a node passes an operator's wish on."""
-        engine = self._engine
+        engine = self._state
 
         def answer(reason: str, final: bool) -> None:
-            self._outbox.put(node_id, NotHandedOver(engine.term, frame.number, reason, final))
+            self._outbox.put(node_id, TransferFailure(engine.term, frame.number, reason, final))
 
         if not engine.is_leader or frame.term != engine.term:
             answer(f"{engine.node_id} does not lead", False)
             return
-        refusal = self._handover.refusal(now, frame.target)
+        refusal = self._transfer.rejection_reason(now, frame.target)
         if refusal is not None:
             answer(refusal, True)
-        self._handover.begin(
-            now, lambda given_up: None if given_up else answer(self._handover.undone, False), frame.target
+        self._transfer.begin(
+            now, lambda given_up: None if given_up else answer(self._transfer.abort_reason, False), frame.target
         )
 
-    def on_not_handed_over(self, frame: NotHandedOver) -> None:
-        wish = self._wishes.get(frame.number)
+    def on_failure(self, frame: TransferFailure) -> None:
+        wish = self._requests.get(frame.number)
         if wish is not None:
-            wish.refuse(HandoverRefused(frame.reason) if frame.final else Unavailable(frame.reason))
+            wish.fail(TransferRejected(frame.reason) if frame.final else Unavailable(frame.reason))
 
     def close(self) -> None:
         """The node stops."""
-        for wish in self._wishes.values():
-            wish.refuse(Unavailable("the node stops"))
-        self._wishes.clear()
+        for wish in self._requests.values():
+            wish.fail(Unavailable("the node stops"))
+        self._requests.clear()

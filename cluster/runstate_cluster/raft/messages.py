@@ -45,7 +45,7 @@ class AppendEntries(Frame, frozen=True, tag="append_entries"):
     exhausted: str | None = None
 
 
-class Appended(Frame, frozen=True, tag="appended"):
+class AppendResponse(Frame, frozen=True, tag="appended"):
     """Answer to AppendEntries.
 
     round: of the frame that is answered. success: the log agrees with the leader's up to match_index, durably. If not,
@@ -72,7 +72,7 @@ class PreVote(Frame, frozen=True, tag="pre_vote"):
     incarnation: int
 
 
-class PreVoteAnswer(Frame, frozen=True, tag="pre_vote_answer"):
+class PreVoteResponse(Frame, frozen=True, tag="pre_vote_answer"):
     nonce: int
     granted: bool
     incarnation: int
@@ -93,14 +93,14 @@ class Vote(Frame, frozen=True, tag="vote"):
     wall_ms: int
 
 
-class Transfer(Frame, frozen=True, tag="transfer"):
+class TimeoutNow(Frame, frozen=True, tag="transfer"):
     """From the leader: stand for election at once; your log reaches last_index, the end of mine."""
 
     nonce: int
     last_index: int
 
 
-class HandOver(Frame, frozen=True, tag="hand_over"):
+class TransferRequest(Frame, frozen=True, tag="hand_over"):
     """To the leader: an operator wants you to hand leadership over. number: of the asker, to tell its wishes apart.
     target: to whom; None to anybody.
     """
@@ -109,7 +109,7 @@ class HandOver(Frame, frozen=True, tag="hand_over"):
     target: str | None
 
 
-class NotHandedOver(Frame, frozen=True, tag="not_handed_over"):
+class TransferFailure(Frame, frozen=True, tag="not_handed_over"):
     """Answer to HandOver, when it came to nothing. final: it cannot be, as things are; otherwise it did not succeed."""
 
     number: int
@@ -128,7 +128,7 @@ class Propose(Frame, frozen=True, tag="propose"):
     operations: list[tuple[int, bool, bytes]]
 
 
-class Refused(Frame, frozen=True, tag="refused"):
+class ProposalRejection(Frame, frozen=True, tag="refused"):
     """These sequences were definitely not appended under proposed_term, and never will be.
 
     exhausted: for want of disk space, which does not pass soon: the callers are told the reason.
@@ -147,27 +147,27 @@ class ReadIndex(Frame, frozen=True, tag="read_index"):
     number: int
 
 
-class ReadAnswer(Frame, frozen=True, tag="read_answer"):
+class ReadIndexResponse(Frame, frozen=True, tag="read_answer"):
     """index: state applied up to here is as new as the question; 0: ask the leader, that is not me."""
 
     number: int
     index: int
 
 
-class Expelled(Frame, frozen=True, tag="expelled"):
+class Expulsion(Frame, frozen=True, tag="expelled"):
     """From the leader: you reported less than you acknowledged in this term; your disk lost what you promised."""
 
     reason: str
 
 
-class Diverged(Frame, frozen=True, tag="diverged"):
+class DivergenceReport(Frame, frozen=True, tag="diverged"):
     """From a follower: after the entry at index my chain digest is this, not the leader's."""
 
     index: int
     chain: bytes
 
 
-class Install(Frame, frozen=True, tag="install"):
+class InstallSnapshot(Frame, frozen=True, tag="install"):
     """From the leader: you need more of the log than there is; here is an image instead.
 
     Answered by InstallProgress, or by Appended when the receiver has as much already.
@@ -202,7 +202,7 @@ class InstallProgress(Frame, frozen=True, tag="install_progress"):
     loaded: int
 
 
-class Content(Frame, frozen=True, tag="content"):
+class HashReport(Frame, frozen=True, tag="content"):
     """To the leader: the content digest of my image behind the mark at index."""
 
     index: int
@@ -210,7 +210,7 @@ class Content(Frame, frozen=True, tag="content"):
     incarnation: int
 
 
-class Differs(Frame, frozen=True, tag="differs"):
+class HashMismatch(Frame, frozen=True, tag="differs"):
     """From the leader: your digest behind the mark at index is not the majority's; right: that one, empty for none."""
 
     index: int
@@ -219,32 +219,32 @@ class Differs(Frame, frozen=True, tag="differs"):
 
 AnyFrame: TypeAlias = (
     AppendEntries
-    | Appended
+    | AppendResponse
     | PreVote
-    | PreVoteAnswer
+    | PreVoteResponse
     | RequestVote
     | Vote
-    | Transfer
-    | HandOver
-    | NotHandedOver
+    | TimeoutNow
+    | TransferRequest
+    | TransferFailure
     | Propose
-    | Refused
+    | ProposalRejection
     | ReadIndex
-    | ReadAnswer
-    | Expelled
-    | Diverged
-    | Install
+    | ReadIndexResponse
+    | Expulsion
+    | DivergenceReport
+    | InstallSnapshot
     | InstallChunk
     | InstallProgress
-    | Content
-    | Differs
+    | HashReport
+    | HashMismatch
 )
 
 # A union is taken apart anew at every conversion, which takes twenty times as long as the conversion.
 _KINDS: dict[object, type[Frame]] = {str(kind.__struct_config__.tag): kind for kind in AnyFrame.__args__}
 
 # These may leave before the journal is synced: they promise nothing about what is durable here.
-UNBOUND = frozenset({"append_entries", "pre_vote", "pre_vote_answer"})
+SENT_BEFORE_SYNC = frozenset({"append_entries", "pre_vote", "pre_vote_answer"})
 
 
 class MalformedFrame(Exception):

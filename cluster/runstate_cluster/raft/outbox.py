@@ -11,15 +11,15 @@ earlier term that was still waiting when the term rose is dropped; a lost messag
 from msgspec import structs
 
 from runstate_cluster.raft import messages
-from runstate_cluster.raft.messages import AnyFrame, Appended, RequestVote, Vote
-from runstate_cluster.raft.state import Engine
-from runstate_cluster.runtime.fatal import InvariantBroken
+from runstate_cluster.raft.messages import AnyFrame, AppendResponse, RequestVote, Vote
+from runstate_cluster.raft.state import RaftState
+from runstate_cluster.runtime.fatal import InvariantViolation
 from runstate_cluster.runtime.interfaces import Message
 
 
 class Outbox:
-    def __init__(self, engine: Engine) -> None:
-        self._engine = engine
+    def __init__(self, engine: RaftState) -> None:
+        self._state = engine
         self._waiting: list[tuple[str, AnyFrame]] = []
 
     def __len__(self) -> int:
@@ -27,21 +27,21 @@ class Outbox:
 
     def send_now(self, node_id: str, frame: AnyFrame) -> bool:
         """For frames that need no barrier. Returns whether it is on its way."""
-        return self._engine.send(node_id, messages.encode(frame))
+        return self._state.send(node_id, messages.encode(frame))
 
     def put(self, node_id: str, frame: AnyFrame) -> None:
         """Send after the sync of this turn."""
-        if isinstance(frame, Appended) and frame.success:
+        if isinstance(frame, AppendResponse) and frame.success:
             self._replace_acknowledgement(node_id, frame)
         else:
             self._waiting.append((node_id, frame))
 
-    def _replace_acknowledgement(self, node_id: str, frame: Appended) -> None:
+    def _replace_acknowledgement(self, node_id: str, frame: AppendResponse) -> None:
         """The last of several acknowledgements in one turn says what all of them said."""
         for place in range(len(self._waiting) - 1, -1, -1):
             to, waiting = self._waiting[place]
             if to == node_id:
-                if isinstance(waiting, Appended) and waiting.success and waiting.term == frame.term:
+                if isinstance(waiting, AppendResponse) and waiting.success and waiting.term == frame.term:
                     if waiting.match_index > frame.match_index:  # a heartbeat behind the end of an install
                         frame = structs.replace(frame, match_index=waiting.match_index, hint=waiting.hint)
                     self._waiting[place] = (node_id, frame)
@@ -53,28 +53,28 @@ class Outbox:
         """Send what waits. The journal must be synced."""
         waiting, self._waiting = self._waiting, []
         for node_id, frame in waiting:
-            if self._still_true(node_id, frame):
-                self._engine.send(node_id, messages.encode(frame))
+            if self._may_send(node_id, frame):
+                self._state.send(node_id, messages.encode(frame))
 
-    def _still_true(self, node_id: str, frame: AnyFrame) -> bool:
+    def _may_send(self, node_id: str, frame: AnyFrame) -> bool:
         """Whether the frame may leave. Raises InvariantBroken if it says more than is durable."""
-        if not isinstance(frame, Appended | Vote | RequestVote):
+        if not isinstance(frame, AppendResponse | Vote | RequestVote):
             return True
-        if frame.term != self._engine.term:
+        if frame.term != self._state.term:
             return False
-        journal = self._engine.journal
-        if isinstance(frame, Appended):
+        journal = self._state.wal
+        if isinstance(frame, AppendResponse):
             kept = not frame.success or journal.durable_index >= frame.match_index
         elif isinstance(frame, Vote):
             kept = not frame.granted or journal.durable_vote == node_id
         else:
-            kept = journal.durable_vote == self._engine.node_id
+            kept = journal.durable_vote == self._state.node_id
         if journal.durable_term != frame.term or not kept:
-            raise InvariantBroken(f"{frame} would promise more than is durable")
+            raise InvariantViolation(f"{frame} would promise more than is durable")
         return True
 
 
-def barrier(engine: Engine, message: Message) -> None:
+def check_barrier(engine: RaftState, message: Message) -> None:
     """The last check before a message leaves, whoever sends it: given to the transport as its `before_send`."""
-    if engine.journal.dirty and message["type"] not in messages.UNBOUND:
-        raise InvariantBroken(f"a {message['type']} frame would leave before the journal is synced")
+    if engine.wal.dirty and message["type"] not in messages.SENT_BEFORE_SYNC:
+        raise InvariantViolation(f"a {message['type']} frame would leave before the journal is synced")

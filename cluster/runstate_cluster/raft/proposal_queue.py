@@ -14,21 +14,21 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from runstate_cluster.raft.clocks import LeaseClock, WallClock
-from runstate_cluster.raft.messages import Propose, Refused
+from runstate_cluster.raft.messages import ProposalRejection, Propose
 from runstate_cluster.raft.outbox import Outbox
-from runstate_cluster.raft.state import Engine
+from runstate_cluster.raft.state import RaftState
 from runstate_cluster.runtime.interfaces import Clocks
 from runstate_cluster.runtime.metrics import Metrics
 from runstate_statemachine.schema.log_entry import Origin, encode_entry
 
-ENTRY_OPERATIONS = 512
-ENTRY_BYTES = 256 << 10
-IN_FLIGHT = 2
-WAITING_OPERATIONS = 32_768
-WAITING_BYTES = 64 << 20
+MAX_ENTRY_OPERATIONS = 512
+MAX_ENTRY_BYTES = 256 << 10
+MAX_IN_FLIGHT = 2
+MAX_QUEUED_OPERATIONS = 32_768
+MAX_QUEUED_BYTES = 64 << 20
 
 NOT_LEADER = "not the leader of that term"
-NO_ROOM = "too much waits at the leader"
+QUEUE_FULL = "too much waits at the leader"
 
 
 @dataclass
@@ -36,10 +36,10 @@ class _Session:
     """What this leader had from one proposing process in this term."""
 
     highest: int = -1  # sequences arrive in order; up to here all were accepted or refused
-    refused: set[int] = field(default_factory=set)
+    rejected: set[int] = field(default_factory=set)
 
 
-class Room:
+class Capacity:
     """A bound on count and bytes, a third of each kept for urgent operations."""
 
     def __init__(self, operations: int, size_bytes: int) -> None:
@@ -54,7 +54,7 @@ class Room:
         full = 3 * self.operations >= share * self._operations or 3 * (self.bytes + size_bytes) > share * self._bytes
         return not full or not self.operations
 
-    def take(self, size_bytes: int, urgent: bool) -> bool:
+    def try_add(self, size_bytes: int, urgent: bool) -> bool:
         """Returns whether there was room; then it is taken."""
         fits = self.fits(size_bytes, urgent)
         if fits:
@@ -66,12 +66,12 @@ class Room:
         self.operations += 1
         self.bytes += size_bytes
 
-    def give(self, size_bytes: int) -> None:
+    def remove(self, size_bytes: int) -> None:
         self.operations -= 1
         self.bytes -= size_bytes
 
 
-class Intake:
+class ProposalQueue:
     """give_back: called with the sequences of this node's own operations that end here unappended.
 
     entropy: 16 random bytes for an entry. await_applied: called with a node and the index of an entry that has
@@ -80,7 +80,7 @@ class Intake:
 
     def __init__(
         self,
-        engine: Engine,
+        engine: RaftState,
         outbox: Outbox,
         clocks: Clocks,
         lease_clock: LeaseClock,
@@ -92,7 +92,7 @@ class Intake:
         give_back: Callable[[list[int]], None],
         await_applied: Callable[[str, int], None],
     ) -> None:
-        self._engine = engine
+        self._state = engine
         self._outbox = outbox
         self._clocks = clocks
         self._lease_clock = lease_clock
@@ -100,11 +100,11 @@ class Intake:
         self._metrics = metrics
         self._session = session
         self._entropy = entropy
-        self._give_back = give_back
+        self._return_unappended = give_back
         self._await_applied = await_applied
         self._urgent: deque[tuple[Origin, bytes]] = deque()
-        self._usual: deque[tuple[Origin, bytes]] = deque()
-        self._room = Room(WAITING_OPERATIONS, WAITING_BYTES)
+        self._normal: deque[tuple[Origin, bytes]] = deque()
+        self._capacity = Capacity(MAX_QUEUED_OPERATIONS, MAX_QUEUED_BYTES)
         self._sessions: dict[tuple[str, int], _Session] = {}
         self._in_flight: deque[tuple[int, float]] = deque()  # (index, appended at)
         self.paused = False  # while leadership is being handed over
@@ -114,18 +114,18 @@ class Intake:
 
     def offer(self, sequence: int, urgent: bool, operation: bytes) -> bool:
         """An operation of this node itself, which leads. Returns False when there is no room."""
-        return self._accept((self._engine.node_id, self._session, sequence), urgent, operation)
+        return self._accept((self._state.node_id, self._session, sequence), urgent, operation)
 
     def on_propose(self, node_id: str, frame: Propose) -> None:
         """Operations of another node: taken in if this node leads their very term, else refused."""
-        engine = self._engine
+        engine = self._state
         if not engine.is_leader or frame.term != engine.term:
             sequences = [sequence for sequence, _, _ in frame.operations]
-            self._refuse(node_id, frame.term, frame.session, sequences, NOT_LEADER)
+            self._reject(node_id, frame.term, frame.session, sequences, NOT_LEADER)
             return
         session = self._sessions.setdefault((node_id, frame.session), _Session())
-        if session.refused:
-            session.refused = {sequence for sequence in session.refused if sequence >= frame.floor}
+        if session.rejected:
+            session.rejected = {sequence for sequence in session.rejected if sequence >= frame.floor}
         refused: list[int] = []
         exhausted: list[int] = []
         for sequence, urgent, operation in frame.operations:
@@ -133,64 +133,64 @@ class Intake:
             if sequence > session.highest:
                 session.highest = sequence
                 if barred or not self._accept((node_id, frame.session, sequence), urgent, operation):
-                    session.refused.add(sequence)
-            if sequence in session.refused:
+                    session.rejected.add(sequence)
+            if sequence in session.rejected:
                 (exhausted if barred else refused).append(sequence)
         if refused:
             self._metrics.operations_refused += len(refused)
-            self._refuse(node_id, frame.term, frame.session, refused, NO_ROOM)
+            self._reject(node_id, frame.term, frame.session, refused, QUEUE_FULL)
         if exhausted:
-            self._refuse(node_id, frame.term, frame.session, exhausted, self.exhausted or "", exhausted=True)
+            self._reject(node_id, frame.term, frame.session, exhausted, self.exhausted or "", exhausted=True)
 
     def _accept(self, origin: Origin, urgent: bool, operation: bytes) -> bool:
-        if not self._room.take(len(operation), urgent):
+        if not self._capacity.try_add(len(operation), urgent):
             return False
-        (self._urgent if urgent else self._usual).append((origin, operation))
+        (self._urgent if urgent else self._normal).append((origin, operation))
         return True
 
-    def _refuse(
+    def _reject(
         self, node_id: str, term: int, session: int, sequences: list[int], reason: str, exhausted: bool = False
     ) -> None:
-        self._outbox.put(node_id, Refused(self._engine.term, term, session, sequences, reason, exhausted))
+        self._outbox.put(node_id, ProposalRejection(self._state.term, term, session, sequences, reason, exhausted))
 
     # ------------------------------------------------------------------ entries
 
     @property
     def is_idle(self) -> bool:
         """Whether nothing waits and nothing is on its way."""
-        return not self._in_flight and not self._room.operations
+        return not self._in_flight and not self._capacity.operations
 
-    def lead(self) -> None:
+    def start_leading(self) -> None:
         """A leadership of this node begins."""
         self._sessions.clear()
         self._in_flight.clear()
         self.paused = False
 
-    def stop(self, term: int) -> None:
+    def stop_leading(self, term: int) -> None:
         """The leadership of `term` ended: what still waits was not appended and is given back."""
-        waiting = [*self._urgent, *self._usual]
+        waiting = [*self._urgent, *self._normal]
         self._urgent.clear()
-        self._usual.clear()
-        self._room = Room(WAITING_OPERATIONS, WAITING_BYTES)
+        self._normal.clear()
+        self._capacity = Capacity(MAX_QUEUED_OPERATIONS, MAX_QUEUED_BYTES)
         by_session: dict[tuple[str, int], list[int]] = {}
         for (node_id, session, sequence), _ in waiting:
             by_session.setdefault((node_id, session), []).append(sequence)
         for (node_id, session), sequences in by_session.items():
-            if node_id == self._engine.node_id:
-                self._give_back(sequences)
+            if node_id == self._state.node_id:
+                self._return_unappended(sequences)
             else:
-                self._refuse(node_id, term, session, sequences, NOT_LEADER)
-        self.lead()
+                self._reject(node_id, term, session, sequences, NOT_LEADER)
+        self.start_leading()
 
     def withdraw(self, sequences: set[int]) -> set[int]:
         """Take back operations of this node. Returns which were still here, so that they never are appended."""
         found: set[int] = set()
-        for line in (self._urgent, self._usual) if sequences else ():
+        for line in (self._urgent, self._normal) if sequences else ():
             kept = []
             for origin, operation in line:
-                if origin[0] == self._engine.node_id and origin[2] in sequences:
+                if origin[0] == self._state.node_id and origin[2] in sequences:
                     found.add(origin[2])
-                    self._room.give(len(operation))
+                    self._capacity.remove(len(operation))
                 else:
                     kept.append((origin, operation))
             line.clear()
@@ -199,17 +199,17 @@ class Intake:
 
     def append(self) -> None:
         """Make entries of what waits, as far as the bound on entries in flight allows."""
-        while self._room.operations and len(self._in_flight) < IN_FLIGHT and not self.paused:
+        while self._capacity.operations and len(self._in_flight) < MAX_IN_FLIGHT and not self.paused:
             taken: list[tuple[Origin, bytes]] = []
             size = 0
-            for line in (self._urgent, self._usual):
-                while line and len(taken) < ENTRY_OPERATIONS:
+            for line in (self._urgent, self._normal):
+                while line and len(taken) < MAX_ENTRY_OPERATIONS:
                     length = len(line[0][1])
-                    if taken and size + length > ENTRY_BYTES:
+                    if taken and size + length > MAX_ENTRY_BYTES:
                         break
                     taken.append(line.popleft())
                     size += length
-                    self._room.give(length)
+                    self._capacity.remove(length)
             self._append([operation for _, operation in taken], [origin for origin, _ in taken])
 
     def append_empty(self) -> None:
@@ -218,16 +218,16 @@ class Intake:
 
     def append_alone(self, operation: bytes) -> None:
         """An entry of one operation of the cluster itself, which nobody waits for."""
-        self.append_own([operation])
+        self.append_internal([operation])
 
-    def append_own(self, operations: list[bytes]) -> int:
+    def append_internal(self, operations: list[bytes]) -> int:
         """An entry of operations of the cluster itself, which nobody waits for. Returns its index."""
         return self._append(operations, [("", 0, 0)] * len(operations))
 
     def _append(self, operations: list[bytes], origins: list[Origin]) -> int:
         now = self._clocks.monotonic()
         lease_now_ms, wall_now_ms = self._lease_clock.stamp(now), self._wall_clock.stamp(now)
-        index = self._engine.append(encode_entry(lease_now_ms, wall_now_ms, self._entropy(), operations, origins))
+        index = self._state.append(encode_entry(lease_now_ms, wall_now_ms, self._entropy(), operations, origins))
         self._in_flight.append((index, now))
         for node_id in {origin[0] for origin in origins}:
             self._await_applied(node_id, index)
@@ -235,8 +235,8 @@ class Intake:
         self._metrics.operations_proposed += len(operations)
         return index
 
-    def committed(self, now: float) -> None:
+    def on_commit(self, now: float) -> None:
         """The commit index rose: room for further entries."""
-        commit_index = self._engine.commit_index
+        commit_index = self._state.commit_index
         while self._in_flight and self._in_flight[0][0] <= commit_index:
             self._metrics.commit_seconds.observe(now - self._in_flight.popleft()[1])

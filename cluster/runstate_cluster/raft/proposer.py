@@ -21,27 +21,29 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from itertools import chain
 
-from runstate_cluster.raft.messages import Propose, Refused
+from runstate_cluster.raft.messages import ProposalRejection, Propose
 from runstate_cluster.raft.outbox import Outbox
-from runstate_cluster.raft.proposal_queue import NOT_LEADER, Intake, Room
-from runstate_cluster.raft.state import Engine
+from runstate_cluster.raft.proposal_queue import NOT_LEADER, Capacity, ProposalQueue
+from runstate_cluster.raft.state import RaftState
 from runstate_cluster.runtime.metrics import Metrics
 from runstate_statemachine.machine import Outcome
 from runstate_statemachine.schema.log_entry import Origin
 
-OPERATION_BYTES = 2 << 20
-HELD_OPERATIONS = 16_384
-HELD_BYTES = 64 << 20
-SENT_OPERATIONS = 9_000  # on their way to the leader; three nodes' fit into `runstate_cluster.raft.proposal_queue`
-SENT_BYTES = 18 << 20  # and with their frames into what a connection may hold
-FRAME_BYTES = 4 << 20  # of operations in one frame to the leader
+MAX_OPERATION_BYTES = 2 << 20
+MAX_HELD_OPERATIONS = 16_384
+MAX_HELD_BYTES = 64 << 20
+MAX_PENDING_OPERATIONS = (
+    9_000  # on their way to the leader; three nodes' fit into `runstate_cluster.raft.proposal_queue`
+)
+MAX_PENDING_BYTES = 18 << 20  # and with their frames into what a connection may hold
+MAX_FRAME_BYTES = 4 << 20  # of operations in one frame to the leader
 
 
 class Unavailable(Exception):
     """The operation was definitely not applied: there is no leader, no room, or not enough time."""
 
 
-class Exhausted(Unavailable):
+class DiskExhausted(Unavailable):
     """It was definitely not applied, and a repeat is refused as well until there is more disk space. The message says
     where.
     """
@@ -63,7 +65,7 @@ class _Proposal:
         self.term = -1
         self.sent = 0  # times, under this sequence
 
-    def refuse(self, error: Exception) -> None:
+    def fail(self, error: Exception) -> None:
         if not self.future.done():
             self.future.set_exception(error)
 
@@ -72,33 +74,33 @@ class Proposer:
     """session: random number of this process. kick: takes a turn soon."""
 
     def __init__(
-        self, engine: Engine, outbox: Outbox, metrics: Metrics, *, session: int, kick: Callable[[], None]
+        self, engine: RaftState, outbox: Outbox, metrics: Metrics, *, session: int, kick: Callable[[], None]
     ) -> None:
-        self._engine = engine
+        self._state = engine
         self._outbox = outbox
         self._metrics = metrics
         self._session = session
-        self._kick = kick
-        self._room = Room(HELD_OPERATIONS, HELD_BYTES)
-        self._way = Room(SENT_OPERATIONS, SENT_BYTES)  # what is pending
+        self._schedule = kick
+        self._held_capacity = Capacity(MAX_HELD_OPERATIONS, MAX_HELD_BYTES)
+        self._pending_capacity = Capacity(MAX_PENDING_OPERATIONS, MAX_PENDING_BYTES)  # what is pending
         self._urgent: deque[_Proposal] = deque()  # these two wait, not tagged: definitely in no log
-        self._usual: deque[_Proposal] = deque()
+        self._normal: deque[_Proposal] = deque()
         self._pending: dict[int, _Proposal] = {}  # tagged, by sequence, in rising order
         self._reconnected: set[str] = set()  # nodes to which what was sent before may be lost
         self._next_sequence = 0
         self._applied_term = 0
-        self._barred_term = -1  # this term's leader is one no more; wait for the next
+        self._deposed_term = -1  # this term's leader is one no more; wait for the next
         self._paused = False  # the leader had no room; wait for the next tick
         self._earliest_deadline = float("inf")
         self._closed = False
-        self.intake: Intake  # of this node, for when it leads; set once both are made
+        self.queue: ProposalQueue  # of this node, for when it leads; set once both are made
 
     # ------------------------------------------------------------------ callers
 
     @property
     def held(self) -> int:
         """How many callers wait."""
-        return self._room.operations
+        return self._held_capacity.operations
 
     def submit(self, operation: bytes, urgent: bool, deadline: float) -> asyncio.Future[Outcome]:
         """Returns the future outcome.
@@ -107,53 +109,53 @@ class Proposer:
         """
         if self._closed:
             raise Unavailable("the node stops")
-        if len(operation) > OPERATION_BYTES:
-            raise ValueError(f"an operation has at most {OPERATION_BYTES} bytes, not {len(operation)}")
-        if not self._room.take(len(operation), urgent):
+        if len(operation) > MAX_OPERATION_BYTES:
+            raise ValueError(f"an operation has at most {MAX_OPERATION_BYTES} bytes, not {len(operation)}")
+        if not self._held_capacity.try_add(len(operation), urgent):
             self._metrics.operations_refused += 1
             raise Unavailable("too much waits at this node")
         future: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
-        (self._urgent if urgent else self._usual).append(_Proposal(operation, urgent, deadline, future))
+        (self._urgent if urgent else self._normal).append(_Proposal(operation, urgent, deadline, future))
         self._earliest_deadline = min(self._earliest_deadline, deadline)
         return future
 
     def futures(self) -> list[asyncio.Future[Outcome]]:
         """Of everybody who waits."""
-        return [proposal.future for proposal in chain(self._urgent, self._usual, self._pending.values())]
+        return [proposal.future for proposal in chain(self._urgent, self._normal, self._pending.values())]
 
     def _release(self, proposal: _Proposal) -> None:
-        self._room.give(len(proposal.operation))
+        self._held_capacity.remove(len(proposal.operation))
 
-    def _exhaust(self, proposal: _Proposal, reason: str) -> None:
+    def _fail_exhausted(self, proposal: _Proposal, reason: str) -> None:
         self._metrics.operations_exhausted += 1
         self._release(proposal)
-        proposal.refuse(Exhausted(reason))
+        proposal.fail(DiskExhausted(reason))
 
     # ------------------------------------------------------------------ on the way
 
-    def turn(self) -> None:
+    def step(self) -> None:
         """Send what waits to the leader, if there is one."""
-        engine = self._engine
+        engine = self._state
         leader_id = engine.leader_id
-        if leader_id is None or self._barred_term == engine.term or self._paused:
+        if leader_id is None or self._deposed_term == engine.term or self._paused:
             return
         if leader_id == engine.node_id:
             self._offer()
-        elif (self._urgent or self._usual or leader_id in self._reconnected) and engine.is_connected(leader_id):
+        elif (self._urgent or self._normal or leader_id in self._reconnected) and engine.is_connected(leader_id):
             self._forward(leader_id)
 
-    def _first(self, line: deque[_Proposal]) -> _Proposal | None:
+    def _peek(self, line: deque[_Proposal]) -> _Proposal | None:
         """Who is next in the line, if there is room for it on the way."""
         while line and line[0].future.done():
             self._release(line.popleft())
-        return line[0] if line and self._way.fits(len(line[0].operation), line[0].urgent) else None
+        return line[0] if line and self._pending_capacity.fits(len(line[0].operation), line[0].urgent) else None
 
     def _tag(self, line: deque[_Proposal]) -> _Proposal:
         """Put the first one of the line on its way, as `_first` gave it."""
         proposal = line.popleft()
-        self._way.add(len(proposal.operation))
+        self._pending_capacity.add(len(proposal.operation))
         proposal.sequence = self._next_sequence
-        proposal.term = self._engine.term
+        proposal.term = self._state.term
         proposal.sent = 0
         self._next_sequence += 1
         self._pending[proposal.sequence] = proposal
@@ -161,35 +163,35 @@ class Proposer:
 
     def _untag(self, sequence: int) -> _Proposal:
         proposal = self._pending.pop(sequence)
-        self._way.give(len(proposal.operation))
+        self._pending_capacity.remove(len(proposal.operation))
         return proposal
 
     def _offer(self) -> None:
-        if (reason := self.intake.exhausted) is not None:
-            while self._usual:
-                self._exhaust(self._usual.popleft(), reason)
-        for line in (self._urgent, self._usual):
-            while (proposal := self._first(line)) is not None:
-                if not self.intake.offer(self._next_sequence, proposal.urgent, proposal.operation):
+        if (reason := self.queue.exhausted) is not None:
+            while self._normal:
+                self._fail_exhausted(self._normal.popleft(), reason)
+        for line in (self._urgent, self._normal):
+            while (proposal := self._peek(line)) is not None:
+                if not self.queue.offer(self._next_sequence, proposal.urgent, proposal.operation):
                     self._paused = True
                     break
                 self._tag(line)
 
     def _forward(self, leader_id: str) -> None:
         """Send to the leader what waits; after a reconnection also what was sent before, it knows doubles."""
-        term = self._engine.term
+        term = self._state.term
         unsent: list[_Proposal] = []
         if leader_id in self._reconnected:
             self._reconnected.remove(leader_id)
             unsent = [proposal for proposal in self._pending.values() if proposal.term == term]
-        for line in (self._urgent, self._usual):
-            while self._first(line) is not None:
+        for line in (self._urgent, self._normal):
+            while self._peek(line) is not None:
                 unsent.append(self._tag(line))
         floor = next(iter(self._pending), self._next_sequence)
         operations: list[tuple[int, bool, bytes]] = []
         size = 0
         for proposal in unsent:
-            if operations and size + len(proposal.operation) > FRAME_BYTES:
+            if operations and size + len(proposal.operation) > MAX_FRAME_BYTES:
                 self._outbox.put(leader_id, Propose(term, self._session, floor, operations))
                 operations, size = [], 0
             proposal.sent += 1
@@ -202,7 +204,7 @@ class Proposer:
         """A new connection: what was sent to that node before may be lost."""
         self._reconnected.add(node_id)
 
-    def on_refused(self, node_id: str, frame: Refused) -> None:
+    def on_rejection(self, node_id: str, frame: ProposalRejection) -> None:
         """These are in no log: they wait again, for the next tick or the next leader.
 
         Not so a proposal that was sent twice and refused by one who leads no more: while it still led it may have
@@ -214,32 +216,32 @@ class Proposer:
         if frame.exhausted:
             for sequence in frame.sequences:
                 if sequence in self._pending and self._pending[sequence].term == term:
-                    self._exhaust(self._untag(sequence), frame.reason)
+                    self._fail_exhausted(self._untag(sequence), frame.reason)
             return
         refused = [self._pending[s] for s in frame.sequences if s in self._pending and self._pending[s].term == term]
         if frame.reason == NOT_LEADER:
-            self._barred_term = max(self._barred_term, term)
+            self._deposed_term = max(self._deposed_term, term)
             refused = [proposal for proposal in refused if proposal.sent == 1]
         else:
             self._paused = True
-        self._wait_again([proposal.sequence for proposal in refused])
+        self._requeue([proposal.sequence for proposal in refused])
 
-    def on_given_back(self, sequences: Sequence[int]) -> None:
+    def on_returned(self, sequences: Sequence[int]) -> None:
         """This node's leadership ended before it appended these."""
-        self._wait_again([sequence for sequence in sequences if sequence in self._pending])
+        self._requeue([sequence for sequence in sequences if sequence in self._pending])
 
-    def _wait_again(self, sequences: Sequence[int]) -> None:
+    def _requeue(self, sequences: Sequence[int]) -> None:
         """Proposals that are in no log wait, before all others and in their order."""
         again = [self._untag(sequence) for sequence in reversed(sequences)]
         self._urgent.extendleft(proposal for proposal in again if proposal.urgent)
-        self._usual.extendleft(proposal for proposal in again if not proposal.urgent)
+        self._normal.extendleft(proposal for proposal in again if not proposal.urgent)
 
     # ------------------------------------------------------------------ outcomes
 
     def on_applied(self, term: int, origins: Sequence[Origin], outcomes: Sequence[Outcome]) -> None:
         """This node applied an entry of this log term."""
         if self._pending and origins:
-            me, session, pending = self._engine.node_id, self._session, self._pending
+            me, session, pending = self._state.node_id, self._session, self._pending
             for (node_id, of_session, sequence), outcome in zip(origins, outcomes, strict=True):
                 if of_session == session and node_id == me and sequence in pending:
                     proposal = self._untag(sequence)
@@ -248,15 +250,15 @@ class Proposer:
                         proposal.future.set_result(outcome)
         if term > self._applied_term:
             self._applied_term = term
-            self._wait_again([s for s, proposal in self._pending.items() if proposal.term < term])
-        if self._urgent or self._usual:
-            self._kick()  # there may be room for them now
+            self._requeue([s for s, proposal in self._pending.items() if proposal.term < term])
+        if self._urgent or self._normal:
+            self._schedule()  # there may be room for them now
 
-    def on_jump(self, term: int) -> None:
+    def on_snapshot_installed(self, term: int) -> None:
         """An image took the place of entries up to this log term: what may be among them has an unknown outcome."""
         for proposal in [p for p in self._pending.values() if p.term <= term]:
             self._release(self._untag(proposal.sequence))
-            proposal.refuse(OutcomeUnknown("this node was brought up to date by an image, which tells no outcomes"))
+            proposal.fail(OutcomeUnknown("this node was brought up to date by an image, which tells no outcomes"))
         self._applied_term = max(self._applied_term, term)
 
     # ------------------------------------------------------------------ deadlines
@@ -266,41 +268,41 @@ class Proposer:
         self._paused = False
         if now < self._earliest_deadline:
             return
-        self._urgent = self._within(self._urgent, now)
-        self._usual = self._within(self._usual, now)
+        self._urgent = self._drop_expired(self._urgent, now)
+        self._normal = self._drop_expired(self._normal, now)
         expired = [proposal for proposal in self._pending.values() if proposal.deadline <= now]
-        taken_back = self.intake.withdraw({proposal.sequence for proposal in expired})
+        taken_back = self.queue.withdraw({proposal.sequence for proposal in expired})
         for proposal in expired:
             self._release(self._untag(proposal.sequence))
             if proposal.sequence in taken_back:
-                proposal.refuse(Unavailable("the operation waited at the leader until its deadline"))
+                proposal.fail(Unavailable("the operation waited at the leader until its deadline"))
             else:
-                proposal.refuse(OutcomeUnknown("the deadline passed while the operation was on its way"))
-        held = [p.deadline for p in chain(self._urgent, self._usual, self._pending.values())]
+                proposal.fail(OutcomeUnknown("the deadline passed while the operation was on its way"))
+        held = [p.deadline for p in chain(self._urgent, self._normal, self._pending.values())]
         self._earliest_deadline = min(held, default=float("inf"))
 
-    def _within(self, line: deque[_Proposal], now: float) -> deque[_Proposal]:
+    def _drop_expired(self, line: deque[_Proposal], now: float) -> deque[_Proposal]:
         """Those of a line who have time left; the others are told."""
         kept: deque[_Proposal] = deque()
         for proposal in line:
             if proposal.deadline > now and not proposal.future.done():
                 kept.append(proposal)
             else:
-                proposal.refuse(Unavailable("no leader took the operation before its deadline"))
+                proposal.fail(Unavailable("no leader took the operation before its deadline"))
                 self._release(proposal)
         return kept
 
     def close(self) -> None:
         """The node stops: nobody waits any longer."""
         self._closed = True
-        for proposal in chain(self._urgent, self._usual):
-            proposal.refuse(Unavailable("the node stops"))
+        for proposal in chain(self._urgent, self._normal):
+            proposal.fail(Unavailable("the node stops"))
         for proposal in self._pending.values():
-            proposal.refuse(OutcomeUnknown("the node stops while the operation is on its way"))
+            proposal.fail(OutcomeUnknown("the node stops while the operation is on its way"))
         self._urgent.clear()
-        self._usual.clear()
+        self._normal.clear()
         self._pending.clear()
 
-    def gauge(self) -> None:
-        self._metrics.operations_waiting = len(self._urgent) + len(self._usual)
+    def update_metrics(self) -> None:
+        self._metrics.operations_waiting = len(self._urgent) + len(self._normal)
         self._metrics.operations_pending = len(self._pending)

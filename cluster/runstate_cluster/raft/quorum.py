@@ -29,10 +29,10 @@ class Quorum:
         return len(self._members()) // 2 + 1
 
     @property
-    def lists_me(self) -> bool:
-        return self.lists(self.node_id, self.incarnation)
+    def self_is_voter(self) -> bool:
+        return self.is_voter(self.node_id, self.incarnation)
 
-    def lists(self, node_id: str, incarnation: int) -> bool:
+    def is_voter(self, node_id: str, incarnation: int) -> bool:
         return self._members().get(node_id) == incarnation
 
     def is_majority(self, node_ids: Iterable[str]) -> bool:

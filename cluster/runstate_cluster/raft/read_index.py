@@ -16,21 +16,21 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from runstate_cluster.raft.messages import ReadAnswer, ReadIndex
+from runstate_cluster.raft.messages import ReadIndex, ReadIndexResponse
 from runstate_cluster.raft.outbox import Outbox
 from runstate_cluster.raft.proposer import Unavailable
 from runstate_cluster.raft.replication import Replication
-from runstate_cluster.raft.state import Engine
+from runstate_cluster.raft.state import RaftState
 from runstate_cluster.runtime.metrics import Metrics
 
-ASK_AGAIN_S = 0.5
+RETRY_S = 0.5
 
 
 @dataclass
-class _Question:
+class _Request:
     """Readers who share one answer. answer: called once with an index that is new enough for all of them."""
 
-    answer: Callable[[int], None]
+    respond: Callable[[int], None]
     round: int = 0  # 0: no round has left yet
     index: int = 0
 
@@ -38,88 +38,88 @@ class _Question:
 class LeaderReads:
     """Questions at the leader, of its own readers and of followers."""
 
-    def __init__(self, engine: Engine, replication: Replication, metrics: Metrics) -> None:
-        self._engine = engine
+    def __init__(self, engine: RaftState, replication: Replication, metrics: Metrics) -> None:
+        self._state = engine
         self._replication = replication
         self._metrics = metrics
-        self._questions: list[_Question] = []
+        self._requests: list[_Request] = []
 
     @property
-    def asked(self) -> bool:
+    def has_pending(self) -> bool:
         """Whether somebody waits for an answer."""
-        return bool(self._questions)
+        return bool(self._requests)
 
-    def ask(self, answer: Callable[[int], None]) -> None:
-        self._questions.append(_Question(answer))
+    def request(self, answer: Callable[[int], None]) -> None:
+        self._requests.append(_Request(answer))
 
-    def ask_for(self, node_id: str, answer: Callable[[int], None]) -> None:
+    def request_for(self, node_id: str, answer: Callable[[int], None]) -> None:
         """For readers of another node, which then wait until it has applied the index."""
 
         def tell(index: int) -> None:
             self._replication.await_applied(node_id, index)
             answer(index)
 
-        self.ask(tell)
+        self.request(tell)
 
-    def wants_round(self) -> bool:
+    def start_round(self) -> bool:
         """Give new questions the next round, and say whether that must leave in this turn."""
-        if not self._questions or self._questions[0].round:
+        if not self._requests or self._requests[0].round:
             return False  # nobody asks, or a round is out
-        for question in self._questions:
+        for question in self._requests:
             question.round = self._replication.round + 1
-            question.index = max(self._engine.commit_index, self._engine.no_op_index)
+            question.index = max(self._state.commit_index, self._state.no_op_index)
         self._metrics.read_rounds += 1
         return True
 
-    def settle(self) -> bool:
+    def respond_confirmed(self) -> bool:
         """Answer what a majority has confirmed. Returns whether something was answered."""
-        if not self._questions or not self._questions[0].round:
+        if not self._requests or not self._requests[0].round:
             return False
         confirmed = self._replication.confirmed_round()
-        answered = [q for q in self._questions if 0 < q.round <= confirmed]
+        answered = [q for q in self._requests if 0 < q.round <= confirmed]
         if not answered:
             return False
-        self._questions = [q for q in self._questions if not 0 < q.round <= confirmed]
+        self._requests = [q for q in self._requests if not 0 < q.round <= confirmed]
         for question in answered:
-            question.answer(question.index)
+            question.respond(question.index)
         return True
 
     def stop(self) -> None:
         """This node leads no more; 0 sends everybody to the next leader."""
-        questions, self._questions = self._questions, []
+        questions, self._requests = self._requests, []
         for question in questions:
-            question.answer(0)
+            question.respond(0)
 
 
 @dataclass
-class _Readers:
+class _Batch:
     """Those who began to wait in one turn. index: what they must see applied; 0: not known yet."""
 
     waiting: list[tuple[float, asyncio.Future[int]]] = field(default_factory=list)
     index: int = 0
     numbers: set[int] = field(default_factory=set)  # of the questions asked for them; any answer will do
-    asked: tuple[int, str, float] | None = None  # (term, leader, when)
+    requested: tuple[int, str, float] | None = None  # (term, leader, when)
 
 
-class Reads:
+class ReadQueue:
     """Readers of this node, whoever leads. session: random number of this process."""
 
     def __init__(
-        self, engine: Engine, outbox: Outbox, leader_reads: LeaderReads, metrics: Metrics, *, session: int
+        self, engine: RaftState, outbox: Outbox, leader_reads: LeaderReads, metrics: Metrics, *, session: int
     ) -> None:
-        self._engine = engine
+        self._state = engine
         self._outbox = outbox
         self._leader_reads = leader_reads
         self._metrics = metrics
-        self._new = _Readers()
-        self._groups: list[_Readers] = []
+        self._new = _Batch()
+        self._batches: list[_Batch] = []
         self._next_number = session
         self._reconnected = False
         self._closed = False
 
     def futures(self) -> list[asyncio.Future[int]]:
         """Of everybody who waits."""
-        return [future for group in (self._new, *self._groups) for _, future in group.waiting]
+        return [future for group in (self._new, *self._batches) for _, future in group.waiting]
 
     def submit(self, deadline: float) -> asyncio.Future[int]:
         """The future index; this node's state reaches it before the future is done. Raises Unavailable after close."""
@@ -132,35 +132,35 @@ class Reads:
 
     # ------------------------------------------------------------------ asking
 
-    def turn(self, now: float) -> None:
+    def step(self, now: float) -> None:
         """Ask for the index of those who have none, once for all who began to wait since the last turn."""
         if self._new.waiting:
-            self._groups.append(self._new)
-            self._new = _Readers()
-        leader_id = self._engine.leader_id
+            self._batches.append(self._new)
+            self._new = _Batch()
+        leader_id = self._state.leader_id
         if leader_id is None:
             return
-        for group in self._groups:
-            if group.index == 0 and self._must_ask(group, leader_id, now):
-                self._ask(group, leader_id, now)
+        for group in self._batches:
+            if group.index == 0 and self._needs_request(group, leader_id, now):
+                self._request_index(group, leader_id, now)
         self._reconnected = False
 
-    def _must_ask(self, group: _Readers, leader_id: str, now: float) -> bool:
-        if group.asked is None:
+    def _needs_request(self, group: _Batch, leader_id: str, now: float) -> bool:
+        if group.requested is None:
             return True
-        term, asked_id, asked_at = group.asked
-        changed = (term, asked_id) != (self._engine.term, leader_id) or self._reconnected
-        return changed or now - asked_at > ASK_AGAIN_S
+        term, asked_id, asked_at = group.requested
+        changed = (term, asked_id) != (self._state.term, leader_id) or self._reconnected
+        return changed or now - asked_at > RETRY_S
 
-    def _ask(self, group: _Readers, leader_id: str, now: float) -> None:
+    def _request_index(self, group: _Batch, leader_id: str, now: float) -> None:
         number = self._next_number
         self._next_number += 1
         group.numbers.add(number)
-        group.asked = (self._engine.term, leader_id, now)
-        if leader_id == self._engine.node_id:
-            self._leader_reads.ask(lambda index: self._on_index(number, index))
+        group.requested = (self._state.term, leader_id, now)
+        if leader_id == self._state.node_id:
+            self._leader_reads.request(lambda index: self._on_index(number, index))
         else:
-            self._outbox.put(leader_id, ReadIndex(self._engine.term, number))
+            self._outbox.put(leader_id, ReadIndex(self._state.term, number))
 
     def on_connected(self) -> None:
         self._reconnected = True
@@ -169,28 +169,28 @@ class Reads:
 
     def on_read_index(self, node_id: str, frame: ReadIndex) -> None:
         """Another node's question."""
-        term, number = self._engine.term, frame.number
-        if self._engine.is_leader and frame.term == term:
-            self._leader_reads.ask_for(
-                node_id, lambda index: self._outbox.put(node_id, ReadAnswer(term, number, index))
+        term, number = self._state.term, frame.number
+        if self._state.is_leader and frame.term == term:
+            self._leader_reads.request_for(
+                node_id, lambda index: self._outbox.put(node_id, ReadIndexResponse(term, number, index))
             )
         else:
-            self._outbox.put(node_id, ReadAnswer(term, number, 0))
+            self._outbox.put(node_id, ReadIndexResponse(term, number, 0))
 
-    def on_read_answer(self, frame: ReadAnswer) -> None:
+    def on_response(self, frame: ReadIndexResponse) -> None:
         self._on_index(frame.number, frame.index)
 
     def _on_index(self, number: int, index: int) -> None:
-        for group in self._groups:
+        for group in self._batches:
             if number in group.numbers and index > 0:
                 group.index = index
 
-    def settle(self) -> None:
+    def wake_ready(self) -> None:
         """Wake those whose index is applied."""
-        applied_index = self._engine.applied_index
-        ready = [group for group in self._groups if 0 < group.index <= applied_index]
+        applied_index = self._state.applied_index
+        ready = [group for group in self._batches if 0 < group.index <= applied_index]
         if ready:
-            self._groups = [group for group in self._groups if not 0 < group.index <= applied_index]
+            self._batches = [group for group in self._batches if not 0 < group.index <= applied_index]
             for group in ready:
                 for _, future in group.waiting:
                     if not future.done():
@@ -198,7 +198,7 @@ class Reads:
 
     def tick(self, now: float) -> None:
         """End what has run out of time."""
-        for group in (self._new, *self._groups):
+        for group in (self._new, *self._batches):
             kept = []
             for deadline, future in group.waiting:
                 if deadline > now and not future.done():
@@ -206,13 +206,13 @@ class Reads:
                 elif not future.done():
                     future.set_exception(Unavailable("no leader confirmed the read before its deadline"))
             group.waiting = kept
-        self._groups = [group for group in self._groups if group.waiting]
+        self._batches = [group for group in self._batches if group.waiting]
 
     def close(self) -> None:
         """The node stops: nobody waits any longer."""
         self._closed = True
-        for group in (self._new, *self._groups):
+        for group in (self._new, *self._batches):
             for _, future in group.waiting:
                 if not future.done():
                     future.set_exception(Unavailable("the node stops"))
-        self._new, self._groups = _Readers(), []
+        self._new, self._batches = _Batch(), []

@@ -19,28 +19,28 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
-from runstate_cluster.raft.messages import Appended, AppendEntries, Expelled
+from runstate_cluster.raft.messages import AppendEntries, AppendResponse, Expulsion
 from runstate_cluster.raft.outbox import Outbox
 from runstate_cluster.raft.quorum import Quorum
-from runstate_cluster.raft.state import GENESIS_INDEX, Engine
+from runstate_cluster.raft.state import GENESIS_INDEX, RaftState
 from runstate_cluster.raft.syncobj.consensus import Consensus
 from runstate_cluster.runtime import failpoints
-from runstate_cluster.runtime.fatal import InvariantBroken
+from runstate_cluster.runtime.fatal import InvariantViolation
 
 SENT = failpoints.declare("leader.sent", "entries have left for one follower, not for the others")
 
 WINDOW_BYTES = 4 << 20
 WINDOW_FRAMES = 64
-FRAME_ENTRIES = 4096
-NEWS_S = 0.005  # so long the news of a commit may wait for entries to travel with
-FRAME_BYTES = 1 << 20  # of entries in one frame; an entry above it goes alone
+MAX_FRAME_ENTRIES = 4096
+COMMIT_NOTICE_DELAY_S = 0.005  # so long the news of a commit may wait for entries to travel with
+MAX_FRAME_BYTES = 1 << 20  # of entries in one frame; an entry above it goes alone
 
 log = logging.getLogger("cluster.replication")
 
 
 # Of all members, and why no new work is taken; see AppendEntries.
-Telling: TypeAlias = tuple[dict[str, tuple[int, int | None, int | None]] | None, str | None]
-NOTHING: Telling = (None, None)
+ClusterReport: TypeAlias = tuple[dict[str, tuple[int, int | None, int | None]] | None, str | None]
+NO_REPORT: ClusterReport = (None, None)
 
 
 @dataclass
@@ -52,25 +52,25 @@ class Progress:
     next_index: int
     match_round: int = 0  # of the answer that made match
     incarnation: int | None = None
-    answered_round: int = 0
-    answered_at: float = float("-inf")
+    responded_round: int = 0
+    responded_at: float = float("-inf")
     probing: bool = True
     expelled: bool = False  # it lost what it had acknowledged: it counts for nothing until it starts anew
     ignored_round: int = 0  # refusals of rounds up to here are known already
     sent_at: float = float("-inf")
-    told_commit: int = 0
+    sent_commit: int = 0
     free_bytes: int | None = None  # on its disk, as it told last
-    awaited: int = 0  # somebody at that node waits until it has applied this entry
-    unanswered: deque[tuple[int, int]] = field(default_factory=deque)  # (round, bytes) of frames with entries
-    unanswered_bytes: int = 0
+    awaited_index: int = 0  # somebody at that node waits until it has applied this entry
+    in_flight: deque[tuple[int, int]] = field(default_factory=deque)  # (round, bytes) of frames with entries
+    in_flight_bytes: int = 0
 
     @property
     def match_index(self) -> int:
         return self.consensus.match_index(self.node_id)
 
-    def forget_unanswered(self) -> None:
-        self.unanswered.clear()
-        self.unanswered_bytes = 0
+    def clear_in_flight(self) -> None:
+        self.in_flight.clear()
+        self.in_flight_bytes = 0
 
 
 class Replication:
@@ -78,43 +78,45 @@ class Replication:
 
     def __init__(
         self,
-        engine: Engine,
+        engine: RaftState,
         outbox: Outbox,
         quorum: Quorum,
         stamp: Callable[[], tuple[int, int, tuple[int, bytes] | None]],
         heartbeat_s: float,
         points: failpoints.Failpoints,
     ) -> None:
-        self._engine = engine
+        self._state = engine
         self._outbox = outbox
         self._quorum = quorum
         self._stamp = stamp
-        self._points = points
-        self._silence_s = 0.9 * heartbeat_s  # the timer rings at heartbeats, a little early or late
+        self._failpoints = points
+        self._heartbeat_due_s = 0.9 * heartbeat_s  # the timer rings at heartbeats, a little early or late
         self.round = 0
         self.committed_at = float("-inf")  # when the commit index rose last
         # When `tell_commit` has something to tell if nothing else is sent before; infinity when all had heard.
-        self.news_at = float("inf")
+        self.commit_notice_at = float("inf")
         self.progress: dict[str, Progress] = {}
-        self.on_behind: Callable[[str, float], None] = lambda node_id, now: None  # a follower needs an image
-        self.tell: Callable[[str, float], Telling] = lambda node_id, now: NOTHING  # what a frame to this node says
+        self.on_snapshot_needed: Callable[[str, float], None] = lambda node_id, now: None  # a follower needs an image
+        self.cluster_report: Callable[[str, float], ClusterReport] = lambda node_id, now: (
+            NO_REPORT
+        )  # what a frame to this node says
 
     # ------------------------------------------------------------------ begin and end
 
-    def lead(self) -> None:
+    def start_leading(self) -> None:
         """This node leads from now on; its no-op is in the log."""
         self.round = 0
-        self.progress = {peer: self._new_progress(peer, self._engine.no_op_index) for peer in self._engine.peer_ids}
+        self.progress = {peer: self._new_progress(peer, self._state.no_op_index) for peer in self._state.peer_ids}
 
     def _new_progress(self, node_id: str, next_index: int) -> Progress:
-        self._engine.consensus.reset_match_index(node_id)
-        return Progress(self._engine.consensus, node_id, next_index)
+        self._state.consensus.reset_match_index(node_id)
+        return Progress(self._state.consensus, node_id, next_index)
 
-    def stop(self) -> None:
+    def stop_leading(self) -> None:
         self.progress = {}
-        self.news_at = float("inf")
+        self.commit_notice_at = float("inf")
 
-    def lost_connection(self, node_id: str) -> None:
+    def on_connection_reset(self, node_id: str) -> None:
         """What was on its way may be lost: begin again behind what is known."""
         progress = self.progress.get(node_id)
         if progress is not None:
@@ -124,7 +126,7 @@ class Replication:
         progress.next_index = next_index
         progress.probing = True
         progress.ignored_round = self.round
-        progress.forget_unanswered()
+        progress.clear_in_flight()
         progress.sent_at = float("-inf")
 
     # ------------------------------------------------------------------ sending
@@ -135,53 +137,53 @@ class Replication:
         everyone: a frame to each of them in any case, to begin a round.
         """
         for node_id, progress in self.progress.items():
-            if not self._engine.is_connected(node_id):
+            if not self._state.is_connected(node_id):
                 continue
             sent = False
-            if progress.incarnation is not None and self.needs_image(node_id):  # it has answered in this term
-                self.on_behind(node_id, now)
-            while self._has_more(progress) and self._has_room(progress):
+            if progress.incarnation is not None and self.needs_snapshot(node_id):  # it has answered in this term
+                self.on_snapshot_needed(node_id, now)
+            while self._has_more(progress) and self._has_window(progress):
                 if not self._send_entries(node_id, progress, now):
                     break
                 sent = True
-            if not sent and (everyone or now - progress.sent_at >= self._silence_s):
+            if not sent and (everyone or now - progress.sent_at >= self._heartbeat_due_s):
                 self._send_empty(node_id, progress, now, quiet=False)
 
     def await_applied(self, node_id: str, index: int) -> None:
         """Somebody at that node, if it is another one, waits until it has applied this entry."""
         progress = self.progress.get(node_id)
         if progress is not None:
-            progress.awaited = max(progress.awaited, index)
+            progress.awaited_index = max(progress.awaited_index, index)
 
-    def tell_commit(self, now: float) -> None:
+    def notify_commit(self, now: float) -> None:
         """Tell those who have not heard of the latest commit, so that they apply without waiting for a heartbeat.
 
         At once where somebody waits for it, else NEWS_S after both the commit and the last frame. The next entries
         carry the news if they come before; a frame of its own costs every node a turn while a lone caller waits for its
         answer, or makes its next request.
         """
-        commit_index, self.news_at = self._engine.commit_index, float("inf")
+        commit_index, self.commit_notice_at = self._state.commit_index, float("inf")
         for node_id, progress in self.progress.items():
-            if progress.told_commit >= commit_index or progress.probing or not self._engine.is_connected(node_id):
+            if progress.sent_commit >= commit_index or progress.probing or not self._state.is_connected(node_id):
                 continue
-            news_at = max(progress.sent_at, self.committed_at) + NEWS_S
-            if progress.awaited > progress.told_commit or now >= news_at:
+            news_at = max(progress.sent_at, self.committed_at) + COMMIT_NOTICE_DELAY_S
+            if progress.awaited_index > progress.sent_commit or now >= news_at:
                 self._send_empty(node_id, progress, now, quiet=True)
             else:
-                self.news_at = min(self.news_at, news_at)
+                self.commit_notice_at = min(self.commit_notice_at, news_at)
 
-    def needs_image(self, node_id: str) -> bool:
+    def needs_snapshot(self, node_id: str) -> bool:
         """Whether the entry before the follower's next one is gone from the log, so that no entries can follow it."""
         progress = self.progress.get(node_id)
-        return progress is not None and GENESIS_INDEX < progress.next_index <= self._engine.first_index
+        return progress is not None and GENESIS_INDEX < progress.next_index <= self._state.first_index
 
     def _has_more(self, progress: Progress) -> bool:
-        return self._engine.first_index < progress.next_index <= self._engine.last_index
+        return self._state.first_index < progress.next_index <= self._state.last_index
 
-    def _has_room(self, progress: Progress) -> bool:
+    def _has_window(self, progress: Progress) -> bool:
         if progress.probing:
-            return not progress.unanswered
-        return len(progress.unanswered) < WINDOW_FRAMES and progress.unanswered_bytes < WINDOW_BYTES
+            return not progress.in_flight
+        return len(progress.in_flight) < WINDOW_FRAMES and progress.in_flight_bytes < WINDOW_BYTES
 
     def next_round(self) -> int:
         """The number of the next frame to anybody."""
@@ -189,15 +191,15 @@ class Replication:
         return self.round
 
     def _send_entries(self, node_id: str, progress: Progress, now: float) -> bool:
-        records = self._engine.records(progress.next_index, FRAME_ENTRIES, FRAME_BYTES)
+        records = self._state.records(progress.next_index, MAX_FRAME_ENTRIES, MAX_FRAME_BYTES)
         entries = [(term, command) for command, _, term in records]
         size = sum(len(command) for _, command in entries)
         if not self._send(node_id, progress, entries, now, quiet=False):
             return False
-        progress.unanswered.append((self.round, size))
-        progress.unanswered_bytes += size
+        progress.in_flight.append((self.round, size))
+        progress.in_flight_bytes += size
         progress.next_index += len(entries)
-        self._points.reach(SENT)
+        self._failpoints.reach(SENT)
         return True
 
     def _send_empty(self, node_id: str, progress: Progress, now: float, quiet: bool) -> None:
@@ -206,12 +208,12 @@ class Replication:
     def _send(
         self, node_id: str, progress: Progress, entries: list[tuple[int, bytes]], now: float, quiet: bool
     ) -> bool:
-        engine = self._engine
+        engine = self._state
         self.next_round()
         lease_now_ms, wall_now_ms, digest = self._stamp()
         previous = progress.next_index - 1
         if previous < progress.match_index:
-            raise InvariantBroken(
+            raise InvariantViolation(
                 f"{node_id} has {progress.match_index}, but would be sent {progress.next_index} again"
             )
         previous_term = 0
@@ -219,7 +221,7 @@ class Replication:
             previous = 0  # it waits for an image: this agrees with any log and says only who leads
         else:
             previous_term = engine.term_at(previous)
-        members, exhausted = NOTHING if quiet else self.tell(node_id, now)
+        members, exhausted = NO_REPORT if quiet else self.cluster_report(node_id, now)
         frame = AppendEntries(
             engine.term,
             self.round,
@@ -236,14 +238,14 @@ class Replication:
         )
         if not self._outbox.send_now(node_id, frame):
             return False
-        progress.told_commit = engine.commit_index
+        progress.sent_commit = engine.commit_index
         if not quiet:
             progress.sent_at = now
         return True
 
     # ------------------------------------------------------------------ answers
 
-    def on_appended(self, node_id: str, frame: Appended, now: float) -> bool:
+    def on_append_response(self, node_id: str, frame: AppendResponse, now: float) -> bool:
         """An answer of the current term to this leader. Returns whether the follower has all, and was in step."""
         progress = self.progress[node_id]
         if progress.incarnation != frame.incarnation:
@@ -252,30 +254,30 @@ class Replication:
                 next_index = min(progress.next_index, frame.last_index + 1)
                 self.progress[node_id] = progress = self._new_progress(node_id, next_index)
             progress.incarnation = frame.incarnation
-        progress.answered_at = now
+        progress.responded_at = now
         progress.free_bytes = frame.free_bytes
-        progress.answered_round = max(progress.answered_round, frame.round)
-        while progress.unanswered and progress.unanswered[0][0] <= frame.round:
-            progress.unanswered_bytes -= progress.unanswered.popleft()[1]
+        progress.responded_round = max(progress.responded_round, frame.round)
+        while progress.in_flight and progress.in_flight[0][0] <= frame.round:
+            progress.in_flight_bytes -= progress.in_flight.popleft()[1]
         was_probing = progress.probing
         if frame.success:
-            self._agreed(node_id, progress, frame)
+            self._on_success(node_id, progress, frame)
         elif frame.round > progress.ignored_round:
-            self._disagreed(node_id, progress, frame)
-        return frame.success and not was_probing and progress.match_index == self._engine.last_index
+            self._on_rejection(node_id, progress, frame)
+        return frame.success and not was_probing and progress.match_index == self._state.last_index
 
-    def _agreed(self, node_id: str, progress: Progress, frame: Appended) -> None:
-        if frame.match_index > self._engine.last_index:
-            raise InvariantBroken(
-                f"{node_id} acknowledged entry {frame.match_index}, the leader's log ends at {self._engine.last_index}"
+    def _on_success(self, node_id: str, progress: Progress, frame: AppendResponse) -> None:
+        if frame.match_index > self._state.last_index:
+            raise InvariantViolation(
+                f"{node_id} acknowledged entry {frame.match_index}, the leader's log ends at {self._state.last_index}"
             )
         progress.probing = False
         if frame.match_index > progress.match_index:
             progress.match_round = frame.round
-        self._engine.consensus.acknowledge(node_id, frame.match_index)
+        self._state.consensus.acknowledge(node_id, frame.match_index)
         progress.next_index = max(progress.next_index, progress.match_index + 1)
 
-    def _disagreed(self, node_id: str, progress: Progress, frame: Appended) -> None:
+    def _on_rejection(self, node_id: str, progress: Progress, frame: AppendResponse) -> None:
         if frame.last_index < progress.match_index:
             if frame.round > progress.match_round:
                 reason = (
@@ -284,24 +286,24 @@ class Replication:
                 )
                 log.error("%s; it counts no more", reason)
                 progress.expelled = True
-                self._outbox.put(node_id, Expelled(frame.term, reason))
+                self._outbox.put(node_id, Expulsion(frame.term, reason))
             return
         # Every log has the entry of genesis, or had it: nothing is to be found below.
         lowest = max(progress.match_index, GENESIS_INDEX) + 1
         self._probe_from(progress, max(min(frame.hint, progress.next_index - 1), lowest))
 
-    def answered_since(self, moment: float) -> set[str]:
+    def responded_since(self, moment: float) -> set[str]:
         """The listed followers that answered since then."""
-        return {node for node, p in self._listed() if p.answered_at >= moment}
+        return {node for node, p in self._voters() if p.responded_at >= moment}
 
-    def incarnation_that_has(self, node_id: str, index: int) -> int | None:
+    def incarnation_at(self, node_id: str, index: int) -> int | None:
         """The incarnation of a follower, listed or not, that has the log durably up to index; None when it has not."""
         progress = self.progress.get(node_id)
         if progress is None or progress.expelled or progress.match_index < index:
             return None
         return progress.incarnation
 
-    def _listed(self) -> list[tuple[str, Progress]]:
+    def _voters(self) -> list[tuple[str, Progress]]:
         members = self._quorum.members
         return [
             (node, p)
@@ -313,23 +315,23 @@ class Replication:
 
     def advance_commit(self) -> bool:
         """Commit what a majority holds durably. Returns whether the commit index rose."""
-        engine, commit_index = self._engine, self._engine.commit_index
+        engine, commit_index = self._state, self._state.commit_index
         if commit_index == engine.last_index:
             return False
         if self._quorum.size > 1 and all(p.match_index <= commit_index for p in self.progress.values()):
             return False  # as after every append, until the first answer
-        return engine.consensus.advance_commit([node for node, _ in self._listed()])
+        return engine.consensus.advance_commit([node for node, _ in self._voters()])
 
     def confirmed_round(self) -> int:
         """The latest round whose answers prove that a majority still followed this leader when it left."""
-        reached = {node: p.answered_round for node, p in self._listed()}
-        if self._quorum.lists_me:
-            reached[self._engine.node_id] = self.round + 1
+        reached = {node: p.responded_round for node, p in self._voters()}
+        if self._quorum.self_is_voter:
+            reached[self._state.node_id] = self.round + 1
         return self._quorum.reached_by_majority(reached)
 
     def lag(self) -> dict[str, int]:
         """Node id to entries that it is known to be behind."""
-        return {node: self._engine.last_index - p.match_index for node, p in self.progress.items()}
+        return {node: self._state.last_index - p.match_index for node, p in self.progress.items()}
 
     def free_bytes(self) -> dict[str, int]:
         """Node id to what is free on its disk, of those that told."""
@@ -337,4 +339,4 @@ class Replication:
 
     def is_caught_up(self, node_id: str) -> bool:
         progress = self.progress.get(node_id)
-        return progress is not None and progress.match_index == self._engine.last_index
+        return progress is not None and progress.match_index == self._state.last_index

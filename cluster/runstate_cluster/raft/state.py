@@ -17,8 +17,8 @@ from runstate_cluster.raft.syncobj.consensus import Consensus
 from runstate_cluster.raft.syncobj.log import LogView
 from runstate_cluster.raft.syncobj.node import Peer, RaftNode
 from runstate_cluster.raft.syncobj.node import Role as Role
-from runstate_cluster.runtime.fatal import InvariantBroken
-from runstate_cluster.runtime.interfaces import JournalPort, LogRecord, Message, TransportPort
+from runstate_cluster.runtime.fatal import InvariantViolation
+from runstate_cluster.runtime.interfaces import LogRecord, Message, TransportPort, WalPort
 from runstate_cluster.runtime.metrics import Metrics
 
 NO_OP = 0x01  # PySyncObj's own command type: the first entry of a leadership
@@ -38,14 +38,14 @@ class Listener(Protocol):
     def on_disconnected(self, node_id: str) -> None: ...
 
 
-class Engine:
+class RaftState:
     """The Raft state of this node and its log."""
 
     def __init__(
         self,
         quorum: Quorum,
         peer_ids: Sequence[str],
-        journal: JournalPort,
+        journal: WalPort,
         transport: TransportPort,
         listener: Listener,
         applied_index: int = 0,
@@ -55,11 +55,11 @@ class Engine:
         applied_index: of the entry that the machine's image ends with, which the log holds; 0 for a new machine.
         """
         if not len(journal):
-            raise InvariantBroken("the journal is empty: it must begin with genesis or the entry of an image")
+            raise InvariantViolation("the journal is empty: it must begin with genesis or the entry of an image")
         if applied_index and not journal.first_index <= applied_index <= journal.last_index:
-            raise InvariantBroken(f"the state is that of entry {applied_index}, which is not in the log")
+            raise InvariantViolation(f"the state is that of entry {applied_index}, which is not in the log")
         self.node_id = quorum.node_id
-        self.journal = journal
+        self.wal = journal
         self.applied_index = applied_index
         self._peers = {peer: Node(peer) for peer in peer_ids if peer != self.node_id}
         self.peer_ids: tuple[str, ...] = tuple(sorted(self._peers))
@@ -112,7 +112,7 @@ class Engine:
     def adopt_term(self, term: int) -> None:
         """A higher term was seen: follow it, without a leader or a vote yet."""
         if term <= self.term:
-            raise InvariantBroken(f"term {self.term} would fall to {term}")
+            raise InvariantViolation(f"term {self.term} would fall to {term}")
         self._raft.set_term(term)
         self.step_down()
 
@@ -123,68 +123,68 @@ class Engine:
 
     def follow(self, leader_id: str) -> None:
         """leader_id: who sent append-entries of the current term."""
-        self._know_leader(leader_id)
+        self._record_leader(leader_id)
         self._raft.role = Role.FOLLOWER
         self._raft.leader = Peer(leader_id)
 
-    def lose_leader(self) -> None:
+    def clear_leader(self) -> None:
         """Nothing was heard from the leader for too long."""
         self._raft.leader = None
 
     def become_leader(self) -> None:
         """Begin a leadership: the no-op entry is appended, so that earlier terms' entries can be committed."""
-        if self.role is not Role.CANDIDATE or self.journal.durable_term != self.term:
-            raise InvariantBroken(f"leadership of term {self.term} without a durable candidacy")
-        self._know_leader(self.node_id)
+        if self.role is not Role.CANDIDATE or self.wal.durable_term != self.term:
+            raise InvariantViolation(f"leadership of term {self.term} without a durable candidacy")
+        self._record_leader(self.node_id)
         self._raft.become_leader()
 
-    def _know_leader(self, leader_id: str) -> None:
+    def _record_leader(self, leader_id: str) -> None:
         term, known = self._leaders
         if term == self.term and known not in (None, leader_id):
-            raise InvariantBroken(f"term {term} has two leaders, {known} and {leader_id}")
+            raise InvariantViolation(f"term {term} has two leaders, {known} and {leader_id}")
         self._leaders = (self.term, leader_id)
 
     # ------------------------------------------------------------------ the log
 
     @property
     def first_index(self) -> int:
-        return self.journal.first_index
+        return self.wal.first_index
 
     @property
     def last_index(self) -> int:
-        return self.journal.last_index
+        return self.wal.last_index
 
     @property
     def last_term(self) -> int:
-        return self.journal.last_term
+        return self.wal.last_term
 
     def term_at(self, index: int) -> int:
-        return self.journal.term_at(index)
+        return self.wal.term_at(index)
 
     def records(self, index: int, count: int, max_bytes: int) -> list[LogRecord]:
         """Log entries from index on: at most count, and once there is one, at most max_bytes of commands."""
-        return self.journal.entries(index, count, max_bytes)
+        return self.wal.entries(index, count, max_bytes)
 
     def append(self, entry: bytes) -> int:
         """Add one entry of this leadership to the log. Returns its index."""
         if not self.is_leader:
-            raise InvariantBroken("a node that does not lead would append to the log")
+            raise InvariantViolation("a node that does not lead would append to the log")
         index = self.last_index + 1
-        self.journal.add(bytes((ENTRY,)) + entry, index, self.term)
+        self.wal.add(bytes((ENTRY,)) + entry, index, self.term)
         return index
 
-    def trim_to(self, index: int) -> None:
+    def compact_to(self, index: int) -> None:
         """Remove what is before index from the log. It must be in a durable image."""
         if not self.first_index <= index <= self.applied_index:
-            raise InvariantBroken(
+            raise InvariantViolation(
                 f"the log from {self.first_index} on would be trimmed to {index}, {self.applied_index} is applied"
             )
-        self.journal.deleteEntriesTo(index - self.journal.first_index)
+        self.wal.deleteEntriesTo(index - self.wal.first_index)
 
-    def jump_to(self, index: int) -> None:
+    def advance_to_snapshot(self, index: int) -> None:
         """The state is that of the entry at index now, by an image. The log holds that entry."""
         if index <= self.commit_index or not self.first_index <= index <= self.last_index:
-            raise InvariantBroken(
+            raise InvariantViolation(
                 f"an image of entry {index} would follow {self.commit_index}, the log has {self.first_index} to "
                 f"{self.last_index}"
             )
@@ -201,7 +201,7 @@ class Engine:
 
     # ------------------------------------------------------------------ commit and apply
 
-    def gauge(self, metrics: Metrics) -> None:
+    def update_metrics(self, metrics: Metrics) -> None:
         """Say where this node is."""
         metrics.term, metrics.is_leader, metrics.last_index = self.term, int(self.is_leader), self.last_index
         metrics.commit_index, metrics.applied_index = self.commit_index, self.applied_index
@@ -210,7 +210,7 @@ class Engine:
         """Once a turn."""
         before, now = self._order, (self.applied_index, self.commit_index)
         if not (before[0] <= now[0] <= now[1] <= self.last_index and before[1] <= now[1]):
-            raise InvariantBroken(
+            raise InvariantViolation(
                 f"applied and commit index were {before}, are {now}, and the log ends at {self.last_index}"
             )
         self._order = now

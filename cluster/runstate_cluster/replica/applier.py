@@ -7,23 +7,23 @@ subscriber ends the node before anything else leaves it; the command is applied 
 from collections.abc import Callable, Sequence
 
 from runstate_cluster.raft.proposer import Proposer
-from runstate_cluster.raft.state import ENTRY, NO_OP, Engine
-from runstate_cluster.replica.deadline_proposer import Duties
-from runstate_cluster.replica.divergence_check import Digests
+from runstate_cluster.raft.state import ENTRY, NO_OP, RaftState
+from runstate_cluster.replica.deadline_proposer import DeadlineProposer
+from runstate_cluster.replica.divergence_check import DivergenceCheck
 from runstate_cluster.runtime import failpoints
-from runstate_cluster.runtime.fatal import InvariantBroken
+from runstate_cluster.runtime.fatal import InvariantViolation
 from runstate_cluster.runtime.interfaces import Clocks
 from runstate_cluster.runtime.metrics import Metrics
 from runstate_cluster.wal.archive import Archive
-from runstate_statemachine.machine import Applied, Machine
-from runstate_statemachine.membership.genesis import IMAGE_HERE
+from runstate_statemachine.machine import ApplyResult, Machine
+from runstate_statemachine.membership.genesis import CHECKPOINT
 from runstate_statemachine.schema.log_entry import decode_entry
 
 BEFORE_APPLY = failpoints.declare("apply.before", "a committed entry is about to be applied")
 AFTER_APPLY = failpoints.declare("apply.after", "an entry is applied, its callers have not been told")
 
 SLICE_S = 0.02
-_IMAGE_HERE = [IMAGE_HERE]
+_IMAGE_HERE = [CHECKPOINT]
 
 
 class Applier:
@@ -31,44 +31,44 @@ class Applier:
 
     def __init__(
         self,
-        engine: Engine,
+        engine: RaftState,
         machine: Machine,
         proposer: Proposer,
-        duties: Duties,
-        digests: Digests,
+        duties: DeadlineProposer,
+        digests: DivergenceCheck,
         clocks: Clocks,
         metrics: Metrics,
-        subscribers: Sequence[Callable[[int, Applied], None]],
+        subscribers: Sequence[Callable[[int, ApplyResult], None]],
         archive: Archive | None,
         points: failpoints.Failpoints,
     ) -> None:
-        self._engine = engine
+        self._state = engine
         self._machine = machine
         self._proposer = proposer
-        self._duties = duties
-        self._digests = digests
+        self._deadline_proposer = duties
+        self._divergence_check = digests
         self._clocks = clocks
         self._metrics = metrics
         self._subscribers = subscribers
         self._archive = archive
-        self._points = points
+        self._failpoints = points
         self._closed = False
         # Called after each command with its index, term and size, and whether it says "image here".
         self.on_applied: Callable[[int, int, int, bool], None] = lambda index, term, size, marked: None
 
-    def apply_first(self) -> None:
+    def apply_genesis(self) -> None:
         """Genesis, which every cluster's log begins with, when the state comes from no image."""
-        if self._engine.applied_index:
+        if self._state.applied_index:
             return
-        self._engine.apply_committed(self._apply, lambda: False)
+        self._state.apply_committed(self._apply, lambda: False)
 
     def apply_slice(self) -> bool:
         """Apply for a while. Returns whether there is more."""
-        if self._engine.applied_index == self._engine.commit_index:
+        if self._state.applied_index == self._state.commit_index:
             return False
         ends_at = self._clocks.monotonic() + SLICE_S
-        self._engine.apply_committed(self._apply, lambda: not self._closed and self._clocks.monotonic() < ends_at)
-        return self._engine.applied_index < self._engine.commit_index
+        self._state.apply_committed(self._apply, lambda: not self._closed and self._clocks.monotonic() < ends_at)
+        return self._state.applied_index < self._state.commit_index
 
     def close(self) -> None:
         """Apply nothing more."""
@@ -83,21 +83,21 @@ class Applier:
         elif kind == NO_OP:
             self._proposer.on_applied(term, (), ())
         else:
-            raise InvariantBroken(f"entry {index} holds a command of type {kind}, which this build does not know")
+            raise InvariantViolation(f"entry {index} holds a command of type {kind}, which this build does not know")
         self.on_applied(index, term, len(command), marked)
 
     def _apply_entry(self, index: int, term: int, command: bytes) -> bool:
         """Returns whether the entry says "image here"."""
         entry = decode_entry(memoryview(command)[1:])
-        self._points.reach(BEFORE_APPLY)
+        self._failpoints.reach(BEFORE_APPLY)
         begun = self._clocks.monotonic()
         applied = self._machine.apply(index, entry)
         self._metrics.apply_seconds.observe(self._clocks.monotonic() - begun)
-        self._points.reach(AFTER_APPLY)
+        self._failpoints.reach(AFTER_APPLY)
         self._metrics.operations_applied += len(applied.outcomes)
-        self._digests.on_applied(index, self._machine.chain)
+        self._divergence_check.on_applied(index, self._machine.chain)
         self._proposer.on_applied(term, entry.origins, applied.outcomes)
-        self._duties.on_applied(applied, self._clocks.monotonic())
+        self._deadline_proposer.on_applied(applied, self._clocks.monotonic())
         for subscriber in self._subscribers:
             subscriber(index, applied)
         return entry.operations == _IMAGE_HERE

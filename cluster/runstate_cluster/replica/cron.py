@@ -30,7 +30,7 @@ class CronError(Exception):
         self.field = field
 
 
-def require_sound(cron: str, time_zone: str, now_ms: int) -> None:
+def validate(cron: str, time_zone: str, now_ms: int) -> None:
     """Raises CronError for a line that cannot be read or never comes, and for a time zone that is none.
 
     now_ms: wall time in milliseconds since 1970.

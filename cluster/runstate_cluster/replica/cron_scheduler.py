@@ -15,55 +15,55 @@ from typing import Protocol
 from runstate_cluster.replica import cron
 from runstate_cluster.runtime import failpoints
 from runstate_statemachine.machine import Machine
-from runstate_statemachine.primitives.timers.cron_scheduling import asking, schedule_operation
+from runstate_statemachine.primitives.timers.cron_scheduling import awaiting_schedule, schedule_operation
 
-AT_ONCE = 32  # next times in one entry; each takes some 0.1 ms to work out, a line of rare days 10 ms
-AGAIN_S = 60.0  # until a line that could not be read is looked at again
+BATCH_SIZE = 32  # next times in one entry; each takes some 0.1 ms to work out, a line of rare days 10 ms
+RETRY_S = 60.0  # until a line that could not be read is looked at again
 
-TOLD = failpoints.declare(
+SCHEDULE_APPENDED = failpoints.declare(
     "leader.schedule", "the leader has put next times of timers into its log, unsynced and unsent"
 )
 
 log = logging.getLogger("cluster.schedules")
 
 
-class Log(Protocol):
+class EntryAppender(Protocol):
     """What `runstate_cluster.raft.proposal_queue.Intake` is to this."""
 
     paused: bool
 
-    def append_own(self, operations: list[bytes]) -> int: ...
+    def append_internal(self, operations: list[bytes]) -> int: ...
 
 
-class Schedules:
-    def __init__(self, machine: Machine, intake: Log, points: failpoints.Failpoints) -> None:
+class CronScheduler:
+    def __init__(self, machine: Machine, intake: EntryAppender, points: failpoints.Failpoints) -> None:
         self._machine = machine
-        self._intake = intake
-        self._points = points
+        self._queue = intake
+        self._failpoints = points
         self._proposed_index = 0  # of the latest entry of next times
-        self._unreadable: dict[str, float] = {}  # timer to when it is looked at again
-        self._looked_index = -1  # at the state of which entry `due_at` looked, and what it found there
-        self._asked_at = float("inf")
+        self._retry_at: dict[str, float] = {}  # timer to when it is looked at again
+        self._cached_index = -1  # at the state of which entry `due_at` looked, and what it found there
+        self._cached_due_at = float("inf")
 
     def due_at(self) -> float:
         """At the leader: the monotonic reading at which there is something to say; infinity for not before an entry."""
         index = self._machine.index
         if self._proposed_index > index:
             return float("inf")
-        if self._looked_index != index:
-            self._looked_index = index
-            asked = islice(asking(self._machine.store), len(self._unreadable) + 1)
-            times = (self._unreadable.get(timer.id, float("-inf")) for timer in asked)
-            self._asked_at = min(times, default=float("inf"))
-        return self._asked_at
+        if self._cached_index != index:
+            self._cached_index = index
+            asked = islice(awaiting_schedule(self._machine.store), len(self._retry_at) + 1)
+            times = (self._retry_at.get(timer.id, float("-inf")) for timer in asked)
+            self._cached_due_at = min(times, default=float("inf"))
+        return self._cached_due_at
 
-    def turn(self, now: float) -> None:
+    def step(self, now: float) -> None:
         """Only at a leader that has applied everything of the terms before."""
-        if self._intake.paused or self.due_at() > now:
+        if self._queue.paused or self.due_at() > now:
             return
         operations: list[bytes] = []
-        for timer in islice(asking(self._machine.store), len(self._unreadable) + AT_ONCE):
-            if self._unreadable.get(timer.id, now) > now or len(operations) == AT_ONCE:
+        for timer in islice(awaiting_schedule(self._machine.store), len(self._retry_at) + BATCH_SIZE):
+            if self._retry_at.get(timer.id, now) > now or len(operations) == BATCH_SIZE:
                 continue
             assert timer.recurrence is not None, timer
             assert timer.after_ms is not None, timer
@@ -72,14 +72,14 @@ class Schedules:
                 operations.append(schedule_operation(timer, cron.next_ms(line, zone, timer.after_ms)))
             except cron.CronError as error:
                 log.error("timer %s has no next time, because this node cannot work it out: %s", timer.id, error)
-                self._unreadable[timer.id] = now + AGAIN_S
-                self._looked_index = -1
+                self._retry_at[timer.id] = now + RETRY_S
+                self._cached_index = -1
         if operations:
-            self._proposed_index = self._intake.append_own(operations)
-            self._points.reach(TOLD)
+            self._proposed_index = self._queue.append_internal(operations)
+            self._failpoints.reach(SCHEDULE_APPENDED)
 
-    def stop(self) -> None:
+    def reset(self) -> None:
         """This node leads no more, or anew."""
         self._proposed_index = 0
-        self._unreadable.clear()
-        self._looked_index = -1
+        self._retry_at.clear()
+        self._cached_index = -1

@@ -18,10 +18,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from runstate_cluster.config.node_config import NodeConfig
-from runstate_cluster.raft.proposal_queue import Intake
+from runstate_cluster.raft.proposal_queue import ProposalQueue
 from runstate_cluster.raft.quorum import Quorum
 from runstate_cluster.raft.replication import Replication
-from runstate_cluster.raft.state import Engine
+from runstate_cluster.raft.state import RaftState
 from runstate_cluster.runtime.fatal import Fatal
 from runstate_cluster.runtime.filesystem import free_bytes, preallocate
 from runstate_cluster.runtime.interfaces import DiskPort, Worker
@@ -29,8 +29,8 @@ from runstate_cluster.runtime.metrics import Metrics
 from runstate_cluster.storage.data_directory import DataDirectoryError
 
 BALLAST_FILE = "ballast"
-LOOK_S = 1.0
-BALLAST_AGAIN_S = 60.0  # after one that could not be made
+POLL_S = 1.0
+BALLAST_RETRY_S = 60.0  # after one that could not be made
 MIB = 1 << 20
 
 log = logging.getLogger("cluster.disk_space")
@@ -41,7 +41,7 @@ class NoDiskSpace(DataDirectoryError):
 
 
 @dataclass(frozen=True)
-class DiskMarks:
+class DiskThresholds:
     """All in bytes; low > ballast > stop. size: of the ballast file, 0 for none."""
 
     low: int
@@ -50,8 +50,8 @@ class DiskMarks:
     size: int
 
     @staticmethod
-    def of(config: NodeConfig) -> "DiskMarks":
-        return DiskMarks(
+    def from_config(config: NodeConfig) -> "DiskThresholds":
+        return DiskThresholds(
             config.disk_low_mib * MIB,
             config.disk_ballast_mib * MIB,
             config.disk_stop_mib * MIB,
@@ -81,21 +81,21 @@ class LocalDisk:
             return False
 
     def make_ballast(self) -> None:
-        self.give_up_ballast()
+        self.release_ballast()
         if self._size:
             preallocate(self._ballast, self._size)
 
-    def give_up_ballast(self) -> None:
+    def release_ballast(self) -> None:
         self._ballast.unlink(missing_ok=True)
 
 
-def prepare(disk: DiskPort, marks: DiskMarks) -> None:
+def prepare_disk(disk: DiskPort, marks: DiskThresholds) -> None:
     """Before a node writes anything: see that there is room, and make the ballast if there is room for that too.
 
     Raises NoDiskSpace below the stop mark, OSError when the disk cannot be asked.
     """
     if disk.free_bytes() < marks.stop:
-        disk.give_up_ballast()
+        disk.release_ballast()
     free = disk.free_bytes()
     if free < marks.stop:
         raise NoDiskSpace(
@@ -109,61 +109,61 @@ def prepare(disk: DiskPort, marks: DiskMarks) -> None:
             log.warning("no ballast in %s: %s", disk, error.strerror)
 
 
-class DiskSpace:
+class DiskMonitor:
     """This node's disk, and at the leader everybody's. longest_s: of the election timeout."""
 
     def __init__(
         self,
         disk: DiskPort,
-        marks: DiskMarks,
-        engine: Engine,
+        marks: DiskThresholds,
+        engine: RaftState,
         quorum: Quorum,
         replication: Replication,
-        intake: Intake,
+        intake: ProposalQueue,
         worker: Worker,
         metrics: Metrics,
         end: Fatal,
         longest_s: float,
     ) -> None:
         self._disk = disk
-        self._marks = marks
-        self._engine = engine
+        self._thresholds = marks
+        self._state = engine
         self._quorum = quorum
         self._replication = replication
-        self._intake = intake
+        self._queue = intake
         self._worker = worker
         self._metrics = metrics
-        self._end = end
-        self._longest_s = longest_s
-        self._look_at = float("-inf")
+        self._fatal = end
+        self._max_timeout_s = longest_s
+        self._poll_at = float("-inf")
         self._ballast_at = float("-inf")  # not before then is one made
-        self._leads: tuple[int, float] = (0, 0.0)  # (term that this node leads, since when)
+        self._leader_since: tuple[int, float] = (0, 0.0)  # (term that this node leads, since when)
         self.free_bytes = disk.free_bytes()
         metrics.disk_free_bytes, metrics.disk_low_mark_bytes = self.free_bytes, marks.low
 
     def tick(self, now: float) -> None:
         """Called several times a second."""
-        if now >= self._look_at:
-            self._look_at = now + LOOK_S
-            self._look(now)
-        refusal = self._refusal(now) if self._engine.is_leader else None
-        if (refusal is None) != (self._intake.exhausted is None):
+        if now >= self._poll_at:
+            self._poll_at = now + POLL_S
+            self._poll(now)
+        refusal = self._rejection_reason(now) if self._state.is_leader else None
+        if (refusal is None) != (self._queue.exhausted is None):
             if refusal is not None:
                 log.warning("new work is refused: %s", refusal)
-            elif self._engine.is_leader:
+            elif self._state.is_leader:
                 log.warning("new work is taken again: there is room on the disks")
-        self._intake.exhausted = refusal
+        self._queue.exhausted = refusal
         self._metrics.disk_exhausted = int(refusal is not None)
 
     @property
     def exhausted(self) -> str | None:
         """Why this leader takes no new work; None when it does, or does not lead."""
-        return self._intake.exhausted if self._engine.is_leader else None
+        return self._queue.exhausted if self._state.is_leader else None
 
     # ------------------------------------------------------------------ this node's disk
 
-    def _look(self, now: float) -> None:
-        disk, marks = self._disk, self._marks
+    def _poll(self, now: float) -> None:
+        disk, marks = self._disk, self._thresholds
         free = disk.free_bytes()
         has_ballast = disk.has_ballast
         if free < marks.ballast and has_ballast:
@@ -173,10 +173,10 @@ class DiskSpace:
                 free // MIB,
                 marks.ballast // MIB,
             )
-            disk.give_up_ballast()
+            disk.release_ballast()
             free, has_ballast = disk.free_bytes(), False
         if free < marks.stop:
-            self._end(
+            self._fatal(
                 f"{disk} has {free // MIB} MiB free, less than {marks.stop // MIB} (disk_stop_mib): free space there, "
                 "then start this node again; nothing that was acknowledged is lost"
             )
@@ -187,8 +187,8 @@ class DiskSpace:
                 text = "%s has %d MiB free, and so no less than %d (disk_low_mib) any more"
             log.warning(text, disk, free // MIB, marks.low // MIB)
         if not has_ballast and marks.size and free >= marks.low + marks.size and now >= self._ballast_at:
-            self._ballast_at = now + BALLAST_AGAIN_S
-            self._worker.do(self._make_ballast)
+            self._ballast_at = now + BALLAST_RETRY_S
+            self._worker.submit(self._make_ballast)
         self.free_bytes = free
         self._metrics.disk_free_bytes, self._metrics.disk_ballast = free, int(has_ballast)
 
@@ -200,29 +200,29 @@ class DiskSpace:
             log.warning("no ballast in %s: %s", self._disk, error.strerror)
 
     def _is_low(self, free: int | None) -> bool:
-        return free is not None and free < self._marks.low
+        return free is not None and free < self._thresholds.low
 
     # ------------------------------------------------------------------ the leader's judgement
 
-    def _refusal(self, now: float) -> str | None:
+    def _rejection_reason(self, now: float) -> str | None:
         """Why new work is refused, for whoever asked for it; None when it is not."""
-        me = self._engine.node_id
+        me = self._state.node_id
         if self._is_low(self.free_bytes):
-            return self._words({me: self.free_bytes})
-        if self._leads[0] != self._engine.term:
-            self._leads = (self._engine.term, now)
-        if now - self._leads[1] < self._longest_s:
+            return self._describe({me: self.free_bytes})
+        if self._leader_since[0] != self._state.term:
+            self._leader_since = (self._state.term, now)
+        if now - self._leader_since[1] < self._max_timeout_s:
             return None
-        answering = self._replication.answered_since(now - self._longest_s)
+        answering = self._replication.responded_since(now - self._max_timeout_s)
         free = {node_id: self._replication.progress[node_id].free_bytes for node_id in answering}
         low = {node_id: known for node_id, known in free.items() if known is not None and self._is_low(known)}
         if self._quorum.is_majority({me, *answering}) and not self._quorum.is_majority({me, *answering} - low.keys()):
-            return self._words(low)
+            return self._describe(low)
         return None
 
-    def _words(self, low: dict[str, int]) -> str:
+    def _describe(self, low: dict[str, int]) -> str:
         disks = ", ".join(f"{node_id} has {free // MIB} MiB" for node_id, free in sorted(low.items()))
         return (
-            f"too little disk space is free: {disks}, and below {self._marks.low // MIB} MiB (disk_low_mib) no new "
+            f"too little disk space is free: {disks}, and below {self._thresholds.low // MIB} MiB (disk_low_mib) no new "
             "work is taken; free space there. Reads, renewals and hand-backs go on"
         )

@@ -8,15 +8,15 @@ image has already kept is found again, and the disk has to be replaced.
 
 from collections.abc import Callable
 
-from runstate_cluster.raft.messages import Diverged
+from runstate_cluster.raft.messages import DivergenceReport
 from runstate_cluster.raft.quorum import Quorum
 from runstate_cluster.runtime.fatal import Fatal
 from runstate_cluster.runtime.metrics import Metrics
 
-REMEMBERED = 1024  # applied entries whose digests a follower can still compare
+HISTORY_ENTRIES = 1024  # applied entries whose digests a follower can still compare
 
 
-class Digests:
+class DivergenceCheck:
     """end: ends this node now, as leader. tell_and_end: tells the leader (leader, index, digest here), serves nobody
     any more and ends this node for the reason, once the message has left.
     """
@@ -26,21 +26,21 @@ class Digests:
     ) -> None:
         self._quorum = quorum
         self._metrics = metrics
-        self._end = end
-        self._tell_and_end = tell_and_end
+        self._fatal = end
+        self._report_and_exit = tell_and_end
         self._known: dict[int, bytes] = {}  # index to digest, in rising order
-        self._awaited: tuple[str, int, bytes] | None = None  # of the leader, ahead of what is applied here
+        self._pending: tuple[str, int, bytes] | None = None  # of the leader, ahead of what is applied here
         self._reports: dict[tuple[int, bytes], set[str]] = {}  # at the leader
         self.latest: tuple[int, bytes] | None = None
 
     def on_applied(self, index: int, chain: bytes) -> None:
         self.latest = (index, chain)
         self._known[index] = chain
-        if len(self._known) > REMEMBERED:
+        if len(self._known) > HISTORY_ENTRIES:
             del self._known[next(iter(self._known))]
-        if self._awaited is not None and self._awaited[1] <= index:
-            leader_id, awaited_index, awaited_chain = self._awaited
-            self._awaited = None
+        if self._pending is not None and self._pending[1] <= index:
+            leader_id, awaited_index, awaited_chain = self._pending
+            self._pending = None
             self._compare(leader_id, awaited_index, awaited_chain)
 
     def on_restored(self, index: int, chain: bytes) -> None:
@@ -52,15 +52,15 @@ class Digests:
         """The leader's digest after the entry at index."""
         if self.latest is not None and index <= self.latest[0]:
             self._compare(leader_id, index, chain)
-        elif self._awaited is None or self._awaited[0] != leader_id:
-            self._awaited = (leader_id, index, chain)
+        elif self._pending is None or self._pending[0] != leader_id:
+            self._pending = (leader_id, index, chain)
 
     def _compare(self, leader_id: str, index: int, chain: bytes) -> None:
         mine = self._known.get(index)
         if mine == chain:
             self._metrics.digest_index = index
         elif mine is not None:
-            self._tell_and_end(
+            self._report_and_exit(
                 leader_id,
                 index,
                 mine,
@@ -68,14 +68,14 @@ class Digests:
                 f"{mine.hex()[:16]} here, {chain.hex()[:16]} there; the data directory is left as it is",
             )
 
-    def on_diverged(self, node_id: str, frame: Diverged) -> None:
+    def on_report(self, node_id: str, frame: DivergenceReport) -> None:
         """At the leader: a follower differs and stops."""
         if self._known.get(frame.index) == frame.chain:
             return
         reporters = self._reports.setdefault((frame.index, frame.chain), set())
         reporters.add(node_id)
         if self._quorum.is_majority(reporters):
-            self._end(
+            self._fatal(
                 f"the nodes {', '.join(sorted(reporters))} agree after entry {frame.index} and this leader differs; "
                 "the data directory is left as it is"
             )

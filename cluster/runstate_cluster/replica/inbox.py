@@ -19,7 +19,7 @@ from runstate_cluster.runtime.fatal import Fatal, guarded
 from runstate_cluster.runtime.interfaces import Clocks, Message
 from runstate_cluster.runtime.metrics import Metrics
 
-HELD_BYTES = 32 << 20  # as much as may wait to be sent to a node
+MAX_HELD_BYTES = 32 << 20  # as much as may wait to be sent to a node
 HELD_FRAME_BYTES = 1 << 10  # what a frame costs beside what it carries, about
 HELD_VALUE_BYTES = 128  # and each entry or operation in it
 LATE_S = 1.0  # after what was sent later, and after a change of leader
@@ -33,7 +33,7 @@ RECEIVED = {
 log = logging.getLogger("cluster.reception")
 
 
-class Reception:
+class Inbox:
     """The engine's listener. got_input: called after each frame, with whether it asks for a turn. connected,
     disconnected: called with a node id.
     """
@@ -51,8 +51,8 @@ class Reception:
     ) -> None:
         self._clocks = clocks
         self._metrics = metrics
-        self._points = points
-        self._got_input = got_input
+        self._failpoints = points
+        self._on_input = got_input
         self._handle = guarded(end, "a received frame", self._dispatch)
         self._connected = guarded(end, "a new connection", connected)
         self._disconnected = guarded(end, "a lost connection", disconnected)
@@ -60,7 +60,7 @@ class Reception:
         self._closed = False
         self._held: deque[Callable[[], None]] | None = None
         self._held_bytes = 0
-        self._full: Callable[[], None] = lambda: None
+        self._on_full: Callable[[], None] = lambda: None
 
     def open(self, handlers: Mapping[type[Frame], Handler]) -> None:
         """handlers: for every kind of frame."""
@@ -73,7 +73,7 @@ class Reception:
         """Let what arrives wait in line. full: called when that is HELD_BYTES, and at every message from then on; until
         it returns nothing more is read, so that what is sent waits where it is.
         """
-        self._held, self._held_bytes, self._full = deque(), 0, full
+        self._held, self._held_bytes, self._on_full = deque(), 0, full
 
     def release(self) -> None:
         """Handle what has waited, in its order."""
@@ -82,19 +82,19 @@ class Reception:
             arrival()
 
     def on_connected(self, node_id: str) -> None:
-        self._take(lambda: self._connected(node_id))
+        self._run_or_hold(lambda: self._connected(node_id))
 
     def on_disconnected(self, node_id: str) -> None:
-        self._take(lambda: self._disconnected(node_id))
+        self._run_or_hold(lambda: self._disconnected(node_id))
 
     def on_message(self, node_id: str, message: Message) -> None:
-        self._take(lambda: self._on_message(node_id, message))
+        self._run_or_hold(lambda: self._on_message(node_id, message))
         if self._held is not None:
             self._held_bytes += HELD_FRAME_BYTES + _carried_bytes(message.values())
-            if self._held_bytes > HELD_BYTES:
-                self._full()
+            if self._held_bytes > MAX_HELD_BYTES:
+                self._on_full()
 
-    def _take(self, arrival: Callable[[], None]) -> None:
+    def _run_or_hold(self, arrival: Callable[[], None]) -> None:
         if self._closed:
             return
         if self._held is None:
@@ -109,14 +109,14 @@ class Reception:
             self._metrics.malformed_frames += 1
             log.warning("a message of %s is dropped: %s", node_id, error)
             return
-        if self._points.on:
-            self._handle_as_told(node_id, frame, message["type"])
-            self._got_input(True)
+        if self._failpoints.enabled:
+            self._handle_with_failpoints(node_id, frame, message["type"])
+            self._on_input(True)
         else:
-            self._got_input(not self._handle(node_id, frame))
+            self._on_input(not self._handle(node_id, frame))
 
-    def _handle_as_told(self, node_id: str, frame: AnyFrame, kind: str) -> None:
-        match self._points.reach(RECEIVED[kind]):
+    def _handle_with_failpoints(self, node_id: str, frame: AnyFrame, kind: str) -> None:
+        match self._failpoints.reach(RECEIVED[kind]):
             case "drop":
                 log.warning("failpoint: a frame %s of %s is lost", kind, node_id)
             case "double":
@@ -126,13 +126,13 @@ class Reception:
             case "late":
                 log.warning("failpoint: a frame %s of %s comes late", kind, node_id)
                 late = partial(self._handle_late, node_id, frame)
-                asyncio.get_running_loop().call_later(LATE_S, self._take, late)
+                asyncio.get_running_loop().call_later(LATE_S, self._run_or_hold, late)
             case _:
                 self._handle(node_id, frame)
 
     def _handle_late(self, node_id: str, frame: AnyFrame) -> None:
         self._handle(node_id, frame)
-        self._got_input(True)
+        self._on_input(True)
 
     def _dispatch(self, node_id: str, frame: AnyFrame) -> bool | None:
         return self._handlers[type(frame)](node_id, frame, self._clocks.monotonic())

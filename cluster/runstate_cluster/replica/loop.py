@@ -15,46 +15,46 @@ from runstate_cluster.raft import messages
 from runstate_cluster.raft.clocks import LeaseClock, WallClock
 from runstate_cluster.raft.election import Election
 from runstate_cluster.raft.follower import AppendHandler
-from runstate_cluster.raft.leadership_transfer import Handover, HandoverRequests
-from runstate_cluster.raft.outbox import Outbox, barrier
-from runstate_cluster.raft.proposal_queue import Intake
+from runstate_cluster.raft.leadership_transfer import LeadershipTransfer, TransferRequests
+from runstate_cluster.raft.outbox import Outbox, check_barrier
+from runstate_cluster.raft.proposal_queue import ProposalQueue
 from runstate_cluster.raft.proposer import Proposer
 from runstate_cluster.raft.quorum import Quorum
-from runstate_cluster.raft.read_index import LeaderReads, Reads
+from runstate_cluster.raft.read_index import LeaderReads, ReadQueue
 from runstate_cluster.raft.replication import Replication
-from runstate_cluster.raft.state import Engine
+from runstate_cluster.raft.state import RaftState
 from runstate_cluster.replica.applier import Applier
-from runstate_cluster.replica.deadline_proposer import Duties
-from runstate_cluster.replica.disk_monitor import DiskMarks, DiskSpace
-from runstate_cluster.replica.dispatch import Arrivals
-from runstate_cluster.replica.divergence_check import Digests
-from runstate_cluster.replica.final_message import Farewell
-from runstate_cluster.replica.inbox import Reception
+from runstate_cluster.replica.deadline_proposer import DeadlineProposer
+from runstate_cluster.replica.disk_monitor import DiskMonitor, DiskThresholds
+from runstate_cluster.replica.dispatch import Dispatcher
+from runstate_cluster.replica.divergence_check import DivergenceCheck
+from runstate_cluster.replica.final_message import FinalMessage
+from runstate_cluster.replica.inbox import Inbox
 from runstate_cluster.replica.leadership import Leadership
-from runstate_cluster.replica.member_progress import Standings
-from runstate_cluster.replica.member_promotion import Admission
-from runstate_cluster.replica.sync_policy import Durability
-from runstate_cluster.replica.ticker import Pulse
+from runstate_cluster.replica.member_progress import MemberProgress
+from runstate_cluster.replica.member_promotion import MemberPromotion
+from runstate_cluster.replica.sync_policy import SyncPolicy
+from runstate_cluster.replica.ticker import Ticker
 from runstate_cluster.runtime import failpoints
 from runstate_cluster.runtime.fatal import Fatal
-from runstate_cluster.runtime.interfaces import Clocks, DiskPort, JournalPort, SyncPort, TransportPort
+from runstate_cluster.runtime.interfaces import Clocks, DiskPort, SyncPort, TransportPort, WalPort
 from runstate_cluster.runtime.metrics import Metrics
-from runstate_cluster.snapshotting.coordinator import Imaging
-from runstate_cluster.storage.crash_recovery import ImageGround
-from runstate_cluster.storage.snapshot import Image
-from runstate_cluster.storage.snapshot_format import ImageMeta
+from runstate_cluster.snapshotting.coordinator import SnapshotCoordinator
+from runstate_cluster.storage.crash_recovery import SnapshotResources
+from runstate_cluster.storage.snapshot import Snapshot
+from runstate_cluster.storage.snapshot_format import SnapshotMeta
 from runstate_cluster.wal.archive import Archive
-from runstate_statemachine.machine import Applied, Machine
+from runstate_statemachine.machine import ApplyResult, Machine
 
-TURN = failpoints.declare("loop.turn", "a turn is about to begin")
+ITERATION = failpoints.declare("loop.turn", "a turn is about to begin")
 COMMITTED = failpoints.declare("leader.committed", "the leader has committed an entry and told nobody")
 
-LONG_TURN_S = 0.1
+SLOW_ITERATION_S = 0.1
 
 log = logging.getLogger("cluster.core")
 
 
-class Core:
+class RaftLoop:
     """session: random number of this process. syncs: make the journal durable.
 
     rng: for timeouts and nonces. entropy: 16 random bytes for an entry. end: ends the node. image: the one of which the
@@ -64,7 +64,7 @@ class Core:
     def __init__(
         self,
         config: NodeConfig,
-        journal: JournalPort,
+        journal: WalPort,
         transport: TransportPort,
         machine: Machine,
         metrics: Metrics,
@@ -77,50 +77,50 @@ class Core:
         rng: random.Random,
         entropy: Callable[[], bytes],
         end: Fatal,
-        subscribers: Sequence[Callable[[int, Applied], None]] = (),
-        images: ImageGround,
-        image: Image,
+        subscribers: Sequence[Callable[[int, ApplyResult], None]] = (),
+        images: SnapshotResources,
+        image: Snapshot,
         jumped: Sequence[Callable[[int], None]] = (),
         archive: Archive | None = None,
     ) -> None:
         self._machine = machine
         self._metrics = metrics
         self._clocks = clocks
-        self._points = images.points
+        self._failpoints = images.points
         shortest_s, longest_s = (ms / 1000 for ms in config.election_timeout_ms)
         self._heartbeat_s = config.heartbeat_ms / 1000
-        self._jumped = jumped
+        self._snapshot_subscribers = jumped
         self._joined_at_index: int | None = None  # what was committed when this node first heard a leader
-        self._pulse = Pulse(
+        self._ticker = Ticker(
             clocks,
             end,
-            self._turn,
+            self._iterate,
             self._tick,
-            self._rings_at,
-            lambda: self.replication.news_at,
-            lambda: self.durability.under_way,
+            self._next_tick_at,
+            lambda: self.replication.commit_notice_at,
+            lambda: self.sync_policy.in_progress,
         )
-        self.kick = self._pulse.kick
-        self._reception = Reception(
+        self.schedule = self._ticker.schedule
+        self._inbox = Inbox(
             clocks,
             metrics,
             end,
             images.points,
-            got_input=self._pulse.got_input,
-            connected=lambda node_id: self._arrivals.connected(node_id),
-            disconnected=lambda node_id: self._arrivals.disconnected(node_id),
+            got_input=self._ticker.on_input,
+            connected=lambda node_id: self._dispatcher.on_connected(node_id),
+            disconnected=lambda node_id: self._dispatcher.on_disconnected(node_id),
         )
-        self.durability = Durability(journal, syncs, metrics, self._reception, self._go_on)
+        self.sync_policy = SyncPolicy(journal, syncs, metrics, self._inbox, self._resume)
         self.quorum = Quorum(machine.members, config.id, incarnation)
-        self.engine = engine = Engine(self.quorum, list(config.peers), journal, transport, self._reception, image.index)
+        self.state = engine = RaftState(self.quorum, list(config.peers), journal, transport, self._inbox, image.index)
         self.outbox = Outbox(engine)
-        self._farewell = Farewell(engine, self.outbox, self.durability, self.close, end)
+        self._final_message = FinalMessage(engine, self.outbox, self.sync_policy, self.close, end)
         self.lease_clock = LeaseClock(longest_s)
         self.wall_clock = WallClock(self.quorum)
-        self.digests = Digests(self.quorum, metrics, end, self._farewell.tell_divergence)
+        self.divergence_check = DivergenceCheck(self.quorum, metrics, end, self._final_message.report_divergence)
         self.replication = Replication(engine, self.outbox, self.quorum, self._stamp, self._heartbeat_s, images.points)
-        self.proposer = Proposer(engine, self.outbox, metrics, session=session, kick=self.kick)
-        self.intake = self.proposer.intake = Intake(
+        self.proposer = Proposer(engine, self.outbox, metrics, session=session, kick=self.schedule)
+        self.proposal_queue = self.proposer.queue = ProposalQueue(
             engine,
             self.outbox,
             clocks,
@@ -129,41 +129,49 @@ class Core:
             metrics,
             session=session,
             entropy=entropy,
-            give_back=self.proposer.on_given_back,
+            give_back=self.proposer.on_returned,
             await_applied=self.replication.await_applied,
         )
         self.leader_reads = LeaderReads(engine, self.replication, metrics)
-        self.reads = Reads(engine, self.outbox, self.leader_reads, metrics, session=session)
-        self.duties = Duties(machine, self.intake, self.lease_clock, self.wall_clock, metrics, self.leads, self._points)
+        self.reads = ReadQueue(engine, self.outbox, self.leader_reads, metrics, session=session)
+        self.deadline_proposer = DeadlineProposer(
+            machine,
+            self.proposal_queue,
+            self.lease_clock,
+            self.wall_clock,
+            metrics,
+            self.is_active_leader,
+            self._failpoints,
+        )
         self.applier = Applier(
             engine,
             machine,
             self.proposer,
-            self.duties,
-            self.digests,
+            self.deadline_proposer,
+            self.divergence_check,
             clocks,
             metrics,
             subscribers,
             archive,
             images.points,
         )
-        self.disk_space = DiskSpace(
+        self.disk_monitor = DiskMonitor(
             disk,
-            DiskMarks.of(config),
+            DiskThresholds.from_config(config),
             engine,
             self.quorum,
             self.replication,
-            self.intake,
+            self.proposal_queue,
             images.worker,
             metrics,
             end,
             longest_s,
         )
-        self.standings = Standings(engine, self.replication, self.disk_space, self.wall_clock, clocks)
-        self.replication.tell = self.standings.tell
-        self.admission = Admission(engine, machine, self.replication, self.intake)
-        self.handover = Handover(engine, self.outbox, self.replication, self.intake, rng, longest_s)
-        self.handover_requests = HandoverRequests(engine, self.outbox, self.handover)
+        self.member_progress = MemberProgress(engine, self.replication, self.disk_monitor, self.wall_clock, clocks)
+        self.replication.cluster_report = self.member_progress.report_for
+        self.member_promotion = MemberPromotion(engine, machine, self.replication, self.proposal_queue)
+        self.transfer = LeadershipTransfer(engine, self.outbox, self.replication, self.proposal_queue, rng, longest_s)
+        self.transfer_requests = TransferRequests(engine, self.outbox, self.transfer)
         self.leadership = Leadership(
             engine,
             machine,
@@ -171,12 +179,12 @@ class Core:
             self.lease_clock,
             self.wall_clock,
             self.replication,
-            self.intake,
+            self.proposal_queue,
             self.leader_reads,
-            self.duties,
-            self.handover,
+            self.deadline_proposer,
+            self.transfer,
             images.points,
-            self.kick,
+            self.schedule,
         )
         self.election = Election(
             engine,
@@ -187,11 +195,11 @@ class Core:
             metrics,
             shortest_s=shortest_s,
             longest_s=longest_s,
-            wall_is_off=lambda now: self.wall_clock.is_off(clocks.wall_ms(), now),
-            answered_since=self.replication.answered_since,
+            wall_is_off=lambda now: self.wall_clock.is_skewed(clocks.wall_ms(), now),
+            answered_since=self.replication.responded_since,
             on_elected=self.leadership.begin,
             on_deposed=self._on_deposed,
-            on_clock=self.wall_clock.sample,
+            on_clock=self.wall_clock.record_sample,
         )
         self.append_handler = AppendHandler(
             engine,
@@ -201,180 +209,180 @@ class Core:
             self.election,
             self.lease_clock,
             self.wall_clock,
-            self._on_news,
-            lambda: self.disk_space.free_bytes,
+            self._on_leader_message,
+            lambda: self.disk_monitor.free_bytes,
         )
-        self.imaging = Imaging(
+        self.snapshots = SnapshotCoordinator(
             engine,
             machine,
             self.outbox,
             self.quorum,
             self.replication,
-            self.intake,
+            self.proposal_queue,
             self.append_handler,
             clocks,
             metrics,
             images,
             image,
             end,
-            leads=self.leads,
+            leads=self.is_active_leader,
             installed=self._on_installed,
-            behind=self._on_behind,
-            tell_and_end=self._farewell.tell_and_end,
-            kick=self.kick,
+            behind=self._on_snapshot_offered,
+            tell_and_end=self._final_message.send_and_exit,
+            kick=self.schedule,
         )
-        self.applier.on_applied = self.imaging.on_applied
+        self.applier.on_applied = self.snapshots.on_applied
         if image.meta is not None:
-            self.digests.on_restored(machine.index, machine.chain)
-        self._arrivals = Arrivals(self, clocks, transport.lives, end)
-        self._reception.open(self._arrivals.handlers())
-        transport.before_send = lambda message: barrier(engine, message)
+            self.divergence_check.on_restored(machine.index, machine.chain)
+        self._dispatcher = Dispatcher(self, clocks, transport.boot_history, end)
+        self._inbox.open(self._dispatcher.handlers())
+        transport.before_send = lambda message: check_barrier(engine, message)
 
     # ------------------------------------------------------------------ life
 
     def start(self) -> None:
         """Begin to take turns. Without an image genesis is applied at once, so that this node knows the members."""
-        self.applier.apply_first()
-        self._pulse.start()
+        self.applier.apply_genesis()
+        self._ticker.start()
 
     def close(self) -> None:
         """Take no further turn; whoever waits is told."""
-        self._reception.close()
-        self.durability.close()
-        self._pulse.close()
+        self._inbox.close()
+        self.sync_policy.close()
+        self._ticker.close()
         self.applier.close()
-        self.imaging.close()
+        self.snapshots.close()
         self.proposer.close()
-        self.handover_requests.close()
+        self.transfer_requests.close()
         self.reads.close()
 
     def is_ready(self) -> bool:
         """Whether there is a leader and this node is as far as the others were when it joined."""
-        if self.engine.is_leader:
-            return self.leads()
-        engine, at = self.engine, self._joined_at_index
+        if self.state.is_leader:
+            return self.is_active_leader()
+        engine, at = self.state, self._joined_at_index
         return engine.leader_id is not None and at is not None and engine.applied_index >= at
 
-    def leads(self) -> bool:
+    def is_active_leader(self) -> bool:
         """Whether this node leads and its state has everything of the terms before."""
-        return self.engine.is_leader and self.engine.applied_index >= self.engine.no_op_index
+        return self.state.is_leader and self.state.applied_index >= self.state.no_op_index
 
     # ------------------------------------------------------------------ time
 
-    def _rings_at(self, now: float) -> float:
-        at = min(now + self._heartbeat_s, self.duties.due_at())
-        return at if self.engine.is_leader else min(at, self.election.deadline)
+    def _next_tick_at(self, now: float) -> float:
+        at = min(now + self._heartbeat_s, self.deadline_proposer.due_at())
+        return at if self.state.is_leader else min(at, self.election.deadline)
 
     def _tick(self) -> None:
         now = self._clocks.monotonic()
-        self.election.judge(now)
-        self.handover.tick(now)
-        self.handover_requests.tick(now)
+        self.election.check_timeouts(now)
+        self.transfer.tick(now)
+        self.transfer_requests.tick(now)
         self.proposer.tick(now)
         self.reads.tick(now)
-        self.wall_clock.steer(self._clocks.wall_ms(), now)
-        self.imaging.tick(now)
-        self.disk_space.tick(now)
-        self._turn()
-        self.engine.gauge(self._metrics)
+        self.wall_clock.adjust(self._clocks.wall_ms(), now)
+        self.snapshots.tick(now)
+        self.disk_monitor.tick(now)
+        self._iterate()
+        self.state.update_metrics(self._metrics)
         self._metrics.wall_clock_alarm = int(self.wall_clock.alarm)
-        self.standings.gauge(self._metrics)
-        self.proposer.gauge()
+        self.member_progress.update_metrics(self._metrics)
+        self.proposer.update_metrics()
 
     # ------------------------------------------------------------------ a turn
 
-    def _turn(self) -> None:
-        self._points.reach(TURN)
-        now, engine = self._clocks.monotonic(), self.engine
-        self.lease_clock.look(now)
+    def _iterate(self) -> None:
+        self._failpoints.reach(ITERATION)
+        now, engine = self._clocks.monotonic(), self.state
+        self.lease_clock.skip_stall(now)
         self._commit(now)
-        self.proposer.turn()
-        self.reads.turn(now)
+        self.proposer.step()
+        self.reads.step(now)
         if engine.is_leader:
-            self.intake.append()
-            self.duties.turn(now)
-            if self.leads():
-                self.admission.turn()
-            self.imaging.contents.turn(now)
-            self.replication.send(now, everyone=self.leader_reads.wants_round())
-            self.handover.turn()
-        self.imaging.before_sync()
-        if engine.is_leader and self.durability.begin(self.proposer.held):
+            self.proposal_queue.append()
+            self.deadline_proposer.step(now)
+            if self.is_active_leader():
+                self.member_promotion.step()
+            self.snapshots.hash_check.propose_if_due(now)
+            self.replication.send(now, everyone=self.leader_reads.start_round())
+            self.transfer.step()
+        self.snapshots.before_sync()
+        if engine.is_leader and self.sync_policy.start_background(self.proposer.held):
             self._apply()  # what is committed by now is durable here since an earlier turn
-            self._took(now)
+            self._record_duration(now)
         else:
-            self.durability.sync()
-            self._conclude(now)
+            self.sync_policy.sync()
+            self._finish_iteration(now)
 
-    def _go_on(self) -> None:
+    def _resume(self) -> None:
         """What the turn wrote was flushed behind the loop."""
-        self._conclude(self._clocks.monotonic())
-        self._pulse.go_on()
+        self._finish_iteration(self._clocks.monotonic())
+        self._ticker.resume()
 
-    def _conclude(self, now: float) -> None:
-        engine = self.engine
+    def _finish_iteration(self, now: float) -> None:
+        engine = self.state
         self.outbox.flush()
         self._commit(now)
         self._apply()
-        self.imaging.after_apply(now)
+        self.snapshots.after_apply(now)
         if engine.is_leader:
-            self.replication.tell_commit(now)
+            self.replication.notify_commit(now)
         self.outbox.flush()
-        if self.election.conclude(now):
-            self.kick()
-        self._took(now)
+        if self.election.after_sync(now):
+            self.schedule()
+        self._record_duration(now)
 
     def _apply(self) -> None:
         if self.applier.apply_slice():
-            self.kick()
-        if self.leader_reads.settle() and self.leader_reads.asked:
-            self.kick()  # those who came while the round was out need one of their own
-        self.reads.settle()
-        self.engine.check_order()
+            self.schedule()
+        if self.leader_reads.respond_confirmed() and self.leader_reads.has_pending:
+            self.schedule()  # those who came while the round was out need one of their own
+        self.reads.wake_ready()
+        self.state.check_order()
 
-    def _took(self, now: float) -> None:
+    def _record_duration(self, now: float) -> None:
         took = self._clocks.monotonic() - now
         self._metrics.turn_seconds.observe(took)
-        if took > LONG_TURN_S:
+        if took > SLOW_ITERATION_S:
             self._metrics.long_turns += 1
             log.warning("a turn took %.0f ms", took * 1000)
 
     def _commit(self, now: float) -> None:
-        if self.engine.is_leader and self.replication.advance_commit():
-            self._points.reach(COMMITTED)
+        if self.state.is_leader and self.replication.advance_commit():
+            self._failpoints.reach(COMMITTED)
             self.replication.committed_at = now
-            self.intake.committed(now)
-            if not self.intake.is_idle:
-                self.kick()
+            self.proposal_queue.on_commit(now)
+            if not self.proposal_queue.is_idle:
+                self.schedule()
 
     # ------------------------------------------------------------------ what the leader says
 
-    def _on_news(self, leader_id: str, frame: messages.AppendEntries) -> None:
+    def _on_leader_message(self, leader_id: str, frame: messages.AppendEntries) -> None:
         if self._joined_at_index is None:
             self._joined_at_index = frame.commit_index
-        self.standings.hear(frame)
+        self.member_progress.on_leader_message(frame)
         if frame.digest is not None:
-            self.digests.on_leader_digest(leader_id, *frame.digest)
+            self.divergence_check.on_leader_digest(leader_id, *frame.digest)
 
     # ------------------------------------------------------------------ images
 
-    def _on_behind(self, leader_commit_index: int) -> None:
+    def _on_snapshot_offered(self, leader_commit_index: int) -> None:
         """An image is on its way: until this node has it, it is not ready."""
         self._joined_at_index = leader_commit_index
 
-    def _on_installed(self, meta: ImageMeta) -> None:
+    def _on_installed(self, meta: SnapshotMeta) -> None:
         """The state is that of an image from the leader; entries were jumped over."""
-        self.digests.on_restored(self._machine.index, self._machine.chain)
-        self.proposer.on_jump(meta.term)
-        for jumped in self._jumped:
+        self.divergence_check.on_restored(self._machine.index, self._machine.chain)
+        self.proposer.on_snapshot_installed(meta.term)
+        for jumped in self._snapshot_subscribers:
             jumped(meta.index)
-        self.kick()
+        self.schedule()
 
     def _on_deposed(self) -> None:
         self.leadership.end()
-        self.admission.stop()
-        self.imaging.lead_no_more()
+        self.member_promotion.reset()
+        self.snapshots.on_step_down()
 
     def _stamp(self) -> tuple[int, int, tuple[int, bytes] | None]:
         now = self._clocks.monotonic()
-        return self.lease_clock.stamp(now), self.wall_clock.stamp(now), self.digests.latest
+        return self.lease_clock.stamp(now), self.wall_clock.stamp(now), self.divergence_check.latest

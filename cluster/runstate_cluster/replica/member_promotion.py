@@ -8,36 +8,36 @@ knows it stands for election only after it has applied it (`runstate_cluster.raf
 
 import logging
 
-from runstate_cluster.raft.proposal_queue import Intake
+from runstate_cluster.raft.proposal_queue import ProposalQueue
 from runstate_cluster.raft.replication import Replication
-from runstate_cluster.raft.state import Engine
+from runstate_cluster.raft.state import RaftState
 from runstate_statemachine.machine import Machine
-from runstate_statemachine.membership.replacement import list_node_operation
+from runstate_statemachine.membership.replacement import promote_operation
 
 log = logging.getLogger("cluster.admission")
 
 
-class Admission:
-    def __init__(self, engine: Engine, machine: Machine, replication: Replication, intake: Intake) -> None:
-        self._engine = engine
+class MemberPromotion:
+    def __init__(self, engine: RaftState, machine: Machine, replication: Replication, intake: ProposalQueue) -> None:
+        self._state = engine
         self._machine = machine
         self._replication = replication
-        self._intake = intake
+        self._queue = intake
         self._proposed_index = 0  # of the latest entry by which this leader lists a member
 
-    def turn(self) -> None:
+    def step(self) -> None:
         """Only at a leader that has applied everything of the terms before."""
-        awaited = self._machine.awaited()
-        if not awaited or self._intake.paused or self._proposed_index > self._engine.applied_index:
+        awaited = self._machine.learners()
+        if not awaited or self._queue.paused or self._proposed_index > self._state.applied_index:
             return
         for node_id, wanted in awaited.items():
-            incarnation = self._replication.incarnation_that_has(node_id, wanted.index)
+            incarnation = self._replication.incarnation_at(node_id, wanted.index)
             if incarnation is not None and wanted.incarnation in (0, incarnation):
                 log.info("%s has what the others have: it counts from now on, incarnation %d", node_id, incarnation)
-                self._intake.append_alone(list_node_operation(node_id, incarnation))
-                self._proposed_index = self._engine.last_index
+                self._queue.append_alone(promote_operation(node_id, incarnation))
+                self._proposed_index = self._state.last_index
                 return
 
-    def stop(self) -> None:
+    def reset(self) -> None:
         """This node leads no more, or anew."""
         self._proposed_index = 0

@@ -11,8 +11,8 @@ from typing import Literal
 
 from runstate_cluster.config.node_config import NodeConfig
 from runstate_cluster.raft.state import Role
-from runstate_cluster.replica.loop import Core
-from runstate_cluster.replica.member_progress import Standing
+from runstate_cluster.replica.loop import RaftLoop
+from runstate_cluster.replica.member_progress import MemberReport
 from runstate_cluster.runtime.interfaces import TransportPort
 from runstate_cluster.runtime.version import release
 from runstate_statemachine.machine import Machine
@@ -63,29 +63,29 @@ class NodeStatus:
     members: list[MemberStatus]
 
 
-def nothing_known(node_id: str) -> NodeStatus:
+def initial_status(node_id: str) -> NodeStatus:
     """Of a node that has not started."""
     return NodeStatus(node_id, "follower", None, None, None, 0, 0, 0, 0, None, [])
 
 
-def look(
-    core: Core,
+def collect_status(
+    core: RaftLoop,
     machine: Machine,
     config: NodeConfig,
     transport: TransportPort,
     incarnation_of: Callable[[str], int | None],
 ) -> NodeStatus:
     """incarnation_of: of a member's disk as it is connected now."""
-    engine, me = core.engine, config.id
+    engine, me = core.state, config.id
     leader_id = engine.leader_id
     leader_url, leader_pid = None, None
     if leader_id == me:
         leader_url, leader_pid = config.advertise, os.getpid() if config.local else None
     elif leader_id is not None and (info := transport.peer_info(leader_id)) is not None:
         leader_url, leader_pid = info.http_url, info.pid
-    standings: dict[str, Standing] = core.standings.known()
+    standings: dict[str, MemberReport] = core.member_progress.reports()
     end = standings[leader_id].match_index if leader_id in standings else 0
-    certificates = transport.certificate_ends()
+    certificates = transport.certificate_expiries()
     members = []
     for node_id in machine.member_ids():
         info, incarnation = transport.peer_info(node_id), incarnation_of(node_id)
@@ -96,11 +96,11 @@ def look(
                 node_id,
                 None if standing is None else standing.match_index,
                 None if standing is None else max(0, end - standing.match_index),
-                core.disk_space.free_bytes if node_id == me else free_bytes,
+                core.disk_monitor.free_bytes if node_id == me else free_bytes,
                 None if standing is None else standing.clock_offset_ms,
                 incarnation is not None,
                 config.advertise if node_id == me else None if info is None else info.http_url,
-                None if incarnation is None else core.quorum.lists(node_id, incarnation),
+                None if incarnation is None else core.quorum.is_voter(node_id, incarnation),
                 certificates.get(node_id),
                 FEATURE_LEVEL if node_id == me else None if info is None else info.feature_level,
                 release() if node_id == me else None if info is None else info.release,
@@ -116,6 +116,6 @@ def look(
         engine.commit_index,
         engine.applied_index,
         engine.last_index,
-        core.standings.exhausted,
+        core.member_progress.exhausted,
         members,
     )

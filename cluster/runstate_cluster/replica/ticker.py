@@ -14,14 +14,14 @@ from collections.abc import Callable
 from runstate_cluster.runtime.fatal import Fatal, guarded
 from runstate_cluster.runtime.interfaces import Clocks
 
-PASSES = 3  # of the loop between the timer and the judgement
-PASSES_MAX = 10  # however much still arrives
-PASS_S = 0.1  # a pass that took longer stood still itself: look again, a few times
-RESTARTS_MAX = 3
-SOONEST_S = 0.001
+MIN_PASSES = 3  # of the loop between the timer and the judgement
+MAX_PASSES = 10  # however much still arrives
+SLOW_PASS_S = 0.1  # a pass that took longer stood still itself: look again, a few times
+MAX_RESTARTS = 3
+MIN_DELAY_S = 0.001
 
 
-class Pulse:
+class Ticker:
     """turn: what to do when kicked. tick: what to do when the timer rang, a turn included. next_at: when the timer
     must ring at the latest, by the monotonic clock. put_off_to: when there must be a turn for what was put off, because
     other turns usually do it before; infinity for never. busy: whether a turn waits for the disk; `go_on` says when it
@@ -40,102 +40,104 @@ class Pulse:
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._clocks = clocks
-        self._turn = guarded(end, "a turn", turn)
+        self._iterate = guarded(end, "a turn", turn)
         self._tick = guarded(end, "a timer", tick)
         self._next_at = next_at
-        self._put_off_to = put_off_to
+        self._deferred_at = put_off_to
         self._busy = busy
-        self._tick_waits = False  # until nobody is busy
-        self._reminder: asyncio.TimerHandle | None = None  # asks again when it rings: putting off anew costs no timer
-        self._kicked = False
+        self._tick_pending = False  # until nobody is busy
+        self._deferred_timer: asyncio.TimerHandle | None = (
+            None  # asks again when it rings: putting off anew costs no timer
+        )
+        self._scheduled = False
         self._missed = False  # a turn that was asked for while the disk was waited for
         self._input = 0
         self._restarts = 0
         self._timer: asyncio.TimerHandle | None = None
-        self._rings_at = float("inf")
+        self._fires_at = float("inf")
         self._closed = False
 
     def start(self) -> None:
-        self._ring()
+        self._fire()
 
     def close(self) -> None:
         self._closed = True
-        for timer in (self._timer, self._reminder):
+        for timer in (self._timer, self._deferred_timer):
             if timer is not None:
                 timer.cancel()
 
-    def kick(self) -> None:
+    def schedule(self) -> None:
         """Take a turn soon."""
-        if not self._kicked and not self._closed:
-            self._kicked = True
-            self._loop.call_soon(self._run_turn)
+        if not self._scheduled and not self._closed:
+            self._scheduled = True
+            self._loop.call_soon(self._run_iteration)
 
-    def got_input(self, turn: bool) -> None:
+    def on_input(self, turn: bool) -> None:
         """A message was received: there may be more behind it. turn: whether it asks for one."""
         self._input += 1
         if turn:
-            self.kick()
+            self.schedule()
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """The turn that waited for the disk has ended."""
-        if self._tick_waits:
-            self._ring()
+        if self._tick_pending:
+            self._fire()
         elif self._missed:
-            self.kick()
+            self.schedule()
 
-    def _run_turn(self) -> None:
-        self._kicked = False
+    def _run_iteration(self) -> None:
+        self._scheduled = False
         self._missed = self._busy()
-        if not self._closed and not self._missed and not self._tick_waits:
-            self._turn()
+        if not self._closed and not self._missed and not self._tick_pending:
+            self._iterate()
             if self._timer is not None:
                 now = self._clocks.monotonic()
-                if self._next_at(now) < self._rings_at - SOONEST_S:
+                if self._next_at(now) < self._fires_at - MIN_DELAY_S:
                     self._arm(now)
-            if self._reminder is None:
-                self._remind()
+            if self._deferred_timer is None:
+                self._arm_deferred()
 
-    def _remind(self) -> None:
-        wait_s = self._put_off_to() - self._clocks.monotonic()
+    def _arm_deferred(self) -> None:
+        wait_s = self._deferred_at() - self._clocks.monotonic()
         if wait_s < float("inf") and not self._closed:
-            self._reminder = self._loop.call_later(max(wait_s, SOONEST_S), self._remember)
+            self._deferred_timer = self._loop.call_later(max(wait_s, MIN_DELAY_S), self._fire_deferred)
 
-    def _remember(self) -> None:
-        self._reminder = None
+    def _fire_deferred(self) -> None:
+        self._deferred_timer = None
         if self._busy():
             return  # the next turn reminds
-        if self._put_off_to() <= self._clocks.monotonic():
-            self.kick()
+        if self._deferred_at() <= self._clocks.monotonic():
+            self.schedule()
         else:
-            self._remind()
+            self._arm_deferred()
 
     def _arm(self, now: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._rings_at = max(self._next_at(now), now + SOONEST_S)
-        self._timer = self._loop.call_later(self._rings_at - now, self._ring)
+        self._fires_at = max(self._next_at(now), now + MIN_DELAY_S)
+        self._timer = self._loop.call_later(self._fires_at - now, self._fire)
 
-    def _ring(self) -> None:
+    def _fire(self) -> None:
         self._timer = None
         self._restarts = 0
-        self._pass(0, -1, self._clocks.monotonic())
+        self._drain_then_tick(0, -1, self._clocks.monotonic())
 
-    def _pass(self, number: int, input_before: int, passed_at: float) -> None:
+    def _drain_then_tick(self, number: int, input_before: int, passed_at: float) -> None:
         if self._closed:
             return
         now = self._clocks.monotonic()
-        if now - passed_at > PASS_S and self._restarts < RESTARTS_MAX:
+        if now - passed_at > SLOW_PASS_S and self._restarts < MAX_RESTARTS:
             self._restarts += 1
             number = 0
         quiet = self._input == input_before
-        if number >= PASSES_MAX or (number >= PASSES and quiet):
-            self._tick_waits = self._busy()
-            if self._tick_waits:
+        if number >= MAX_PASSES or (number >= MIN_PASSES and quiet):
+            self._tick_pending = self._busy()
+            if self._tick_pending:
                 return
             self._tick()
             if not self._closed:
                 self._arm(self._clocks.monotonic())
-                if self._reminder is None:
-                    self._remind()
+                if self._deferred_timer is None:
+                    self._arm_deferred()
         else:
-            self._loop.call_soon(self._pass, number + 1, self._input, now)
+            self._loop.call_soon(self._drain_then_tick, number + 1, self._input, now)

@@ -10,15 +10,15 @@ from typing import Any
 from runstate_cluster.runtime.fatal import Fatal
 
 
-class Tasks:
+class BackgroundTasks:
     """what: names the work in the log line of a failure."""
 
     def __init__(self, end: Fatal, what: str) -> None:
-        self._end = end
+        self._fatal = end
         self._what = what
         self._running: set[asyncio.Task[None]] = set()
 
-    def begin(self, work: Callable[[], Coroutine[Any, Any, None]]) -> "asyncio.Task[None]":
+    def start(self, work: Callable[[], Coroutine[Any, Any, None]]) -> "asyncio.Task[None]":
         task = asyncio.get_running_loop().create_task(self._guard(work))
         self._running.add(task)
         task.add_done_callback(self._running.discard)
@@ -30,7 +30,7 @@ class Tasks:
         except asyncio.CancelledError:
             raise
         except BaseException as error:
-            self._end(f"{self._what} failed: {type(error).__name__}: {error}", error)
+            self._fatal(f"{self._what} failed: {type(error).__name__}: {error}", error)
 
     def cancel(self) -> None:
         """The node ends."""

@@ -54,7 +54,7 @@ def _stall(seconds: float) -> Action:
     return act
 
 
-def _told(what: object) -> Action:
+def _returning(what: object) -> Action:
     """For points whose passer does it itself, because it is about a value or a message."""
     return lambda point: what
 
@@ -67,18 +67,18 @@ ACTIONS: dict[str, Action] = {
     "interrupt": _raising(KeyboardInterrupt),
     "hang": _hang,
     "kill": _kill,
-    "drop": _told("drop"),  # of a message: it is lost,
-    "double": _told("double"),  # comes twice,
-    "late": _told("late"),  # or comes after others that were sent later
+    "drop": _returning("drop"),  # of a message: it is lost,
+    "double": _returning("double"),  # comes twice,
+    "late": _returning("late"),  # or comes after others that were sent later
 }
-MEASURED: dict[str, tuple[str, Callable[[float], Action]]] = {  # action:number, what the number is
+NUMERIC_ACTIONS: dict[str, tuple[str, Callable[[float], Action]]] = {  # action:number, what the number is
     "stall": ("seconds", _stall),
-    "step": ("milliseconds", lambda ms: _told(int(ms))),  # of a clock
+    "step": ("milliseconds", lambda ms: _returning(int(ms))),  # of a clock
 }
 
 
 @dataclass
-class _Armed:
+class _Trigger:
     """Acts from the first-th to the last-th time that the point is passed, counted from when it was armed."""
 
     action: Action
@@ -96,14 +96,14 @@ class Failpoints:
 
         Raises ValueError for an unknown point or action.
         """
-        self._armed: dict[str, list[_Armed]] = {}
+        self._armed: dict[str, list[_Trigger]] = {}
         for spec in specs:
             point, _, rest = spec.partition("=")
             word, _, turns = rest.partition("@")
             first, _, last = (turns or "1").partition("-")
-            action = _read(word)
+            action = _parse_action(word)
             if action is None or not first.isdecimal() or not (last or first).isdecimal():
-                known = ", ".join([*ACTIONS, *(f"{name}:{unit}" for name, (unit, _) in MEASURED.items())])
+                known = ", ".join([*ACTIONS, *(f"{name}:{unit}" for name, (unit, _) in NUMERIC_ACTIONS.items())])
                 raise ValueError(f"failpoint {spec!r} is not point=action, …@n or …@n-m with an action of {known}")
             self.arm(point, action, int(first), int(last or first))
 
@@ -113,10 +113,10 @@ class Failpoints:
         """
         if point not in POINTS:
             raise ValueError(f"failpoint {point!r} is unknown; there are {', '.join(sorted(POINTS))}")
-        self._armed.setdefault(point, []).append(_Armed(action, turn, last or turn))
+        self._armed.setdefault(point, []).append(_Trigger(action, turn, last or turn))
 
     @property
-    def on(self) -> bool:
+    def enabled(self) -> bool:
         """Whether any is."""
         return bool(self._armed)
 
@@ -142,11 +142,11 @@ class Failpoints:
         return None if acting is None else acting(point)
 
 
-def _read(word: str) -> Action | None:
+def _parse_action(word: str) -> Action | None:
     name, _, number = word.partition(":")
     if name in ACTIONS and not number:
         return ACTIONS[name]
     try:
-        return MEASURED[name][1](float(number))
+        return NUMERIC_ACTIONS[name][1](float(number))
     except (KeyError, ValueError):
         return None

@@ -17,12 +17,12 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 EXIT_STATUS = 70  # EX_SOFTWARE of sysexits.h: an internal error was detected
-SYNC_HANGS_S = 5.0
+SYNC_TIMEOUT_S = 5.0
 
 log = logging.getLogger("cluster.fatal")
 
 
-class InvariantBroken(Exception):
+class InvariantViolation(Exception):
     """Something that the proof of safety relies on does not hold. It must reach `fatal`, never be handled."""
 
 
@@ -54,17 +54,17 @@ def guarded(end: Fatal, what: str, function: Callable[P, T]) -> Callable[P, T]:
     return call
 
 
-class SyncWatch:
+class SyncWatchdog:
     """Ends the node when one journal sync hangs: a disk that does not answer would stall it without a sign.
 
     Looks from a thread of its own, because the loop may stand still while it syncs. Counts looks and not time, so that
     a process which slept (SIGSTOP, a suspended machine) in the middle of a sync is not ended when it wakes.
     """
 
-    def __init__(self, end: Fatal, hangs_s: float = SYNC_HANGS_S, look_s: float = 0.25) -> None:
-        self._end = end
-        self._look_s = look_s
-        self._looks_max = round(hangs_s / look_s)
+    def __init__(self, end: Fatal, hangs_s: float = SYNC_TIMEOUT_S, look_s: float = 0.25) -> None:
+        self._fatal = end
+        self._poll_s = look_s
+        self._max_polls = round(hangs_s / look_s)
         self._begun = self._ended = 0
         self._began_at = 0.0
         self._stopped = threading.Event()
@@ -94,9 +94,9 @@ class SyncWatch:
 
     def _watch(self) -> None:
         seen, looks = 0, 0
-        while not self._stopped.wait(self._look_s):
+        while not self._stopped.wait(self._poll_s):
             begun = self._begun
             looks = looks + 1 if begun == seen and self._ended != begun else 0
             seen = begun
-            if looks >= self._looks_max:
-                self._end(f"a journal sync hangs for {looks * self._look_s:.0f} s: the disk does not answer")
+            if looks >= self._max_polls:
+                self._fatal(f"a journal sync hangs for {looks * self._poll_s:.0f} s: the disk does not answer")

@@ -8,14 +8,14 @@ import logging
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-LOOK_SECONDS = 2.0
+POLL_INTERVAL_S = 2.0
 
 log = logging.getLogger("cluster.watched_files")
 
 _Stamp = tuple[tuple[int, int, int] | None, ...]
 
 
-class WatchedFiles:
+class FileWatcher:
     """Files that are used together."""
 
     def __init__(
@@ -24,26 +24,26 @@ class WatchedFiles:
         """Read them. what: their plural, for people. read: takes them up, or raises `refused` and changes nothing."""
         self._what = what
         self._files = files
-        self._take_up = read
-        self._refused = refused
-        self._stamp = self._looked = self._complained = self._stamp_now()
+        self._load = read
+        self._error_type = refused
+        self._stamp = self._polled_stamp = self._logged_stamp = self._stamp_now()
         read()
 
-    def look(self) -> bool:
+    def poll(self) -> bool:
         """Take up files that have changed. Returns whether that was done.
 
         Files that cannot be used are complained of once they have stood like that from one look to the next: they are
         replaced one after the other, and between two of them they do not fit.
         """
-        stamp, before = self._stamp_now(), self._looked
-        self._looked = stamp
+        stamp, before = self._stamp_now(), self._polled_stamp
+        self._polled_stamp = stamp
         if stamp == self._stamp:
             return False
         try:
-            self._take_up()
-        except self._refused as error:
-            if stamp == before and stamp != self._complained:
-                self._complained = stamp
+            self._load()
+        except self._error_type as error:
+            if stamp == before and stamp != self._logged_stamp:
+                self._logged_stamp = stamp
                 log.error("the new %s are not used, the old ones stay: %s", self._what, error)
             return False
         self._stamp = stamp

@@ -11,7 +11,7 @@ import gc
 THRESHOLDS = (20_000, 20, 1 << 30)
 
 
-def calm_collector() -> None:
+def tune_gc() -> None:
     """Collect once, set aside what exists, and end full collections for this process. For a process that is a node."""
     gc.collect()
     gc.freeze()

@@ -34,7 +34,7 @@ class InstallMark(msgspec.Struct, frozen=True, array_like=True):
     folder: str
 
 
-class JournalPort(Protocol):
+class WalPort(Protocol):
     """The durable log with term and vote. Everything is buffered until `sync`, one transaction."""
 
     @property
@@ -86,7 +86,7 @@ class SyncPort(Protocol):
         """Stand still until the disk is done with what was begun. `done` is called soon after, not before."""
 
 
-class ImageTransaction(Protocol):
+class SnapshotTransaction(Protocol):
     """Changes of an image that become durable together, or not at all."""
 
     def replace(self, key: bytes, value: bytes) -> bytes | None:
@@ -96,7 +96,7 @@ class ImageTransaction(Protocol):
         """Remove; returns what was there."""
 
 
-class ImageSnapshot(Protocol):
+class SnapshotReader(Protocol):
     """An image as it was when the snapshot was taken, whatever is written meanwhile."""
 
     def meta(self) -> bytes | None:
@@ -108,23 +108,23 @@ class ImageSnapshot(Protocol):
     def close(self) -> None: ...
 
 
-class ImageFile(Protocol):
+class SnapshotFile(Protocol):
     """One image on a disk. A draft's transactions are durable only after `flush`. Raises ImageError."""
 
-    def transaction(self) -> AbstractContextManager[ImageTransaction]: ...
-    def snapshot(self) -> ImageSnapshot: ...
+    def transaction(self) -> AbstractContextManager[SnapshotTransaction]: ...
+    def reader(self) -> SnapshotReader: ...
     def flush(self) -> None: ...
     def close(self) -> None: ...
 
 
-class ImageFolder(Protocol):
+class SnapshotStore(Protocol):
     """The images of a node: the current one, and those that are being filled or were replaced. Raises ImageError."""
 
     def current(self) -> str | None:
         """The name of the current one; None when there was never one."""
 
     def names(self) -> list[str]: ...
-    def open(self, name: str, *, draft: bool = False) -> ImageFile: ...
+    def open(self, name: str, *, draft: bool = False) -> SnapshotFile: ...
 
     def switch(self, name: str) -> None:
         """Make it the current one, durably. Its file must have been flushed."""
@@ -136,13 +136,13 @@ class ImageFolder(Protocol):
 class Worker(Protocol):
     """A thread that does slow things in the order in which they were asked for."""
 
-    def do(self, job: Callable[[], T], done: Callable[[T], None] = ...) -> None:
+    def submit(self, job: Callable[[], T], done: Callable[[T], None] = ...) -> None:
         """Run the job in the thread, then `done` with its result on the loop. What either raises ends the node."""
 
     async def run(self, job: Callable[[], T]) -> T:
         """Wait for a job. What it raises is raised here, and the node goes on."""
 
-    def look(self, passed_s: float) -> None:
+    def check_hang(self, passed_s: float) -> None:
         """End the node when a job hangs. Called now and then; passed_s: since the last time."""
 
     def close(self) -> None:
@@ -159,7 +159,7 @@ class DiskPort(Protocol):
     @property
     def has_ballast(self) -> bool: ...
     def make_ballast(self) -> None: ...
-    def give_up_ballast(self) -> None: ...
+    def release_ballast(self) -> None: ...
 
 
 class PeerInfo(Protocol):
@@ -177,10 +177,10 @@ class PeerInfo(Protocol):
     def release(self) -> str: ...
 
 
-class LivesPort(Protocol):
+class BootHistoryPort(Protocol):
     """What is known of older copies of disks (`runstate_cluster.transport.rollback_detection`)."""
 
-    def refused_by(self, node_id: str, reason: str) -> str:
+    def on_rejected(self, node_id: str, reason: str) -> str:
         """That peer knows that this node's disk is an older copy: it starts no more. Returns why the node ends."""
 
 
@@ -190,15 +190,15 @@ class TransportPort(Protocol):
     before_send: Callable[[Message], None]  # called before a message leaves
 
     @property
-    def lives(self) -> LivesPort: ...
+    def boot_history(self) -> BootHistoryPort: ...
 
     def setOnNodeConnectedCallback(self, callback: Callable[[Any], None]) -> None: ...  # noqa: N802
     def setOnNodeDisconnectedCallback(self, callback: Callable[[Any], None]) -> None: ...  # noqa: N802
     def setOnMessageReceivedCallback(self, callback: Callable[[Any, Message], None]) -> None: ...  # noqa: N802
     def send(self, node: Any, message: Message) -> bool: ...
     def peer_info(self, node_id: str) -> PeerInfo | None: ...
-    def certificate_ends(self) -> dict[str, float]: ...
-    def find_at(self, addresses: Mapping[str, str]) -> None: ...
+    def certificate_expiries(self) -> dict[str, float]: ...
+    def set_addresses(self, addresses: Mapping[str, str]) -> None: ...
     async def start(self) -> None: ...
     async def close(self) -> None: ...
 

@@ -11,25 +11,25 @@ from runstate_cluster.raft import messages
 from runstate_cluster.raft.follower import AppendHandler
 from runstate_cluster.raft.messages import Handler
 from runstate_cluster.raft.outbox import Outbox
-from runstate_cluster.raft.proposal_queue import Intake
+from runstate_cluster.raft.proposal_queue import ProposalQueue
 from runstate_cluster.raft.quorum import Quorum
 from runstate_cluster.raft.replication import Replication
-from runstate_cluster.raft.state import Engine
+from runstate_cluster.raft.state import RaftState
 from runstate_cluster.runtime.fatal import Fatal
 from runstate_cluster.runtime.interfaces import Clocks
 from runstate_cluster.runtime.metrics import Metrics
-from runstate_cluster.snapshotting.hash_check import Contents
-from runstate_cluster.snapshotting.installer import Installer
-from runstate_cluster.snapshotting.log_compaction import Trimming
-from runstate_cluster.snapshotting.sender import Transfers
-from runstate_cluster.snapshotting.writer import ImageWriter
-from runstate_cluster.storage.crash_recovery import ImageGround
-from runstate_cluster.storage.snapshot import Image
-from runstate_cluster.storage.snapshot_format import ImageMeta
+from runstate_cluster.snapshotting.hash_check import HashCheck
+from runstate_cluster.snapshotting.installer import SnapshotInstaller
+from runstate_cluster.snapshotting.log_compaction import LogCompactor
+from runstate_cluster.snapshotting.sender import SnapshotSender
+from runstate_cluster.snapshotting.writer import SnapshotWriter
+from runstate_cluster.storage.crash_recovery import SnapshotResources
+from runstate_cluster.storage.snapshot import Snapshot
+from runstate_cluster.storage.snapshot_format import SnapshotMeta
 from runstate_statemachine.machine import Machine
 
 
-class Imaging:
+class SnapshotCoordinator:
     """image: the current one, of which the machine was made. leads: whether this node leads, with everything applied.
 
     installed: called when an image from the leader took the place of this node's state. behind: called with the
@@ -38,36 +38,36 @@ class Imaging:
 
     def __init__(
         self,
-        engine: Engine,
+        engine: RaftState,
         machine: Machine,
         outbox: Outbox,
         quorum: Quorum,
         replication: Replication,
-        intake: Intake,
+        intake: ProposalQueue,
         append_handler: AppendHandler,
         clocks: Clocks,
         metrics: Metrics,
-        ground: ImageGround,
-        image: Image,
+        ground: SnapshotResources,
+        image: Snapshot,
         end: Fatal,
         *,
         leads: Callable[[], bool],
-        installed: Callable[[ImageMeta], None],
+        installed: Callable[[SnapshotMeta], None],
         behind: Callable[[int], None],
-        tell_and_end: Callable[[list[str], messages.Differs, str], None],
+        tell_and_end: Callable[[list[str], messages.HashMismatch, str], None],
         kick: Callable[[], None],
     ) -> None:
         limits, worker = ground.limits, ground.worker
-        self._engine = engine
+        self._state = engine
         self._clocks = clocks
         self._metrics = metrics
         self._worker = worker
-        self._kick = kick
+        self._schedule = kick
         self._on_installed = installed
         self._ticked_at = clocks.monotonic()
         metrics.image_index = image.index
-        self.trimming = Trimming(engine, limits, image.index, lambda: self.transfers.needed_index())
-        self.writer = ImageWriter(
+        self.compactor = LogCompactor(engine, limits, image.index, lambda: self.sender.needed_index())
+        self.writer = SnapshotWriter(
             engine,
             machine,
             image,
@@ -75,22 +75,22 @@ class Imaging:
             clocks,
             metrics,
             limits.every_s,
-            frozen=self.trimming.on_frozen,
-            written=self._written,
+            frozen=self.compactor.on_frozen,
+            written=self._on_written,
         )
-        self.transfers = Transfers(
+        self.sender = SnapshotSender(
             engine,
             outbox,
             replication,
-            lambda: self.writer.image,
+            lambda: self.writer.snapshot,
             worker,
             clocks,
             limits,
             ground.points,
-            lambda: self.trimming.log_bytes,
+            lambda: self.compactor.log_bytes,
             kick,
         )
-        self.installer = Installer(
+        self.installer = SnapshotInstaller(
             engine,
             machine,
             outbox,
@@ -98,11 +98,11 @@ class Imaging:
             self.writer,
             ground,
             end,
-            installed=self._installed,
+            installed=self._finish_install,
             behind=behind,
             kick=kick,
         )
-        self.contents = Contents(
+        self.hash_check = HashCheck(
             engine,
             outbox,
             quorum,
@@ -114,89 +114,89 @@ class Imaging:
             limits.compare_every_s,
             clocks.monotonic(),
         )
-        replication.on_behind = self.transfers.begin
-        self._awaited: list[tuple[int, asyncio.Future[None]]] = []
+        replication.on_snapshot_needed = self.sender.begin
+        self._waiters: list[tuple[int, asyncio.Future[None]]] = []
 
     def handlers(self, see_term: Callable[[int, float], None]) -> dict[type[messages.Frame], Handler]:
         """What takes which frames. see_term: told of the term of every answer."""
-        engine = self._engine
+        engine = self._state
 
         def on_progress(node_id: str, frame: messages.InstallProgress, now: float) -> None:
             see_term(frame.term, now)
             if engine.is_leader and frame.term == engine.term:
-                self.transfers.on_progress(node_id, frame, now)
+                self.sender.on_progress(node_id, frame, now)
 
         return {
-            messages.Install: self.installer.on_install,
+            messages.InstallSnapshot: self.installer.on_install,
             messages.InstallChunk: self.installer.on_chunk,
             messages.InstallProgress: on_progress,
-            messages.Content: lambda node_id, frame, now: self.contents.on_content(node_id, frame),
-            messages.Differs: lambda node_id, frame, now: self.contents.on_differs(node_id, frame),
+            messages.HashReport: lambda node_id, frame, now: self.hash_check.on_content(node_id, frame),
+            messages.HashMismatch: lambda node_id, frame, now: self.hash_check.on_differs(node_id, frame),
         }
 
     # ------------------------------------------------------------------ in a turn
 
     def before_sync(self) -> None:
         """Take an image that is ready; the log that follows it becomes durable with this turn."""
-        self.installer.turn()
+        self.installer.install_if_ready()
 
     def on_applied(self, index: int, term: int, size: int, marked: bool) -> None:
         """A command was applied. marked: it says "image here"."""
-        self.trimming.log_bytes += size
+        self.compactor.log_bytes += size
         if marked:
-            self.contents.on_mark(self._clocks.monotonic())
-            self.writer.note(index, term)
+            self.hash_check.on_checkpoint(self._clocks.monotonic())
+            self.writer.checkpoint(index, term)
 
     def after_apply(self, now: float) -> None:
-        self.writer.turn(now)
-        if self._engine.is_leader:
-            self.transfers.turn()
+        self.writer.write_if_due(now)
+        if self._state.is_leader:
+            self.sender.end_completed()
 
     def tick(self, now: float) -> None:
-        self._worker.look(now - self._ticked_at)
+        self._worker.check_hang(now - self._ticked_at)
         self._ticked_at = now
-        self.transfers.tick(now)
+        self.sender.tick(now)
         self.installer.tick(now)
-        self.contents.tick()
+        self.hash_check.tick()
 
     # ------------------------------------------------------------------ what came of it
 
-    async def reach(self, index: int) -> Image:
+    async def wait_for_index(self, index: int) -> Snapshot:
         """The current image, once it has everything up to this entry, which was applied."""
         if self._metrics.image_index < index:
             reached = asyncio.get_running_loop().create_future()
-            self._awaited.append((index, reached))
+            self._waiters.append((index, reached))
             await reached
-        return self.writer.image
+        return self.writer.snapshot
 
-    def _tell_reached(self, index: int) -> None:
-        for awaited, reached in self._awaited:
+    def _wake_waiters(self, index: int) -> None:
+        for awaited, reached in self._waiters:
             if awaited <= index and not reached.done():
                 reached.set_result(None)
-        self._awaited = [one for one in self._awaited if not one[1].done()]
+        self._waiters = [one for one in self._waiters if not one[1].done()]
 
-    def _written(self, meta: ImageMeta, marked: bool) -> None:
-        self._tell_reached(meta.index)
-        self.trimming.on_durable(meta.index)
+    def _on_written(self, meta: SnapshotMeta, marked: bool) -> None:
+        self._wake_waiters(meta.index)
+        self.compactor.on_durable(meta.index)
         if marked:
-            self.contents.on_digest(meta.index, meta.content)
-        self._kick()
+            self.hash_check.on_digest(meta.index, meta.content)
+        self._schedule()
 
-    def _installed(self, meta: ImageMeta) -> None:
+    def _finish_install(self, meta: SnapshotMeta) -> None:
         self._metrics.installs += 1
         self._metrics.image_index = meta.index
-        self._tell_reached(meta.index)
-        self.trimming.on_installed(meta.index)
+        self._wake_waiters(meta.index)
+        self.compactor.on_installed(meta.index)
         self._on_installed(meta)
 
     # ------------------------------------------------------------------ others come and go
 
-    def lost_connection(self, node_id: str) -> None:
-        self.transfers.lost_connection(node_id)
-        self.installer.lost_connection(node_id)
+    def on_disconnected(self, node_id: str) -> None:
+        self.sender.on_disconnected(node_id)
+        self.installer.on_disconnected(node_id)
 
-    def lead_no_more(self) -> None:
-        self.transfers.stop()
+    def on_step_down(self) -> None:
+        self.sender.stop()
 
     def close(self) -> None:
         """The node stops: nothing begins any more."""
@@ -204,6 +204,6 @@ class Imaging:
 
     def finish(self) -> None:
         """After `close`: let go of what is open, once the image thread has done what it was asked."""
-        self.transfers.stop()
-        self.installer.let_go()
-        self._worker.do(self.writer.image.close)
+        self.sender.stop()
+        self.installer.close_file()
+        self._worker.submit(self.writer.snapshot.close)

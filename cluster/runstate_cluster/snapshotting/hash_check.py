@@ -10,21 +10,21 @@ a majority although all have told theirs, nobody knows who is right and all stop
 import logging
 from collections.abc import Callable
 
-from runstate_cluster.raft.messages import Content, Differs
+from runstate_cluster.raft.messages import HashMismatch, HashReport
 from runstate_cluster.raft.outbox import Outbox
-from runstate_cluster.raft.proposal_queue import Intake
+from runstate_cluster.raft.proposal_queue import ProposalQueue
 from runstate_cluster.raft.quorum import Quorum
-from runstate_cluster.raft.state import Engine
+from runstate_cluster.raft.state import RaftState
 from runstate_cluster.runtime.fatal import Fatal
-from runstate_cluster.transport.rollback_detection import START_EMPTY
-from runstate_statemachine.membership.genesis import IMAGE_HERE
+from runstate_cluster.transport.rollback_detection import REPLACE_DISK_ADVICE
+from runstate_statemachine.membership.genesis import CHECKPOINT
 
-REMEMBERED = 8  # marks that digests may still come for
+MAX_CHECKPOINTS = 8  # marks that digests may still come for
 
 log = logging.getLogger("cluster.contents")
 
 
-class Contents:
+class HashCheck:
     """tell_and_end: sends this frame to these nodes, then ends this node for the reason, soon.
 
     condemn: keeps for ever why no node may start on this data directory any more.
@@ -33,109 +33,109 @@ class Contents:
 
     def __init__(
         self,
-        engine: Engine,
+        engine: RaftState,
         outbox: Outbox,
         quorum: Quorum,
-        intake: Intake,
+        intake: ProposalQueue,
         end: Fatal,
         condemn: Callable[[str], None],
         leads: Callable[[], bool],
-        tell_and_end: Callable[[list[str], Differs, str], None],
+        tell_and_end: Callable[[list[str], HashMismatch, str], None],
         every_s: float,
         now: float,
     ) -> None:
-        self._engine = engine
+        self._state = engine
         self._outbox = outbox
         self._quorum = quorum
-        self._intake = intake
-        self._end = end
+        self._queue = intake
+        self._fatal = end
         self._condemn = condemn
-        self._leads = leads
-        self._tell_and_end = tell_and_end
+        self._is_active_leader = leads
+        self._send_and_exit = tell_and_end
         self._every_s = every_s
-        self._marked_at = now
-        self._untold: tuple[int, bytes] | None = None  # this node's own, while it knows no leader
-        self._told: dict[int, dict[str, bytes]] = {}  # index of the mark to node to digest, at the leader
+        self._checkpoint_at = now
+        self._unreported: tuple[int, bytes] | None = None  # this node's own, while it knows no leader
+        self._digests: dict[int, dict[str, bytes]] = {}  # index of the mark to node to digest, at the leader
 
     # ------------------------------------------------------------------ the mark
 
     def tick(self) -> None:
         """Tell a digest that nobody could be told."""
-        if self._untold is not None:
-            self._tell(*self._untold)
+        if self._unreported is not None:
+            self._report(*self._unreported)
 
-    def turn(self, now: float) -> None:
+    def propose_if_due(self, now: float) -> None:
         """At the leader: put a mark into the log when it is time."""
-        if now - self._marked_at >= self._every_s and self._leads() and not self._intake.paused:
-            self._marked_at = now
-            self._intake.append_alone(IMAGE_HERE)
+        if now - self._checkpoint_at >= self._every_s and self._is_active_leader() and not self._queue.paused:
+            self._checkpoint_at = now
+            self._queue.append_alone(CHECKPOINT)
 
-    def on_mark(self, now: float) -> None:
+    def on_checkpoint(self, now: float) -> None:
         """A mark was applied."""
-        self._marked_at = now
+        self._checkpoint_at = now
 
     # ------------------------------------------------------------------ digests
 
     def on_digest(self, index: int, digest: bytes) -> None:
         """This node's image behind the mark at index is durable."""
-        self._tell(index, digest)
+        self._report(index, digest)
 
-    def _tell(self, index: int, digest: bytes) -> None:
-        engine = self._engine
-        self._untold = None
+    def _report(self, index: int, digest: bytes) -> None:
+        engine = self._state
+        self._unreported = None
         if engine.is_leader:
-            self._take(engine.node_id, index, digest)
+            self._record(engine.node_id, index, digest)
         elif engine.leader_id is not None and engine.is_connected(engine.leader_id):
-            self._outbox.put(engine.leader_id, Content(engine.term, index, digest, self._quorum.incarnation))
+            self._outbox.put(engine.leader_id, HashReport(engine.term, index, digest, self._quorum.incarnation))
         else:
-            self._untold = (index, digest)
+            self._unreported = (index, digest)
 
-    def on_content(self, node_id: str, frame: Content) -> None:
-        if self._engine.is_leader and self._quorum.lists(node_id, frame.incarnation):
-            self._take(node_id, frame.index, frame.digest)
+    def on_content(self, node_id: str, frame: HashReport) -> None:
+        if self._state.is_leader and self._quorum.is_voter(node_id, frame.incarnation):
+            self._record(node_id, frame.index, frame.digest)
 
-    def _take(self, node_id: str, index: int, digest: bytes) -> None:
-        told = self._told.setdefault(index, {})
+    def _record(self, node_id: str, index: int, digest: bytes) -> None:
+        told = self._digests.setdefault(index, {})
         told[node_id] = digest
-        while len(self._told) > REMEMBERED:
-            del self._told[min(self._told)]
+        while len(self._digests) > MAX_CHECKPOINTS:
+            del self._digests[min(self._digests)]
         for right in set(told.values()):
             if self._quorum.is_majority(node for node, other in told.items() if other == right):
-                self._judge(index, right, [node for node, other in sorted(told.items()) if other != right])
+                self._stop_diverged(index, right, [node for node, other in sorted(told.items()) if other != right])
                 return
         if told.keys() >= self._quorum.members.keys():
             self._stop_all(index)
 
-    def _judge(self, index: int, right: bytes, wrong: list[str]) -> None:
-        me = self._engine.node_id
+    def _stop_diverged(self, index: int, right: bytes, wrong: list[str]) -> None:
+        me = self._state.node_id
         for node_id in wrong:
             if node_id != me:
                 log.error("%s keeps other records than the majority after entry %d: it is told to stop", node_id, index)
-                self._outbox.put(node_id, Differs(self._engine.term, index, right))
+                self._outbox.put(node_id, HashMismatch(self._state.term, index, right))
         if me in wrong:
-            self._end_for_ever(f"this leader keeps other records than the majority after entry {index}")
+            self._condemn_and_exit(f"this leader keeps other records than the majority after entry {index}")
 
     def _stop_all(self, index: int) -> None:
-        others = [node for node in sorted(self._quorum.members) if node != self._engine.node_id]
-        self._tell_and_end(
+        others = [node for node in sorted(self._quorum.members) if node != self._state.node_id]
+        self._send_and_exit(
             others,
-            Differs(self._engine.term, index, b""),
+            HashMismatch(self._state.term, index, b""),
             f"no two nodes keep the same records after entry {index}: nobody knows who is right, all stop; the data "
             "directories are left as they are",
         )
 
-    def on_differs(self, node_id: str, frame: Differs) -> None:
+    def on_differs(self, node_id: str, frame: HashMismatch) -> None:
         """The leader compared."""
-        if frame.term != self._engine.term or node_id != self._engine.leader_id:
+        if frame.term != self._state.term or node_id != self._state.leader_id:
             return
         if frame.right:
-            self._end_for_ever(f"this node keeps other records than the majority after entry {frame.index}")
-        self._end(
+            self._condemn_and_exit(f"this node keeps other records than the majority after entry {frame.index}")
+        self._fatal(
             f"no two nodes keep the same records after entry {frame.index}: nobody knows who is right; the data "
             "directory is left as it is"
         )
 
-    def _end_for_ever(self, reason: str) -> None:
-        reason = f"{reason}; the data directory is left as it is: {START_EMPTY}"
+    def _condemn_and_exit(self, reason: str) -> None:
+        reason = f"{reason}; the data directory is left as it is: {REPLACE_DISK_ADVICE}"
         self._condemn(reason)
-        self._end(reason)
+        self._fatal(reason)

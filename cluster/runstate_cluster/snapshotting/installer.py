@@ -29,18 +29,18 @@ from functools import partial
 import msgspec
 
 from runstate_cluster.raft.follower import AppendHandler
-from runstate_cluster.raft.messages import Install, InstallChunk, InstallProgress
+from runstate_cluster.raft.messages import InstallChunk, InstallProgress, InstallSnapshot
 from runstate_cluster.raft.outbox import Outbox
-from runstate_cluster.raft.state import Engine
+from runstate_cluster.raft.state import RaftState
 from runstate_cluster.runtime import failpoints
-from runstate_cluster.runtime.background_tasks import Tasks
-from runstate_cluster.runtime.fatal import Fatal, InvariantBroken
+from runstate_cluster.runtime.background_tasks import BackgroundTasks
+from runstate_cluster.runtime.fatal import Fatal, InvariantViolation
 from runstate_cluster.runtime.interfaces import InstallMark
-from runstate_cluster.snapshotting.writer import ImageWriter
-from runstate_cluster.storage.crash_recovery import ImageGround, begin_log, holds, next_name
-from runstate_cluster.storage.snapshot import Image
-from runstate_cluster.storage.snapshot_format import ImageError, ImageMeta, decode_meta
-from runstate_cluster.storage.snapshot_loader import drop_store, load_image
+from runstate_cluster.snapshotting.writer import SnapshotWriter
+from runstate_cluster.storage.crash_recovery import SnapshotResources, align_log, has_entry, next_name
+from runstate_cluster.storage.snapshot import Snapshot
+from runstate_cluster.storage.snapshot_format import SnapshotError, SnapshotMeta, decode_meta
+from runstate_cluster.storage.snapshot_loader import drop_store, load_snapshot
 from runstate_statemachine.machine import Machine
 from runstate_statemachine.store.tables import Store
 
@@ -52,7 +52,7 @@ SYNCED = failpoints.declare("install.synced", "the new image is durable and abou
 _records = msgspec.msgpack.Decoder(list[tuple[bytes, bytes]])
 
 
-class Draft:
+class IncomingSnapshot:
     """An image that arrives from leader_id, by this Install frame. mark: as it is in the journal. heard_at: when the
     last of it came.
 
@@ -63,12 +63,12 @@ class Draft:
     def __init__(
         self,
         leader_id: str,
-        frame: Install,
+        frame: InstallSnapshot,
         mark: InstallMark,
-        meta: ImageMeta,
+        meta: SnapshotMeta,
         now: float,
-        ground: ImageGround,
-        tasks: Tasks,
+        ground: SnapshotResources,
+        tasks: BackgroundTasks,
         *,
         moved: Callable[[int, int], None],
         ready: Callable[[], None],
@@ -79,14 +79,14 @@ class Draft:
         self.meta = meta
         self.heard_at = now
         self.complete = False  # the last chunk has come
-        self.loaded: tuple[Image, ImageMeta, Store] | None = None
+        self.loaded: tuple[Snapshot, SnapshotMeta, Store] | None = None
         self.failure: str | None = None
-        self._ground = ground
+        self._resources = ground
         self._tasks = tasks
-        self._moved = moved
-        self._ready = ready
+        self._on_progress = moved
+        self._on_ready = ready
         self._chunks = 0
-        self._image: Image | None = None  # belongs to the image thread until all chunks are put away
+        self._snapshot: Snapshot | None = None  # belongs to the image thread until all chunks are put away
         self._loading: asyncio.Task[None] | None = None
         self._dropped = False
 
@@ -97,48 +97,48 @@ class Draft:
         self.heard_at = now
         self._chunks += 1
         self.complete = last
-        self._ground.worker.do(partial(self._fill, records, last), lambda _: self._filled(number + 1, last))
+        self._resources.worker.submit(partial(self._fill, records, last), lambda _: self._on_filled(number + 1, last))
 
     def _fill(self, records: bytes, last: bool) -> None:
         """In the image thread."""
-        ground, name = self._ground, self.mark.folder
-        if self._image is None:
+        ground, name = self._resources, self.mark.folder
+        if self._snapshot is None:
             ground.points.reach(MARKED)
-            self._image = Image(name, ground.folder.open(name, draft=True), ground.owner)
+            self._snapshot = Snapshot(name, ground.folder.open(name, draft=True), ground.owner)
         ground.points.reach(FILLING)
-        self._image.fill(_records.decode(records))
+        self._snapshot.fill(_records.decode(records))
         if last:
             ground.points.reach(FILLED)
-            self._image.finish(self.meta)
-            self._image.close()
-            self._image = Image(name, ground.folder.open(name), ground.owner, ground.points)
+            self._snapshot.finish(self.meta)
+            self._snapshot.close()
+            self._snapshot = Snapshot(name, ground.folder.open(name), ground.owner, ground.points)
             ground.points.reach(SYNCED)
 
-    def _filled(self, chunks: int, last: bool) -> None:
+    def _on_filled(self, chunks: int, last: bool) -> None:
         if self._dropped:
             return
-        self._moved(chunks, 0)
+        self._on_progress(chunks, 0)
         if last:
-            self._loading = self._tasks.begin(self._load)
+            self._loading = self._tasks.start(self._load)
 
     async def _load(self) -> None:
-        image = self._image
+        image = self._snapshot
         assert image is not None
 
         def progress(records: int) -> None:
             if self._dropped:
-                raise ImageError("it is not wanted any more")
-            self._moved(self._chunks, records)
+                raise SnapshotError("it is not wanted any more")
+            self._on_progress(self._chunks, records)
 
         try:
-            self.loaded = image, *await load_image(image, self._ground.worker, progress)
-        except ImageError as error:
+            self.loaded = image, *await load_snapshot(image, self._resources.worker, progress)
+        except SnapshotError as error:
             self.failure = str(error)
         self._loading = None
         if self._dropped:
             self._remove()
         else:
-            self._ready()
+            self._on_ready()
 
     def drop(self) -> None:
         """It is of no use: remove it, once nobody reads it any more."""
@@ -148,19 +148,19 @@ class Draft:
 
     def _remove(self) -> None:
         if self.loaded is not None:
-            self._tasks.begin(partial(drop_store, self.loaded[2]))
+            self._tasks.start(partial(drop_store, self.loaded[2]))
             self.loaded = None
-        self._ground.worker.do(self._discard)
+        self._resources.worker.submit(self._discard)
 
     def _discard(self) -> None:
         """In the image thread."""
-        if self._image is not None:
-            self._image.close()
-            self._ground.folder.remove(self.mark.folder)
+        if self._snapshot is not None:
+            self._snapshot.close()
+            self._resources.folder.remove(self.mark.folder)
 
-    def let_go(self) -> None:
+    def close_file(self) -> None:
         """The node stops: close the file and leave the rest to the next start."""
-        self._ground.worker.do(lambda: None if self._image is None else self._image.close())
+        self._resources.worker.submit(lambda: None if self._snapshot is None else self._snapshot.close())
 
 
 LOADED = failpoints.declare("install.loaded", "the new image is loaded; the directory is about to switch to it")
@@ -170,175 +170,181 @@ REPLACED = failpoints.declare("install.replaced", "the log follows the new image
 log = logging.getLogger("cluster.install")
 
 
-class Installer:
+class SnapshotInstaller:
     """installed: called with the image that took the place. behind: called with the leader's commit index when an
     install begins. kick: takes a turn soon.
     """
 
     def __init__(
         self,
-        engine: Engine,
+        engine: RaftState,
         machine: Machine,
         outbox: Outbox,
         append_handler: AppendHandler,
-        writer: ImageWriter,
-        ground: ImageGround,
+        writer: SnapshotWriter,
+        ground: SnapshotResources,
         end: Fatal,
         *,
-        installed: Callable[[ImageMeta], None],
+        installed: Callable[[SnapshotMeta], None],
         behind: Callable[[int], None],
         kick: Callable[[], None],
     ) -> None:
-        self._engine = engine
+        self._state = engine
         self._machine = machine
         self._outbox = outbox
         self._append_handler = append_handler
         self._writer = writer
-        self._ground = ground
-        self._installed = installed
-        self._behind = behind
-        self._kick = kick
-        self._draft: Draft | None = None
-        self._tasks = Tasks(end, "installing an image")
+        self._resources = ground
+        self._on_installed = installed
+        self._on_behind = behind
+        self._schedule = kick
+        self._incoming: IncomingSnapshot | None = None
+        self._tasks = BackgroundTasks(end, "installing an image")
 
     # ------------------------------------------------------------------ steps 1 and 2
 
-    def on_install(self, node_id: str, frame: Install, now: float) -> None:
+    def on_install(self, node_id: str, frame: InstallSnapshot, now: float) -> None:
         """The leader offers an image."""
-        engine = self._engine
-        if not self._append_handler.hear(node_id, frame.term, now):
-            self._tell(node_id, frame.transfer, -1)
+        engine = self._state
+        if not self._append_handler.accept_leader(node_id, frame.term, now):
+            self._report_progress(node_id, frame.transfer, -1)
             return
         if frame.index <= engine.commit_index:
             self._append_handler.acknowledge(node_id, frame.round, engine.commit_index)
             return
-        if holds(engine.journal, frame.index, frame.entry_term):
+        if has_entry(engine.wal, frame.index, frame.entry_term):
             self._append_handler.acknowledge(node_id, frame.round, frame.index)
             return
-        if self._draft is not None:
-            if self._draft.complete:
+        if self._incoming is not None:
+            if self._incoming.complete:
                 return  # it has an image already and is about to take it; then the leader learns how far it is
-            self._abandon(self._draft, "another one is offered")
+            self._abandon(self._incoming, "another one is offered")
         try:
             meta = decode_meta(frame.meta)
-        except ImageError as error:
+        except SnapshotError as error:
             log.error("the image of entry %d from %s is not taken: %s", frame.index, node_id, error)
-            self._tell(node_id, frame.transfer, -1)
+            self._report_progress(node_id, frame.transfer, -1)
             return
         owner = meta.owner
-        if (owner.cluster_id, meta.index, meta.term) != (self._ground.owner.cluster_id, frame.index, frame.entry_term):
-            raise InvariantBroken(f"{node_id} offers the image of another cluster or entry: {meta}")
+        if (owner.cluster_id, meta.index, meta.term) != (
+            self._resources.owner.cluster_id,
+            frame.index,
+            frame.entry_term,
+        ):
+            raise InvariantViolation(f"{node_id} offers the image of another cluster or entry: {meta}")
         self._begin(node_id, frame, meta, now)
 
-    def _begin(self, node_id: str, frame: Install, meta: ImageMeta, now: float) -> None:
-        mark = InstallMark(frame.index, frame.entry_term, frame.command, meta.content, next_name(self._ground.folder))
-        self._draft = Draft(
+    def _begin(self, node_id: str, frame: InstallSnapshot, meta: SnapshotMeta, now: float) -> None:
+        mark = InstallMark(
+            frame.index, frame.entry_term, frame.command, meta.content, next_name(self._resources.folder)
+        )
+        self._incoming = IncomingSnapshot(
             node_id,
             frame,
             mark,
             meta,
             now,
-            self._ground,
+            self._resources,
             self._tasks,
-            moved=lambda chunks, records: self._tell(node_id, frame.transfer, chunks, records),
-            ready=self._kick,
+            moved=lambda chunks, records: self._report_progress(node_id, frame.transfer, chunks, records),
+            ready=self._schedule,
         )
-        self._engine.journal.set_mark(mark)
-        self._behind(frame.commit_index)
-        self._tell(node_id, frame.transfer, 0)  # leaves when the mark is durable; then the chunks come
+        self._state.wal.set_mark(mark)
+        self._on_behind(frame.commit_index)
+        self._report_progress(node_id, frame.transfer, 0)  # leaves when the mark is durable; then the chunks come
         log.warning(
             "this node is too far behind for the log: it gets the image of entry %d from %s", mark.index, node_id
         )
 
     def on_chunk(self, node_id: str, frame: InstallChunk, now: float) -> None:
         """A part of the offered image. One of another transfer is late and dropped."""
-        draft = self._draft
-        if not self._append_handler.hear(node_id, frame.term, now) or draft is None:
+        draft = self._incoming
+        if not self._append_handler.accept_leader(node_id, frame.term, now) or draft is None:
             return
         if (draft.leader_id, draft.frame.term, draft.frame.transfer) == (node_id, frame.term, frame.transfer):
             draft.add(frame.number, frame.records, frame.last, now)
 
-    def _tell(self, node_id: str, transfer: int, chunks: int, records: int = 0) -> None:
-        self._outbox.put(node_id, InstallProgress(self._engine.term, transfer, chunks, records))
-        self._kick()
+    def _report_progress(self, node_id: str, transfer: int, chunks: int, records: int = 0) -> None:
+        self._outbox.put(node_id, InstallProgress(self._state.term, transfer, chunks, records))
+        self._schedule()
 
     # ------------------------------------------------------------------ steps 3 and 4
 
-    def turn(self) -> None:
+    def install_if_ready(self) -> None:
         """Take a loaded image, or give up one that cannot be loaded.
 
         Called before the sync of a turn; what is changed here becomes durable with it.
         """
-        draft = self._draft
+        draft = self._incoming
         if draft is not None and draft.failure is not None:
-            self._tell(draft.leader_id, draft.frame.transfer, -1)
+            self._report_progress(draft.leader_id, draft.frame.transfer, -1)
             self._abandon(draft, draft.failure)
             return
         if draft is None or draft.loaded is None:
             return
-        engine, mark = self._engine, draft.mark
-        if engine.is_leader or mark.index <= engine.commit_index or holds(engine.journal, mark.index, mark.term):
+        engine, mark = self._state, draft.mark
+        if engine.is_leader or mark.index <= engine.commit_index or has_entry(engine.wal, mark.index, mark.term):
             self._abandon(draft, "the log went further meanwhile")
-        elif self._writer.hold():  # else when the image thread is done with the old image
+        elif self._writer.pause():  # else when the image thread is done with the old image
             if self._append_handler.acknowledged_index >= mark.index:
-                raise InvariantBroken(
+                raise InvariantViolation(
                     f"entry {mark.index} of term {mark.term} is committed, but this node acknowledged another one there"
                 )
-            self._take(draft)
+            self._install(draft)
 
-    def _take(self, draft: Draft) -> None:
+    def _install(self, draft: IncomingSnapshot) -> None:
         assert draft.loaded is not None
-        engine, points, mark = self._engine, self._ground.points, draft.mark
+        engine, points, mark = self._state, self._resources.points, draft.mark
         image, meta, store = draft.loaded
         points.reach(LOADED)
-        self._ground.folder.switch(image.name)
+        self._resources.folder.switch(image.name)
         points.reach(SWITCHED)
-        begin_log(engine.journal, mark)
-        engine.journal.set_mark(None)
-        engine.jump_to(mark.index)
-        self._draft = None
-        old_image, old_store = self._writer.image, self._machine.restore(meta.values, store)
+        align_log(engine.wal, mark)
+        engine.wal.set_mark(None)
+        engine.advance_to_snapshot(mark.index)
+        self._incoming = None
+        old_image, old_store = self._writer.snapshot, self._machine.restore(meta.values, store)
         self._writer.switch(image)
-        self._ground.worker.do(partial(self._remove_old, old_image))
-        self._tasks.begin(partial(drop_store, old_store))
+        self._resources.worker.submit(partial(self._remove_old, old_image))
+        self._tasks.start(partial(drop_store, old_store))
         log.info("this node has the image of entry %d: %d records", meta.index, meta.records)
-        self._installed(meta)
+        self._on_installed(meta)
         if engine.leader_id is not None:
             # Rounds count within a term: one of an earlier term must never pass for an answer to a later one.
             same = (engine.leader_id, engine.term) == (draft.leader_id, draft.frame.term)
             self._append_handler.acknowledge(engine.leader_id, draft.frame.round if same else 0, mark.index)
 
-    def _remove_old(self, image: Image) -> None:
+    def _remove_old(self, image: Snapshot) -> None:
         """In the image thread."""
-        self._ground.points.reach(REPLACED)
+        self._resources.points.reach(REPLACED)
         image.close()
-        self._ground.folder.remove(image.name)
+        self._resources.folder.remove(image.name)
 
     # ------------------------------------------------------------------ giving up
 
     def tick(self, now: float) -> None:
-        draft = self._draft
-        if draft is not None and not draft.complete and now - draft.heard_at > self._ground.limits.stalled_s:
-            self._abandon(draft, f"nothing came for {self._ground.limits.stalled_s:.0f} s")
+        draft = self._incoming
+        if draft is not None and not draft.complete and now - draft.heard_at > self._resources.limits.stalled_s:
+            self._abandon(draft, f"nothing came for {self._resources.limits.stalled_s:.0f} s")
 
-    def lost_connection(self, node_id: str) -> None:
-        draft = self._draft
+    def on_disconnected(self, node_id: str) -> None:
+        draft = self._incoming
         if draft is not None and not draft.complete and draft.leader_id == node_id:
             self._abandon(draft, f"the connection to {node_id} ended")
 
-    def _abandon(self, draft: Draft, why: str) -> None:
+    def _abandon(self, draft: IncomingSnapshot, why: str) -> None:
         log.warning("the image of entry %d is not installed: %s", draft.mark.index, why)
-        self._draft = None
-        self._writer.release()
-        self._engine.journal.set_mark(None)
+        self._incoming = None
+        self._writer.resume()
+        self._state.wal.set_mark(None)
         draft.drop()
-        self._kick()
+        self._schedule()
 
     def close(self) -> None:
         """The node stops; what was not finished is forgotten by the next start."""
         self._tasks.cancel()
 
-    def let_go(self) -> None:
+    def close_file(self) -> None:
         """After `close`: close the file of an install that was under way."""
-        if self._draft is not None:
-            self._draft.let_go()
+        if self._incoming is not None:
+            self._incoming.close_file()

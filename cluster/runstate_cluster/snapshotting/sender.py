@@ -15,15 +15,15 @@ from functools import partial
 
 import msgspec
 
-from runstate_cluster.raft.messages import Install, InstallChunk, InstallProgress
+from runstate_cluster.raft.messages import InstallChunk, InstallProgress, InstallSnapshot
 from runstate_cluster.raft.outbox import Outbox
 from runstate_cluster.raft.replication import Replication
-from runstate_cluster.raft.state import Engine
+from runstate_cluster.raft.state import RaftState
 from runstate_cluster.runtime import failpoints
-from runstate_cluster.runtime.interfaces import Clocks, ImageSnapshot, Worker
-from runstate_cluster.storage.snapshot import Image
-from runstate_cluster.storage.snapshot_format import ImageMeta, encode_meta
-from runstate_cluster.storage.snapshot_settings import ImageLimits
+from runstate_cluster.runtime.interfaces import Clocks, SnapshotReader, Worker
+from runstate_cluster.storage.snapshot import Snapshot
+from runstate_cluster.storage.snapshot_format import SnapshotMeta, encode_meta
+from runstate_cluster.storage.snapshot_settings import SnapshotSettings
 
 CHUNK = failpoints.declare("transfer.chunk", "the leader is about to read a chunk of an image for a follower")
 
@@ -35,11 +35,11 @@ _encode = msgspec.msgpack.Encoder().encode
 @dataclass
 class _Transfer:
     number: int
-    meta: ImageMeta
-    snapshot: ImageSnapshot | None  # None once everything was read
+    meta: SnapshotMeta
+    reader: SnapshotReader | None  # None once everything was read
     log_bytes: int  # when it began
-    moved_at: float
-    wanted: bool = False  # by the follower
+    progress_at: float
+    accepted: bool = False  # by the follower
     reading: bool = False
     name: bytes | None = None  # of the last record read
     sent: int = 0  # chunks
@@ -47,32 +47,32 @@ class _Transfer:
     loaded: int = 0  # records
 
 
-class Transfers:
+class SnapshotSender:
     """image: the current one. log_bytes: how much was logged since the start. kick: takes a turn soon."""
 
     def __init__(
         self,
-        engine: Engine,
+        engine: RaftState,
         outbox: Outbox,
         replication: Replication,
-        image: Callable[[], Image],
+        image: Callable[[], Snapshot],
         worker: Worker,
         clocks: Clocks,
-        limits: ImageLimits,
+        limits: SnapshotSettings,
         points: failpoints.Failpoints,
         log_bytes: Callable[[], int],
         kick: Callable[[], None],
     ) -> None:
-        self._engine = engine
+        self._state = engine
         self._outbox = outbox
         self._replication = replication
-        self._image = image
+        self._snapshot = image
         self._worker = worker
         self._clocks = clocks
         self._limits = limits
         self._points = points
         self._log_bytes = log_bytes
-        self._kick = kick
+        self._schedule = kick
         self._running: dict[str, _Transfer] = {}
         self._opening: dict[str, int] = {}  # node to the number that its transfer will have
         self._not_before: dict[str, float] = {}
@@ -90,20 +90,20 @@ class Transfers:
             return
         self._number += 1
         self._opening[node_id] = number = self._number
-        self._worker.do(self._image().snapshot, lambda found: self._offer(node_id, number, *found))
+        self._worker.submit(self._snapshot().reader, lambda found: self._offer(node_id, number, *found))
 
-    def _offer(self, node_id: str, number: int, meta: ImageMeta, snapshot: ImageSnapshot) -> None:
+    def _offer(self, node_id: str, number: int, meta: SnapshotMeta, snapshot: SnapshotReader) -> None:
         if self._opening.get(node_id) != number:
-            self._worker.do(snapshot.close)
+            self._worker.submit(snapshot.close)
             return
         del self._opening[node_id]
         now = self._clocks.monotonic()
         self._running[node_id] = _Transfer(number, meta, snapshot, self._log_bytes(), now)
         log.info("%s needs an image: that of entry %d, %d records", node_id, meta.index, meta.records)
-        (command, _, _), engine = self._engine.records(meta.index, 1, 1)[0], self._engine
+        (command, _, _), engine = self._state.records(meta.index, 1, 1)[0], self._state
         self._outbox.put(
             node_id,
-            Install(
+            InstallSnapshot(
                 engine.term,
                 number,
                 self._replication.next_round(),
@@ -114,7 +114,7 @@ class Transfers:
                 engine.commit_index,
             ),
         )
-        self._kick()
+        self._schedule()
 
     # ------------------------------------------------------------------ chunks
 
@@ -124,26 +124,26 @@ class Transfers:
         if transfer is None or frame.transfer != transfer.number:
             return
         if frame.received < 0:
-            self._end(node_id, f"{node_id} could not take it", again_at=now + self._limits.again_s)
+            self._end(node_id, f"{node_id} could not take it", again_at=now + self._limits.retry_s)
             return
-        if not transfer.wanted or (frame.received, frame.loaded) > (transfer.received, transfer.loaded):
-            transfer.moved_at = now
-        transfer.wanted = True
+        if not transfer.accepted or (frame.received, frame.loaded) > (transfer.received, transfer.loaded):
+            transfer.progress_at = now
+        transfer.accepted = True
         transfer.received = min(max(transfer.received, frame.received), transfer.sent)
         transfer.loaded = max(transfer.loaded, frame.loaded)
         self._read(node_id, transfer)
 
     def _read(self, node_id: str, transfer: _Transfer) -> None:
         unconfirmed = transfer.sent - transfer.received
-        if transfer.reading or transfer.snapshot is None or unconfirmed >= self._limits.window_chunks:
+        if transfer.reading or transfer.reader is None or unconfirmed >= self._limits.window_chunks:
             return
         transfer.reading = True
-        self._worker.do(
-            partial(self._chunk, transfer.snapshot, transfer.name),
+        self._worker.submit(
+            partial(self._chunk, transfer.reader, transfer.name),
             lambda chunk: self._send(node_id, transfer, *chunk),
         )
 
-    def _chunk(self, snapshot: ImageSnapshot, name: bytes | None) -> tuple[bytes | None, bytes]:
+    def _chunk(self, snapshot: SnapshotReader, name: bytes | None) -> tuple[bytes | None, bytes]:
         """In the image thread: the next records, encoded, and the name of the last one; None when there are no more."""
         self._points.reach(CHUNK)
         records = snapshot.after(name, self._limits.chunk_bytes)
@@ -153,20 +153,20 @@ class Transfers:
         transfer.reading = False
         if self._running.get(node_id) is not transfer:
             return
-        frame = InstallChunk(self._engine.term, transfer.number, transfer.sent, records, name is None)
+        frame = InstallChunk(self._state.term, transfer.number, transfer.sent, records, name is None)
         self._outbox.put(node_id, frame)
         transfer.sent += 1
         transfer.name = name
         if name is None:
             self._close(transfer)
         self._read(node_id, transfer)
-        self._kick()
+        self._schedule()
 
     # ------------------------------------------------------------------ the end
 
-    def turn(self) -> None:
+    def end_completed(self) -> None:
         """End what is done: the follower acknowledged the image's entry, or does not need it any more."""
-        for node_id in [node for node in self._running if not self._replication.needs_image(node)]:
+        for node_id in [node for node in self._running if not self._replication.needs_snapshot(node)]:
             log.info("%s is caught up by the image of entry %d", node_id, self._running[node_id].meta.index)
             self._end(node_id)
 
@@ -174,12 +174,12 @@ class Transfers:
         """Give up what stands still, and what makes the log too long."""
         limits = self._limits
         for node_id, transfer in list(self._running.items()):
-            if now - transfer.moved_at > limits.stalled_s:
-                self._end(node_id, f"no progress for {limits.stalled_s:.0f} s", again_at=now + limits.again_s)
+            if now - transfer.progress_at > limits.stalled_s:
+                self._end(node_id, f"no progress for {limits.stalled_s:.0f} s", again_at=now + limits.retry_s)
             elif self._log_bytes() - transfer.log_bytes > limits.transfer_log_bytes:
                 self._end(node_id, "the log grew too much meanwhile")
 
-    def lost_connection(self, node_id: str) -> None:
+    def on_disconnected(self, node_id: str) -> None:
         self._opening.pop(node_id, None)
         if node_id in self._running:
             self._end(node_id, "the connection ended")
@@ -199,6 +199,6 @@ class Transfers:
         self._close(transfer)
 
     def _close(self, transfer: _Transfer) -> None:
-        if transfer.snapshot is not None:
-            self._worker.do(transfer.snapshot.close)
-            transfer.snapshot = None
+        if transfer.reader is not None:
+            self._worker.submit(transfer.reader.close)
+            transfer.reader = None

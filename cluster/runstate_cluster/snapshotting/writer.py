@@ -8,97 +8,97 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 
-from runstate_cluster.raft.state import Engine
+from runstate_cluster.raft.state import RaftState
 from runstate_cluster.runtime.interfaces import Clocks, Worker
 from runstate_cluster.runtime.metrics import Metrics
-from runstate_cluster.storage.snapshot import Image
-from runstate_cluster.storage.snapshot_format import ImageMeta
+from runstate_cluster.storage.snapshot import Snapshot
+from runstate_cluster.storage.snapshot_format import SnapshotMeta
 from runstate_statemachine.machine import Machine
-from runstate_statemachine.store.snapshot import Frozen
+from runstate_statemachine.store.snapshot import FrozenState
 
-Written = Callable[[ImageMeta, bool], None]  # what is durable now, and whether it is of a marked entry
+OnWritten = Callable[[SnapshotMeta, bool], None]  # what is durable now, and whether it is of a marked entry
 
 
-class ImageWriter:
+class SnapshotWriter:
     """image: the current one. frozen: called at every freeze with its index. written: called once it is durable."""
 
     def __init__(
         self,
-        engine: Engine,
+        engine: RaftState,
         machine: Machine,
-        image: Image,
+        image: Snapshot,
         worker: Worker,
         clocks: Clocks,
         metrics: Metrics,
         every_s: float,
         frozen: Callable[[int], None],
-        written: Written,
+        written: OnWritten,
     ) -> None:
-        self._engine = engine
+        self._state = engine
         self._machine = machine
         self._worker = worker
         self._clocks = clocks
         self._metrics = metrics
         self._every_s = every_s
-        self._frozen = frozen
-        self._written = written
-        self.image = image
+        self._on_frozen = frozen
+        self._on_written = written
+        self.snapshot = image
         self.busy = False
-        self._held = False
-        self._asked_index = image.index  # of the last freeze
+        self._paused = False
+        self._frozen_index = image.index  # of the last freeze
         self._not_before = clocks.monotonic() + every_s
-        self._line: deque[tuple[Frozen, int, int, bool]] = deque()
+        self._queue: deque[tuple[FrozenState, int, int, bool]] = deque()
 
-    def turn(self, now: float) -> None:
+    def write_if_due(self, now: float) -> None:
         """Begin a write if it is time for one."""
-        if self.busy or self._held:
+        if self.busy or self._paused:
             return
-        applied_index = self._engine.applied_index
-        if not self._line and now >= self._not_before and applied_index > self._asked_index:
-            self._freeze(applied_index, self._engine.term_at(applied_index), marked=False)
-        if self._line:
-            self._write(*self._line.popleft(), begun_at=now)
+        applied_index = self._state.applied_index
+        if not self._queue and now >= self._not_before and applied_index > self._frozen_index:
+            self._freeze(applied_index, self._state.term_at(applied_index), marked=False)
+        if self._queue:
+            self._write(*self._queue.popleft(), begun_at=now)
 
-    def note(self, index: int, term: int) -> None:
+    def checkpoint(self, index: int, term: int) -> None:
         """The entry of this index was applied just now: there will be an image of exactly here."""
         self._freeze(index, term, marked=True)
 
     def _freeze(self, index: int, term: int, marked: bool) -> None:
-        self._line.append((self._machine.freeze(), index, term, marked))
-        self._asked_index = index
-        self._frozen(index)
+        self._queue.append((self._machine.freeze(), index, term, marked))
+        self._frozen_index = index
+        self._on_frozen(index)
 
-    def _write(self, frozen: Frozen, index: int, term: int, marked: bool, begun_at: float) -> None:
+    def _write(self, frozen: FrozenState, index: int, term: int, marked: bool, begun_at: float) -> None:
         self.busy = True
         self._not_before = begun_at + self._every_s
         records = len(frozen.dirty)
-        self._worker.do(
-            partial(self.image.write, frozen, index, term),
+        self._worker.submit(
+            partial(self.snapshot.write, frozen, index, term),
             lambda meta: self._done(meta, marked, begun_at, records),
         )
 
-    def _done(self, meta: ImageMeta, marked: bool, begun_at: float, records: int) -> None:
+    def _done(self, meta: SnapshotMeta, marked: bool, begun_at: float, records: int) -> None:
         self.busy = False
         self._metrics.images += 1
         self._metrics.image_records += records
         self._metrics.image_index = meta.index
         self._metrics.image_seconds.observe(self._clocks.monotonic() - begun_at)
-        self._written(meta, marked)
+        self._on_written(meta, marked)
 
-    def hold(self) -> bool:
+    def pause(self) -> bool:
         """Begin no further write. Returns whether none runs, so that the image may be switched."""
-        self._held = True
+        self._paused = True
         return not self.busy
 
-    def release(self) -> None:
+    def resume(self) -> None:
         """Go on with the same image."""
-        self._held = False
+        self._paused = False
 
-    def switch(self, image: Image) -> None:
+    def switch(self, image: Snapshot) -> None:
         """Go on with another image, of a later entry; what was frozen for the old one is of no use any more."""
         assert not self.busy
-        self._line.clear()
+        self._queue.clear()
         self._machine.freeze()
-        self.image = image
-        self._asked_index = image.index
-        self._held = False
+        self.snapshot = image
+        self._frozen_index = image.index
+        self._paused = False

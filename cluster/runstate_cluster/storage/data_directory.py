@@ -21,21 +21,21 @@ import msgspec
 
 from runstate_cluster.runtime.failpoints import Failpoints
 from runstate_cluster.runtime.filesystem import make_directory, network_file_system, sync_directory, write_durably
-from runstate_cluster.wal.log import FORMAT, Journal, JournalError, JournalIdentity
-from runstate_cluster.wal.records import START_EMPTY
-from runstate_cluster.wal.segments import has_former_journal, sizes
-from runstate_cluster.wal.store import JournalStore
+from runstate_cluster.wal.log import FORMAT, Wal, WalError, WalIdentity
+from runstate_cluster.wal.records import REPLACE_NODE_ADVICE
+from runstate_cluster.wal.segments import has_legacy_wal, segment_sizes
+from runstate_cluster.wal.store import WalStore
 from runstate_statemachine.membership.genesis import Genesis
 from runstate_statemachine.schema.log_entry import FEATURE_LEVEL, FormatError, decode_entry, decode_operation
 
 IDENTITY_FILE = "identity.json"
 LOCK_FILE = "lock"
-JOURNAL_FOLDER = "journal"
-IMAGE_FOLDER = "image"
+WAL_FOLDER = "journal"
+SNAPSHOT_FOLDER = "image"
 _CHECKSUM = "checksum"  # its name in the file; over everything else there
-LIVES_MAX = 256  # so many of the latest starts are kept
+BOOT_HISTORY_MAX = 256  # so many of the latest starts are kept
 
-_ADMIT = (
+_ADMIT_ADVICE = (
     "If its disk was lost, move what is left away, start with an empty directory and admit the node's new incarnation."
 )
 
@@ -109,10 +109,10 @@ class DataDirectory:
         self.path = path
         self.node_id = node_id
         self._recovering = recovering
-        self.journal_path = str(path / JOURNAL_FOLDER)
+        self.wal_path = str(path / WAL_FOLDER)
         try:
             make_directory(path)
-            self._lock = self._take()
+            self._lock = self._acquire_lock()
         except OSError as error:
             raise DataDirectoryError(
                 f"{path} cannot be used: {error.strerror}; `data` must name a directory that this user may write"
@@ -121,12 +121,12 @@ class DataDirectory:
             if (kind := network_file_system(path)) is not None:
                 raise DataDirectoryError(f"{path} is on {kind}: the journal needs a local disk, where a sync is a sync")
             self._identity = self._load()
-            self._compare(self._journal_identity())
+            self._check_identity(self._read_wal_identity())
         except BaseException:
             os.close(self._lock)
             raise
 
-    def _take(self) -> int:
+    def _acquire_lock(self) -> int:
         """Lock the directory until this process ends."""
         lock = os.open(self.path / LOCK_FILE, os.O_RDWR | os.O_CREAT, 0o600)
         try:
@@ -144,9 +144,9 @@ class DataDirectory:
     def _load(self) -> _Identity:
         file = self.path / IDENTITY_FILE
         if not file.exists():
-            if self._has_journal_file():
+            if self._has_wal_files():
                 raise DataDirectoryError(
-                    f"{self.path} has a journal but no {IDENTITY_FILE}: put that file back where it came from. {_ADMIT}"
+                    f"{self.path} has a journal but no {IDENTITY_FILE}: put that file back where it came from. {_ADMIT_ADVICE}"
                 )
             identity = _Identity(FORMAT, self.node_id, secrets.randbelow(2**63 - 1) + 1)
             self._save(identity)
@@ -154,7 +154,7 @@ class DataDirectory:
         try:
             identity = _read(file.read_bytes())
         except msgspec.DecodeError as error:
-            raise DataDirectoryError(f"{file} is damaged: {error}. {START_EMPTY}") from error
+            raise DataDirectoryError(f"{file} is damaged: {error}. {REPLACE_NODE_ADVICE}") from error
         if identity.format != FORMAT:
             raise DataDirectoryError(
                 f"{self.path} has format {identity.format}, this release reads {FORMAT}: start the release that made it"
@@ -171,22 +171,22 @@ class DataDirectory:
         write_durably(self.path / IDENTITY_FILE, content.encode() + b"\n")
         self._identity = identity
 
-    def _has_journal_file(self) -> bool:
-        return bool(sizes(self.journal_path)) or has_former_journal(self.journal_path)
+    def _has_wal_files(self) -> bool:
+        return bool(segment_sizes(self.wal_path)) or has_legacy_wal(self.wal_path)
 
-    def _journal_identity(self) -> JournalIdentity | None:
-        if not self._has_journal_file():
+    def _read_wal_identity(self) -> WalIdentity | None:
+        if not self._has_wal_files():
             return None
         try:
-            store = JournalStore(self.journal_path, create=self._identity.cluster_id is None)
-        except JournalError as error:
+            store = WalStore(self.wal_path, create=self._identity.cluster_id is None)
+        except WalError as error:
             raise DataDirectoryError(f"{self.path}: {error}") from error
         try:
             return store.identity
         finally:
             store.close()
 
-    def _compare(self, journal: JournalIdentity | None) -> None:
+    def _check_identity(self, journal: WalIdentity | None) -> None:
         """Raise DataDirectoryError unless journal and identity.json are of one node, incarnation and cluster."""
         mine = self._identity
         if mine.recovering_to is not None and not self._recovering:
@@ -199,7 +199,7 @@ class DataDirectory:
         if journal is None:
             if mine.cluster_id is not None:
                 raise DataDirectoryError(
-                    f"{self.path} was {self.node_id} of cluster {mine.cluster_id}, but its journal is gone. {_ADMIT}"
+                    f"{self.path} was {self.node_id} of cluster {mine.cluster_id}, but its journal is gone. {_ADMIT_ADVICE}"
                 )
             return
         clusters = (mine.cluster_id or journal.cluster_id, mine.recovering_to)
@@ -209,7 +209,7 @@ class DataDirectory:
             raise DataDirectoryError(
                 f"{self.path} was pieced together: its journal is of node {journal.node_id}, incarnation "
                 f"{journal.incarnation}, cluster {journal.cluster_id}, its {IDENTITY_FILE} says node {mine.node_id}, "
-                f"incarnation {mine.incarnation}, cluster {mine.cluster_id}. Put back what belongs together. {_ADMIT}"
+                f"incarnation {mine.incarnation}, cluster {mine.cluster_id}. Put back what belongs together. {_ADMIT_ADVICE}"
             )
         if mine.cluster_id is None:  # a crash between the two writes of write_genesis
             self._save(msgspec.structs.replace(mine, cluster_id=journal.cluster_id))
@@ -232,7 +232,7 @@ class DataDirectory:
         return self._identity.condemned
 
     @property
-    def has_journal(self) -> bool:
+    def has_wal(self) -> bool:
         """Whether the cluster was bootstrapped as far as this node knows."""
         return self._identity.cluster_id is not None
 
@@ -253,12 +253,12 @@ class DataDirectory:
             msgspec.structs.replace(self._identity, cluster_id=self.recovering_to, recovering_to=None, condemned=None)
         )
 
-    def begin_life(self) -> tuple[int, tuple[int, ...]]:
+    def record_boot(self) -> tuple[int, tuple[int, ...]]:
         """Note, durably, that a node starts on this directory. Returns how often that was, and the latest starts' ids.
 
         Raises DataDirectoryError when that cannot be written.
         """
-        life, lives = self._identity.life + 1, (*self._identity.lives, secrets.randbits(63))[-LIVES_MAX:]
+        life, lives = self._identity.life + 1, (*self._identity.lives, secrets.randbits(63))[-BOOT_HISTORY_MAX:]
         try:
             self._save(msgspec.structs.replace(self._identity, life=life, lives=lives))
         except OSError as error:
@@ -277,7 +277,7 @@ class DataDirectory:
         """
         if read_genesis(entry).members.get(self.node_id) != self.incarnation:
             raise ValueError(f"the genesis does not list {self.node_id} with its incarnation {self.incarnation}")
-        self._begin(entry)
+        self._create_wal(entry)
 
     def join(self, entry: bytes, cluster_id: str) -> None:
         """As `write_genesis`, for a member whose disk was lost: the genesis lists an earlier incarnation of it.
@@ -287,10 +287,10 @@ class DataDirectory:
         """
         if read_genesis(entry).members.get(self.node_id) in (None, self.incarnation):
             raise ValueError(f"the genesis does not list an earlier incarnation of {self.node_id}")
-        self._begin(entry, cluster_id)
+        self._create_wal(entry, cluster_id)
 
-    def _begin(self, entry: bytes, cluster_id: str | None = None) -> None:
-        if self.has_journal:
+    def _create_wal(self, entry: bytes, cluster_id: str | None = None) -> None:
+        if self.has_wal:
             raise DataDirectoryError(f"{self.path} has a journal of cluster {self.cluster_id}: it is left as it is")
         genesis = read_genesis(entry)
         if genesis.feature_level > FEATURE_LEVEL:
@@ -298,15 +298,15 @@ class DataDirectory:
                 f"the genesis has feature level {genesis.feature_level}, {self.node_id} has {FEATURE_LEVEL}"
             )
         cluster_id = cluster_id or genesis.cluster_id
-        identity = JournalIdentity(cluster_id, self.node_id, self.incarnation, FORMAT, genesis.feature_level)
-        Journal.create(self.journal_path, identity, entry).close()
-        sync_directory(Path(self.journal_path))
+        identity = WalIdentity(cluster_id, self.node_id, self.incarnation, FORMAT, genesis.feature_level)
+        Wal.create(self.wal_path, identity, entry).close()
+        sync_directory(Path(self.wal_path))
         sync_directory(self.path)
         self._save(msgspec.structs.replace(self._identity, cluster_id=cluster_id))
 
-    def open_journal(self, failpoints: Failpoints | None = None) -> Journal:
+    def open_wal(self, failpoints: Failpoints | None = None) -> Wal:
         """The journal, fully checked. Raises JournalError."""
-        return Journal(self.journal_path, failpoints=failpoints)
+        return Wal(self.wal_path, failpoints=failpoints)
 
     def close(self) -> None:
         """Give the directory up. The journal must be closed before. A second call does nothing."""

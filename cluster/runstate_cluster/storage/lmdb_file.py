@@ -19,8 +19,8 @@ from contextlib import contextmanager
 import lmdb
 from lmdb.verify import VerifyError, verify
 
-from runstate_cluster.runtime.interfaces import ImageSnapshot, ImageTransaction
-from runstate_cluster.storage.snapshot_format import FIRST_NAME, META_KEY, ImageError
+from runstate_cluster.runtime.interfaces import SnapshotReader, SnapshotTransaction
+from runstate_cluster.storage.snapshot_format import FIRST_NAME, META_KEY, SnapshotError
 
 
 def first_problem(path: str) -> str | None:
@@ -49,42 +49,42 @@ class LmdbFile:
         self.path = path
         data_file = os.path.join(path, DATA_FILE)
         if os.path.exists(data_file) and (problem := first_problem(data_file)) is not None:
-            raise ImageError(f"the image in {path} is damaged: {problem}")
+            raise SnapshotError(f"the image in {path} is damaged: {problem}")
         try:
             self._env = lmdb.open(path, map_size=map_size_bytes, mode=0o700, sync=not draft, max_spare_txns=1)
         except (lmdb.Error, OSError) as error:
-            raise ImageError(f"the image in {path} cannot be opened: {error}") from error
+            raise SnapshotError(f"the image in {path} cannot be opened: {error}") from error
         flags = dict(self._env.flags())
         expected = {"sync": not draft, "metasync": True, "writemap": False, "map_async": False, "lock": True}
         if wrong := {name: flags[name] for name, value in expected.items() if flags[name] is not value}:
             self._env.close()
-            raise ImageError(f"the image in {path} was opened with flags {wrong}, which would lose writes")
+            raise SnapshotError(f"the image in {path} was opened with flags {wrong}, which would lose writes")
 
     @contextmanager
-    def transaction(self) -> Iterator[ImageTransaction]:
+    def transaction(self) -> Iterator[SnapshotTransaction]:
         """Everything put and removed within, or nothing; durable at the end unless this is a draft."""
         try:
             with self._env.begin(write=True) as transaction:
                 yield _Transaction(transaction)
         except lmdb.MapFullError as error:
-            raise ImageError(
+            raise SnapshotError(
                 f"the image in {self.path} has reached its greatest size: it needs a larger map"
             ) from error
         except (lmdb.Error, OSError) as error:
-            raise ImageError(
+            raise SnapshotError(
                 f"the image in {self.path} could not be written: {error or type(error).__name__}. "
                 "Free space on the disk or replace it, then start the node again"
             ) from error
 
-    def snapshot(self) -> ImageSnapshot:
-        return _Snapshot(self.path, self._env)
+    def reader(self) -> SnapshotReader:
+        return _Reader(self.path, self._env)
 
     def flush(self) -> None:
         """Make a draft durable."""
         try:
             self._env.sync(True)
         except (lmdb.Error, OSError) as error:
-            raise ImageError(f"the image in {self.path} could not be synced: {error}") from error
+            raise SnapshotError(f"the image in {self.path} could not be synced: {error}") from error
 
     def close(self) -> None:
         """Every snapshot must be closed before."""
@@ -97,13 +97,13 @@ class _Transaction:
         self.pop = transaction.pop
 
 
-class _Snapshot:
+class _Reader:
     def __init__(self, path: str, env: lmdb.Environment) -> None:
         self._path = path
         try:
             self._transaction = env.begin()
         except lmdb.Error as error:
-            raise ImageError(f"the image in {path} cannot be read: {error}") from error
+            raise SnapshotError(f"the image in {path} cannot be read: {error}") from error
 
     def meta(self) -> bytes | None:
         return self._transaction.get(META_KEY)
@@ -119,7 +119,7 @@ class _Snapshot:
                     if max_bytes <= 0:
                         break
         except lmdb.Error as error:
-            raise ImageError(f"the image in {self._path} cannot be read: {error}") from error
+            raise SnapshotError(f"the image in {self._path} cannot be read: {error}") from error
         return records
 
     def close(self) -> None:

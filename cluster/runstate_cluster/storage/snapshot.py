@@ -11,18 +11,18 @@ from collections.abc import Sequence
 from operator import itemgetter
 
 from runstate_cluster.runtime import failpoints
-from runstate_cluster.runtime.interfaces import ImageFile, ImageSnapshot
+from runstate_cluster.runtime.interfaces import SnapshotFile, SnapshotReader
 from runstate_cluster.storage.snapshot_format import (
     META_KEY,
-    ImageError,
-    ImageMeta,
+    SnapshotError,
+    SnapshotMeta,
     decode_meta,
     encode_meta,
     hash_of,
     seal,
 )
-from runstate_cluster.wal.records import JournalIdentity
-from runstate_statemachine.store.snapshot import Content, Frozen, record_name
+from runstate_cluster.wal.records import WalIdentity
+from runstate_statemachine.store.snapshot import ContentDigest, FrozenState, record_name
 from runstate_statemachine.store.tables import encode_record
 
 BEFORE_COMMIT = failpoints.declare("image.before_commit", "an image transaction is filled and about to be committed")
@@ -30,39 +30,39 @@ RECORD = failpoints.declare("image.record", "a record is about to be put into an
 AFTER_COMMIT = failpoints.declare("image.after_commit", "an image is durable, the log is not trimmed yet")
 
 
-SORTED_RECORDS = 4096  # at a time: the interpreter is held while they are put in order
+SORT_BATCH_RECORDS = 4096  # at a time: the interpreter is held while they are put in order
 
 _name = itemgetter(0)
 
 
-class Image:
+class Snapshot:
     """An image in its file. owner: the journal that it belongs to."""
 
     def __init__(
-        self, name: str, file: ImageFile, owner: JournalIdentity, points: failpoints.Failpoints | None = None
+        self, name: str, file: SnapshotFile, owner: WalIdentity, points: failpoints.Failpoints | None = None
     ) -> None:
         """Raises ImageError when it is damaged, of another release, or somebody else's."""
         self.name = name
         self._file = file
         self._owner = owner
         self._points = points or failpoints.Failpoints()
-        snapshot = file.snapshot()
+        snapshot = file.reader()
         try:
             data = snapshot.meta()
             if data is None and snapshot.after(None, 1):
-                raise ImageError("it has records and no description")
+                raise SnapshotError("it has records and no description")
         finally:
             snapshot.close()
         self.meta = None if data is None else decode_meta(data)  # None: an empty one, of no entry
         if self.meta is not None and self.meta.owner != owner:
-            raise ImageError(f"it belongs to {self.meta.owner}, this node is {owner}")
+            raise SnapshotError(f"it belongs to {self.meta.owner}, this node is {owner}")
 
     @property
     def index(self) -> int:
         """Of the log entry that it ends with; 0 for an empty one."""
         return 0 if self.meta is None else self.meta.index
 
-    def write(self, frozen: Frozen, index: int, term: int) -> ImageMeta:
+    def write(self, frozen: FrozenState, index: int, term: int) -> SnapshotMeta:
         """Bring the image to the log entry `index` of this term, durably.
 
         frozen: the machine behind that entry, with all that changed since the entry of the image. It is used up, since
@@ -70,13 +70,13 @@ class Image:
         Raises ImageError; then it may be either image.
         """
         if index < self.index:
-            raise ImageError(f"the image would go back from entry {self.index} to {index}")
-        content = Content() if self.meta is None else Content(self.meta.content, self.meta.records)
+            raise SnapshotError(f"the image would go back from entry {self.index} to {index}")
+        content = ContentDigest() if self.meta is None else ContentDigest(self.meta.content, self.meta.records)
         with self._file.transaction() as transaction:
             dirty = frozen.dirty
             while dirty:
                 # In order of their names, so that what is new fills a page after the other.
-                some = [dirty.popitem() for _ in range(min(len(dirty), SORTED_RECORDS))]
+                some = [dirty.popitem() for _ in range(min(len(dirty), SORT_BATCH_RECORDS))]
                 for name, record in sorted([(record_name(*place), record) for place, record in some], key=_name):
                     self._points.reach(RECORD)
                     if record is None:
@@ -87,7 +87,7 @@ class Image:
                         content.add(hashed)
                     if old is not None:
                         content.remove(hash_of(old))
-            meta = ImageMeta(self._owner, index, term, content.digest, content.records, frozen.values)
+            meta = SnapshotMeta(self._owner, index, term, content.digest, content.records, frozen.values)
             transaction.replace(META_KEY, encode_meta(meta))
             self._points.reach(BEFORE_COMMIT)
         self.meta = meta
@@ -100,21 +100,21 @@ class Image:
             for name, stored in records:
                 transaction.replace(name, stored)
 
-    def finish(self, meta: ImageMeta) -> None:
+    def finish(self, meta: SnapshotMeta) -> None:
         """A draft has all its records: describe it, and make it durable."""
-        meta = ImageMeta(self._owner, meta.index, meta.term, meta.content, meta.records, meta.values)
+        meta = SnapshotMeta(self._owner, meta.index, meta.term, meta.content, meta.records, meta.values)
         with self._file.transaction() as transaction:
             transaction.replace(META_KEY, encode_meta(meta))
         self._file.flush()
         self.meta = meta
 
-    def snapshot(self) -> tuple[ImageMeta, ImageSnapshot]:
+    def reader(self) -> tuple[SnapshotMeta, SnapshotReader]:
         """The image as it is now. The snapshot must be closed soon: LMDB keeps every page that it can see."""
-        snapshot = self._file.snapshot()
+        snapshot = self._file.reader()
         data = snapshot.meta()
         if data is None:
             snapshot.close()
-            raise ImageError("there is no image yet")
+            raise SnapshotError("there is no image yet")
         return decode_meta(data), snapshot
 
     def close(self) -> None:

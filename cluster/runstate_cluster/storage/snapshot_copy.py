@@ -11,12 +11,12 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from runstate_cluster.runtime.interfaces import ImageSnapshot
+from runstate_cluster.runtime.interfaces import SnapshotReader
 from runstate_cluster.storage.lmdb_file import DATA_FILE, LmdbFile
 from runstate_cluster.storage.snapshot_directory import current_name
-from runstate_cluster.storage.snapshot_format import ImageError, data_of, decode_meta, hash_of
+from runstate_cluster.storage.snapshot_format import SnapshotError, data_of, decode_meta, hash_of
 from runstate_cluster.storage.snapshot_loader import READ_BYTES
-from runstate_statemachine.store.snapshot import Content, record_hash
+from runstate_statemachine.store.snapshot import ContentDigest, record_hash
 
 ATTEMPTS = 10
 LISTED_OFFSETS = 10
@@ -30,7 +30,7 @@ def read_records(folder: Path) -> Iterator[tuple[int, str, bytes]]:
     """
     name = current_name(folder)
     if name is None:
-        raise ImageError(f"{folder} has no current snapshot; inspect the WAL instead")
+        raise SnapshotError(f"{folder} has no current snapshot; inspect the WAL instead")
     source = folder / name / DATA_FILE
     with ExitStack() as stack:
         # The copy contains secrets, so it is unlinked as soon as it is open.
@@ -39,14 +39,14 @@ def read_records(folder: Path) -> Iterator[tuple[int, str, bytes]]:
             _copy_between_commits(source, copy)
             try:
                 file = stack.enter_context(closing(LmdbFile(temporary)))
-            except ImageError as error:
-                raise ImageError(str(error).replace(str(copy), temporary).replace(temporary, str(source))) from error
+            except SnapshotError as error:
+                raise SnapshotError(str(error).replace(str(copy), temporary).replace(temporary, str(source))) from error
             with copy.open("rb") as opened:
                 raw = stack.enter_context(mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_READ))
         try:
-            yield from _verified(stack.enter_context(closing(file.snapshot())), raw)
-        except ImageError as error:
-            raise ImageError(f"{source}: {error}") from error
+            yield from _verified(stack.enter_context(closing(file.reader())), raw)
+        except SnapshotError as error:
+            raise SnapshotError(f"{source}: {error}") from error
 
 
 def _copy_between_commits(source: Path, copy: Path) -> None:
@@ -56,7 +56,7 @@ def _copy_between_commits(source: Path, copy: Path) -> None:
         shutil.copyfile(source, copy)
         if _meta_pages(source) == before:
             return
-    raise ImageError(f"{source} changed during each of {ATTEMPTS} attempts to copy it; retry, or stop the node")
+    raise SnapshotError(f"{source} changed during each of {ATTEMPTS} attempts to copy it; retry, or stop the node")
 
 
 def _meta_pages(path: Path) -> bytes:
@@ -64,11 +64,11 @@ def _meta_pages(path: Path) -> bytes:
         return file.read(_META_BYTES)
 
 
-def _verified(snapshot: ImageSnapshot, raw: mmap.mmap) -> Iterator[tuple[int, str, bytes]]:
+def _verified(snapshot: SnapshotReader, raw: mmap.mmap) -> Iterator[tuple[int, str, bytes]]:
     description = snapshot.meta()
     if description is None:
-        raise ImageError("it contains no complete snapshot; inspect the WAL instead")
-    meta, content = decode_meta(description), Content()
+        raise SnapshotError("it contains no complete snapshot; inspect the WAL instead")
+    meta, content = decode_meta(description), ContentDigest()
     name: bytes | None = None
     damaged, offsets = 0, list[str]()
     while records := snapshot.after(name, READ_BYTES):
@@ -82,6 +82,6 @@ def _verified(snapshot: ImageSnapshot, raw: mmap.mmap) -> Iterator[tuple[int, st
                 offset = raw.find(name + stored)  # a large value is stored apart from its name
                 offsets.append(str(offset if offset >= 0 else raw.find(stored)))
     if damaged:
-        raise ImageError(f"skipped {damaged} damaged record(s): hash mismatch at offset {', '.join(offsets)}")
+        raise SnapshotError(f"skipped {damaged} damaged record(s): hash mismatch at offset {', '.join(offsets)}")
     if (content.digest, content.records) != (meta.content, meta.records):
-        raise ImageError(f"its {content.records} records do not match the digest of the {meta.records} written")
+        raise SnapshotError(f"its {content.records} records do not match the digest of the {meta.records} written")

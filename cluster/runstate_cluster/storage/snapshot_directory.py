@@ -11,7 +11,7 @@ from pathlib import Path
 
 from runstate_cluster.runtime.filesystem import make_directory, sync_directory, write_durably
 from runstate_cluster.storage.lmdb_file import LmdbFile
-from runstate_cluster.storage.snapshot_format import ImageError
+from runstate_cluster.storage.snapshot_format import SnapshotError
 
 CURRENT_FILE = "CURRENT"
 _NAME = re.compile(r"image-[1-9][0-9]{0,17}")
@@ -25,15 +25,15 @@ def current_name(path: Path) -> str | None:
     except FileNotFoundError:
         return None
     except (OSError, UnicodeDecodeError) as error:
-        raise ImageError(f"{file} cannot be read: {error}") from error
+        raise SnapshotError(f"{file} cannot be read: {error}") from error
     if not _NAME.fullmatch(name):
-        raise ImageError(f"{file} is damaged: it names {name[:40]!r}")
+        raise SnapshotError(f"{file} is damaged: it names {name[:40]!r}")
     if not (path / name).is_dir():
-        raise ImageError(f"{file} names {name}, which is gone")
+        raise SnapshotError(f"{file} names {name}, which is gone")
     return name
 
 
-class DiskImages:
+class SnapshotDirectory:
     """`runstate_cluster.runtime.interfaces.ImageFolder` on a disk. The directory is made when it is not there."""
 
     def __init__(self, path: Path) -> None:
@@ -43,7 +43,7 @@ class DiskImages:
             make_directory(path)
             sync_directory(path)  # what a killed process had switched to is seen, and perhaps not on the disk yet
         except OSError as error:
-            raise ImageError(f"{path} cannot be made: {error.strerror}") from error
+            raise SnapshotError(f"{path} cannot be made: {error.strerror}") from error
 
     def current(self) -> str | None:
         return current_name(self.path)
@@ -58,17 +58,17 @@ class DiskImages:
             file = LmdbFile(str(path), draft=draft)
             sync_directory(path)
         except OSError as error:
-            raise ImageError(f"{path} cannot be made: {error.strerror}") from error
+            raise SnapshotError(f"{path} cannot be made: {error.strerror}") from error
         return file
 
     def switch(self, name: str) -> None:
         try:
             write_durably(self._current, name.encode() + b"\n")
         except OSError as error:
-            raise ImageError(f"{self._current} cannot be written: {error.strerror}") from error
+            raise SnapshotError(f"{self._current} cannot be written: {error.strerror}") from error
 
     def remove(self, name: str) -> None:
         try:
             shutil.rmtree(self.path / name)
         except OSError as error:
-            raise ImageError(f"{self.path / name} cannot be removed: {error.strerror}") from error
+            raise SnapshotError(f"{self.path / name} cannot be removed: {error.strerror}") from error

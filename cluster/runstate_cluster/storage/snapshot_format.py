@@ -8,8 +8,8 @@ import zlib
 
 import msgspec
 
-from runstate_cluster.wal.records import JournalIdentity
-from runstate_statemachine.store.snapshot import HASH_BYTES, Values, record_hash
+from runstate_cluster.wal.records import WalIdentity
+from runstate_statemachine.store.snapshot import HASH_BYTES, SnapshotValues, record_hash
 
 META_KEY = b"\x00meta"
 FIRST_NAME = b"\x01"  # below the name of every record, above META_KEY
@@ -18,48 +18,48 @@ _MAGIC = b"runstate image\n"
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class ImageError(Exception):
+class SnapshotError(Exception):
     """The image cannot be read, trusted or written. The message says what is wrong; the node must not go on with it."""
 
 
-class LaterImage(ImageError):
+class NewerSnapshotError(SnapshotError):
     """It is of a later release. Nothing is wrong with it."""
 
 
-class ImageMeta(msgspec.Struct, frozen=True, array_like=True):
+class SnapshotMeta(msgspec.Struct, frozen=True, array_like=True):
     """What an image is.
 
     owner: the journal that it belongs to. index, term: the log entry that it ends with. content, records: content
     digest and number of its records. values: the machine's own.
     """
 
-    owner: JournalIdentity
+    owner: WalIdentity
     index: int
     term: int
     content: bytes
     records: int
-    values: Values
+    values: SnapshotValues
 
 
-_meta_decoder = msgspec.msgpack.Decoder(ImageMeta)
+_meta_decoder = msgspec.msgpack.Decoder(SnapshotMeta)
 
 
-def encode_meta(meta: ImageMeta) -> bytes:
+def encode_meta(meta: SnapshotMeta) -> bytes:
     content = _MAGIC + _encode(meta)
     return zlib.crc32(content).to_bytes(4, "big") + content
 
 
-def decode_meta(data: bytes) -> ImageMeta:
+def decode_meta(data: bytes) -> SnapshotMeta:
     """Raises ImageError for what `encode_meta` did not make."""
     content = data[4:]
     if zlib.crc32(content).to_bytes(4, "big") != data[:4]:
-        raise ImageError("its description is damaged: the checksum does not match")
+        raise SnapshotError("its description is damaged: the checksum does not match")
     if not content.startswith(_MAGIC):
-        raise ImageError("it is no image of this system")
+        raise SnapshotError("it is no image of this system")
     try:
         return _meta_decoder.decode(content[len(_MAGIC) :])
     except msgspec.DecodeError as error:
-        raise ImageError(f"its description cannot be read ({error}): start the release that wrote it") from error
+        raise SnapshotError(f"its description cannot be read ({error}): start the release that wrote it") from error
 
 
 def seal(name: bytes, data: bytes) -> tuple[bytes, bytes]:

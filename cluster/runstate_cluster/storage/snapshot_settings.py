@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True)
-class ImageLimits:
+class SnapshotSettings:
     """every_s: pause between two images, which is about how much of the log a restart applies.
 
     kept_entries, kept_bytes: of the log, kept behind the image for followers that are a little slow; whichever is less.
@@ -24,5 +24,5 @@ class ImageLimits:
     window_chunks: int = 4
     transfer_log_bytes: int = 1 << 30
     stalled_s: float = 30.0
-    again_s: float = 1.0
+    retry_s: float = 1.0
     compare_every_s: float = 60.0

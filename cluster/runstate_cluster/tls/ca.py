@@ -25,7 +25,7 @@ MEMBERS = "ca"
 CLIENTS = "https-ca"
 AUTHORITY_DAYS = 3650
 # For members whose clocks are behind; a certificate that was made a moment ago is no reason to be turned away.
-_EARLIER = datetime.timedelta(hours=1)
+_BACKDATE = datetime.timedelta(hours=1)
 
 _USAGES = {"content_commitment", "crl_sign", "data_encipherment", "decipher_only", "digital_signature"}
 _USAGES |= {"encipher_only", "key_agreement", "key_cert_sign", "key_encipherment"}
@@ -64,7 +64,7 @@ class Authority:
                 )
             ]
         )
-        draft = _draft(name, name, key, datetime.timedelta(days=AUTHORITY_DAYS))
+        draft = _builder(name, name, key, datetime.timedelta(days=AUTHORITY_DAYS))
         draft = draft.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         draft = draft.add_extension(_usage("key_cert_sign", "crl_sign"), critical=True)
         _write(self.folder, self._name, key, draft.sign(key, hashes.SHA256()))
@@ -95,7 +95,7 @@ class Authority:
         key = ec.generate_private_key(ec.SECP256R1())
         name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, file_name)])
         left = self._own.not_valid_after_utc - datetime.datetime.now(datetime.UTC)
-        draft = _draft(name, self._own.subject, key, min(datetime.timedelta(days=days), left))
+        draft = _builder(name, self._own.subject, key, min(datetime.timedelta(days=days), left))
         draft = draft.add_extension(x509.SubjectAlternativeName(names), critical=False)
         draft = draft.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         draft = draft.add_extension(_usage("digital_signature"), critical=True)
@@ -105,7 +105,7 @@ class Authority:
         return _write(self.folder, file_name, key, draft.sign(self._signing, hashes.SHA256()))
 
 
-def _draft(
+def _builder(
     subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, lasts: datetime.timedelta
 ) -> x509.CertificateBuilder:
     now = datetime.datetime.now(datetime.UTC)
@@ -115,7 +115,7 @@ def _draft(
         .issuer_name(issuer)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(min(now, now + lasts) - _EARLIER)
+        .not_valid_before(min(now, now + lasts) - _BACKDATE)
         .not_valid_after(now + lasts)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
     )

@@ -15,18 +15,18 @@ class CertificateError(Exception):
     """A certificate that does not prove what it must. The message names the file and says what to do."""
 
 
-class Certified(NamedTuple):
+class CertificateInfo(NamedTuple):
     """What a verified certificate says. names: the DNS names that it speaks for. ends_at: its end in Unix seconds."""
 
     names: frozenset[str]
     ends_at: float
 
 
-def certified(connection: "ssl.SSLObject | ssl.SSLSocket") -> Certified:
+def peer_certificate(connection: "ssl.SSLObject | ssl.SSLSocket") -> CertificateInfo:
     """What the other side's verified certificate says; nothing when there is none."""
     told: Any = connection.getpeercert() or {}
     names = frozenset(value for kind, value in told.get("subjectAltName", ()) if kind == "DNS")
-    return Certified(names, float(ssl.cert_time_to_seconds(told["notAfter"])) if told else 0.0)
+    return CertificateInfo(names, float(ssl.cert_time_to_seconds(told["notAfter"])) if told else 0.0)
 
 
 def peer_contexts(authority: Path, certificate: Path, key: Path) -> tuple[ssl.SSLContext, ssl.SSLContext]:
@@ -51,7 +51,9 @@ def peer_contexts(authority: Path, certificate: Path, key: Path) -> tuple[ssl.SS
     return contexts[0], contexts[1]
 
 
-def prove(server: ssl.SSLContext, client: ssl.SSLContext, hostname: str | None = None) -> Certified:
+def verify_own_certificate(
+    server: ssl.SSLContext, client: ssl.SSLContext, hostname: str | None = None
+) -> CertificateInfo:
     """What this node's certificate says, once it has passed what others will ask of it.
 
     Both contexts are of the same files: they greet each other in memory, so an expired certificate, or one of another
@@ -71,7 +73,7 @@ def prove(server: ssl.SSLContext, client: ssl.SSLContext, hostname: str | None =
                 raise CertificateError(reason(error)) from error
     if waiting:
         raise CertificateError("the two ends of a connection do not come to an end with their greeting")
-    return certified(dialling)
+    return peer_certificate(dialling)
 
 
 def reason(error: OSError) -> str:

@@ -12,8 +12,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 from runstate_cluster.config.node_config import NodeConfig
-from runstate_cluster.runtime.file_watcher import WatchedFiles
-from runstate_cluster.tls.contexts import CertificateError, peer_contexts, prove
+from runstate_cluster.runtime.file_watcher import FileWatcher
+from runstate_cluster.tls.contexts import CertificateError, peer_contexts, verify_own_certificate
 
 log = logging.getLogger("cluster.peer_certificates")
 
@@ -29,11 +29,11 @@ class PeerCertificates:
         """Raises CertificateError when the files cannot be used."""
         self._node_id = node_id
         self._paths = (authority, certificate, key)
-        self._files = WatchedFiles("certificates", self._paths, self._read, CertificateError)
+        self._files = FileWatcher("certificates", self._paths, self._read, CertificateError)
 
-    def look(self) -> bool:
+    def reload(self) -> bool:
         """Take up files that have changed. Returns whether the contexts are new."""
-        if not self._files.look():
+        if not self._files.poll():
             return False
         log.info("new certificates are in use; this node's ends on %s", day(self.ends_at))
         return True
@@ -42,7 +42,7 @@ class PeerCertificates:
         authority, certificate, key = self._paths
         server, client = peer_contexts(authority, certificate, key)
         try:
-            names, ends_at = prove(server, client)
+            names, ends_at = verify_own_certificate(server, client)
         except CertificateError as error:
             raise CertificateError(
                 f"{certificate} would not be accepted by the other members, who ask for the authority of {authority}: "

@@ -26,7 +26,9 @@ def peer_address(address: str, what: str, *, encrypted: bool, allow_plaintext: b
     return parsed
 
 
-def peer_places(addresses: Mapping[str, str], encrypted: bool, allow_plaintext: bool) -> dict[str, tuple[str, int]]:
+def parse_peer_addresses(
+    addresses: Mapping[str, str], encrypted: bool, allow_plaintext: bool
+) -> dict[str, tuple[str, int]]:
     """Host and port of each node, by its id. As `peer_address`."""
     return {
         name: peer_address(address, f"the address of {name}", encrypted=encrypted, allow_plaintext=allow_plaintext)

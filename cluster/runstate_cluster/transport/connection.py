@@ -9,7 +9,7 @@ import asyncio
 import socket
 from typing import Any, Protocol, cast
 
-from runstate_cluster.tls.contexts import Certified, certified
+from runstate_cluster.tls.contexts import CertificateInfo, peer_certificate
 from runstate_cluster.transport.framing import FrameReader, FramingError
 from runstate_cluster.transport.handshake import PeerInfo
 
@@ -34,14 +34,14 @@ class Connection(asyncio.Protocol):
         self.info: PeerInfo | None = None  # what the other side said of itself, once it was accepted
         self.last_promise: dict[str, Any] | None = None
         self.host = self.remote = "nobody"
-        self.certified: Certified | None = None  # what its certificate says, None without TLS
+        self.certificate: CertificateInfo | None = None  # what its certificate says, None without TLS
         self.closed = asyncio.Event()
         self.opened_at = self.heard_at = self.sent_at = 0.0
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
-        self._waiting: list[bytes] = []
-        self._waiting_bytes = 0
-        self._turn_begun = False
+        self._batch: list[bytes] = []
+        self._batch_bytes = 0
+        self._batching = False
 
     # ------------------------------------------------------------------ asyncio's side
 
@@ -55,7 +55,7 @@ class Connection(asyncio.Protocol):
         if isinstance(address, tuple):
             self.host, self.remote = address[0], f"{address[0]}:{address[1]}"
         encrypted = transport.get_extra_info("ssl_object")
-        self.certified = None if encrypted is None else certified(encrypted)
+        self.certificate = None if encrypted is None else peer_certificate(encrypted)
         self._owner.on_open(self)
 
     def data_received(self, data: bytes) -> None:
@@ -77,18 +77,18 @@ class Connection(asyncio.Protocol):
 
     def send(self, frame: bytes) -> None:
         """Never blocks. What a closed connection is given is dropped."""
-        if self._turn_begun:
-            self._waiting.append(frame)
-            self._waiting_bytes += len(frame)
+        if self._batching:
+            self._batch.append(frame)
+            self._batch_bytes += len(frame)
             return
-        self._turn_begun = True
-        self._loop.call_soon(self._end_turn)
+        self._batching = True
+        self._loop.call_soon(self._flush_batch)
         self._write(frame)
 
-    def _end_turn(self) -> None:
-        self._turn_begun = False
-        if self._waiting:
-            frames, self._waiting, self._waiting_bytes = self._waiting, [], 0
+    def _flush_batch(self) -> None:
+        self._batching = False
+        if self._batch:
+            frames, self._batch, self._batch_bytes = self._batch, [], 0
             self._write(b"".join(frames))
 
     def _write(self, data: bytes) -> None:
@@ -101,7 +101,7 @@ class Connection(asyncio.Protocol):
         """What was sent and has not been taken by the kernel yet."""
         if self._transport is None or self.closed.is_set():
             return 0
-        return self._waiting_bytes + self._transport.get_write_buffer_size()
+        return self._batch_bytes + self._transport.get_write_buffer_size()
 
     def close(self, reason: str, last_frame: bytes | None = None) -> None:
         """End it, at once, and tell the owner why. With a last_frame, that and what was sent before still leave."""
@@ -111,7 +111,7 @@ class Connection(asyncio.Protocol):
             if last_frame is None:
                 self._transport.abort()
             else:
-                self._end_turn()
+                self._flush_batch()
                 self._transport.write(last_frame)
                 self._transport.close()
         self.closed.set()

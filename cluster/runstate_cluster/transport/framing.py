@@ -10,7 +10,7 @@ MAX_FRAME_BYTES = 8 << 20
 LENGTH_BYTES = 4
 
 # None as a frame says "still here" when there is nothing else to say.
-STILL_HERE = b"\x00\x00\x00\x01\xc0"
+KEEPALIVE = b"\x00\x00\x00\x01\xc0"
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder().decode

@@ -43,7 +43,7 @@ class PeerInfo(msgspec.Struct, frozen=True, array_like=True):
     release: str = ""
 
 
-class HelloError(Exception):
+class HandshakeError(Exception):
     """The other side is no member that this node can talk to. The message is for both operators."""
 
 
@@ -79,13 +79,15 @@ def _reason(frame: object, kind: str) -> str | None:
 def read_hello(frame: object) -> PeerInfo:
     """The hello in a frame. Raises HelloError when it is none, or of another protocol."""
     if not isinstance(frame, list) or len(frame) < 2 or frame[0] != HELLO:
-        raise HelloError("the first frame is no hello")
+        raise HandshakeError("the first frame is no hello")
     if frame[1] != PROTOCOL:
-        raise HelloError(f"it speaks peer protocol {frame[1]!r:.40}, this node {PROTOCOL}: their releases do not fit")
+        raise HandshakeError(
+            f"it speaks peer protocol {frame[1]!r:.40}, this node {PROTOCOL}: their releases do not fit"
+        )
     try:
         info = msgspec.convert(frame[1:], PeerInfo)
     except msgspec.ValidationError as error:
-        raise HelloError(f"its hello is malformed: {error}") from None
+        raise HandshakeError(f"its hello is malformed: {error}") from None
     for field, text, most in (
         ("cluster id", info.cluster_id, ID_CHARACTERS),
         ("node id", info.node_id, ID_CHARACTERS),
@@ -93,11 +95,11 @@ def read_hello(frame: object) -> PeerInfo:
         ("release", info.release, ID_CHARACTERS),
     ):
         if len(text) > most or not text.isprintable():
-            raise HelloError(f"its hello is malformed: the {field} must be at most {most} printable characters")
+            raise HandshakeError(f"its hello is malformed: the {field} must be at most {most} printable characters")
     return info
 
 
-def judge_hello(
+def check_hello(
     frame: object,
     me: PeerInfo,
     expected: Collection[str],
@@ -112,25 +114,25 @@ def judge_hello(
     """
     other = read_hello(frame)
     if other.cluster_id != me.cluster_id:
-        raise HelloError(
+        raise HandshakeError(
             f"{other.node_id} belongs to cluster {other.cluster_id}, {me.node_id} to {me.cluster_id}: "
             "check the addresses in `peers` and the data directories. If one of the two was recovered "
             "(`runstate recover`), move the other one's directory away and start that with an empty one"
         )
     if other.node_id == me.node_id:
-        raise HelloError(f"two nodes call themselves {me.node_id}, or its address in `peers` leads back to itself")
+        raise HandshakeError(f"two nodes call themselves {me.node_id}, or its address in `peers` leads back to itself")
     if other.node_id not in expected:
         names = ", ".join(sorted(expected)) or "nobody"
-        raise HelloError(
+        raise HandshakeError(
             f"{other.node_id} was not expected by {me.node_id}, but {names}: check ids and addresses in `peers`"
         )
     if certified is not None and other.node_id not in certified:
         names = ", ".join(sorted(certified)) or "nobody"
-        raise HelloError(f"it calls itself {other.node_id}, but its certificate speaks for {names}")
+        raise HandshakeError(f"it calls itself {other.node_id}, but its certificate speaks for {names}")
     present = connected(other.node_id)
     if present is not None and present.incarnation == other.incarnation and present.lives[-1:] != other.lives[-1:]:
         # A copy does not know what the one that is here has promised. If that one has ended, so does its connection.
-        raise HelloError(
+        raise HandshakeError(
             f"{other.node_id} is connected already, and a second process says that it runs on the same disk: one of "
             "the two runs on a copy of its data directory, and must be stopped. After a restart this ends by itself"
         )

@@ -12,7 +12,7 @@ import ssl
 from collections.abc import Callable
 from typing import Any, NoReturn
 
-from runstate_cluster.runtime.file_watcher import LOOK_SECONDS
+from runstate_cluster.runtime.file_watcher import POLL_INTERVAL_S
 from runstate_cluster.tls.reloader import PeerCertificates
 from runstate_cluster.transport.address_policy import TransportError, peer_address
 
@@ -98,8 +98,8 @@ async def renew_certificates(certificates: PeerCertificates, listener: PeerListe
     """Look for replaced files now and then, and take them up. Ends by being cancelled."""
     due = False
     while True:
-        await asyncio.sleep(LOOK_SECONDS)
-        due = certificates.look() or due
+        await asyncio.sleep(POLL_INTERVAL_S)
+        due = certificates.reload() or due
         if due:
             try:
                 await listener.renew(certificates.server)

@@ -28,7 +28,7 @@ from runstate_cluster.runtime.interfaces import Message
 from runstate_cluster.transport.handshake import PeerInfo, hello_frame
 
 PEERS_FILE = "peers.json"
-START_EMPTY = (
+REPLACE_DISK_ADVICE = (
     "as for a lost disk, move its data directory away, start it with an empty one and admit it (runstate node admit)"
 )
 # Of these the term was durable at their sender before they left.
@@ -37,7 +37,7 @@ PROMISES = frozenset(("append_entries", "appended", "vote"))
 log = logging.getLogger("cluster.lives")
 
 
-class Met(msgspec.Struct, frozen=True):
+class SeenBoot(msgspec.Struct, frozen=True):
     """The latest life that was met of a disk: which one it was, counted from 1, and its id. term: the highest seen."""
 
     incarnation: int
@@ -46,21 +46,21 @@ class Met(msgspec.Struct, frozen=True):
     term: int = 0
 
 
-def _encode(met: dict[str, Met]) -> bytes:
+def _encode(met: dict[str, SeenBoot]) -> bytes:
     """With a checksum: one flipped digit would end another node for ever."""
     content = msgspec.json.encode(met)
     return content + b"\n%08x\n" % zlib.crc32(content)
 
 
-def _decode(data: bytes) -> dict[str, Met]:
+def _decode(data: bytes) -> dict[str, SeenBoot]:
     """Raises msgspec.DecodeError. A file of before there was a checksum has none."""
     content, _, checksum = data.partition(b"\n")
     if checksum and checksum.strip() != b"%08x" % zlib.crc32(content):
         raise msgspec.DecodeError("the checksum does not match")
-    return msgspec.json.decode(content, type=dict[str, Met])
+    return msgspec.json.decode(content, type=dict[str, SeenBoot])
 
 
-class PeerLives:
+class BootHistory:
     """What this node remembers of the disks of its peers."""
 
     def __init__(
@@ -75,10 +75,10 @@ class PeerLives:
         self._term = term
         self._condemn = condemn
         self._file = None if folder is None else folder / PEERS_FILE
-        self._met: dict[str, Met] = {}
+        self._seen: dict[str, SeenBoot] = {}
         if self._file is not None and self._file.exists():
             try:
-                self._met = _decode(self._file.read_bytes())
+                self._seen = _decode(self._file.read_bytes())
             except msgspec.DecodeError as error:
                 log.error("%s is damaged (%s): what was known of the peers' disks is forgotten", self._file, error)
 
@@ -86,47 +86,47 @@ class PeerLives:
         """The hello of this node as it is now."""
         return hello_frame(msgspec.structs.replace(me, term=self._term()))
 
-    def refused_by(self, node_id: str, reason: str) -> str:
+    def on_rejected(self, node_id: str, reason: str) -> str:
         """A peer has met a later life of this node's disk. Returns why this node has to end."""
         self._condemn(f"{node_id} said: {reason}")
         return f"{node_id} refuses this node: {reason}"
 
-    def outdated(self, info: PeerInfo) -> str | None:
+    def detect_rollback(self, info: PeerInfo) -> str | None:
         """Why this peer runs on an older copy of its disk; None when nothing tells so. info: of its hello."""
-        met = self._met.get(info.node_id)
+        met = self._seen.get(info.node_id)
         if met is None or met.incarnation != info.incarnation or not info.lives:
             return None
         place = met.life - 1 - (info.life - len(info.lives))  # of the life that was met, among those that it tells
         if info.life < met.life or (place >= 0 and info.lives[place] != met.id):
             return (
                 f"{info.node_id} runs on an older copy of its disk, from before its start number {met.life}, and does "
-                f"not know what it promised since: {START_EMPTY}"
+                f"not know what it promised since: {REPLACE_DISK_ADVICE}"
             )
         if info.term < met.term:
             return (
                 f"{info.node_id} runs on an older copy of its disk, of term {info.term} though it was in term "
-                f"{met.term}, and does not know what it promised since: {START_EMPTY}"
+                f"{met.term}, and does not know what it promised since: {REPLACE_DISK_ADVICE}"
             )
         return None
 
-    def meet(self, info: PeerInfo) -> None:
+    def record_boot(self, info: PeerInfo) -> None:
         """This peer was accepted: remember its life, durably."""
         if not info.lives:
             return
-        before, met = self._met.get(info.node_id), Met(info.incarnation, info.life, info.lives[-1], info.term)
-        self._met[info.node_id] = met
+        before, met = self._seen.get(info.node_id), SeenBoot(info.incarnation, info.life, info.lives[-1], info.term)
+        self._seen[info.node_id] = met
         if self._file is not None and (before is None or (before.incarnation, before.id) != (met.incarnation, met.id)):
             try:
-                write_durably(self._file, _encode(self._met))
+                write_durably(self._file, _encode(self._seen))
             except OSError as error:
                 log.error("%s cannot be written (%s): it is known until this node ends", self._file, error.strerror)
 
-    def heard(self, info: PeerInfo, message: Message) -> None:
+    def record_term(self, info: PeerInfo, message: Message) -> None:
         """The last of PROMISES on a connection that ends. info: of its hello; by now the peer may have another disk,
         which knows nothing of that term.
         """
-        met = self._met.get(info.node_id)
+        met = self._seen.get(info.node_id)
         if met is not None and met.incarnation == info.incarnation:
             term = message.get("term")
             if isinstance(term, int) and term > met.term:
-                self._met[info.node_id] = msgspec.structs.replace(met, term=term)
+                self._seen[info.node_id] = msgspec.structs.replace(met, term=term)

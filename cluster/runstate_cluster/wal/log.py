@@ -21,15 +21,15 @@ from runstate_cluster.runtime.interfaces import InstallMark
 from runstate_cluster.wal.records import (
     ENTRY_COMMAND,
     FORMAT,
-    JournalError,
-    JournalIdentity,
-    JournalState,
     LogEntry,
-    not_written,
+    WalError,
+    WalIdentity,
+    WalState,
+    write_error,
 )
 from runstate_cluster.wal.segments import SEGMENT_BYTES
-from runstate_cluster.wal.store import JournalStore
-from runstate_cluster.wal.tail_cache import NO_BOUND, Window, within
+from runstate_cluster.wal.store import WalStore
+from runstate_cluster.wal.tail_cache import NO_BOUND, TailCache, limit_to_bytes
 
 # Raft never elects anybody in a term below 1, and nobody votes before genesis, so that term 1 belongs to the bootstrap
 # alone: the log is (1, term 1) on every node and each later leader has a term of 2 or more. Term 0 would not do: for an
@@ -38,37 +38,37 @@ GENESIS_INDEX = 1
 GENESIS_TERM = 1
 
 
-def begin_journal(
+def create_wal(
     path: str,
-    identity: JournalIdentity,
+    identity: WalIdentity,
     genesis: bytes | None,
     *,
     points: Failpoints | None = None,
     segment_bytes: int = SEGMENT_BYTES,
 ) -> None:
     """Begin a journal in the directory `path`, durable when this returns. Arguments and errors: `Journal.create`."""
-    store = JournalStore(path, create=True, points=points, segment_bytes=segment_bytes)
+    store = WalStore(path, create=True, points=points, segment_bytes=segment_bytes)
     try:
         if store.identity is not None:
-            raise JournalError(f"there is a journal in {path} already, of {store.identity}: it is left as it is.")
+            raise WalError(f"there is a journal in {path} already, of {store.identity}: it is left as it is.")
         if genesis is None:
-            store.commit(JournalState(), [], identity=identity)
+            store.commit(WalState(), [], identity=identity)
         else:
             index, term = GENESIS_INDEX, GENESIS_TERM
-            state = JournalState(term, None, index, first_index=index, last_index=index, last_term=term)
+            state = WalState(term, None, index, first_index=index, last_index=index, last_term=term)
             store.commit(state, [(ENTRY_COMMAND + genesis, index, term)], identity=identity, genesis=genesis)
     except OSError as error:
-        raise JournalError(f"the journal in {path} cannot be begun: {error}.") from error
+        raise WalError(f"the journal in {path} cannot be begun: {error}.") from error
     finally:
         store.close()
 
 
-__all__ = ["ENTRY_COMMAND", "FORMAT", "Journal", "JournalError", "JournalIdentity", "LogEntry"]
+__all__ = ["ENTRY_COMMAND", "FORMAT", "LogEntry", "Wal", "WalError", "WalIdentity"]
 
-WINDOW_BYTES = 32 << 20
+TAIL_CACHE_BYTES = 32 << 20
 
 
-class Journal:
+class Wal:
     """The journal of one node. Not thread-safe."""
 
     def __init__(
@@ -76,7 +76,7 @@ class Journal:
         path: str,
         *,
         failpoints: Failpoints | None = None,
-        window_bytes: int = WINDOW_BYTES,
+        window_bytes: int = TAIL_CACHE_BYTES,
         segment_bytes: int = SEGMENT_BYTES,
     ) -> None:
         """Open the journal in the directory `path` and check every record.
@@ -84,25 +84,25 @@ class Journal:
         window_bytes: about how much of the end of the log is kept in memory. segment_bytes: size of a new
         file. Raises JournalError when there is none, or when it is damaged, mixed or of another format.
         """
-        self._store = JournalStore(path, points=failpoints, segment_bytes=segment_bytes)
+        self._store = WalStore(path, points=failpoints, segment_bytes=segment_bytes)
         self.path = path
-        self._failure: JournalError | None = None
+        self._failure: WalError | None = None
         self._dirty = False
-        self._flushes: int | None = None  # the file that is flushed
+        self._flushing_fd: int | None = None  # the file that is flushed
         try:
             if self._store.identity is None:
-                raise JournalError(f"the journal in {path} was never begun: bootstrap the cluster first.")
+                raise WalError(f"the journal in {path} was never begun: bootstrap the cluster first.")
             self._identity = self._store.identity
             self._mark = self._store.mark
             state = self._store.state
             self._term, self._vote, self._commit_index = state.term, state.vote, state.commit_index
             self._first, self._last = state.first_index, state.last_index
-            self._written = self._last  # the file has first ... written as the log has them
+            self._written_index = self._last  # the file has first ... written as the log has them
             self._head: LogEntry | None = None
-            self._window = Window(window_bytes, [])  # the end of the log; empty only when the log is
+            self._cache = TailCache(window_bytes, [])  # the end of the log; empty only when the log is
             for entry in self._store.scan():
-                self._window.append(entry)
-                self._window.shrink(entry[1])
+                self._cache.append(entry)
+                self._cache.shrink(entry[1])
         except BaseException:
             self._store.close()
             raise
@@ -111,24 +111,24 @@ class Journal:
     def create(
         cls,
         path: str,
-        identity: JournalIdentity,
+        identity: WalIdentity,
         genesis: bytes | None = None,
         *,
         failpoints: Failpoints | None = None,
         segment_bytes: int = SEGMENT_BYTES,
-    ) -> "Journal":
+    ) -> "Wal":
         """Begin a journal in the directory `path`, durable when this returns.
 
         genesis: the encoded entry that becomes entry 1 of term 1, known to be committed; without it the log is empty
         (a node that joins later gets entry 1 from the leader). Raises JournalError when there is a journal already.
         """
-        begin_journal(path, identity, genesis, points=failpoints, segment_bytes=segment_bytes)
+        create_wal(path, identity, genesis, points=failpoints, segment_bytes=segment_bytes)
         return cls(path, failpoints=failpoints, segment_bytes=segment_bytes)
 
     # ------------------------------------------------------------------ what it holds
 
     @property
-    def identity(self) -> JournalIdentity:
+    def identity(self) -> WalIdentity:
         return self._identity
 
     @property
@@ -144,7 +144,7 @@ class Journal:
     @property
     def dirty(self) -> bool:
         """True when there is something that is not durable."""
-        return self._dirty or self._flushes is not None
+        return self._dirty or self._flushing_fd is not None
 
     @property
     def first_index(self) -> int:
@@ -159,7 +159,7 @@ class Journal:
     @property
     def last_term(self) -> int:
         """Term of the last entry; 0 for an empty log."""
-        return self._window.last_term
+        return self._cache.last_term
 
     @property
     def durable_index(self) -> int:
@@ -202,8 +202,8 @@ class Journal:
         return self._entry(index)
 
     def _entry(self, index: int) -> LogEntry:
-        if index >= self._window.first_index:
-            return self._window[index]
+        if index >= self._cache.first_index:
+            return self._cache[index]
         if index != self._first:
             return self._store.read(index, 1, NO_BOUND)[0]
         if self._head is None:  # PySyncObj asks for the first entry all the time
@@ -222,13 +222,13 @@ class Journal:
         end = min(index + count, self._last + 1)
         if index >= end:
             return []
-        border = min(end, self._window.first_index)
+        border = min(end, self._cache.first_index)
         if index >= border:
-            return within(self._window.between(index, end), max_bytes)
+            return limit_to_bytes(self._cache.between(index, end), max_bytes)
         older = self._store.read(index, border - index, max_bytes)
         if end == border or len(older) < border - index:
             return older
-        return within(older + self._window.between(border, end), max_bytes)
+        return limit_to_bytes(older + self._cache.between(border, end), max_bytes)
 
     def term_at(self, index: int) -> int:
         """Term of the entry at this index; raises IndexError when it is not in the log."""
@@ -254,41 +254,41 @@ class Journal:
 
     def add(self, command: bytes, idx: int, term: int) -> None:
         """Append one entry. An empty log takes any index, any other the next one only."""
-        self._check_unflushed()
-        if not self._window:
+        self._check_writable()
+        if not self._cache:
             self._first, self._last, self._head = idx, idx - 1, None
         if idx != self._last + 1:
-            raise JournalError(f"entry {idx} does not follow {self._last}: the log would have a gap")
+            raise WalError(f"entry {idx} does not follow {self._last}: the log would have a gap")
         if not self.last_term <= term <= self._term:
-            raise JournalError(
+            raise WalError(
                 f"entry {idx} has term {term}, but the last one {self.last_term} and the current term is {self._term}"
             )
-        self._window.append((command, idx, term))
+        self._cache.append((command, idx, term))
         self._last = idx
         self._dirty = True
 
     def clear(self) -> None:
         """Remove all entries. The next one added may have any index."""
-        self._check_unflushed()
-        self._window.reset([])
-        self._first, self._last, self._written, self._head = 1, 0, 0, None
+        self._check_writable()
+        self._cache.reset([])
+        self._first, self._last, self._written_index, self._head = 1, 0, 0, None
         self._dirty = True
 
     def deleteEntriesFrom(self, entryFrom: int) -> None:  # noqa: N802, N803
         """Truncate: remove the entry at this position and all after it."""
-        self._check_unflushed()
+        self._check_writable()
         if entryFrom >= len(self):
             return
         if entryFrom <= 0:
             self.clear()
             return
         last = self._first + entryFrom - 1
-        if last >= self._window.first_index:
-            self._window.truncate(last)
+        if last >= self._cache.first_index:
+            self._cache.truncate(last)
         else:
-            self._window.reset(self._store.read(last, 1, NO_BOUND))
+            self._cache.reset(self._store.read(last, 1, NO_BOUND))
         self._last = last
-        self._written = min(self._written, last)
+        self._written_index = min(self._written_index, last)
         self._dirty = True
 
     def deleteEntriesTo(self, entryTo: int) -> None:  # noqa: N802, N803
@@ -300,16 +300,16 @@ class Journal:
             self.clear()
             return
         self._first, self._head = self._first + entryTo, None
-        self._window.drop_before(self._first)
+        self._cache.drop_before(self._first)
         self._dirty = True
 
     def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:  # noqa: N802, N803
         """Set the current term and the vote in it. Raises JournalError for what Raft forbids."""
-        self._check_unflushed()
+        self._check_writable()
         if term < self._term:
-            raise JournalError(f"the current term would go down from {self._term} to {term}")
+            raise WalError(f"the current term would go down from {self._term} to {term}")
         if term == self._term and self._vote is not None and votedForNodeId != self._vote:
-            raise JournalError(f"the vote of term {term} would change from {self._vote} to {votedForNodeId}")
+            raise WalError(f"the vote of term {term} would change from {self._vote} to {votedForNodeId}")
         if (term, votedForNodeId) != (self._term, self._vote):
             self._term, self._vote = term, votedForNodeId
             self._dirty = True
@@ -321,7 +321,7 @@ class Journal:
 
     def set_mark(self, mark: InstallMark | None) -> None:
         """Note that an install is under way, or (None) that none is."""
-        self._check_unflushed()
+        self._check_writable()
         if mark != self._mark:
             self._mark = mark
             self._dirty = True
@@ -331,12 +331,12 @@ class Journal:
 
         Raises JournalError when it failed, and so does every call from then on.
         """
-        self._check_unflushed()
+        self._check_writable()
         if self._dirty:
-            with self._failing():
-                self._store.commit(*self._unwritten())
+            with self._record_failure():
+                self._store.commit(*self._pending_changes())
             self._dirty = False
-            self._synced()
+            self._on_synced()
 
     def begin_sync(self) -> int | None:
         """As `sync`, but the caller flushes the file that is returned, and then calls `end_sync`.
@@ -344,50 +344,50 @@ class Journal:
         In between the log's head may be removed, and nothing else be changed. Returns None and does nothing when there
         is nothing to flush, or when one flush is not enough. Raises JournalError.
         """
-        self._check_unflushed()
+        self._check_writable()
         if self._dirty:
-            with self._failing():
-                self._flushes = self._store.begin(*self._unwritten())
-        self._dirty = self._dirty and self._flushes is None
-        return self._flushes
+            with self._record_failure():
+                self._flushing_fd = self._store.begin(*self._pending_changes())
+        self._dirty = self._dirty and self._flushing_fd is None
+        return self._flushing_fd
 
     def end_sync(self, error: OSError | None) -> None:
         """The flush ended, well or with this error. Raises JournalError."""
-        assert self._flushes is not None
-        with self._failing():
+        assert self._flushing_fd is not None
+        with self._record_failure():
             if error is not None:
                 raise error
             self._store.finish()
-        self._flushes = None
-        self._synced()
+        self._flushing_fd = None
+        self._on_synced()
 
-    def _unwritten(self) -> tuple[JournalState, list[LogEntry], InstallMark | None]:
+    def _pending_changes(self) -> tuple[WalState, list[LogEntry], InstallMark | None]:
         commit_index = min(self._commit_index, self._last)
-        state = JournalState(self._term, self._vote, commit_index, self._first, self._last, self.last_term)
-        start = max(self._written + 1, self._first)
-        entries = self._window.between(start, self._last + 1) if self._last >= start else []
+        state = WalState(self._term, self._vote, commit_index, self._first, self._last, self.last_term)
+        start = max(self._written_index + 1, self._first)
+        entries = self._cache.between(start, self._last + 1) if self._last >= start else []
         return state, entries, self._mark
 
-    def _synced(self) -> None:
-        self._window.shrink(self._last)
-        self._written = self._last
+    def _on_synced(self) -> None:
+        self._cache.shrink(self._last)
+        self._written_index = self._last
 
     @contextmanager
-    def _failing(self) -> Iterator[None]:
+    def _record_failure(self) -> Iterator[None]:
         try:
             yield
         except BaseException as error:
-            self._failure = not_written(self.path, error)
+            self._failure = write_error(self.path, error)
             raise self._failure from error
 
     def _check(self) -> None:
         if self._failure is not None:
             raise self._failure
 
-    def _check_unflushed(self) -> None:
+    def _check_writable(self) -> None:
         self._check()
-        if self._flushes is not None:
-            raise JournalError("the journal would be changed while it is flushed")
+        if self._flushing_fd is not None:
+            raise WalError("the journal would be changed while it is flushed")
 
     def close(self) -> None:
         """Close the file. What was not synced was promised to nobody and is dropped."""

@@ -3,10 +3,10 @@
 from collections.abc import Iterator
 from pathlib import Path
 
-from runstate_cluster.wal.records import JournalError, LogEntry
+from runstate_cluster.wal.records import LogEntry, WalError
 from runstate_cluster.wal.sectors import SECTOR_BYTES
-from runstate_cluster.wal.segments import Segments, sizes
-from runstate_cluster.wal.store import JournalStore
+from runstate_cluster.wal.segments import Segments, segment_sizes
+from runstate_cluster.wal.store import WalStore
 
 ATTEMPTS = 10
 
@@ -15,12 +15,14 @@ class _CopiedSegments(Segments):
     """Segments in memory that discard the repairs of recovery. The copy ends with the first truncated file."""
 
     def __init__(self, path: str) -> None:
-        self._directory = self._written = self._read = None  # closed, so inherited methods cannot open a segment
+        self._directory = self._write_handle = self._read_handle = (
+            None  # closed, so inherited methods cannot open a segment
+        )
         self.sizes = {}
         self.files: dict[int, Path] = {}
         self.truncated: tuple[int, int] | None = None  # segment number and length
         self._data: dict[int, bytes] = {}
-        for number, size in sizes(path).items():
+        for number, size in segment_sizes(path).items():
             self.files[number] = Path(path, f"log-{number}-{size}")
             data = self.files[number].read_bytes()
             if len(data) < size:
@@ -31,7 +33,7 @@ class _CopiedSegments(Segments):
             if self.truncated:
                 break
 
-    def whole(self, number: int) -> bytes:
+    def read_all(self, number: int) -> bytes:
         return self._data[number]
 
     def read(self, number: int, offset: int, count: int) -> bytes:
@@ -44,7 +46,7 @@ class _CopiedSegments(Segments):
         """Leave a stale segment in place."""
 
 
-class JournalCopy(JournalStore):
+class WalCopy(WalStore):
     """The log up to the first damaged record. damage: describes that record; None if the WAL is intact."""
 
     def __init__(self, path: str) -> None:
@@ -68,17 +70,17 @@ class JournalCopy(JournalStore):
     def _load(self) -> None:
         try:
             super()._load()
-        except JournalError as error:
+        except WalError as error:
             self.damage = str(error)
         if self._copied.truncated:
             truncated = self._damaged(*self._copied.truncated, "the file is truncated")
             self.damage = f"{self.damage or ''} {truncated}".lstrip()
 
-    def _damaged(self, number: int, offset: int, what: str) -> JournalError:
-        return JournalError(f"{self._copied.files[number]} is damaged at offset {offset}: {what}.")
+    def _damaged(self, number: int, offset: int, what: str) -> WalError:
+        return WalError(f"{self._copied.files[number]} is damaged at offset {offset}: {what}.")
 
 
-def copy_journal(path: str) -> JournalCopy:
+def copy_wal(path: str) -> WalCopy:
     """Copy the WAL of a stopped or running node. Raises JournalError or OSError.
 
     A copy that overlaps a write can look damaged, so damage counts only if the next copy has the same.
@@ -86,10 +88,10 @@ def copy_journal(path: str) -> JournalCopy:
     damage = None
     for _ in range(ATTEMPTS):
         try:
-            copy = JournalCopy(path)
+            copy = WalCopy(path)
         except FileNotFoundError:  # log compaction removed a segment
             continue
         if copy.damage in (None, damage):
             return copy
         damage = copy.damage
-    raise JournalError(f"{path} changed during each of {ATTEMPTS} attempts to copy it. Retry, or stop the node.")
+    raise WalError(f"{path} changed during each of {ATTEMPTS} attempts to copy it. Retry, or stop the node.")

@@ -15,25 +15,25 @@ ENTRY_COMMAND = b"\x20"
 
 LogEntry = tuple[bytes, int, int]  # command, index, term; the order is PySyncObj's
 
-START_EMPTY = (
+REPLACE_NODE_ADVICE = (
     "The other members still have what it acknowledged: move the data directory away, start this node with an empty "
     "one and admit its new incarnation. Never run a node on a journal that was edited or pieced together."
 )
 
 
-class JournalError(Exception):
+class WalError(Exception):
     """The journal cannot be trusted or written. The message says what is wrong and what to do. The node must end."""
 
 
-def not_written(path: str, error: BaseException) -> JournalError:
+def write_error(path: str, error: BaseException) -> WalError:
     """For a write or a sync that failed."""
-    return JournalError(
+    return WalError(
         f"the journal in {path} could not be written: {error or type(error).__name__}. Free space on the disk or "
         "replace it, then start the node again. Nothing was acknowledged that is not on disk."
     )
 
 
-class JournalIdentity(msgspec.Struct, frozen=True, array_like=True):
+class WalIdentity(msgspec.Struct, frozen=True, array_like=True):
     """Whose journal this is. Written with its first transaction and equal to the directory's and every hello's."""
 
     cluster_id: str
@@ -48,7 +48,7 @@ class JournalIdentity(msgspec.Struct, frozen=True, array_like=True):
         return zlib.crc32(f"{self.cluster_id}/{self.node_id}/{self.incarnation}".encode())
 
 
-class JournalState(msgspec.Struct, frozen=True, array_like=True):
+class WalState(msgspec.Struct, frozen=True, array_like=True):
     """What Raft keeps beside the log, and the log's ends. Rewritten by every transaction.
 
     commit_index is a hint: known to be committed, maybe not the newest. An empty log has first_index 1, last_index 0.
@@ -62,7 +62,7 @@ class JournalState(msgspec.Struct, frozen=True, array_like=True):
     last_term: int = 0
 
 
-class SegmentHead(msgspec.Struct, frozen=True, array_like=True):
+class SegmentHeader(msgspec.Struct, frozen=True, array_like=True):
     """What the first record of each segment says besides, so that all older ones can be removed.
 
     number: of the segment. follows: the owner of the segments before it; another one than the identity's
@@ -71,7 +71,7 @@ class SegmentHead(msgspec.Struct, frozen=True, array_like=True):
 
     number: int
     follows: int
-    identity: JournalIdentity
+    identity: WalIdentity
     genesis: bytes | None
 
 
@@ -81,11 +81,11 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
     marked: whether `mark` is said anew; the first record of a segment always does.
     """
 
-    state: JournalState
+    state: WalState
     entries: Sequence[LogEntry]
     marked: bool
     mark: InstallMark | None
-    head: SegmentHead | None = None
+    head: SegmentHeader | None = None
 
 
 _record_decoder = msgspec.msgpack.Decoder(Record)
@@ -98,6 +98,4 @@ def decode_record(data: bytes) -> Record:
     try:
         return _record_decoder.decode(data)
     except msgspec.DecodeError as error:
-        raise JournalError(
-            f"a record of the journal cannot be read ({error}): start the release that wrote it."
-        ) from error
+        raise WalError(f"a record of the journal cannot be read ({error}): start the release that wrote it.") from error

@@ -29,7 +29,7 @@ CONTENT_BYTES = SECTOR_BYTES - _HEAD_BYTES
 _ZERO = bytes(SECTOR_BYTES)
 
 
-class Damaged(Exception):
+class CorruptionError(Exception):
     """What stands there is neither whole nor what a write that was cut off leaves."""
 
 
@@ -53,15 +53,15 @@ def encode(owner: int, sequence: int, record: bytes) -> bytes:
     return b"".join(sectors)
 
 
-def end(owner: int, sequence: int) -> bytes:
+def end_marker(owner: int, sequence: int) -> bytes:
     """The last sector of a file behind which, in the next one, the record `sequence` is durable."""
     rest = _HEADER.pack(owner, sequence, _END) + bytes(CONTENT_BYTES)
     return _CHECKSUM.pack(zlib.crc32(rest)) + rest
 
 
-def has_end(data: bytes, owner: int, sequence: int) -> bool:
+def has_end_marker(data: bytes, owner: int, sequence: int) -> bool:
     """Whether the record of that sequence is known to be in the next file."""
-    return data[-SECTOR_BYTES:] == end(owner, sequence)
+    return data[-SECTOR_BYTES:] == end_marker(owner, sequence)
 
 
 def size_of(record_bytes: int) -> int:
@@ -74,16 +74,16 @@ def decode(sector: bytes) -> Sector | None:
     if _CHECKSUM.unpack_from(sector)[0] != zlib.crc32(sector[_CHECKSUM.size :]) or len(sector) != SECTOR_BYTES:
         if sector == _ZERO:
             return None
-        raise Damaged("the checksum of a sector does not match")
+        raise CorruptionError("the checksum of a sector does not match")
     owner, sequence, place = _HEADER.unpack_from(sector, _CHECKSUM.size)
     return Sector(owner, sequence, place, sector[_HEAD_BYTES:])
 
 
-def first_at(data: bytes, offset: int) -> Sector | None:
+def sector_at(data: bytes, offset: int) -> Sector | None:
     """The sector at this offset; None when it is zero, damaged or not all there."""
     try:
         return decode(data[offset : offset + SECTOR_BYTES])
-    except (Damaged, struct.error):
+    except (CorruptionError, struct.error):
         return None
 
 
@@ -94,7 +94,7 @@ def size_at(data: bytes, offset: int) -> int:
 
 def record_at(data: bytes, offset: int, owner: int, sequence: int) -> bytes | None:
     """The record of that owner and sequence which begins at this offset; None when it does not stand there whole."""
-    first = first_at(data, offset)
+    first = sector_at(data, offset)
     if first is None or first[:3] != (owner, sequence, 0):
         return None
     (length,) = _LENGTH.unpack_from(first.content)
@@ -103,14 +103,14 @@ def record_at(data: bytes, offset: int, owner: int, sequence: int) -> bytes | No
         return None
     contents = [first.content]
     for place, start in enumerate(range(offset + SECTOR_BYTES, end, SECTOR_BYTES), 1):
-        sector = first_at(data, start)
+        sector = sector_at(data, start)
         if sector is None or sector[:3] != (owner, sequence, place):
             return None
         contents.append(sector.content)
     return b"".join(contents)[_LENGTH.size : _LENGTH.size + length]
 
 
-def cut_off_bytes(data: bytes, offset: int, owner: int, sequence: int) -> int:
+def torn_write_bytes(data: bytes, offset: int, owner: int, sequence: int) -> int:
     """How far behind offset, where no whole record begins, a write of the record `sequence` that was cut off reaches.
 
     The end of the file is no part of it. The first record of a file may be of an owner that is new: there the journal
@@ -118,18 +118,18 @@ def cut_off_bytes(data: bytes, offset: int, owner: int, sequence: int) -> int:
     Raises Damaged when that is not all that can be behind the last record.
     """
     reach = 0
-    end_of_data = len(data) - SECTOR_BYTES if has_end(data, owner, sequence) else len(data)
+    end_of_data = len(data) - SECTOR_BYTES if has_end_marker(data, owner, sequence) else len(data)
     for start in range(offset, end_of_data, SECTOR_BYTES):
         sector = decode(data[start : start + SECTOR_BYTES])
         if sector is None:
             continue
         if sector.owner != owner and (offset or sector.sequence != sequence):
-            raise Damaged("another journal's record stands there")
+            raise CorruptionError("another journal's record stands there")
         if sector.sequence < sequence:
             continue
         if sector.sequence > sequence:
-            raise Damaged(f"record {sector.sequence} stands there, but not record {sequence} before it")
+            raise CorruptionError(f"record {sector.sequence} stands there, but not record {sequence} before it")
         if sector.place * SECTOR_BYTES != start - offset:
-            raise Damaged(f"a piece of record {sequence} stands where it does not belong")
+            raise CorruptionError(f"a piece of record {sequence} stands where it does not belong")
         reach = start - offset + SECTOR_BYTES
     return reach

@@ -24,32 +24,36 @@ from runstate_cluster.runtime.interfaces import InstallMark
 from runstate_cluster.wal import sectors as wal_sectors
 from runstate_cluster.wal.records import (
     FORMAT,
-    START_EMPTY,
-    JournalError,
-    JournalIdentity,
-    JournalState,
+    REPLACE_NODE_ADVICE,
     LogEntry,
     Record,
-    SegmentHead,
+    SegmentHeader,
+    WalError,
+    WalIdentity,
+    WalState,
     decode_record,
     encode_record,
 )
-from runstate_cluster.wal.sectors import SECTOR_BYTES, Damaged
-from runstate_cluster.wal.segments import SEGMENT_BYTES, InUse, Segments, has_former_journal, sizes
+from runstate_cluster.wal.sectors import SECTOR_BYTES, CorruptionError
+from runstate_cluster.wal.segments import SEGMENT_BYTES, DirectoryInUseError, Segments, has_legacy_wal, segment_sizes
 
 BEFORE_COMMIT = failpoints.declare("journal.before_commit", "a transaction is about to be written and synced")
 AFTER_COMMIT = failpoints.declare("journal.after_commit", "a transaction is durable, nobody has been told")
 
-DROPPED_SEGMENTS = 4  # removed a commit at most: a few milliseconds, and far more than a commit adds
+MAX_SEGMENTS_DROPPED = 4  # removed a commit at most: a few milliseconds, and far more than a commit adds
 _SECTOR_BITS = 24  # of a position: segment number above, sector in it below; a record is smaller than 4 GiB
 
 
 def _advice(error: OSError) -> str:
     """What to do about a file that cannot be used. Only of a disk that fails one would part with."""
-    return START_EMPTY if error.errno == errno.EIO else "Nothing says that it is damaged: mend that and start again."
+    return (
+        REPLACE_NODE_ADVICE
+        if error.errno == errno.EIO
+        else "Nothing says that it is damaged: mend that and start again."
+    )
 
 
-class JournalStore:
+class WalStore:
     """The records of one journal. Used by `runstate_cluster.wal.log`, and by the recovery of a last copy."""
 
     def __init__(
@@ -67,36 +71,36 @@ class JournalStore:
         """
         self.path = path
         self._points = points or failpoints.Failpoints()
-        if has_former_journal(path):
-            raise JournalError(
+        if has_legacy_wal(path):
+            raise WalError(
                 f"the journal in {path} has format 1, this release reads {FORMAT}: start the release that wrote it."
             )
-        if not sizes(path) and not create:
-            raise JournalError(f"there is no journal in {path}.")
-        self.identity: JournalIdentity | None = None
+        if not segment_sizes(path) and not create:
+            raise WalError(f"there is no journal in {path}.")
+        self.identity: WalIdentity | None = None
         self.genesis: bytes | None = None
-        self.state = JournalState()
+        self.state = WalState()
         self.mark: InstallMark | None = None
         self._owner = 0
         self._sequence = 0
         # The segment that is written, its size, where the next record goes.
         self._number = self._size = self._offset = 0
-        self._promised = False  # while loading: whether the next segment is known to have a record
-        self._own_from = 1  # segments before this one are of the journal of another cluster
-        self._begun: tuple[Record, int] | None = None  # what `finish` is for, and its size in bytes
+        self._next_segment_has_record = False  # while loading: whether the next segment is known to have a record
+        self._first_own_segment = 1  # segments before this one are of the journal of another cluster
+        self._pending: tuple[Record, int] | None = None  # what `finish` is for, and its size in bytes
         self._base = 1  # index of the first position
         self._positions = array("Q")  # of the record of each entry
         try:
             self._segments = segments or Segments(path, segment_bytes)
-        except InUse as error:
-            raise JournalError(f"the journal in {error}.") from error
+        except DirectoryInUseError as error:
+            raise WalError(f"the journal in {error}.") from error
         except OSError as error:
-            raise JournalError(f"the journal in {path} cannot be opened: {error}. {_advice(error)}") from error
+            raise WalError(f"the journal in {path} cannot be opened: {error}. {_advice(error)}") from error
         try:
             self._load()
         except OSError as error:
             self.close()
-            raise JournalError(f"the journal in {path} cannot be read: {error}. {_advice(error)}") from error
+            raise WalError(f"the journal in {path} cannot be read: {error}. {_advice(error)}") from error
         except BaseException:
             self.close()
             raise
@@ -107,19 +111,19 @@ class JournalStore:
     # ------------------------------------------------------------------ at the start
 
     def _load(self) -> None:
-        stale = self._segments.stale()
+        stale = self._segments.count_stale()
         numbers = list(self._segments.sizes)
         for number in numbers[stale:]:
             self._load_segment(number, last=number == numbers[-1])
-        self._check_whole()
+        self._check_complete()
         for _ in range(stale):
             self._segments.drop_oldest(reuse=False)
 
     def _load_segment(self, number: int, last: bool) -> None:
-        data = self._segments.whole(number)
+        data = self._segments.read_all(number)
         if len(data) != self._segments.sizes[number]:
             raise self._damaged(number, 0, f"it has {len(data)} bytes, by its name {self._segments.sizes[number]}")
-        first = wal_sectors.first_at(data, 0)
+        first = wal_sectors.sector_at(data, 0)
         if not self._sequence and first is not None:  # the oldest segment may begin with any record
             self._sequence, self._owner = first.sequence - 1, first.owner
         last_offset = offset = 0
@@ -129,34 +133,34 @@ class JournalStore:
             if (record.head is None) != bool(offset):
                 raise self._damaged(number, offset, "a segment begins in its middle")
             if record.head is not None:
-                self._enter(record.head, owner, number)
-            if not self._follows(record):
+                self._load_header(record.head, owner, number)
+            if not self._is_contiguous(record):
                 raise self._damaged(number, offset, "its entries do not follow those before it")
-            self._adopt(record, number, offset)
+            self._apply_record(record, number, offset)
             self._sequence += 1
             last_offset, offset = offset, offset + wal_sectors.size_of(len(found))
         try:
-            cut_off = wal_sectors.cut_off_bytes(data, offset, self._owner, self._sequence + 1)
-        except Damaged as error:
+            cut_off = wal_sectors.torn_write_bytes(data, offset, self._owner, self._sequence + 1)
+        except CorruptionError as error:
             raise self._damaged(number, offset, str(error)) from error
         if not last:
             if cut_off or not offset:
                 raise self._damaged(number, offset, "a record is missing there, and there are later ones")
-            self._promised = wal_sectors.has_end(data, self._owner, self._sequence + 1)
+            self._next_segment_has_record = wal_sectors.has_end_marker(data, self._owner, self._sequence + 1)
             return
-        if wal_sectors.has_end(data, self._owner, self._sequence + 1):
+        if wal_sectors.has_end_marker(data, self._owner, self._sequence + 1):
             raise self._damaged(number, offset, "the segment that followed it is gone")
-        if self._promised and not offset:
+        if self._next_segment_has_record and not offset:
             raise self._damaged(number, offset, "a record is missing there, and it was written")
         self._number, self._size, self._offset = number, len(data), offset
         # Whatever was read is on the disk from here on, and nothing of the write that was cut off is.
         self._segments.write(number, last_offset, data[last_offset:offset] + bytes(cut_off))
 
-    def _enter(self, head: SegmentHead, owner: int, number: int) -> None:
+    def _load_header(self, head: SegmentHeader, owner: int, number: int) -> None:
         """Begin to read a segment: it must be the one that follows those before it."""
         identity = head.identity
         if identity.format != FORMAT:
-            raise JournalError(
+            raise WalError(
                 f"the journal has format {identity.format}, this release reads {FORMAT}: start the release that wrote "
                 "it."
             )
@@ -165,19 +169,19 @@ class JournalStore:
         if identity.owner != owner or (self.identity is not None and self.identity.owner != head.follows):
             raise self._damaged(number, 0, "it was written by another journal: two were mixed into one directory")
         if head.follows != owner:
-            self._own_from = number
+            self._first_own_segment = number
         self.identity, self.genesis, self._owner = identity, head.genesis, owner
 
-    def _check_whole(self) -> None:
+    def _check_complete(self) -> None:
         state = self.state
         held = (self._base, self._base + len(self._positions) - 1)
         if self.identity is not None and state.last_index and held != (state.first_index, state.last_index):
-            raise JournalError(
+            raise WalError(
                 f"the log in {self.path} has entries {held[0]} to {held[1]}, but {state.first_index} to "
-                f"{state.last_index} were written. {START_EMPTY}"
+                f"{state.last_index} were written. {REPLACE_NODE_ADVICE}"
             )
         if self.identity is None and self._segments.sizes and list(self._segments.sizes) != [1]:
-            raise JournalError(f"the journal in {self.path} has lost its identity or state. {START_EMPTY}")
+            raise WalError(f"the journal in {self.path} has lost its identity or state. {REPLACE_NODE_ADVICE}")
 
     # ------------------------------------------------------------------ reading
 
@@ -187,14 +191,14 @@ class JournalStore:
         while index <= self.state.last_index:
             for entry in self.read(index, 64, 1 << 20):
                 if not term <= entry[2] <= self.state.term:
-                    raise JournalError(
+                    raise WalError(
                         f"log entry {index} has term {entry[2]}, after {term} and with a current term of "
-                        f"{self.state.term}: terms never go down. {START_EMPTY}"
+                        f"{self.state.term}: terms never go down. {REPLACE_NODE_ADVICE}"
                     )
                 index, term = index + 1, entry[2]
                 yield entry
         if self.state.last_index and term != self.state.last_term:
-            raise JournalError(f"the last entry has term {term}, not {self.state.last_term}. {START_EMPTY}")
+            raise WalError(f"the last entry has term {term}, not {self.state.last_term}. {REPLACE_NODE_ADVICE}")
 
     def read(self, index: int, count: int, max_bytes: int) -> list[LogEntry]:
         """`count` entries from index on, as far as there are; fewer when one more command would exceed `max_bytes`."""
@@ -216,11 +220,11 @@ class JournalStore:
         number, offset = position >> _SECTOR_BITS, (position & (1 << _SECTOR_BITS) - 1) * SECTOR_BYTES
         try:
             data = self._segments.read(number, offset, SECTOR_BYTES)
-            first = wal_sectors.first_at(data, 0)
+            first = wal_sectors.sector_at(data, 0)
             if first is not None and (size := wal_sectors.size_at(data, 0)) > SECTOR_BYTES:
                 data = self._segments.read(number, offset, size)
         except OSError as error:
-            raise JournalError(f"the journal in {self.path} cannot be read: {error}. {_advice(error)}") from error
+            raise WalError(f"the journal in {self.path} cannot be read: {error}. {_advice(error)}") from error
         record = None if first is None else wal_sectors.record_at(data, 0, first.owner, first.sequence)
         if record is None:
             raise self._damaged(number, offset, "the checksum of a sector does not match")
@@ -230,11 +234,11 @@ class JournalStore:
 
     def commit(
         self,
-        state: JournalState,
+        state: WalState,
         entries: Sequence[LogEntry],
         mark: InstallMark | None = None,
         *,
-        identity: JournalIdentity | None = None,
+        identity: WalIdentity | None = None,
         genesis: bytes | None = None,
     ) -> None:
         """Write one record and sync it: the new state and mark, with `entries` as the end of the log.
@@ -245,7 +249,7 @@ class JournalStore:
         """
         self._points.reach(BEFORE_COMMIT)
         record, data = self._record(state, entries, mark)
-        before = self._number, self._size - SECTOR_BYTES, wal_sectors.end(self._owner, self._sequence + 1)
+        before = self._number, self._size - SECTOR_BYTES, wal_sectors.end_marker(self._owner, self._sequence + 1)
         ends = self._offset + wal_sectors.size_of(len(data)) > before[1]
         if identity is not None or not self._offset or ends:
             ends = 0 < self._offset <= before[1]  # a journal of an earlier release may have a record up to its size
@@ -255,9 +259,9 @@ class JournalStore:
         self._segments.write(self._number, self._offset, sectors)
         if ends:
             self._segments.write(*before)
-        self._committed(record, len(sectors))
+        self._on_committed(record, len(sectors))
 
-    def begin(self, state: JournalState, entries: Sequence[LogEntry], mark: InstallMark | None) -> int | None:
+    def begin(self, state: WalState, entries: Sequence[LogEntry], mark: InstallMark | None) -> int | None:
         """As `commit`, but the caller flushes the file that is returned, and then calls `finish`.
 
         Returns None and does nothing when the record does not fit into the segment: that takes more than one flush.
@@ -268,32 +272,30 @@ class JournalStore:
             return None
         self._points.reach(BEFORE_COMMIT)
         sectors = wal_sectors.encode(self._owner, self._sequence + 1, data)
-        file = self._segments.put(self._number, self._offset, sectors)
-        self._begun = record, size
+        file = self._segments.write_without_sync(self._number, self._offset, sectors)
+        self._pending = record, size
         return file
 
     def finish(self) -> None:
         """What was begun is flushed."""
-        assert self._begun is not None
-        begun, self._begun = self._begun, None
-        self._committed(*begun)
+        assert self._pending is not None
+        begun, self._pending = self._pending, None
+        self._on_committed(*begun)
 
-    def _record(
-        self, state: JournalState, entries: Sequence[LogEntry], mark: InstallMark | None
-    ) -> tuple[Record, bytes]:
+    def _record(self, state: WalState, entries: Sequence[LogEntry], mark: InstallMark | None) -> tuple[Record, bytes]:
         record = Record(state, entries, mark != self.mark, mark if mark != self.mark else None)
-        assert self._follows(record), "the log would have a gap"
+        assert self._is_contiguous(record), "the log would have a gap"
         return record, encode_record(record)
 
-    def _committed(self, record: Record, size_bytes: int) -> None:
-        self._adopt(record, self._number, self._offset)
+    def _on_committed(self, record: Record, size_bytes: int) -> None:
+        self._apply_record(record, self._number, self._offset)
         self._sequence += 1
         self._offset += size_bytes
         self._drop_unneeded()
         self._points.reach(AFTER_COMMIT)
 
     def _begin_segment(
-        self, record: Record, mark: InstallMark | None, identity: JournalIdentity | None, genesis: bytes | None
+        self, record: Record, mark: InstallMark | None, identity: WalIdentity | None, genesis: bytes | None
     ) -> Record:
         """Make the next segment. Returns the record as its first one."""
         assert identity is not None, "a journal begins with its identity"
@@ -302,15 +304,15 @@ class JournalStore:
             self._number -= 1
         number = self._number + 1
         follows = identity.owner if self.identity is None else self._owner
-        record = Record(record.state, record.entries, True, mark, SegmentHead(number, follows, identity, genesis))
-        size = self._segments.begin(number, wal_sectors.size_of(len(encode_record(record))) + SECTOR_BYTES)
+        record = Record(record.state, record.entries, True, mark, SegmentHeader(number, follows, identity, genesis))
+        size = self._segments.create(number, wal_sectors.size_of(len(encode_record(record))) + SECTOR_BYTES)
         if follows != identity.owner:
-            self._own_from = number
+            self._first_own_segment = number
         self.identity, self.genesis, self._owner = identity, genesis, identity.owner
         self._number, self._size, self._offset = number, size, 0
         return record
 
-    def _follows(self, record: Record) -> bool:
+    def _is_contiguous(self, record: Record) -> bool:
         """Whether the log has no gap behind this record."""
         state, entries = record.state, record.entries
         if not entries:
@@ -318,7 +320,7 @@ class JournalStore:
         start, end = entries[0][1], self._base + len(self._positions)
         return start <= end or start == state.first_index or not self._positions
 
-    def _adopt(self, record: Record, number: int, offset: int) -> None:
+    def _apply_record(self, record: Record, number: int, offset: int) -> None:
         """The state behind a record that is on disk."""
         state, entries = record.state, record.entries
         start = entries[0][1] if entries else state.last_index + 1
@@ -339,13 +341,13 @@ class JournalStore:
     def _drop_unneeded(self) -> None:
         """Remove segments below the one that has the first entry of the log."""
         needed = self._positions[0] >> _SECTOR_BITS if self._positions else self._number
-        for _ in range(DROPPED_SEGMENTS):
+        for _ in range(MAX_SEGMENTS_DROPPED):
             oldest = next(iter(self._segments.sizes))
             if oldest >= needed:
                 return
-            self._segments.drop_oldest(reuse=oldest >= self._own_from)
+            self._segments.drop_oldest(reuse=oldest >= self._first_own_segment)
 
-    def _damaged(self, number: int, offset: int, what: str) -> JournalError:
-        return JournalError(
-            f"the journal in {self.path} is damaged, in segment {number} at {offset}: {what}. {START_EMPTY}"
+    def _damaged(self, number: int, offset: int, what: str) -> WalError:
+        return WalError(
+            f"the journal in {self.path} is damaged, in segment {number} at {offset}: {what}. {REPLACE_NODE_ADVICE}"
         )

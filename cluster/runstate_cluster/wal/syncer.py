@@ -10,30 +10,30 @@ from collections.abc import Callable
 
 from runstate_cluster.runtime import failpoints
 from runstate_cluster.runtime.disk_thread import DiskThread
-from runstate_cluster.runtime.fatal import SyncWatch
-from runstate_cluster.wal.log import Journal
+from runstate_cluster.runtime.fatal import SyncWatchdog
+from runstate_cluster.wal.log import Wal
 
 FLUSH = failpoints.declare("journal.flush", "a transaction is written and about to be flushed behind the loop")
 
 
-class JournalSync:
+class WalSyncer:
     """`runstate_cluster.runtime.interfaces.SyncPort` over a journal on a disk. Whatever may hang there is watched."""
 
     def __init__(
-        self, journal: Journal, watch: SyncWatch, thread: DiskThread, points: failpoints.Failpoints | None = None
+        self, journal: Wal, watch: SyncWatchdog, thread: DiskThread, points: failpoints.Failpoints | None = None
     ) -> None:
-        self._journal = journal
+        self._wal = journal
         self._watch = watch
         self._thread = thread
         self._points = points or failpoints.Failpoints()
         self._flushed = threading.Event()
 
     def run(self) -> float:
-        return self._watch.run(self._journal.sync)
+        return self._watch.run(self._wal.sync)
 
     def begin(self, done: Callable[[float], None]) -> bool:
         self._watch.begin()
-        file = self._journal.begin_sync()
+        file = self._wal.begin_sync()
         if file is None:
             self._watch.end()
             return False
@@ -51,11 +51,11 @@ class JournalSync:
 
         def flushed(result: tuple[float, OSError | None]) -> None:
             seconds, failure = result
-            self._watch.run(lambda: self._journal.end_sync(failure))
+            self._watch.run(lambda: self._wal.end_sync(failure))
             done(seconds)
 
         self._flushed.clear()
-        self._thread.do(flush, flushed)
+        self._thread.submit(flush, flushed)
         return True
 
     def wait(self) -> None:

@@ -14,7 +14,7 @@ def _cost(entry: LogEntry) -> int:
     return len(entry[0]) + _OVERHEAD_BYTES
 
 
-def within(entries: list[LogEntry], max_bytes: int) -> list[LogEntry]:
+def limit_to_bytes(entries: list[LogEntry], max_bytes: int) -> list[LogEntry]:
     """The first entry, and those after it that fit into max_bytes of commands with it."""
     if max_bytes == NO_BOUND:
         return entries
@@ -25,7 +25,7 @@ def within(entries: list[LogEntry], max_bytes: int) -> list[LogEntry]:
     return entries
 
 
-class Window:
+class TailCache:
     """Entries `first_index` and following. `limit_bytes` is what `shrink` brings it below, roughly."""
 
     def __init__(self, limit_bytes: int, entries: list[LogEntry]) -> None:

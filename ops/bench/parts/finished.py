@@ -11,7 +11,7 @@ import uvloop
 from ops.bench import images
 from ops.bench.figures import Figure, Given
 from ops.bench.replica import AT_ONCE, Replica
-from runstate_statemachine.idempotency.state import KEPT_MS
+from runstate_statemachine.idempotency.state import RETENTION_MS
 
 TASKS = 100_000
 RECORDS = 1_000_000
@@ -62,7 +62,7 @@ def worker(replica: Replica) -> Callable[[int], None]:
             ]
             replica.apply("messages.complete", results)
             replica.machine.freeze()
-        replica.pass_time(KEPT_MS)
+        replica.pass_time(RETENTION_MS)
         gc.collect()
 
     return finish

@@ -16,7 +16,7 @@ from typing import Any
 
 from ops.bench.figures import Figure, Given
 from ops.bench.replica import AT_ONCE, Replica
-from runstate_cluster.runtime.gc_tuning import calm_collector
+from runstate_cluster.runtime.gc_tuning import tune_gc
 
 FEW, MANY = 100, 1_000_000
 RATIO_MOST = 1.3
@@ -143,7 +143,7 @@ def grown(kind: str) -> tuple[int, float, float]:
 
 def _median(work: Kind, round_: Time) -> float:
     gc.collect()
-    calm_collector()
+    tune_gc()
     for _ in range(ROUNDS // 10):
         round_()
     work.replica.machine.freeze()

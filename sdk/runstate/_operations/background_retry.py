@@ -17,14 +17,14 @@ from runstate._session.session import Space
 from runstate._transport.retrying import Reply
 from runstate.errors import RunstateError, UnavailableError, passes
 
-LATER_SECONDS = (1.0, 5.0, 30.0, 120.0, 600.0)
+RETRY_SECONDS = (1.0, 5.0, 30.0, 120.0, 600.0)
 
 logger = logging.getLogger("runstate")
 
 Call = Callable[[], Coroutine[Any, Any, object]]
 
 
-async def make(
+async def create_or_undo(
     space: Space, path: str, body: Mapping[str, Any], take_back: Callable[[Reply], Coroutine[Any, Any, None]]
 ) -> Reply:
     """POST what makes something. take_back: is given the answer if the caller has gone before it came."""
@@ -44,13 +44,13 @@ async def make(
         reply = await space.request("POST", path, body, idempotency_key=key)
     except (asyncio.CancelledError, UnavailableError) as error:
         if not isinstance(error, UnavailableError) or error.outcome_unknown:
-            private_loop().background(tell(unmake, f"POST {path}: what it may have made is not taken back"))
+            private_loop().spawn(send_with_retries(unmake, f"POST {path}: what it may have made is not taken back"))
         raise
     space.acknowledge(key)
     return reply
 
 
-async def tell(call: Call, otherwise: str, pauses: Sequence[float] = LATER_SECONDS) -> None:
+async def send_with_retries(call: Call, otherwise: str, pauses: Sequence[float] = RETRY_SECONDS) -> None:
     """Make a call that may be repeated, and on whose success nobody depends: a failure is logged, and not raised.
 
     otherwise: what is the case without it, for the log. pauses: seconds before each repeat while no node answers.
@@ -59,13 +59,13 @@ async def tell(call: Call, otherwise: str, pauses: Sequence[float] = LATER_SECON
         await call()
     except UnavailableError as error:
         if pauses and passes(error):
-            private_loop().background(_tell_again(call, otherwise, pauses))
+            private_loop().spawn(_retry_later(call, otherwise, pauses))
         else:
             logger.warning("%s: %s", otherwise, error)
     except RunstateError as refusal:
         logger.warning("%s: %s", otherwise, refusal)
 
 
-async def _tell_again(call: Call, otherwise: str, pauses: Sequence[float]) -> None:
+async def _retry_later(call: Call, otherwise: str, pauses: Sequence[float]) -> None:
     await asyncio.sleep(pauses[0])
-    await tell(call, otherwise, pauses[1:])
+    await send_with_retries(call, otherwise, pauses[1:])

@@ -10,10 +10,10 @@ import logging
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from runstate._operations.background_retry import make, tell
+from runstate._operations.background_retry import create_or_undo, send_with_retries
 from runstate._runtime import money
 from runstate._session.session import Space
-from runstate._transport.retrying import Reply, given
+from runstate._transport.retrying import Reply, drop_none
 from runstate.errors import ConflictError, NotFoundError, StoppedError, UnavailableError
 
 SETTLE_SECONDS = 3600.0  # after which the money of work that nobody settled is free again
@@ -40,7 +40,7 @@ async def amount_field(space: Space, budget: Budget, amount: int) -> dict[str, s
         logger.warning(text, budget["name"], money.text(amount), money.text(unit), UPGRADE)
         return True
 
-    await space.core.known.get((space.id, "rounding", budget["id"]), warn)
+    await space.session.cache.get((space.id, "rounding", budget["id"]), warn)
     return {"amountMinor": str(minor + 1)}
 
 
@@ -53,15 +53,15 @@ async def reserve(space: Space, budget: Budget, scope_id: str, amount: int, sett
     async def give_back(reply: Reply) -> None:
         await void(space, budget, reply.body["reservationId"])
 
-    body = given(scopeId=scope_id, holder=space.core.holder, settleBy=settle_by)
+    body = drop_none(scopeId=scope_id, holder=space.session.holder, settleBy=settle_by)
     body |= await amount_field(space, budget, amount)
-    return (await make(space, f"/budgets/{budget['id']}/reserve", body, give_back)).body
+    return (await create_or_undo(space, f"/budgets/{budget['id']}/reserve", body, give_back)).body
 
 
 async def void(space: Space, budget: Budget, reservation_id: str) -> None:
     """Release a reservation, or what is left of it. One that has ended stays as it is. Raises nothing."""
     what = f"budget {budget['name']!r}: {reservation_id} is not released"
-    await tell(lambda: _void(space, budget, reservation_id), what)
+    await send_with_retries(lambda: _void(space, budget, reservation_id), what)
 
 
 async def _void(space: Space, budget: Budget, reservation_id: str) -> None:
@@ -107,7 +107,7 @@ class Charge:
                 warned = True
                 raise
 
-        await tell(attempt, what, RETRY_SECONDS)
+        await send_with_retries(attempt, what, RETRY_SECONDS)
 
     async def _charge_any(self, held: list[str], amount: int) -> None:
         """Charge one of the reservations, or else a new one. That is added to `held`, so a retry charges once."""
@@ -123,7 +123,7 @@ class Charge:
         try:
             held.append(await self._reserve_nothing(self._scope_id))
         except (StoppedError, NotFoundError):  # an ended run accepts no reservation
-            run = {"name": "late-charge", "deadline": await self._space.moment(SETTLE_SECONDS)}
+            run = {"name": "late-charge", "deadline": await self._space.timestamp_after(SETTLE_SECONDS)}
             scope_id = (await self._space.request("POST", "/scopes", run)).body["id"]
             held.append(await self._reserve_nothing(scope_id))
             await self._space.request("POST", f"/scopes/{scope_id}/complete", {})

@@ -11,14 +11,14 @@ import logging
 from collections.abc import Mapping
 from typing import Any
 
-from runstate._operations.background_retry import tell
+from runstate._operations.background_retry import send_with_retries
 from runstate._runtime.loop import private_loop
-from runstate._session.lease import Hold
+from runstate._session.lease import Lease
 from runstate._session.session import Space
-from runstate._transport.retrying import given, segment
+from runstate._transport.retrying import drop_none, quote_segment
 from runstate.errors import LeaseLostError, NotFoundError, RunstateError, UnavailableError, passes
 
-AGAIN_SECONDS = 1.0
+RETRY_SECONDS = 1.0
 WAIT_MS_MAX = 30_000  # for which the server keeps a request that finds nothing
 
 logger = logging.getLogger("runstate")
@@ -34,59 +34,59 @@ async def mailbox_id(space: Space, name: str) -> str:
         advice = f"make it once with `mailboxes.ensure({name!r})`"
         raise NotFoundError(f"there is no mailbox {name!r} in this space; {advice}", status=404)
 
-    return await space.core.known.get((space.id, "mailboxes", name), ask)
+    return await space.session.cache.get((space.id, "mailboxes", name), ask)
 
 
-class Received:
+class LeasedMessage:
     """A message or task that this client has, until it is handed back, once.
 
     space: settled. message: as `recv` tells it; of an admitted task also with `grants`, `consumptions` and
     `reservations`. key: of the request that asked for it.
     """
 
-    def __init__(self, space: Space, key: str, hold: Hold, message: Mapping[str, Any]) -> None:
+    def __init__(self, space: Space, key: str, hold: Lease, message: Mapping[str, Any]) -> None:
         self.space = space
         self.message = message
-        self.hold = hold  # has ended once this was handed back, and in a forked process, for it is the parent's
+        self.lease = hold  # has ended once this was handed back, and in a forked process, for it is the parent's
         self._key = key
-        self._kept = False
+        self._renewing = False
         self._interrupted = False
         # A consumer cancels its tasks only when the worker ends; other work may just be out of the time it was given.
-        self.of_consumer = False
-        self._handing_back = asyncio.Lock()
+        self.from_consumer = False
+        self._finishing = asyncio.Lock()
 
-    async def keep(self) -> None:
+    async def start_renewing(self) -> None:
         """Renew it by itself from now on: its work begins. Raises LeaseLostError when it must not."""
-        self.hold.raise_if_lost()
-        if not self.hold.ended:
-            self._kept = True
-            self.space.leases.begin(self.hold)
+        self.lease.raise_if_lost()
+        if not self.lease.ended:
+            self._renewing = True
+            self.space.leases.begin(self.lease)
 
     async def renew(self, seconds: int | None) -> None:
         """As `Delivery.renew`."""
-        await self.space.leases.renew(self.hold, seconds)
+        await self.space.leases.renew(self.lease, seconds)
 
-    async def hand_back(self, how: str, **said: Any) -> None:
+    async def finish(self, how: str, **said: Any) -> None:
         """Say what became of it, unless that was said. how: `complete`, `nack` or `take-back`.
 
         Raises LeaseLostError when that does not count any more. After any other error it can be said again.
         """
-        async with self._handing_back:
-            if self.hold.ended:
-                if self.hold.signal.is_set():
-                    raise self.hold.loss()
+        async with self._finishing:
+            if self.lease.ended:
+                if self.lease.signal.is_set():
+                    raise self.lease.lost_error()
                 return
-            self.space.leases.forget(self.hold)  # whatever the last renewal is answered now
+            self.space.leases.untrack(self.lease)  # whatever the last renewal is answered now
             try:
-                await self.space.request("POST", f"{self._place}/{how}", {"token": self._token, **given(**said)})
+                await self.space.request("POST", f"{self._path}/{how}", {"token": self._token, **drop_none(**said)})
             except LeaseLostError as error:
                 self._end(error)
-                raise self.hold.loss() from error
+                raise self.lease.lost_error() from error
             except RunstateError:
-                if self._kept:
-                    self.space.leases.begin(self.hold)
+                if self._renewing:
+                    self.space.leases.begin(self.lease)
                 else:
-                    self.space.leases.let_lapse(self.hold)
+                    self.space.leases.let_expire(self.lease)
                 raise
             self._end()
             self.space.acknowledge(self._key)  # until now it could have been withdrawn by its key
@@ -95,24 +95,24 @@ class Received:
         """Its work is done: that is said again, for as long as it is held, until a node has taken it."""
         while True:
             try:
-                await self.hand_back("complete", result=result)
+                await self.finish("complete", result=result)
                 return
             except UnavailableError as error:
                 if not passes(error):
                     raise
-                logger.warning("%s is done, and no node takes that yet: %s", self.hold.what, error)
-                self.hold.raise_if_lost()
-            await asyncio.sleep(AGAIN_SECONDS)
+                logger.warning("%s is done, and no node takes that yet: %s", self.lease.label, error)
+                self.lease.raise_if_lost()
+            await asyncio.sleep(RETRY_SECONDS)
 
     async def retry(self, **said: Any) -> None:
         """Leave it to another attempt. Of one that is lost or was handed back: nothing."""
-        await self._leave("nack", retry=True, **said)
+        await self._finish_unless_lost("nack", retry=True, **said)
 
-    async def _leave(self, how: str, **said: Any) -> None:
+    async def _finish_unless_lost(self, how: str, **said: Any) -> None:
         try:
-            await self.hand_back(how, **said)
+            await self.finish(how, **said)
         except LeaseLostError:
-            logger.debug("%s was lost before it was left to another attempt", self.hold.what)
+            logger.debug("%s was lost before it was left to another attempt", self.lease.label)
 
     def interrupt(self) -> None:
         """Its worker is ended from outside: however its work ends now, that counts as no attempt."""
@@ -120,42 +120,44 @@ class Received:
 
     async def give_up(self, error: BaseException) -> None:
         """Its work has ended with that. Nobody learns of it by this call, and nobody waits for a node that is gone."""
-        if not self._kept:
+        if not self._renewing:
             await self.withdraw()
             return
-        lost, failed = self.hold.is_lost, isinstance(error, Exception)
-        self._kept = False
+        lost, failed = self.lease.is_lost, isinstance(error, Exception)
+        self._renewing = False
         if not failed:  # it was interrupted, and a thread may work on it still
-            self.hold.lose(LeaseLostError("its work was cancelled, and is left to another attempt"))
-        said = {"retry": True, "error": told(error) if failed else None}
+            self.lease.lose(LeaseLostError("its work was cancelled, and is left to another attempt"))
+        said = {"retry": True, "error": format_error(error) if failed else None}
         how, said = ("take-back", {}) if self._interrupted else ("nack", said)
-        telling = tell(lambda: self._leave(how, **said), f"{self.hold.what} is not handed back, and lapses")
+        telling = send_with_retries(
+            lambda: self._finish_unless_lost(how, **said), f"{self.lease.label} is not handed back, and lapses"
+        )
         if lost:
-            private_loop().background(telling)  # somebody else may have it already
+            private_loop().spawn(telling)  # somebody else may have it already
         else:
             await telling
 
     async def withdraw(self) -> None:
         """Nobody has worked on it: it was never delivered."""
-        if not self.hold.ended:
+        if not self.lease.ended:
             self._end(LeaseLostError("it was withdrawn before its work began"))
             await withdraw(self.space, self._key)
 
     def _end(self, lost: LeaseLostError | None = None) -> None:
         if lost is not None:
-            self.hold.lose(lost)
-        self.space.leases.end(self.hold)
+            self.lease.lose(lost)
+        self.space.leases.end(self.lease)
 
     @property
-    def _place(self) -> str:
-        return f"/messages/{segment(self.message['id'])}"
+    def _path(self) -> str:
+        return f"/messages/{quote_segment(self.message['id'])}"
 
     @property
     def _token(self) -> str:
-        return str(self.hold.body["token"])
+        return str(self.lease.body["token"])
 
 
-def told(error: BaseException | str) -> str:
+def format_error(error: BaseException | str) -> str:
     """What the cluster is told of an error; it keeps the first 4,096 characters."""
     text = error if isinstance(error, str) else f"{type(error).__name__}: {error}"
     return text.encode("utf-8", "backslashreplace").decode()
@@ -170,22 +172,22 @@ async def receive(
     lease_seconds: int,
     wait_ms: float,
     descendants: bool,
-) -> Received | None:
+) -> LeasedMessage | None:
     """The next message or task of a run, leased and not renewed. None when there was none for that long.
 
     mailbox: its id. admission: only a task whose needs are all there, which are taken with it. descendants: also from
     the runs below.
     """
-    space, core = space.settled(), space.core
+    space, core = space.pin(), space.session
     body: dict[str, Any] = {
         "scopeId": scope_id,
         "holder": core.holder,
-        "holderSession": core.session,
+        "holderSession": core.id,
         "leaseSeconds": lease_seconds,
         "waitMs": min(round(wait_ms), WAIT_MS_MAX),
         "includeDescendants": descendants,
     }
-    path = f"/mailboxes/{segment(mailbox)}/recv"
+    path = f"/mailboxes/{quote_segment(mailbox)}/recv"
     if admission:
         path, body["mailboxId"] = "/tasks/admit", mailbox
     key = space.new_key()
@@ -197,7 +199,7 @@ async def receive(
             return None
         answer = reply.body
         message = {**answer, "id": answer["messageId"]} if admission else answer["message"]
-        hold = Hold(
+        hold = Lease(
             f"task {message['taskKey']!r}" if "taskKey" in message else f"message {message['id']}",
             space.id,
             f"/messages/{message['id']}/renew",
@@ -207,15 +209,15 @@ async def receive(
             answer["leaseExpiresAt"],
             (answer["token"], 0),
         )
-        await space.leases.begin_waited(hold)
-        space.leases.let_lapse(hold)
+        await space.leases.begin_after_wait(hold)
+        space.leases.let_expire(hold)
     except LeaseLostError:
         return None  # it was cancelled on its way
     except (asyncio.CancelledError, RunstateError) as error:
         if delivered or not isinstance(error, RunstateError) or _in_doubt(error):
-            private_loop().background(withdraw(space, key))
+            private_loop().spawn(withdraw(space, key))
         raise
-    return Received(space, key, hold, message)
+    return LeasedMessage(space, key, hold, message)
 
 
 def _in_doubt(error: RunstateError) -> bool:
@@ -225,4 +227,4 @@ def _in_doubt(error: RunstateError) -> bool:
 async def withdraw(space: Space, key: str) -> None:
     """Of a request to receive, by its idempotency key, that nobody waits for any more."""
     otherwise = "a message may have been handed to nobody, and lapses"
-    await tell(lambda: space.request("POST", "/messages/withdraw", {"idempotencyKey": key}), otherwise)
+    await send_with_retries(lambda: space.request("POST", "/messages/withdraw", {"idempotencyKey": key}), otherwise)

@@ -12,9 +12,9 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
 from typing import Any, Generic, TypedDict, TypeVar, cast
 
-from runstate._operations.long_poll import patiently
-from runstate._runtime.loop import awaited, waited
-from runstate._runtime.shutdown import Event, heeding
+from runstate._operations.long_poll import retry_transient
+from runstate._runtime.loop import run_async, run_sync
+from runstate._runtime.shutdown import Event, forward_event
 from runstate._session.session import Space
 from runstate.signals import Flag
 
@@ -46,7 +46,7 @@ class WatchedEvent(TypedDict):
 
 Page = Mapping[str, Any]
 # Of the position, None for the present: the next page, None when there will be none. For the private loop.
-Ask = Callable[["str | None"], Coroutine[Any, Any, "Page | None"]]
+FetchPage = Callable[["str | None"], Coroutine[Any, Any, "Page | None"]]
 
 
 async def next_page(
@@ -63,14 +63,14 @@ async def next_page(
     async def ask() -> Page:
         return (await space.request("GET", "/watch", query=asked, hold_seconds=seconds)).body
 
-    return await _unless(stop, ask() if cursor is None else patiently(ask))
+    return await _run_until_set(stop, ask() if cursor is None else retry_transient(ask))
 
 
-async def _unless(event: Event | None, call: Coroutine[Any, Any, T]) -> T | None:
+async def _run_until_set(event: Event | None, call: Coroutine[Any, Any, T]) -> T | None:
     """What the call returns, or None as soon as the event is set."""
     stop = Flag()
     asking = asyncio.ensure_future(call)
-    async with heeding(event, stop):
+    async with forward_event(event, stop):
         stopping = asyncio.ensure_future(stop.wait())
         try:
             await asyncio.wait([asking, stopping], return_when=asyncio.FIRST_COMPLETED)
@@ -83,31 +83,31 @@ async def _unless(event: Event | None, call: Coroutine[Any, Any, T]) -> T | None
 class _Reader(Generic[E]):
     """How far was read, and what is there for the next calls. Several may read together: each event goes to one."""
 
-    def __init__(self, ask: Ask, shape: Callable[[WatchedEvent], E], cursor: str | None) -> None:
-        self._ask = ask
-        self._shape = shape
+    def __init__(self, ask: FetchPage, shape: Callable[[WatchedEvent], E], cursor: str | None) -> None:
+        self._fetch = ask
+        self._convert = shape
         self._cursor = cursor
-        self._there: deque[E] = deque()
+        self._buffer: deque[E] = deque()
         self._lock = threading.Lock()
         self._ended = False
 
     def _pop(self) -> E | None:
         with self._lock:
-            return self._there.popleft() if self._there else None
+            return self._buffer.popleft() if self._buffer else None
 
-    def _take(self, asked: str | None, page: Page | None) -> None:
+    def _add_page(self, asked: str | None, page: Page | None) -> None:
         """asked: the position from which the page goes on."""
         with self._lock:
             if page is None:
                 self._ended = True
             elif asked == self._cursor and not self._ended:  # else somebody else had these before
                 self._cursor = page["nextCursor"]
-                self._there.extend(self._shape(event) for event in _with_cursors(page))
+                self._buffer.extend(self._convert(event) for event in _with_cursors(page))
 
     def _end(self) -> None:
         with self._lock:
             self._ended = True
-            self._there.clear()
+            self._buffer.clear()
 
 
 def _with_cursors(page: Page) -> Iterator[WatchedEvent]:
@@ -129,7 +129,7 @@ class AsyncEvents(_Reader[E], AsyncIterator[E]):
             if self._ended:
                 raise StopAsyncIteration
             asked = self._cursor
-            self._take(asked, await awaited(self._ask(asked)))
+            self._add_page(asked, await run_async(self._fetch(asked)))
         return event
 
     async def aclose(self) -> None:
@@ -140,17 +140,17 @@ class AsyncEvents(_Reader[E], AsyncIterator[E]):
 class BlockingEvents(_Reader[E], Iterator[E]):
     """For blocking code. It begins where it is made, and never ends by itself."""
 
-    def __init__(self, ask: Ask, shape: Callable[[WatchedEvent], E], cursor: str | None) -> None:
+    def __init__(self, ask: FetchPage, shape: Callable[[WatchedEvent], E], cursor: str | None) -> None:
         super().__init__(ask, shape, cursor)
         if cursor is None:
-            self._take(None, waited(ask(None)))
+            self._add_page(None, run_sync(ask(None)))
 
     def __next__(self) -> E:
         while (event := self._pop()) is None:
             if self._ended:
                 raise StopIteration
             asked = self._cursor
-            self._take(asked, waited(self._ask(asked)))
+            self._add_page(asked, run_sync(self._fetch(asked)))
         return event
 
     def close(self) -> None:

@@ -18,30 +18,30 @@ from contextlib import suppress
 from types import FrameType
 from typing import Any, Generic, TypeVar
 
-from runstate._runtime.threads import in_thread
-from runstate._session.lease import Hold
+from runstate._runtime.threads import run_in_thread
+from runstate._session.lease import Lease
 from runstate.signals import call_in
 
 T = TypeVar("T")
 
 
-class Block:
+class LeaseGuard:
     """One `async with` of one task under a hold.
 
     It keeps no task alive: one whose loop is gone is garbage, and hands back what it held when it is collected.
     """
 
-    def __init__(self, hold: Hold) -> None:
+    def __init__(self, hold: Lease) -> None:
         """Enters it."""
         task = asyncio.current_task()
         assert task is not None
         self._task = weakref.ref(task)
-        self._hold = hold
+        self._lease = hold
         self._cancelling = _cancelling(task)
         self._interrupted = self._left = False
-        self._remove = hold.signal.add_callback(self._lost)
+        self._remove = hold.signal.add_callback(self._on_lost)
 
-    def _lost(self) -> None:
+    def _on_lost(self) -> None:
         task = self._task()
         if task is not None:
             call_in(task.get_loop(), self._interrupt, task)
@@ -61,7 +61,7 @@ class Block:
         self._left = True
         self._remove()
         if not self._interrupted:
-            return kind is None and self._hold.is_lost
+            return kind is None and self._lease.is_lost
         outside = _uncancel(self._task()) > self._cancelling  # somebody else has cancelled it too, and wins
         return kind is None or (kind is asyncio.CancelledError and not outside)
 
@@ -77,7 +77,7 @@ def _uncancel(task: asyncio.Task[Any] | None) -> int:
     return 0 if take_back is None else take_back()
 
 
-class Entered(Generic[T]):
+class ContextStack(Generic[T]):
     """What is entered of one object that all tasks and threads may enter, also more than once.
 
     A block is known by the frame that it stands in, for who enters it need not be who leaves it: a generator that was
@@ -122,5 +122,5 @@ async def invoke(function: Callable[..., Any], *arguments: Any) -> Any:
     """Call a function of either colour from asynchronous code: a plain one runs in a thread, and stops no loop."""
     if is_async(function):
         return await function(*arguments)
-    result = await in_thread(functools.partial(function, *arguments))
+    result = await run_in_thread(functools.partial(function, *arguments))
     return await result if inspect.isawaitable(result) else result

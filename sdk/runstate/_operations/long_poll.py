@@ -20,18 +20,18 @@ T = TypeVar("T")
 
 HOLD_SECONDS = 30.0  # for which the server keeps a question at most
 EARLY_SECONDS = 0.5  # an answer that comes sooner than asked for, by more than this, is of a node that goes
-AGAIN_SECONDS = (0.25, 10.0)  # after a failure that passes by itself, and at most after many of them
+BACKOFF_SECONDS = (0.25, 10.0)  # after a failure that passes by itself, and at most after many of them
 
 logger = logging.getLogger("runstate")
 
 
-async def patiently(ask: Callable[[], Coroutine[Any, Any, T]], until: float = math.inf) -> T:
+async def retry_transient(ask: Callable[[], Coroutine[Any, Any, T]], until: float = math.inf) -> T:
     """The answer to a question that may be asked again, which it is for as long as what keeps it away passes by itself.
 
     until: by the time of the private loop, on which this runs. What keeps the answer away then is raised.
     """
     time = asyncio.get_running_loop().time
-    pause, longest = AGAIN_SECONDS
+    pause, longest = BACKOFF_SECONDS
     while True:
         try:
             return await ask()
@@ -44,7 +44,7 @@ async def patiently(ask: Callable[[], Coroutine[Any, Any, T]], until: float = ma
             pause = min(2 * pause, longest)
 
 
-async def polled(
+async def poll_while(
     space: Space, path: str, waits: Callable[[Mapping[str, Any]], bool], until: float, **query: Any
 ) -> Mapping[str, Any]:
     """The first answer that does not say that something still `waits`, or the last one before that moment.
@@ -56,7 +56,7 @@ async def polled(
         seconds = min(max(until - time(), 0.0), HOLD_SECONDS)
         held_until = time() + seconds
         asked = {**query, "waitMs": math.ceil(seconds * 1000)}
-        reply = await patiently(partial(space.request, "GET", path, query=asked, hold_seconds=seconds), until)
+        reply = await retry_transient(partial(space.request, "GET", path, query=asked, hold_seconds=seconds), until)
         if not waits(reply.body) or time() >= until:
             return reply.body
         if held_until - time() > EARLY_SECONDS:

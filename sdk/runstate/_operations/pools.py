@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, TypedDict, cast
 
-from runstate._operations.acquire import Held, Identity, Wanted, acquire
-from runstate._operations.lookup import Which
+from runstate._operations.acquire import AcquireRequest, Acquisition, Identity, acquire
+from runstate._operations.lookup import ResourceRef
 from runstate._session.session import Space
-from runstate._transport.retrying import segment
+from runstate._transport.retrying import quote_segment
 
 
 class PoolSettings(TypedDict):
@@ -45,13 +45,13 @@ class PoolStatus(PoolSettings):
 
 async def ensure_pool(space: Space, name: str, capacity: int) -> PoolSettings:
     """Create a pool, or check the one that there is."""
-    reply = await space.request("PUT", f"/permits/by-name/{segment(name)}", {"units": capacity})
+    reply = await space.request("PUT", f"/permits/by-name/{quote_segment(name)}", {"units": capacity})
     return cast(PoolSettings, reply.body)
 
 
-async def hold_slots(
-    space: Space, scope_id: str, pool: Which, units: int, *, lease_seconds: int, wait: bool, timeout_ms: float
-) -> Held:
+async def acquire_slots(
+    space: Space, scope_id: str, pool: ResourceRef, units: int, *, lease_seconds: int, wait: bool, timeout_ms: float
+) -> Acquisition:
     """As `PoolRef.acquire`."""
     path = await pool.path(space)
 
@@ -63,9 +63,9 @@ async def hold_slots(
         return f"/grants/{answer['grantId']}", (answer["grantId"], answer["generation"])
 
     body = {"scopeId": scope_id, "units": units}
-    wanted = Wanted(f"pool {pool}", f"{path}/acquire", body, "CAPACITY_UNAVAILABLE", place, listed)
+    wanted = AcquireRequest(f"pool {pool}", f"{path}/acquire", body, "CAPACITY_UNAVAILABLE", place, listed)
     return await acquire(space, wanted, lease_seconds=lease_seconds, wait=wait, timeout_ms=timeout_ms)
 
 
-async def pool_status(space: Space, pool: Which) -> PoolStatus:
+async def pool_status(space: Space, pool: ResourceRef) -> PoolStatus:
     return cast(PoolStatus, (await space.request("GET", await pool.path(space))).body)

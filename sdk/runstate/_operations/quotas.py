@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from typing import TypedDict, cast
 
-from runstate._operations.wait_queue import Line
+from runstate._operations.wait_queue import WaitQueue
 from runstate._session.session import Space
 from runstate.errors import TimeoutError
 
@@ -22,17 +22,17 @@ class Consumption(TypedDict):
     remaining: int
 
 
-def quota_line(space: Space, what: str, path: str, scope_id: str) -> Line:
+def quota_wait_queue(space: Space, what: str, path: str, scope_id: str) -> WaitQueue:
     """As `Line` has it."""
-    return Line(space, what, path, "/allowance-waiters", scope_id)
+    return WaitQueue(space, what, path, "/allowance-waiters", scope_id)
 
 
-async def take_now(line: Line, units: int) -> Consumption:
+async def take_now(line: WaitQueue, units: int) -> Consumption:
     """Take units that are there. Raises RateLimitError when they are not, or others wait for some."""
     return cast(Consumption, (await line.space.request("POST", f"{line.path}/consume", line.body(units))).body)
 
 
-async def take_in_turn(line: Line, units: int, timeout_ms: float) -> str:
+async def wait_and_take(line: WaitQueue, units: int, timeout_ms: float) -> str:
     """Take units as soon as they are there and nobody is before; the id of what was consumed.
 
     Raises TimeoutError when that is not within timeout_ms.
@@ -40,9 +40,9 @@ async def take_in_turn(line: Line, units: int, timeout_ms: float) -> str:
     time = asyncio.get_running_loop().time
     until = time() + timeout_ms / 1000
     while True:
-        place = await line.stand(units, until)
+        place = await line.wait(units, until)
         if place["state"] == "GRANTED":
             return str(place["consumptionId"])
         if time() >= until:
-            text = f"{line.what}: {units} {'unit' if units == 1 else 'units'} did not come within {timeout_ms:g} ms"
+            text = f"{line.label}: {units} {'unit' if units == 1 else 'units'} did not come within {timeout_ms:g} ms"
             raise TimeoutError(text, code="WAIT_TIMEOUT")

@@ -9,10 +9,10 @@ from typing import Generic, TypeVar
 
 T = TypeVar("T", bound=Hashable)
 
-SPARE = 64  # entries that may be left over before they are cleared away
+STALE_ENTRIES_SLACK = 64  # entries that may be left over before they are cleared away
 
 
-class Agenda(Generic[T]):
+class DeadlineHeap(Generic[T]):
     """One time for each. Takes no more room than what is on it, however much was taken off long before its time."""
 
     def __init__(self) -> None:
@@ -34,12 +34,12 @@ class Agenda(Generic[T]):
         if self._times.get(thing) != at:
             self._times[thing] = at
             heapq.heappush(self._entries, (at, next(self._numbers), thing))
-            self._clear_away()
+            self._compact()
 
-    def take_off(self, thing: T) -> None:
+    def discard(self, thing: T) -> None:
         """If it is on it."""
         if self._times.pop(thing, None) is not None:
-            self._clear_away()
+            self._compact()
 
     def first(self) -> tuple[float, T] | None:
         """Its time, and what to look at then."""
@@ -50,7 +50,7 @@ class Agenda(Generic[T]):
             heapq.heappop(self._entries)
         return None
 
-    def _clear_away(self) -> None:
-        if len(self._entries) > 2 * len(self._times) + SPARE:
+    def _compact(self) -> None:
+        if len(self._entries) > 2 * len(self._times) + STALE_ENTRIES_SLACK:
             self._entries = [entry for entry in self._entries if self._times.get(entry[2]) == entry[0]]
             heapq.heapify(self._entries)

@@ -51,7 +51,7 @@ class Fingerprint(NamedTuple):
         ours, theirs = self.imports.split(","), other.imports.split(",")
         return self.function == other.function and (ours[0] in theirs or theirs[0] in ours)
 
-    def doubt(self, other: Fingerprint) -> str | None:
+    def describe_ambiguity(self, other: Fingerprint) -> str | None:
         """Describe a matching call that may be different work nevertheless, or return None."""
         if not self.function or not other.function:
             return None

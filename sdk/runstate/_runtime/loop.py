@@ -40,7 +40,7 @@ class PrivateLoop:
         # By name: another kind of loop that a program has set up for itself need not bear a fork.
         self.loop = asyncio.SelectorEventLoop()
         self._background: set[asyncio.Task[Any]] = set()
-        self._aside: set[asyncio.Task[Any]] = set()
+        self._daemons: set[asyncio.Task[Any]] = set()
         self.thread = threading.Thread(target=self._run, name="runstate", daemon=True)
         self.thread.start()
 
@@ -48,38 +48,38 @@ class PrivateLoop:
         asyncio.set_event_loop(self.loop)
         self.loop.run_forever()
 
-    def background(self, call: Call[Any]) -> None:
+    def spawn(self, call: Call[Any]) -> None:
         """Run it to its end, whoever goes. From this loop alone; a failure is logged."""
         task = self.loop.create_task(call)
-        self.keep(task)
+        self.track(task)
         task.add_done_callback(_log_failure)
 
-    def keep(self, task: asyncio.Task[Any]) -> None:
+    def track(self, task: asyncio.Task[Any]) -> None:
         """Let it end before the loop does."""
         self._background.add(task)
         task.add_done_callback(self._background.discard)
 
-    def aside(self, call: Call[Any]) -> None:
+    def spawn_daemon(self, call: Call[Any]) -> None:
         """Run it for as long as the loop runs; nobody waits for its end. From this loop alone."""
         task = self.loop.create_task(call)
-        self._aside.add(task)
-        task.add_done_callback(self._aside.discard)
+        self._daemons.add(task)
+        task.add_done_callback(self._daemons.discard)
         task.add_done_callback(_log_failure)
 
-    async def settled(self, within_seconds: float) -> None:
+    async def drain(self, within_seconds: float) -> None:
         """Wait for all that runs in the background now, but not longer than that."""
         if self._background:
             await asyncio.wait(set(self._background), timeout=within_seconds)
 
     def close(self) -> None:
         """End what runs, and the thread."""
-        call_in(self.loop, self.loop.create_task, self._end())
+        call_in(self.loop, self.loop.create_task, self._shut_down())
         self.thread.join(EXIT_SECONDS + 1.0)
         if not self.thread.is_alive():
             self.loop.close()
 
-    async def _end(self) -> None:
-        await self.settled(EXIT_SECONDS)
+    async def _shut_down(self) -> None:
+        await self.drain(EXIT_SECONDS)
         others = asyncio.all_tasks() - {asyncio.current_task()}
         for task in others:
             task.cancel()
@@ -96,7 +96,7 @@ def _log_failure(task: asyncio.Task[Any]) -> None:
 
 
 _lock = threading.Lock()
-_home: PrivateLoop | None = None
+_instance: PrivateLoop | None = None
 _closers: list[Callable[[], Call[None]]] = []
 # What a fork inherited, and nobody may touch: to close it would reach into the parent's.
 _inherited: list[PrivateLoop | None] = []
@@ -104,18 +104,18 @@ _inherited: list[PrivateLoop | None] = []
 
 def private_loop() -> PrivateLoop:
     """This process's, started now if it is the first use."""
-    global _home
-    home = _home
+    global _instance
+    home = _instance
     if home is None:
         with _lock:
-            home = _home = _home or PrivateLoop()
+            home = _instance = _instance or PrivateLoop()
     return home
 
 
-def later(call: Call[Any]) -> None:
+def spawn_threadsafe(call: Call[Any]) -> None:
     """Have it run in the background if the loop runs at all. From any thread, at any moment."""
-    home = _home
-    if home is None or not call_in(home.loop, home.background, call):
+    home = _instance
+    if home is None or not call_in(home.loop, home.spawn, call):
         call.close()
 
 
@@ -124,62 +124,62 @@ def at_exit(close: Callable[[], Call[None]]) -> None:
     _closers.append(close)
 
 
-def _exit() -> None:
-    global _home
-    if _home is not None:
-        _home.close()
-        _home = None
+def _shut_down() -> None:
+    global _instance
+    if _instance is not None:
+        _instance.close()
+        _instance = None
 
 
-def _forked() -> None:
-    global _home, _lock
+def _reset_after_fork() -> None:
+    global _instance, _lock
     _lock = threading.Lock()
-    _inherited.append(_home)
-    _home = None
+    _inherited.append(_instance)
+    _instance = None
 
 
-atexit.register(_exit)
+atexit.register(_shut_down)
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_forked)
+    os.register_at_fork(after_in_child=_reset_after_fork)
 
 
-class _Crossing(Generic[T]):
+class _CrossThreadCall(Generic[T]):
     """One call on the private loop, and the one who waits for it elsewhere, and may go at any moment."""
 
     def __init__(
         self, call: Call[T], undelivered: Callable[[T], None] | None, insist: bool, notify: Callable[[], bool]
     ) -> None:
         """notify: tells the caller of the end, in this loop's thread; False when the caller is no more."""
-        self._home = private_loop()
-        if threading.current_thread() is self._home.thread:
-            _unwaited(call, insist)
+        self._private = private_loop()
+        if threading.current_thread() is self._private.thread:
+            _detach_or_close(call, insist)
             raise RuntimeError("this runs in the client's own thread, which must not wait for itself")
         self._call = call
         self._undelivered = undelivered
         self._insist = insist
         self._notify = notify
-        self.ended = self._left = False
+        self.ended = self._abandoned = False
         self._task: asyncio.Task[T] | None = None
 
     def begin(self) -> None:
         """Ctrl-C comes here more often than anywhere else, so whoever calls this must be ready to `leave`."""
-        self._home.loop.call_soon_threadsafe(self._begin)
+        self._private.loop.call_soon_threadsafe(self._begin)
 
     def _begin(self) -> asyncio.Task[T]:
-        task = self._task = self._home.loop.create_task(self._call)
+        task = self._task = self._private.loop.create_task(self._call)
         if self._insist:
-            self._home.keep(task)
-        task.add_done_callback(self._end)
+            self._private.track(task)
+        task.add_done_callback(self._on_done)
         return task
 
-    def _end(self, task: asyncio.Task[T]) -> None:
+    def _on_done(self, task: asyncio.Task[T]) -> None:
         if task.cancelled() or task.exception() is not None:
             self._undelivered = None  # it has brought nothing
         self.ended = True
-        if not self._notify() or self._left:
-            self._give_up()
+        if not self._notify() or self._abandoned:
+            self._dispose_result()
 
-    def _give_up(self) -> None:
+    def _dispose_result(self) -> None:
         undelivered, self._undelivered = self._undelivered, None
         if undelivered is not None:
             undelivered(self.result())
@@ -194,30 +194,30 @@ class _Crossing(Generic[T]):
             raise error
         return task.result()
 
-    def leave(self) -> None:
+    def abandon(self) -> None:
         """Nobody will take the result. The call is to end soon, unless it insists."""
         if not self.ended or self._undelivered is not None:
-            call_in(self._home.loop, self._leave)
+            call_in(self._private.loop, self._abandon)
 
-    def _leave(self) -> None:
+    def _abandon(self) -> None:
         task = self._task or self._begin()  # a caller that was interrupted may not have come as far
-        self._left = True
+        self._abandoned = True
         if self.ended:
-            self._give_up()
+            self._dispose_result()
         elif not self._insist:
             task.cancel()
 
 
-def _unwaited(call: Call[Any], insist: bool) -> None:
+def _detach_or_close(call: Call[Any], insist: bool) -> None:
     """Nobody can wait for it here. Work that was left unfinished ends where it is found to be garbage, which may be in
     any thread, and has something to hand back all the same."""
     if insist:
-        later(call)
+        spawn_threadsafe(call)
     else:
         call.close()
 
 
-async def awaited(call: Call[T], undelivered: Callable[[T], None] | None = None, *, insist: bool = False) -> T:
+async def run_async(call: Call[T], undelivered: Callable[[T], None] | None = None, *, insist: bool = False) -> T:
     """Await a coroutine that runs on the private loop, from any loop.
 
     undelivered: is given the result, on the private loop, when the caller goes and does not get it.
@@ -226,7 +226,7 @@ async def awaited(call: Call[T], undelivered: Callable[[T], None] | None = None,
     try:
         loop = asyncio.get_running_loop()
     except RuntimeError:
-        _unwaited(call, insist)
+        _detach_or_close(call, insist)
         raise
     arrival: asyncio.Future[None] = loop.create_future()
 
@@ -234,19 +234,19 @@ async def awaited(call: Call[T], undelivered: Callable[[T], None] | None = None,
         if not arrival.done():
             arrival.set_result(None)
 
-    crossing = _Crossing(call, undelivered, insist, lambda: call_in(loop, arrive))
+    crossing = _CrossThreadCall(call, undelivered, insist, lambda: call_in(loop, arrive))
     try:
         crossing.begin()
         await asyncio.shield(arrival)
         return crossing.result()
     except BaseException as error:
-        crossing.leave()
+        crossing.abandon()
         if isinstance(error, asyncio.CancelledError) and not insist:  # a caller that is closed cannot wait
             await arrival
         raise
 
 
-def waited(call: Call[T], undelivered: Callable[[T], None] | None = None, *, insist: bool = False) -> T:
+def run_sync(call: Call[T], undelivered: Callable[[T], None] | None = None, *, insist: bool = False) -> T:
     """Wait, blocking this thread, for a coroutine that runs on the private loop. Arguments as of `awaited`."""
     arrival = threading.Lock()  # held until then; unlike an Event, it bears Ctrl-C at every moment
     arrival.acquire()
@@ -255,13 +255,13 @@ def waited(call: Call[T], undelivered: Callable[[T], None] | None = None, *, ins
         arrival.release()
         return True
 
-    crossing = _Crossing(call, undelivered, insist, arrive)
+    crossing = _CrossThreadCall(call, undelivered, insist, arrive)
     try:
         crossing.begin()
         arrival.acquire()
         return crossing.result()
     except BaseException:
-        crossing.leave()
+        crossing.abandon()
         if not (insist or crossing.ended):
             arrival.acquire(timeout=CANCEL_SECONDS)
         raise

@@ -12,7 +12,7 @@ from typing import Protocol
 from runstate.errors import StoppedError
 from runstate.signals import Flag, Signal
 
-LOOK_SECONDS = 0.1  # at an event that cannot be waited for from here
+POLL_SECONDS = 0.1  # at an event that cannot be waited for from here
 
 
 class Event(Protocol):
@@ -23,7 +23,7 @@ class Event(Protocol):
 
 
 @contextmanager
-def asked_to_end() -> Iterator[Flag]:
+def handle_shutdown_signals() -> Iterator[Flag]:
     """SIGTERM and Ctrl-C set it, in the block; a second Ctrl-C is raised. Only in the main thread: others get none."""
     asked = Flag()
     if threading.current_thread() is not threading.main_thread():
@@ -44,7 +44,7 @@ def asked_to_end() -> Iterator[Flag]:
 
 
 @asynccontextmanager
-async def heeding(event: Event | None, stop: Flag) -> AsyncIterator[None]:
+async def forward_event(event: Event | None, stop: Flag) -> AsyncIterator[None]:
     """In the block, `stop` is set as soon as the event is."""
     if isinstance(event, Signal):
         remove = event.add_callback(stop.set)
@@ -55,14 +55,14 @@ async def heeding(event: Event | None, stop: Flag) -> AsyncIterator[None]:
     elif event is None:
         yield
     else:
-        looking = asyncio.ensure_future(_look(event, stop))
+        looking = asyncio.ensure_future(_poll(event, stop))
         try:
             yield
         finally:
             looking.cancel()
 
 
-async def _look(event: Event, stop: Flag) -> None:
+async def _poll(event: Event, stop: Flag) -> None:
     while not event.is_set():
-        await asyncio.sleep(LOOK_SECONDS)
+        await asyncio.sleep(POLL_SECONDS)
     stop.set()

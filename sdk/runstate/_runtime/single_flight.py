@@ -12,28 +12,28 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 
-class Asked:
+class SingleFlightCache:
     """For the private loop alone."""
 
     def __init__(self) -> None:
-        self._answers: dict[Hashable, Any] = {}
-        self._asking: dict[Hashable, asyncio.Task[Any]] = {}
+        self._values: dict[Hashable, Any] = {}
+        self._in_flight: dict[Hashable, asyncio.Task[Any]] = {}
 
     async def get(self, question: Hashable, ask: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """The answer to a question. ask: gets it from the cluster."""
         answer: T
-        if question in self._answers:
-            answer = self._answers[question]
+        if question in self._values:
+            answer = self._values[question]
             return answer
-        loop, asking = asyncio.get_running_loop(), self._asking.get(question)
+        loop, asking = asyncio.get_running_loop(), self._in_flight.get(question)
         if asking is None or asking.get_loop() is not loop:  # a forked process inherits what nobody asks any more
-            asking = self._asking[question] = loop.create_task(ask())
-            asking.add_done_callback(lambda task: self._settle(question, task))
+            asking = self._in_flight[question] = loop.create_task(ask())
+            asking.add_done_callback(lambda task: self._on_done(question, task))
         answer = await asyncio.shield(asking)
         return answer
 
-    def _settle(self, question: Hashable, task: asyncio.Task[Any]) -> None:
-        if self._asking.get(question) is task:
-            del self._asking[question]
+    def _on_done(self, question: Hashable, task: asyncio.Task[Any]) -> None:
+        if self._in_flight.get(question) is task:
+            del self._in_flight[question]
         if not task.cancelled() and task.exception() is None:
-            self._answers[question] = task.result()
+            self._values[question] = task.result()

@@ -33,7 +33,7 @@ def in_a_loop() -> bool:
     return True
 
 
-def blocking(call: Coroutine[Any, Any, T]) -> T:
+def run_coroutine(call: Coroutine[Any, Any, T]) -> T:
     """What it returns or raises. Ctrl-C cancels it, and is raised when it has ended."""
     loop = asyncio.new_event_loop()
     task = loop.create_task(call)
@@ -116,16 +116,16 @@ def _close(loop: asyncio.AbstractEventLoop) -> None:
         loop.close()
 
 
-def finished(value: Any, loop: asyncio.AbstractEventLoop | None = None) -> Any:
+def resolve_awaitable(value: Any, loop: asyncio.AbstractEventLoop | None = None) -> Any:
     """What a function gave; if that is to be awaited, what comes of it.
 
     loop: of another thread, which awaits it; by default one of its own, as with `blocking`.
     """
     if not inspect.isawaitable(value):
         return value
-    call = _awaited(value)
-    return blocking(call) if loop is None else asyncio.run_coroutine_threadsafe(call, loop).result()
+    call = _as_coroutine(value)
+    return run_coroutine(call) if loop is None else asyncio.run_coroutine_threadsafe(call, loop).result()
 
 
-async def _awaited(value: Awaitable[T]) -> T:
+async def _as_coroutine(value: Awaitable[T]) -> T:
     return await value

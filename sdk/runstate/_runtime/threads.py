@@ -17,7 +17,7 @@ from runstate.signals import call_in
 T = TypeVar("T")
 
 
-async def in_thread(call: Callable[[], T]) -> T:
+async def run_in_thread(call: Callable[[], T]) -> T:
     """What it returns or raises. When this is cancelled the thread goes on, and what becomes of it is forgotten."""
     loop, context = asyncio.get_running_loop(), copy_context()
     outcome: asyncio.Future[tuple[Any, BaseException | None]] = loop.create_future()

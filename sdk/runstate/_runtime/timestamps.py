@@ -11,14 +11,14 @@ Moment = Union[str, datetime]  # noqa: UP007  evaluated on Python 3.10 by tools 
 
 
 @overload
-def written(moment: Moment, what: str) -> str: ...
+def to_rfc3339(moment: Moment, what: str) -> str: ...
 
 
 @overload
-def written(moment: Moment | None, what: str) -> str | None: ...
+def to_rfc3339(moment: Moment | None, what: str) -> str | None: ...
 
 
-def written(moment: Moment | None, what: str) -> str | None:
+def to_rfc3339(moment: Moment | None, what: str) -> str | None:
     """For the wire. what: names it in the error. Raises ConfigError for a datetime without time zone."""
     if not isinstance(moment, datetime):
         return moment
@@ -27,6 +27,6 @@ def written(moment: Moment | None, what: str) -> str | None:
     return moment.isoformat()
 
 
-def read(text: str) -> datetime:
+def from_rfc3339(text: str) -> datetime:
     """From the wire."""
     return datetime.fromisoformat(text.replace("Z", "+00:00"))  # Python 3.10 knows no Z

@@ -11,23 +11,23 @@ from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
-_NONE: AbstractContextManager[Any] = nullcontext()
+_NO_SPAN: AbstractContextManager[Any] = nullcontext()
 
 
-def call(method: str, path: str) -> AbstractContextManager[Any]:
+def call_span(method: str, path: str) -> AbstractContextManager[Any]:
     """The block is one call, with all its repeats. path: below the space."""
     trace = sys.modules.get("opentelemetry.trace")
     if trace is None or not trace.get_current_span().get_span_context().is_valid:
-        return _NONE
+        return _NO_SPAN
     kind = path.split("/", 2)[1]
     return _span(trace, f"{method} /{kind}", {"url.path": path}, trace.SpanKind.CLIENT)
 
 
-def work(key: str, run_id: str, attempt: int) -> AbstractContextManager[Any]:
+def work_span(key: str, run_id: str, attempt: int) -> AbstractContextManager[Any]:
     """The block is a function that runs once, or the handler of a queue. key: its name is before a colon."""
     trace = sys.modules.get("opentelemetry.trace")
     if trace is None or not key:
-        return _NONE
+        return _NO_SPAN
     facts = {"runstate.key": key, "runstate.run": run_id, "runstate.attempt": attempt}
     return _span(trace, key.partition(":")[0], facts, trace.SpanKind.INTERNAL)
 

@@ -16,7 +16,7 @@ from runstate._runtime import clock, timestamps
 from runstate.errors import LeaseLostError, RunstateError
 from runstate.signals import Flag, Signal
 
-OWN_SHARE = 0.95  # of the lease, in which the holder may believe in it
+VALID_SHARE = 0.95  # of the lease, in which the holder may believe in it
 
 
 @dataclass(frozen=True)
@@ -32,7 +32,7 @@ class Renewal:
     in_doubt: bool
 
 
-class Hold:
+class Lease:
     """Made on the private loop by what acquires; looked at from any thread."""
 
     def __init__(
@@ -52,18 +52,18 @@ class Hold:
         for which each renewal asks.
         sent_at: when the request that acquired it was first sent, by `clock.now`. expires_at: as the server told.
         """
-        self.what = what
+        self.label = what
         self.space_id = space_id
         self.path = path
         self.body = body
         self.seconds = seconds
-        self.sure_seconds = seconds  # that the lease lasts at least, whatever still arrives at the cluster
+        self.guaranteed_seconds = seconds  # that the lease lasts at least, whatever still arrives at the cluster
         self.expires_at = expires_at
         self.identity = identity
         self.sent_at = sent_at
-        self.deadline = sent_at + seconds * OWN_SHARE
+        self.deadline = sent_at + seconds * VALID_SHARE
         # A renewal may arrive late, after others, and then its seconds count: of a node that was paused, for instance.
-        self._unanswered = 0  # that may still arrive, for all that is known
+        self._outstanding = 0  # that may still arrive, for all that is known
         self._shortest = seconds  # of them, and of those that were under way together with them
         self._flag = Flag()
         self._ended = False
@@ -83,35 +83,35 @@ class Hold:
         """Whether somebody else may own it now, or soon."""
         return self._flag.is_set() or (not self._ended and clock.now() >= self.deadline)
 
-    def loss(self) -> LeaseLostError:
+    def lost_error(self) -> LeaseLostError:
         """The error to raise: that it is lost, and why."""
         reason = self._flag.reason
         if reason is None:
-            return LeaseLostError(f"{self.what}: the lease could not be renewed in time", status=409)
+            return LeaseLostError(f"{self.label}: the lease could not be renewed in time", status=409)
         code = reason.code if isinstance(reason, RunstateError) else "STALE_CLAIM"
-        error = LeaseLostError(f"{self.what} was lost: {reason}", code=code, status=409)
+        error = LeaseLostError(f"{self.label} was lost: {reason}", code=code, status=409)
         error.__cause__ = reason
         return error
 
     def raise_if_lost(self) -> None:
         """Raises LeaseLostError when it is lost."""
         if self.is_lost:
-            raise self.loss()
+            raise self.lost_error()
 
-    def asking(self, seconds: int) -> None:
+    def note_sent(self, seconds: int) -> None:
         """A renewal for so long is sent now. Whatever becomes of it, the lease may be that short from now on."""
-        self._shortest = min(self._shortest, seconds) if self._unanswered else seconds
-        self._unanswered += 1
-        self.deadline = min(self.deadline, clock.now() + seconds * OWN_SHARE)
+        self._shortest = min(self._shortest, seconds) if self._outstanding else seconds
+        self._outstanding += 1
+        self.deadline = min(self.deadline, clock.now() + seconds * VALID_SHARE)
 
-    def renewed(self, renewal: Renewal) -> None:
+    def note_renewed(self, renewal: Renewal) -> None:
         """Of several that were under way together the shortest counts: the cluster may have had it last."""
         if renewal.sent_at >= self.sent_at:
             self.sent_at, self.expires_at = renewal.sent_at, renewal.expires_at
-            self.sure_seconds = min(self._shortest, renewal.seconds)
-            self.deadline = renewal.sent_at + self.sure_seconds * OWN_SHARE
+            self.guaranteed_seconds = min(self._shortest, renewal.seconds)
+            self.deadline = renewal.sent_at + self.guaranteed_seconds * VALID_SHARE
         if not renewal.in_doubt:
-            self._unanswered -= 1
+            self._outstanding -= 1
 
     def end(self) -> None:
         """It is handed back, or about to be."""
@@ -131,29 +131,29 @@ class Hold:
 class HoldView:
     """What everything that is held tells of its lease, from any thread."""
 
-    def __init__(self, hold: Hold) -> None:
-        self._hold = hold
+    def __init__(self, hold: Lease) -> None:
+        self._lease = hold
 
     @property
     def expires_at(self) -> datetime:
         """Until when the lease lasts by the cluster's clock, unless it is renewed before."""
-        return timestamps.read(self._hold.expires_at)
+        return timestamps.from_rfc3339(self._lease.expires_at)
 
     @property
     def signal(self) -> Signal:
         """Set when the lease is lost, before anybody else can have what it is for; its `reason` says why."""
-        return self._hold.signal
+        return self._lease.signal
 
     @property
     def lost_event(self) -> Signal:
         """The same as `signal`."""
-        return self._hold.signal
+        return self._lease.signal
 
     @property
     def is_lost(self) -> bool:
         """Whether somebody else may have it now, or soon."""
-        return self._hold.is_lost
+        return self._lease.is_lost
 
     def raise_if_lost(self) -> None:
         """Raises LeaseLostError when it is lost: to be called before an effect that cannot be undone."""
-        self._hold.raise_if_lost()
+        self._lease.raise_if_lost()

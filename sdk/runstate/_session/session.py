@@ -16,8 +16,8 @@ from datetime import timedelta
 from typing import Any
 
 from runstate._runtime import loop, tracing
-from runstate._runtime.single_flight import Asked
-from runstate._session.lease_renewer import Leases
+from runstate._runtime.single_flight import SingleFlightCache
+from runstate._session.lease_renewer import LeaseRenewer
 from runstate._transport.retrying import Reply, Transport
 from runstate.config import Config, Options, process_holder, resolve
 from runstate.errors import ConfigError, RunstateError
@@ -25,7 +25,7 @@ from runstate.errors import ConfigError, RunstateError
 CLOSE_SECONDS = 3.0  # for what is still handed back when a client is closed
 
 
-class Core:
+class Session:
     """One client's inside. Its settings are read and checked at the first use. To be used from any thread; what it
     gives (transport, leases), from the private loop.
 
@@ -41,21 +41,21 @@ class Core:
         self.served: dict[Any, Any] = {}
         # Also those from before `configure`, under which something may be held still.
         self._transports: list[Transport] = []
-        self._all_leases: list[Leases] = []
+        self._all_leases: list[LeaseRenewer] = []
         self._reset()
-        _cores.add(self)
+        _sessions.add(self)
         # A client that everybody has forgotten renews nothing any more, and closes its connections where they live.
-        weakref.finalize(self, _forgotten, self._transports, self._all_leases).atexit = False
+        weakref.finalize(self, _on_collected, self._transports, self._all_leases).atexit = False
 
     def _reset(self) -> None:
         self._lock = threading.RLock()
         self._config: Config | None = None
         self._transport: Transport | None = None
-        self._leases: Leases | None = None
+        self._leases: LeaseRenewer | None = None
         self._transports.clear()
         self._all_leases.clear()
-        self.session = secrets.token_hex(8)
-        self.known = Asked()
+        self.id = secrets.token_hex(8)
+        self.cache = SingleFlightCache()
 
     @property
     def options(self) -> Options:
@@ -74,7 +74,7 @@ class Core:
         with self._lock:
             self._options = options
             self._config = self._transport = self._leases = None
-            self.known = Asked()
+            self.cache = SingleFlightCache()
 
     @property
     def config(self) -> Config:
@@ -101,23 +101,23 @@ class Core:
             return self._transport
 
     @property
-    def leases(self) -> Leases:
+    def leases(self) -> LeaseRenewer:
         with self._lock:
             if self._leases is None:
-                self._leases = Leases(self.transport)
+                self._leases = LeaseRenewer(self.transport)
                 self._all_leases.append(self._leases)
             return self._leases
 
-    async def look_anew(self) -> None:
+    async def resync(self) -> None:
         """On the private loop, when time has passed at once: find out what is still held, and later what time it is."""
         for transport in self._transports:
-            transport.forget_time()
+            transport.reset_time()
         for leases in self._all_leases:
-            await leases.look_at_all()
+            await leases.renew_all()
 
     async def close(self) -> None:
         """On the private loop: wait for what is being handed back, tell the holders of the rest, close connections."""
-        await loop.private_loop().settled(CLOSE_SECONDS)
+        await loop.private_loop().drain(CLOSE_SECONDS)
         await _end(self._transports, self._all_leases, "the client was closed")
 
     def drop_in_child(self) -> None:
@@ -128,55 +128,55 @@ class Core:
         self._reset()
 
 
-async def _end(transports: Sequence[Transport], all_leases: Sequence[Leases], why: str) -> None:
+async def _end(transports: Sequence[Transport], all_leases: Sequence[LeaseRenewer], why: str) -> None:
     for leases in all_leases:
         leases.close(why)
     for transport in transports:
         await transport.close()
 
 
-def _forgotten(transports: Sequence[Transport], all_leases: Sequence[Leases]) -> None:
+def _on_collected(transports: Sequence[Transport], all_leases: Sequence[LeaseRenewer]) -> None:
     """In whatever thread collects garbage."""
     if transports:
-        loop.later(_end(transports, all_leases, "the client was forgotten"))
+        loop.spawn_threadsafe(_end(transports, all_leases, "the client was forgotten"))
 
 
-_cores: weakref.WeakSet[Core] = weakref.WeakSet()
-_restored: dict[Options, Core] = {}
+_sessions: weakref.WeakSet[Session] = weakref.WeakSet()
+_restored: dict[Options, Session] = {}
 _inherited: list[Any] = []
 
 
 class Space:
     """A space, seen through one client: what every handle is made with. Can be pickled."""
 
-    def __init__(self, core: Core, space_id: str | None = None, leases: Leases | None = None) -> None:
+    def __init__(self, core: Session, space_id: str | None = None, leases: LeaseRenewer | None = None) -> None:
         """space_id: None is the one of the client's settings. leases: of the settings that it stays with, if any."""
-        self.core = core
+        self.session = core
         self._space_id = space_id
         self._leases = leases
 
     @property
     def id(self) -> str:
         """Its id. Raises ConfigError."""
-        return self._space_id or self.core.config.space_id
+        return self._space_id or self.session.config.space_id
 
     @property
-    def leases(self) -> Leases:
+    def leases(self) -> LeaseRenewer:
         """For what is held in it."""
-        return self.core.leases if self._leases is None else self._leases
+        return self.session.leases if self._leases is None else self._leases
 
-    def settled(self) -> Space:
+    def pin(self) -> Space:
         """The same, through the settings of now, whatever `configure` says later: for what is held and handed back."""
-        return Space(self.core, self.id, self.leases)
+        return Space(self.session, self.id, self.leases)
 
     async def request(self, method: str, path: str, body: Mapping[str, Any] | None = None, **options: Any) -> Reply:
         """`Transport.request` with a path below the space."""
         return await self._send(self._transport.request, method, path, body, **options)
 
-    async def request_patiently(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> Reply:
+    async def request_with_backoff(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> Reply:
         """As `request`, but a cluster that is too busy is asked again, for as long as a call may take."""
-        patience = self.core.config.timeout
-        return await self._send(self._transport.request_patiently, method, path, body, patience_seconds=patience)
+        patience = self.session.config.timeout
+        return await self._send(self._transport.request_with_backoff, method, path, body, patience_seconds=patience)
 
     async def _send(
         self,
@@ -189,7 +189,7 @@ class Space:
         key = None
         if method != "GET" and options.get("idempotency_key") is None:
             key = options["idempotency_key"] = self.new_key()
-        with tracing.call(method, path):
+        with tracing.call_span(method, path):
             reply = await send(method, f"/v1/spaces/{self.id}{path}", body, **options)
         if key is not None:
             self.acknowledge(key)
@@ -202,13 +202,13 @@ class Space:
     def acknowledge(self, key: str) -> None:
         """Let the cluster delete the stored response of a request that will be neither repeated nor withdrawn."""
         if keys := self._transport.keys.finish(key):
-            loop.private_loop().aside(_acknowledge(self._transport, self.id, keys))
+            loop.private_loop().spawn_daemon(_acknowledge(self._transport, self.id, keys))
 
     @property
     def _transport(self) -> Transport:
-        return self.core.transport if self._leases is None else self._leases.transport
+        return self.session.transport if self._leases is None else self._leases.transport
 
-    async def moment(self, seconds: float) -> str:
+    async def timestamp_after(self, seconds: float) -> str:
         """So long from now, for the cluster: RFC 3339, by its clock."""
         return (await self._transport.now() + timedelta(seconds=seconds)).isoformat()
 
@@ -225,7 +225,7 @@ class Space:
             )
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _space, (self.core.options, self._space_id)
+        return _space, (self.session.options, self._space_id)
 
 
 async def _acknowledge(transport: Transport, space_id: str, keys: list[str]) -> None:
@@ -236,25 +236,25 @@ async def _acknowledge(transport: Transport, space_id: str, keys: list[str]) -> 
 
 def _space(options: Options, space_id: str | None) -> Space:
     """An unpickled one: through the client that this process has for these options."""
-    core = _restored.get(options) or _restored.setdefault(options, Core(options))
+    core = _restored.get(options) or _restored.setdefault(options, Session(options))
     return Space(core, space_id)
 
 
-def cores() -> list[Core]:
+def all_sessions() -> list[Session]:
     """Of all clients of this process."""
-    return list(_cores)
+    return list(_sessions)
 
 
 async def _close_all() -> None:
-    for core in cores():
+    for core in all_sessions():
         await core.close()
 
 
-def _forked() -> None:
-    for core in list(_cores):
+def _reset_after_fork() -> None:
+    for core in list(_sessions):
         core.drop_in_child()
 
 
 loop.at_exit(_close_all)
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_forked)
+    os.register_at_fork(after_in_child=_reset_after_fork)

@@ -15,9 +15,9 @@ from typing import Any
 
 from multidict import CIMultiDict
 
-from runstate._transport.http import Answer, NoAnswer, NotSent, Wire
+from runstate._transport.http import HttpClient, NoResponse, NotSent, Response
 
-MOST = 32  # that go together: all of them are answered when the last one is decided
+GROUP_SIZE_MAX = 32  # that go together: all of them are answered when the last one is decided
 LARGE_BYTES = 8_192  # one that is larger saves little and holds up the others
 
 _SPACES = "/v1/spaces/"
@@ -27,29 +27,29 @@ class _Group:
     """Those that go together: what each asks, and where its answer comes; None is to go alone."""
 
     def __init__(self) -> None:
-        self.members: list[tuple[bytes, asyncio.Future[Answer | None]]] = []
+        self.members: list[tuple[bytes, asyncio.Future[Response | None]]] = []
         self.task: asyncio.Task[None] | None = None
 
-    def join(self, operation: bytes) -> asyncio.Future[Answer | None]:
-        answer: asyncio.Future[Answer | None] = asyncio.get_running_loop().create_future()
+    def join(self, operation: bytes) -> asyncio.Future[Response | None]:
+        answer: asyncio.Future[Response | None] = asyncio.get_running_loop().create_future()
         self.members.append((operation, answer))
         return answer
 
-    def left(self) -> None:
+    def cancel_if_abandoned(self) -> None:
         """Somebody was cancelled. When all were, the request is too, by which the server sees that they are gone."""
         if self.task is not None and all(answer.cancelled() for _, answer in self.members):
             self.task.cancel()
 
 
-class Company:
+class Coalescer:
     """Of one client, over its connections. For the private loop alone."""
 
-    def __init__(self, wire: Wire, headers: Mapping[str, str]) -> None:
+    def __init__(self, wire: HttpClient, headers: Mapping[str, str]) -> None:
         """headers: of a request for many."""
-        self._wire = wire
+        self._http = wire
         self._headers = headers
         self._open: dict[tuple[str, str, float], _Group] = {}  # by node, space and patience
-        self._known = True  # to the server
+        self._supported = True  # to the server
 
     async def send(
         self,
@@ -59,26 +59,33 @@ class Company:
         headers: Mapping[str, str],
         data: bytes | None,
         within_seconds: float,
-    ) -> Answer:
+    ) -> Response:
         """As `Wire.send`. headers: with an idempotency key."""
         time = asyncio.get_running_loop().time
         until = time() + within_seconds
         space, _, rest = target.removeprefix(_SPACES).partition("/")
-        if self._known and target.startswith(_SPACES) and rest not in {"", "batch"} and len(data or b"") < LARGE_BYTES:
+        if (
+            self._supported
+            and target.startswith(_SPACES)
+            and rest not in {"", "batch"}
+            and len(data or b"") < LARGE_BYTES
+        ):
             about = {"method": method, "path": target, "idempotencyKey": headers["Idempotency-Key"]}
             body = b"" if data is None else b',"body":' + data
-            answer = await self._together((url, space, within_seconds), json.dumps(about).encode()[:-1] + body + b"}")
+            answer = await self._send_grouped(
+                (url, space, within_seconds), json.dumps(about).encode()[:-1] + body + b"}"
+            )
             if answer is not None:
                 return answer
             within_seconds = max(until - time(), 0.05)
-        return await self._wire.send(method, url, target, headers, data, within_seconds)
+        return await self._http.send(method, url, target, headers, data, within_seconds)
 
-    async def _together(self, where: tuple[str, str, float], operation: bytes) -> Answer | None:
+    async def _send_grouped(self, where: tuple[str, str, float], operation: bytes) -> Response | None:
         """None when it is to go alone."""
         group = self._open.get(where)
         if group is not None:
             answer = group.join(operation)
-            if len(group.members) == MOST:
+            if len(group.members) == GROUP_SIZE_MAX:
                 del self._open[where]
         else:
             group = self._open[where] = _Group()
@@ -98,31 +105,31 @@ class Company:
         try:
             return await answer
         except asyncio.CancelledError:
-            group.left()
+            group.cancel_if_abandoned()
             raise
 
     async def _send(self, url: str, space: str, within_seconds: float, group: _Group) -> None:
         """Give each its answer, or what kept the request from one."""
         asking = [member for member in group.members if not member[1].done()]  # the others were cancelled
         body = b'{"operations":[' + b",".join(operation for operation, _ in asking) + b"]}"
-        failure: NotSent | NoAnswer = NoAnswer("the client was closed")
+        failure: NotSent | NoResponse = NoResponse("the client was closed")
         try:
-            whole = await self._wire.send("POST", url, f"{_SPACES}{space}/batch", self._headers, body, within_seconds)
-            for (_, answer), found in zip(asking, self._answers(whole, len(asking)), strict=True):
+            whole = await self._http.send("POST", url, f"{_SPACES}{space}/batch", self._headers, body, within_seconds)
+            for (_, answer), found in zip(asking, self._split(whole, len(asking)), strict=True):
                 if not answer.done():
                     answer.set_result(found)
-        except (NotSent, NoAnswer) as error:
+        except (NotSent, NoResponse) as error:
             failure = error
         finally:
             for _, answer in asking:
                 if not answer.done():
                     answer.set_exception(type(failure)(str(failure)))
 
-    def _answers(self, whole: Answer, number: int) -> Sequence[Answer | None]:
+    def _split(self, whole: Response, number: int) -> Sequence[Response | None]:
         if whole.status >= 500:
             return [whole] * number  # nobody knows what became of any
         if whole.status in {404, 405}:
-            self._known = False
+            self._supported = False
         if whole.status != 200:
             return [None] * number  # refused as a whole: nothing was done
         assert isinstance(whole.body, bytes)
@@ -130,12 +137,12 @@ class Company:
             results = json.loads(whole.body)["results"]
             if len(results) != number:
                 raise ValueError("another number of results")
-            return [_answer(whole, result) for result in results]
+            return [_member_response(whole, result) for result in results]
         except (ValueError, LookupError, TypeError) as error:
-            raise NoAnswer(f"an answer that cannot be read: {whole.body[:80]!r}") from error
+            raise NoResponse(f"an answer that cannot be read: {whole.body[:80]!r}") from error
 
 
-def _answer(whole: Answer, result: Mapping[str, Any]) -> Answer | None:
+def _member_response(whole: Response, result: Mapping[str, Any]) -> Response | None:
     """As if it had been asked alone. None for what the server takes only alone, or not at all."""
     if result["status"] == 400:
         return None
@@ -143,4 +150,4 @@ def _answer(whole: Answer, result: Mapping[str, Any]) -> Answer | None:
     if "retryAfter" in result:
         headers = CIMultiDict(headers)
         headers["Retry-After"] = str(result["retryAfter"])
-    return Answer(result["status"], headers, result["body"])
+    return Response(result["status"], headers, result["body"])

@@ -13,8 +13,8 @@ from collections.abc import Collection, Sequence
 from functools import lru_cache
 from urllib.parse import urlsplit
 
-FIRST_SECONDS = 0.1
-LAST_SECONDS = 2.0
+BACKOFF_MIN_SECONDS = 0.1
+BACKOFF_MAX_SECONDS = 2.0
 _DOUBLINGS_MAX = 16  # far beyond LAST_SECONDS; an unbounded exponent overflows in a long outage
 
 
@@ -54,7 +54,7 @@ class Endpoints:
         random.shuffle(others)  # so that the clients of a node that died do not all go to the same other
         return [self._preferred, *others]
 
-    def answered(self, endpoint: Endpoint, leader_url: str | None) -> None:
+    def record_success(self, endpoint: Endpoint, leader_url: str | None) -> None:
         """It does well. leader_url: which node it believes to lead."""
         endpoint.failures = 0
         endpoint.rest_until = 0.0
@@ -65,16 +65,16 @@ class Endpoints:
         elif self._preferred.rest_until > now:
             self._preferred = endpoint
 
-    def failed(self, endpoint: Endpoint, retry_after: float | None = None) -> None:
+    def record_failure(self, endpoint: Endpoint, retry_after: float | None = None) -> None:
         """It did not answer, or said that it cannot. retry_after: seconds after which it wants to be asked again."""
         now, rest = asyncio.get_running_loop().time(), 0.0
         if endpoint.rest_until <= now:  # else it is the same failure, of others who had asked as well
             endpoint.failures += 1
             doublings = min(endpoint.failures - 1, _DOUBLINGS_MAX)
-            rest = min(FIRST_SECONDS * 2.0**doublings, LAST_SECONDS) * random.uniform(0.75, 1.25)
+            rest = min(BACKOFF_MIN_SECONDS * 2.0**doublings, BACKOFF_MAX_SECONDS) * random.uniform(0.75, 1.25)
         endpoint.rest_until = max(endpoint.rest_until, now + max(rest, retry_after or 0.0))
 
-    def pause_seconds(self) -> float:
+    def backoff_seconds(self) -> float:
         """Until the first of them has rested."""
         soonest = min(endpoint.rest_until for endpoint in self.all)
         return max(soonest - asyncio.get_running_loop().time(), 0.0)

@@ -29,19 +29,19 @@ CONNECT_SECONDS = 1.5
 # A node closes a connection that idles for 75 s. Closing first saves the repeat that a request on a dying one costs.
 IDLE_SECONDS = 30.0
 # After so long without a sign of the other machine a connection is dead.
-SILENCE_MS = 20_000
+TCP_USER_TIMEOUT_MS = 20_000
 
 
 class NotSent(Exception):
     """No connection came about: nothing was sent."""
 
 
-class NoAnswer(Exception):
+class NoResponse(Exception):
     """It may have been sent, and no whole answer came."""
 
 
 @dataclass(frozen=True)
-class Answer:
+class Response:
     """status: of HTTP. headers: names in any case. body: what came, or what it said where that was read already."""
 
     status: int
@@ -57,7 +57,7 @@ class _Pool:
     requests: int = 0
 
 
-class Wire:
+class HttpClient:
     """The connections of one client, made when they are needed. For the private loop alone."""
 
     def __init__(self, ca_file: str | None = None) -> None:
@@ -68,7 +68,7 @@ class Wire:
         self._pools: set[_Pool] = set()  # current and retired
         self._closing: set[asyncio.Task[None]] = set()
         self.closed = False
-        self.told: tuple[str, float] | None = None  # the date of the last answer, and when it came, by `clock.now`
+        self.last_date: tuple[str, float] | None = None  # the date of the last answer, and when it came, by `clock.now`
         self.feature_level: int | None = None  # of the cluster, from the last successful response
         self._sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
 
@@ -80,7 +80,7 @@ class Wire:
         headers: Mapping[str, str],
         data: bytes | None,
         within_seconds: float,
-    ) -> Answer:
+    ) -> Response:
         """url: of the node. target: path and query, percent-encoded. Raises NotSent or NoAnswer, each with a text for
         people."""
         if self.closed:
@@ -89,7 +89,7 @@ class Wire:
         pool.requests += 1
         try:
             return await self._request(pool.session, method, url + target, headers, data, within_seconds)
-        except NoAnswer:
+        except NoResponse:
             if self._current.get(url) is pool:
                 del self._current[url]
             raise
@@ -106,7 +106,7 @@ class Wire:
         headers: Mapping[str, str],
         data: bytes | None,
         within_seconds: float,
-    ) -> Answer:
+    ) -> Response:
         timeout = aiohttp.ClientTimeout(total=within_seconds, sock_connect=min(CONNECT_SECONDS, within_seconds))
         try:
             async with session.request(
@@ -117,16 +117,16 @@ class Wire:
                 timeout=timeout,
                 allow_redirects=False,
             ) as response:
-                self.told = response.headers.get("Date") or formatdate(usegmt=True), clock.now()
+                self.last_date = response.headers.get("Date") or formatdate(usegmt=True), clock.now()
                 if response.status < 300:
                     self.feature_level = int(response.headers.get("X-Feature-Level", 1))
-                return Answer(response.status, response.headers, await response.read())
+                return Response(response.status, response.headers, await response.read())
         except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError, ssl.SSLError) as error:
-            raise NotSent(_words(error)) from error
+            raise NotSent(_describe(error)) from error
         except (asyncio.TimeoutError, TimeoutError) as error:
-            raise NoAnswer(f"no answer within {within_seconds:.2g} s") from error
+            raise NoResponse(f"no answer within {within_seconds:.2g} s") from error
         except (aiohttp.ClientError, OSError) as error:
-            raise NoAnswer(_words(error)) from error
+            raise NoResponse(_describe(error)) from error
 
     def _open(self, url: str) -> _Pool:
         if self._ca_file is not None and self._tls is None:
@@ -158,7 +158,7 @@ class Wire:
         family, kind, protocol, _, _ = address
         made = socket.socket(family, kind, protocol)
         if hasattr(socket, "TCP_USER_TIMEOUT"):
-            made.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, SILENCE_MS)
+            made.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, TCP_USER_TIMEOUT_MS)
         self._sockets.add(made)
         return made
 
@@ -183,5 +183,5 @@ class Wire:
         return kept
 
 
-def _words(error: BaseException) -> str:
+def _describe(error: BaseException) -> str:
     return str(error) or type(error).__name__

@@ -21,9 +21,9 @@ from typing import Any
 from urllib.parse import quote, urlencode
 
 from runstate._runtime import clock
-from runstate._transport.coalescing import Company
+from runstate._transport.coalescing import Coalescer
 from runstate._transport.endpoints import Endpoint, Endpoints
-from runstate._transport.http import Answer, NoAnswer, NotSent, Wire
+from runstate._transport.http import HttpClient, NoResponse, NotSent, Response
 from runstate._transport.idempotency import IdempotencyKeys
 from runstate.codes import map_error
 from runstate.config import Config
@@ -33,9 +33,9 @@ from runstate.version import __version__
 logger = logging.getLogger("runstate")
 
 FIRST_ATTEMPT_SECONDS = 2.5
-BUSY = frozenset({"RATE_LIMITED", "SERVICE_RATE_LIMITED", "CONCURRENCY_LIMITED", "BACKLOG_FULL"})
+BUSY_CODES = frozenset({"RATE_LIMITED", "SERVICE_RATE_LIMITED", "CONCURRENCY_LIMITED", "BACKLOG_FULL"})
 
-_PASSING_STATUS = frozenset({502, 503, 504})
+_TRANSIENT_STATUSES = frozenset({502, 503, 504})
 _CODES_OF_STATUS = {401: "UNAUTHENTICATED", 403: "FORBIDDEN", 404: "NOT_FOUND", 405: "METHOD_NOT_ALLOWED"}
 _CODES_OF_STATUS |= {409: "CONFLICT", 429: "RATE_LIMITED", 500: "INTERNAL"}
 _USER_AGENT = f"runstate-cluster-sdk/{__version__}"
@@ -61,9 +61,9 @@ class Transport:
         self._config = config
         self._endpoints = Endpoints(config.endpoints)
         self.keys = IdempotencyKeys()
-        self._wire = Wire(config.ca_file)
+        self._http = HttpClient(config.ca_file)
         self._headers = {"Authorization": f"Bearer {config.api_key}", "User-Agent": _USER_AGENT}
-        self._company = Company(self._wire, {**self._headers, "Content-Type": "application/json"})
+        self._coalescer = Coalescer(self._http, {**self._headers, "Content-Type": "application/json"})
 
     async def request(
         self,
@@ -86,21 +86,21 @@ class Transport:
         attempt_seconds: of the first attempt; each further one gets twice the time of the one before.
         Raises the error of the server's answer, or UnavailableError.
         """
-        if self._wire.closed:
+        if self._http.closed:
             raise UnavailableError("the client is closed")
         headers, data = dict(self._headers), None
         if body is not None:
             headers["Content-Type"] = "application/json"
-            data = encoded(body)
+            data = encode_json(body)
         if method != "GET":
             headers["Idempotency-Key"] = idempotency_key or self.keys.new()
         target = path + _query(query)
-        company = None if method == "GET" or hold_seconds else self._company
-        return await _Attempts(
-            self._endpoints, self._wire, self._config, method, target, headers, data, hold_seconds, company
+        company = None if method == "GET" or hold_seconds else self._coalescer
+        return await _RetryLoop(
+            self._endpoints, self._http, self._config, method, target, headers, data, hold_seconds, company
         ).run(self._config.timeout if within_seconds is None else within_seconds, attempt_seconds)
 
-    async def request_patiently(
+    async def request_with_backoff(
         self,
         method: str,
         path: str,
@@ -122,7 +122,7 @@ class Transport:
                 return await self.request(method, path, body, idempotency_key=key, **options)
             except RunstateError as error:
                 wait = error.retry_after if error.retry_after is not None else pause
-                if error.code not in BUSY:
+                if error.code not in BUSY_CODES:
                     raise
                 if time() + wait > until:
                     raise TimeoutError(f"still too busy after {patience_seconds:g} s: {error.message}") from error
@@ -134,57 +134,57 @@ class Transport:
 
         Answers tell it in whole seconds. It is up to a second late rather than early.
         """
-        if self._wire.told is None:
+        if self._http.last_date is None:
             await self.request("GET", "/v1/whoami")
-        assert self._wire.told is not None
-        date, heard_at = self._wire.told
+        assert self._http.last_date is not None
+        date, heard_at = self._http.last_date
         return parsedate_to_datetime(date) + timedelta(seconds=1.0 + clock.now() - heard_at)
 
     async def feature_level(self, *, refresh: bool = False) -> int:
         """Return the cluster's feature level. Every response reports it, so this rarely costs a request."""
-        if refresh or self._wire.feature_level is None:
+        if refresh or self._http.feature_level is None:
             await self.request("GET", "/v1/whoami")
-        assert self._wire.feature_level is not None
-        return self._wire.feature_level
+        assert self._http.feature_level is not None
+        return self._http.feature_level
 
-    def forget_time(self) -> None:
+    def reset_time(self) -> None:
         """Have `now` ask anew."""
-        self._wire.told = None
+        self._http.last_date = None
 
     async def close(self) -> None:
         """Close all connections. Later requests are refused."""
-        await self._wire.close()
+        await self._http.close()
 
     def drop_in_child(self) -> Any:
         """As `Wire.drop_in_child`."""
-        return self._wire.drop_in_child()
+        return self._http.drop_in_child()
 
 
-class _Attempts:
+class _RetryLoop:
     """One request, from node to node."""
 
     def __init__(
         self,
         endpoints: Endpoints,
-        wire: Wire,
+        wire: HttpClient,
         config: Config,
         method: str,
         target: str,
         headers: Mapping[str, str],
         data: bytes | None,
         hold_seconds: float,
-        company: Company | None,
+        company: Coalescer | None,
     ) -> None:
         """company: with which the first attempt may go. Each repeat goes alone, whatever ailed the others."""
         self._endpoints = endpoints
-        self._wire = wire
+        self._http = wire
         self._config = config
         self._method = method
         self._target = target
         self._headers = headers
         self._data = data
         self._hold_seconds = hold_seconds
-        self._company = company
+        self._coalescer = company
         self._in_doubt = False  # an attempt may have been applied
         self._time = asyncio.get_running_loop().time
 
@@ -195,7 +195,7 @@ class _Attempts:
         while True:
             endpoint = self._endpoints.pick(tried)
             if endpoint is None:
-                await asyncio.sleep(min(self._endpoints.pause_seconds() + 0.01, max(deadline - self._time(), 0.0)))
+                await asyncio.sleep(min(self._endpoints.backoff_seconds() + 0.01, max(deadline - self._time(), 0.0)))
                 tried.clear()
                 endpoint = self._endpoints.pick(tried)
                 assert endpoint is not None
@@ -203,40 +203,40 @@ class _Attempts:
             attempt_seconds = min(attempt_seconds * (2.0 if attempts else 1.0), self._config.attempt_seconds)
             patience = attempt_seconds + self._hold_seconds
             answer = await self._attempt(endpoint, max(min(patience, deadline - self._time()), 0.05))
-            if isinstance(answer, Answer):
+            if isinstance(answer, Response):
                 return _reply(answer, sent_at, self._in_doubt)
             attempts += 1
             logger.debug("%s %s at %s: %s", self._method, self._target, endpoint.url, answer)
             retries = self._config.retries
-            if self._wire.closed or self._time() >= deadline or (retries is not None and attempts > retries):
+            if self._http.closed or self._time() >= deadline or (retries is not None and attempts > retries):
                 raise self._unavailable(endpoint, answer)
 
-    async def _attempt(self, endpoint: Endpoint, within_seconds: float) -> Answer | Exception:
+    async def _attempt(self, endpoint: Endpoint, within_seconds: float) -> Response | Exception:
         """The answer, or what is wrong with the node."""
-        company, self._company = self._company, None
-        send = self._wire.send if company is None else company.send
+        company, self._coalescer = self._coalescer, None
+        send = self._http.send if company is None else company.send
         try:
             answer = await send(self._method, endpoint.url, self._target, self._headers, self._data, within_seconds)
         except NotSent as error:
-            self._endpoints.failed(endpoint)
+            self._endpoints.record_failure(endpoint)
             return error
-        except NoAnswer as error:
-            self._endpoints.failed(endpoint)
+        except NoResponse as error:
+            self._endpoints.record_failure(endpoint)
             self._in_doubt = True
             return error
-        if answer.status in _PASSING_STATUS:
+        if answer.status in _TRANSIENT_STATUSES:
             self._in_doubt = True  # also a 503 can mean that nobody knows yet
             refusal = _error(answer)
-            self._endpoints.failed(endpoint, refusal.retry_after)
+            self._endpoints.record_failure(endpoint, refusal.retry_after)
             return refusal
-        self._endpoints.answered(endpoint, answer.headers.get("X-Raft-Leader"))
+        self._endpoints.record_success(endpoint, answer.headers.get("X-Raft-Leader"))
         return answer
 
     def _unavailable(self, endpoint: Endpoint, last: Exception) -> UnavailableError:
         unknown = self._in_doubt and self._method != "GET"
         outcome = "the outcome is not known, it may have been applied" if unknown else "nothing was changed"
         request_id = last.request_id if isinstance(last, RunstateError) else None
-        if self._wire.closed:
+        if self._http.closed:
             status, message = 0, f"the client was closed meanwhile ({outcome})"
         else:
             status = last.status if isinstance(last, RunstateError) else 503
@@ -247,7 +247,7 @@ class _Attempts:
         return error
 
 
-def segment(text: str) -> str:
+def quote_segment(text: str) -> str:
     """A name or key as one segment of a path. Raises ValidationError for what has no UTF-8."""
     try:
         return quote(text, safe="")
@@ -255,12 +255,12 @@ def segment(text: str) -> str:
         raise ValidationError(f"{text!r:.80}: half a surrogate pair is no text") from None
 
 
-def given(**fields: Any) -> dict[str, Any]:
+def drop_none(**fields: Any) -> dict[str, Any]:
     """A body of those fields that are not None."""
     return {name: value for name, value in fields.items() if value is not None}
 
 
-def encoded(body: Mapping[str, Any]) -> bytes:
+def encode_json(body: Mapping[str, Any]) -> bytes:
     """JSON. Raises ValidationError for what has none."""
     try:
         return json.dumps(body, ensure_ascii=False, separators=(",", ":"), allow_nan=False).encode()
@@ -275,7 +275,7 @@ def _query(query: Mapping[str, Any] | None) -> str:
     return "?" + urlencode(fields, quote_via=quote) if fields else ""
 
 
-def _reply(answer: Answer, sent_at: float, in_doubt: bool) -> Reply:
+def _reply(answer: Response, sent_at: float, in_doubt: bool) -> Reply:
     if answer.status >= 300:
         raise _error(answer)
     body = _json(answer)
@@ -284,7 +284,7 @@ def _reply(answer: Answer, sent_at: float, in_doubt: bool) -> Reply:
     return Reply(answer.status, body or {}, sent_at, in_doubt)
 
 
-def _error(answer: Answer) -> RunstateError:
+def _error(answer: Response) -> RunstateError:
     envelope = (_json(answer) or {}).get("error")
     if not isinstance(envelope, dict):
         envelope = {}  # of something between the client and the cluster
@@ -300,7 +300,7 @@ def _error(answer: Answer) -> RunstateError:
     )
 
 
-def _json(answer: Answer) -> dict[str, Any] | None:
+def _json(answer: Response) -> dict[str, Any] | None:
     if not isinstance(answer.body, bytes):
         return answer.body
     try:

@@ -12,15 +12,15 @@ from __future__ import annotations
 import asyncio
 from typing import TypedDict, cast
 
-from runstate._operations.barriers import Barrier, arrive, make_barrier, released
-from runstate._runtime.loop import awaited, waited
+from runstate._operations.barriers import Barrier, arrive, create_barrier, wait_released
+from runstate._runtime.loop import run_async, run_sync
 from runstate._session.session import Space
-from runstate._transport.retrying import given, segment
+from runstate._transport.retrying import drop_none, quote_segment
 
 TIMEOUT_MS = 60_000
 
 
-class _BarrierFacts(TypedDict):
+class _BarrierFields(TypedDict):
     id: str
     scopeId: str
     target: int
@@ -29,7 +29,7 @@ class _BarrierFacts(TypedDict):
     state: str
 
 
-class BarrierStatus(_BarrierFacts, total=False):
+class BarrierStatus(_BarrierFields, total=False):
     """arrived: of target, in the present epoch; the first one is 1. state: OPEN, RELEASED, or CANCELLED by the end of
     the run."""
 
@@ -44,24 +44,24 @@ class _Handle:
         self.id = barrier_id
 
     async def _arrive(self, key: str, epoch: int | None) -> BarrierStatus:
-        return _status(await arrive(self._space, self.id, key, epoch))
+        return _as_status(await arrive(self._space, self.id, key, epoch))
 
     async def _wait(self, timeout_ms: float, epoch: int | None) -> BarrierStatus:
         until = asyncio.get_running_loop().time() + timeout_ms / 1000
-        return _status(await released(self._space, self.id, epoch, until))
+        return _as_status(await wait_released(self._space, self.id, epoch, until))
 
-    async def _look(self) -> BarrierStatus:
-        return _status((await self._space.request("GET", f"/barriers/{segment(self.id)}")).body)
+    async def _fetch_status(self) -> BarrierStatus:
+        return _as_status((await self._space.request("GET", f"/barriers/{quote_segment(self.id)}")).body)
 
     async def _reset(self, epoch: int | None) -> BarrierStatus:
-        path = f"/barriers/{segment(self.id)}/reset"
-        return _status((await self._space.request("POST", path, given(epoch=epoch))).body)
+        path = f"/barriers/{quote_segment(self.id)}/reset"
+        return _as_status((await self._space.request("POST", path, drop_none(epoch=epoch))).body)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.id}>"
 
 
-def _status(barrier: Barrier) -> BarrierStatus:
+def _as_status(barrier: Barrier) -> BarrierStatus:
     return cast(BarrierStatus, barrier)
 
 
@@ -74,7 +74,7 @@ class BarrierHandle(_Handle):
         epoch: the meeting that it is for; the present one by default.
         Raises ConflictError, code BARRIER_RELEASED, when the others have gone on, and BarrierCancelledError.
         """
-        return await awaited(self._arrive(key, epoch))
+        return await run_async(self._arrive(key, epoch))
 
     async def wait(self, *, timeout_ms: float = TIMEOUT_MS, epoch: int | None = None) -> BarrierStatus:
         """Wait until all have arrived.
@@ -82,18 +82,18 @@ class BarrierHandle(_Handle):
         epoch: in the meeting that `arrive` told of, which may be over by now; by default in the present one.
         Raises WaitTimeoutError, and BarrierCancelledError when the run ends before.
         """
-        return await awaited(self._wait(timeout_ms, epoch))
+        return await run_async(self._wait(timeout_ms, epoch))
 
     async def status(self) -> BarrierStatus:
         """The barrier as it is now."""
-        return await awaited(self._look())
+        return await run_async(self._fetch_status())
 
     async def reset(self, *, epoch: int | None = None) -> BarrierStatus:
         """Begin the next meeting, with nobody there. epoch: the one to end; with it, only the first call does.
 
         Raises ConflictError while the barrier is open.
         """
-        return await awaited(self._reset(epoch))
+        return await run_async(self._reset(epoch))
 
 
 class BlockingBarrierHandle(_Handle):
@@ -101,19 +101,19 @@ class BlockingBarrierHandle(_Handle):
 
     def arrive(self, *, key: str, epoch: int | None = None) -> BarrierStatus:
         """As `BarrierHandle.arrive`."""
-        return waited(self._arrive(key, epoch))
+        return run_sync(self._arrive(key, epoch))
 
     def wait(self, *, timeout_ms: float = TIMEOUT_MS, epoch: int | None = None) -> BarrierStatus:
         """As `BarrierHandle.wait`."""
-        return waited(self._wait(timeout_ms, epoch))
+        return run_sync(self._wait(timeout_ms, epoch))
 
     def status(self) -> BarrierStatus:
         """As `BarrierHandle.status`."""
-        return waited(self._look())
+        return run_sync(self._fetch_status())
 
     def reset(self, *, epoch: int | None = None) -> BarrierStatus:
         """As `BarrierHandle.reset`."""
-        return waited(self._reset(epoch))
+        return run_sync(self._reset(epoch))
 
 
 class BarriersAPI:
@@ -125,7 +125,7 @@ class BarriersAPI:
 
     async def create(self, *, target: int, name: str | None = None) -> BarrierHandle:
         """A barrier for so many. name: unique in the run; who comes later gets the barrier that there is."""
-        barrier = await awaited(make_barrier(self._space, self.scope_id, name, target))
+        barrier = await run_async(create_barrier(self._space, self.scope_id, name, target))
         return BarrierHandle(self._space, barrier["id"])
 
     def get(self, barrier_id: str) -> BarrierHandle:
@@ -142,7 +142,7 @@ class BlockingBarriersAPI:
 
     def create(self, *, target: int, name: str | None = None) -> BlockingBarrierHandle:
         """As `BarriersAPI.create`."""
-        barrier = waited(make_barrier(self._space, self.scope_id, name, target))
+        barrier = run_sync(create_barrier(self._space, self.scope_id, name, target))
         return BlockingBarrierHandle(self._space, barrier["id"])
 
     def get(self, barrier_id: str) -> BlockingBarrierHandle:

@@ -17,12 +17,12 @@ from collections.abc import Mapping
 from typing import Any, TypedDict, cast
 
 from runstate._operations import budgets
-from runstate._operations.lookup import named
+from runstate._operations.lookup import get_by_name
 from runstate._runtime import money, timestamps
-from runstate._runtime.loop import awaited, private_loop, waited
+from runstate._runtime.loop import private_loop, run_async, run_sync
 from runstate._runtime.timestamps import Moment
 from runstate._session.session import Space
-from runstate._transport.retrying import segment
+from runstate._transport.retrying import quote_segment
 from runstate.errors import ConfigError, NotFoundError
 from runstate.handles.reservations import BlockingBudgetReservation, BudgetReservation
 from runstate.units import Amount, check_count, to_minor
@@ -84,7 +84,7 @@ def budget_settings(currency: str, scale: int, limit: Amount) -> dict[str, Any]:
 
 
 async def _ensure(space: Space, name: str, settings: Mapping[str, Any]) -> BudgetSettings:
-    return cast(BudgetSettings, (await space.request("PUT", f"/budgets/by-name/{segment(name)}", settings)).body)
+    return cast(BudgetSettings, (await space.request("PUT", f"/budgets/by-name/{quote_segment(name)}", settings)).body)
 
 
 class BudgetsAPI:
@@ -99,7 +99,7 @@ class BudgetsAPI:
         scale: decimal places, 0 to 9; 2 for cents. limit: in major units, "50.00".
         Raises ConflictError, whose `details["differs"]` says in what it differs.
         """
-        return await awaited(_ensure(self._space, name, budget_settings(currency, scale, limit)))
+        return await run_async(_ensure(self._space, name, budget_settings(currency, scale, limit)))
 
 
 class BlockingBudgetsAPI:
@@ -110,10 +110,10 @@ class BlockingBudgetsAPI:
 
     def ensure(self, name: str, *, currency: str, scale: int, limit: Amount) -> BudgetSettings:
         """As `BudgetsAPI.ensure`."""
-        return waited(_ensure(self._space, name, budget_settings(currency, scale, limit)))
+        return run_sync(_ensure(self._space, name, budget_settings(currency, scale, limit)))
 
 
-Reserved = tuple[Mapping[str, Any], Mapping[str, Any]]  # the budget, and the answer
+_ReserveResult = tuple[Mapping[str, Any], Mapping[str, Any]]  # the budget, and the answer
 
 
 class _Budget:
@@ -124,27 +124,27 @@ class _Budget:
         self.scope_id = scope_id
         self.name = name
 
-    async def _reserve(self, amount: Amount, settle_by: Moment | None) -> Reserved:
-        by = timestamps.written(settle_by, "settle_by")
-        budget = await named(self._space, "budgets", self.name)
+    async def _reserve(self, amount: Amount, settle_by: Moment | None) -> _ReserveResult:
+        by = timestamps.to_rfc3339(settle_by, "settle_by")
+        budget = await get_by_name(self._space, "budgets", self.name)
         exact = money.parse(amount, "amount")
         return budget, await budgets.reserve(self._space, budget, self.scope_id, exact, by)
 
-    def _unwanted(self, reserved: Reserved) -> None:
+    def _void_abandoned(self, reserved: _ReserveResult) -> None:
         budget, answer = reserved
-        private_loop().background(budgets.void(self._space, budget, answer["reservationId"]))
+        private_loop().spawn(budgets.void(self._space, budget, answer["reservationId"]))
 
     async def _status(self) -> BudgetStatus:
-        budget = await named(self._space, "budgets", self.name)
+        budget = await get_by_name(self._space, "budgets", self.name)
         status = (await self._space.request("GET", f"/budgets/{budget['id']}")).body
         status["reservations"] = [money.with_exact(row, budget["scale"]) for row in status["reservations"]]
         return cast(BudgetStatus, money.with_exact(status, budget["scale"]))
 
-    async def _reservation(self, reservation_id: str) -> Reserved:
+    async def _reservation(self, reservation_id: str) -> _ReserveResult:
         status = await self._status()
         for row in status["reservations"]:
             if row["id"] == reservation_id:
-                return await named(self._space, "budgets", self.name), {**row, "reservationId": reservation_id}
+                return await get_by_name(self._space, "budgets", self.name), {**row, "reservationId": reservation_id}
         raise NotFoundError(f"budget {self.name!r} lists no reservation {reservation_id!r}; check the budget's name")
 
 
@@ -158,15 +158,15 @@ class BudgetRef(_Budget):
         the reservation stays until somebody ends it.
         Raises BudgetExceededError when the budget does not cover it, NotFoundError when there is no such budget.
         """
-        return BudgetReservation(self._space, *await awaited(self._reserve(amount, settle_by), self._unwanted))
+        return BudgetReservation(self._space, *await run_async(self._reserve(amount, settle_by), self._void_abandoned))
 
     async def reservation(self, reservation_id: str) -> BudgetReservation:
         """Look up a reservation, such as one in the `resources` of an admitted task. Raises NotFoundError."""
-        return BudgetReservation(self._space, *await awaited(self._reservation(reservation_id)))
+        return BudgetReservation(self._space, *await run_async(self._reservation(reservation_id)))
 
     async def status(self) -> BudgetStatus:
         """The budget as it is now."""
-        return await awaited(self._status())
+        return await run_async(self._status())
 
 
 class BlockingBudgetRef(_Budget):
@@ -174,12 +174,12 @@ class BlockingBudgetRef(_Budget):
 
     def reserve(self, *, amount: Amount, settle_by: Moment | None = None) -> BlockingBudgetReservation:
         """As `BudgetRef.reserve`."""
-        return BlockingBudgetReservation(self._space, *waited(self._reserve(amount, settle_by), self._unwanted))
+        return BlockingBudgetReservation(self._space, *run_sync(self._reserve(amount, settle_by), self._void_abandoned))
 
     def reservation(self, reservation_id: str) -> BlockingBudgetReservation:
         """As `BudgetRef.reservation`."""
-        return BlockingBudgetReservation(self._space, *waited(self._reservation(reservation_id)))
+        return BlockingBudgetReservation(self._space, *run_sync(self._reservation(reservation_id)))
 
     def status(self) -> BudgetStatus:
         """As `BudgetRef.status`."""
-        return waited(self._status())
+        return run_sync(self._status())

@@ -15,19 +15,19 @@ from typing import Any, Literal, TypedDict, TypeVar, cast, overload
 
 from runstate._operations.acquire import (
     LEASE_SECONDS,
+    AcquireRequest,
+    Acquisition,
     AsyncLease,
     BlockingLease,
-    Held,
     Identity,
-    Wanted,
     acquire,
-    hand_back,
+    release_in_background,
 )
-from runstate._operations.lease_guard import Entered, invoke, is_async
-from runstate._runtime.loop import awaited, waited
-from runstate._runtime.sync_bridge import blocking, finished
+from runstate._operations.lease_guard import ContextStack, invoke, is_async
+from runstate._runtime.loop import run_async, run_sync
+from runstate._runtime.sync_bridge import resolve_awaitable, run_coroutine
 from runstate._session.session import Space
-from runstate._transport.retrying import segment
+from runstate._transport.retrying import quote_segment
 from runstate.errors import ConflictError
 
 T = TypeVar("T")
@@ -35,15 +35,15 @@ T = TypeVar("T")
 TIMEOUT_MS = 30_000
 
 
-def _wanted(space: Space, scope_id: str, key: str) -> Wanted:
+def _claim_target(space: Space, scope_id: str, key: str) -> AcquireRequest:
     async def listed() -> list[tuple[Identity, Mapping[str, Any]]]:
         rows = (await space.request("GET", "/claims", query={"scopeId": scope_id, "key": key})).body["claims"]
         return [((row["claimId"], row["generation"]), row) for row in rows if row["state"] == "HELD"]
 
     def place(answer: Mapping[str, Any]) -> tuple[str, Identity]:
-        return f"/claims/{segment(key)}", (answer["claimId"], answer["generation"])
+        return f"/claims/{quote_segment(key)}", (answer["claimId"], answer["generation"])
 
-    return Wanted(f"claim {key!r}", "/claims", {"key": key, "scopeId": scope_id}, "CLAIM_HELD", place, listed)
+    return AcquireRequest(f"claim {key!r}", "/claims", {"key": key, "scopeId": scope_id}, "CLAIM_HELD", place, listed)
 
 
 class Busy(TypedDict):
@@ -69,9 +69,9 @@ class BlockingAcquired(TypedDict):
 class ClaimLease(AsyncLease):
     """A claim that is held, for asynchronous code."""
 
-    def __init__(self, held: Held) -> None:
+    def __init__(self, held: Acquisition) -> None:
         super().__init__(held)
-        self.key: str = held.answer["key"]
+        self.key: str = held.response["key"]
 
 
 class ClaimRef:
@@ -79,7 +79,7 @@ class ClaimRef:
 
     def __init__(self, space: Space, scope_id: str, key: str) -> None:
         self._space = space
-        self._entered = Entered[ClaimLease]()
+        self._entered = ContextStack[ClaimLease]()
         self.scope_id = scope_id
         self.key = key
 
@@ -92,9 +92,9 @@ class ClaimRef:
         wait: stand in the key's line, first come, first served, for at most timeout_ms.
         Raises ConflictError (code CLAIM_HELD) when somebody owns it, WaitTimeoutError when the wait runs out.
         """
-        wanted = _wanted(self._space, self.scope_id, self.key)
+        wanted = _claim_target(self._space, self.scope_id, self.key)
         call = acquire(self._space, wanted, lease_seconds=lease_seconds, wait=wait, timeout_ms=timeout_ms)
-        return ClaimLease(await awaited(call, hand_back))
+        return ClaimLease(await run_async(call, release_in_background))
 
     async def try_acquire(
         self, *, lease_seconds: int = LEASE_SECONDS, wait: bool = False, timeout_ms: float = TIMEOUT_MS
@@ -154,9 +154,9 @@ class ClaimRef:
 class BlockingClaimLease(BlockingLease):
     """A claim that is held, for blocking code."""
 
-    def __init__(self, held: Held) -> None:
+    def __init__(self, held: Acquisition) -> None:
         super().__init__(held)
-        self.key: str = held.answer["key"]
+        self.key: str = held.response["key"]
 
 
 class BlockingClaimRef:
@@ -164,7 +164,7 @@ class BlockingClaimRef:
 
     def __init__(self, space: Space, scope_id: str, key: str) -> None:
         self._space = space
-        self._entered = Entered[BlockingClaimLease]()
+        self._entered = ContextStack[BlockingClaimLease]()
         self.scope_id = scope_id
         self.key = key
 
@@ -172,9 +172,9 @@ class BlockingClaimRef:
         self, *, lease_seconds: int = LEASE_SECONDS, wait: bool = False, timeout_ms: float = TIMEOUT_MS
     ) -> BlockingClaimLease:
         """As `ClaimRef.acquire`."""
-        wanted = _wanted(self._space, self.scope_id, self.key)
+        wanted = _claim_target(self._space, self.scope_id, self.key)
         call = acquire(self._space, wanted, lease_seconds=lease_seconds, wait=wait, timeout_ms=timeout_ms)
-        return BlockingClaimLease(waited(call, hand_back))
+        return BlockingClaimLease(run_sync(call, release_in_background))
 
     def try_acquire(
         self, *, lease_seconds: int = LEASE_SECONDS, wait: bool = False, timeout_ms: float = TIMEOUT_MS
@@ -203,9 +203,9 @@ class BlockingClaimRef:
         """
         if is_async(fn):
             ref, function = ClaimRef(self._space, self.scope_id, self.key), cast(Callable[[Any], Awaitable[T]], fn)
-            return blocking(ref.run(function, lease_seconds=lease_seconds, wait=wait, timeout_ms=timeout_ms))
+            return run_coroutine(ref.run(function, lease_seconds=lease_seconds, wait=wait, timeout_ms=timeout_ms))
         with self.acquire(lease_seconds=lease_seconds, wait=wait, timeout_ms=timeout_ms) as lease:
-            return cast(T, finished(fn(lease)))
+            return cast(T, resolve_awaitable(fn(lease)))
 
     def __enter__(self) -> BlockingClaimLease:
         return self._entered.push(self.acquire()).__enter__()

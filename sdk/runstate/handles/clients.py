@@ -15,8 +15,8 @@ from collections.abc import Iterable
 from types import TracebackType
 from typing import Any, TypeVar
 
-from runstate._runtime.loop import awaited, waited
-from runstate._session.session import Core, Space
+from runstate._runtime.loop import run_async, run_sync
+from runstate._session.session import Session, Space
 from runstate.config import Options, random_holder
 from runstate.handles.budgets import BlockingBudgetsAPI, BudgetsAPI
 from runstate.handles.diagnostics import BlockingDiagnosticsAPI, DiagnosticsAPI
@@ -63,9 +63,9 @@ class AsyncRunstate:
             ca_file=ca_file,
             timeout=timeout,
         )
-        self._begin(Space(Core(options, random_holder)), owner=True)
+        self._bind(Space(Session(options, random_holder)), owner=True)
 
-    def _begin(self, space: Space, *, owner: bool) -> None:
+    def _bind(self, space: Space, *, owner: bool) -> None:
         self._space = space
         self._owner = owner
         self.space_id = space.id
@@ -81,7 +81,7 @@ class AsyncRunstate:
     @property
     def holder(self) -> str:
         """The name of this worker."""
-        return self._space.core.holder
+        return self._space.session.holder
 
     def scope(self, scope_id: str) -> ScopeHandle:
         """The run with that id. Sends nothing."""
@@ -89,22 +89,22 @@ class AsyncRunstate:
 
     def with_space(self: C, space_id: str) -> C:
         """The same client in another space: same identity, same connections, which this client still has to close."""
-        return self._of(Space(self._space.core, space_id))
+        return self._from_space(Space(self._space.session, space_id))
 
     @classmethod
-    def _of(cls: type[C], space: Space) -> C:
+    def _from_space(cls: type[C], space: Space) -> C:
         """A client of that space, through connections that others close."""
         view = cls.__new__(cls)
-        view._begin(space, owner=False)
+        view._bind(space, owner=False)
         return view
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return self._of, (self._space,)
+        return self._from_space, (self._space,)
 
     async def aclose(self) -> None:
         """Close the connections. What is still held is renewed no more, its signals are set, and it lapses."""
         if self._owner:
-            await awaited(self._space.core.close())
+            await run_async(self._space.session.close())
 
     async def __aenter__(self: C) -> C:
         return self
@@ -119,9 +119,9 @@ class BlockingHandles:
     """The handles of a client for blocking code; `Runstate` adds the verbs."""
 
     def __init__(self, options: Options) -> None:
-        self._begin(Space(Core(options)), owner=True)
+        self._bind(Space(Session(options)), owner=True)
 
-    def _begin(self, space: Space, *, owner: bool) -> None:
+    def _bind(self, space: Space, *, owner: bool) -> None:
         self._space = space
         self._owner = owner
         self.scopes = BlockingScopesAPI(space)
@@ -140,7 +140,7 @@ class BlockingHandles:
     @property
     def holder(self) -> str:
         """The name of this worker. Raises ConfigError."""
-        return self._space.core.holder
+        return self._space.session.holder
 
     def scope(self, scope_id: str) -> BlockingScopeHandle:
         """The run with that id. Sends nothing."""
@@ -149,17 +149,17 @@ class BlockingHandles:
     def with_space(self: B, space_id: str) -> B:
         """As `AsyncRunstate.with_space`."""
         view = type(self).__new__(type(self))
-        view._begin(Space(self._space.core, space_id), owner=False)
+        view._bind(Space(self._space.session, space_id), owner=False)
         return view
 
     def configure(self, **options: Any) -> None:
         """Replace options (`runstate.config.Options`); those that are not passed stay. Raises ConfigError."""
-        self._space.core.configure(**options)
+        self._space.session.configure(**options)
 
     def close(self) -> None:
         """Close the connections. What is still held is renewed no more, its signals are set, and it lapses."""
         if self._owner:
-            waited(self._space.core.close())
+            run_sync(self._space.session.close())
 
     def __enter__(self: B) -> B:
         return self

@@ -16,14 +16,14 @@ from contextlib import contextmanager
 from typing import Any, TypeVar
 
 from runstate._operations import call_tracking, charges
-from runstate._operations.deliveries import Received
+from runstate._operations.deliveries import LeasedMessage
 from runstate._operations.lease_guard import invoke
-from runstate._operations.long_poll import patiently
+from runstate._operations.long_poll import retry_transient
 from runstate._operations.refusals import Backoff, is_refusal, is_temporary
-from runstate._runtime.loop import awaited, private_loop
-from runstate._runtime.shutdown import Event, heeding
-from runstate._runtime.sync_bridge import finished
-from runstate._runtime.threads import in_thread
+from runstate._runtime.loop import private_loop, run_async
+from runstate._runtime.shutdown import Event, forward_event
+from runstate._runtime.sync_bridge import resolve_awaitable
+from runstate._runtime.threads import run_in_thread
 from runstate.errors import RunstateError, StoppedError
 from runstate.handles.deliveries import BlockingDelivery, Delivery, DeliveryView
 from runstate.signals import Flag, call_in
@@ -31,25 +31,25 @@ from runstate.units import check_count
 
 T = TypeVar("T")
 
-PAUSE_SECONDS = 0.25  # between two questions in vain, at least
-HURRY_SECONDS = 5.0  # for which a handler that was cancelled may tidy up
-PAYING_SECONDS = 1.0  # for which a shutdown waits for the charges of unfinished work
+MIN_POLL_INTERVAL_SECONDS = 0.25  # between two questions in vain, at least
+CANCEL_GRACE_SECONDS = 5.0  # for which a handler that was cancelled may tidy up
+CHARGE_WAIT_SECONDS = 1.0  # for which a shutdown waits for the charges of unfinished work
 
 OnError = Callable[[BaseException, Any], object]
 
 logger = logging.getLogger("runstate")
 
 
-async def next_one(receive: Callable[[], Coroutine[Any, Any, Received | None]]) -> Received | None:
+async def next_delivery(receive: Callable[[], Coroutine[Any, Any, LeasedMessage | None]]) -> LeasedMessage | None:
     """Ask until there is one; None once the run has ended. On the private loop.
 
     Raises what does not pass by itself, such as AuthError.
     """
     time = asyncio.get_running_loop().time
     while True:
-        again_at = time() + PAUSE_SECONDS
+        again_at = time() + MIN_POLL_INTERVAL_SECONDS
         try:
-            received = await patiently(receive)
+            received = await retry_transient(receive)
         except StoppedError:
             return None
         if received is not None:
@@ -57,15 +57,15 @@ async def next_one(receive: Callable[[], Coroutine[Any, Any, Received | None]]) 
         await asyncio.sleep(max(again_at - time(), 0.0) * random.uniform(1.0, 1.25))
 
 
-def unwanted(received: Received | None) -> None:
+def return_abandoned(received: LeasedMessage | None) -> None:
     """On the private loop: who asked for it has gone."""
     if received is not None:
-        private_loop().background(received.withdraw())
+        private_loop().spawn(received.withdraw())
 
 
 async def consume(
-    receive: Callable[[], Coroutine[Any, Any, Received | None]],
-    work: Callable[[Received], Coroutine[Any, Any, None]],
+    receive: Callable[[], Coroutine[Any, Any, LeasedMessage | None]],
+    work: Callable[[LeasedMessage], Coroutine[Any, Any, None]],
     *,
     concurrency: int,
     shutdown_timeout: float,
@@ -74,18 +74,18 @@ async def consume(
     """Until `stop_event` is set or the run has ended. work: does one, and raises only cancellations and refusals."""
     check_count(concurrency, "concurrency")
     loop, stop = asyncio.get_running_loop(), Flag()
-    working: dict[asyncio.Task[None], Received] = {}
+    working: dict[asyncio.Task[None], LeasedMessage] = {}
     backoff = Backoff()
     fatal: list[RunstateError] = []
     unpaid: set[charges.Bill] = set()
 
-    async def do(received: Received) -> None:
+    async def do(received: LeasedMessage) -> None:
         charges.UNPAID.set(unpaid)
         try:
             await work(received)
         except RunstateError as refusal:
             if is_temporary(refusal):
-                backoff.note_refusal(received.hold.what, refusal)
+                backoff.note_refusal(received.lease.label, refusal)
             else:
                 fatal.append(refusal)
                 stop.set()
@@ -97,7 +97,7 @@ async def consume(
             while len(working) >= concurrency:
                 await asyncio.wait(working, return_when=asyncio.FIRST_COMPLETED)
             await backoff.wait()
-            received = await awaited(next_one(receive), unwanted)
+            received = await run_async(next_delivery(receive), return_abandoned)
             if received is None:
                 return
             task = loop.create_task(do(received))
@@ -107,7 +107,7 @@ async def consume(
     taking = loop.create_task(take())
     remove = stop.add_callback(lambda: call_in(loop, taking.cancel))
     try:
-        async with heeding(stop_event, stop):
+        async with forward_event(stop_event, stop):
             await asyncio.wait([taking])
         if working:
             await asyncio.wait(working, timeout=shutdown_timeout)
@@ -119,37 +119,37 @@ async def consume(
         try:
             if unpaid:  # first, because taking a job back frees its reservation for other workers
                 taking.cancel()
-                paying = loop.create_task(awaited(charges.pay_unfinished(unpaid), insist=True))
-                await asyncio.wait([paying], timeout=PAYING_SECONDS)
+                paying = loop.create_task(run_async(charges.pay_unfinished(unpaid), insist=True))
+                await asyncio.wait([paying], timeout=CHARGE_WAIT_SECONDS)
                 paying.cancel()  # the charges continue on the private loop
         finally:
-            await _end([taking, *left])
+            await _cancel_and_wait([taking, *left])
         for received in left.values():  # also of those that had not begun yet, or do not heed that they are cancelled
-            await awaited(received.give_up(asyncio.CancelledError()), insist=True)
+            await run_async(received.give_up(asyncio.CancelledError()), insist=True)
     if fatal:
         raise fatal[0]
     if not taking.cancelled():
         taking.result()
 
 
-async def _end(tasks: Iterable[asyncio.Task[None]]) -> None:
+async def _cancel_and_wait(tasks: Iterable[asyncio.Task[None]]) -> None:
     left = [task for task in tasks if not task.done()]
     for task in left:
         task.cancel()
     if left:
-        await asyncio.wait(left, timeout=HURRY_SECONDS)
+        await asyncio.wait(left, timeout=CANCEL_GRACE_SECONDS)
 
 
-async def handle(received: Received, handler: Callable[..., Any], on_error: OnError | None) -> None:
+async def handle(received: LeasedMessage, handler: Callable[..., Any], on_error: OnError | None) -> None:
     """One delivery in the hands of a handler of asynchronous code. A failure belongs to it, not to the consumer."""
-    delivery, received.of_consumer = Delivery(received), True
+    delivery, received.from_consumer = Delivery(received), True
     try:
         async with delivery:
             try:
-                with _calling(handler, received):
+                with _track_handler(handler, received):
                     await invoke(handler, delivery.data, delivery)
             except Exception as error:
-                with _reporting(error):
+                with _guard_on_error(error):
                     if on_error is not None and inspect.isawaitable(said := on_error(error, delivery)):
                         await said
                 raise
@@ -157,7 +157,7 @@ async def handle(received: Received, handler: Callable[..., Any], on_error: OnEr
         _log_or_raise(delivery, error)
 
 
-async def handle_in_thread(received: Received, handler: Callable[..., Any], on_error: OnError | None) -> None:
+async def handle_in_thread(received: LeasedMessage, handler: Callable[..., Any], on_error: OnError | None) -> None:
     """As `handle`, for a handler of blocking code. What it gives to await is awaited here."""
     loop = asyncio.get_running_loop()
 
@@ -166,27 +166,27 @@ async def handle_in_thread(received: Received, handler: Callable[..., Any], on_e
         try:
             with delivery:
                 try:
-                    with _calling(handler, received):
-                        finished(handler(delivery.data, delivery), loop)
+                    with _track_handler(handler, received):
+                        resolve_awaitable(handler(delivery.data, delivery), loop)
                 except Exception as error:
                     if on_error is not None:
-                        with _reporting(error):
-                            finished(on_error(error, delivery), loop)
+                        with _guard_on_error(error):
+                            resolve_awaitable(on_error(error, delivery), loop)
                     raise
         except Exception as error:
             _log_or_raise(delivery, error)
 
     try:
-        await in_thread(work)
+        await run_in_thread(work)
     except asyncio.CancelledError as error:
-        await awaited(received.give_up(error), insist=True)
+        await run_async(received.give_up(error), insist=True)
         raise
 
 
 @contextmanager
-def _calling(handler: Callable[..., Any], received: Received) -> Iterator[None]:
+def _track_handler(handler: Callable[..., Any], received: LeasedMessage) -> Iterator[None]:
     try:
-        with call_tracking.Progress().watching(received.hold.signal), call_tracking.calling(handler):
+        with call_tracking.Progress().watching(received.lease.signal), call_tracking.calling(handler):
             yield
     except RunstateError as error:
         if is_refusal(error):
@@ -195,7 +195,7 @@ def _calling(handler: Callable[..., Any], received: Received) -> Iterator[None]:
 
 
 @contextmanager
-def _reporting(error: Exception) -> Iterator[None]:
+def _guard_on_error(error: Exception) -> Iterator[None]:
     """Surround `on_error`, whose own exception must neither hide a refusal nor count as one."""
     refused = is_refusal(error)
     try:

@@ -18,9 +18,9 @@ from dataclasses import dataclass
 from types import TracebackType
 from typing import Any, TypedDict, TypeVar
 
-from runstate._operations.deliveries import Received, told
-from runstate._operations.lease_guard import Block
-from runstate._runtime.loop import awaited, waited
+from runstate._operations.deliveries import LeasedMessage, format_error
+from runstate._operations.lease_guard import LeaseGuard
+from runstate._runtime.loop import run_async, run_sync
 from runstate._session.lease import HoldView
 from runstate.handles.tasks import BlockingTaskTicket, TaskTicket
 
@@ -48,8 +48,8 @@ class DeliveryView(HoldView):
     resources: of an admitted task; empty lists for what was received.
     """
 
-    def __init__(self, received: Received) -> None:
-        super().__init__(received.hold)
+    def __init__(self, received: LeasedMessage) -> None:
+        super().__init__(received.lease)
         message = received.message
         self._received = received
         self.id: str = message["id"]
@@ -66,7 +66,7 @@ class DeliveryView(HoldView):
         }
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self._hold.what} attempt {self.attempt}>"
+        return f"<{type(self).__name__} {self._lease.label} attempt {self.attempt}>"
 
 
 class Delivery(DeliveryView):
@@ -78,7 +78,7 @@ class Delivery(DeliveryView):
         Raises LeaseLostError when somebody else may have it by now: the result was not recorded. What was handed back
         already stays as it is.
         """
-        await awaited(self._received.complete(result), insist=True)
+        await run_async(self._received.complete(result), insist=True)
 
     async def retry(self, delay_seconds: int | None = None, error: BaseException | str | None = None) -> None:
         """Leave it to another attempt; after the last one that the mailbox allows, a task has failed.
@@ -86,41 +86,41 @@ class Delivery(DeliveryView):
         delay_seconds: until then; by default what the mailbox says. error: why, for those who look at the task.
         Of one that was lost or handed back already: nothing.
         """
-        said = None if error is None else told(error)
-        await awaited(self._received.retry(delaySeconds=delay_seconds, error=said), insist=True)
+        said = None if error is None else format_error(error)
+        await run_async(self._received.retry(delaySeconds=delay_seconds, error=said), insist=True)
 
     async def reject(self, error: BaseException | str | None = None) -> None:
         """Let it fail for good, with no other attempt. error: why. Raises LeaseLostError."""
-        said = None if error is None else told(error)
-        await awaited(self._received.hand_back("nack", retry=False, error=said), insist=True)
+        said = None if error is None else format_error(error)
+        await run_async(self._received.finish("nack", retry=False, error=said), insist=True)
 
     async def renew(self, lease_seconds: int | None = None) -> None:
         """Keep it for as long again from now on, or for lease_seconds, with the slots that came with it.
 
         Raises LeaseLostError.
         """
-        await awaited(self._received.renew(lease_seconds))
+        await run_async(self._received.renew(lease_seconds))
 
     async def __aenter__(self: D) -> D:
         try:
-            await awaited(self._received.keep())
+            await run_async(self._received.start_renewing())
         except asyncio.CancelledError as error:  # there will be no __aexit__
-            await awaited(self._received.give_up(error), insist=True)
+            await run_async(self._received.give_up(error), insist=True)
             raise
-        self._block = Block(self._hold)
+        self._block = LeaseGuard(self._lease)
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        loss = self._hold.loss() if self._block.leave(kind) else None
+        loss = self._lease.lost_error() if self._block.leave(kind) else None
         failure = error if loss is None else loss
         if failure is None:
-            await awaited(self._received.complete(), insist=True)
+            await run_async(self._received.complete(), insist=True)
             return
-        if self._received.of_consumer and self._block.cancelled:
+        if self._received.from_consumer and self._block.cancelled:
             self._received.interrupt()
-        await awaited(self._received.give_up(failure), insist=True)
+        await run_async(self._received.give_up(failure), insist=True)
         if loss is not None:
             raise loss from loss.__cause__
 
@@ -130,41 +130,41 @@ class BlockingDelivery(DeliveryView):
 
     def complete(self, result: Mapping[str, Any] | None = None) -> None:
         """As `Delivery.complete`."""
-        waited(self._received.complete(result), insist=True)
+        run_sync(self._received.complete(result), insist=True)
 
     def retry(self, delay_seconds: int | None = None, error: BaseException | str | None = None) -> None:
         """As `Delivery.retry`."""
-        said = None if error is None else told(error)
-        waited(self._received.retry(delaySeconds=delay_seconds, error=said), insist=True)
+        said = None if error is None else format_error(error)
+        run_sync(self._received.retry(delaySeconds=delay_seconds, error=said), insist=True)
 
     def reject(self, error: BaseException | str | None = None) -> None:
         """As `Delivery.reject`."""
-        said = None if error is None else told(error)
-        waited(self._received.hand_back("nack", retry=False, error=said), insist=True)
+        said = None if error is None else format_error(error)
+        run_sync(self._received.finish("nack", retry=False, error=said), insist=True)
 
     def renew(self, lease_seconds: int | None = None) -> None:
         """As `Delivery.renew`."""
-        waited(self._received.renew(lease_seconds))
+        run_sync(self._received.renew(lease_seconds))
 
     def __enter__(self: B) -> B:
         try:
-            waited(self._received.keep())
+            run_sync(self._received.start_renewing())
         except Exception:
             raise
         except BaseException as error:  # Ctrl-C, and there will be no __exit__
-            waited(self._received.give_up(error), insist=True)
+            run_sync(self._received.give_up(error), insist=True)
             raise
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        loss = self._hold.loss() if error is None and self._hold.is_lost else None
+        loss = self._lease.lost_error() if error is None and self._lease.is_lost else None
         failure = error if loss is None else loss
         if failure is None:
-            waited(self._received.complete(), insist=True)
+            run_sync(self._received.complete(), insist=True)
             return
-        waited(self._received.give_up(failure), insist=True)
+        run_sync(self._received.give_up(failure), insist=True)
         if loss is not None:
             raise loss from loss.__cause__
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, TypedDict, cast
 
-from runstate._runtime.loop import awaited, waited
+from runstate._runtime.loop import run_async, run_sync
 from runstate._session.session import Space
-from runstate._transport.retrying import segment
+from runstate._transport.retrying import quote_segment
 from runstate.handles.scopes import ScopeStatus
 
 
@@ -54,12 +54,12 @@ class Explanation(TypedDict):
     reasons: list[dict[str, Any]]
 
 
-_LINES = ("waiting", "waitingAllowances", "waitingClaims")
+_WAITER_FIELDS = ("waiting", "waitingAllowances", "waitingClaims")
 
 
-async def look_at_run(space: Space, scope_id: str) -> RunDetails:
+async def fetch_run_details(space: Space, scope_id: str) -> RunDetails:
     """The whole run, of however many pages."""
-    pages = await _pages(space, f"/ops/runs/{segment(scope_id)}")
+    pages = await _fetch_pages(space, f"/ops/runs/{quote_segment(scope_id)}")
     workers: dict[str, Worker] = {}
     for worker in (worker for page in pages for worker in page["workers"]):
         known = workers.setdefault(worker["holder"], {**worker, "keys": [], "holds": []})  # type: ignore[typeddict-item]
@@ -67,26 +67,26 @@ async def look_at_run(space: Space, scope_id: str) -> RunDetails:
         known["holds"] += worker["holds"]
         known["earliestLeaseExpiry"] = min(known["earliestLeaseExpiry"], worker["earliestLeaseExpiry"])
     last = {"run": pages[-1]["run"], "tasks": pages[-1]["tasks"]}
-    return cast(RunDetails, {**last, "workers": list(workers.values()), **_lines(pages)})
+    return cast(RunDetails, {**last, "workers": list(workers.values()), **_merge_waiters(pages)})
 
 
 async def _waits(space: Space) -> Waits:
-    return cast(Waits, _lines(await _pages(space, "/ops/waits")))
+    return cast(Waits, _merge_waiters(await _fetch_pages(space, "/ops/waits")))
 
 
 async def _explain(space: Space, thing_id: str) -> Explanation:
-    return cast(Explanation, (await space.request("GET", f"/ops/explain/{segment(thing_id)}")).body)
+    return cast(Explanation, (await space.request("GET", f"/ops/explain/{quote_segment(thing_id)}")).body)
 
 
-async def _pages(space: Space, path: str) -> Sequence[Mapping[str, Any]]:
+async def _fetch_pages(space: Space, path: str) -> Sequence[Mapping[str, Any]]:
     pages = [(await space.request("GET", path)).body]
     while pages[-1].get("nextCursor"):
         pages.append((await space.request("GET", path, query={"cursor": pages[-1]["nextCursor"]})).body)
     return pages
 
 
-def _lines(pages: Sequence[Mapping[str, Any]]) -> dict[str, list[Any]]:
-    return {line: [place for page in pages for place in page[line]] for line in _LINES}
+def _merge_waiters(pages: Sequence[Mapping[str, Any]]) -> dict[str, list[Any]]:
+    return {line: [place for page in pages for place in page[line]] for line in _WAITER_FIELDS}
 
 
 class DiagnosticsAPI:
@@ -97,7 +97,7 @@ class DiagnosticsAPI:
 
     async def run(self, scope_id: str) -> RunDetails:
         """Who holds what in a run and below it, and who waits there for what."""
-        return await awaited(look_at_run(self._space, scope_id))
+        return await run_async(fetch_run_details(self._space, scope_id))
 
     async def workers(self, scope_id: str) -> list[Worker]:
         """Those who hold something in a run or below it."""
@@ -105,11 +105,11 @@ class DiagnosticsAPI:
 
     async def waits(self) -> Waits:
         """All who wait in the space, longest first."""
-        return await awaited(_waits(self._space))
+        return await run_async(_waits(self._space))
 
     async def explain(self, thing_id: str) -> Explanation:
         """What keeps a task or somebody in a line waiting. thing_id: a task's, message's or waiter's."""
-        return await awaited(_explain(self._space, thing_id))
+        return await run_async(_explain(self._space, thing_id))
 
 
 class BlockingDiagnosticsAPI:
@@ -120,7 +120,7 @@ class BlockingDiagnosticsAPI:
 
     def run(self, scope_id: str) -> RunDetails:
         """As `DiagnosticsAPI.run`."""
-        return waited(look_at_run(self._space, scope_id))
+        return run_sync(fetch_run_details(self._space, scope_id))
 
     def workers(self, scope_id: str) -> list[Worker]:
         """As `DiagnosticsAPI.workers`."""
@@ -128,8 +128,8 @@ class BlockingDiagnosticsAPI:
 
     def waits(self) -> Waits:
         """As `DiagnosticsAPI.waits`."""
-        return waited(_waits(self._space))
+        return run_sync(_waits(self._space))
 
     def explain(self, thing_id: str) -> Explanation:
         """As `DiagnosticsAPI.explain`."""
-        return waited(_explain(self._space, thing_id))
+        return run_sync(_explain(self._space, thing_id))

@@ -12,11 +12,18 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, TypedDict, cast
 
-from runstate._operations.event_stream import WAIT_SECONDS, Ask, AsyncEvents, BlockingEvents, WatchedEvent, next_page
-from runstate._runtime.loop import awaited, waited
+from runstate._operations.event_stream import (
+    WAIT_SECONDS,
+    AsyncEvents,
+    BlockingEvents,
+    FetchPage,
+    WatchedEvent,
+    next_page,
+)
+from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.shutdown import Event
 from runstate._session.session import Space
-from runstate._transport.retrying import given
+from runstate._transport.retrying import drop_none
 from runstate.errors import ConfigError
 
 
@@ -33,7 +40,7 @@ async def _list(space: Space, cursor: str | None, limit: int | None) -> EventPag
     return cast(EventPage, reply.body)
 
 
-def _asking(
+def _page_fetcher(
     space: Space,
     types: str | Iterable[str] | None,
     aggregate: Mapping[str, str] | None,
@@ -41,22 +48,22 @@ def _asking(
     limit: int | None,
     wait_seconds: int | None,
     stop: Event | None,
-) -> Ask:
+) -> FetchPage:
     """Raises ConfigError."""
     if aggregate is not None and not {"type", "id"} <= set(aggregate):
         raise ConfigError(f"aggregate: must have a type and an id, not {dict(aggregate)!r:.80}")
     about = None if aggregate is None else f"{aggregate['type']}:{aggregate['id']}"
-    query = given(types=joined(types), aggregate=about, scopeId=scope_id, limit=limit)
+    query = drop_none(types=join_types(types), aggregate=about, scopeId=scope_id, limit=limit)
     seconds = WAIT_SECONDS if wait_seconds is None else wait_seconds
     return lambda cursor: next_page(space, query, cursor, seconds, stop)
 
 
-def joined(types: str | Iterable[str] | None) -> str | None:
+def join_types(types: str | Iterable[str] | None) -> str | None:
     """As the server reads them: separated by commas, None for all."""
     return types if isinstance(types, str) or types is None else ",".join(types) or None
 
 
-def _as_it_is(event: WatchedEvent) -> WatchedEvent:
+def _identity(event: WatchedEvent) -> WatchedEvent:
     return event
 
 
@@ -71,7 +78,7 @@ class EventsAPI:
 
         Raises CursorExpiredError when the next events are kept no more.
         """
-        return await awaited(_list(self._space, cursor, limit))
+        return await run_async(_list(self._space, cursor, limit))
 
     def watch(
         self,
@@ -93,8 +100,8 @@ class EventsAPI:
 
         Raises CursorExpiredError when events that should come next are kept no more, so that none is missed unseen.
         """
-        ask = _asking(self._space, types, aggregate, scope_id, limit, wait_seconds, stop_event)
-        return AsyncEvents(ask, _as_it_is, cursor)
+        ask = _page_fetcher(self._space, types, aggregate, scope_id, limit, wait_seconds, stop_event)
+        return AsyncEvents(ask, _identity, cursor)
 
 
 class BlockingEventsAPI:
@@ -105,7 +112,7 @@ class BlockingEventsAPI:
 
     def list(self, *, cursor: str | None = None, limit: int | None = None) -> EventPage:
         """As `EventsAPI.list`."""
-        return waited(_list(self._space, cursor, limit))
+        return run_sync(_list(self._space, cursor, limit))
 
     def watch(
         self,
@@ -119,5 +126,5 @@ class BlockingEventsAPI:
         stop_event: Event | None = None,
     ) -> BlockingEvents[WatchedEvent]:
         """As `EventsAPI.watch`, but without a cursor it begins with what happens after this call."""
-        ask = _asking(self._space, types, aggregate, scope_id, limit, wait_seconds, stop_event)
-        return BlockingEvents(ask, _as_it_is, cursor)
+        ask = _page_fetcher(self._space, types, aggregate, scope_id, limit, wait_seconds, stop_event)
+        return BlockingEvents(ask, _identity, cursor)

@@ -16,12 +16,12 @@ import asyncio
 from typing import Any, Literal, TypedDict, cast
 
 from runstate._operations.deliveries import mailbox_id
-from runstate._operations.long_poll import polled
+from runstate._operations.long_poll import poll_while
 from runstate._runtime import timestamps
-from runstate._runtime.loop import awaited, waited
+from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.timestamps import Moment
 from runstate._session.session import Space
-from runstate._transport.retrying import given, segment
+from runstate._transport.retrying import drop_none, quote_segment
 from runstate.errors import TimeoutError
 from runstate.handles.requirements import TaskRequirements
 from runstate.handles.tasks import TIMEOUT_MS, BlockingTaskTicket, TaskTicket
@@ -36,7 +36,7 @@ class GroupDecision(TypedDict):
     outcomeReason: str | None
 
 
-class _GroupFacts(GroupDecision):
+class _GroupFields(GroupDecision):
     id: str
     scopeId: str
     parentScopeId: str | None
@@ -52,7 +52,7 @@ class _GroupFacts(GroupDecision):
     createdAt: str
 
 
-class GroupStatus(_GroupFacts, total=False):
+class GroupStatus(_GroupFields, total=False):
     """state: OPEN, SEALED (it takes no more members) or FINALIZED. scopeId: of the run that its tasks are in.
 
     accepted, rejected: members; rejected are also those that ended without success. pending: members that have not
@@ -78,12 +78,12 @@ class _Groups:
         deadline: Moment | None,
         parent_scope_id: str | None,
     ) -> str:
-        body = given(
+        body = drop_none(
             mailboxId=await mailbox_id(self._space, mailbox),
             condition=condition,
             threshold=threshold,
             expectedMembers=expected_members,
-            deadline=timestamps.written(deadline, "deadline"),
+            deadline=timestamps.to_rfc3339(deadline, "deadline"),
             parentScopeId=parent_scope_id or self.scope_id,
         )
         return str((await self._space.request("POST", "/task-groups", body)).body["groupId"])
@@ -97,28 +97,32 @@ class _Group:
         self.id = group_id
 
     async def _submit(self, task_input: Any, key: str, deadline: Moment | None, **more: Any) -> str:
-        body = {"taskKey": key, "input": task_input, **given(deadline=timestamps.written(deadline, "deadline"), **more)}
+        body = {
+            "taskKey": key,
+            "input": task_input,
+            **drop_none(deadline=timestamps.to_rfc3339(deadline, "deadline"), **more),
+        }
         return str((await self._space.request("POST", f"{self._path}/tasks", body)).body["taskId"])
 
-    async def _change(self, how: str, **body: Any) -> GroupStatus:
+    async def _post(self, how: str, **body: Any) -> GroupStatus:
         return cast(GroupStatus, (await self._space.request("POST", f"{self._path}/{how}", body)).body)
 
-    async def _judge(self, task_id: str, verdict: str) -> GroupStatus:
-        return await self._change(f"tasks/{segment(task_id)}/{verdict}")
+    async def _record_verdict(self, task_id: str, verdict: str) -> GroupStatus:
+        return await self._post(f"tasks/{quote_segment(task_id)}/{verdict}")
 
-    async def _look(self) -> GroupStatus:
+    async def _fetch_status(self) -> GroupStatus:
         return cast(GroupStatus, (await self._space.request("GET", self._path)).body)
 
     async def _wait(self, timeout_ms: float) -> GroupDecision:
         until = asyncio.get_running_loop().time() + timeout_ms / 1000
-        found = await polled(self._space, self._path, lambda group: group["state"] != "FINALIZED", until)
+        found = await poll_while(self._space, self._path, lambda group: group["state"] != "FINALIZED", until)
         if found["state"] != "FINALIZED":
             raise TimeoutError(f"group {self.id} is not decided within {timeout_ms:g} ms", code="WAIT_TIMEOUT")
         return {"outcome": found["outcome"], "outcomeReason": found["outcomeReason"]}
 
     @property
     def _path(self) -> str:
-        return f"/task-groups/{segment(self.id)}"
+        return f"/task-groups/{quote_segment(self.id)}"
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (self._space, self.id)
@@ -148,7 +152,7 @@ class GroupsAPI(_Groups):
         Raises NotFoundError when there is no such mailbox.
         """
         call = self._create(mailbox, condition, threshold, expected_members, deadline, parent_scope_id)
-        return GroupHandle(self._space, await awaited(call))
+        return GroupHandle(self._space, await run_async(call))
 
     def by_id(self, group_id: str) -> GroupHandle:
         """The group with that id. Sends nothing."""
@@ -179,35 +183,35 @@ class GroupHandle(_Group):
             "priority": priority,
             "delaySeconds": delay_seconds,
         }
-        return TaskTicket(self._space, await awaited(self._submit(input, key, deadline, **more)))
+        return TaskTicket(self._space, await run_async(self._submit(input, key, deadline, **more)))
 
     async def accept(self, task_id: str) -> GroupStatus:
         """Count a member that succeeded as a good one. Raises ConflictError for one that did not, or was rejected."""
-        return await awaited(self._judge(task_id, "accept"))
+        return await run_async(self._record_verdict(task_id, "accept"))
 
     async def reject(self, task_id: str) -> GroupStatus:
         """Count a member that has ended as a bad one. Raises ConflictError for one that has not, or was accepted."""
-        return await awaited(self._judge(task_id, "reject"))
+        return await run_async(self._record_verdict(task_id, "reject"))
 
     async def join_task(self, task_id: str) -> GroupStatus:
         """Make a task from elsewhere a member. It is left alone when the group is decided."""
-        return await awaited(self._change("join-task", taskId=task_id))
+        return await run_async(self._post("join-task", taskId=task_id))
 
     async def close(self) -> GroupStatus:
         """Take no more members. Of one that takes none already: no change."""
-        return await awaited(self._change("close"), insist=True)
+        return await run_async(self._post("close"), insist=True)
 
     async def seal(self) -> GroupStatus:
         """As `close`, but raises ConflictError when the group is decided already."""
-        return await awaited(self._change("seal"))
+        return await run_async(self._post("seal"))
 
     async def status(self) -> GroupStatus:
         """The group as it is now."""
-        return await awaited(self._look())
+        return await run_async(self._fetch_status())
 
     async def wait(self, *, timeout_ms: float = TIMEOUT_MS) -> GroupDecision:
         """Wait until it is decided. Raises WaitTimeoutError; the group goes on all the same."""
-        return await awaited(self._wait(timeout_ms))
+        return await run_async(self._wait(timeout_ms))
 
 
 class BlockingGroupsAPI(_Groups):
@@ -225,7 +229,7 @@ class BlockingGroupsAPI(_Groups):
     ) -> BlockingGroupHandle:
         """As `GroupsAPI.create`."""
         call = self._create(mailbox, condition, threshold, expected_members, deadline, parent_scope_id)
-        return BlockingGroupHandle(self._space, waited(call))
+        return BlockingGroupHandle(self._space, run_sync(call))
 
     def by_id(self, group_id: str) -> BlockingGroupHandle:
         """As `GroupsAPI.by_id`."""
@@ -253,32 +257,32 @@ class BlockingGroupHandle(_Group):
             "priority": priority,
             "delaySeconds": delay_seconds,
         }
-        return BlockingTaskTicket(self._space, waited(self._submit(input, key, deadline, **more)))
+        return BlockingTaskTicket(self._space, run_sync(self._submit(input, key, deadline, **more)))
 
     def accept(self, task_id: str) -> GroupStatus:
         """As `GroupHandle.accept`."""
-        return waited(self._judge(task_id, "accept"))
+        return run_sync(self._record_verdict(task_id, "accept"))
 
     def reject(self, task_id: str) -> GroupStatus:
         """As `GroupHandle.reject`."""
-        return waited(self._judge(task_id, "reject"))
+        return run_sync(self._record_verdict(task_id, "reject"))
 
     def join_task(self, task_id: str) -> GroupStatus:
         """As `GroupHandle.join_task`."""
-        return waited(self._change("join-task", taskId=task_id))
+        return run_sync(self._post("join-task", taskId=task_id))
 
     def close(self) -> GroupStatus:
         """As `GroupHandle.close`."""
-        return waited(self._change("close"), insist=True)
+        return run_sync(self._post("close"), insist=True)
 
     def seal(self) -> GroupStatus:
         """As `GroupHandle.seal`."""
-        return waited(self._change("seal"))
+        return run_sync(self._post("seal"))
 
     def status(self) -> GroupStatus:
         """As `GroupHandle.status`."""
-        return waited(self._look())
+        return run_sync(self._fetch_status())
 
     def wait(self, *, timeout_ms: float = TIMEOUT_MS) -> GroupDecision:
         """As `GroupHandle.wait`."""
-        return waited(self._wait(timeout_ms))
+        return run_sync(self._wait(timeout_ms))

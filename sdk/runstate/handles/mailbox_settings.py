@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any, Literal, TypedDict, cast
 
-from runstate._runtime.loop import awaited, waited
+from runstate._runtime.loop import run_async, run_sync
 from runstate._session.session import Space
-from runstate._transport.retrying import given, segment
+from runstate._transport.retrying import drop_none, quote_segment
 from runstate.errors import ConflictError
 from runstate.handles.requirements import TaskRequirements
 
@@ -37,7 +37,7 @@ class MailboxStatus(MailboxSettings):
 
 
 async def _ensure(space: Space, name: str, mode: str | None, **settings: Any) -> MailboxSettings:
-    reply = await space.request("PUT", f"/mailboxes/by-name/{segment(name)}", given(mode=mode, **settings))
+    reply = await space.request("PUT", f"/mailboxes/by-name/{quote_segment(name)}", drop_none(mode=mode, **settings))
     found = cast(MailboxSettings, reply.body)
     if mode is not None and found["mode"] != mode.upper():
         text = f"mailbox {name!r} exists with mode {found['mode']}, which cannot be changed"
@@ -79,7 +79,7 @@ class MailboxesAPI:
             deadLetter=dead_letter,
             requirements=requirements,
         )
-        return await awaited(call)
+        return await run_async(call)
 
 
 class BlockingMailboxesAPI:
@@ -110,4 +110,4 @@ class BlockingMailboxesAPI:
             deadLetter=dead_letter,
             requirements=requirements,
         )
-        return waited(call)
+        return run_sync(call)

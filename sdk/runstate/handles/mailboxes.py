@@ -19,16 +19,16 @@ from functools import partial
 from typing import Any, TypedDict, cast
 
 from runstate._operations.acquire import LEASE_SECONDS
-from runstate._operations.deliveries import Received, mailbox_id, receive
+from runstate._operations.deliveries import LeasedMessage, mailbox_id, receive
 from runstate._operations.lease_guard import is_async
 from runstate._runtime import timestamps
-from runstate._runtime.loop import awaited, waited
+from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.shutdown import Event
-from runstate._runtime.sync_bridge import blocking
+from runstate._runtime.sync_bridge import run_coroutine
 from runstate._runtime.timestamps import Moment
 from runstate._session.session import Space
-from runstate._transport.retrying import given, segment
-from runstate.handles.consumer import OnError, consume, handle, handle_in_thread, unwanted
+from runstate._transport.retrying import drop_none, quote_segment
+from runstate.handles.consumer import OnError, consume, handle, handle_in_thread, return_abandoned
 from runstate.handles.deliveries import AdmittedWork, BlockingAdmittedWork, BlockingDelivery, Delivery
 from runstate.handles.mailbox_settings import MailboxStatus
 from runstate.handles.requirements import TaskRequirements
@@ -56,38 +56,40 @@ class _Mailbox:
         self._id = mailbox_id
         self.scope_id = scope_id
 
-    async def _found(self) -> str:
+    async def _resolve_id(self) -> str:
         return self._id if self._id is not None else await mailbox_id(self._space, str(self._name))
 
     async def _send(self, data: Any, deadline: Moment | None, **more: Any) -> Sent:
-        more["deadline"] = timestamps.written(deadline, "deadline")
-        body = {"scopeId": self.scope_id, "payload": data, **given(**more)}
-        path = f"/mailboxes/{segment(await self._found())}/messages"
+        more["deadline"] = timestamps.to_rfc3339(deadline, "deadline")
+        body = {"scopeId": self.scope_id, "payload": data, **drop_none(**more)}
+        path = f"/mailboxes/{quote_segment(await self._resolve_id())}/messages"
         return cast(Sent, (await self._space.request("POST", path, body)).body)
 
     async def _submit(self, task_input: Any, key: str, deadline: Moment | None, **more: Any) -> str:
         body = {
             "scopeId": self.scope_id,
-            "mailboxId": await self._found(),
+            "mailboxId": await self._resolve_id(),
             "taskKey": key,
             "input": task_input,
-            **given(deadline=timestamps.written(deadline, "deadline"), **more),
+            **drop_none(deadline=timestamps.to_rfc3339(deadline, "deadline"), **more),
         }
         return str((await self._space.request("POST", "/tasks", body)).body["taskId"])
 
-    async def _receive(self, admission: bool, lease_seconds: int, wait_ms: float, descendants: bool) -> Received | None:
+    async def _receive(
+        self, admission: bool, lease_seconds: int, wait_ms: float, descendants: bool
+    ) -> LeasedMessage | None:
         return await receive(
             self._space,
             self.scope_id,
-            await self._found(),
+            await self._resolve_id(),
             admission=admission,
             lease_seconds=lease_seconds,
             wait_ms=wait_ms,
             descendants=descendants,
         )
 
-    async def _look(self) -> MailboxStatus:
-        path = f"/mailboxes/{segment(await self._found())}"
+    async def _fetch_status(self) -> MailboxStatus:
+        path = f"/mailboxes/{quote_segment(await self._resolve_id())}"
         return cast(MailboxStatus, (await self._space.request("GET", path)).body)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -116,7 +118,7 @@ class MailboxRef(_Mailbox):
         Raises ConflictError (code BACKLOG_FULL) when the mailbox takes no more now, StoppedError when the run is over.
         """
         call = self._send(data, deadline, workKey=work_key, priority=priority, delaySeconds=delay_seconds)
-        return await awaited(call)
+        return await run_async(call)
 
     async def submit(
         self,
@@ -146,11 +148,11 @@ class MailboxRef(_Mailbox):
             priority=priority,
             delaySeconds=delay_seconds,
         )
-        return TaskTicket(self._space, await awaited(call))
+        return TaskTicket(self._space, await run_async(call))
 
     async def status(self) -> MailboxStatus:
         """The mailbox as it is now, with what it holds of all runs."""
-        return await awaited(self._look())
+        return await run_async(self._fetch_status())
 
     async def receive(
         self, *, wait_ms: float = 0, lease_seconds: int = LEASE_SECONDS, include_descendants: bool = False
@@ -162,7 +164,7 @@ class MailboxRef(_Mailbox):
         Raises StoppedError when the run has ended.
         """
         call = self._receive(False, lease_seconds, wait_ms, include_descendants)
-        received = await awaited(call, unwanted)
+        received = await run_async(call, return_abandoned)
         return None if received is None else Delivery(received)
 
     async def admit(
@@ -171,7 +173,7 @@ class MailboxRef(_Mailbox):
         """The first task that can begin now, with all that it needs; None when there is none. Arguments as of
         `receive`."""
         call = self._receive(True, lease_seconds, wait_ms, include_descendants)
-        received = await awaited(call, unwanted)
+        received = await run_async(call, return_abandoned)
         if received is None:
             return None
         return AdmittedWork(TaskTicket(self._space, received.message["taskId"]), Delivery(received))
@@ -219,7 +221,7 @@ class BlockingMailboxRef(_Mailbox):
         delay_seconds: int | None = None,
     ) -> Sent:
         """As `MailboxRef.send`."""
-        return waited(self._send(data, deadline, workKey=work_key, priority=priority, delaySeconds=delay_seconds))
+        return run_sync(self._send(data, deadline, workKey=work_key, priority=priority, delaySeconds=delay_seconds))
 
     def submit(
         self,
@@ -244,24 +246,24 @@ class BlockingMailboxRef(_Mailbox):
             priority=priority,
             delaySeconds=delay_seconds,
         )
-        return BlockingTaskTicket(self._space, waited(call))
+        return BlockingTaskTicket(self._space, run_sync(call))
 
     def status(self) -> MailboxStatus:
         """As `MailboxRef.status`."""
-        return waited(self._look())
+        return run_sync(self._fetch_status())
 
     def receive(
         self, *, wait_ms: float = 0, lease_seconds: int = LEASE_SECONDS, include_descendants: bool = False
     ) -> BlockingDelivery | None:
         """As `MailboxRef.receive`."""
-        received = waited(self._receive(False, lease_seconds, wait_ms, include_descendants), unwanted)
+        received = run_sync(self._receive(False, lease_seconds, wait_ms, include_descendants), return_abandoned)
         return None if received is None else BlockingDelivery(received)
 
     def admit(
         self, *, lease_seconds: int = LEASE_SECONDS, wait_ms: float = 0, include_descendants: bool = False
     ) -> BlockingAdmittedWork | None:
         """As `MailboxRef.admit`."""
-        received = waited(self._receive(True, lease_seconds, wait_ms, include_descendants), unwanted)
+        received = run_sync(self._receive(True, lease_seconds, wait_ms, include_descendants), return_abandoned)
         if received is None:
             return None
         task = BlockingTaskTicket(self._space, received.message["taskId"])
@@ -286,12 +288,12 @@ class BlockingMailboxRef(_Mailbox):
         `async def` handler runs in a loop of this thread and gets a Delivery. What a plain one gives to await, as a
         lambda around a coroutine function does, is awaited in that loop too.
         """
-        work: Callable[[Received], Coroutine[Any, Any, None]]
+        work: Callable[[LeasedMessage], Coroutine[Any, Any, None]]
         if is_async(handler):
             work = lambda received: handle(received, handler, on_error)  # noqa: E731
         else:
             work = partial(handle_in_thread, handler=handler, on_error=on_error)
-        blocking(
+        run_coroutine(
             consume(
                 lambda: self._receive(admit, lease_seconds, wait_ms, include_descendants),
                 work,

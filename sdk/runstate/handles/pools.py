@@ -14,12 +14,12 @@ from collections.abc import Awaitable, Callable
 from types import TracebackType
 from typing import Any, Literal, TypedDict, TypeVar, cast, overload
 
-from runstate._operations.acquire import LEASE_SECONDS, AsyncLease, BlockingLease, Held, hand_back
-from runstate._operations.lease_guard import Entered, invoke, is_async
-from runstate._operations.lookup import Which
-from runstate._operations.pools import PoolSettings, PoolStatus, ensure_pool, hold_slots, pool_status
-from runstate._runtime.loop import awaited, waited
-from runstate._runtime.sync_bridge import blocking, finished
+from runstate._operations.acquire import LEASE_SECONDS, Acquisition, AsyncLease, BlockingLease, release_in_background
+from runstate._operations.lease_guard import ContextStack, invoke, is_async
+from runstate._operations.lookup import ResourceRef
+from runstate._operations.pools import PoolSettings, PoolStatus, acquire_slots, ensure_pool, pool_status
+from runstate._runtime.loop import run_async, run_sync
+from runstate._runtime.sync_bridge import resolve_awaitable, run_coroutine
 from runstate._session.session import Space
 from runstate.errors import ConflictError
 
@@ -62,25 +62,25 @@ class PoolsAPI:
 
         Raises ConflictError, which says what differs. Only creating one needs a key that may configure resources.
         """
-        return await awaited(ensure_pool(self._space, name, capacity))
+        return await run_async(ensure_pool(self._space, name, capacity))
 
 
 class PoolLease(AsyncLease):
     """Slots that are held, for asynchronous code."""
 
-    def __init__(self, held: Held) -> None:
+    def __init__(self, held: Acquisition) -> None:
         super().__init__(held)
-        self.grant_id: str = held.answer["grantId"]
-        self.units: int = held.answer["units"]
+        self.grant_id: str = held.response["grantId"]
+        self.units: int = held.response["units"]
 
 
 class PoolRef:
     """A pool as one run uses it, for asynchronous code. `async with` it is `acquire()`."""
 
-    def __init__(self, space: Space, scope_id: str, pool: Which) -> None:
+    def __init__(self, space: Space, scope_id: str, pool: ResourceRef) -> None:
         self._space = space
         self._pool = pool
-        self._entered = Entered[PoolLease]()
+        self._entered = ContextStack[PoolLease]()
         self.scope_id = scope_id
 
     async def acquire(
@@ -98,7 +98,7 @@ class PoolRef:
         Raises ConflictError (code CAPACITY_UNAVAILABLE) when they are not free, WaitTimeoutError when the wait runs
         out, ValidationError for more units than the pool has, NotFoundError when there is no such pool.
         """
-        call = hold_slots(
+        call = acquire_slots(
             self._space,
             self.scope_id,
             self._pool,
@@ -107,7 +107,7 @@ class PoolRef:
             wait=wait,
             timeout_ms=timeout_ms,
         )
-        return PoolLease(await awaited(call, hand_back))
+        return PoolLease(await run_async(call, release_in_background))
 
     async def try_acquire(self, *, units: int = 1, lease_seconds: int = LEASE_SECONDS) -> Acquired | Full:
         """As `acquire` without waiting, but that they are not free is a result: `{"kind": "capacity-unavailable"}`."""
@@ -162,7 +162,7 @@ class PoolRef:
 
     async def status(self) -> PoolStatus:
         """The pool as it is now, and who holds its slots."""
-        return await awaited(pool_status(self._space, self._pool))
+        return await run_async(pool_status(self._space, self._pool))
 
     async def __aenter__(self) -> PoolLease:
         return await self._entered.push(await self.acquire()).__aenter__()
@@ -187,25 +187,25 @@ class BlockingPoolsAPI:
 
     def ensure(self, name: str, *, capacity: int) -> PoolSettings:
         """As `PoolsAPI.ensure`."""
-        return waited(ensure_pool(self._space, name, capacity))
+        return run_sync(ensure_pool(self._space, name, capacity))
 
 
 class BlockingPoolLease(BlockingLease):
     """Slots that are held, for blocking code."""
 
-    def __init__(self, held: Held) -> None:
+    def __init__(self, held: Acquisition) -> None:
         super().__init__(held)
-        self.grant_id: str = held.answer["grantId"]
-        self.units: int = held.answer["units"]
+        self.grant_id: str = held.response["grantId"]
+        self.units: int = held.response["units"]
 
 
 class BlockingPoolRef:
     """A pool as one run uses it, for blocking code. `with` it is `acquire()`."""
 
-    def __init__(self, space: Space, scope_id: str, pool: Which) -> None:
+    def __init__(self, space: Space, scope_id: str, pool: ResourceRef) -> None:
         self._space = space
         self._pool = pool
-        self._entered = Entered[BlockingPoolLease]()
+        self._entered = ContextStack[BlockingPoolLease]()
         self.scope_id = scope_id
 
     def acquire(
@@ -217,7 +217,7 @@ class BlockingPoolRef:
         timeout_ms: float = TIMEOUT_MS,
     ) -> BlockingPoolLease:
         """As `PoolRef.acquire`."""
-        call = hold_slots(
+        call = acquire_slots(
             self._space,
             self.scope_id,
             self._pool,
@@ -226,7 +226,7 @@ class BlockingPoolRef:
             wait=wait,
             timeout_ms=timeout_ms,
         )
-        return BlockingPoolLease(waited(call, hand_back))
+        return BlockingPoolLease(run_sync(call, release_in_background))
 
     def try_acquire(self, *, units: int = 1, lease_seconds: int = LEASE_SECONDS) -> BlockingAcquired | Full:
         """As `PoolRef.try_acquire`."""
@@ -255,13 +255,13 @@ class BlockingPoolRef:
         if is_async(fn):
             ref, function = PoolRef(self._space, self.scope_id, self._pool), cast(Callable[[Any], Awaitable[T]], fn)
             running = ref.run(function, units=units, lease_seconds=lease_seconds, wait=wait, timeout_ms=timeout_ms)
-            return blocking(running)
+            return run_coroutine(running)
         with self.acquire(units=units, lease_seconds=lease_seconds, wait=wait, timeout_ms=timeout_ms) as lease:
-            return cast(T, finished(fn(lease)))
+            return cast(T, resolve_awaitable(fn(lease)))
 
     def status(self) -> PoolStatus:
         """As `PoolRef.status`."""
-        return waited(pool_status(self._space, self._pool))
+        return run_sync(pool_status(self._space, self._pool))
 
     def __enter__(self) -> BlockingPoolLease:
         return self._entered.push(self.acquire()).__enter__()

@@ -12,12 +12,12 @@ import asyncio
 import logging
 from typing import Any, Literal, TypedDict, cast
 
-from runstate._operations.lookup import Which
-from runstate._operations.quotas import Consumption, quota_line, take_in_turn, take_now
-from runstate._operations.wait_queue import Line
-from runstate._runtime.loop import awaited, waited
+from runstate._operations.lookup import ResourceRef
+from runstate._operations.quotas import Consumption, quota_wait_queue, take_now, wait_and_take
+from runstate._operations.wait_queue import WaitQueue
+from runstate._runtime.loop import run_async, run_sync
 from runstate._session.session import Space
-from runstate._transport.retrying import given, segment
+from runstate._transport.retrying import drop_none, quote_segment
 from runstate.errors import RateLimitError, RunstateError, TimeoutError
 
 TIMEOUT_MS = 30_000
@@ -72,21 +72,21 @@ class Exhausted(TypedDict):
 
 
 async def _ensure(space: Space, name: str, units: int, seconds: int, mode: Mode | None) -> QuotaSettings:
-    body = given(unitsLimit=units, windowSeconds=seconds, mode=mode)
-    return cast(QuotaSettings, (await space.request("PUT", f"/allowances/by-name/{segment(name)}", body)).body)
+    body = drop_none(unitsLimit=units, windowSeconds=seconds, mode=mode)
+    return cast(QuotaSettings, (await space.request("PUT", f"/allowances/by-name/{quote_segment(name)}", body)).body)
 
 
 class _Quota:
     """What both colours of a quota ask for."""
 
-    def __init__(self, space: Space, scope_id: str, quota: Which) -> None:
+    def __init__(self, space: Space, scope_id: str, quota: ResourceRef) -> None:
         self._space = space
         self._quota = quota
         self.scope_id = scope_id
 
-    async def _line(self) -> Line:
+    async def _wait_queue(self) -> WaitQueue:
         path = await self._quota.path(self._space)
-        return quota_line(self._space, f"quota {self._quota}", path, self.scope_id)
+        return quota_wait_queue(self._space, f"quota {self._quota}", path, self.scope_id)
 
     async def _take(self, units: int, wait: bool, timeout_ms: float) -> Consumption:
         time = asyncio.get_running_loop().time
@@ -94,14 +94,14 @@ class _Quota:
         tried = await self._try_take(units)
         if tried["kind"] == "consumed":
             return tried["consumption"]
-        line = await self._line()
+        line = await self._wait_queue()
         if not wait:
-            raise TimeoutError(f"{line.what}: {units} of its units are not there now", code="WAIT_TIMEOUT")
-        consumption_id = await take_in_turn(line, units, (until - time()) * 1000)
+            raise TimeoutError(f"{line.label}: {units} of its units are not there now", code="WAIT_TIMEOUT")
+        consumption_id = await wait_and_take(line, units, (until - time()) * 1000)
         try:
             found = await self._status()
         except RunstateError as error:  # the units are taken all the same
-            logger.info("%s: what remains is not known: %s", line.what, error)
+            logger.info("%s: what remains is not known: %s", line.label, error)
             return {"consumptionId": consumption_id, "units": units, "windowStart": "", "remaining": 0}
         return {
             "consumptionId": consumption_id,
@@ -112,7 +112,7 @@ class _Quota:
 
     async def _try_take(self, units: int) -> Consumed | Exhausted:
         try:
-            return {"kind": "consumed", "consumption": await take_now(await self._line(), units)}
+            return {"kind": "consumed", "consumption": await take_now(await self._wait_queue(), units)}
         except RateLimitError as error:
             if error.code not in ("ALLOWANCE_EXHAUSTED", "ALLOWANCE_COOLDOWN"):
                 raise
@@ -120,7 +120,7 @@ class _Quota:
 
     async def _cool_down(self, seconds: int, reason: str | None) -> Cooldown:
         path = await self._quota.path(self._space)
-        reply = await self._space.request("POST", f"{path}/cooldown", given(seconds=seconds, reason=reason))
+        reply = await self._space.request("POST", f"{path}/cooldown", drop_none(seconds=seconds, reason=reason))
         return cast(Cooldown, reply.body)
 
     async def _status(self) -> QuotaStatus:
@@ -147,7 +147,7 @@ class QuotasAPI:
         window_seconds: 1 to 86,400. mode: as of `QuotaSettings`; FIXED for a new one, and not checked, when None.
         Raises ConflictError, which says what differs. Only creating one needs a key that may configure resources.
         """
-        return await awaited(_ensure(self._space, name, units_per_window, window_seconds, mode))
+        return await run_async(_ensure(self._space, name, units_per_window, window_seconds, mode))
 
 
 class AllowanceRef(_Quota):
@@ -160,22 +160,22 @@ class AllowanceRef(_Quota):
         Raises WaitTimeoutError when they do not come in time, or are not there and `wait` is False; ValidationError for
         more units than a window has, NotFoundError when there is no such quota.
         """
-        return await awaited(self._take(units, wait, timeout_ms))
+        return await run_async(self._take(units, wait, timeout_ms))
 
     async def try_take(self, *, units: int = 1) -> Consumed | Exhausted:
         """As `take` without waiting, but that units are not there is a result: `{"kind": "exhausted"}`."""
-        return await awaited(self._try_take(units))
+        return await run_async(self._try_take(units))
 
     async def cooldown(self, seconds: int, reason: str | None = None) -> Cooldown:
         """Let nobody take units for so long, 1 to 3600 seconds: for when the provider says that it is too much.
 
         One that lasts longer already stays. reason: for people.
         """
-        return await awaited(self._cool_down(seconds, reason))
+        return await run_async(self._cool_down(seconds, reason))
 
     async def status(self) -> QuotaStatus:
         """The quota as it is now."""
-        return await awaited(self._status())
+        return await run_async(self._status())
 
 
 class BlockingQuotasAPI:
@@ -188,7 +188,7 @@ class BlockingQuotasAPI:
         self, name: str, *, units_per_window: int, window_seconds: int, mode: Mode | None = None
     ) -> QuotaSettings:
         """As `QuotasAPI.ensure`."""
-        return waited(_ensure(self._space, name, units_per_window, window_seconds, mode))
+        return run_sync(_ensure(self._space, name, units_per_window, window_seconds, mode))
 
 
 class BlockingAllowanceRef(_Quota):
@@ -196,16 +196,16 @@ class BlockingAllowanceRef(_Quota):
 
     def take(self, *, units: int = 1, wait: bool = True, timeout_ms: float = TIMEOUT_MS) -> Consumption:
         """As `AllowanceRef.take`."""
-        return waited(self._take(units, wait, timeout_ms))
+        return run_sync(self._take(units, wait, timeout_ms))
 
     def try_take(self, *, units: int = 1) -> Consumed | Exhausted:
         """As `AllowanceRef.try_take`."""
-        return waited(self._try_take(units))
+        return run_sync(self._try_take(units))
 
     def cooldown(self, seconds: int, reason: str | None = None) -> Cooldown:
         """As `AllowanceRef.cooldown`."""
-        return waited(self._cool_down(seconds, reason))
+        return run_sync(self._cool_down(seconds, reason))
 
     def status(self) -> QuotaStatus:
         """As `AllowanceRef.status`."""
-        return waited(self._status())
+        return run_sync(self._status())

@@ -7,7 +7,7 @@ from typing import Any, TypedDict, cast
 
 from runstate._operations.budgets import amount_field
 from runstate._runtime import money
-from runstate._runtime.loop import awaited, waited
+from runstate._runtime.loop import run_async, run_sync
 from runstate._session.session import Space
 from runstate.units import Amount, from_minor
 
@@ -42,7 +42,7 @@ class _Reservation:
     """
 
     def __init__(self, space: Space, budget: Mapping[str, Any], answer: Mapping[str, Any]) -> None:
-        self._space = space.settled()
+        self._space = space.pin()
         self._budget = budget
         self.id: str = answer["reservationId"]
         self.reserved_minor: str = answer["reservedMinor"]
@@ -61,16 +61,16 @@ class _Reservation:
             await self._space.require_feature_level(2, "settle(final=True)")
             body["final"] = True
         body |= await amount_field(self._space, self._budget, exact)
-        settled = await self._move("settle", body)
+        settled = await self._post("settle", body)
         self.reserved_minor, self._reserved = settled["remainingMinor"], settled["remaining"]
         return cast(Settled, settled)
 
     async def _void(self, usage_key: str) -> Voided:
-        voided = await self._move("void", {"workKey": usage_key})
+        voided = await self._post("void", {"workKey": usage_key})
         self.reserved_minor, self._reserved = "0", from_minor("0", self._budget["scale"])
         return cast(Voided, voided)
 
-    async def _move(self, how: str, body: Mapping[str, Any]) -> Mapping[str, Any]:
+    async def _post(self, how: str, body: Mapping[str, Any]) -> Mapping[str, Any]:
         path = f"/budgets/{self._budget['id']}/{how}"
         answer = (await self._space.request("POST", path, {"reservationId": self.id, **body})).body
         self.state = answer["state"]
@@ -94,11 +94,11 @@ class BudgetReservation(_Reservation):
         and free the rest. Needs feature level 2.
         Raises ConflictError when the reservation has ended, or the amount is more than is left of it.
         """
-        return await awaited(self._settle(amount, usage_key, allow_overrun, final), insist=True)
+        return await run_async(self._settle(amount, usage_key, allow_overrun, final), insist=True)
 
     async def void(self, *, usage_key: str) -> Voided:
         """Give back what is left. usage_key: as of `settle`. Raises ConflictError when the reservation has ended."""
-        return await awaited(self._void(usage_key), insist=True)
+        return await run_async(self._void(usage_key), insist=True)
 
 
 class BlockingBudgetReservation(_Reservation):
@@ -106,8 +106,8 @@ class BlockingBudgetReservation(_Reservation):
 
     def settle(self, *, amount: Amount, usage_key: str, allow_overrun: bool = False, final: bool = False) -> Settled:
         """As `BudgetReservation.settle`."""
-        return waited(self._settle(amount, usage_key, allow_overrun, final), insist=True)
+        return run_sync(self._settle(amount, usage_key, allow_overrun, final), insist=True)
 
     def void(self, *, usage_key: str) -> Voided:
         """As `BudgetReservation.void`."""
-        return waited(self._void(usage_key), insist=True)
+        return run_sync(self._void(usage_key), insist=True)

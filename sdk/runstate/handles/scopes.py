@@ -11,11 +11,11 @@ from __future__ import annotations
 
 from typing import Any, TypedDict, cast
 
-from runstate._operations.lookup import Which
-from runstate._runtime.loop import awaited, waited
-from runstate._runtime.timestamps import Moment, written
+from runstate._operations.lookup import ResourceRef
+from runstate._runtime.loop import run_async, run_sync
+from runstate._runtime.timestamps import Moment, to_rfc3339
 from runstate._session.session import Space
-from runstate._transport.retrying import given, segment
+from runstate._transport.retrying import drop_none, quote_segment
 from runstate.handles.barriers import BarriersAPI, BlockingBarriersAPI
 from runstate.handles.budgets import BlockingBudgetRef, BudgetRef
 from runstate.handles.claims import BlockingClaimRef, ClaimRef
@@ -43,16 +43,18 @@ class ScopeStatus(TypedDict):
 async def _create(
     space: Space, name: str | None, parent_id: str | None, deadline: Moment | None, child_limit: int | None
 ) -> str:
-    body = given(name=name, parentId=parent_id, deadline=written(deadline, "deadline"), childLimit=child_limit)
+    body = drop_none(name=name, parentId=parent_id, deadline=to_rfc3339(deadline, "deadline"), childLimit=child_limit)
     return str((await space.request("POST", "/scopes", body)).body["id"])
 
 
 async def _join(space: Space, name: str, deadline: Moment | None) -> str:
-    reply = await space.request("PUT", f"/runs/{segment(name)}", given(deadline=written(deadline, "deadline")))
+    reply = await space.request(
+        "PUT", f"/runs/{quote_segment(name)}", drop_none(deadline=to_rfc3339(deadline, "deadline"))
+    )
     return str(reply.body["id"])
 
 
-async def _look(space: Space, method: str, path: str) -> ScopeStatus:
+async def _request_status(space: Space, method: str, path: str) -> ScopeStatus:
     return cast(ScopeStatus, (await space.request(method, path)).body)
 
 
@@ -77,14 +79,14 @@ class ScopesAPI:
         child_limit: of live runs right below it.
         """
         call = _create(self._space, name, parent_id, deadline, child_limit)
-        return ScopeHandle(self._space, await awaited(call))
+        return ScopeHandle(self._space, await run_async(call))
 
     async def join(self, name: str, *, deadline: Moment | None = None) -> ScopeHandle:
         """The run of that name: all processes that join it share one. One that has ended gives its name to a fresh run.
 
         deadline: of a run that this call creates; the first one stands.
         """
-        return ScopeHandle(self._space, await awaited(_join(self._space, name, deadline)))
+        return ScopeHandle(self._space, await run_async(_join(self._space, name, deadline)))
 
 
 class ScopeHandle:
@@ -99,22 +101,22 @@ class ScopeHandle:
 
     async def status(self) -> ScopeStatus:
         """The run as it is now."""
-        return await awaited(_look(self._space, "GET", f"/scopes/{segment(self.id)}"))
+        return await run_async(_request_status(self._space, "GET", f"/scopes/{quote_segment(self.id)}"))
 
     async def child(
         self, *, name: str | None = None, deadline: Moment | None = None, child_limit: int | None = None
     ) -> ScopeHandle:
         """A new run below it, which ends with it. Arguments as of `ScopesAPI.create`."""
         call = _create(self._space, name, self.id, deadline, child_limit)
-        return ScopeHandle(self._space, await awaited(call))
+        return ScopeHandle(self._space, await run_async(call))
 
     async def cancel(self) -> ScopeStatus:
         """Let nothing new start in it or below; what is held can be handed back. Of one that has ended: no change."""
-        return await awaited(_look(self._space, "POST", f"/scopes/{segment(self.id)}/cancel"))
+        return await run_async(_request_status(self._space, "POST", f"/scopes/{quote_segment(self.id)}/cancel"))
 
     async def complete(self) -> ScopeStatus:
         """As `cancel`, and say that it is done."""
-        return await awaited(_look(self._space, "POST", f"/scopes/{segment(self.id)}/complete"))
+        return await run_async(_request_status(self._space, "POST", f"/scopes/{quote_segment(self.id)}/complete"))
 
     def claim(self, key: str) -> ClaimRef:
         """Ownership of a key in this run, to be acquired."""
@@ -134,19 +136,19 @@ class ScopeHandle:
 
     def pool(self, name: str) -> PoolRef:
         """The pool of that name, whose slots this run can hold."""
-        return PoolRef(self._space, self.id, Which("permits", name=name))
+        return PoolRef(self._space, self.id, ResourceRef("permits", name=name))
 
     def pool_by_id(self, permit_id: str) -> PoolRef:
         """As `pool`, by its id."""
-        return PoolRef(self._space, self.id, Which("permits", id=permit_id))
+        return PoolRef(self._space, self.id, ResourceRef("permits", id=permit_id))
 
     def quota(self, name: str) -> AllowanceRef:
         """The quota of that name, whose units this run can take."""
-        return AllowanceRef(self._space, self.id, Which("allowances", name=name))
+        return AllowanceRef(self._space, self.id, ResourceRef("allowances", name=name))
 
     def quota_by_id(self, allowance_id: str) -> AllowanceRef:
         """As `quota`, by its id."""
-        return AllowanceRef(self._space, self.id, Which("allowances", id=allowance_id))
+        return AllowanceRef(self._space, self.id, ResourceRef("allowances", id=allowance_id))
 
     def budget(self, name: str) -> BudgetRef:
         """The budget of that name, from which work of this run can reserve."""
@@ -175,11 +177,11 @@ class BlockingScopesAPI:
     ) -> BlockingScopeHandle:
         """As `ScopesAPI.create`."""
         call = _create(self._space, name, parent_id, deadline, child_limit)
-        return BlockingScopeHandle(self._space, waited(call))
+        return BlockingScopeHandle(self._space, run_sync(call))
 
     def join(self, name: str, *, deadline: Moment | None = None) -> BlockingScopeHandle:
         """As `ScopesAPI.join`."""
-        return BlockingScopeHandle(self._space, waited(_join(self._space, name, deadline)))
+        return BlockingScopeHandle(self._space, run_sync(_join(self._space, name, deadline)))
 
 
 class BlockingScopeHandle:
@@ -194,21 +196,21 @@ class BlockingScopeHandle:
 
     def status(self) -> ScopeStatus:
         """As `ScopeHandle.status`."""
-        return waited(_look(self._space, "GET", f"/scopes/{segment(self.id)}"))
+        return run_sync(_request_status(self._space, "GET", f"/scopes/{quote_segment(self.id)}"))
 
     def child(
         self, *, name: str | None = None, deadline: Moment | None = None, child_limit: int | None = None
     ) -> BlockingScopeHandle:
         """As `ScopeHandle.child`."""
-        return BlockingScopeHandle(self._space, waited(_create(self._space, name, self.id, deadline, child_limit)))
+        return BlockingScopeHandle(self._space, run_sync(_create(self._space, name, self.id, deadline, child_limit)))
 
     def cancel(self) -> ScopeStatus:
         """As `ScopeHandle.cancel`."""
-        return waited(_look(self._space, "POST", f"/scopes/{segment(self.id)}/cancel"))
+        return run_sync(_request_status(self._space, "POST", f"/scopes/{quote_segment(self.id)}/cancel"))
 
     def complete(self) -> ScopeStatus:
         """As `ScopeHandle.complete`."""
-        return waited(_look(self._space, "POST", f"/scopes/{segment(self.id)}/complete"))
+        return run_sync(_request_status(self._space, "POST", f"/scopes/{quote_segment(self.id)}/complete"))
 
     def claim(self, key: str) -> BlockingClaimRef:
         """As `ScopeHandle.claim`."""
@@ -228,19 +230,19 @@ class BlockingScopeHandle:
 
     def pool(self, name: str) -> BlockingPoolRef:
         """As `ScopeHandle.pool`."""
-        return BlockingPoolRef(self._space, self.id, Which("permits", name=name))
+        return BlockingPoolRef(self._space, self.id, ResourceRef("permits", name=name))
 
     def pool_by_id(self, permit_id: str) -> BlockingPoolRef:
         """As `ScopeHandle.pool_by_id`."""
-        return BlockingPoolRef(self._space, self.id, Which("permits", id=permit_id))
+        return BlockingPoolRef(self._space, self.id, ResourceRef("permits", id=permit_id))
 
     def quota(self, name: str) -> BlockingAllowanceRef:
         """As `ScopeHandle.quota`."""
-        return BlockingAllowanceRef(self._space, self.id, Which("allowances", name=name))
+        return BlockingAllowanceRef(self._space, self.id, ResourceRef("allowances", name=name))
 
     def quota_by_id(self, allowance_id: str) -> BlockingAllowanceRef:
         """As `ScopeHandle.quota_by_id`."""
-        return BlockingAllowanceRef(self._space, self.id, Which("allowances", id=allowance_id))
+        return BlockingAllowanceRef(self._space, self.id, ResourceRef("allowances", id=allowance_id))
 
     def budget(self, name: str) -> BlockingBudgetRef:
         """As `ScopeHandle.budget`."""

@@ -12,10 +12,10 @@ import asyncio
 from collections.abc import Callable, Mapping
 from typing import Any, TypedDict, cast
 
-from runstate._operations.long_poll import polled
-from runstate._runtime.loop import awaited, waited
+from runstate._operations.long_poll import poll_while
+from runstate._runtime.loop import run_async, run_sync
 from runstate._session.session import Space
-from runstate._transport.retrying import given, segment
+from runstate._transport.retrying import drop_none, quote_segment
 from runstate.errors import TimeoutError
 from runstate.handles.requirements import TaskRequirements
 
@@ -32,7 +32,7 @@ class TaskResult(TypedDict):
     reason: str | None
 
 
-class _TaskFacts(TypedDict):
+class _TaskFields(TypedDict):
     id: str
     taskKey: str
     scopeId: str
@@ -46,7 +46,7 @@ class _TaskFacts(TypedDict):
     deadline: str | None
 
 
-class TaskStatus(_TaskFacts, total=False):
+class TaskStatus(_TaskFields, total=False):
     """state: PENDING, RUNNING, or as of `TaskResult`. attempt: of the present or last delivery, 0 before the first.
 
     holder, leaseExpiresAt: of one that is RUNNING. delayedUntil: while it must not begin. lastError: of the last
@@ -71,18 +71,18 @@ class _Ticket:
         self._space = space
         self.id = task_id
 
-    async def _look(self) -> TaskStatus:
-        return cast(TaskStatus, (await self._space.request("GET", f"/tasks/{segment(self.id)}")).body)
+    async def _fetch_status(self) -> TaskStatus:
+        return cast(TaskStatus, (await self._space.request("GET", f"/tasks/{quote_segment(self.id)}")).body)
 
-    async def _change(self, how: str, **body: Any) -> TaskStatus:
-        reply = await self._space.request("POST", f"/tasks/{segment(self.id)}/{how}", given(**body))
+    async def _post(self, how: str, **body: Any) -> TaskStatus:
+        reply = await self._space.request("POST", f"/tasks/{quote_segment(self.id)}/{how}", drop_none(**body))
         return cast(TaskStatus, reply.body)
 
     async def _wait(
         self, waits: Callable[[Mapping[str, Any]], bool], timeout_ms: float, what: str, **query: Any
     ) -> TaskStatus:
         until = asyncio.get_running_loop().time() + timeout_ms / 1000
-        found = await polled(self._space, f"/tasks/{segment(self.id)}", waits, until, **query)
+        found = await poll_while(self._space, f"/tasks/{quote_segment(self.id)}", waits, until, **query)
         if waits(found):
             raise TimeoutError(f"task {self.id} has not {what} within {timeout_ms:g} ms", code="WAIT_TIMEOUT")
         return cast(TaskStatus, found)
@@ -106,27 +106,27 @@ class TaskTicket(_Ticket):
 
     async def status(self) -> TaskStatus:
         """The task as it is now."""
-        return await awaited(self._look())
+        return await run_async(self._fetch_status())
 
     async def result(self, *, timeout_ms: float = TIMEOUT_MS) -> TaskResult:
         """Wait until it has ended, in whichever way. Raises WaitTimeoutError; the task goes on all the same."""
-        return await awaited(self._result(timeout_ms))
+        return await run_async(self._result(timeout_ms))
 
     async def await_admission(self, *, timeout_ms: float = TIMEOUT_MS) -> TaskStatus:
         """Wait until somebody works on it, or it has ended. Raises WaitTimeoutError."""
-        return await awaited(self._admission(timeout_ms))
+        return await run_async(self._admission(timeout_ms))
 
     async def cancel(self, reason: str | None = None) -> TaskStatus:
         """End it now: whoever works on it loses it. One that has ended stays as it is."""
-        return await awaited(self._change("cancel", reason=reason), insist=True)
+        return await run_async(self._post("cancel", reason=reason), insist=True)
 
     async def join(self, subscriber_id: str, scope_id: str) -> TaskStatus:
         """Subscribe to the task, from a run. Once for each subscriber_id."""
-        return await awaited(self._change("join", subscriberId=subscriber_id, scopeId=scope_id))
+        return await run_async(self._post("join", subscriberId=subscriber_id, scopeId=scope_id))
 
     async def detach(self, subscriber_id: str) -> TaskStatus:
         """Take a subscription back. A task without subscribers goes on."""
-        return await awaited(self._change("detach", subscriberId=subscriber_id), insist=True)
+        return await run_async(self._post("detach", subscriberId=subscriber_id), insist=True)
 
 
 class BlockingTaskTicket(_Ticket):
@@ -134,24 +134,24 @@ class BlockingTaskTicket(_Ticket):
 
     def status(self) -> TaskStatus:
         """As `TaskTicket.status`."""
-        return waited(self._look())
+        return run_sync(self._fetch_status())
 
     def result(self, *, timeout_ms: float = TIMEOUT_MS) -> TaskResult:
         """As `TaskTicket.result`."""
-        return waited(self._result(timeout_ms))
+        return run_sync(self._result(timeout_ms))
 
     def await_admission(self, *, timeout_ms: float = TIMEOUT_MS) -> TaskStatus:
         """As `TaskTicket.await_admission`."""
-        return waited(self._admission(timeout_ms))
+        return run_sync(self._admission(timeout_ms))
 
     def cancel(self, reason: str | None = None) -> TaskStatus:
         """As `TaskTicket.cancel`."""
-        return waited(self._change("cancel", reason=reason), insist=True)
+        return run_sync(self._post("cancel", reason=reason), insist=True)
 
     def join(self, subscriber_id: str, scope_id: str) -> TaskStatus:
         """As `TaskTicket.join`."""
-        return waited(self._change("join", subscriberId=subscriber_id, scopeId=scope_id))
+        return run_sync(self._post("join", subscriberId=subscriber_id, scopeId=scope_id))
 
     def detach(self, subscriber_id: str) -> TaskStatus:
         """As `TaskTicket.detach`."""
-        return waited(self._change("detach", subscriberId=subscriber_id), insist=True)
+        return run_sync(self._post("detach", subscriberId=subscriber_id), insist=True)

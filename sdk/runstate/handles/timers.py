@@ -14,12 +14,12 @@ import asyncio
 from datetime import datetime
 from typing import Any, Literal, TypedDict, cast
 
-from runstate._operations.timers import Timer, arm, change, disarm, fired
+from runstate._operations.timers import Timer, arm, change, disarm, wait_fired
 from runstate._runtime import timestamps
-from runstate._runtime.loop import awaited, private_loop, waited
+from runstate._runtime.loop import private_loop, run_async, run_sync
 from runstate._runtime.timestamps import Moment
 from runstate._session.session import Space
-from runstate._transport.retrying import given, segment
+from runstate._transport.retrying import drop_none, quote_segment
 
 TIMEOUT_MS = 30_000
 
@@ -32,7 +32,7 @@ class Fired(TypedDict):
     fired_at: datetime
 
 
-class _TimerFacts(TypedDict):
+class _TimerFields(TypedDict):
     id: str
     scopeId: str
     state: str
@@ -40,7 +40,7 @@ class _TimerFacts(TypedDict):
     now: str
 
 
-class TimerStatus(_TimerFacts, total=False):
+class TimerStatus(_TimerFields, total=False):
     """state: ARMED, FIRED (and nobody took it yet), ACKED (taken), CANCELLED, or EXPIRED (nobody took it for days).
 
     Times are RFC 3339; now: the cluster's clock. everySeconds to nextFireAt: of a timer that recurs.
@@ -56,12 +56,12 @@ class TimerStatus(_TimerFacts, total=False):
 
 
 async def _wait(space: Space, timer_id: str, timeout_ms: float) -> Fired:
-    timer = await fired(space, timer_id, asyncio.get_running_loop().time() + timeout_ms / 1000)
-    return {"fired_at": timestamps.read(timer["firedAt"])}
+    timer = await wait_fired(space, timer_id, asyncio.get_running_loop().time() + timeout_ms / 1000)
+    return {"fired_at": timestamps.from_rfc3339(timer["firedAt"])}
 
 
 async def _status(space: Space, timer_id: str) -> TimerStatus:
-    return cast(TimerStatus, (await space.request("GET", f"/timers/{segment(timer_id)}")).body)
+    return cast(TimerStatus, (await space.request("GET", f"/timers/{quote_segment(timer_id)}")).body)
 
 
 async def _cancel(space: Space, timer_id: str) -> TimerStatus:
@@ -88,15 +88,15 @@ class TimerHandle(_Handle):
 
         Raises WaitTimeoutError, StoppedError when the run ends before, ConflictError when it is cancelled.
         """
-        return await awaited(_wait(self._space, self.id, timeout_ms))
+        return await run_async(_wait(self._space, self.id, timeout_ms))
 
     async def cancel(self) -> TimerStatus:
         """Let it fire no more, and nobody take what it fired. One that was taken stays as it is."""
-        return await awaited(_cancel(self._space, self.id), insist=True)
+        return await run_async(_cancel(self._space, self.id), insist=True)
 
     async def status(self) -> TimerStatus:
         """The timer as it is now."""
-        return await awaited(_status(self._space, self.id))
+        return await run_async(_status(self._space, self.id))
 
 
 class BlockingTimerHandle(_Handle):
@@ -104,15 +104,15 @@ class BlockingTimerHandle(_Handle):
 
     def wait(self, *, timeout_ms: float = TIMEOUT_MS) -> Fired:
         """As `TimerHandle.wait`."""
-        return waited(_wait(self._space, self.id, timeout_ms))
+        return run_sync(_wait(self._space, self.id, timeout_ms))
 
     def cancel(self) -> TimerStatus:
         """As `TimerHandle.cancel`."""
-        return waited(_cancel(self._space, self.id), insist=True)
+        return run_sync(_cancel(self._space, self.id), insist=True)
 
     def status(self) -> TimerStatus:
         """As `TimerHandle.status`."""
-        return waited(_status(self._space, self.id))
+        return run_sync(_status(self._space, self.id))
 
 
 class _Timers:
@@ -123,10 +123,10 @@ class _Timers:
         self.scope_id = scope_id
 
     async def _arm(self, name: str | None, at: Moment | None, **when: Any) -> Timer:
-        return await arm(self._space, self.scope_id, name, given(at=timestamps.written(at, "at"), **when))
+        return await arm(self._space, self.scope_id, name, drop_none(at=timestamps.to_rfc3339(at, "at"), **when))
 
-    def _unwanted(self, timer: Timer) -> None:
-        private_loop().background(disarm(self._space, timer))
+    def _cancel_abandoned(self, timer: Timer) -> None:
+        private_loop().spawn(disarm(self._space, timer))
 
 
 class TimersAPI(_Timers):
@@ -159,8 +159,8 @@ class TimersAPI(_Timers):
             timeZone=time_zone,
             missed=missed,
         )
-        timer = await awaited(call, self._unwanted)
-        return TimerHandle(self._space, timer["id"], timestamps.read(timer["fireAt"]))
+        timer = await run_async(call, self._cancel_abandoned)
+        return TimerHandle(self._space, timer["id"], timestamps.from_rfc3339(timer["fireAt"]))
 
     def get(self, timer_id: str) -> TimerHandle:
         """The timer of that id. Sends nothing."""
@@ -191,8 +191,8 @@ class BlockingTimersAPI(_Timers):
             timeZone=time_zone,
             missed=missed,
         )
-        timer = waited(call, self._unwanted)
-        return BlockingTimerHandle(self._space, timer["id"], timestamps.read(timer["fireAt"]))
+        timer = run_sync(call, self._cancel_abandoned)
+        return BlockingTimerHandle(self._space, timer["id"], timestamps.from_rfc3339(timer["fireAt"]))
 
     def get(self, timer_id: str) -> BlockingTimerHandle:
         """The timer of that id. Sends nothing."""

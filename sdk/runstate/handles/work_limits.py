@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TypedDict, cast
 
-from runstate._runtime.loop import awaited, waited
+from runstate._runtime.loop import run_async, run_sync
 from runstate._session.session import Space
 from runstate.errors import AuthError, ConflictError
 
@@ -29,11 +29,11 @@ async def _ensure(space: Space, name: str, scope_id: str, max_outstanding: int) 
         # The key may not make one, but use the one that there is.
         for row in (await space.request("GET", "/work-limits")).body["workLimits"]:
             if (row["scopeId"], row["name"]) == (scope_id, name):
-                return _checked(cast(WorkLimit, row), max_outstanding)
+                return _check_settings(cast(WorkLimit, row), max_outstanding)
         raise
 
 
-def _checked(found: WorkLimit, max_outstanding: int) -> WorkLimit:
+def _check_settings(found: WorkLimit, max_outstanding: int) -> WorkLimit:
     if found["maxOutstanding"] != max_outstanding:
         text = f"maxOutstanding is {found['maxOutstanding']}, not {max_outstanding}"
         raise ConflictError(
@@ -55,7 +55,7 @@ class WorkLimitsAPI:
 
         Raises ConflictError, which says what differs. Only creating one needs a key that may configure resources.
         """
-        return await awaited(_ensure(self._space, name, scope_id, max_outstanding))
+        return await run_async(_ensure(self._space, name, scope_id, max_outstanding))
 
 
 class BlockingWorkLimitsAPI:
@@ -66,4 +66,4 @@ class BlockingWorkLimitsAPI:
 
     def ensure(self, name: str, *, scope_id: str, max_outstanding: int) -> WorkLimit:
         """As `WorkLimitsAPI.ensure`."""
-        return waited(_ensure(self._space, name, scope_id, max_outstanding))
+        return run_sync(_ensure(self._space, name, scope_id, max_outstanding))

@@ -10,17 +10,17 @@ from typing import Any, overload
 
 from runstate._operations.budgets import SETTLE_SECONDS, Charge, reserve
 from runstate._operations.charges import Bill
-from runstate._operations.lookup import named
+from runstate._operations.lookup import get_by_name
 from runstate._runtime import money
 from runstate.errors import ConfigError
 from runstate.handles.budgets import budget_settings
 from runstate.keys import check_name
 from runstate.units import Amount
 from runstate.verbs.runs import Run, Verbs
-from runstate.verbs.wrapper import F, Turn, check_function, wrapped
+from runstate.verbs.wrapper import CallHooks, F, check_function, wrap_function
 
 
-def declared(limit: Amount | None, currency: str | None, scale: int | None) -> dict[str, Any]:
+def declared_budget_settings(limit: Amount | None, currency: str | None, scale: int | None) -> dict[str, Any]:
     """The settings of a budget that a verb declares, by their names on the wire; none without a limit.
 
     Raises ConfigError.
@@ -35,7 +35,7 @@ def declared(limit: Amount | None, currency: str | None, scale: int | None) -> d
     return settings
 
 
-class _Budgeted(Turn):
+class _BudgetHooks(CallHooks):
     def __init__(
         self, run: Run, name: str, settings: Mapping[str, Any], amount: int, cost: Callable[[Any], Amount] | None
     ) -> None:
@@ -47,12 +47,12 @@ class _Budgeted(Turn):
 
     async def begin(self) -> None:
         self.context = await self._run.context()
-        space = self._run.space.settled()
+        space = self._run.space.pin()
         run = await self._run.join()
-        budget = await named(space, "budgets", self._name, self._settings)
+        budget = await get_by_name(space, "budgets", self._name, self._settings)
         if not self._amount:
             raise ConfigError("reserve: must be more than 0")
-        held = await reserve(space, budget, run.id, self._amount, await space.moment(SETTLE_SECONDS))
+        held = await reserve(space, budget, run.id, self._amount, await space.timestamp_after(SETTLE_SECONDS))
         charge = Charge(space, budget, run.id, [held["reservationId"]])
         self._bill = Bill(charge, self._amount, self._cost, self.progress)
         self.bills = [self._bill]
@@ -127,12 +127,12 @@ class BudgetVerbs(Verbs):
         Calls raise BudgetExceededError when the budget does not cover the reserve; the function is not called then.
         """
         check_name(name, "budget")
-        settings = declared(limit, currency, scale)
+        settings = declared_budget_settings(limit, currency, scale)
         amount = money.parse(reserve, "reserve")
 
         def wrap(function: F) -> F:
             check_function(function, "budget")
             run = self._run
-            return wrapped(run, function, lambda args, kwargs: _Budgeted(run, name, settings, amount, cost))
+            return wrap_function(run, function, lambda args, kwargs: _BudgetHooks(run, name, settings, amount, cost))
 
         return wrap if fn is None else wrap(fn)

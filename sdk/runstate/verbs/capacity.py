@@ -13,13 +13,13 @@ from dataclasses import dataclass, replace
 from types import TracebackType
 from typing import Any, overload
 
-from runstate._operations.acquire import Held, let_go
-from runstate._operations.lease_guard import Entered
-from runstate._operations.lookup import Which, named
-from runstate._operations.pools import hold_slots
-from runstate._operations.quotas import quota_line, take_in_turn
-from runstate._runtime.loop import awaited, waited
-from runstate._transport.retrying import segment
+from runstate._operations.acquire import Acquisition, release_quietly
+from runstate._operations.lease_guard import ContextStack
+from runstate._operations.lookup import ResourceRef, get_by_name
+from runstate._operations.pools import acquire_slots
+from runstate._operations.quotas import quota_wait_queue, wait_and_take
+from runstate._runtime.loop import run_async, run_sync
+from runstate._transport.retrying import quote_segment
 from runstate.errors import ConfigError
 from runstate.keys import check_name
 from runstate.signals import AnyOf
@@ -27,7 +27,15 @@ from runstate.units import Duration, Per, check_count, parse_duration, parse_per
 from runstate.verbs.context import RunContext
 from runstate.verbs.once import lease_seconds
 from runstate.verbs.runs import Run, Verbs
-from runstate.verbs.wrapper import F, Known, Turn, check_function, in_turn, in_turn_async, wrapped
+from runstate.verbs.wrapper import (
+    CallHooks,
+    F,
+    StoredResult,
+    block_with_hooks,
+    block_with_hooks_async,
+    check_function,
+    wrap_function,
+)
 
 TIMEOUT_SECONDS = 60.0
 
@@ -52,7 +60,7 @@ class Limit:
     settings: dict[str, int]
 
     @classmethod
-    def of(
+    def from_arguments(
         cls,
         run: Run,
         name: str,
@@ -69,22 +77,22 @@ class Limit:
     async def take(self) -> None:
         """Once. On the private loop."""
         space, run = self.run.space, await self.run.join()
-        quota = await named(space, "allowances", self.name, self.settings)
-        line = quota_line(space, f"limit {self.name!r}", f"/allowances/{segment(quota['id'])}", run.id)
-        await take_in_turn(line, self.units, self.timeout_seconds * 1000)
+        quota = await get_by_name(space, "allowances", self.name, self.settings)
+        line = quota_wait_queue(space, f"limit {self.name!r}", f"/allowances/{quote_segment(quota['id'])}", run.id)
+        await wait_and_take(line, self.units, self.timeout_seconds * 1000)
 
-    def before(self, function: F) -> F:
+    def wrap(self, function: F) -> F:
         """The function, with units taken before each call."""
         if not callable(function):
             raise ConfigError(f"limit: wraps a function, not {function!r:.80}; `take` takes units without one")
-        return wrapped(self.run, function, lambda args, kwargs: _Limited(self), before=True)
+        return wrap_function(self.run, function, lambda args, kwargs: _LimitHooks(self), before=True)
 
 
-class _Limited(Turn):
+class _LimitHooks(CallHooks):
     def __init__(self, limit: Limit) -> None:
         self._limit = limit
 
-    async def begin(self) -> Known | None:
+    async def begin(self) -> StoredResult | None:
         self.context = await self._limit.run.context()
         await self._limit.take()
         return None
@@ -115,17 +123,17 @@ class Slots:
         self._units = check_count(1 if units is None else units, "units")
         self._timeout_ms = 1000 * (TIMEOUT_SECONDS if timeout is None else parse_duration(timeout, "timeout"))
         self._lease_seconds = lease_seconds(lease)
-        self._blocks = Entered[AbstractContextManager[RunContext]]()
-        self._async_blocks = Entered[AbstractAsyncContextManager[RunContext]]()
+        self._blocks = ContextStack[AbstractContextManager[RunContext]]()
+        self._async_blocks = ContextStack[AbstractAsyncContextManager[RunContext]]()
 
-    async def hold(self) -> Held:
+    async def acquire(self) -> Acquisition:
         """Once. On the private loop."""
         space, run = self._run.space, await self._run.join()
-        pool = await named(space, "permits", self.name, self._settings)
-        return await hold_slots(
+        pool = await get_by_name(space, "permits", self.name, self._settings)
+        return await acquire_slots(
             space,
             run.id,
-            Which("permits", self.name, pool["id"]),
+            ResourceRef("permits", self.name, pool["id"]),
             self._units,
             lease_seconds=self._lease_seconds,
             wait=True,
@@ -135,14 +143,14 @@ class Slots:
     def __call__(self, function: F) -> F:
         """The function, with slots held during each call."""
         check_function(function, "slots")
-        return wrapped(self._run, function, lambda args, kwargs: _Holding(self._run, self))
+        return wrap_function(self._run, function, lambda args, kwargs: _SlotHooks(self._run, self))
 
     def __reduce__(self) -> tuple[Any, ...]:
         most, timeout = self._settings.get("units"), self._timeout_ms / 1000
         return type(self), (self._run, self.name, most, self._units, timeout, self._lease_seconds)
 
     def __enter__(self) -> RunContext:
-        block = in_turn(self._run, _Holding(self._run, self))
+        block = block_with_hooks(self._run, _SlotHooks(self._run, self))
         context = block.__enter__()
         self._blocks.push(block)
         return context
@@ -153,7 +161,7 @@ class Slots:
         self._blocks.pop().__exit__(kind, error, traceback)
 
     async def __aenter__(self) -> RunContext:
-        block = in_turn_async(self._run, _Holding(self._run, self))
+        block = block_with_hooks_async(self._run, _SlotHooks(self._run, self))
         context = await block.__aenter__()
         self._async_blocks.push(block)
         return context
@@ -164,26 +172,26 @@ class Slots:
         await self._async_blocks.pop().__aexit__(kind, error, traceback)
 
 
-class _Holding(Turn):
-    _held: Held
+class _SlotHooks(CallHooks):
+    _acquisition: Acquisition
 
     def __init__(self, run: Run, slots: Slots) -> None:
         self._run = run
         self._slots = slots
 
-    async def begin(self) -> Known | None:
+    async def begin(self) -> StoredResult | None:
         around = await self._run.context()
-        self._held = await self._slots.hold()
-        self.hold = self._held.hold
-        self.context = replace(around, signal=AnyOf([self.hold.signal, around.signal]))
+        self._acquisition = await self._slots.acquire()
+        self.lease = self._acquisition.lease
+        self.context = replace(around, signal=AnyOf([self.lease.signal, around.signal]))
         return None
 
     async def end(self, value: Any) -> Any:
-        await let_go(self._held)
+        await release_quietly(self._acquisition)
         return value
 
     async def fail(self, error: BaseException) -> None:
-        await let_go(self._held)
+        await release_quietly(self._acquisition)
 
 
 class CapacityVerbs(Verbs):
@@ -233,20 +241,20 @@ class CapacityVerbs(Verbs):
         units: for each call, 1 by default.
         timeout: for which a call waits in the quota's line, 60 s by default; then it raises TimeoutError.
         """
-        limit = Limit.of(self._run, name, units, timeout, max, per)
-        return limit.before if fn is None else limit.before(fn)
+        limit = Limit.from_arguments(self._run, name, units, timeout, max, per)
+        return limit.wrap if fn is None else limit.wrap(fn)
 
     def take(self, name: str, *, units: int | None = None, timeout: Duration | None = None) -> None:
         """Take units of a quota that is there, without a function. Arguments as of `limit`."""
-        limit = Limit.of(self._run, name, units, timeout)
-        with self._run.working():
-            waited(limit.take())
+        limit = Limit.from_arguments(self._run, name, units, timeout)
+        with self._run.monitor():
+            run_sync(limit.take())
 
     async def atake(self, name: str, *, units: int | None = None, timeout: Duration | None = None) -> None:
         """As `take`."""
-        limit = Limit.of(self._run, name, units, timeout)
-        with self._run.working():
-            await awaited(limit.take())
+        limit = Limit.from_arguments(self._run, name, units, timeout)
+        with self._run.monitor():
+            await run_async(limit.take())
 
     @overload
     def slots(

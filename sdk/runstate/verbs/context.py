@@ -33,45 +33,45 @@ class RunContext:
     key: str | None = None
 
 
-class _Work:
+class _Frame:
     """A block of `working_in`, and the one around it, which counts again where this one was entered but not left."""
 
-    def __init__(self, context: RunContext, around: _Work | None) -> None:
+    def __init__(self, context: RunContext, around: _Frame | None) -> None:
         self.context = context
-        self.around = around
-        self.left_elsewhere = False
+        self.parent = around
+        self.exited_elsewhere = False
 
 
-_innermost: ContextVar[_Work | None] = ContextVar("runstate", default=None)
+_innermost: ContextVar[_Frame | None] = ContextVar("runstate", default=None)
 
 
-def _work() -> _Work | None:
+def _current_frame() -> _Frame | None:
     work = _innermost.get()
-    while work is not None and work.left_elsewhere:
-        work = work.around
+    while work is not None and work.exited_elsewhere:
+        work = work.parent
     return work
 
 
 def context() -> RunContext | None:
     """Of the work that calls this; None outside of any."""
-    work = _work()
+    work = _current_frame()
     return None if work is None else work.context
 
 
 @contextmanager
-def working_in(context: RunContext) -> Iterator[None]:
+def use_context(context: RunContext) -> Iterator[None]:
     """The block is work under that context."""
-    around = _work()
+    around = _current_frame()
     if around is not None and context is around.context:
         yield
         return
-    work = _Work(context, around)
+    work = _Frame(context, around)
     token = _innermost.set(work)
     try:
-        with tracing.work(context.key or "", context.run.id, context.attempt):
+        with tracing.work_span(context.key or "", context.run.id, context.attempt):
             yield
     finally:
         try:
             _innermost.reset(token)
         except ValueError:  # in another context, such as of the task that closes a dropped generator
-            work.left_elsewhere = True
+            work.exited_elsewhere = True

@@ -17,7 +17,7 @@ from typing import Any
 from runstate._runtime.definitions import define
 from runstate._runtime.fingerprints import Fingerprint, fingerprint
 from runstate._runtime.loop import private_loop
-from runstate._session.lease import Hold
+from runstate._session.lease import Lease
 from runstate._transport.retrying import Reply
 from runstate.errors import (
     ConfigError,
@@ -33,7 +33,7 @@ from runstate.units import Duration, check_count, parse_duration
 from runstate.verbs import once_fallback
 from runstate.verbs.context import RunContext
 from runstate.verbs.runs import Run
-from runstate.verbs.wrapper import F, Known, Turn, check_function, wrapped
+from runstate.verbs.wrapper import CallHooks, F, StoredResult, check_function, wrap_function
 
 ATTEMPTS = 3
 WAIT_SECONDS = 25.0  # for which the server holds a question that has no answer yet
@@ -64,17 +64,17 @@ def once(
     definition = None if name else define(function)
     is_method = signature is not None and next(iter(signature.parameters), None) in ("self", "cls")
 
-    def make(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Turn:
+    def make(args: tuple[Any, ...], kwargs: dict[str, Any]) -> CallHooks:
         if key is None:
-            args, kwargs = _as_declared(signature, args, kwargs)
+            args, kwargs = _normalize_arguments(signature, args, kwargs)
         shared_key, receiver = work_key(work, args, key, kwargs), None
         if key is not None:
             if is_method and args:
                 receiver = args[0] if isinstance(args[0], type) else type(args[0])
             args, kwargs = (), {}
-        return _Once(run, work, shared_key, fingerprint(work, definition, args, kwargs, receiver), tries, seconds)
+        return _OnceHooks(run, work, shared_key, fingerprint(work, definition, args, kwargs, receiver), tries, seconds)
 
-    return wrapped(run, function, make)
+    return wrap_function(run, function, make)
 
 
 def lease_seconds(lease: Duration | None) -> int:
@@ -83,7 +83,7 @@ def lease_seconds(lease: Duration | None) -> int:
     return min(max(round(parse_duration(30 if lease is None else lease, "lease")), low), high)
 
 
-def told(error: BaseException) -> str:
+def describe_error(error: BaseException) -> str:
     """What the cluster is told of an error."""
     return f"{type(error).__name__}: {error}"[:ERROR_CHARACTERS]
 
@@ -95,7 +95,7 @@ def _signature(function: Callable[..., Any]) -> inspect.Signature | None:
         return None
 
 
-def _as_declared(
+def _normalize_arguments(
     signature: inspect.Signature | None, args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> tuple[tuple[Any, ...], dict[str, Any]]:
     """The arguments as the function declares them, so that f("a") and f(name="a") are the same work."""
@@ -108,8 +108,8 @@ def _as_declared(
     return bound.args, bound.kwargs
 
 
-class _Once(Turn):
-    hold: Hold
+class _OnceHooks(CallHooks):
+    lease: Lease
 
     def __init__(self, run: Run, name: str, key: str, call: Fingerprint, attempts: int, seconds: int) -> None:
         self._run = run
@@ -121,27 +121,29 @@ class _Once(Turn):
         self._unstarted = 0  # attempts that the cluster counted at level 1 although the function never started
         self._seconds = seconds
 
-    async def begin(self) -> Known | None:
-        run, self._space = await self._run.join(), self._run.space.settled()
+    async def begin(self) -> StoredResult | None:
+        run, self._space = await self._run.join(), self._run.space.pin()
         self._level = await self._space.feature_level()
         self._resolve_locally(run.id)
         while (answer := await self._acquire({"scopeId": run.id, "key": self._key}))["state"] != "ACQUIRED":
             if answer["state"] == "MISMATCH":
                 self._resolve(answer["fingerprint"])
                 continue
-            known = _known(answer)
+            known = _stored_result(answer)
             if known is None:
                 query = {"scopeId": run.id, "key": self._key, "waitMs": round(WAIT_SECONDS * 1000)}
-                known = _known((await self._space.request("GET", "/once", query=query, hold_seconds=WAIT_SECONDS)).body)
+                known = _stored_result(
+                    (await self._space.request("GET", "/once", query=query, hold_seconds=WAIT_SECONDS)).body
+                )
             if known is not None:
                 return known
-        signal = AnyOf([self.hold.signal, self._run.signal])
+        signal = AnyOf([self.lease.signal, self._run.signal])
         self.context = RunContext(run, signal, answer["attempts"] - self._unstarted + 1, self._key)
         return None
 
     def _resolve_locally(self, run_id: str) -> None:
         """Compare this call with those that this process made at level 1."""
-        run = (self._space.core.config.endpoints, run_id)  # in-memory servers all issue the same IDs
+        run = (self._space.session.config.endpoints, run_id)  # in-memory servers all issue the same IDs
         while True:
             first = once_fallback.first_fingerprint(run, self._key, self._fingerprint, remember=self._level < 2)
             if first == self._fingerprint:
@@ -163,7 +165,7 @@ class _Once(Turn):
                 )
             return
         self._fingerprint = stored
-        if doubt := self._call.doubt(other):
+        if doubt := self._call.describe_ambiguity(other):
             warnings.warn(
                 f"once: {self._name!r} shares its result with {doubt}. If they do different work, give each its own "
                 f"name=. If they are meant to share, pass name={self._name!r}.",
@@ -172,20 +174,20 @@ class _Once(Turn):
 
     async def _acquire(self, place: dict[str, Any]) -> dict[str, Any]:
         """Hold the work if nobody does. Whatever becomes of the caller, it is kept from others only by who does it."""
-        core, key = self._space.core, self._space.new_key()
-        body = {**place, "holder": core.holder, "holderSession": core.session, "leaseSeconds": self._seconds}
+        core, key = self._space.session, self._space.new_key()
+        body = {**place, "holder": core.holder, "holderSession": core.id, "leaseSeconds": self._seconds}
         if self._level >= 2:
             body["fingerprint"] = self._fingerprint
         try:
             reply = await self._space.request("POST", "/once/acquire", body, idempotency_key=key)
             if reply.body["state"] == "ACQUIRED":
                 await self._count_unstarted(place, reply)
-                self.hold = await self._space.leases.begin_waited(self._held(place, reply))
+                self.lease = await self._space.leases.begin_after_wait(self._build_lease(place, reply))
         except LeaseLostError:  # it lapsed on its way here, and may be somebody else's by now
             return await self._acquire(place)
         except (asyncio.CancelledError, UnavailableError) as error:
             if not isinstance(error, UnavailableError) or error.outcome_unknown:
-                private_loop().background(self._disown(body, key))
+                private_loop().spawn(self._release_orphan(body, key))
             raise
         self._space.acknowledge(key)
         return reply.body
@@ -195,8 +197,8 @@ class _Once(Turn):
         if acquired.body["attempts"]:
             _, self._unstarted = once_fallback.last_error((await self._space.request("GET", "/once", query=place)).body)
 
-    def _held(self, place: dict[str, Any], reply: Reply) -> Hold:
-        return Hold(
+    def _build_lease(self, place: dict[str, Any], reply: Reply) -> Lease:
+        return Lease(
             f"once {self._key!r}",
             self._space.id,
             "/once/renew",
@@ -207,7 +209,7 @@ class _Once(Turn):
             (self._key, reply.body["generation"]),
         )
 
-    async def _disown(self, body: dict[str, Any], key: str) -> None:
+    async def _release_orphan(self, body: dict[str, Any], key: str) -> None:
         """A repeat gets the answer that nobody saw, and with it the token to give up with."""
         reply = await self._space.request("POST", "/once/acquire", body, idempotency_key=key)
         if reply.body["state"] == "ACQUIRED":
@@ -222,29 +224,29 @@ class _Once(Turn):
         except RunstateError as problem:
             await self.fail(problem)
             raise
-        await self._hand_back("/once/complete", {"result": result})
+        await self._finish("/once/complete", {"result": result})
         return result
 
     async def fail(self, error: BaseException) -> None:
-        if self.hold.is_lost:
+        if self.lease.is_lost:
             return  # nothing is ours to hand back
         if not isinstance(error, Exception):
-            self._space.leases.end(self.hold)
-            await self._give_up(self.hold.body)
+            self._space.leases.end(self.lease)
+            await self._shorten_lease(self.lease.body)
             return
-        fields = once_fallback.failure(told(error), self._attempts, self._unstarted)
+        fields = once_fallback.failure(describe_error(error), self._attempts, self._unstarted)
         try:
-            failed = await self._hand_back("/once/fail", fields)
+            failed = await self._finish("/once/fail", fields)
         except RunstateError as failure:
             logger.warning("%s failed, and the cluster could not be told: %s", self._key, failure)
             return
         if failed["state"] == "FAILED" and not isinstance(error, (ConfigError, ResultTooLargeError)):
-            raise OnceFailedError(told(error), failed["attempts"] - self._unstarted) from error
+            raise OnceFailedError(describe_error(error), failed["attempts"] - self._unstarted) from error
 
     async def abandon(self, error: BaseException) -> None:
-        if not self.hold.is_lost:
-            self._space.leases.end(self.hold)
-            await self._release(self.hold.body, error)
+        if not self.lease.is_lost:
+            self._space.leases.end(self.lease)
+            await self._release(self.lease.body, error)
 
     async def _release(self, owned: Mapping[str, Any], error: BaseException) -> None:
         """Hand the key to the next caller immediately, without using an attempt."""
@@ -252,16 +254,16 @@ class _Once(Turn):
             if self._level >= 2:
                 await self._space.request("POST", "/once/release", owned)
             else:
-                fields = once_fallback.failure(told(error), once_fallback.ATTEMPTS_MAX, self._unstarted + 1)
+                fields = once_fallback.failure(describe_error(error), once_fallback.ATTEMPTS_MAX, self._unstarted + 1)
                 await self._space.request("POST", "/once/fail", {**owned, **fields})
         except RunstateError as failure:
             logger.debug("failed to release %s, so its lease will expire: %s", self._key, failure)
 
-    async def _hand_back(self, path: str, more: dict[str, Any]) -> dict[str, Any]:
-        self._space.leases.end(self.hold)
-        return (await self._space.request("POST", path, {**self.hold.body, **more})).body
+    async def _finish(self, path: str, more: dict[str, Any]) -> dict[str, Any]:
+        self._space.leases.end(self.lease)
+        return (await self._space.request("POST", path, {**self.lease.body, **more})).body
 
-    async def _give_up(self, owned: Mapping[str, Any]) -> None:
+    async def _shorten_lease(self, owned: Mapping[str, Any]) -> None:
         """Cancelled work has not failed: let it lapse, and soon, so that who waits takes over."""
         try:
             await self._space.request("POST", "/once/renew", {**owned, "leaseSeconds": 1})
@@ -269,12 +271,12 @@ class _Once(Turn):
             logger.debug("%s lapses by itself: %s", self._key, failure)
 
 
-def _known(answer: dict[str, Any]) -> Known | None:
+def _stored_result(answer: dict[str, Any]) -> StoredResult | None:
     """What an answer of the cluster says of the work. Raises OnceFailedError."""
     if answer["state"] == "FAILED":
         error, unstarted = once_fallback.last_error(answer)
         raise OnceFailedError(error, answer["attempts"] - unstarted)
-    return Known(answer["result"]) if answer["state"] == "DONE" else None
+    return StoredResult(answer["result"]) if answer["state"] == "DONE" else None
 
 
 def result_json(value: Any) -> bytes:

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from typing import Any, TypeVar, overload
 
-from runstate._runtime.shutdown import Event, asked_to_end, heeding
-from runstate._runtime.sync_bridge import blocking
+from runstate._runtime.shutdown import Event, forward_event, handle_shutdown_signals
+from runstate._runtime.sync_bridge import run_coroutine
 from runstate.errors import ConfigError
 from runstate.signals import Flag
 from runstate.units import Duration, check_count
 from runstate.verbs.once import lease_seconds
-from runstate.verbs.queues import AsyncQueue, BlockingQueue, OpenQueue, Queue, Settings, handled
-from runstate.verbs.requirements import Needs, Resource
+from runstate.verbs.queues import AsyncQueue, BlockingQueue, OpenQueue, Queue, Settings, with_handler
+from runstate.verbs.requirements import JobRequirements, Resource
 from runstate.verbs.runs import Verbs
 from runstate.verbs.worker import serve
 
@@ -99,14 +99,14 @@ class WorkVerbs(Verbs):
         """
         tries = ATTEMPTS if attempts is None else check_count(attempts, "attempts", 1, 100)
         settings = Settings(
-            Needs.of(slots, limit, budget),
+            JobRequirements.from_arguments(slots, limit, budget),
             None if handler is None and attempts is None else tries,
             lease_seconds(lease),
             check_count(1 if concurrency is None else concurrency, "concurrency"),
             key,
         )
         queue = OpenQueue(self._run, name, settings)
-        return queue if handler is None else handled(queue, handler)
+        return queue if handler is None else with_handler(queue, handler)
 
     def serve(
         self,
@@ -124,8 +124,8 @@ class WorkVerbs(Verbs):
         that fails is logged, and its job tried again. A job whose handler is refused by a `budget`, `limit` or `slots`
         around it uses no attempt: the worker retries after a pause, or raises if it is misconfigured.
         """
-        with asked_to_end() as asked:
-            blocking(self._serve(concurrency, queues, asked, signal))
+        with handle_shutdown_signals() as asked:
+            run_coroutine(self._serve(concurrency, queues, asked, signal))
 
     async def aserve(
         self,
@@ -141,7 +141,7 @@ class WorkVerbs(Verbs):
     async def _serve(
         self, concurrency: int | None, queues: Iterable[Queue[Any, Any]] | None, stop: Flag, signal: Event | None
     ) -> None:
-        chosen = list(self._run.space.core.served.values() if queues is None else queues)
+        chosen = list(self._run.space.session.served.values() if queues is None else queues)
         if not chosen:
             raise ConfigError('serve: no queue has a handler; define one with @runstate.queue("name")')
         for queue in chosen:
@@ -150,5 +150,5 @@ class WorkVerbs(Verbs):
             queue.run.raise_if_stopped()
         if concurrency is not None:
             check_count(concurrency, "concurrency")
-        async with heeding(signal, stop):
+        async with forward_event(signal, stop):
             await serve([(queue, concurrency or queue.settings.concurrency) for queue in chosen], stop)

@@ -20,16 +20,16 @@ from dataclasses import dataclass
 from typing import Any, Generic, TypeVar, overload
 
 from runstate._operations.lease_guard import is_async
-from runstate._operations.lookup import named
+from runstate._operations.lookup import get_by_name
 from runstate._runtime.definitions import define
-from runstate._runtime.loop import awaited, waited
-from runstate._runtime.sync_bridge import blocking, in_a_loop
-from runstate._transport.retrying import given
+from runstate._runtime.loop import run_async, run_sync
+from runstate._runtime.sync_bridge import in_a_loop, run_coroutine
+from runstate._transport.retrying import drop_none
 from runstate.keys import check_name, work_key
 from runstate.units import Duration
-from runstate.verbs.gather import Group, Need, Progress, gathered
+from runstate.verbs.gather import Group, Need, Progress, run_gather
 from runstate.verbs.jobs import Address, Job
-from runstate.verbs.requirements import Needs
+from runstate.verbs.requirements import JobRequirements
 from runstate.verbs.runs import Run
 from runstate.verbs.wrapper import check_function
 
@@ -41,7 +41,7 @@ R = TypeVar("R")
 class Settings:
     """Of a queue, complete and checked. attempts: None when this definition leaves them to others."""
 
-    needs: Needs
+    requirements: JobRequirements
     attempts: int | None
     lease_seconds: int
     concurrency: int
@@ -77,13 +77,13 @@ class Queue(Generic[I, R]):
         Raises ResultTooLargeError for more than that, and StoppedError when the run has ended. While the queue is full
         it waits, for as long as a call of the client may take.
         """
-        with self.run.working():
-            return Job(self.run.space, waited(self._submit(self.task(input))))
+        with self.run.monitor():
+            return Job(self.run.space, run_sync(self._submit(self.task(input))))
 
     async def asend(self, input: I) -> Job[R]:
         """As `send`."""
-        with self.run.working():
-            return Job(self.run.space, await awaited(self._submit(self.task(input))))
+        with self.run.monitor():
+            return Job(self.run.space, await run_async(self._submit(self.task(input))))
 
     def gather(
         self,
@@ -104,7 +104,7 @@ class Queue(Generic[I, R]):
         Returns the results in the order of the inputs. An input that comes twice is one job, and its result comes
         twice. Raises TaskFailedError when so many results cannot come any more, and TimeoutError.
         """
-        return blocking(self.agather(inputs, need=need, accept=accept, timeout=timeout, progress=progress))
+        return run_coroutine(self.agather(inputs, need=need, accept=accept, timeout=timeout, progress=progress))
 
     async def agather(
         self,
@@ -119,14 +119,14 @@ class Queue(Generic[I, R]):
         tasks = [self.task(input) for input in inputs]
         judged = need != "all" or accept is not None or bool(progress)
         group = Group(self.run.space, self.address, judged=judged)
-        with self.run.working():
-            return await gathered(group, tasks, need, accept, timeout, progress) if tasks else []
+        with self.run.monitor():
+            return await run_gather(group, tasks, need, accept, timeout, progress) if tasks else []
 
     # ------------------------------------------------------------------ what the other files of queues use
 
     def task(self, input: I) -> dict[str, Any]:
         """What is sent of a job wherever it is sent. Raises ConfigError for an input that needs a `key`."""
-        served = self.run.space.core.served.get((self.run, self.name), self)
+        served = self.run.space.session.served.get((self.run, self.name), self)
         if self.handler is not None and served.handler is not self.handler:
             _warn_if_different(self.name, self.handler, served.handler)
         return {"taskKey": work_key(self.name, [input], self.settings.key), "input": input}
@@ -134,14 +134,14 @@ class Queue(Generic[I, R]):
     async def address(self) -> Address:
         """On the private loop. Who does the jobs declares what they need; who sends them says it of each."""
         run, space = await self.run.join(), self.run.space
-        needs = given(requirements=await self.settings.needs.told(space))
-        declared = given(maxAttempts=self.settings.attempts, **(needs if self.handler is not None else {}))
-        return Address(run.id, (await named(space, "mailboxes", self.name, declared))["id"], needs)
+        needs = drop_none(requirements=await self.settings.requirements.to_wire(space))
+        declared = drop_none(maxAttempts=self.settings.attempts, **(needs if self.handler is not None else {}))
+        return Address(run.id, (await get_by_name(space, "mailboxes", self.name, declared))["id"], needs)
 
     async def _submit(self, task: dict[str, Any]) -> str:
         address = await self.address()
-        body = {"scopeId": address.scope_id, "mailboxId": address.mailbox_id, **task, **address.needs}
-        return str((await self.run.space.request_patiently("POST", "/tasks", body)).body["taskId"])
+        body = {"scopeId": address.scope_id, "mailboxId": address.mailbox_id, **task, **address.requirements}
+        return str((await self.run.space.request_with_backoff("POST", "/tasks", body)).body["taskId"])
 
     def __reduce__(self) -> str | tuple[Any, ...]:
         """One that stands in the place of its handler is found there again, as a function is."""
@@ -184,15 +184,15 @@ class OpenQueue(Queue[Any, Any]):
 
     def __call__(self, input: Any) -> Any:
         """Of a function: the queue with it as its handler. Of anything else: as `Queue.__call__`."""
-        return handled(self, input) if callable(input) else super().__call__(input)
+        return with_handler(self, input) if callable(input) else super().__call__(input)
 
 
-def handled(queue: Queue[Any, Any], handler: Callable[[Any], Any]) -> Queue[Any, Any]:
+def with_handler(queue: Queue[Any, Any], handler: Callable[[Any], Any]) -> Queue[Any, Any]:
     """The queue with a handler, to be found by those who serve."""
     check_function(handler, "queue")
     kind: type[Queue[Any, Any]] = AsyncQueue if is_async(handler) else BlockingQueue
     made = kind(queue.run, queue.name, queue.settings, handler)
-    queue.run.space.core.served[queue.run, queue.name] = made
+    queue.run.space.session.served[queue.run, queue.name] = made
     return made
 
 

@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from decimal import Decimal
 from typing import Any, Union
 
-from runstate._operations.lookup import named
+from runstate._operations.lookup import get_by_name
 from runstate._runtime import money
 from runstate._session.session import Space
-from runstate._transport.retrying import given
+from runstate._transport.retrying import drop_none
 from runstate.errors import ConfigError
 from runstate.keys import check_name
 from runstate.units import Amount, check_count, to_minor
@@ -23,7 +23,7 @@ Resource = Union[str, Mapping[str, Any]]  # noqa: UP007  evaluated on Python 3.1
 
 
 @dataclass(frozen=True)
-class Needs:
+class JobRequirements:
     """slots, limit: name and units. budget: its name. reserve: held while a job runs. cost: of its result."""
 
     slots: Mapping[str, Any] | None = None
@@ -33,7 +33,9 @@ class Needs:
     cost: Callable[[Any], Amount] | None = None
 
     @classmethod
-    def of(cls, slots: Resource | None, limit: Resource | None, budget: Mapping[str, Any] | None) -> Needs:
+    def from_arguments(
+        cls, slots: Resource | None, limit: Resource | None, budget: Mapping[str, Any] | None
+    ) -> JobRequirements:
         """As `Runstate.queue` takes them. Raises ConfigError."""
         pool, quota = _units(slots, "slots"), _units(limit, "limit")
         if budget is None:
@@ -50,17 +52,17 @@ class Needs:
         """Return the reserve rounded half up, as earlier releases declare it. Any other value would conflict."""
         return int(to_minor(Decimal(self.reserve) if isinstance(self.reserve, str) else self.reserve, scale, "reserve"))
 
-    async def told(self, space: Space) -> dict[str, Any] | None:
+    async def to_wire(self, space: Space) -> dict[str, Any] | None:
         """As the cluster takes them; None when there are none. Raises NotFoundError for a budget that is not there."""
         budgets = None
         if self.budget is not None:
-            scale = (await named(space, "budgets", self.budget))["scale"]
+            scale = (await get_by_name(space, "budgets", self.budget))["scale"]
             budgets = [{"name": self.budget, "reserveMinor": str(self.reserve_minor(scale))}]
             exact = money.parse(self.reserve, "reserve")
             if exact % money.minor_unit(scale) and await space.feature_level() >= 2:
                 budgets[0]["reserve"] = money.text(exact)
         pools, quotas = self.slots and [self.slots], self.limit and [self.limit]
-        return given(pools=pools, quotas=quotas, budgets=budgets) or None
+        return drop_none(pools=pools, quotas=quotas, budgets=budgets) or None
 
 
 def _units(resource: Resource | None, what: str) -> dict[str, Any] | None:

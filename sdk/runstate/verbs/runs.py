@@ -14,26 +14,26 @@ from collections.abc import Hashable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from runstate._runtime.loop import PrivateLoop, private_loop, waited
-from runstate._runtime.single_flight import Asked
+from runstate._runtime.loop import PrivateLoop, private_loop, run_sync
+from runstate._runtime.single_flight import SingleFlightCache
 from runstate._session.session import Space
-from runstate._transport.retrying import given, segment
+from runstate._transport.retrying import drop_none, quote_segment
 from runstate.errors import RunstateError, StoppedError
 from runstate.keys import check_name
 from runstate.signals import Flag, Signal, call_in
 from runstate.units import Duration, parse_duration
 from runstate.verbs.context import RunContext, RunInfo, context
 
-LOOK_SECONDS = 5.0
+POLL_INTERVAL_SECONDS = 5.0
 
 logger = logging.getLogger("runstate")
 
 
-class _Seen:
+class _CachedRun:
     """What one client knows of a run."""
 
     def __init__(self) -> None:
-        self.joined = Asked()
+        self.joined = SingleFlightCache()
         self.info: RunInfo | None = None
         self.flag = Flag()
 
@@ -58,60 +58,60 @@ class Run:
         self.name = None if name is None else check_name(name, "run")
         self.deadline = None if deadline is None else parse_duration(deadline, "deadline")
         self.parent = parent
-        self._made = made
-        self._seen: dict[Hashable, _Seen] = {}
+        self._existing = made
+        self._cache: dict[Hashable, _CachedRun] = {}
         self._lock = threading.Lock()
-        self._working = Counter[PrivateLoop]()  # by process: a forked one has no part in its parent's work
-        self._looked_at_in: PrivateLoop | None = None
+        self._active_calls = Counter[PrivateLoop]()  # by process: a forked one has no part in its parent's work
+        self._polling_loop: PrivateLoop | None = None
 
-    def _here(self) -> _Seen:
+    def _cached(self) -> _CachedRun:
         """What is known of the run that the settings name now: `configure` may name another one, elsewhere."""
-        config = self.space.core.config
-        return self._seen.setdefault((config.endpoints, self.space.id, config.run), _Seen())
+        config = self.space.session.config
+        return self._cache.setdefault((config.endpoints, self.space.id, config.run), _CachedRun())
 
     @property
     def signal(self) -> Signal:
         """Set when the run is seen to have ended."""
-        return self._here().flag
+        return self._cached().flag
 
     def raise_if_stopped(self) -> None:
         """Raises StoppedError when the run is known to have ended."""
-        reason = self._here().flag.reason
+        reason = self._cached().flag.reason
         if reason is not None:
             raise StoppedError(f"the run has ended: {reason}") from reason
 
-    def stopped(self, reason: StoppedError) -> None:
+    def mark_stopped(self, reason: StoppedError) -> None:
         """It has ended, as the cluster says."""
-        self._here().flag.set(reason)
+        self._cached().flag.set(reason)
 
     async def join(self) -> RunInfo:
         """Which run it is. Raises StoppedError when it has ended."""
         self.raise_if_stopped()
-        here = self._here()
+        here = self._cached()
         here.info = await here.joined.get("which", self._join)
         return here.info
 
-    async def known(self) -> RunInfo:
+    async def info(self) -> RunInfo:
         """As `join`, but also of one that has ended."""
-        return self._here().info or await self.join()
+        return self._cached().info or await self.join()
 
     async def _join(self) -> RunInfo:
-        if self._made is not None:
-            return self._made
-        deadline = None if self.deadline is None else await self.space.moment(self.deadline)
+        if self._existing is not None:
+            return self._existing
+        deadline = None if self.deadline is None else await self.space.timestamp_after(self.deadline)
         if self.parent is None:
-            name = self.name or self.space.core.config.run
-            made = await self.space.request("PUT", f"/runs/{segment(name)}", given(deadline=deadline))
+            name = self.name or self.space.session.config.run
+            made = await self.space.request("PUT", f"/runs/{quote_segment(name)}", drop_none(deadline=deadline))
         else:
             parent = (await self.parent.join()).id
             made = await self.space.request(
-                "POST", "/scopes", given(name=self.name, parentId=parent, deadline=deadline)
+                "POST", "/scopes", drop_none(name=self.name, parentId=parent, deadline=deadline)
             )
         return RunInfo(made.body["id"], made.body["name"] or "")
 
     async def end(self, how: str) -> None:
         """Let nothing new start in it. how: `cancel` or `complete`. Of one that has ended: nothing."""
-        here = self._here()
+        here = self._cached()
         if not here.flag.is_set():
             await self.space.request("POST", f"/scopes/{(await self.join()).id}/{how}")
             here.flag.set(StoppedError("this client has ended it"))
@@ -122,43 +122,43 @@ class Run:
 
     def __reduce__(self) -> tuple[Any, ...]:
         """One below another is made by then, so that it is the same one in each process."""
-        made = self._made if self.parent is None else waited(self.known())
+        made = self._existing if self.parent is None else run_sync(self.info())
         return Run, (self.space, self.name, self.deadline, None, made)
 
     # ------------------------------------------------------------------ while work is under way
 
     @contextmanager
-    def working(self) -> Iterator[None]:
+    def monitor(self) -> Iterator[None]:
         """The block belongs to the run, whose end is noticed meanwhile. From any thread."""
         home = private_loop()
         with self._lock:
-            self._working[home] += 1
-        if self._looked_at_in is not home:
-            self._looked_at_in = home
-            call_in(home.loop, lambda: home.aside(self._look()))
+            self._active_calls[home] += 1
+        if self._polling_loop is not home:
+            self._polling_loop = home
+            call_in(home.loop, lambda: home.spawn_daemon(self._poll()))
         try:
             yield
         except StoppedError:  # of this run, or of another one that the work had to do with: the cluster knows
-            call_in(home.loop, lambda: home.aside(self._ask()))
+            call_in(home.loop, lambda: home.spawn_daemon(self._refresh()))
             raise
         finally:
             with self._lock:
-                self._working[home] -= 1
+                self._active_calls[home] -= 1
 
-    async def _look(self) -> None:
+    async def _poll(self) -> None:
         """Until nobody works: ask now and then how the run is."""
         while True:
-            await asyncio.sleep(LOOK_SECONDS)
-            here = self._here()
+            await asyncio.sleep(POLL_INTERVAL_SECONDS)
+            here = self._cached()
             with self._lock:
-                if not self._working[private_loop()] or here.flag.is_set():
-                    self._looked_at_in = None
+                if not self._active_calls[private_loop()] or here.flag.is_set():
+                    self._polling_loop = None
                     return
-            await self._ask()
+            await self._refresh()
 
-    async def _ask(self) -> None:
+    async def _refresh(self) -> None:
         """How the run is."""
-        here = self._here()
+        here = self._cached()
         if here.info is None or here.flag.is_set():
             return
         try:
@@ -167,7 +167,7 @@ class Run:
             logger.debug("the run cannot be looked at: %s", error)
         else:
             if found["effective"] != "ACTIVE":
-                self.stopped(StoppedError(f"it is {found['effective'].lower()}"))
+                self.mark_stopped(StoppedError(f"it is {found['effective'].lower()}"))
 
 
 class Verbs:

@@ -6,12 +6,12 @@ import asyncio
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from runstate._operations.lookup import named
-from runstate._runtime.loop import awaited, waited
+from runstate._operations.lookup import get_by_name
+from runstate._runtime.loop import run_async, run_sync
 from runstate.errors import ConfigError
 from runstate.keys import check_name
 from runstate.units import Amount, Per
-from runstate.verbs.budget import declared
+from runstate.verbs.budget import declared_budget_settings
 from runstate.verbs.capacity import pool_settings, quota_settings
 from runstate.verbs.runs import Verbs
 
@@ -30,7 +30,7 @@ def slots(max: int | None = None) -> dict[str, Any]:
 
 def budgets(limit: Amount | None = None, currency: str | None = None, scale: int | None = None) -> dict[str, Any]:
     """Of a budget."""
-    return declared(limit, currency, scale)
+    return declared_budget_settings(limit, currency, scale)
 
 
 KINDS: Mapping[str, tuple[str, Callable[..., dict[str, Any]]]] = {
@@ -40,7 +40,7 @@ KINDS: Mapping[str, tuple[str, Callable[..., dict[str, Any]]]] = {
 }
 
 
-def _wanted(groups: Mapping[str, Settings | None]) -> list[tuple[str, str, dict[str, Any]]]:
+def _parse_declarations(groups: Mapping[str, Settings | None]) -> list[tuple[str, str, dict[str, Any]]]:
     """Kind, name and settings of each thing, as the wire has them. Raises ConfigError, which names the thing."""
     wanted = []
     for group, things in groups.items():
@@ -71,14 +71,16 @@ class SetupVerbs(Verbs):
         An empty `{}` only checks that there is one. Takes and spends nothing, and sends nothing if a setting is wrong.
         Raises ConflictError when one exists with other settings, which it names.
         """
-        waited(self._declare({"limits": limits, "slots": slots, "budgets": budgets}))
+        run_sync(self._declare({"limits": limits, "slots": slots, "budgets": budgets}))
 
     async def asetup(
         self, *, limits: Settings | None = None, slots: Settings | None = None, budgets: Settings | None = None
     ) -> None:
         """As `setup`."""
-        await awaited(self._declare({"limits": limits, "slots": slots, "budgets": budgets}))
+        await run_async(self._declare({"limits": limits, "slots": slots, "budgets": budgets}))
 
     async def _declare(self, groups: Mapping[str, Settings | None]) -> None:
         space = self._run.space
-        await asyncio.gather(*[named(space, kind, name, settings) for kind, name, settings in _wanted(groups)])
+        await asyncio.gather(
+            *[get_by_name(space, kind, name, settings) for kind, name, settings in _parse_declarations(groups)]
+        )

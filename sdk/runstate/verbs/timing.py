@@ -19,15 +19,15 @@ from contextlib import contextmanager
 from datetime import datetime, timezone
 from typing import Any
 
-from runstate._operations.barriers import arrive, make_barrier, released
-from runstate._operations.timers import arm, fired
-from runstate._runtime.loop import awaited, waited
+from runstate._operations.barriers import arrive, create_barrier, wait_released
+from runstate._operations.timers import arm, wait_fired
+from runstate._runtime.loop import run_async, run_sync
 from runstate.errors import ConfigError, ConflictError
 from runstate.keys import check_name
 from runstate.units import Duration, check_count, parse_duration
 from runstate.verbs.runs import Run, Verbs
 
-_taken: set[tuple[int, str, str]] = set()  # process, barrier and arrival key of each call that is under way
+_keys_in_use: set[tuple[int, str, str]] = set()  # process, barrier and arrival key of each call that is under way
 
 
 async def _sleep(run: Run, name: str, duration: Duration | None, until: datetime | None) -> None:
@@ -41,15 +41,15 @@ async def _sleep(run: Run, name: str, duration: Duration | None, until: datetime
     else:
         raise ConfigError(f"until: must be a datetime, not {until!r:.80}")
     timer = await arm(run.space, (await run.join()).id, name, when)
-    await fired(run.space, timer["id"], math.inf)
+    await wait_fired(run.space, timer["id"], math.inf)
 
 
 async def _together(run: Run, name: str, count: int, timeout: Duration | None) -> None:
     check_name(name, "together")
     check_count(count, "count")
     until = math.inf if timeout is None else asyncio.get_running_loop().time() + parse_duration(timeout, "timeout")
-    barrier = await make_barrier(run.space, (await run.join()).id, name, count)
-    with _place(barrier["id"], run.space.core.holder) as key:
+    barrier = await create_barrier(run.space, (await run.join()).id, name, count)
+    with _arrival_key(barrier["id"], run.space.session.holder) as key:
         try:
             barrier = await arrive(run.space, barrier["id"], key)
         except ConflictError as error:
@@ -57,22 +57,22 @@ async def _together(run: Run, name: str, count: int, timeout: Duration | None) -
                 raise
             return
         if barrier["state"] == "OPEN":
-            await released(run.space, barrier["id"], barrier["epoch"], until)
+            await wait_released(run.space, barrier["id"], barrier["epoch"], until)
 
 
 @contextmanager
-def _place(barrier_id: str, worker: str) -> Iterator[str]:
+def _arrival_key(barrier_id: str, worker: str) -> Iterator[str]:
     """The key under which a call arrives: the first that no other call of this process has at that barrier now."""
     for number in itertools.count(1):
         key = worker if number == 1 else f"{worker}#{number}"
         place = (os.getpid(), barrier_id, key)  # a forked process has taken none
-        if place not in _taken:
+        if place not in _keys_in_use:
             break
-    _taken.add(place)
+    _keys_in_use.add(place)
     try:
         yield key
     finally:
-        _taken.remove(place)
+        _keys_in_use.remove(place)
 
 
 class TimingVerbs(Verbs):
@@ -85,13 +85,13 @@ class TimingVerbs(Verbs):
         duration: seconds, or a text such as "10m"; rounded up to whole seconds. until: instead of it.
         Raises StoppedError when the run ends before.
         """
-        with self._run.working():
-            waited(_sleep(self._run, name, duration, until))
+        with self._run.monitor():
+            run_sync(_sleep(self._run, name, duration, until))
 
     async def asleep(self, name: str, duration: Duration | None = None, *, until: datetime | None = None) -> None:
         """As `sleep`."""
-        with self._run.working():
-            await awaited(_sleep(self._run, name, duration, until))
+        with self._run.monitor():
+            await run_async(_sleep(self._run, name, duration, until))
 
     def together(self, name: str, count: int, *, timeout: Duration | None = None) -> None:
         """Wait until `count` workers have come here, and go on with them. Who comes later goes on at once.
@@ -100,10 +100,10 @@ class TimingVerbs(Verbs):
         timeout: for how long at most; by default for ever. Who gave up still counts as one who has come.
         Raises TimeoutError, and StoppedError when the run ends before.
         """
-        with self._run.working():
-            waited(_together(self._run, name, count, timeout))
+        with self._run.monitor():
+            run_sync(_together(self._run, name, count, timeout))
 
     async def atogether(self, name: str, count: int, *, timeout: Duration | None = None) -> None:
         """As `together`."""
-        with self._run.working():
-            await awaited(_together(self._run, name, count, timeout))
+        with self._run.monitor():
+            await run_async(_together(self._run, name, count, timeout))

@@ -13,20 +13,20 @@ from typing import Any
 
 from runstate._operations.event_stream import (
     WAIT_SECONDS,
-    Ask,
     AsyncEvents,
     BlockingEvents,
+    FetchPage,
     Page,
     WatchedEvent,
     next_page,
 )
-from runstate._runtime.loop import awaited, waited
+from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.shutdown import Event
-from runstate._runtime.timestamps import read
-from runstate._transport.retrying import given
+from runstate._runtime.timestamps import from_rfc3339
+from runstate._transport.retrying import drop_none
 from runstate.errors import AuthError
-from runstate.handles.diagnostics import RunDetails, look_at_run
-from runstate.handles.events import BlockingEventsAPI, joined
+from runstate.handles.diagnostics import RunDetails, fetch_run_details
+from runstate.handles.events import BlockingEventsAPI, join_types
 from runstate.verbs.runs import Run, Verbs
 
 _STATES = {"ACTIVE": "running", "CANCELLED": "stopped", "COMPLETED": "finished", "EXPIRED": "expired"}
@@ -79,36 +79,36 @@ class RunStatus:
     waiting: list[Waiting]
 
 
-def _asking(run: Run, types: str | Iterable[str] | None, stop: Event | None) -> Ask:
-    wanted = joined(types)
+def _page_fetcher(run: Run, types: str | Iterable[str] | None, stop: Event | None) -> FetchPage:
+    wanted = join_types(types)
 
     async def ask(cursor: str | None) -> Page | None:
-        query = given(types=wanted, scopeId=(await run.known()).id)
+        query = drop_none(types=wanted, scopeId=(await run.info()).id)
         return await next_page(run.space, query, cursor, WAIT_SECONDS, stop)
 
     return ask
 
 
 def _event(event: WatchedEvent) -> RunEvent:
-    return RunEvent(event["eventId"], event["type"], read(event["createdAt"]), event["payload"] or {})
+    return RunEvent(event["eventId"], event["type"], from_rfc3339(event["createdAt"]), event["payload"] or {})
 
 
 async def _status(run: Run) -> RunStatus:
-    info = await run.known()
+    info = await run.info()
     workers: list[WorkerStatus] = []
     waiting: list[Waiting] = []
     try:
-        found = await look_at_run(run.space, info.id)
+        found = await fetch_run_details(run.space, info.id)
     except AuthError:
         scope = (await run.space.request("GET", f"/scopes/{info.id}")).body
     else:
         scope = dict(found["run"])
         workers = [
-            WorkerStatus(worker["holder"], len(worker["keys"]), read(worker["earliestLeaseExpiry"]))
+            WorkerStatus(worker["holder"], len(worker["keys"]), from_rfc3339(worker["earliestLeaseExpiry"]))
             for worker in found["workers"]
         ]
         waiting = _waiting(found)
-    deadline = None if scope["deadline"] is None else read(scope["deadline"])
+    deadline = None if scope["deadline"] is None else from_rfc3339(scope["deadline"])
     state = RunState(info.id, scope["name"] or info.name, _STATES[scope["effective"]], deadline)
     return RunStatus(state, workers, waiting)
 
@@ -136,7 +136,7 @@ class RunEvents(BlockingEventsAPI):
         types: such as "task.failed"; all without. Raises CursorExpiredError when who reads is so late that the next
         events are kept no more: call it again to go on with the present.
         """
-        return BlockingEvents(_asking(self._run, types, signal), _event, None)
+        return BlockingEvents(_page_fetcher(self._run, types, signal), _event, None)
 
 
 class WatchVerbs(Verbs):
@@ -151,12 +151,12 @@ class WatchVerbs(Verbs):
         self, *, types: str | Iterable[str] | None = None, signal: Event | None = None
     ) -> AsyncEvents[RunEvent]:
         """As `events()`, for `async for`. It begins with the first event that is asked for."""
-        return AsyncEvents(_asking(self._run, types, signal), _event, None)
+        return AsyncEvents(_page_fetcher(self._run, types, signal), _event, None)
 
     def status(self) -> RunStatus:
         """How the run stands, who works in it and who waits."""
-        return waited(_status(self._run))
+        return run_sync(_status(self._run))
 
     async def astatus(self) -> RunStatus:
         """As `status`."""
-        return await awaited(_status(self._run))
+        return await run_async(_status(self._run))

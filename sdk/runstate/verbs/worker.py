@@ -21,14 +21,14 @@ from typing import Any
 from runstate._operations import call_tracking
 from runstate._operations.budgets import SETTLE_SECONDS, Charge, reserve
 from runstate._operations.charges import Bill
-from runstate._operations.deliveries import Received, receive, told
+from runstate._operations.deliveries import LeasedMessage, format_error, receive
 from runstate._operations.lease_guard import is_async
-from runstate._operations.lookup import named
+from runstate._operations.lookup import get_by_name
 from runstate._operations.refusals import is_refusal
 from runstate._runtime import money
-from runstate._runtime.loop import awaited
-from runstate._runtime.sync_bridge import finished
-from runstate._runtime.threads import in_thread
+from runstate._runtime.loop import run_async
+from runstate._runtime.sync_bridge import resolve_awaitable
+from runstate._runtime.threads import run_in_thread
 from runstate.errors import (
     ConfigError,
     StoppedError,
@@ -40,42 +40,46 @@ from runstate.signals import AnyOf, Flag, Signal
 from runstate.verbs.context import RunContext
 from runstate.verbs.once import result_json
 from runstate.verbs.queues import Queue
-from runstate.verbs.wrapper import Turn, take, take_async
+from runstate.verbs.wrapper import CallHooks, call_with_hooks, call_with_hooks_async
 
 
-class Attempt(Turn):
+class Attempt(CallHooks):
     """At a job that this worker was given."""
 
-    def __init__(self, queue: Queue[Any, Any], received: Received) -> None:
-        self.hold = received.hold
+    def __init__(self, queue: Queue[Any, Any], received: LeasedMessage) -> None:
+        self.lease = received.lease
         self._queue = queue
         self._received = received
 
     async def begin(self) -> None:
-        run, needs, job = self._queue.run, self._queue.settings.needs, self._received.message
-        await self._received.keep()
-        signal = AnyOf([self._received.hold.signal, run.signal])
-        self.context = RunContext(await run.known(), signal, job["attempt"], job["taskKey"])
+        run, needs, job = self._queue.run, self._queue.settings.requirements, self._received.message
+        await self._received.start_renewing()
+        signal = AnyOf([self._received.lease.signal, run.signal])
+        self.context = RunContext(await run.info(), signal, job["attempt"], job["taskKey"])
         bills = []
         if len(job["reservations"]) > (0 if needs.budget is None else 1):
-            bills = [await self._bill_other(each) for each in await self._required() if each["name"] != needs.budget]
+            bills = [
+                await self._bill_other(each)
+                for each in await self._budget_requirements()
+                if each["name"] != needs.budget
+            ]
         self.bills = bills if needs.budget is None else [*bills, await self._bill_own(needs.budget)]
 
     async def _bill_own(self, name: str) -> Bill:
         """Open the bill for the budget in this worker's definition of the queue."""
-        space, needs, run_id = self._received.space, self._queue.settings.needs, self.context.run.id
-        budget, amount = await named(space, "budgets", name), money.parse(needs.reserve, "reserve")
+        space, needs, run_id = self._received.space, self._queue.settings.requirements, self.context.run.id
+        budget, amount = await get_by_name(space, "budgets", name), money.parse(needs.reserve, "reserve")
         held = self._received.message["reservations"]
         charge = Charge(space, budget, run_id, held)
         rounded_down = needs.reserve_minor(budget["scale"]) * money.minor_unit(budget["scale"]) < amount
         if not held or (rounded_down and await space.feature_level() < 2):
             # Admission reserved too little, or nothing, so an exhausted budget would not stop the queue.
             await charge.settle(0)
-            own = await reserve(space, budget, run_id, amount, await space.moment(SETTLE_SECONDS))
+            own = await reserve(space, budget, run_id, amount, await space.timestamp_after(SETTLE_SECONDS))
             charge = Charge(space, budget, run_id, [own["reservationId"]])
         return Bill(charge, amount, needs.cost, self.progress)
 
-    async def _required(self) -> list[Mapping[str, Any]]:
+    async def _budget_requirements(self) -> list[Mapping[str, Any]]:
         """Return the job's budget requirements, as its producer or its queue declared them."""
         space = self._received.space
         task = (await space.request("GET", f"/tasks/{self._received.message['taskId']}")).body
@@ -85,7 +89,7 @@ class Attempt(Turn):
 
     async def _bill_other(self, required: Mapping[str, Any]) -> Bill:
         space = self._received.space
-        budget = await named(space, "budgets", required["name"])
+        budget = await get_by_name(space, "budgets", required["name"])
         amount = money.parse(money.with_exact(required, budget["scale"])["reserve"], "reserve")
         charge = Charge(space, budget, self.context.run.id, self._received.message["reservations"])
         return Bill(charge, amount, None, self.progress)
@@ -107,7 +111,7 @@ class Attempt(Turn):
             result_json(value)
             await self._received.complete({"payload": value})
         except (ConfigError, ValidationError) as error:
-            await self._received.hand_back("nack", retry=False, error=told(error))
+            await self._received.finish("nack", retry=False, error=format_error(error))
             raise
 
     def fail(self, error: BaseException) -> Coroutine[Any, Any, None]:
@@ -119,9 +123,9 @@ class Attempt(Turn):
         if is_refusal(error):
             self._received.interrupt()
         await self._received.give_up(error)
-        if isinstance(error, StoppedError) and not self._received.hold.is_lost:
+        if isinstance(error, StoppedError) and not self._received.lease.is_lost:
             # Of another run, with which the handler had to do: the one of this worker goes on.
-            raise TaskFailedError(told(error)) from error
+            raise TaskFailedError(format_error(error)) from error
 
 
 WAIT_MS = 25_000  # for which the server keeps a worker in line
@@ -155,7 +159,7 @@ async def serve(queues: Sequence[tuple[Queue[Any, Any], int]], stop: Flag) -> No
 async def _serve(queue: Queue[Any, Any], room: int, stop: Signal) -> None:
     run = queue.run
 
-    async def next_job() -> Received | None:
+    async def next_job() -> LeasedMessage | None:
         try:
             address = await queue.address()
             return await receive(
@@ -168,16 +172,16 @@ async def _serve(queue: Queue[Any, Any], room: int, stop: Signal) -> None:
                 descendants=True,
             )
         except StoppedError as error:
-            run.stopped(error)
+            run.mark_stopped(error)
             raise
 
-    async def do(received: Received) -> None:
-        await _do(queue, received, AnyOf([stop, run.signal]))
+    async def do(received: LeasedMessage) -> None:
+        await _run_job(queue, received, AnyOf([stop, run.signal]))
 
     await consume(next_job, do, concurrency=room, shutdown_timeout=math.inf, stop_event=stop)
 
 
-async def _do(queue: Queue[Any, Any], received: Received, ending: Signal) -> None:
+async def _run_job(queue: Queue[Any, Any], received: LeasedMessage, ending: Signal) -> None:
     """One job. A failure belongs to it, not to the worker; a refusal is raised to the consumer."""
     run, handler, input = queue.run, queue.handler, received.message["payload"]
     assert handler is not None
@@ -185,7 +189,7 @@ async def _do(queue: Queue[Any, Any], received: Received, ending: Signal) -> Non
 
     def plain() -> Any:
         with call_tracking.calling(handler) as returned:
-            return returned(finished(handler(input), loop))
+            return returned(resolve_awaitable(handler(input), loop))
 
     async def coroutine() -> Any:
         with call_tracking.calling(handler) as returned:
@@ -193,26 +197,26 @@ async def _do(queue: Queue[Any, Any], received: Received, ending: Signal) -> Non
 
     try:
         if is_async(handler):
-            await take_async(run, attempt, coroutine)
+            await call_with_hooks_async(run, attempt, coroutine)
         else:
-            await _unless_lost(in_thread(lambda: take(run, attempt, plain)), received, ending)
+            await _wait_unless_lost(run_in_thread(lambda: call_with_hooks(run, attempt, plain)), received, ending)
     except BaseException as error:
         if is_refusal(error):
             received.interrupt()
-        await awaited(received.give_up(error), insist=True)  # unless that was done
+        await run_async(received.give_up(error), insist=True)  # unless that was done
         if not isinstance(error, Exception) or is_refusal(error):
             raise
-        if not received.hold.is_lost:  # of which the leases tell
-            what = f"{received.hold.what} of queue {queue.name!r}, attempt {received.message['attempt']}"
+        if not received.lease.is_lost:  # of which the leases tell
+            what = f"{received.lease.label} of queue {queue.name!r}, attempt {received.message['attempt']}"
             logger.warning("%s: %s: %s", what, type(error).__name__, error, exc_info=True)
 
 
-async def _unless_lost(thread: Awaitable[None], received: Received, ending: Signal) -> None:
+async def _wait_unless_lost(thread: Awaitable[None], received: LeasedMessage, ending: Signal) -> None:
     """Wait for a handler in a thread. Nothing can end it, so one that has lost its job keeps no worker from ending."""
 
     async def in_vain() -> None:
         await ending.wait()
-        await received.hold.signal.wait()
+        await received.lease.signal.wait()
 
     working, hopeless = asyncio.ensure_future(thread), asyncio.ensure_future(in_vain())
     try:

@@ -16,35 +16,35 @@ from typing import Any, TypeVar, cast
 
 from runstate._operations import call_tracking
 from runstate._operations.charges import Bill, reporting_to
-from runstate._operations.lease_guard import Block, is_async
-from runstate._runtime.loop import awaited, private_loop, waited
-from runstate._session.lease import Hold
+from runstate._operations.lease_guard import LeaseGuard, is_async
+from runstate._runtime.loop import private_loop, run_async, run_sync
+from runstate._session.lease import Lease
 from runstate.errors import ConfigError, RunstateError, StoppedError
-from runstate.verbs.context import RunContext, working_in
+from runstate.verbs.context import RunContext, use_context
 from runstate.verbs.runs import Run
 
 F = TypeVar("F", bound=Callable[..., Any])
 
 
 @dataclass(frozen=True)
-class Known:
+class StoredResult:
     """The result is there already, and the function need not run."""
 
     value: Any
 
 
-class Turn:
+class CallHooks:
     """One call of a function. `begin` sets `context`, and `hold` if there is something that can be lost.
 
     After `begin` there is exactly one `end`, `fail` or `abandon`, also when nobody waits for it any more.
     """
 
     context: RunContext
-    hold: Hold | None = None
+    lease: Lease | None = None
     bills: Sequence[Bill] = ()  # set by `begin` if the call is charged to budgets
     progress: call_tracking.Progress  # set before `begin`, for functions but not for blocks
 
-    async def begin(self) -> Known | None:
+    async def begin(self) -> StoredResult | None:
         """Take what the call needs."""
         raise NotImplementedError
 
@@ -61,7 +61,7 @@ class Turn:
         await self.fail(error)
 
 
-def _stop(turn: Turn, error: BaseException) -> Coroutine[Any, Any, None]:
+def _stop(turn: CallHooks, error: BaseException) -> Coroutine[Any, Any, None]:
     return turn.abandon(error) if call_tracking.never_started(error) else turn.fail(error)
 
 
@@ -75,7 +75,7 @@ def check_function(function: Callable[..., Any], verb: str) -> None:
         raise ConfigError(f"{what}; wrap the functions that it calls")
 
 
-def _done(value: Any) -> Any:
+def _check_finished(value: Any) -> Any:
     """What a plain function has returned. Raises ConfigError when that still has the work to do.
 
     A turn that lasted until then would keep its place while others wait for it, and block the loop on which it ends.
@@ -88,8 +88,8 @@ def _done(value: Any) -> Any:
     return value
 
 
-def wrapped(
-    run: Run, function: F, make: Callable[[tuple[Any, ...], dict[str, Any]], Turn], *, before: bool = False
+def wrap_function(
+    run: Run, function: F, make: Callable[[tuple[Any, ...], dict[str, Any]], CallHooks], *, before: bool = False
 ) -> F:
     """The function, with a turn around each call. make: the turn for these arguments; may raise ConfigError.
 
@@ -105,7 +105,7 @@ def wrapped(
 
             with call_tracking.PREPARING:
                 turn = make(args, kwargs)
-            return await take_async(run, turn, work)
+            return await call_with_hooks_async(run, turn, work)
 
         return cast(F, call_tracking.mark_wrapper(call_async))
 
@@ -114,107 +114,107 @@ def wrapped(
         def work() -> Any:
             with call_tracking.calling(function) as returned:
                 value = function(*args, **kwargs)
-                return returned(value if before else _done(value))
+                return returned(value if before else _check_finished(value))
 
         with call_tracking.PREPARING:
             turn = make(args, kwargs)
-        return take(run, turn, work)
+        return call_with_hooks(run, turn, work)
 
     return cast(F, call_tracking.mark_wrapper(call))
 
 
-async def take_async(run: Run, turn: Turn, call: Callable[[], Awaitable[Any]]) -> Any:
+async def call_with_hooks_async(run: Run, turn: CallHooks, call: Callable[[], Awaitable[Any]]) -> Any:
     """One turn around an awaited call. Loses it what it holds, the call is cancelled."""
     turn.progress = call_tracking.Progress()
-    with run.working():
+    with run.monitor():
         with call_tracking.PREPARING:
-            known = await awaited(turn.begin(), lambda known: _unwanted(turn, known))
+            known = await run_async(turn.begin(), lambda known: _abandon_in_background(turn, known))
         if known is not None:
             return known.value
-        async with _under_async(turn):
+        async with _guard_async(turn):
             with turn.progress.watching(turn.context.signal), reporting_to(turn.bills):
                 value = await call()
-        return await awaited(turn.end(value), insist=True)
+        return await run_async(turn.end(value), insist=True)
 
 
 @asynccontextmanager
-async def in_turn_async(run: Run, turn: Turn) -> AsyncIterator[RunContext]:
+async def block_with_hooks_async(run: Run, turn: CallHooks) -> AsyncIterator[RunContext]:
     """One turn around a block, which has no result. For turns that take something each time."""
-    with run.working():
-        await awaited(turn.begin(), lambda known: _unwanted(turn, known))
-        async with _under_async(turn):
+    with run.monitor():
+        await run_async(turn.begin(), lambda known: _abandon_in_background(turn, known))
+        async with _guard_async(turn):
             with call_tracking.RUNNING:
                 yield turn.context
-        await awaited(turn.end(None), insist=True)
+        await run_async(turn.end(None), insist=True)
 
 
 @asynccontextmanager
-async def _under_async(turn: Turn) -> AsyncIterator[None]:
+async def _guard_async(turn: CallHooks) -> AsyncIterator[None]:
     """The work itself. What ends it early is told to the turn."""
-    block = None if turn.hold is None else Block(turn.hold)
+    block = None if turn.lease is None else LeaseGuard(turn.lease)
     try:
-        with working_in(turn.context):
+        with use_context(turn.context):
             yield
     except BaseException as error:
         if block is not None and block.leave(type(error)):
-            await _lost(turn)
-        await awaited(_stop(turn, error), insist=True)
+            await _raise_loss(turn)
+        await run_async(_stop(turn, error), insist=True)
         raise
     if block is not None and block.leave(None):
-        await _lost(turn)
+        await _raise_loss(turn)
 
 
-async def _lost(turn: Turn) -> None:
-    loss = _loss(turn)
-    await awaited(turn.fail(loss), insist=True)
+async def _raise_loss(turn: CallHooks) -> None:
+    loss = _loss_error(turn)
+    await run_async(turn.fail(loss), insist=True)
     raise loss from loss.__cause__
 
 
-def _loss(turn: Turn) -> RunstateError:
+def _loss_error(turn: CallHooks) -> RunstateError:
     """Why the call has lost what it held: the end of the run, if it was that."""
-    assert turn.hold is not None
-    loss = turn.hold.loss()
+    assert turn.lease is not None
+    loss = turn.lease.lost_error()
     return loss.__cause__ if isinstance(loss.__cause__, StoppedError) else loss
 
 
-def take(run: Run, turn: Turn, call: Callable[[], Any]) -> Any:
+def call_with_hooks(run: Run, turn: CallHooks, call: Callable[[], Any]) -> Any:
     """One turn around a call in this thread."""
     turn.progress = call_tracking.Progress()
-    with run.working():
+    with run.monitor():
         with call_tracking.PREPARING:
-            known = waited(turn.begin(), lambda known: _unwanted(turn, known))
+            known = run_sync(turn.begin(), lambda known: _abandon_in_background(turn, known))
         if known is not None:
             return known.value
-        with _under(turn), turn.progress.watching(turn.context.signal), reporting_to(turn.bills):
+        with _guard(turn), turn.progress.watching(turn.context.signal), reporting_to(turn.bills):
             value = call()
-        return waited(turn.end(value), insist=True)
+        return run_sync(turn.end(value), insist=True)
 
 
 @contextmanager
-def in_turn(run: Run, turn: Turn) -> Iterator[RunContext]:
+def block_with_hooks(run: Run, turn: CallHooks) -> Iterator[RunContext]:
     """As `in_turn_async`, in this thread."""
-    with run.working():
-        waited(turn.begin(), lambda known: _unwanted(turn, known))
-        with _under(turn), call_tracking.RUNNING:
+    with run.monitor():
+        run_sync(turn.begin(), lambda known: _abandon_in_background(turn, known))
+        with _guard(turn), call_tracking.RUNNING:
             yield turn.context
-        waited(turn.end(None), insist=True)
+        run_sync(turn.end(None), insist=True)
 
 
 @contextmanager
-def _under(turn: Turn) -> Iterator[None]:
+def _guard(turn: CallHooks) -> Iterator[None]:
     try:
-        with working_in(turn.context):
+        with use_context(turn.context):
             yield
     except BaseException as error:
-        waited(_stop(turn, error), insist=True)
+        run_sync(_stop(turn, error), insist=True)
         raise
-    if turn.hold is not None and turn.hold.is_lost:
-        loss = _loss(turn)
-        waited(turn.fail(loss), insist=True)
+    if turn.lease is not None and turn.lease.is_lost:
+        loss = _loss_error(turn)
+        run_sync(turn.fail(loss), insist=True)
         raise loss from loss.__cause__
 
 
-def _unwanted(turn: Turn, known: Known | None) -> None:
+def _abandon_in_background(turn: CallHooks, known: StoredResult | None) -> None:
     """On the private loop: it has begun, and its caller has gone."""
     if known is None:
-        private_loop().background(turn.abandon(asyncio.CancelledError()))
+        private_loop().spawn(turn.abandon(asyncio.CancelledError()))

@@ -17,16 +17,25 @@ from msgspec import Raw
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import Access, Operation, query
 from runstate_statemachine.schema.log_entry import OPERATOR
-from runstate_statemachine.schema.types import LIST_LIMIT_DEFAULT, Answer, Cursor, Id, Limit, Record, Request, time_text
+from runstate_statemachine.schema.types import (
+    LIST_LIMIT_DEFAULT,
+    Cursor,
+    Id,
+    Limit,
+    Record,
+    Request,
+    Response,
+    time_text,
+)
 from runstate_statemachine.store.pagination import page
 from runstate_statemachine.store.tables import Due, Ordered, Table
 
-KEPT_MS = 90 * 86_400_000  # wall time
+RETENTION_MS = 90 * 86_400_000  # wall time
 ROWS_MAX = 100_000  # of the operator
 ROWS_OF_SPACE_MAX = 10_000  # of all keys of one space
 
 
-class Audited(Record, frozen=True):
+class AuditRecord(Record, frozen=True):
     """One change. request and answer are JSON, as the operation decoded and made them."""
 
     number: int
@@ -40,25 +49,25 @@ class Audited(Record, frozen=True):
     position: int
 
 
-def _payer(key_id: str | None, space: str | None) -> str:
+def _retention_group(key_id: str | None, space: str | None) -> str:
     return "" if key_id is None else space or ""
 
 
-def _forget(context: Context, row: Audited) -> None:
+def _purge(context: Context, row: AuditRecord) -> None:
     context.rows(AUDIT).delete((row.number,))
 
 
-NEWEST: Ordered[Audited] = Ordered(group=lambda _: 0, order=lambda a: -a.number)
-NEWEST_OF_SPACE: Ordered[Audited] = Ordered(group=lambda a: a.space, order=lambda a: -a.number)
+NEWEST: Ordered[AuditRecord] = Ordered(group=lambda _: 0, order=lambda a: -a.number)
+NEWEST_OF_SPACE: Ordered[AuditRecord] = Ordered(group=lambda a: a.space, order=lambda a: -a.number)
 # By who pays for new rows with old ones: the operator, "", or the keys of a space.
-OLDEST: Ordered[Audited] = Ordered(group=lambda a: _payer(a.key_id, a.space), order=lambda a: a.number)
+OLDEST: Ordered[AuditRecord] = Ordered(group=lambda a: _retention_group(a.key_id, a.space), order=lambda a: a.number)
 
 AUDIT = Table(
     "audit",
-    Audited,
+    AuditRecord,
     key=lambda a: (a.number,),
     indexes=(NEWEST, NEWEST_OF_SPACE, OLDEST),
-    due=(Due("audit.forget", "wall", at=lambda a: a.at_ms + KEPT_MS, run=_forget),),
+    due=(Due("audit.forget", "wall", at=lambda a: a.at_ms + RETENTION_MS, run=_purge),),
 )
 
 
@@ -69,10 +78,10 @@ def record(context: Context, declared: Operation, key_id: str | None, request: R
     """
     rows = context.rows(AUDIT)
     sent = msgspec.to_builtins(request)
-    for field in declared.front_fields:
+    for field in declared.server_fields:
         sent.pop(request.__struct_encode_fields__[request.__struct_fields__.index(field)], None)
     row = rows.put(
-        Audited(
+        AuditRecord(
             number=context.number(),
             at_ms=context.wall_now_ms,
             key_id=key_id,
@@ -84,7 +93,7 @@ def record(context: Context, declared: Operation, key_id: str | None, request: R
             position=context.position,
         )
     )
-    payer = _payer(row.key_id, row.space)
+    payer = _retention_group(row.key_id, row.space)
     if rows.count(OLDEST, payer) > (ROWS_OF_SPACE_MAX if payer else ROWS_MAX):
         oldest = rows.first(OLDEST, payer)
         assert oldest is not None
@@ -97,7 +106,7 @@ class ListAudit(Request, frozen=True):
     cursor: Cursor | None = None
 
 
-class AuditRow(Answer, frozen=True):
+class AuditRow(Response, frozen=True):
     """actor: `operator`, or `key` with the id of the key. logIndex, position: the entry, and the place in it."""
 
     id: str
@@ -112,7 +121,7 @@ class AuditRow(Answer, frozen=True):
     position: int
 
 
-class AuditPage(Answer, frozen=True):
+class AuditPage(Response, frozen=True):
     audit: list[AuditRow]
     next_cursor: str | None
 
@@ -128,7 +137,7 @@ def list_all(view: View, request: ListAudit) -> AuditPage:
     return AuditPage(audit=[_view(row) for row in found], next_cursor=cursor)
 
 
-def _view(row: Audited) -> AuditRow:
+def _view(row: AuditRecord) -> AuditRow:
     return AuditRow(
         id=f"aud_{row.number:020x}",
         at=time_text(row.at_ms),

@@ -29,28 +29,28 @@ Step: TypeAlias = Callable[[Context, str, int], int]  # (context, id of the run 
 
 
 @dataclass(frozen=True, slots=True)
-class Dependents:
+class RunHooks:
     end: Step | None
     remove: Step
 
 
-IN_SCOPES: dict[str, Dependents] = {}
-IN_SPACES: dict[str, Step] = {}
+RUN_HOOKS: dict[str, RunHooks] = {}
+SPACE_HOOKS: dict[str, Step] = {}
 
 
-def of_scope(name: str, *, remove: Step, end: Step | None = None) -> None:
+def register_run(name: str, *, remove: Step, end: Step | None = None) -> None:
     """Register what a primitive keeps in runs. name: unique, says the order among the others."""
-    assert name not in IN_SCOPES, name
-    IN_SCOPES[name] = Dependents(end, remove)
+    assert name not in RUN_HOOKS, name
+    RUN_HOOKS[name] = RunHooks(end, remove)
 
 
-def of_space(name: str, remove: Step) -> None:
+def register_space(name: str, remove: Step) -> None:
     """Register what a primitive keeps in a space beside its runs."""
-    assert name not in IN_SPACES, name
-    IN_SPACES[name] = remove
+    assert name not in SPACE_HOOKS, name
+    SPACE_HOOKS[name] = remove
 
 
-def deleting(table: Table[R], index: Ordered[R]) -> Step:
+def delete_step(table: Table[R], index: Ordered[R]) -> Step:
     """A step that deletes the records of a group, in order."""
 
     def step(context: Context, group: str, budget: int) -> int:
@@ -63,22 +63,24 @@ def deleting(table: Table[R], index: Ordered[R]) -> Step:
     return step
 
 
-def end_in_scope(context: Context, scope_id: str, budget: int) -> int:
+def end_run(context: Context, scope_id: str, budget: int) -> int:
     """Take one bounded step of the bookkeeping for a run that ended. Returns records changed; below budget: done."""
-    return _all(context, [one.end for _, one in sorted(IN_SCOPES.items()) if one.end is not None], scope_id, budget)
+    return _run_steps(
+        context, [one.end for _, one in sorted(RUN_HOOKS.items()) if one.end is not None], scope_id, budget
+    )
 
 
-def remove_of_scope(context: Context, scope_id: str, budget: int) -> int:
+def purge_run(context: Context, scope_id: str, budget: int) -> int:
     """Delete some of what a run holds. Returns records changed; below budget: nothing is left."""
-    return _all(context, [one.remove for _, one in sorted(IN_SCOPES.items())], scope_id, budget)
+    return _run_steps(context, [one.remove for _, one in sorted(RUN_HOOKS.items())], scope_id, budget)
 
 
-def remove_of_space(context: Context, space_id: str, budget: int) -> int:
+def purge_space(context: Context, space_id: str, budget: int) -> int:
     """Delete some of what a space holds beside its runs. Returns records changed; below budget: nothing is left."""
-    return _all(context, [step for _, step in sorted(IN_SPACES.items())], space_id, budget)
+    return _run_steps(context, [step for _, step in sorted(SPACE_HOOKS.items())], space_id, budget)
 
 
-def _all(context: Context, steps: list[Step], owner: str, budget: int) -> int:
+def _run_steps(context: Context, steps: list[Step], owner: str, budget: int) -> int:
     left = budget
     for step in steps:
         if left <= 0:

@@ -17,15 +17,15 @@ import msgspec
 from runstate_statemachine.schema.types import Record
 from runstate_statemachine.store.tables import Store, Table
 
-GENERATIONS_A_SECOND = 1 << 13  # of one key; so 2^53 is reached in 34,000 years
-ENTRIES_A_SECOND = 1 << 12
-NUMBERED_MAX = 1 << 42  # a position of an event has 21 bits more, and fits 63
+GENERATIONS_PER_SECOND = 1 << 13  # of one key; so 2^53 is reached in 34,000 years
+ENTRIES_PER_SECOND = 1 << 12
+ENTRY_NUMBER_MAX = 1 << 42  # a position of an event has 21 bits more, and fits 63
 # Where nobody knows how much time is lost, numbers begin by so much higher.
 GENERATION_SHIFT = 40
 LOST_ENTRIES_MAX = 1 << 26
 
 
-class Awaited(Record, frozen=True):
+class Learner(Record, frozen=True):
     """A member that does not count, and will once it has what the others have.
 
     incarnation: of the journal that it will count with, 0 for whichever it comes with. index: of the entry that said
@@ -49,7 +49,7 @@ class Cluster(Record, frozen=True):
     cluster_id: str
     members: dict[str, int]
     feature_level: int
-    awaited: dict[str, Awaited] = msgspec.field(default_factory=dict)
+    awaited: dict[str, Learner] = msgspec.field(default_factory=dict)
     epoch: int = 0
     lost: tuple[int, int] = (0, 0)
     skipped: int = 0
@@ -77,7 +77,7 @@ def generation_floor(store: Store) -> int:
     return 0 if known is None else known.floor or known.epoch << GENERATION_SHIFT
 
 
-def numbered(store: Store, index: int) -> int:
+def entry_number(store: Store, index: int) -> int:
     """The index of an entry of this epoch as ids and positions have it."""
     known = store._rows[CLUSTER].get("cluster")
     return index if known is None else (index + (known.skipped or known.epoch * LOST_ENTRIES_MAX)) << known.spread
@@ -95,11 +95,11 @@ def begin_epoch(store: Store, index: int, wall_now_ms: int, now_ms: int) -> Clus
     wall_now_ms: the wall time of the state. now_ms: the true one, 0 when it is not known.
     """
     old = store.rows(CLUSTER)["cluster"]
-    here, floor, lost_ms = numbered(store, index), generation_floor(store), now_ms - wall_now_ms
-    lost_entries, by_time = LOST_ENTRIES_MAX, now_ms // 1000 * GENERATIONS_A_SECOND
+    here, floor, lost_ms = entry_number(store, index), generation_floor(store), now_ms - wall_now_ms
+    lost_entries, by_time = LOST_ENTRIES_MAX, now_ms // 1000 * GENERATIONS_PER_SECOND
     if lost_ms > 0:
         # A year of the fastest cluster would fill all the numbers: of what is left, a fourth must do for any time.
-        lost_entries = min(lost_ms * ENTRIES_A_SECOND // 1000 + 1, (NUMBERED_MAX - here) // 4)
+        lost_entries = min(lost_ms * ENTRIES_PER_SECOND // 1000 + 1, (ENTRY_NUMBER_MAX - here) // 4)
     return msgspec.structs.replace(
         old,
         epoch=old.epoch + 1,

@@ -12,8 +12,8 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from runstate_statemachine.core.cluster_record import level_of, numbered, was_lost
-from runstate_statemachine.schema.errors import Refused
+from runstate_statemachine.core.cluster_record import entry_number, level_of, was_lost
+from runstate_statemachine.schema.errors import ApiError
 from runstate_statemachine.schema.log_entry import Idempotency
 from runstate_statemachine.schema.types import Record, time_text
 from runstate_statemachine.store.tables import Rows, Store, Table
@@ -25,7 +25,7 @@ INDEX_SHIFT = 21  # of the entry's index in a number; below it all numbers of th
 
 def last_number(view: View) -> int:
     """The highest number that anything of the view's entry, or of one before, can have."""
-    return (numbered(view.store, view.index + 1) << INDEX_SHIFT) - 1
+    return (entry_number(view.store, view.index + 1) << INDEX_SHIFT) - 1
 
 
 def numbers_lost(view: View, number: int) -> bool:
@@ -43,7 +43,7 @@ class View:
     with an API key.
     """
 
-    __slots__ = ("actor", "index", "lease_now_ms", "organization", "space", "store", "told_now_ms", "wall_now_ms")
+    __slots__ = ("actor", "index", "lease_now_ms", "organization", "read_now_ms", "space", "store", "wall_now_ms")
 
     def __init__(
         self,
@@ -61,7 +61,7 @@ class View:
         self.index = index
         self.lease_now_ms = lease_now_ms
         self.wall_now_ms = wall_now_ms
-        self.told_now_ms = max(wall_now_ms, told_now_ms)
+        self.read_now_ms = max(wall_now_ms, told_now_ms)
         self.organization: Any = None
 
     def rows(self, table: Table[R]) -> Rows[R]:
@@ -87,12 +87,12 @@ class Context(View):
         "_entropy",
         "created",
         "delivered_id",
-        "drawn",
+        "error",
         "keyed",
-        "notes",
-        "place_ms",
         "position",
-        "refused",
+        "sequence",
+        "unmetered_changes",
+        "wait_ttl_ms",
         "waiting",
     )
 
@@ -113,20 +113,22 @@ class Context(View):
         self.actor = actor
         self.index = index
         self.lease_now_ms = lease_now_ms
-        self.wall_now_ms = self.told_now_ms = wall_now_ms
+        self.wall_now_ms = self.read_now_ms = wall_now_ms
         self.organization = None
         self.position = position
         self._entropy = entropy
-        self.drawn = drawn
+        self.sequence = drawn
         self.created = False
         self.waiting = False
-        self.notes = 0  # changes that only say that something was asked for, and make no operation of a call
+        self.unmetered_changes = (
+            0  # changes that only say that something was asked for, and make no operation of a call
+        )
         # Under which idempotency key, with which fingerprint, the answer is kept if anything was changed. An operation
         # clears it to have its answer forgotten, or sets it to that of the request that it goes on with.
         self.keyed: Idempotency | None = None
-        self.place_ms = 0  # lease time for which a place in a line stays that is found again by the answer
+        self.wait_ttl_ms = 0  # lease time for which a place in a line stays that is found again by the answer
         self.delivered_id = ""  # the message whose payload is in the response
-        self.refused: Refused | None = None
+        self.error: ApiError | None = None
 
     def mark_created(self) -> None:
         """The answer is 201."""
@@ -136,18 +138,18 @@ class Context(View):
         """The answer is 202: the caller stands in a line now, see `declare.Wait`."""
         self.waiting = True
 
-    def refuse(self, refused: Refused) -> None:
+    def fail_without_undo(self, refused: ApiError) -> None:
         """Answer with a refusal although something was changed: only for a caller that gives up its place in a line.
 
         Over both operations of such a request nothing but its own place has come and gone.
         """
-        self.refused = refused
+        self.error = refused
 
     def number(self) -> int:
         """Unique over the life of the cluster, rising with every call, entry and operation."""
-        self.drawn += 1
-        assert self.drawn < 1 << INDEX_SHIFT
-        return (numbered(self.store, self.index) << INDEX_SHIFT) | self.drawn
+        self.sequence += 1
+        assert self.sequence < 1 << INDEX_SHIFT
+        return (entry_number(self.store, self.index) << INDEX_SHIFT) | self.sequence
 
     def new_id(self, prefix: str) -> str:
         """An id such as `clm_…` that sorts by creation."""
@@ -155,14 +157,14 @@ class Context(View):
 
     def token(self, thing: str, generation: int) -> str:
         """An unguessable token that names the thing that it is for and its generation."""
-        self.drawn += 1
-        secret = f"{self.index}.{self.position}.{self.drawn}.{thing}".encode()
+        self.sequence += 1
+        secret = f"{self.index}.{self.position}.{self.sequence}.{thing}".encode()
         return f"{thing}.{generation}.{blake2b(secret, key=self._entropy, digest_size=16).hexdigest()}"
 
-    def dice(self, sides: int) -> int:
+    def random_below(self, sides: int) -> int:
         """A number from 0 to sides - 1, the same on every node and unknown before the entry is made."""
-        self.drawn += 1
-        thrown = f"{self.index}.{self.position}.{self.drawn}".encode()
+        self.sequence += 1
+        thrown = f"{self.index}.{self.position}.{self.sequence}".encode()
         return int.from_bytes(blake2b(thrown, key=self._entropy, digest_size=8).digest()) % sides
 
     def emit(self, type_: str, aggregate: tuple[str, str], scope_id: str | None = None, **payload: Any) -> None:
@@ -170,11 +172,13 @@ class Context(View):
 
         aggregate: (kind, id) of what it happened to. payload: camelCase facts as JSON values, never a token.
         """
-        self.tell(type_, aggregate, scope_id, payload)
+        self.emit_payload(type_, aggregate, scope_id, payload)
 
-    def tell(self, type_: str, aggregate: tuple[str, str], scope_id: str | None, payload: Mapping[str, Any]) -> None:
+    def emit_payload(
+        self, type_: str, aggregate: tuple[str, str], scope_id: str | None, payload: Mapping[str, Any]
+    ) -> None:
         """As `emit`, for who has the payload as one."""
-        self.drawn += 1
-        assert self.drawn < 1 << INDEX_SHIFT
+        self.sequence += 1
+        assert self.sequence < 1 << INDEX_SHIFT
         kind, id_ = aggregate
-        self.store.told.append((self.space, (self.drawn, type_, kind, id_, scope_id, _encode(payload))))
+        self.store.events.append((self.space, (self.sequence, type_, kind, id_, scope_id, _encode(payload))))

@@ -17,7 +17,7 @@ from msgspec.json import Decoder
 from msgspec.structs import fields
 
 from runstate_statemachine.schema.errors import NOT_FOUND, ErrorCode
-from runstate_statemachine.schema.types import Answer, InLine, Request
+from runstate_statemachine.schema.types import Request, Response, WaitingResponse
 from runstate_statemachine.store.tables import Topic
 
 if TYPE_CHECKING:
@@ -101,8 +101,8 @@ class Park:
     """
 
     offer: Callable[[View, Any], Offer]
-    crowd: Callable[[Any], Hashable]
-    take_back: str
+    group: Callable[[Any], Hashable]
+    rollback: str
     undo: Callable[[Any], Request]
 
 
@@ -139,20 +139,20 @@ class Operation:
     access: Access
     permissions: frozenset[Permission]
     request: type[Request]
-    answer: type[Answer]
-    repeatable: bool
+    response: type[Response]
+    idempotent: bool
     urgent: bool
     errors: tuple[ErrorCode, ...]
     events: tuple[str, ...]
     wait: Wait | None
     park: Park | None
     audited: bool
-    front_fields: tuple[str, ...]
-    lookup: Callable[[Any, Any], Answer | None] | None
+    server_fields: tuple[str, ...]
+    lookup: Callable[[Any, Any], Response | None] | None
     since: int
     later_fields: Mapping[str, int]
     doc: str
-    apply: Callable[[Any, Any], Answer | None]
+    apply: Callable[[Any, Any], Response | None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,13 +172,13 @@ class Query:
     access: Access
     permissions: frozenset[Permission]
     request: type[Request]
-    answer: type[Answer]
+    response: type[Response]
     errors: tuple[ErrorCode, ...]
     topics: Callable[[View, Any], Sequence[Topic]] | None
     settled: Callable[[Any], bool] | None
     again: Callable[[Any, Any], Request] | None
     doc: str
-    answer_from: Callable[[Any, Any], Answer]
+    handle: Callable[[Any, Any], Response]
 
 
 OPERATIONS: dict[str, Operation] = {}
@@ -186,7 +186,7 @@ QUERIES: dict[str, Query] = {}
 EVENT_TYPES: dict[str, str] = {}  # type of event to its meaning
 
 RequestT = TypeVar("RequestT", bound=Request)
-AnswerT = TypeVar("AnswerT", bound=Answer)
+ResponseT = TypeVar("ResponseT", bound=Response)
 
 
 def operation(
@@ -203,18 +203,18 @@ def operation(
     park: Park | None = None,
     audited: bool | None = None,
     front_fields: tuple[str, ...] = (),
-    lookup: Callable[[View, Any], Answer | None] | None = None,
+    lookup: Callable[[View, Any], Response | None] | None = None,
     since: int = 1,
     later_fields: Mapping[str, int] = NO_FIELDS,
-) -> Callable[[Callable[[Context, RequestT], AnswerT | None]], Callable[[Context, RequestT], AnswerT | None]]:
+) -> Callable[[Callable[[Context, RequestT], ResponseT | None]], Callable[[Context, RequestT], ResponseT | None]]:
     """Declare the decorated function as an operation. route is "METHOD /path/{field}", empty for an internal one.
 
     audited: by default what only the operator or an `admin` key may do.
     """
 
     def declare(
-        apply: Callable[[Context, RequestT], AnswerT | None],
-    ) -> Callable[[Context, RequestT], AnswerT | None]:
+        apply: Callable[[Context, RequestT], ResponseT | None],
+    ) -> Callable[[Context, RequestT], ResponseT | None]:
         assert name not in OPERATIONS, name
         request, answer, doc = _signature(apply)
         method, _, path = route.partition(" ")
@@ -232,15 +232,15 @@ def operation(
             access=access if route else Access.SYSTEM,
             permissions=permissions,
             request=request,
-            answer=answer,
-            repeatable=repeatable,
+            response=answer,
+            idempotent=repeatable,
             urgent=urgent,
             errors=errors if since == 1 or NOT_FOUND in errors else (*errors, NOT_FOUND),
             events=events,
             wait=wait,
             park=park,
             audited=access is Access.OPERATOR or permissions == ADMIN if audited is None else audited,
-            front_fields=front_fields,
+            server_fields=front_fields,
             lookup=lookup,
             since=since,
             later_fields=later_fields,
@@ -262,10 +262,10 @@ def query(
     topics: Callable[[View, Any], Sequence[Topic]] | None = None,
     settled: Callable[[Any], bool] | None = None,
     again: Callable[[Any, Any], Request] | None = None,
-) -> Callable[[Callable[[View, RequestT], AnswerT]], Callable[[View, RequestT], AnswerT]]:
+) -> Callable[[Callable[[View, RequestT], ResponseT]], Callable[[View, RequestT], ResponseT]]:
     """Declare the decorated function as a query. route is "GET /path/{field}"."""
 
-    def declare(answer_from: Callable[[View, RequestT], AnswerT]) -> Callable[[View, RequestT], AnswerT]:
+    def declare(answer_from: Callable[[View, RequestT], ResponseT]) -> Callable[[View, RequestT], ResponseT]:
         assert name not in QUERIES, name
         request, answer, doc = _signature(answer_from)
         method, _, path = route.partition(" ")
@@ -278,13 +278,13 @@ def query(
             access=access,
             permissions=permissions,
             request=request,
-            answer=answer,
+            response=answer,
             errors=errors,
             topics=topics,
             settled=settled,
             again=again,
             doc=doc,
-            answer_from=answer_from,
+            handle=answer_from,
         )
         return answer_from
 
@@ -299,18 +299,18 @@ def event_types(**meanings: str) -> None:
         EVENT_TYPES[event] = meaning
 
 
-def _signature(function: Callable[..., Any]) -> tuple[type[Request], type[Answer], str]:
+def _signature(function: Callable[..., Any]) -> tuple[type[Request], type[Response], str]:
     hints = get_type_hints(function)
     request = hints["request"]
     answers = getattr(hints["return"], "__args__", (hints["return"],))
-    (answer,) = [hint for hint in answers if hint is not type(None) and not issubclass(hint, InLine)]
+    (answer,) = [hint for hint in answers if hint is not type(None) and not issubclass(hint, WaitingResponse)]
     assert issubclass(request, Request), function
-    assert issubclass(answer, Answer), function
+    assert issubclass(answer, Response), function
     assert function.__doc__, function
     return request, answer, function.__doc__
 
 
 @cache
-def reader(request: type[Request]) -> Callable[[bytes], Any]:
+def request_decoder(request: type[Request]) -> Callable[[bytes], Any]:
     """Makes a request of its JSON. One serves all machines of a process, since to make it takes a while."""
     return Decoder(request).decode

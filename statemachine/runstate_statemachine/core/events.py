@@ -15,9 +15,9 @@ from typing import Any
 import msgspec
 
 from runstate_statemachine.core.context import INDEX_SHIFT
-from runstate_statemachine.core.notable_events import milestone
+from runstate_statemachine.core.notable_events import classify
 from runstate_statemachine.schema.types import Record
-from runstate_statemachine.store.tables import Due, Ordered, Packed, Store, Table, Tally
+from runstate_statemachine.store.tables import Due, Ordered, PackedEvent, Store, Sum, Table
 
 CHUNK_EVENTS = 256  # what an entry tells of one space beyond that goes into further chunks
 TRIM = 256  # a space may hold that many events more than its bound, and as many chunks are dropped at once
@@ -26,7 +26,7 @@ DAY_MS = 86_400_000
 AGE_BOUNDS: list[Callable[[Any, int], int]] = []
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(list[Packed]).decode
+_decode = msgspec.msgpack.Decoder(list[PackedEvent]).decode
 _NONE = _encode([])
 
 
@@ -75,21 +75,21 @@ def _key(space: str, position: int) -> tuple[str, int]:
 _IN_SPACE: Ordered[Chunk] = Ordered(
     group=lambda c: c.space, order=lambda c: c.position, rising=True, fixed=True, key=_key
 )
-_MILESTONES: Ordered[Chunk] = Ordered(
+_NOTABLE: Ordered[Chunk] = Ordered(
     group=lambda c: None if c.milestones == _NONE else c.space,
     order=lambda c: c.position,
     rising=True,
     fixed=True,
     key=_key,
 )
-_COUNT: Tally[Chunk] = Tally(group=lambda c: c.space, amount=lambda c: c.count, fixed=True)
+_COUNT: Sum[Chunk] = Sum(group=lambda c: c.space, amount=lambda c: c.count, fixed=True)
 
 EVENTS = Table(
     "events",
     Chunk,
     key=lambda c: (c.space, c.position),
     topic=lambda c: c.space,
-    indexes=(_IN_SPACE, _MILESTONES, _COUNT),
+    indexes=(_IN_SPACE, _NOTABLE, _COUNT),
 )
 
 # ---------------------------------------------------------------------- keeping
@@ -100,8 +100,8 @@ def record(store: Store, entry: int, wall_now_ms: int) -> None:
 
     entry: its number (`cluster_record.numbered`).
     """
-    told: dict[str, list[Packed]] = {}
-    for space, event in store.told:
+    told: dict[str, list[PackedEvent]] = {}
+    for space, event in store.events:
         told.setdefault(space, []).append(event)
     rows, retentions = store.rows(EVENTS), store.rows(RETENTION)
     for space, events in told.items():
@@ -110,13 +110,13 @@ def record(store: Store, entry: int, wall_now_ms: int) -> None:
         for start in range(0, len(events), CHUNK_EVENTS):
             some = events[start : start + CHUNK_EVENTS]
             position = entry << INDEX_SHIFT | some[-1][0]
-            milestones: list[Packed] = []
-            others: list[Packed] = []
+            milestones: list[PackedEvent] = []
+            others: list[PackedEvent] = []
             for event in some:
-                (others if milestone(event[1], event[5]) is None else milestones).append(event)
+                (others if classify(event[1], event[5]) is None else milestones).append(event)
             rows.put(Chunk(space, position, len(some), wall_now_ms, _encode(milestones), _encode(others)))
             retention = retentions[space]
-            if rows.tally(_COUNT, space) >= retention.count_max + TRIM:
+            if rows.total(_COUNT, space) >= retention.count_max + TRIM:
                 _drop(store, retention, keep_from_ms=wall_now_ms + 1, keep=retention.count_max)
 
 
@@ -155,7 +155,7 @@ def remove(store: Store, space: str, budget: int) -> int:
 def _drop(store: Store, retention: Retention, keep_from_ms: int, keep: int = 0) -> int:
     """Drop up to TRIM of the oldest chunks made before keep_from_ms, but leave so many events. Returns how many."""
     rows, space = store.rows(EVENTS), retention.space
-    left = rows.tally(_COUNT, space)
+    left = rows.total(_COUNT, space)
     oldest: list[Chunk] = []
     for chunk in islice(rows.ordered(_IN_SPACE, space), TRIM):
         left -= chunk.count
@@ -201,9 +201,9 @@ def events_before(store: Store, space: str, position: int | None = None) -> Iter
     return _backwards(store, _IN_SPACE, _unpack, space, position)
 
 
-def milestones_before(store: Store, space: str, position: int | None = None) -> Iterator[Event]:
+def notable_before(store: Store, space: str, position: int | None = None) -> Iterator[Event]:
     """As `events_before`, of the milestones alone."""
-    return _backwards(store, _MILESTONES, _unpack_milestones, space, position)
+    return _backwards(store, _NOTABLE, _unpack_notable, space, position)
 
 
 def _backwards(
@@ -225,11 +225,11 @@ def _unpack(chunk: Chunk) -> list[Event]:
     return _events(chunk, sorted(_decode(chunk.milestones) + _decode(chunk.others)))
 
 
-def _unpack_milestones(chunk: Chunk) -> list[Event]:
+def _unpack_notable(chunk: Chunk) -> list[Event]:
     return _events(chunk, _decode(chunk.milestones))
 
 
-def _events(chunk: Chunk, packed: list[Packed]) -> list[Event]:
+def _events(chunk: Chunk, packed: list[PackedEvent]) -> list[Event]:
     space, entry, at_ms = chunk.space, chunk.position >> INDEX_SHIFT, chunk.created_at_ms
     return [
         Event(space, entry << INDEX_SHIFT | number, type_, kind, id_, scope_id, at_ms, payload)

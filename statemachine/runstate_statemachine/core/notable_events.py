@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Literal, TypeAlias
 
-Milestone: TypeAlias = Literal["TAKEOVER", "DECISION", "LOSS"]
+NotableKind: TypeAlias = Literal["TAKEOVER", "DECISION", "LOSS"]
 
 # Beginnings that are a takeover if what is told of whoever had it before has one of these in it. In JSON, a quote
 # within a text is escaped, so that no name can look like a field.
@@ -49,16 +49,16 @@ LOSSES = frozenset(
 )
 
 
-_TOLD: dict[str, tuple[Milestone, tuple[bytes, ...]]] = {  # what a type is, if one of these is in its payload
+_RULES: dict[str, tuple[NotableKind, tuple[bytes, ...]]] = {  # what a type is, if one of these is in its payload
     **{type_: ("TAKEOVER", marks) for type_, marks in TAKEOVERS.items()},
     **dict.fromkeys(DECISIONS, ("DECISION", ())),
     **dict.fromkeys(LOSSES, ("LOSS", ())),
 }
 
 
-def milestone(type_: str, payload: bytes) -> Milestone | None:
+def classify(type_: str, payload: bytes) -> NotableKind | None:
     """What an event is to whoever looks back; None for most. payload: JSON, as the machine writes it."""
-    told = _TOLD.get(type_)
+    told = _RULES.get(type_)
     if told is None:
         return None
     what, marks = told

@@ -9,7 +9,7 @@ from typing import Literal, TypeAlias
 from msgspec import UNSET, UnsetType
 
 from runstate_statemachine.diagnostics.waiters import HeldBy
-from runstate_statemachine.schema.types import Answer, time_text
+from runstate_statemachine.schema.types import Response, time_text
 
 Kind: TypeAlias = Literal[
     "DISK", "NODE", "STUCK", "LOST", "STARVED", "NO_WORKER", "BUDGET", "DEAD", "COOLDOWN", "BARRIER"
@@ -18,7 +18,7 @@ SECOND_MS = 1_000
 MINUTE_MS = 60_000
 
 
-class Lost(Answer, frozen=True):
+class Lost(Response, frozen=True):
     """Something that somebody held. taken_by: who has taken it over since."""
 
     kind: str
@@ -27,7 +27,7 @@ class Lost(Answer, frozen=True):
     taken_by: str | UnsetType = UNSET
 
 
-class Trouble(Answer, frozen=True, kw_only=True):
+class Trouble(Response, frozen=True, kw_only=True):
     """severity: bad where work is lost or stands still for good, else warn. id: of what the kind is about: a task,
     message, waiter, mailbox, budget, quota, barrier or node; of a lost one the holder. since: absent where nobody
     knows. message: the whole in a sentence. The others are what the sentence is made of, where they apply.
@@ -65,7 +65,7 @@ class Trouble(Answer, frozen=True, kw_only=True):
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class Finding:
     """A trouble that was found. It is put into words only if it is told, for there may be very many of one kind.
 
     since_ms: wall time, None where nobody knows.
@@ -74,22 +74,22 @@ class Found:
     kind: Kind
     since_ms: int | None
     id: str
-    tell: Callable[[], Trouble]
+    render: Callable[[], Trouble]
 
 
-def since(wall_ms: int | None) -> str | UnsetType:
+def optional_time(wall_ms: int | None) -> str | UnsetType:
     """A time as a trouble tells it."""
     return UNSET if wall_ms is None else time_text(wall_ms)
 
 
-def many(count: int, one: str, more: str = "") -> str:
+def pluralize(count: int, one: str, more: str = "") -> str:
     """A number with its noun."""
     return f"{count} {one if count == 1 else more or one + 's'}"
 
 
-def lasting(ms: int) -> str:
+def format_duration(ms: int) -> str:
     """A length of time in words: the largest unit of which there is at least one."""
     for unit_ms, name in ((24 * 60 * MINUTE_MS, "day"), (60 * MINUTE_MS, "hour"), (MINUTE_MS, "minute")):
         if ms >= unit_ms:
-            return many(ms // unit_ms, name)
-    return many(max(0, ms) // SECOND_MS, "second")
+            return pluralize(ms // unit_ms, name)
+    return pluralize(max(0, ms) // SECOND_MS, "second")

@@ -25,19 +25,19 @@ from typing import get_args
 from runstate_statemachine.core.context import View
 from runstate_statemachine.core.declarations import READ, query
 from runstate_statemachine.diagnostics import alert_rules
-from runstate_statemachine.diagnostics.alert_rules import Past, QueueTroubles
-from runstate_statemachine.diagnostics.alert_types import Found, Kind, Trouble
-from runstate_statemachine.schema.types import Answer, Request, time_text
+from runstate_statemachine.diagnostics.alert_rules import QueueScanner, RecentEvents
+from runstate_statemachine.diagnostics.alert_types import Finding, Kind, Trouble
+from runstate_statemachine.schema.types import Request, Response, time_text
 
-TOLD_MAX = 20  # of each kind
+ALERTS_PER_KIND_MAX = 20  # of each kind
 KINDS: tuple[Kind, ...] = get_args(Kind)
 
 
-class LookAtSpace(Request, frozen=True):
+class ListAlerts(Request, frozen=True):
     pass
 
 
-class Attention(Answer, frozen=True):
+class Attention(Response, frozen=True):
     """attention: at most 20 of each kind. counts: how many there are of each kind that was found. partial: there was
     too much to look at all of it.
     """
@@ -49,17 +49,17 @@ class Attention(Answer, frozen=True):
 
 
 @query("ops.attention", "GET /ops/attention", permissions=READ)
-def attention(view: View, request: LookAtSpace) -> Attention:
+def list_alerts(view: View, request: ListAlerts) -> Attention:
     """What needs a person in the space, worst first; nothing if all goes as it should."""
-    past, queues = Past(view), QueueTroubles(view)
-    found: dict[str, list[Found]] = {}
-    for trouble in chain(queues.found(), past.lost(), alert_rules.found(view, past)):
+    past, queues = RecentEvents(view), QueueScanner(view)
+    found: dict[str, list[Finding]] = {}
+    for trouble in chain(queues.scan(), past.lost_holders(), alert_rules.scan_resources(view, past)):
         found.setdefault(trouble.kind, []).append(trouble)
-    told = [one.tell() for kind in KINDS for one in nsmallest(TOLD_MAX, found.get(kind, ()), key=_age)]
+    told = [one.render() for kind in KINDS for one in nsmallest(ALERTS_PER_KIND_MAX, found.get(kind, ()), key=_age)]
     counts: dict[str, int] = {kind: len(found[kind]) for kind in KINDS if kind in found}
-    return Attention(time_text(view.told_now_ms), told, counts, queues.partial)
+    return Attention(time_text(view.read_now_ms), told, counts, queues.partial)
 
 
-def _age(found: Found) -> tuple[bool, int, str]:
+def _age(found: Finding) -> tuple[bool, int, str]:
     """Orders the oldest first; what nobody knows the beginning of comes last."""
     return found.since_ms is None, found.since_ms or 0, found.id

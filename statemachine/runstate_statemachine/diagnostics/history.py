@@ -6,27 +6,27 @@ from msgspec import Raw
 
 from runstate_statemachine.core.context import View
 from runstate_statemachine.core.declarations import READ, query
-from runstate_statemachine.core.events import Event, milestones_before
-from runstate_statemachine.core.notable_events import Milestone, milestone
+from runstate_statemachine.core.events import Event, notable_before
+from runstate_statemachine.core.notable_events import NotableKind, classify
 from runstate_statemachine.diagnostics.watch import Aggregate, cursor_of, read_back
 from runstate_statemachine.runs.state import find, in_subtree
 from runstate_statemachine.schema.errors import NOT_FOUND
-from runstate_statemachine.schema.types import LIST_LIMIT_DEFAULT, Answer, Cursor, Id, Limit, Request, time_text
+from runstate_statemachine.schema.types import LIST_LIMIT_DEFAULT, Cursor, Id, Limit, Request, Response, time_text
 
 
-class LookBack(Request, frozen=True):
+class ListHistory(Request, frozen=True):
     """scope_id: of a run; what happened in all below it counts as well."""
 
-    kind: Milestone | None = None
+    kind: NotableKind | None = None
     scope_id: Id | None = None
     limit: Limit = LIST_LIMIT_DEFAULT
     cursor: Cursor | None = None
 
 
-class MilestoneView(Answer, frozen=True):
+class MilestoneView(Response, frozen=True):
     """An event, with what it is to whoever looks back. Of a TAKEOVER the payload says by whom and from whom."""
 
-    kind: Milestone
+    kind: NotableKind
     event_id: str
     type: str
     aggregate: Aggregate
@@ -35,29 +35,29 @@ class MilestoneView(Answer, frozen=True):
     payload: Raw
 
 
-class History(Answer, frozen=True):
+class History(Response, frozen=True):
     now: str
     history: list[MilestoneView]
     next_cursor: str | None
 
 
 @query("ops.history", "GET /ops/history", permissions=READ, errors=(NOT_FOUND,))
-def history(view: View, request: LookBack) -> History:
+def history(view: View, request: ListHistory) -> History:
     """Takeovers, decisions and losses, the newest first, as far as events are retained."""
     root = None if request.scope_id is None else find(view, request.scope_id).id
 
     def matches(event: Event) -> bool:
-        if request.kind is not None and milestone(event.type, event.payload) != request.kind:
+        if request.kind is not None and classify(event.type, event.payload) != request.kind:
             return False
         return root is None or (event.scope_id is not None and in_subtree(view, event.scope_id, root))
 
-    page = read_back(view, milestones_before, request, matches)
-    told = [_told(event) for event in page.events]
-    return History(time_text(view.told_now_ms), told, page.cursor if page.more else None)
+    page = read_back(view, notable_before, request, matches)
+    told = [_event_view(event) for event in page.events]
+    return History(time_text(view.read_now_ms), told, page.cursor if page.more else None)
 
 
-def _told(event: Event) -> MilestoneView:
-    kind = milestone(event.type, event.payload)
+def _event_view(event: Event) -> MilestoneView:
+    kind = classify(event.type, event.payload)
     assert kind is not None, event
     return MilestoneView(
         kind,

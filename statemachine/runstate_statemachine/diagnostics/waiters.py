@@ -25,7 +25,7 @@ from runstate_statemachine.core.context import View
 from runstate_statemachine.core.declarations import READ, query
 from runstate_statemachine.leasing import leases, wait_queue
 from runstate_statemachine.leasing.leases import Lease
-from runstate_statemachine.leasing.wait_queue import IN_SPACE, LINE, SIGNALED, WAITERS, Waiter
+from runstate_statemachine.leasing.wait_queue import IN_SPACE, QUEUE, SIGNALED, WAITERS, Waiter
 from runstate_statemachine.primitives.barriers import state as barriers
 from runstate_statemachine.primitives.barriers.state import Barrier
 from runstate_statemachine.primitives.claims import state as claims
@@ -35,16 +35,16 @@ from runstate_statemachine.primitives.pools import state as pools
 from runstate_statemachine.primitives.quotas import algorithms
 from runstate_statemachine.primitives.quotas import state as quotas
 from runstate_statemachine.runs import state as runs
-from runstate_statemachine.schema.errors import VALIDATION_FAILED, Refused
-from runstate_statemachine.schema.types import Answer, Cursor, Limit, Request, time_text
+from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
+from runstate_statemachine.schema.types import Cursor, Limit, Request, Response, time_text
 from runstate_statemachine.store.pagination import page
 from runstate_statemachine.store.tables import Ordered, Table
 
-HOLDERS_TOLD = 3  # of what somebody waits for, those whose leases end first
-LAPSED_MAX = 64  # grants of one pool that lapsed and are not swept yet, of which notice is taken
+HOLDERS_LISTED_MAX = 3  # of what somebody waits for, those whose leases end first
+EXPIRED_GRANTS_MAX = 64  # grants of one pool that lapsed and are not swept yet, of which notice is taken
 
 
-class HeldBy(Answer, frozen=True, kw_only=True):
+class HeldBy(Response, frozen=True, kw_only=True):
     """Who has what somebody waits for. units: of a pool."""
 
     holder: str
@@ -52,7 +52,7 @@ class HeldBy(Answer, frozen=True, kw_only=True):
     units: int | UnsetType = UNSET
 
 
-class Place(Answer, frozen=True, kw_only=True):
+class Place(Response, frozen=True, kw_only=True):
     """One place in a line. position: 1 for the first. behind: who stands right before it. held_by: who has it now, at
     most three, those whose leases end first.
     """
@@ -92,15 +92,15 @@ class ClaimPlace(Place, frozen=True, kw_only=True):
     key: str
 
 
-class Waiting(msgspec.Struct):
+class WaitersByKind(msgspec.Struct):
     """Places by what they wait for, each in the order in which they were found."""
 
     pools: list[PoolPlace] = []
-    allowances: list[AllowancePlace] = []
+    quotas: list[AllowancePlace] = []
     claims: list[ClaimPlace] = []
 
 
-class Thing(msgspec.Struct, frozen=True):
+class ResourceSummary(msgspec.Struct, frozen=True):
     """What those in one line wait for."""
 
     name: str
@@ -110,31 +110,31 @@ class Thing(msgspec.Struct, frozen=True):
     until: str | UnsetType = UNSET
 
 
-def sorted_out(view: View, waiters: Iterable[Waiter]) -> Waiting:
+def group_by_kind(view: View, waiters: Iterable[Waiter]) -> WaitersByKind:
     """The waiters as they are told. What a line is for is looked at once."""
-    found, things = Waiting(), dict[tuple[str, str], Thing]()
+    found, things = WaitersByKind(), dict[tuple[str, str], ResourceSummary]()
     for waiter in waiters:
         line = waiter.line
         thing = things.get((waiter.kind, line))
         if thing is None:
-            thing = things[waiter.kind, line] = thing_of(view, waiter.kind, line)
+            thing = things[waiter.kind, line] = summarize_resource(view, waiter.kind, line)
         place = {
             "waiter_id": waiter.id,
             "scope_id": waiter.scope_id,
             "holder": waiter.holder,
             "since": time_text(waiter.since_ms),
             "position": wait_queue.position(view, waiter),
-            "behind": _behind(view, waiter),
+            "behind": _predecessor(view, waiter),
             "held_by": thing.held_by,
         }
         units = {"units": waiter.units, "free": thing.free, "of": thing.of}
         match waiter.kind:
-            case pools.LINES:
+            case pools.WAIT_QUEUE_KIND:
                 found.pools.append(
                     PoolPlace(**place, **units, permit=thing.name, permit_id=line, state=waiter.state)  # type: ignore[arg-type]
                 )
-            case quotas.LINES:
-                found.allowances.append(
+            case quotas.WAIT_QUEUE_KIND:
+                found.quotas.append(
                     AllowancePlace(**place, **units, allowance=thing.name, allowance_id=line, until=thing.until)  # type: ignore[arg-type]
                 )
             case _:
@@ -142,29 +142,29 @@ def sorted_out(view: View, waiters: Iterable[Waiter]) -> Waiting:
     return found
 
 
-def _behind(view: View, waiter: Waiter) -> str | UnsetType:
-    before = next(view.rows(WAITERS).backwards(LINE, (waiter.kind, waiter.line), before=waiter.place), None)
+def _predecessor(view: View, waiter: Waiter) -> str | UnsetType:
+    before = next(view.rows(WAITERS).backwards(QUEUE, (waiter.kind, waiter.line), before=waiter.place), None)
     return UNSET if before is None else before.holder
 
 
-def thing_of(view: View, kind: str, line: str) -> Thing:
+def summarize_resource(view: View, kind: str, line: str) -> ResourceSummary:
     """What the line is for, and who has it."""
     match kind:
-        case pools.LINES:
+        case pools.WAIT_QUEUE_KIND:
             pool = view.rows(pools.POOLS)[line]
-            grants = islice(pools.held(view, pool), HOLDERS_TOLD)
+            grants = islice(pools.live_grants(view, pool), HOLDERS_LISTED_MAX)
             held_by = [_held(view, grant.lease, grant.units) for grant in grants]
-            return Thing(pool.name, held_by, pools.available(view, pool, LAPSED_MAX), pool.units)
-        case quotas.LINES:
-            quota = view.rows(quotas.ALLOWANCES)[line]
+            return ResourceSummary(pool.name, held_by, pools.available(view, pool, EXPIRED_GRANTS_MAX), pool.units)
+        case quotas.WAIT_QUEUE_KIND:
+            quota = view.rows(quotas.QUOTAS)[line]
             until = time_text(quota.cooldown_until_ms) if quota.cooldown_until_ms > view.wall_now_ms else UNSET
             free = algorithms.left(quota.rate, quota.meter, view.wall_now_ms)
-            return Thing(quota.name, [], free, quota.rate.limit, until)
-        case claims.LINES:
+            return ResourceSummary(quota.name, [], free, quota.rate.limit, until)
+        case claims.WAIT_QUEUE_KIND:
             scope_id, _, key = line.partition("/")
             claim = view.rows(claims.CLAIMS).get((scope_id, key))
-            owned = claim is not None and claims.owned(view, claim)
-            return Thing(key, [_held(view, claim.lease)] if claim is not None and owned else [])
+            owned = claim is not None and claims.is_owned(view, claim)
+            return ResourceSummary(key, [_held(view, claim.lease)] if claim is not None and owned else [])
     raise AssertionError(f"it is not known how to tell of those who wait for {kind}")
 
 
@@ -172,7 +172,7 @@ def _held(view: View, lease: Lease, units: int | UnsetType = UNSET) -> HeldBy:
     return HeldBy(holder=lease.holder, lease_expires_at=view.lease_text(lease.deadline_ms), units=units)
 
 
-class Judge:
+class WaiterFilter:
     """Says who of many waiters is told, and looks at each run once.
 
     Only for one look: what it has found out stands only as long as nothing changes.
@@ -180,27 +180,27 @@ class Judge:
 
     def __init__(self, view: View) -> None:
         self._view = view
-        self._takes_work: dict[str, bool] = {}
+        self._active_runs: dict[str, bool] = {}
 
-    def waits(self, waiter: Waiter) -> bool:
-        if waiter.due_ms <= self._view.lease_now_ms or not self.takes_work(waiter.scope_id):
+    def is_waiting(self, waiter: Waiter) -> bool:
+        if waiter.due_ms <= self._view.lease_now_ms or not self.is_run_active(waiter.scope_id):
             return False
-        return waiter.state != wait_queue.ABSENT and (waiter.kind != claims.LINES or waiter.state != SIGNALED)
+        return waiter.state != wait_queue.ABSENT and (waiter.kind != claims.WAIT_QUEUE_KIND or waiter.state != SIGNALED)
 
-    def takes_work(self, scope_id: str) -> bool:
+    def is_run_active(self, scope_id: str) -> bool:
         """Whether neither the run nor one above it has ended."""
-        known = self._takes_work.get(scope_id)
+        known = self._active_runs.get(scope_id)
         if known is None:
-            scope = self._view.rows(runs.SCOPES).get(scope_id)
+            scope = self._view.rows(runs.RUNS).get(scope_id)
             known = scope is not None and runs.own_state(self._view, scope) == runs.ACTIVE
             if known and scope is not None and scope.parent_id is not None:
-                known = self.takes_work(scope.parent_id)
-            self._takes_work[scope_id] = known
+                known = self.is_run_active(scope.parent_id)
+            self._active_runs[scope_id] = known
         return known
 
 
 WAITS_LIMIT_DEFAULT = 1_000  # released clients ask for one page
-ARRIVALS_TOLD = 10  # of one barrier
+ARRIVALS_LISTED_MAX = 10  # of one barrier
 
 
 class ListWaits(Request, frozen=True):
@@ -208,7 +208,7 @@ class ListWaits(Request, frozen=True):
     cursor: Cursor | None = None
 
 
-class BarrierWait(Answer, frozen=True, kw_only=True):
+class BarrierWait(Response, frozen=True, kw_only=True):
     """A barrier at which somebody waits. missing: how many have yet to arrive. arrival_keys: of the last ten."""
 
     barrier_id: str
@@ -222,7 +222,7 @@ class BarrierWait(Answer, frozen=True, kw_only=True):
     arrival_keys: list[str]
 
 
-class OnceRun(Answer, frozen=True):
+class OnceRun(Response, frozen=True):
     """A key that somebody runs; whoever asks for its result waits for that one."""
 
     key: str
@@ -232,7 +232,7 @@ class OnceRun(Answer, frozen=True):
     lease_expires_at: str
 
 
-class Waits(Answer, frozen=True):
+class Waits(Response, frozen=True):
     """waiting: for units of pools; waiting_allowances: for units of quotas; waiting_claims: for keys."""
 
     now: str
@@ -253,20 +253,20 @@ class Section:
     matches: Callable[[View], Callable[[Any], bool]]
 
 
-def awaited(view: View, barrier: Barrier) -> bool:
+def has_waiters(view: View, barrier: Barrier) -> bool:
     """Whether somebody waits at the barrier by now."""
-    return barriers.last_arrival(view, barrier) is not None and barriers.seen(view, barrier) == barriers.OPEN
+    return barriers.last_arrival(view, barrier) is not None and barriers.effective_state(view, barrier) == barriers.OPEN
 
 
-def _is_run(view: View, judge: Judge, once: Once) -> bool:
+def _is_running(view: View, judge: WaiterFilter, once: Once) -> bool:
     """Whether somebody runs the key by now and others may wait for it."""
-    return leases.live(view, once.lease) and judge.takes_work(once.scope_id)
+    return leases.live(view, once.lease) and judge.is_run_active(once.scope_id)
 
 
 SECTIONS = (
-    Section(WAITERS, IN_SPACE, lambda view: Judge(view).waits),
-    Section(barriers.BARRIERS, barriers.OPEN_IN_SPACE, lambda view: partial(awaited, view)),
-    Section(once.ONCE, once.HELD_IN_SPACE, lambda view: partial(_is_run, view, Judge(view))),
+    Section(WAITERS, IN_SPACE, lambda view: WaiterFilter(view).is_waiting),
+    Section(barriers.BARRIERS, barriers.OPEN_IN_SPACE, lambda view: partial(has_waiters, view)),
+    Section(once.ONCE, once.HELD_IN_SPACE, lambda view: partial(_is_running, view, WaiterFilter(view))),
 )
 
 
@@ -288,14 +288,14 @@ def list_all(view: View, request: ListWaits) -> Waits:
             cursor = f"{number}."
         number += 1
     in_lines, at_barriers, run_once = found
-    waiting = sorted_out(view, in_lines)
+    waiting = group_by_kind(view, in_lines)
     return Waits(
-        time_text(view.told_now_ms),
+        time_text(view.read_now_ms),
         waiting.pools,
-        waiting.allowances,
+        waiting.quotas,
         waiting.claims,
-        [_at_barrier(view, barrier) for barrier in at_barriers],
-        [_run_once(view, once) for once in run_once],
+        [_barrier_view(view, barrier) for barrier in at_barriers],
+        [_once_view(view, once) for once in run_once],
         cursor,
     )
 
@@ -304,12 +304,12 @@ def _position(cursor: str | None) -> tuple[int, str | None]:
     """In which section a page begins, and with which cursor of that one. Raises VALIDATION_FAILED."""
     number, dot, inner = ("0", ".", "") if cursor is None else cursor.partition(".")
     if not dot or number not in map(str, range(len(SECTIONS))):
-        raise Refused(VALIDATION_FAILED, "cursor: not one that this list answered")
+        raise ApiError(VALIDATION_FAILED, "cursor: not one that this list answered")
     return int(number), inner or None
 
 
-def _at_barrier(view: View, barrier: Barrier) -> BarrierWait:
-    arrived, last = barriers.arrived(view, barrier), barriers.last_arrival(view, barrier)
+def _barrier_view(view: View, barrier: Barrier) -> BarrierWait:
+    arrived, last = barriers.arrival_count(view, barrier), barriers.last_arrival(view, barrier)
     assert last is not None, barrier
     newest = view.rows(barriers.ARRIVALS).backwards(barriers.NEWEST, (barrier.id, barrier.epoch))
     return BarrierWait(
@@ -321,10 +321,10 @@ def _at_barrier(view: View, barrier: Barrier) -> BarrierWait:
         arrived=arrived,
         missing=barrier.target - arrived,
         last_arrival_at=time_text(last.at_ms),
-        arrival_keys=[arrival.key for arrival in islice(newest, ARRIVALS_TOLD)],
+        arrival_keys=[arrival.key for arrival in islice(newest, ARRIVALS_LISTED_MAX)],
     )
 
 
-def _run_once(view: View, once: Once) -> OnceRun:
+def _once_view(view: View, once: Once) -> OnceRun:
     lease = once.lease
     return OnceRun(once.key, once.scope_id, lease.holder, time_text(lease.since_ms), view.lease_text(lease.deadline_ms))

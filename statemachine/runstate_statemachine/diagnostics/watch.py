@@ -18,12 +18,12 @@ from runstate_statemachine.core.context import View, last_number, numbers_lost
 from runstate_statemachine.core.declarations import READ, query
 from runstate_statemachine.core.events import EVENTS, Event, events_after, events_before, floor
 from runstate_statemachine.runs.state import find, in_subtree
-from runstate_statemachine.schema.errors import CURSOR_EXPIRED, NOT_FOUND, VALIDATION_FAILED, Refused
-from runstate_statemachine.schema.types import LIST_LIMIT_DEFAULT, Answer, Cursor, Id, Limit, Request, Text, time_text
+from runstate_statemachine.schema.errors import CURSOR_EXPIRED, NOT_FOUND, VALIDATION_FAILED, ApiError
+from runstate_statemachine.schema.types import LIST_LIMIT_DEFAULT, Cursor, Id, Limit, Request, Response, Text, time_text
 from runstate_statemachine.store.pagination import EXAMINED_MAX
 from runstate_statemachine.store.tables import Store, Topic
 
-Backward: TypeAlias = Callable[[Store, str, int | None], Iterator[Event]]  # events of a space below a position
+ReverseReader: TypeAlias = Callable[[Store, str, int | None], Iterator[Event]]  # events of a space below a position
 
 WAIT_SECONDS_DEFAULT = 5  # released clients give up after 10
 
@@ -58,12 +58,12 @@ class WatchEvents(Request, frozen=True):
     )
 
 
-class Aggregate(Answer, frozen=True):
+class Aggregate(Response, frozen=True):
     type: str
     id: str
 
 
-class EventView(Answer, frozen=True):
+class EventView(Response, frozen=True):
     event_id: str
     type: str
     aggregate: Aggregate
@@ -72,7 +72,7 @@ class EventView(Answer, frozen=True):
     payload: Raw
 
 
-class EventPage(Answer, frozen=True):
+class EventPage(Response, frozen=True):
     """next_cursor: read up to here, whether or not anything matched. more: there is more to read at once."""
 
     events: list[EventView]
@@ -87,26 +87,26 @@ class Filter:
         self._view = view
         named = [type_ for type_ in (request.types or "").split(",") if type_]
         self._types = frozenset(named)
-        self._beginnings = tuple(type_[:-1] for type_ in named if type_.endswith(".*"))
+        self._prefixes = tuple(type_[:-1] for type_ in named if type_.endswith(".*"))
         self._aggregate = _aggregate(request.aggregate)
         self._root = None if request.scope_id is None else find(view, request.scope_id).id
-        self._below: dict[str, bool] = {}
+        self._subtree_cache: dict[str, bool] = {}
 
     def matches(self, event: Event) -> bool:
-        if self._types and event.type not in self._types and not event.type.startswith(self._beginnings):
+        if self._types and event.type not in self._types and not event.type.startswith(self._prefixes):
             return False
         if self._aggregate is not None and (event.aggregate_type, event.aggregate_id) != self._aggregate:
             return False
         return self._root is None or (event.scope_id is not None and self._in_subtree(event.scope_id, self._root))
 
     def _in_subtree(self, scope_id: str, root_id: str) -> bool:
-        below = self._below.get(scope_id)
+        below = self._subtree_cache.get(scope_id)
         if below is None:
-            below = self._below[scope_id] = in_subtree(self._view, scope_id, root_id)
+            below = self._subtree_cache[scope_id] = in_subtree(self._view, scope_id, root_id)
         return below
 
 
-def read_back(view: View, reader: Backward, request: Any, matches: Callable[[Event], bool]) -> Backwards:
+def read_back(view: View, reader: ReverseReader, request: Any, matches: Callable[[Event], bool]) -> ReversePage:
     """A page of events, the newest first. request: has a limit, and a cursor that such a page gave.
 
     There is no gap to refuse: what is gone already is the end.
@@ -116,14 +116,14 @@ def read_back(view: View, reader: Backward, request: Any, matches: Callable[[Eve
     for examined, event in enumerate(reader(view.store, view.space, before)):
         if len(found) == request.limit or examined == EXAMINED_MAX:
             assert before is not None
-            return Backwards(found, cursor_of(before), True)
+            return ReversePage(found, cursor_of(before), True)
         before = event.position
         if matches(event):
             found.append(event)
-    return Backwards(found, cursor_of(before or 0), False)
+    return ReversePage(found, cursor_of(before or 0), False)
 
 
-class Backwards(NamedTuple):
+class ReversePage(NamedTuple):
     events: list[Event]
     cursor: str
     more: bool
@@ -134,7 +134,7 @@ def _aggregate(text: str | None) -> tuple[str, str] | None:
         return None
     kind, colon, id_ = text.partition(":")
     if not (kind and colon and id_):
-        raise Refused(VALIDATION_FAILED, "aggregate: must be a type and an id, such as claim:KEY")
+        raise ApiError(VALIDATION_FAILED, "aggregate: must be a type and an id, such as claim:KEY")
     return kind, id_
 
 
@@ -145,7 +145,7 @@ def cursor_of(position: int) -> str:
 def _position_of(cursor: str) -> int:
     found = _CURSOR.match(cursor)
     if found is None:
-        raise Refused(VALIDATION_FAILED, "cursor: not one that events or watch answered")
+        raise ApiError(VALIDATION_FAILED, "cursor: not one that events or watch answered")
     return int(found[1], 16)
 
 
@@ -154,7 +154,7 @@ def _retained(view: View, cursor: str) -> int:
     position = _position_of(cursor)
     lost = position > last_number(view) or numbers_lost(view, position)
     if lost or position < floor(view.store, view.space):
-        raise Refused(CURSOR_EXPIRED, "the cursor is older than the retained events, or of another cluster")
+        raise ApiError(CURSOR_EXPIRED, "the cursor is older than the retained events, or of another cluster")
     return position
 
 
@@ -165,11 +165,11 @@ def _read(view: View, after: int, limit: int, wanted: Filter) -> EventPage:
             return EventPage(events=found, next_cursor=cursor_of(after), more=True)
         after = event.position
         if wanted.matches(event):
-            found.append(shown(event))
+            found.append(event_view(event))
     return EventPage(events=found, next_cursor=cursor_of(max(after, last_number(view))))
 
 
-def shown(event: Event) -> EventView:
+def event_view(event: Event) -> EventView:
     return EventView(
         event_id=cursor_of(event.position),
         type=event.type,
@@ -189,7 +189,7 @@ def list_retained(view: View, request: ListEvents) -> EventPage:
     wanted = Filter(view, request)
     if request.order == "newest":
         page = read_back(view, events_before, request, wanted.matches)
-        return EventPage([shown(event) for event in page.events], page.cursor, page.more or UNSET)
+        return EventPage([event_view(event) for event in page.events], page.cursor, page.more or UNSET)
     after = floor(view.store, view.space) if request.cursor is None else _retained(view, request.cursor)
     return _read(view, after, request.limit, wanted)
 
@@ -202,7 +202,7 @@ def _settled(page: EventPage) -> bool:
     return bool(page.events) or page.more is True
 
 
-def _again(request: WatchEvents, page: EventPage) -> WatchEvents:
+def _next_request(request: WatchEvents, page: EventPage) -> WatchEvents:
     return msgspec.structs.replace(request, cursor=page.next_cursor)
 
 
@@ -213,7 +213,7 @@ def _again(request: WatchEvents, page: EventPage) -> WatchEvents:
     errors=(CURSOR_EXPIRED, NOT_FOUND),
     topics=_changes,
     settled=_settled,
-    again=_again,
+    again=_next_request,
 )
 def watch(view: View, request: WatchEvents) -> EventPage:
     """The next events behind the cursor that match, waiting for them; without a cursor from now on."""

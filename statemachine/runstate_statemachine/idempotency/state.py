@@ -18,23 +18,23 @@ from msgspec import UNSET, Meta, UnsetType
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import operation
 from runstate_statemachine.idempotency import acknowledged_keys
-from runstate_statemachine.schema.errors import IDEMPOTENCY_CONFLICT, SERVICE_RATE_LIMITED, VALIDATION_FAILED, Refused
-from runstate_statemachine.schema.types import Answer, Record, Request
-from runstate_statemachine.store.tables import Due, Ordered, Table, Tally
+from runstate_statemachine.schema.errors import IDEMPOTENCY_CONFLICT, SERVICE_RATE_LIMITED, VALIDATION_FAILED, ApiError
+from runstate_statemachine.schema.types import Record, Request, Response
+from runstate_statemachine.store.tables import Due, Ordered, Sum, Table
 from runstate_statemachine.tenancy.spaces import SPACES
 
-KEPT_MS = 15 * 60_000
-KEPT_AT_LEAST_MS = 2 * 60_000
+RETENTION_MS = 15 * 60_000
+RETENTION_MIN_MS = 2 * 60_000
 BYTES_MAX = 256 << 20  # level 1: the limit of all spaces together; level 2: the lowest limit of one space
 SPACE_SHARE = 8  # a space may fill one eighth of its maxBytes with these records
 ACKNOWLEDGED_AT_ONCE = 512
 EVICTED_AT_ONCE = 64
-FORGOTTEN_AT_ONCE = 1_024  # more than one entry brings
+PURGED_AT_ONCE = 1_024  # more than one entry brings
 
 _WAITING = 202
 
 
-class Answered(Record, frozen=True):
+class StoredResponse(Record, frozen=True):
     """at_ms: lease time from which on it ages. message_id: has the payload of the body (`stored_payloads`)."""
 
     space: str
@@ -48,7 +48,7 @@ class Answered(Record, frozen=True):
     message_id: str | UnsetType = UNSET
 
 
-class Forgetting(Record, frozen=True):
+class PurgeSchedule(Record, frozen=True):
     """There while there are answers: one due item for all of them. at_ms: lease time at which the oldest may go.
 
     It is no further away than an answer is kept: the oldest may begin to age much later than what comes next.
@@ -57,73 +57,75 @@ class Forgetting(Record, frozen=True):
     at_ms: int
 
 
-def _weight(answered: Answered) -> int:
+def _weight(answered: StoredResponse) -> int:
     return 256 + len(answered.key) + len(answered.body)
 
 
-OLDEST: Ordered[Answered] = Ordered(group=lambda _: 0, order=lambda a: (a.at_ms, a.index, a.position), rising=True)
-SPACE_BYTES: Tally[Answered] = Tally(group=lambda a: a.space, amount=_weight)
+OLDEST: Ordered[StoredResponse] = Ordered(
+    group=lambda _: 0, order=lambda a: (a.at_ms, a.index, a.position), rising=True
+)
+SPACE_BYTES: Sum[StoredResponse] = Sum(group=lambda a: a.space, amount=_weight)
 
-ANSWERS = Table(
+RESPONSES = Table(
     "idempotency",
-    Answered,
+    StoredResponse,
     key=lambda a: (a.space, a.key),
     space=lambda a: a.space,
     weight=_weight,
-    awaited=False,
+    watchable=False,
     indexes=(OLDEST, SPACE_BYTES),
 )
 
 
-def _forget(context: Context, forgetting: Forgetting) -> None:
-    rows, now_ms = context.rows(ANSWERS), context.lease_now_ms
-    oldest = islice(rows.ordered(OLDEST, 0), FORGOTTEN_AT_ONCE)
-    for answered in list(takewhile(lambda a: a.at_ms + KEPT_MS <= now_ms, oldest)):
+def _purge(context: Context, forgetting: PurgeSchedule) -> None:
+    rows, now_ms = context.rows(RESPONSES), context.lease_now_ms
+    oldest = islice(rows.ordered(OLDEST, 0), PURGED_AT_ONCE)
+    for answered in list(takewhile(lambda a: a.at_ms + RETENTION_MS <= now_ms, oldest)):
         rows.delete((answered.space, answered.key))
     left = rows.first(OLDEST, 0)
     if left is None:
-        context.rows(FORGETTING).delete("answers")
+        context.rows(PURGE_SCHEDULE).delete("answers")
     else:
-        full_second_ms = -(-(left.at_ms + KEPT_MS) // 1000) * 1000
-        context.rows(FORGETTING).put(Forgetting(min(max(now_ms + 1, full_second_ms), now_ms + KEPT_MS)))
+        full_second_ms = -(-(left.at_ms + RETENTION_MS) // 1000) * 1000
+        context.rows(PURGE_SCHEDULE).put(PurgeSchedule(min(max(now_ms + 1, full_second_ms), now_ms + RETENTION_MS)))
 
 
-FORGETTING = Table(
+PURGE_SCHEDULE = Table(
     "idempotency_forgetting",
-    Forgetting,
+    PurgeSchedule,
     key=lambda _: "answers",
-    due=(Due("idempotency.forget", "lease", at=lambda f: f.at_ms, run=_forget),),
+    due=(Due("idempotency.forget", "lease", at=lambda f: f.at_ms, run=_purge),),
 )
 
 
-def recall(view: View, key: str, fingerprint: bytes) -> Answered | None:
+def recall(view: View, key: str, fingerprint: bytes) -> StoredResponse | None:
     """The kept answer of the same request, None if there is none.
 
     Raises IDEMPOTENCY_CONFLICT when the key was used for another request, or its response was acknowledged.
     """
-    answered = view.rows(ANSWERS).get((view.space, key))
-    if answered is None or answered.at_ms + KEPT_MS <= view.lease_now_ms:
+    answered = view.rows(RESPONSES).get((view.space, key))
+    if answered is None or answered.at_ms + RETENTION_MS <= view.lease_now_ms:
         if acknowledged_keys.contains(view, key):
             text = f"the request with idempotency key {key!r} was already applied and its response acknowledged"
-            raise Refused(IDEMPOTENCY_CONFLICT, f"{text}; use a new key for a new request")
+            raise ApiError(IDEMPOTENCY_CONFLICT, f"{text}; use a new key for a new request")
         return None
     if answered.fingerprint != fingerprint:
-        raise Refused(
+        raise ApiError(
             IDEMPOTENCY_CONFLICT, f"idempotency key {key!r} was used for another request; use a new key for a new one"
         )
     return answered
 
 
-def make_room(context: Context) -> None:
+def ensure_capacity(context: Context) -> None:
     """Raise SERVICE_RATE_LIMITED unless the space can store another response."""
     if context.feature_level < 2:
         _evict(context)
         return
-    used = context.rows(ANSWERS).tally(SPACE_BYTES, context.space)
+    used = context.rows(RESPONSES).total(SPACE_BYTES, context.space)
     space = context.rows(SPACES).get(context.space)
     limit = BYTES_MAX if space is None else max(BYTES_MAX, space.settings.max_bytes // SPACE_SHARE)
     if used > limit:
-        raise Refused(
+        raise ApiError(
             SERVICE_RATE_LIMITED,
             f"the idempotency records of this space have reached their limit of {limit} bytes; retry later, "
             "acknowledge responses (POST /idempotency/acknowledge), or raise the space's maxBytes",
@@ -133,29 +135,29 @@ def make_room(context: Context) -> None:
 
 def _evict(context: Context) -> None:
     """Drop the oldest answers while the bound is exceeded; SERVICE_RATE_LIMITED when they are too young for that."""
-    rows = context.rows(ANSWERS)
+    rows = context.rows(RESPONSES)
     for _ in range(EVICTED_AT_ONCE):
         if rows.weight <= BYTES_MAX:
             return
         oldest = rows.first(OLDEST, 0)
         assert oldest is not None
-        if oldest.at_ms + KEPT_AT_LEAST_MS > context.lease_now_ms:
-            wait_ms = oldest.at_ms + KEPT_AT_LEAST_MS - context.lease_now_ms
+        if oldest.at_ms + RETENTION_MIN_MS > context.lease_now_ms:
+            wait_ms = oldest.at_ms + RETENTION_MIN_MS - context.lease_now_ms
             text = "the idempotency store is full; retry later, or run `runstate cluster feature-level 2` to enlarge it"
-            raise Refused(SERVICE_RATE_LIMITED, text, retry_after_ms=wait_ms)
+            raise ApiError(SERVICE_RATE_LIMITED, text, retry_after_ms=wait_ms)
         rows.delete((oldest.space, oldest.key))
 
 
 def drop(context: Context, key: str) -> None:
     """Forget the answer of a request whose place in a line came to nothing, so that a repeat tries afresh."""
-    if (context.space, key) in context.rows(ANSWERS):
-        context.rows(ANSWERS).delete((context.space, key))
+    if (context.space, key) in context.rows(RESPONSES):
+        context.rows(RESPONSES).delete((context.space, key))
 
 
-def bar(context: Context, key: str) -> None:
+def block_key(context: Context, key: str) -> None:
     """Have whatever comes with that key from now on refused, as long as an answer would be kept."""
-    with suppress(Refused):  # without room for it, what comes late is only not noticed
-        make_room(context)
+    with suppress(ApiError):  # without room for it, what comes late is only not noticed
+        ensure_capacity(context)
         keep(context, key, b"", 0, b"")
 
 
@@ -163,8 +165,8 @@ def keep(
     context: Context, key: str, fingerprint: bytes, status: int, body: bytes, message_id: str | UnsetType = UNSET
 ) -> None:
     """Keep the answer of an operation that just succeeded and changed something."""
-    context.rows(ANSWERS).put(
-        Answered(
+    context.rows(RESPONSES).put(
+        StoredResponse(
             space=context.space,
             key=key,
             fingerprint=fingerprint,
@@ -172,12 +174,12 @@ def keep(
             body=body,
             index=context.index,
             position=context.position,
-            at_ms=context.lease_now_ms + context.place_ms,
+            at_ms=context.lease_now_ms + context.wait_ttl_ms,
             message_id=message_id,
         )
     )
-    if not context.rows(FORGETTING):
-        context.rows(FORGETTING).put(Forgetting(context.lease_now_ms + KEPT_MS))
+    if not context.rows(PURGE_SCHEDULE):
+        context.rows(PURGE_SCHEDULE).put(PurgeSchedule(context.lease_now_ms + RETENTION_MS))
 
 
 class AcknowledgeResponses(Request, frozen=True):
@@ -186,7 +188,7 @@ class AcknowledgeResponses(Request, frozen=True):
     keys: Annotated[list[Annotated[str, Meta(min_length=1, max_length=255)]], Meta(max_length=ACKNOWLEDGED_AT_ONCE)]
 
 
-class ResponsesAcknowledged(Answer, frozen=True):
+class ResponsesAcknowledged(Response, frozen=True):
     """deleted: how many of the keys had a stored response."""
 
     deleted: int
@@ -205,12 +207,12 @@ def acknowledge(context: Context, request: AcknowledgeResponses) -> ResponsesAck
     A late request with such a key is refused with IDEMPOTENCY_CONFLICT and is not applied again. Keys without a stored
     response, and keys of requests that are still in a wait queue, are ignored.
     """
-    rows, deleted = context.rows(ANSWERS), 0
+    rows, deleted = context.rows(RESPONSES), 0
     masks: dict[acknowledged_keys.BlockId, int] = {}
     for key in request.keys:
         location = acknowledged_keys.locate(context, key)
         if location is None:
-            raise Refused(VALIDATION_FAILED, f"keys: {key!r} must have the form SESSION:NUMBER, such as 'c41f9a:17'")
+            raise ApiError(VALIDATION_FAILED, f"keys: {key!r} must have the form SESSION:NUMBER, such as 'c41f9a:17'")
         answered = rows.get((context.space, key))
         if answered is not None and answered.status != _WAITING:
             block_id, mask = location
@@ -218,6 +220,6 @@ def acknowledge(context: Context, request: AcknowledgeResponses) -> ResponsesAck
             rows.delete((context.space, key))
             deleted += 1
     for block_id, mask in sorted(masks.items()):
-        acknowledged_keys.add(context, block_id, mask, KEPT_MS)
-    context.notes += deleted + len(masks)  # housekeeping does not count against a plan
+        acknowledged_keys.add(context, block_id, mask, RETENTION_MS)
+    context.unmetered_changes += deleted + len(masks)  # housekeeping does not count against a plan
     return ResponsesAcknowledged(deleted)

@@ -16,11 +16,11 @@ from msgspec import Raw
 
 from runstate_statemachine.core.cluster_record import generation_floor
 from runstate_statemachine.core.context import Context, View
-from runstate_statemachine.schema.errors import LEASE_RENEWALS_EXHAUSTED, STALE_CLAIM, Refused
+from runstate_statemachine.schema.errors import LEASE_RENEWALS_EXHAUSTED, STALE_CLAIM, ApiError
 from runstate_statemachine.schema.types import Record
 from runstate_statemachine.tenancy.spaces import SPACES
 
-OBSERVATION_TOLD_BYTES_MAX = 4_096  # of a longer one an event tells the size
+OBSERVATION_EVENT_BYTES_MAX = 4_096  # of a longer one an event tells the size
 
 
 class Lease(Record, frozen=True):
@@ -49,7 +49,7 @@ def grant(
     first_ms: how long it lasts until its first renewal, when that is not `seconds`.
     """
     now_ms = context.lease_now_ms
-    generation = never_given(context, generation)
+    generation = unused_generation(context, generation)
     return Lease(
         context.token(thing, generation),
         generation,
@@ -62,7 +62,7 @@ def grant(
     )
 
 
-def never_given(view: View, generation: int) -> int:
+def unused_generation(view: View, generation: int) -> int:
     """The generation, or the first one that nobody was given before the cluster began anew from a copy."""
     return max(generation, generation_floor(view.store) + 1)
 
@@ -75,7 +75,7 @@ def renewed(view: View, lease: Lease, seconds: int | None) -> Lease:
     """
     hold_max_seconds = view.rows(SPACES)[view.space].settings.max_hold_seconds
     if view.lease_now_ms - lease.acquired_at_ms >= hold_max_seconds * 1000:
-        raise Refused(
+        raise ApiError(
             LEASE_RENEWALS_EXHAUSTED,
             f"held for {hold_max_seconds} seconds, the maxHoldSeconds of the space; hand it back and ask again",
             maxHoldSeconds=hold_max_seconds,
@@ -108,12 +108,14 @@ def require(view: View, lease: Lease, token: str) -> None:
         raise stale()
 
 
-def stale() -> Refused:
+def stale() -> ApiError:
     """The refusal of every call whose token is not the current one, whatever became of it."""
-    return Refused(STALE_CLAIM, "the token is not the current one: the lease lapsed, was handed back or was taken over")
+    return ApiError(
+        STALE_CLAIM, "the token is not the current one: the lease lapsed, was handed back or was taken over"
+    )
 
 
-def thing_of(token: str) -> str:
+def resource_of(token: str) -> str:
     """The thing that a token claims to be for. Only the comparison with the thing's own token proves it."""
     return token.partition(".")[0]
 
@@ -123,10 +125,10 @@ def left_ms(view: View, lease: Lease) -> int:
     return max(0, lease.deadline_ms - view.lease_now_ms)
 
 
-def told(observation: bytes | None) -> dict[str, Any]:
+def observation_fields(observation: bytes | None) -> dict[str, Any]:
     """What the event of a release says of the observation that came with it, which is JSON; None is null."""
     if observation is None:
         return {}
-    if len(observation) > OBSERVATION_TOLD_BYTES_MAX:
+    if len(observation) > OBSERVATION_EVENT_BYTES_MAX:
         return {"observationBytes": len(observation)}
     return {"observation": Raw(observation)}

@@ -32,11 +32,11 @@ from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import event_types
 from runstate_statemachine.idempotency import state as idempotency
 from runstate_statemachine.leasing import waiter_outcomes
-from runstate_statemachine.leasing.waiter_outcomes import CANCELLED, EXPIRED, KEPT_MS, Ended
+from runstate_statemachine.leasing.waiter_outcomes import CANCELLED, EXPIRED, RETENTION_MS, WaiterOutcome
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.schema.log_entry import Idempotency
 from runstate_statemachine.schema.types import Record
-from runstate_statemachine.store.tables import AtWork, Due, Ordered, Table, Tally, Topic
+from runstate_statemachine.store.tables import AgentLeases, Due, Ordered, Sum, Table, Topic
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +53,7 @@ class Kind:
 
     moved: Callable[[Context, str], None]
     kept: bool
-    told: Callable[[View, str], dict[str, Any]]
+    describe: Callable[[View, str], dict[str, Any]]
     leased: bool
     check: Callable[[Context, Any], None]
 
@@ -159,7 +159,7 @@ def join(
 
 
 def emit(context: Context, type_: str, waiter: Waiter, **facts: Any) -> None:
-    told = KINDS[waiter.kind].told(context, waiter.line)
+    told = KINDS[waiter.kind].describe(context, waiter.line)
     context.emit(
         type_, ("waiter", waiter.id), waiter.scope_id, holder=waiter.holder, units=waiter.units, **told, **facts
     )
@@ -167,14 +167,16 @@ def emit(context: Context, type_: str, waiter: Waiter, **facts: Any) -> None:
 
 def pass_through(
     context: Context, kind: str, line: str, *, scope_id: str, holder: str, units: int, state: str, result: str
-) -> Ended:
+) -> WaiterOutcome:
     """What `join` and `serve` leave behind, in one, of a caller who is served without waiting, in a kept line."""
-    id_, since_ms, forget_at_ms = context.new_id("wtr"), context.wall_now_ms, context.lease_now_ms + KEPT_MS
-    ended = Ended(id_, context.space, kind, line, scope_id, holder, units, state, result, since_ms, forget_at_ms)
+    id_, since_ms, forget_at_ms = context.new_id("wtr"), context.wall_now_ms, context.lease_now_ms + RETENTION_MS
+    ended = WaiterOutcome(
+        id_, context.space, kind, line, scope_id, holder, units, state, result, since_ms, forget_at_ms
+    )
     return waiter_outcomes.note(context, ended)
 
 
-def call_up(context: Context, kind: str, line: str, *, unsignalled: bool = False) -> Waiter | None:
+def select_next(context: Context, kind: str, line: str, *, unsignalled: bool = False) -> Waiter | None:
     """The one whose turn it is; those before it who no longer stand in the line are removed.
 
     unsignalled: the first of those for whom nothing is set aside yet.
@@ -182,10 +184,10 @@ def call_up(context: Context, kind: str, line: str, *, unsignalled: bool = False
     the first then, so that the line's `moved` is called again. The same holds while the first is being probed.
     """
     rows = context.rows(WAITERS)
-    index = UNSIGNALLED if unsignalled else LINE
+    index = UNSIGNALLED if unsignalled else QUEUE
     for passed in range(PASSED_MAX + 1):
         first = rows.first(index, (kind, line))
-        if first is None or standing(context, first):
+        if first is None or is_waiting(context, first):
             return None if first is None or unconfirmed(first) else first
         if passed < PASSED_MAX:
             give_up(context, first)
@@ -206,7 +208,7 @@ def withdraw(context: Context, kind: str, line: str) -> Waiter | None:
     """Set nothing aside any more for the last one that is signalled: it waits on in its place. None: it had gone."""
     last = context.rows(WAITERS).first(LAST_SIGNALLED, (kind, line))
     assert last is not None, (kind, line)
-    if not standing(context, last):
+    if not is_waiting(context, last):
         give_up(context, last)
         return None
     waits = msgspec.structs.replace(last, state=WAITING, due_ms=last.patient_until_ms, patient_until_ms=0)
@@ -219,7 +221,7 @@ def serve(context: Context, waiter: Waiter, state: str = "", result: str = "") -
     state, result: of a kept one, the kind's word for having been served, and the id of what it got.
     """
     context.rows(WAITERS).delete(waiter.id)
-    if _is_kept(waiter):
+    if _records_outcome(waiter):
         assert state, waiter
         waiter_outcomes.note(context, _ended(context, waiter, state, result))
 
@@ -229,13 +231,13 @@ def leave(context: Context, waiter: Waiter, state: str = "") -> None:
 
     Calls the line's `moved` when that may let another one take its turn. state: of a kept one, as in `give_up`.
     """
-    was_next = moves(context, waiter)
+    was_next = blocks_next(context, waiter)
     give_up(context, waiter, state)
     if was_next:
         KINDS[waiter.kind].moved(context, waiter.line)
 
 
-def moves(context: Context, waiter: Waiter) -> bool:
+def blocks_next(context: Context, waiter: Waiter) -> bool:
     """Whether another one's turn may come when this one leaves."""
     if waiter.state == SIGNALED:
         return True
@@ -250,7 +252,7 @@ def give_up(context: Context, waiter: Waiter, state: str = "") -> None:
     """
     context.rows(WAITERS).delete(waiter.id)
     emit(context, "waiter.left", waiter, state=state or _end_of(context, waiter))
-    if _is_kept(waiter):
+    if _records_outcome(waiter):
         waiter_outcomes.note(context, _ended(context, waiter, state or _end_of(context, waiter)))
     elif waiter.keyed is not None:
         idempotency.drop(context, waiter.keyed[0])
@@ -273,18 +275,20 @@ def any_above(view: View, kind: str, line: str, units: int) -> bool:
     return next(view.rows(WAITERS).ordered(BY_UNITS, (kind, line), after=(units, NUMBER_MAX)), None) is not None
 
 
-def _is_kept(waiter: Waiter) -> bool:
+def _records_outcome(waiter: Waiter) -> bool:
     return KINDS[waiter.kind].kept and not waiter.lease_seconds
 
 
 def _end_of(view: View, waiter: Waiter) -> str:
     """The end of the run counts, for it may be written down much later than it was told."""
-    return EXPIRED if waiter.due_ms <= view.lease_now_ms and _run_goes_on(view, waiter) else CANCELLED
+    return EXPIRED if waiter.due_ms <= view.lease_now_ms and _run_is_active(view, waiter) else CANCELLED
 
 
-def _ended(view: View, waiter: Waiter, state: str, result: str = "") -> Ended:
-    w, forget_at_ms = waiter, view.lease_now_ms + KEPT_MS
-    return Ended(w.id, w.space, w.kind, w.line, w.scope_id, w.holder, w.units, state, result, w.since_ms, forget_at_ms)
+def _ended(view: View, waiter: Waiter, state: str, result: str = "") -> WaiterOutcome:
+    w, forget_at_ms = waiter, view.lease_now_ms + RETENTION_MS
+    return WaiterOutcome(
+        w.id, w.space, w.kind, w.line, w.scope_id, w.holder, w.units, state, result, w.since_ms, forget_at_ms
+    )
 
 
 # ---------------------------------------------------------------------- looking at a line
@@ -293,10 +297,10 @@ def _ended(view: View, waiter: Waiter, state: str, result: str = "") -> Ended:
 def find(view: View, waiter_id: str) -> Waiter | None:
     """The waiter of that id in the request's space, if it stands in its line."""
     waiter = view.rows(WAITERS).get(waiter_id)
-    return None if waiter is None or waiter.space != view.space or not standing(view, waiter) else waiter
+    return None if waiter is None or waiter.space != view.space or not is_waiting(view, waiter) else waiter
 
 
-def ended(view: View, waiter_id: str) -> Ended | None:
+def ended(view: View, waiter_id: str) -> WaiterOutcome | None:
     """How the waiter of that id in the request's space ended, if its line is kept and that is still known.
 
     Whoever has no time left, or whose run takes no new work, has ended, whether or not the sweep came by.
@@ -304,14 +308,14 @@ def ended(view: View, waiter_id: str) -> Ended | None:
     waiter = view.rows(WAITERS).get(waiter_id)
     if waiter is None:
         return waiter_outcomes.find(view, waiter_id)
-    if waiter.space != view.space or not _is_kept(waiter) or standing(view, waiter):
+    if waiter.space != view.space or not _records_outcome(waiter) or is_waiting(view, waiter):
         return None
     return _ended(view, waiter, _end_of(view, waiter))
 
 
-def standing(view: View, waiter: Waiter) -> bool:
+def is_waiting(view: View, waiter: Waiter) -> bool:
     """Whether the waiter still stands in its line by now: it has time left, and its run takes new work."""
-    return waiter.due_ms > view.lease_now_ms and _run_goes_on(view, waiter)
+    return waiter.due_ms > view.lease_now_ms and _run_is_active(view, waiter)
 
 
 def unconfirmed(waiter: Waiter) -> bool:
@@ -319,8 +323,8 @@ def unconfirmed(waiter: Waiter) -> bool:
     return waiter.state == ABSENT or (waiter.state == WAITING and waiter.check_at_ms is not UNSET)
 
 
-def _run_goes_on(view: View, waiter: Waiter) -> bool:
-    scope = view.rows(runs.SCOPES).get(waiter.scope_id)
+def _run_is_active(view: View, waiter: Waiter) -> bool:
+    scope = view.rows(runs.RUNS).get(waiter.scope_id)
     return scope is not None and runs.ended(view, scope) is None
 
 
@@ -329,9 +333,9 @@ def head(view: View, kind: str, line: str, *, unsignalled: bool = False) -> Wait
 
     unsignalled: among those for whom nothing is set aside yet.
     """
-    index = UNSIGNALLED if unsignalled else LINE
+    index = UNSIGNALLED if unsignalled else QUEUE
     for passed, waiter in enumerate(view.rows(WAITERS).ordered(index, (kind, line))):
-        if passed == PASSED_MAX or standing(view, waiter):
+        if passed == PASSED_MAX or is_waiting(view, waiter):
             return waiter
     return None
 
@@ -339,22 +343,22 @@ def head(view: View, kind: str, line: str, *, unsignalled: bool = False) -> Wait
 def position(view: View, waiter: Waiter) -> int:
     """1 for the first in line."""
     rows, group = view.rows(WAITERS), (waiter.kind, waiter.line)
-    return rows.count(LINE, group) - rows.count(LINE, group, after=waiter.place) + (waiter.state == ABSENT)
+    return rows.count(QUEUE, group) - rows.count(QUEUE, group, after=waiter.place) + (waiter.state == ABSENT)
 
 
 def length(view: View, kind: str, line: str) -> int:
     """How many have a place in the line."""
-    return view.rows(WAITERS).count(LINE, (kind, line))
+    return view.rows(WAITERS).count(QUEUE, (kind, line))
 
 
-def asked(view: View, kind: str, line: str) -> int:
+def requested_units(view: View, kind: str, line: str) -> int:
     """Units that those ask for who wait, also those whom the sweep has yet to remove."""
-    return view.rows(WAITERS).tally(ASKED, (kind, line))
+    return view.rows(WAITERS).total(REQUESTED, (kind, line))
 
 
-def set_aside(view: View, kind: str, line: str) -> int:
+def reserved_units(view: View, kind: str, line: str) -> int:
     """Units set aside for those who are signalled, also for those whom the sweep has yet to remove."""
-    return view.rows(WAITERS).tally(SET_ASIDE, (kind, line))
+    return view.rows(WAITERS).total(RESERVED, (kind, line))
 
 
 def topic(waiter_id: str) -> Topic:
@@ -365,21 +369,21 @@ def topic(waiter_id: str) -> Topic:
 # ---------------------------------------------------------------------- the table
 
 
-def line_of(waiter: Waiter) -> tuple[str, str]:
+def queue_of(waiter: Waiter) -> tuple[str, str]:
     return waiter.kind, waiter.line
 
 
-LINE: Ordered[Waiter] = Ordered(group=line_of, order=lambda w: w.place, states=(WAITING, SIGNALED), fixed=True)
-UNSIGNALLED: Ordered[Waiter] = Ordered(group=line_of, order=lambda w: w.place, states=(WAITING,), fixed=True)
-LAST_SIGNALLED: Ordered[Waiter] = Ordered(group=line_of, order=lambda w: -w.place, states=(SIGNALED,), fixed=True)
-BY_UNITS: Ordered[Waiter] = Ordered(group=line_of, order=lambda w: (w.units, w.place), states=(WAITING, ABSENT))
-ASKED: Tally[Waiter] = Tally(group=line_of, amount=lambda w: w.units, states=(WAITING,))
-SET_ASIDE: Tally[Waiter] = Tally(group=line_of, amount=lambda w: w.units, states=(SIGNALED,))
-IN_SCOPE: Ordered[Waiter] = Ordered(group=lambda w: w.scope_id, order=lambda w: w.place, fixed=True)
+QUEUE: Ordered[Waiter] = Ordered(group=queue_of, order=lambda w: w.place, states=(WAITING, SIGNALED), fixed=True)
+UNSIGNALLED: Ordered[Waiter] = Ordered(group=queue_of, order=lambda w: w.place, states=(WAITING,), fixed=True)
+LAST_SIGNALLED: Ordered[Waiter] = Ordered(group=queue_of, order=lambda w: -w.place, states=(SIGNALED,), fixed=True)
+BY_UNITS: Ordered[Waiter] = Ordered(group=queue_of, order=lambda w: (w.units, w.place), states=(WAITING, ABSENT))
+REQUESTED: Sum[Waiter] = Sum(group=queue_of, amount=lambda w: w.units, states=(WAITING,))
+RESERVED: Sum[Waiter] = Sum(group=queue_of, amount=lambda w: w.units, states=(SIGNALED,))
+IN_RUN: Ordered[Waiter] = Ordered(group=lambda w: w.scope_id, order=lambda w: w.place, fixed=True)
 IN_SPACE: Ordered[Waiter] = Ordered(group=lambda w: w.space, order=lambda w: w.place, fixed=True)
 # Whoever has yet to fetch what was passed on to it is not at work by that.
-UNFETCHED: AtWork[Waiter] = AtWork(
-    by=lambda w: (w.space, w.holder, w.session) if KINDS[w.kind].leased else None, things=-1, states=(SIGNALED,)
+UNFETCHED: AgentLeases[Waiter] = AgentLeases(
+    by=lambda w: (w.space, w.holder, w.session) if KINDS[w.kind].leased else None, leases=-1, states=(SIGNALED,)
 )
 _CHECK = Due[Waiter]("lines.check", "lease", lambda w: w.check_at_ms or None, lambda c, w: KINDS[w.kind].check(c, w))
 
@@ -390,7 +394,7 @@ WAITERS = Table(
     space=lambda w: w.space,
     weight=lambda w: 512 + len(w.line),
     also=lambda w: (w.line,),
-    indexes=(LINE, UNSIGNALLED, LAST_SIGNALLED, BY_UNITS, ASKED, SET_ASIDE, IN_SCOPE, IN_SPACE, UNFETCHED),
+    indexes=(QUEUE, UNSIGNALLED, LAST_SIGNALLED, BY_UNITS, REQUESTED, RESERVED, IN_RUN, IN_SPACE, UNFETCHED),
     due=(Due("lines.leave", "lease", at=lambda w: w.due_ms, run=leave), _CHECK),
 )
 
@@ -409,18 +413,18 @@ def _remove(context: Context, scope_id: str, budget: int) -> int:
 
 def _clear(context: Context, scope_id: str, budget: int, go: Callable[[Context, Waiter], None]) -> int:
     """Let them go line by line; then, once a line, the next one's turn may have come."""
-    found = list(islice(context.rows(WAITERS).ordered(IN_SCOPE, scope_id), budget))
+    found = list(islice(context.rows(WAITERS).ordered(IN_RUN, scope_id), budget))
     begun = len(context.store.changes)
-    for (kind, name), waiters in groupby(sorted(found, key=line_of), key=line_of):
+    for (kind, name), waiters in groupby(sorted(found, key=queue_of), key=queue_of):
         if len(context.store.changes) - begun > CHANGES_MAX:
             return budget
         moved = False
         for waiter in waiters:
-            moved = moves(context, waiter) or moved
+            moved = blocks_next(context, waiter) or moved
             go(context, waiter)
         if moved:
             KINDS[kind].moved(context, name)
     return len(found)
 
 
-cleanup_hooks.of_scope("lines", end=_cancel, remove=_remove)
+cleanup_hooks.register_run("lines", end=_cancel, remove=_remove)

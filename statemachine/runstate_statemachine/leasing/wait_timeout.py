@@ -13,27 +13,27 @@ from typing import Annotated, TypeAlias
 from msgspec import Meta
 
 from runstate_statemachine.core.context import Context
-from runstate_statemachine.schema.errors import VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
 from runstate_statemachine.schema.types import WAIT_MS_MAX
 
-PLACE_SECONDS_MAX = 86_400
+WAIT_TTL_SECONDS_MAX = 86_400
 
-PlaceSeconds: TypeAlias = Annotated[
+WaitTtlSeconds: TypeAlias = Annotated[
     int,
     Meta(
         ge=1,
-        le=PLACE_SECONDS_MAX,
+        le=WAIT_TTL_SECONDS_MAX,
         description="for how long the place in line stays over several requests; needs waitMs and an Idempotency-Key",
     ),
 ]
 
 
-def patience_ms(context: Context, wait_ms: int, ttl_seconds: int | None) -> int:
+def timeout_ms(context: Context, wait_ms: int, ttl_seconds: int | None) -> int:
     """Lease time for which the caller stands in the line. Raises VALIDATION_FAILED."""
     if ttl_seconds is None:
         return min(wait_ms, WAIT_MS_MAX)
     if context.keyed is None:
         text = "ttlSeconds: needs an Idempotency-Key, by which a repeat of the request finds its place"
-        raise Refused(VALIDATION_FAILED, text)
-    context.place_ms = ttl_seconds * 1000
-    return context.place_ms
+        raise ApiError(VALIDATION_FAILED, text)
+    context.wait_ttl_ms = ttl_seconds * 1000
+    return context.wait_ttl_ms

@@ -13,14 +13,14 @@ from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.schema.types import Record
 from runstate_statemachine.store.tables import Due, Ordered, Table
 
-KEPT_MS = 3_600_000  # lease time
-ENDED_MAX = 100_000  # in one space
+RETENTION_MS = 3_600_000  # lease time
+OUTCOMES_MAX = 100_000  # in one space
 
 EXPIRED = "EXPIRED"  # its time was up, or it did not take what was set aside for it
 CANCELLED = "CANCELLED"  # it was given up: by its owner, with its run, or because it could never be served
 
 
-class Ended(Record, frozen=True):
+class WaiterOutcome(Record, frozen=True):
     """A place in a line that is no more.
 
     state: EXPIRED, CANCELLED, or the word of the kind for one that was served. result: id of what it got, "" for
@@ -40,38 +40,38 @@ class Ended(Record, frozen=True):
     forget_at_ms: int
 
 
-def note(context: Context, ended: Ended) -> Ended:
+def note(context: Context, ended: WaiterOutcome) -> WaiterOutcome:
     """Keep how a place ended; the only place where it is written, once a waiter."""
-    rows = context.rows(ENDED)
+    rows = context.rows(OUTCOMES)
     assert ended.id not in rows, ended
-    if rows.count(OLDEST, ended.space) >= ENDED_MAX:
+    if rows.count(OLDEST, ended.space) >= OUTCOMES_MAX:
         oldest = rows.first(OLDEST, ended.space)
         assert oldest is not None
         rows.delete(oldest.id)
     return rows.put(ended)
 
 
-def find(view: View, waiter_id: str) -> Ended | None:
+def find(view: View, waiter_id: str) -> WaiterOutcome | None:
     """How the place of that id in the request's space ended, if that is still known."""
-    ended = view.rows(ENDED).get(waiter_id)
+    ended = view.rows(OUTCOMES).get(waiter_id)
     return None if ended is None or ended.space != view.space else ended
 
 
-def _forget(context: Context, ended: Ended) -> None:
-    context.rows(ENDED).delete(ended.id)
+def _purge(context: Context, ended: WaiterOutcome) -> None:
+    context.rows(OUTCOMES).delete(ended.id)
 
 
-OLDEST: Ordered[Ended] = Ordered(group=lambda e: e.space, order=lambda e: (e.forget_at_ms, e.id), rising=True)
-IN_SCOPE: Ordered[Ended] = Ordered(group=lambda e: e.scope_id, order=lambda e: e.id)
+OLDEST: Ordered[WaiterOutcome] = Ordered(group=lambda e: e.space, order=lambda e: (e.forget_at_ms, e.id), rising=True)
+IN_RUN: Ordered[WaiterOutcome] = Ordered(group=lambda e: e.scope_id, order=lambda e: e.id)
 
-ENDED = Table(
+OUTCOMES = Table(
     "ended_waiters",
-    Ended,
+    WaiterOutcome,
     key=lambda e: e.id,
     space=lambda e: e.space,
     weight=lambda e: 384 + len(e.line),
-    indexes=(OLDEST, IN_SCOPE),
-    due=(Due("endings.forget", "lease", at=lambda e: e.forget_at_ms, run=_forget),),
+    indexes=(OLDEST, IN_RUN),
+    due=(Due("endings.forget", "lease", at=lambda e: e.forget_at_ms, run=_purge),),
 )
 
-cleanup_hooks.of_scope("endings", remove=cleanup_hooks.deleting(ENDED, IN_SCOPE))
+cleanup_hooks.register_run("endings", remove=cleanup_hooks.delete_step(OUTCOMES, IN_RUN))

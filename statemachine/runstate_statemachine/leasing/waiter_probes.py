@@ -47,13 +47,13 @@ def check(context: Context, waiter: Waiter) -> None:
     assert waiter.check_at_ms is not UNSET, waiter
     if waiter.state == SIGNALED:
         context.rows(WAITERS).put(replace(waiter, check_at_ms=UNSET))
-        if wait_queue.standing(context, waiter) and wait_queue.line_of(waiter) not in context.rows(PROBES):
+        if wait_queue.is_waiting(context, waiter) and wait_queue.queue_of(waiter) not in context.rows(PROBES):
             timeout_ms = waiter.due_ms - waiter.check_at_ms
             _advance(context, Probe(waiter.kind, waiter.line, timeout_ms, 0, context.lease_now_ms))
-    elif not wait_queue.standing(context, waiter):
+    elif not wait_queue.is_waiting(context, waiter):
         wait_queue.leave(context, waiter)
     else:
-        was_next = wait_queue.moves(context, waiter)
+        was_next = wait_queue.blocks_next(context, waiter)
         context.rows(WAITERS).put(replace(waiter, state=ABSENT, check_at_ms=UNSET))
         wait_queue.emit(context, "waiter.absent", waiter)
         if was_next:
@@ -72,7 +72,7 @@ def confirm(context: Context, waiter_id: str) -> None:
         return
     waiter = context.rows(WAITERS)[waiter_id]
     context.rows(WAITERS).put(replace(waiter, state=WAITING, check_at_ms=UNSET))
-    context.notes += 1
+    context.unmetered_changes += 1
     if waiter.state == ABSENT:
         wait_queue.emit(context, "waiter.returned", waiter)
     KINDS[waiter.kind].moved(context, waiter.line)

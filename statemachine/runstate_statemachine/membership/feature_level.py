@@ -17,9 +17,9 @@ from runstate_statemachine.core.cluster_record import CLUSTER, level_of
 from runstate_statemachine.core.context import Context
 from runstate_statemachine.core.declarations import OPERATIONS, Access, Operation, operation
 from runstate_statemachine.schema import log_entry
-from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, VALIDATION_FAILED, ApiError
 from runstate_statemachine.schema.log_entry import FormatError
-from runstate_statemachine.schema.types import COUNT_MAX, Answer, Request
+from runstate_statemachine.schema.types import COUNT_MAX, Request, Response
 from runstate_statemachine.store.tables import Store
 
 _split = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
@@ -28,14 +28,14 @@ _LATER = (
 )
 
 
-def had(name: str, store: Store, request: Request | None = None) -> Operation:
+def require_operation(name: str, store: Store, request: Request | None = None) -> Operation:
     """The operation, if the cluster has it. Raises NOT_FOUND for a later one, as a build does that never heard of it.
 
     request: to be looked at by `require_fields`, if given.
     """
     declared = OPERATIONS.get(name)
     if declared is None or (declared.since > 1 and declared.since > level_of(store)):
-        raise Refused(NOT_FOUND, f"{name} {_LATER}")
+        raise ApiError(NOT_FOUND, f"{name} {_LATER}")
     if request is not None:
         require_fields(declared, request, store)
     return declared
@@ -54,7 +54,7 @@ def require_fields(declared: Operation, given: bytes | Request, store: Store) ->
         for name in later:
             first, *inner = name.split(".")
             if on_wire[first] in sent and (not inner or _has(msgspec.json.decode(sent[on_wire[first]]), inner)):
-                raise Refused(VALIDATION_FAILED, f"{'.'.join([on_wire[first], *inner])} {_LATER}")
+                raise ApiError(VALIDATION_FAILED, f"{'.'.join([on_wire[first], *inner])} {_LATER}")
 
 
 def _has(value: object, path: list[str]) -> bool:
@@ -76,7 +76,7 @@ class RaiseLevel(Request, frozen=True):
     spoken: dict[str, Level] = msgspec.field(default_factory=dict)
 
 
-class Raised(Answer, frozen=True):
+class Raised(Response, frozen=True):
     feature_level: int
 
 
@@ -98,14 +98,14 @@ def raise_feature_level(context: Context, request: RaiseLevel) -> Raised:
     rows = context.rows(CLUSTER)
     old, level = rows["cluster"], request.feature_level
     if level < old.feature_level:
-        raise Refused(CONFLICT, f"featureLevel: the cluster is at {old.feature_level}, and never goes back")
+        raise ApiError(CONFLICT, f"featureLevel: the cluster is at {old.feature_level}, and never goes back")
     if level > old.feature_level:
         members = sorted([*old.members, *old.awaited])
         if missing := [name for name in members if name not in request.spoken]:
             names = ", ".join(missing)
-            raise Refused(CONFLICT, f"{names} is not connected, so nobody knows its release: start it first")
+            raise ApiError(CONFLICT, f"{names} is not connected, so nobody knows its release: start it first")
         if older := [f"{name} up to {request.spoken[name]}" for name in members if request.spoken[name] < level]:
-            raise Refused(CONFLICT, f"not all releases know feature level {level}: {', '.join(older)}")
+            raise ApiError(CONFLICT, f"not all releases know feature level {level}: {', '.join(older)}")
         if level > log_entry.FEATURE_LEVEL:  # this node was given an older build since
             raise FormatError(
                 f"the cluster has feature level {level} from here on, this build knows {log_entry.FEATURE_LEVEL} at most: "

@@ -10,7 +10,7 @@ from runstate_statemachine.core.cluster_record import CLUSTER, Cluster
 from runstate_statemachine.core.context import Context
 from runstate_statemachine.core.declarations import Access, operation
 from runstate_statemachine.schema.log_entry import SYSTEM, encode_operation
-from runstate_statemachine.schema.types import COUNT_MAX, Answer, Incarnation, Request
+from runstate_statemachine.schema.types import COUNT_MAX, Incarnation, Request, Response
 from runstate_statemachine.tenancy import organizations
 
 
@@ -20,34 +20,34 @@ class Genesis(Request, frozen=True):
     feature_level: Annotated[int, Meta(ge=1, le=COUNT_MAX)]
 
 
-class Born(Answer, frozen=True):
+class GenesisResponse(Response, frozen=True):
     cluster_id: str
 
 
 @operation("cluster.genesis", access=Access.SYSTEM)
-def genesis(context: Context, request: Genesis) -> Born:
+def genesis(context: Context, request: Genesis) -> GenesisResponse:
     """Begin the cluster. Only ever entry 1."""
     rows = context.rows(CLUSTER)
     assert not len(rows), "a second genesis entry"
     members = dict(sorted(request.members.items()))
     rows.put(Cluster(request.cluster_id, members, request.feature_level, spread=0))
-    organizations.begin(context)
-    return Born(cluster_id=request.cluster_id)
+    organizations.create_default(context)
+    return GenesisResponse(cluster_id=request.cluster_id)
 
 
-class ImageHere(Request, frozen=True):
+class Checkpoint(Request, frozen=True):
     pass
 
 
-class Imaged(Answer, frozen=True):
+class CheckpointResponse(Response, frozen=True):
     index: int
 
 
 @operation("cluster.image-here", repeatable=True)
-def image_here(context: Context, request: ImageHere) -> Imaged:
+def checkpoint(context: Context, request: Checkpoint) -> CheckpointResponse:
     """Change nothing. Every node takes an image of its state behind this entry, and the leader compares them."""
-    return Imaged(index=context.index)
+    return CheckpointResponse(index=context.index)
 
 
 # The operation as it stands in the log, alone in its entry.
-IMAGE_HERE = encode_operation("cluster.image-here", "", SYSTEM, 0, None, b"{}")
+CHECKPOINT = encode_operation("cluster.image-here", "", SYSTEM, 0, None, b"{}")

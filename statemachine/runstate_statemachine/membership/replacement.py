@@ -17,12 +17,12 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta
 
-from runstate_statemachine.core.cluster_record import CLUSTER, Awaited, Cluster, begin_epoch
+from runstate_statemachine.core.cluster_record import CLUSTER, Cluster, Learner, begin_epoch
 from runstate_statemachine.core.context import Context
 from runstate_statemachine.core.declarations import Access, operation
-from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, VALIDATION_FAILED, ApiError
 from runstate_statemachine.schema.log_entry import SYSTEM, encode_operation
-from runstate_statemachine.schema.types import COUNT_MAX, Answer, Incarnation, Name, Request
+from runstate_statemachine.schema.types import COUNT_MAX, Incarnation, Name, Request, Response
 
 
 class AdmitNode(Request, frozen=True):
@@ -32,7 +32,7 @@ class AdmitNode(Request, frozen=True):
     incarnation: Incarnation = 0
 
 
-class Admitted(Answer, frozen=True):
+class Admitted(Response, frozen=True):
     """incarnation: as decimal digits, for it may have more of them than a JSON number keeps. counts: whether the node
     counts with it by now; else it will, once it has what the others have."""
 
@@ -61,30 +61,30 @@ def admit_node(context: Context, request: AdmitNode) -> Admitted:
     node_id, incarnation = request.node_id, request.incarnation
     if node_id not in old.members and node_id not in old.awaited:
         names = ", ".join(sorted([*old.members, *old.awaited]))
-        raise Refused(NOT_FOUND, f"{node_id!r} is no member; the members are {names}")
+        raise ApiError(NOT_FOUND, f"{node_id!r} is no member; the members are {names}")
     if incarnation < 1:
-        raise Refused(VALIDATION_FAILED, "incarnation: filled in by the node, above 0")
+        raise ApiError(VALIDATION_FAILED, "incarnation: filled in by the node, above 0")
     counts = old.members.get(node_id) == incarnation
     if node_id in old.members and not counts:
         if old.awaited:
             names = ", ".join(sorted(old.awaited))
-            raise Refused(CONFLICT, f"{names} does not count yet, and only one member at a time may be replaced")
+            raise ApiError(CONFLICT, f"{names} does not count yet, and only one member at a time may be replaced")
         if len(old.members) == 1:
-            raise Refused(CONFLICT, f"{node_id!r} is the only member: there is nobody to judge its new disk")
+            raise ApiError(CONFLICT, f"{node_id!r} is the only member: there is nobody to judge its new disk")
     if not counts and (node_id not in old.awaited or old.awaited[node_id].incarnation != incarnation):
         members = {name: listed for name, listed in old.members.items() if name != node_id}
-        awaited = {**old.awaited, node_id: Awaited(incarnation, context.index)}
+        awaited = {**old.awaited, node_id: Learner(incarnation, context.index)}
         _put(context, old, members=members, awaited=awaited)
     return Admitted(node_id, str(incarnation), counts)
 
 
-class ListNode(Request, frozen=True):
+class PromoteNode(Request, frozen=True):
     node_id: str
     incarnation: Incarnation
 
 
 @operation("cluster.list-node", access=Access.SYSTEM, repeatable=True)
-def list_node(context: Context, request: ListNode) -> Admitted:
+def promote_node(context: Context, request: PromoteNode) -> Admitted:
     """A member that was awaited counts with this incarnation from here on.
 
     Only ever proposed by a leader that has applied the entry since which it is awaited (`runstate_cluster.replica.member_promotion`).
@@ -107,7 +107,7 @@ class Recover(Request, frozen=True):
     now_ms: Annotated[int, Meta(ge=0, le=COUNT_MAX)] = 0
 
 
-class Recovered(Answer, frozen=True):
+class Recovered(Response, frozen=True):
     cluster_id: str
     awaited: list[str]
 
@@ -121,28 +121,30 @@ def recover(context: Context, request: Recover) -> Recovered:
     """
     old = context.rows(CLUSTER)["cluster"]
     others = sorted({*old.members, *old.awaited} - {request.node_id})
-    begin_alone(context, request.cluster_id, {request.node_id: request.incarnation}, others, request.now_ms)
+    begin_with_one_voter(context, request.cluster_id, {request.node_id: request.incarnation}, others, request.now_ms)
     return Recovered(request.cluster_id, others)
 
 
-def begin_alone(context: Context, cluster_id: str, counts: dict[str, int], others: list[str], now_ms: int) -> None:
+def begin_with_one_voter(
+    context: Context, cluster_id: str, counts: dict[str, int], others: list[str], now_ms: int
+) -> None:
     """A new cluster and epoch, in which one disk counts and the other members will once they have followed it.
 
     now_ms: as of `begin_epoch`.
     """
-    awaited = {name: Awaited(0, context.index) for name in others}
+    awaited = {name: Learner(0, context.index) for name in others}
     fresh = begin_epoch(context.store, context.index, context.wall_now_ms, now_ms)
     _put(context, fresh, members=counts, awaited=awaited, cluster_id=cluster_id)
 
 
-def _put(context: Context, old: Cluster, *, members: dict[str, int], awaited: dict[str, Awaited], **more: Any) -> None:
+def _put(context: Context, old: Cluster, *, members: dict[str, int], awaited: dict[str, Learner], **more: Any) -> None:
     changed = msgspec.structs.replace(
         old, members=dict(sorted(members.items())), awaited=dict(sorted(awaited.items())), **more
     )
     context.rows(CLUSTER).put(changed)
 
 
-def list_node_operation(node_id: str, incarnation: int) -> bytes:
+def promote_operation(node_id: str, incarnation: int) -> bytes:
     """The operation by which a leader lists a node that has caught up."""
     return _operation("cluster.list-node", nodeId=node_id, incarnation=incarnation)
 

@@ -19,9 +19,9 @@ from msgspec import Meta
 from runstate_statemachine.core.context import Context
 from runstate_statemachine.core.declarations import Access, operation
 from runstate_statemachine.leasing.leases import Lease
-from runstate_statemachine.membership.replacement import begin_alone
+from runstate_statemachine.membership.replacement import begin_with_one_voter
 from runstate_statemachine.schema.log_entry import SYSTEM, encode_operation
-from runstate_statemachine.schema.types import COUNT_MAX, Answer, Incarnation, Name, Request
+from runstate_statemachine.schema.types import COUNT_MAX, Incarnation, Name, Request, Response
 from runstate_statemachine.store.tables import TABLES
 
 
@@ -36,7 +36,7 @@ class Restore(Request, frozen=True):
     members: Annotated[list[Name], Meta(min_length=1, max_length=7)]
 
 
-class Restored(Answer, frozen=True):
+class Restored(Response, frozen=True):
     """leases: how many ended."""
 
     cluster_id: str
@@ -48,7 +48,7 @@ class Restored(Answer, frozen=True):
 def restore(context: Context, request: Restore) -> Restored:
     """Begin a new cluster with this state. One member is there; the others count once they have followed it."""
     others = sorted(name for name in request.members if name != request.node_id)
-    begin_alone(context, request.cluster_id, {request.node_id: request.incarnation}, others, request.now_ms)
+    begin_with_one_voter(context, request.cluster_id, {request.node_id: request.incarnation}, others, request.now_ms)
     return Restored(request.cluster_id, others, _end_leases(context))
 
 

@@ -21,26 +21,26 @@ from runstate_statemachine.runs.state import (
     EXPIRED,
     IN_SPACE,
     IN_STATE,
-    SCOPES,
-    Scope,
+    RUNS,
+    Run,
     add,
     effective,
     end,
     find,
     own_state,
     require_active,
-    require_place,
+    require_child_allowed,
 )
 from runstate_statemachine.schema.errors import CONFLICT, DEADLINE_EXCEEDED, NOT_FOUND, SCOPE_CANCELLED
 from runstate_statemachine.schema.types import (
     COUNT_MAX,
     LIST_LIMIT_DEFAULT,
-    Answer,
     Cursor,
     Id,
     Limit,
     Name,
     Request,
+    Response,
     Time,
     time_ms,
     time_text,
@@ -64,7 +64,7 @@ class JoinRun(Request, frozen=True):
     deadline: Time | None = None
 
 
-class OneScope(Request, frozen=True):
+class OneRun(Request, frozen=True):
     scope_id: Id
 
 
@@ -75,7 +75,7 @@ class ListScopes(Request, frozen=True):
     cursor: Cursor | None = None
 
 
-class ScopeView(Answer, frozen=True):
+class ScopeView(Response, frozen=True):
     """stored_state: its own. effective: ACTIVE, or the state of the nearest ended run from this one upward."""
 
     id: str
@@ -87,12 +87,12 @@ class ScopeView(Answer, frozen=True):
     created_at: str
 
 
-class Scopes(Answer, frozen=True):
+class Scopes(Response, frozen=True):
     scopes: list[ScopeView]
     next_cursor: str | None
 
 
-def _view(view: View, scope: Scope) -> ScopeView:
+def _view(view: View, scope: Run) -> ScopeView:
     return ScopeView(
         id=scope.id,
         name=scope.name,
@@ -117,21 +117,21 @@ def create(context: Context, request: CreateScope) -> ScopeView:
     """
     parent = None if request.parent_id is None else require_active(context, request.parent_id)
     if parent is not None:
-        require_place(context, parent, "parentId")
+        require_child_allowed(context, parent, "parentId")
     scope = add(context, request.name, _ms(request.deadline), parent=parent, child_limit=request.child_limit)
     context.mark_created()
     return _view(context, scope)
 
 
 def _joined(view: View, request: JoinRun) -> ScopeView | None:
-    scope = view.rows(SCOPES).find(BY_NAME, (view.space, request.name))
+    scope = view.rows(RUNS).find(BY_NAME, (view.space, request.name))
     return None if scope is None or own_state(view, scope) != ACTIVE else _view(view, scope)
 
 
 @operation("runs.join", "PUT /runs/{name}", repeatable=True, lookup=_joined, events=("scope.created", "scope.expired"))
 def join(context: Context, request: JoinRun) -> ScopeView:
     """Join the active root run of that name, or create it. The deadline of the one that creates it stands."""
-    past = context.rows(SCOPES).find(BY_NAME, (context.space, request.name))
+    past = context.rows(RUNS).find(BY_NAME, (context.space, request.name))
     if past is not None:  # its deadline has passed, and the sweep has not come by yet
         end(context, past, EXPIRED)
     scope = add(context, request.name, _ms(request.deadline), named=True)
@@ -159,7 +159,7 @@ def _end(context: Context, scope_id: str, state: str) -> ScopeView:
     errors=(NOT_FOUND,),
     events=("scope.cancelled",),
 )
-def cancel(context: Context, request: OneScope) -> ScopeView:
+def cancel(context: Context, request: OneRun) -> ScopeView:
     """Cancel a run: from here on its whole subtree refuses new work. One that has ended stays as it is."""
     return _end(context, request.scope_id, CANCELLED)
 
@@ -172,13 +172,13 @@ def cancel(context: Context, request: OneScope) -> ScopeView:
     errors=(NOT_FOUND,),
     events=("scope.completed",),
 )
-def complete(context: Context, request: OneScope) -> ScopeView:
+def complete(context: Context, request: OneRun) -> ScopeView:
     """Complete a run: from here on its whole subtree refuses new work. One that has ended stays as it is."""
     return _end(context, request.scope_id, COMPLETED)
 
 
 @query("scopes.get", "GET /scopes/{scopeId}", errors=(NOT_FOUND,))
-def get(view: View, request: OneScope) -> ScopeView:
+def get(view: View, request: OneRun) -> ScopeView:
     """One run and whether it takes new work."""
     return _view(view, find(view, request.scope_id))
 
@@ -186,7 +186,7 @@ def get(view: View, request: OneScope) -> ScopeView:
 @query("scopes.list", "GET /scopes", errors=(NOT_FOUND,))
 def list_some(view: View, request: ListScopes) -> Scopes:
     """Runs, oldest first: of the space, or the direct children of one; `state` is their own, stored one."""
-    rows = view.rows(SCOPES)
+    rows = view.rows(RUNS)
     if request.parent_id is not None:
         parent = find(view, request.parent_id)
         found, cursor = page(

@@ -14,7 +14,7 @@ from runstate_statemachine.core.context import Context
 from runstate_statemachine.core.declarations import Access, operation
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.schema.errors import NOT_FOUND
-from runstate_statemachine.schema.types import Answer, Id, Record, Request
+from runstate_statemachine.schema.types import Id, Record, Request, Response
 from runstate_statemachine.store.tables import Due, Table
 from runstate_statemachine.tenancy import api_keys, metering, spaces
 from runstate_statemachine.tenancy.spaces import SPACES
@@ -33,12 +33,12 @@ def _step(context: Context, deletion: Deletion) -> None:
     space = deletion.space
     context.space = space
     left = STEP_RECORDS
-    while left > 0 and (scope := context.rows(runs.SCOPES).first(runs.IN_SPACE, space)) is not None:
+    while left > 0 and (scope := context.rows(runs.RUNS).first(runs.IN_SPACE, space)) is not None:
         left -= runs.remove_subtree(context, scope.id, left)  # the oldest run has none above it
-    left -= cleanup_hooks.remove_of_space(context, space, max(left, 0))
+    left -= cleanup_hooks.purge_space(context, space, max(left, 0))
     left -= events.remove(context.store, space, max(left, 0))
     if left > 0:
-        metering.hand_on(context, space)
+        metering.transfer_to_organization(context, space)
         context.rows(SPACES).delete(space)
         context.rows(DELETIONS).delete(space)
     else:
@@ -52,14 +52,14 @@ DELETIONS = Table(
     due=(Due("spaces.delete", "lease", at=lambda d: d.at_ms, run=_step),),
 )
 
-cleanup_hooks.of_space("keys", cleanup_hooks.deleting(api_keys.KEYS, api_keys.IN_SPACE))
+cleanup_hooks.register_space("keys", cleanup_hooks.delete_step(api_keys.KEYS, api_keys.IN_SPACE))
 
 
 class DeleteSpace(Request, frozen=True):
     space_id: Id
 
 
-class Deleted(Answer, frozen=True):
+class Deleted(Response, frozen=True):
     id: str
     deleted: bool
 

@@ -26,16 +26,16 @@ from runstate_statemachine.schema.errors import (
     NOT_FOUND,
     SCOPE_CANCELLED,
     VALIDATION_FAILED,
+    ApiError,
     ErrorCode,
-    Refused,
 )
 from runstate_statemachine.schema.types import Record, time_text
 from runstate_statemachine.store.tables import Due, Ordered, Rows, Table, Topic, Unique
-from runstate_statemachine.tenancy.spaces import kept_ms
+from runstate_statemachine.tenancy.spaces import effective_retention_ms
 
 DEPTH_MAX = 64  # of a run in its tree; a root has depth 1
 NEVER_MS = 1 << 62  # orders what has no deadline behind everything that has one
-KEPT_MS = 7 * 86_400_000  # wall time for which a run that ended is kept
+RETENTION_MS = 7 * 86_400_000  # wall time for which a run that ended is kept
 STEP_RECORDS = 256  # records that one step of bookkeeping changes
 ENDED_REASON = "scope_cancelled"  # why pending work in an ended run is cancelled, where its end says nothing else
 
@@ -43,10 +43,10 @@ ACTIVE = "ACTIVE"
 CANCELLED = "CANCELLED"
 COMPLETED = "COMPLETED"
 EXPIRED = "EXPIRED"
-ENDINGS = {CANCELLED: "scope.cancelled", COMPLETED: "scope.completed", EXPIRED: "scope.expired"}  # state to event
+END_EVENTS = {CANCELLED: "scope.cancelled", COMPLETED: "scope.completed", EXPIRED: "scope.expired"}  # state to event
 
 
-class Scope(Record, frozen=True):
+class Run(Record, frozen=True):
     """One run. Times are wall time.
 
     named: made by PUT, so that its name finds it while it is active; else the name is a label. generation_floor: the
@@ -96,7 +96,7 @@ event_types(
 # ---------------------------------------------------------------------- how a run ends and what follows
 
 
-def end(context: Context, scope: Scope, state: str, cancels_as: str = ENDED_REASON) -> Scope:
+def end(context: Context, scope: Run, state: str, cancels_as: str = ENDED_REASON) -> Run:
     """Move an active run into one of the ended states; the only place where a run ends.
 
     cancels_as: the reason with which pending work in its subtree is cancelled.
@@ -106,37 +106,37 @@ def end(context: Context, scope: Scope, state: str, cancels_as: str = ENDED_REAS
     ended_scope = msgspec.structs.replace(
         scope,
         state=state,
-        forget_at_ms=now_ms + kept_ms(context, KEPT_MS),
+        forget_at_ms=now_ms + effective_retention_ms(context, RETENTION_MS),
         cancels_as=cancels_as,
         ended_at_ms=now_ms if deadline_ms is None else min(now_ms, deadline_ms),
     )
-    context.rows(SCOPES).put(ended_scope)
+    context.rows(RUNS).put(ended_scope)
     context.rows(TEARDOWNS).put(
         Teardown(scope_id=scope.id, space=scope.space, path=(scope.id,), at_ms=context.lease_now_ms)
     )
-    context.emit(ENDINGS[state], ("scope", scope.id), scope.id, name=scope.name, parentId=scope.parent_id)
+    context.emit(END_EVENTS[state], ("scope", scope.id), scope.id, name=scope.name, parentId=scope.parent_id)
     return ended_scope
 
 
-def keep(context: Context, scope: Scope, until_ms: int) -> None:
+def retain_until(context: Context, scope: Run, until_ms: int) -> None:
     """Keep a run that has ended, with what is in it, at least until that wall time."""
     if scope.forget_at_ms is not None and scope.forget_at_ms < until_ms:
-        context.rows(SCOPES).put(msgspec.structs.replace(scope, forget_at_ms=until_ms))
+        context.rows(RUNS).put(msgspec.structs.replace(scope, forget_at_ms=until_ms))
 
 
-def _expire(context: Context, scope: Scope) -> None:
+def _expire(context: Context, scope: Run) -> None:
     end(context, scope, scope.ends_as, scope.cancels_as or ENDED_REASON)
 
 
 def _tear_down(context: Context, teardown: Teardown) -> None:
     """Cancel what waits in the subtree, run by run, a bounded number of records; go on from there the next time."""
-    rows, path, left = context.rows(SCOPES), list(teardown.path), STEP_RECORDS
+    rows, path, left = context.rows(RUNS), list(teardown.path), STEP_RECORDS
     while path and left > 0:
         scope = rows.get(path[-1])
         # One that ended by itself has its own walk over all that is below it.
         ours = scope is not None and (len(path) == 1 or scope.state == ACTIVE)
         if ours:
-            left -= cleanup_hooks.end_in_scope(context, path[-1], left)
+            left -= cleanup_hooks.end_run(context, path[-1], left)
             if left <= 0:
                 break
         left -= 1
@@ -148,7 +148,7 @@ def _tear_down(context: Context, teardown: Teardown) -> None:
         context.rows(TEARDOWNS).delete(teardown.scope_id)
 
 
-def _walk_on(rows: Rows[Scope], path: list[str], descend: bool) -> None:
+def _walk_on(rows: Rows[Run], path: list[str], descend: bool) -> None:
     """Move the path to the next run of the subtree that it starts with; empty it after the last."""
     child = rows.first(CHILDREN, path[-1]) if descend else None
     while child is None and len(path) > 1:
@@ -160,11 +160,11 @@ def _walk_on(rows: Rows[Scope], path: list[str], descend: bool) -> None:
         path.append(child.id)
 
 
-def _forget(context: Context, scope: Scope) -> None:
+def _purge(context: Context, scope: Run) -> None:
     remove_subtree(context, scope.id, STEP_RECORDS)
-    left = context.rows(SCOPES).get(scope.id)
+    left = context.rows(RUNS).get(scope.id)
     if left is not None:
-        context.rows(SCOPES).put(msgspec.structs.replace(left, forget_at_ms=context.wall_now_ms + 1))
+        context.rows(RUNS).put(msgspec.structs.replace(left, forget_at_ms=context.wall_now_ms + 1))
 
 
 def remove_subtree(context: Context, scope_id: str, budget: int) -> int:
@@ -172,12 +172,12 @@ def remove_subtree(context: Context, scope_id: str, budget: int) -> int:
 
     budget: records to delete at most. Returns how many were; the run itself goes last.
     """
-    rows, left = context.rows(SCOPES), budget
+    rows, left = context.rows(RUNS), budget
     while left > 0 and scope_id in rows:
         scope = rows[scope_id]
         while (child := rows.first(CHILDREN, scope.id)) is not None:
             scope = child
-        left -= cleanup_hooks.remove_of_scope(context, scope.id, left)
+        left -= cleanup_hooks.purge_run(context, scope.id, left)
         if left <= 0:
             break
         if scope.id in context.rows(TEARDOWNS):
@@ -189,26 +189,26 @@ def remove_subtree(context: Context, scope_id: str, budget: int) -> int:
 
 # ---------------------------------------------------------------------- tables
 
-BY_NAME: Unique[Scope] = Unique(by=lambda s: (s.space, s.name) if s.named else None, states=(ACTIVE,))
-IN_SPACE: Ordered[Scope] = Ordered(group=lambda s: s.space, order=lambda s: s.id, fixed=True)
-IN_STATE: Ordered[Scope] = Ordered(group=lambda s: (s.space, s.state), order=lambda s: s.id)
-CHILDREN: Ordered[Scope] = Ordered(group=lambda s: s.parent_id, order=lambda s: s.id, fixed=True)
-ACTIVE_CHILDREN: Ordered[Scope] = Ordered(
+BY_NAME: Unique[Run] = Unique(by=lambda s: (s.space, s.name) if s.named else None, states=(ACTIVE,))
+IN_SPACE: Ordered[Run] = Ordered(group=lambda s: s.space, order=lambda s: s.id, fixed=True)
+IN_STATE: Ordered[Run] = Ordered(group=lambda s: (s.space, s.state), order=lambda s: s.id)
+CHILDREN: Ordered[Run] = Ordered(group=lambda s: s.parent_id, order=lambda s: s.id, fixed=True)
+ACTIVE_CHILDREN: Ordered[Run] = Ordered(
     group=lambda s: s.parent_id,
     order=lambda s: (NEVER_MS if s.deadline_ms is None else s.deadline_ms, s.id),
     states=(ACTIVE,),
 )
 
-SCOPES = Table(
+RUNS = Table(
     "scopes",
-    Scope,
+    Run,
     key=lambda s: s.id,
     space=lambda s: s.space,
     weight=lambda s: 512 + len(s.name or ""),
     indexes=(BY_NAME, IN_SPACE, IN_STATE, CHILDREN, ACTIVE_CHILDREN),
     due=(
         Due("scopes.expire", "wall", at=lambda s: s.deadline_ms, run=_expire, states=(ACTIVE,)),
-        Due("scopes.forget", "wall", at=lambda s: s.forget_at_ms, run=_forget),
+        Due("scopes.forget", "wall", at=lambda s: s.forget_at_ms, run=_purge),
     ),
 )
 
@@ -228,15 +228,15 @@ TEARDOWNS = Table(
 # ---------------------------------------------------------------------- what other primitives ask
 
 
-def find(view: View, scope_id: str) -> Scope:
+def find(view: View, scope_id: str) -> Run:
     """The run of that id in the request's space. Raises NOT_FOUND."""
-    scope = view.rows(SCOPES).get(scope_id)
+    scope = view.rows(RUNS).get(scope_id)
     if scope is None or scope.space != view.space:
-        raise Refused(NOT_FOUND, f"there is no scope {scope_id!r} in this space")
+        raise ApiError(NOT_FOUND, f"there is no scope {scope_id!r} in this space")
     return scope
 
 
-def require_active(view: View, scope_id: str) -> Scope:
+def require_active(view: View, scope_id: str) -> Run:
     """The run, if it takes new work.
 
     Raises NOT_FOUND, SCOPE_CANCELLED (it or an ancestor was cancelled or completed) or DEADLINE_EXCEEDED.
@@ -244,11 +244,11 @@ def require_active(view: View, scope_id: str) -> Scope:
     scope = find(view, scope_id)
     error = ended(view, scope)
     if error is not None:
-        raise Refused(error, f"scope {scope_id} is {effective(view, scope)} and takes no new work")
+        raise ApiError(error, f"scope {scope_id} is {effective(view, scope)} and takes no new work")
     return scope
 
 
-def ended(view: View, scope: Scope) -> ErrorCode | None:
+def ended(view: View, scope: Run) -> ErrorCode | None:
     """With which code the run refuses new work now; None while it is active."""
     state = effective(view, scope)
     if state == ACTIVE:
@@ -256,7 +256,7 @@ def ended(view: View, scope: Scope) -> ErrorCode | None:
     return DEADLINE_EXCEEDED if state == EXPIRED else SCOPE_CANCELLED
 
 
-def effective(view: View, scope: Scope) -> str:
+def effective(view: View, scope: Run) -> str:
     """ACTIVE, or the state of the nearest run that ended, from this one upward."""
     for run in lineage(view, scope):
         state = own_state(view, run)
@@ -265,18 +265,18 @@ def effective(view: View, scope: Scope) -> str:
     return ACTIVE
 
 
-def pending_reason(view: View, scope: Scope) -> str | None:
+def pending_reason(view: View, scope: Run) -> str | None:
     """Why pending work in the run is cancelled now; None while the run is active."""
     first = first_end(view, scope)
     return None if first is None else first.cancels_as or ENDED_REASON
 
 
-def first_end(view: View, scope: Scope) -> Scope | None:
+def first_end(view: View, scope: Run) -> Run | None:
     """The run that ended first by now, of this one and those above it; of several at one moment the nearest.
 
     It says why the work in the run is over, and goes on saying the same whatever else ends later.
     """
-    first: tuple[int, Scope] | None = None
+    first: tuple[int, Run] | None = None
     for run in lineage(view, scope):
         at_ms = ended_at_ms(view, run)
         if at_ms is not None and (first is None or at_ms < first[0]):
@@ -284,23 +284,23 @@ def first_end(view: View, scope: Scope) -> Scope | None:
     return None if first is None else first[1]
 
 
-def ended_at_ms(view: View, scope: Scope) -> int | None:
+def ended_at_ms(view: View, scope: Run) -> int | None:
     """Wall time at which the run itself ended, judged by now; None while it has not."""
     if scope.state != ACTIVE:
         return scope.ended_at_ms or 0
     return None if own_state(view, scope) == ACTIVE else scope.deadline_ms
 
 
-def own_state(view: View, scope: Scope) -> str:
+def own_state(view: View, scope: Run) -> str:
     """The run's own state judged by now, whatever became of those above it."""
     if scope.state == ACTIVE and scope.deadline_ms is not None and scope.deadline_ms <= view.wall_now_ms:
         return scope.ends_as
     return scope.state
 
 
-def lineage(view: View, scope: Scope) -> Iterator[Scope]:
+def lineage(view: View, scope: Run) -> Iterator[Run]:
     """The run, its parent, and so on up to the root."""
-    rows = view.rows(SCOPES)
+    rows = view.rows(RUNS)
     while True:
         yield scope
         if scope.parent_id is None:
@@ -312,46 +312,48 @@ def in_subtree(view: View, scope_id: str, root_id: str) -> bool:
     """Whether the first run is the second or below it; one that was forgotten is only itself."""
     if scope_id == root_id:
         return True
-    scope = view.rows(SCOPES).get(scope_id)
+    scope = view.rows(RUNS).get(scope_id)
     return scope is not None and any(run.id == root_id for run in lineage(view, scope))
 
 
 def lineage_topics(view: View, scope_id: str) -> list[Topic]:
     """What changes when the run or one above it ends: the topics of a long poll that ends with the run."""
-    scope = view.rows(SCOPES).get(scope_id)
+    scope = view.rows(RUNS).get(scope_id)
     if scope is None:
-        return [(SCOPES.name, scope_id)]
-    return [(SCOPES.name, run.id) for run in lineage(view, scope)]
+        return [(RUNS.name, scope_id)]
+    return [(RUNS.name, run.id) for run in lineage(view, scope)]
 
 
 # ---------------------------------------------------------------------- generations of forgotten keys
 
 
-def first_generation(scope: Scope) -> int:
+def first_generation(scope: Run) -> int:
     """The generation for the first owner of a key that the run does not know, or does not know any more."""
     return scope.generation_floor + 1
 
 
-def forget_generation(context: Context, scope_id: str, generation: int) -> None:
+def raise_generation_floor(context: Context, scope_id: str, generation: int) -> None:
     """Note the last generation of a key whose record is about to be dropped while its run lives."""
-    rows = context.rows(SCOPES)
+    rows = context.rows(RUNS)
     scope = rows.get(scope_id)
     if scope is not None and generation > scope.generation_floor:
         rows.put(msgspec.structs.replace(scope, generation_floor=generation))
 
 
-def require_place(context: Context, parent: Scope, field: str) -> None:
+def require_child_allowed(context: Context, parent: Run, field: str) -> None:
     """Whether an active run may have one more child. field: of the request, that names the parent.
 
     Raises VALIDATION_FAILED for one too deep in its tree, CONFLICT for one with as many active children as it may have.
     """
     if parent.depth >= DEPTH_MAX:
-        raise Refused(VALIDATION_FAILED, f"{field}: runs are nested at most {DEPTH_MAX} deep, and this parent is there")
+        raise ApiError(
+            VALIDATION_FAILED, f"{field}: runs are nested at most {DEPTH_MAX} deep, and this parent is there"
+        )
     if parent.child_limit is None:
         return
-    active = context.rows(SCOPES).count(ACTIVE_CHILDREN, parent.id, after=(context.wall_now_ms + 1,))
+    active = context.rows(RUNS).count(ACTIVE_CHILDREN, parent.id, after=(context.wall_now_ms + 1,))
     if active >= parent.child_limit:
-        raise Refused(
+        raise ApiError(
             CONFLICT,
             f"scope {parent.id} has {active} active children, its childLimit is {parent.child_limit}",
             childLimit=parent.child_limit,
@@ -365,18 +367,18 @@ def add(
     deadline_ms: int | None,
     *,
     named: bool = False,
-    parent: Scope | None = None,
+    parent: Run | None = None,
     child_limit: int | None = None,
     cancels_as: str = "",
     ends_as: str = EXPIRED,
-) -> Scope:
+) -> Run:
     """A new run, below a parent that has a place for it. named: by PUT, so that its name finds it.
 
     deadline_ms: wall time; one that has passed already ends it at once. cancels_as, ends_as: why pending work in it is
     cancelled, and the state it is in, once its deadline has passed.
     """
-    scope = context.rows(SCOPES).put(
-        Scope(
+    scope = context.rows(RUNS).put(
+        Run(
             id=context.new_id("scp"),
             space=context.space,
             name=name,

@@ -34,7 +34,7 @@ class ErrorCode:
     meaning: str
 
 
-class Refused(Exception):
+class ApiError(Exception):
     """Raised by an operation before its first change; becomes the outcome of the request.
 
     message: one sentence for a person, naming the field and the bound where one is at fault.

@@ -14,7 +14,7 @@ from typing import Annotated, TypeAlias
 import msgspec
 from msgspec import UNSET, Meta, Raw, UnsetType
 
-from runstate_statemachine.schema.errors import VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
 
 _PLAIN = (
     r"\A(?!\.\.?\Z)[^\x00]+\Z"  # any character but U+0000; "." and ".." alone vanish from URLs in clients' libraries
@@ -56,11 +56,11 @@ class Request(
     """The arguments of one operation or query: path, query and body in one flat object."""
 
 
-class Answer(msgspec.Struct, rename="camel", frozen=True, gc=False):
+class Response(msgspec.Struct, rename="camel", frozen=True, gc=False):
     """What a successful operation or query answers."""
 
 
-class InLine(Answer, frozen=True):
+class WaitingResponse(Response, frozen=True):
     """The 202 of an operation whose caller stands in a line now. It is for the node, and reaches only those clients
     who mean to go on in their place (`patience`)."""
 
@@ -76,7 +76,7 @@ def minor(field: str, digits: str) -> int:
     """The amount that a field of type Minor names. Raises VALIDATION_FAILED above MINOR_MAX."""
     amount = int(digits)
     if amount > MINOR_MAX:
-        raise Refused(VALIDATION_FAILED, f"{field}: must be at most {MINOR_MAX}")
+        raise ApiError(VALIDATION_FAILED, f"{field}: must be at most {MINOR_MAX}")
     return amount
 
 
@@ -118,13 +118,11 @@ __all__ = [
     "PAYLOAD_FIELDS",
     "UNSET",
     "WAIT_MS_MAX",
-    "Answer",
     "Currency",
     "Cursor",
     "DelaySeconds",
     "Exact",
     "Id",
-    "InLine",
     "Incarnation",
     "Key",
     "LeaseSeconds",
@@ -136,11 +134,13 @@ __all__ = [
     "Raw",
     "Record",
     "Request",
+    "Response",
     "Text",
     "Time",
     "Token",
     "UnsetType",
     "WaitMs",
+    "WaitingResponse",
     "minor",
     "time_ms",
     "time_text",

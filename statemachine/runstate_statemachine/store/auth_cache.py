@@ -8,22 +8,22 @@ from __future__ import annotations
 
 from typing import Any, TypeAlias
 
-from runstate_statemachine.store.index_updates import Follower
+from runstate_statemachine.store.index_updates import TableObserver
 
 Caller: TypeAlias = tuple[Any, Any, Any]  # the records of the key, its space, and the organization of that
 
 
-class Callers(Follower):
+class AuthCache(TableObserver):
     """known: by the hash of the secret and the space that is called. Only who may call has a place here."""
 
     def __init__(self) -> None:
         self.known: dict[tuple[bytes, str], Caller] = {}
 
-    def come(self, key: Any, old: Any, new: Any) -> None:
+    def on_insert(self, key: Any, old: Any, new: Any) -> None:
         self.known.clear()
 
-    def leave(self, key: Any, old: Any, new: Any) -> None:
+    def on_delete(self, key: Any, old: Any, new: Any) -> None:
         self.known.clear()
 
-    def move(self, key: Any, old: Any, new: Any) -> None:
+    def on_update(self, key: Any, old: Any, new: Any) -> None:
         self.known.clear()

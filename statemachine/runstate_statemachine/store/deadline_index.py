@@ -16,27 +16,27 @@ from collections.abc import Callable
 from heapq import heapify, heappop, heappush
 from typing import Any, TypeAlias
 
-from runstate_statemachine.store.index_updates import Follower, Found
-from runstate_statemachine.store.sorted_deque import RisingList
+from runstate_statemachine.store.index_updates import KeyedRecords, TableObserver
+from runstate_statemachine.store.sorted_deque import SortedDeque
 
 Key: TypeAlias = Any  # the key of a record: a str, or a tuple of str and int; of one shape within a kind
 Item: TypeAlias = tuple[int, str, Key]
 Slot: TypeAlias = tuple[int, str]  # time and kind
 
 
-class DueItems:
+class DeadlineIndex:
     """Ordered due items; moved in O(log n) amortized."""
 
     def __init__(self) -> None:
-        self._slots: dict[Slot, Key | RisingList] = {}  # the key, or the keys if they are several
+        self._slots: dict[Slot, Key | SortedDeque] = {}  # the key, or the keys if they are several
         self._heap: list[Slot] = []
         self._items = 0
         self._when: dict[str, Callable[[Key], int | None]] = {}
-        self._noted: dict[str, dict[Key, int]] = {}  # where the items stand of the kinds that are put off
+        self._indexed_ms: dict[str, dict[Key, int]] = {}  # where the items stand of the kinds that are put off
 
-    def put_off(self, kind: str, when: Callable[[Key], int | None]) -> None:
+    def postpone_lazily(self, kind: str, when: Callable[[Key], int | None]) -> None:
         """Items of this kind are mostly made later before they come up. when: the time of one that is there."""
-        self._when[kind], self._noted[kind] = when, {}
+        self._when[kind], self._indexed_ms[kind] = when, {}
 
     def __len__(self) -> int:
         return self._items
@@ -46,7 +46,7 @@ class DueItems:
 
         What is not there need not be removed, and what is there already is there once.
         """
-        noted = self._noted.get(kind)
+        noted = self._indexed_ms.get(kind)
         if noted is not None:
             before_ms = noted.get(key)
             if after_ms is None:
@@ -62,8 +62,8 @@ class DueItems:
 
     def load(self, kind: str, at_ms: int, keys: list[Key]) -> None:
         """These, of which none is there yet, are due at that time."""
-        if kind in self._noted:
-            self._noted[kind].update(dict.fromkeys(keys, at_ms))
+        if kind in self._indexed_ms:
+            self._indexed_ms[kind].update(dict.fromkeys(keys, at_ms))
         for key in keys:
             self._add((at_ms, kind), key)
 
@@ -83,14 +83,14 @@ class DueItems:
             if keys is None:
                 heappop(heap)
                 continue
-            key = keys[0] if type(keys) is RisingList else keys
+            key = keys[0] if type(keys) is SortedDeque else keys
             when = self._when.get(kind)
             due_ms = at_ms if when is None else when(key)
             if due_ms == at_ms:
                 return at_ms, kind, key
             assert due_ms is not None
             assert due_ms > at_ms
-            self._noted[kind][key] = due_ms
+            self._indexed_ms[kind][key] = due_ms
             self._remove(slot, key)
             self._add((due_ms, kind), key)
             heap = self._heap  # it may have been made anew
@@ -109,20 +109,20 @@ class DueItems:
             if len(self._heap) > 2 * len(self._slots) + 64:
                 self._heap = list(self._slots)
                 heapify(self._heap)
-        elif type(keys) is RisingList:
+        elif type(keys) is SortedDeque:
             if not keys.add(key):
                 return
         elif keys == key:
             return
         else:
-            self._slots[slot] = several = RisingList()
+            self._slots[slot] = several = SortedDeque()
             several.add(keys)
             several.add(key)
         self._items += 1
 
     def _remove(self, slot: Slot, key: Key) -> None:
         keys = self._slots.get(slot)
-        if type(keys) is RisingList:
+        if type(keys) is SortedDeque:
             try:
                 keys.remove(key)
             except ValueError:
@@ -136,16 +136,16 @@ class DueItems:
         self._items -= 1
 
 
-class DueOf(Follower):
+class DeadlineObserver(TableObserver):
     """Keeps the due items of one kind in step with the records of a table. at: when one of them is due."""
 
-    def __init__(self, kind: str, at: Callable[[Any], int | None], items: DueItems) -> None:
+    def __init__(self, kind: str, at: Callable[[Any], int | None], items: DeadlineIndex) -> None:
         self._kind, self._at, self._items = kind, at, items
 
-    def come(self, key: Any, old: Any, new: Any) -> None:
+    def on_insert(self, key: Any, old: Any, new: Any) -> None:
         self._items.move(self._kind, key, None, self._at(new))
 
-    def load(self, found: Found) -> None:
+    def load(self, found: KeyedRecords) -> None:
         keys: dict[int | None, list[Key]] = defaultdict(list)
         for key, record in found:
             keys[self._at(record)].append(key)
@@ -153,10 +153,10 @@ class DueOf(Follower):
         for at_ms, some in keys.items():
             self._items.load(self._kind, at_ms, some)  # type: ignore[arg-type]
 
-    def leave(self, key: Any, old: Any, new: Any) -> None:
+    def on_delete(self, key: Any, old: Any, new: Any) -> None:
         self._items.move(self._kind, key, self._at(old), None)
 
-    def move(self, key: Any, old: Any, new: Any) -> None:
+    def on_update(self, key: Any, old: Any, new: Any) -> None:
         before_ms, after_ms = self._at(old), self._at(new)
         if before_ms != after_ms:
             self._items.move(self._kind, key, before_ms, after_ms)

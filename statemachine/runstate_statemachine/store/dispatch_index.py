@@ -18,17 +18,17 @@ from typing import Any, Generic, TypeAlias, TypeVar
 from sortedcontainers import SortedList
 
 from runstate_statemachine.schema.types import Record
-from runstate_statemachine.store.index_updates import Follower, States
+from runstate_statemachine.store.index_updates import States, TableObserver
 
 R = TypeVar("R", bound=Record)
 Place: TypeAlias = Hashable
-Wants: TypeAlias = Hashable
-Spot: TypeAlias = tuple[tuple[Place, ...], Wants]  # at which places, on the shelf of those that want what
-Member: TypeAlias = tuple[Any, Any, Spot | None]  # of a line: order, key, spot
+Requirements: TypeAlias = Hashable
+Placement: TypeAlias = tuple[tuple[Place, ...], Requirements]  # at which places, on the shelf of those that want what
+Member: TypeAlias = tuple[Any, Any, Placement | None]  # of a line: order, key, spot
 
 
 @dataclass(frozen=True, eq=False)
-class Shelved(Generic[R]):
+class Dispatch(Generic[R]):
     """line: in which line a record stands; None leaves it out. order: ends in something unique within the line.
 
     spot: where a line stands of which the record is the first; None while that one may not be handed out, which keeps
@@ -38,38 +38,40 @@ class Shelved(Generic[R]):
     have a spot one day. None for one that cannot. states, fixed: as of `indexes.Unique`.
     """
 
-    line: Callable[[R], Hashable | None]
+    lane: Callable[[R], Hashable | None]
     order: Callable[[R], Any]
-    spot: Callable[[R], Spot | None]
-    kind: Callable[[R], Spot | None] = lambda _: None
+    placement: Callable[[R], Placement | None]
+    kind: Callable[[R], Placement | None] = lambda _: None
     states: States = ()
     fixed: bool = False
 
 
-class ShelfIndex(Follower):
-    def __init__(self, declared: Shelved[Any]) -> None:
+class DispatchIndex(TableObserver):
+    def __init__(self, declared: Dispatch[Any]) -> None:
         self._declared = declared
-        self._lines: dict[Hashable, Any] = {}  # line to its members in order: (order, key, spot)
-        self._shelves: dict[tuple[Place, Wants], Any] = {}  # to the first ones of its lines in order: (order, key)
-        self._racks: dict[
-            Place, list[tuple[Any, Wants]]
+        self._lanes: dict[Hashable, Any] = {}  # line to its members in order: (order, key, spot)
+        self._buckets: dict[
+            tuple[Place, Requirements], Any
+        ] = {}  # to the first ones of its lines in order: (order, key)
+        self._bucket_order: dict[
+            Place, list[tuple[Any, Requirements]]
         ] = {}  # place to its shelves in order: (order of the first one, wants)
-        self._counts: dict[tuple[Place, Wants], int] = {}  # records that have a spot
-        self._kinds: dict[Place, dict[Wants, int]] = {}  # place to what is wanted there, by how many
+        self._counts: dict[tuple[Place, Requirements], int] = {}  # records that have a spot
+        self._kinds: dict[Place, dict[Requirements, int]] = {}  # place to what is wanted there, by how many
 
-    def come(self, key: Any, old: Any, new: Any) -> None:
+    def on_insert(self, key: Any, old: Any, new: Any) -> None:
         kind, place = self._declared.kind(new), self._place(key, new)
         self._count_kind(kind, 1)
         if place is not None:
             self._add(*place)
 
-    def leave(self, key: Any, old: Any, new: Any) -> None:
+    def on_delete(self, key: Any, old: Any, new: Any) -> None:
         kind, place = self._declared.kind(old), self._place(key, old)
         self._count_kind(kind, -1)
         if place is not None:
             self._remove(*place)
 
-    def move(self, key: Any, old: Any, new: Any) -> None:
+    def on_update(self, key: Any, old: Any, new: Any) -> None:
         old_kind, new_kind = self._declared.kind(old), self._declared.kind(new)
         before, after = self._place(key, old), self._place(key, new)
         if old_kind != new_kind:
@@ -85,31 +87,31 @@ class ShelfIndex(Follower):
     def _place(self, key: Any, record: Any) -> tuple[Hashable, Member] | None:
         """The line of a record, and what stands there for it; None if it stands in none."""
         declared = self._declared
-        line = declared.line(record)
-        return None if line is None else (line, (declared.order(record), key, declared.spot(record)))
+        line = declared.lane(record)
+        return None if line is None else (line, (declared.order(record), key, declared.placement(record)))
 
     # ------------------------------------------------------------------ looking
 
-    def shelves(self, place: Place) -> Iterator[tuple[Any, Wants]]:
+    def buckets(self, place: Place) -> Iterator[tuple[Any, Requirements]]:
         """The shelves of a place in order: the order of the first record, and what those on it want."""
-        return iter(self._racks.get(place, ()))
+        return iter(self._bucket_order.get(place, ()))
 
-    def firsts(self, place: Place, wants: Wants) -> Iterator[tuple[Any, Any]]:
+    def heads(self, place: Place, wants: Requirements) -> Iterator[tuple[Any, Any]]:
         """The first ones of the lines of a shelf in order: order and key."""
-        firsts: Iterator[tuple[Any, Any]] = iter(self._shelves.get((place, wants), ()))
+        firsts: Iterator[tuple[Any, Any]] = iter(self._buckets.get((place, wants), ()))
         return firsts
 
-    def lines(self, place: Place, wants: Wants) -> int:
+    def lane_count(self, place: Place, wants: Requirements) -> int:
         """How many lines stand on a shelf."""
-        return len(self._shelves.get((place, wants), ()))
+        return len(self._buckets.get((place, wants), ()))
 
-    def count(self, place: Place, wants: Wants) -> int:
+    def count(self, place: Place, wants: Requirements) -> int:
         """How many records there are that would stand on that shelf if they were the first of their lines."""
         return self._counts.get((place, wants), 0)
 
     def before(self, line: Hashable, order: Any) -> int:
         """How many records of a line stand before that order."""
-        members = self._lines.get(line)
+        members = self._lanes.get(line)
         return 0 if members is None else members.bisect_left((order,))
 
     def kinds(self, place: Place) -> int:
@@ -119,78 +121,78 @@ class ShelfIndex(Follower):
     # ------------------------------------------------------------------ changing
 
     def _add(self, line: Hashable, member: Member) -> None:
-        members = self._lines.get(line)
+        members = self._lanes.get(line)
         if members is None:
-            self._lines[line] = SortedList((member,))
-            self._put_on(member)
+            self._lanes[line] = SortedList((member,))
+            self._add_head(member)
         else:
             first = members[0]
             members.add(member)
             if member < first:
-                self._follow(first, member)
-        self._tally(member[2], 1)
+                self._replace_head(first, member)
+        self._count_placement(member[2], 1)
 
     def _remove(self, line: Hashable, member: Member) -> None:
-        members = self._lines[line]
+        members = self._lanes[line]
         if members[0] != member:
             members.remove(member)
         elif len(members) > 1:
             del members[0]
-            self._follow(member, members[0])
+            self._replace_head(member, members[0])
         else:
-            del self._lines[line]
-            self._take_off(member)
-        self._tally(member[2], -1)
+            del self._lanes[line]
+            self._remove_head(member)
+        self._count_placement(member[2], -1)
 
-    def _put_on(self, first: Member) -> None:
+    def _add_head(self, first: Member) -> None:
         order, key, spot = first
         if spot is None:
             return
         places, wants = spot
         for place in places:
-            shelf = self._shelves.get((place, wants))
+            shelf = self._buckets.get((place, wants))
             if shelf is None:
-                self._shelves[place, wants] = SortedList(((order, key),))
-                self._order_shelf(place, wants, None, order)
+                self._buckets[place, wants] = SortedList(((order, key),))
+                self._reorder_bucket(place, wants, None, order)
             else:
                 before = shelf[0][0]
                 shelf.add((order, key))
-                self._order_shelf(place, wants, before, shelf[0][0])
+                self._reorder_bucket(place, wants, before, shelf[0][0])
 
-    def _take_off(self, first: Member) -> None:
+    def _remove_head(self, first: Member) -> None:
         order, key, spot = first
         if spot is None:
             return
         places, wants = spot
         for place in places:
-            shelf = self._shelves[place, wants]
+            shelf = self._buckets[place, wants]
             before = shelf[0][0]
             shelf.remove((order, key))
-            self._order_shelf(place, wants, before, shelf[0][0] if shelf else None)
+            self._reorder_bucket(place, wants, before, shelf[0][0] if shelf else None)
             if not shelf:
-                del self._shelves[place, wants]
+                del self._buckets[place, wants]
 
-    def _follow(self, last: Member, first: Member) -> None:
+    def _replace_head(self, last: Member, first: Member) -> None:
         """One is the first of a line now that another was; mostly it wants the same."""
         if last[2] != first[2]:
-            self._take_off(last)
-            self._put_on(first)
+            self._remove_head(last)
+            self._add_head(first)
         elif first[2] is not None:
             places, wants = first[2]
             for place in places:
-                shelf = self._shelves[place, wants]
+                shelf = self._buckets[place, wants]
                 before = shelf[0][0]
                 shelf.remove(last[:2])
                 shelf.add(first[:2])
-                self._order_shelf(place, wants, before, shelf[0][0])
+                self._reorder_bucket(place, wants, before, shelf[0][0])
 
-    def _order_shelf(self, place: Place, wants: Wants, before: Any, after: Any) -> None:
+    def _reorder_bucket(self, place: Place, wants: Requirements, before: Any, after: Any) -> None:
         """Move a shelf to where its first one is now; before, after: None where it had, or has, none."""
         if before == after:
             return
-        rack = self._racks.get(place)
+        rack = self._bucket_order.get(place)
         if rack is None:
-            self._racks[place] = [(after, wants)]
+            self._bucket_order[place] = [(after, wants)]
             return
         if len(rack) == 1 and before is not None and after is not None:
             rack[0] = after, wants
@@ -203,9 +205,9 @@ class ShelfIndex(Follower):
         if after is not None:
             insort(rack, (after, wants), key=_by_order)
         elif not rack:
-            del self._racks[place]
+            del self._bucket_order[place]
 
-    def _count_kind(self, kind: Spot | None, amount: int) -> None:
+    def _count_kind(self, kind: Placement | None, amount: int) -> None:
         if kind is None:
             return
         places, wants = kind
@@ -219,7 +221,7 @@ class ShelfIndex(Follower):
                 if not kinds:
                     del self._kinds[place]
 
-    def _tally(self, spot: Spot | None, amount: int) -> None:
+    def _count_placement(self, spot: Placement | None, amount: int) -> None:
         if spot is None:
             return
         places, wants = spot
@@ -231,5 +233,5 @@ class ShelfIndex(Follower):
                 del self._counts[place, wants]
 
 
-def _by_order(shelf: tuple[Any, Wants]) -> Any:
+def _by_order(shelf: tuple[Any, Requirements]) -> Any:
     return shelf[0]

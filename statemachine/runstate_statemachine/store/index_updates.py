@@ -12,58 +12,58 @@ from typing import Any, TypeAlias
 States: TypeAlias = Collection[str]
 Step: TypeAlias = Callable[[Any, Any, Any], None]  # key, old record, new record
 Change: TypeAlias = tuple[str | None, str | None]  # state before and after; None where there was, or is, no record
-Found: TypeAlias = Sequence[tuple[Any, Any]]  # key and record
+KeyedRecords: TypeAlias = Sequence[tuple[Any, Any]]  # key and record
 
 
-class Follower:
+class TableObserver:
     """All steps are given the same. Each either completes or raises before it has changed anything."""
 
-    def come(self, key: Any, old: Any, new: Any) -> None:
+    def on_insert(self, key: Any, old: Any, new: Any) -> None:
         """The record is new to it; old may be one that it did not follow."""
         raise NotImplementedError
 
-    def load(self, found: Found) -> None:
+    def load(self, found: KeyedRecords) -> None:
         """All these records are new to it, and nobody looks before it has settled."""
         for key, record in found:
-            self.come(key, None, record)
+            self.on_insert(key, None, record)
 
-    def settle(self) -> Iterator[int]:
+    def finish_load(self) -> Iterator[int]:
         """Everything is loaded: be ready for whoever looks, in steps. Each yields how many records it was for."""
         return iter(())
 
-    def leave(self, key: Any, old: Any, new: Any) -> None:
+    def on_delete(self, key: Any, old: Any, new: Any) -> None:
         """It follows the record no more."""
         raise NotImplementedError
 
-    def move(self, key: Any, old: Any, new: Any) -> None:
+    def on_update(self, key: Any, old: Any, new: Any) -> None:
         """It follows both, the one in place of the other."""
         raise NotImplementedError
 
 
-class Steps(dict[Change, tuple[Step, ...]]):
+class UpdateSteps(dict[Change, tuple[Step, ...]]):
     """The steps of each change. Those of the change back are of the same followers in the same order."""
 
-    def __init__(self, followers: Sequence[tuple[Follower, States, bool]]) -> None:
+    def __init__(self, followers: Sequence[tuple[TableObserver, States, bool]]) -> None:
         """followers: each with the states that it follows (empty for all), and whether it has no need of `move`."""
         super().__init__()
-        self._followers = followers
+        self._observers = followers
 
-    def following(self, state: str) -> list[Follower]:
+    def observers_of(self, state: str) -> list[TableObserver]:
         """Those that follow records of this state."""
-        return [follower for follower, states, _ in self._followers if not states or state in states]
+        return [follower for follower, states, _ in self._observers if not states or state in states]
 
     def __missing__(self, change: Change) -> tuple[Step, ...]:
         before, after = change
         steps: list[Step] = []
-        for follower, states, fixed in self._followers:
+        for follower, states, fixed in self._observers:
             followed = before is not None and (not states or before in states)
             follows = after is not None and (not states or after in states)
             if followed and follows:
                 if not fixed:
-                    steps.append(follower.move)
+                    steps.append(follower.on_update)
             elif follows:
-                steps.append(follower.come)
+                steps.append(follower.on_insert)
             elif followed:
-                steps.append(follower.leave)
+                steps.append(follower.on_delete)
         self[change] = tuple(steps)
         return self[change]

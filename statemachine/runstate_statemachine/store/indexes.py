@@ -21,16 +21,22 @@ from typing import Any, Generic, TypeAlias, TypeVar
 from sortedcontainers import SortedList
 
 from runstate_statemachine.schema.types import Record
-from runstate_statemachine.store.agent_index import Agents, AtWork, AtWorkIndex, Home, HomeIndex
-from runstate_statemachine.store.dispatch_index import ShelfIndex, Shelved
-from runstate_statemachine.store.index_updates import Follower, Found, States
-from runstate_statemachine.store.sorted_deque import RisingList
+from runstate_statemachine.store.agent_index import (
+    ActiveAgents,
+    AgentLeases,
+    AgentLeasesIndex,
+    SpaceOwner,
+    SpaceOwnerIndex,
+)
+from runstate_statemachine.store.dispatch_index import Dispatch, DispatchIndex
+from runstate_statemachine.store.index_updates import KeyedRecords, States, TableObserver
+from runstate_statemachine.store.sorted_deque import SortedDeque
 
 R = TypeVar("R", bound=Record)
 
 
 @dataclass(frozen=True, eq=False)
-class Tally(Generic[R]):
+class Sum(Generic[R]):
     """A sum over the records of a group; 0 for a group that has none. states, fixed: as of `Unique`."""
 
     group: Callable[[R], Hashable | None]
@@ -40,7 +46,7 @@ class Tally(Generic[R]):
 
 
 @dataclass(frozen=True, eq=False)
-class Tallies(Generic[R]):
+class Counts(Generic[R]):
     """How many records each group has, where a record may be in several of them."""
 
     groups: Callable[[R], tuple[Hashable, ...]]
@@ -48,22 +54,22 @@ class Tallies(Generic[R]):
     fixed: bool = False
 
 
-class TallyIndex(Follower):
-    def __init__(self, declared: Tally[Any]) -> None:
+class SumIndex(TableObserver):
+    def __init__(self, declared: Sum[Any]) -> None:
         self.group, self.amount = declared.group, declared.amount
         self.sums: dict[Hashable, int] = {}
 
-    def come(self, key: Any, old: Any, new: Any) -> None:
+    def on_insert(self, key: Any, old: Any, new: Any) -> None:
         group = self.group(new)
         if group is not None:
             self._count(group, self.amount(new))
 
-    def leave(self, key: Any, old: Any, new: Any) -> None:
+    def on_delete(self, key: Any, old: Any, new: Any) -> None:
         group = self.group(old)
         if group is not None:
             self._count(group, -self.amount(old))
 
-    def move(self, key: Any, old: Any, new: Any) -> None:
+    def on_update(self, key: Any, old: Any, new: Any) -> None:
         before, after = self.group(old), self.group(new)
         less = 0 if before is None else -self.amount(old)
         more = 0 if after is None else self.amount(new)
@@ -84,28 +90,28 @@ class TallyIndex(Follower):
             self.sums.pop(group, None)
 
 
-class TalliesIndex(TallyIndex):
-    def __init__(self, declared: Tallies[Any]) -> None:
+class CountsIndex(SumIndex):
+    def __init__(self, declared: Counts[Any]) -> None:
         self.groups = declared.groups
         self.sums = {}
 
-    def come(self, key: Any, old: Any, new: Any) -> None:
+    def on_insert(self, key: Any, old: Any, new: Any) -> None:
         for group in self.groups(new):
             self._count(group, 1)
 
-    def load(self, found: Found) -> None:
+    def load(self, found: KeyedRecords) -> None:
         for group, amount in Counter(chain.from_iterable([self.groups(record) for _, record in found])).items():
             self._count(group, amount)
 
-    def leave(self, key: Any, old: Any, new: Any) -> None:
+    def on_delete(self, key: Any, old: Any, new: Any) -> None:
         for group in self.groups(old):
             self._count(group, -1)
 
-    def move(self, key: Any, old: Any, new: Any) -> None:
+    def on_update(self, key: Any, old: Any, new: Any) -> None:
         before, after = self.groups(old), self.groups(new)
         if before != after:
-            self.come(key, None, new)
-            self.leave(key, old, None)
+            self.on_insert(key, None, new)
+            self.on_delete(key, old, None)
 
 
 @dataclass(frozen=True, eq=False)
@@ -140,10 +146,10 @@ class Ordered(Generic[R]):
     key: Callable[[Any, Any], Any] | None = None
 
 
-Declared: TypeAlias = Unique[R] | Ordered[R] | Tally[R] | Tallies[R] | Shelved[R] | AtWork[R] | Home[R]
+IndexDeclaration: TypeAlias = Unique[R] | Ordered[R] | Sum[R] | Counts[R] | Dispatch[R] | AgentLeases[R] | SpaceOwner[R]
 
 
-class UniqueIndex(Follower):
+class UniqueIndex(TableObserver):
     def __init__(self, declared: Unique[Any]) -> None:
         self.by = declared.by
         self.keys: dict[Hashable, Any] = {}
@@ -152,22 +158,22 @@ class UniqueIndex(Follower):
         """The key of the record with that value, None if there is none."""
         return self.keys.get(value)
 
-    def come(self, key: Any, old: Any, new: Any) -> None:
+    def on_insert(self, key: Any, old: Any, new: Any) -> None:
         value = self.by(new)
         if value is not None:
             taken = self.find(value)
             assert taken is None, (value, key, taken)
             self._add(value, key)
 
-    def leave(self, key: Any, old: Any, new: Any) -> None:
+    def on_delete(self, key: Any, old: Any, new: Any) -> None:
         value = self.by(old)
         if value is not None:
             self._remove(value)
 
-    def move(self, key: Any, old: Any, new: Any) -> None:
+    def on_update(self, key: Any, old: Any, new: Any) -> None:
         if self.by(old) != self.by(new):
-            self.come(key, None, new)
-            self.leave(key, old, None)
+            self.on_insert(key, None, new)
+            self.on_delete(key, old, None)
 
     def _add(self, value: Any, key: Any) -> None:
         self.keys[value] = key
@@ -183,7 +189,7 @@ class ManyUniqueIndex(UniqueIndex):
         keys = self.keys.get(value[:-1])
         return None if keys is None else keys.get(value[-1])
 
-    def load(self, found: Found) -> None:
+    def load(self, found: KeyedRecords) -> None:
         for key, record in found:
             value: Any = self.by(record)
             if value is not None:
@@ -201,25 +207,25 @@ class ManyUniqueIndex(UniqueIndex):
             del self.keys[value[:-1]]
 
 
-class OrderedIndex(Follower):
+class OrderedIndex(TableObserver):
     """`groups` has a sorted list each, of pairs of order and key."""
 
     def __init__(self, declared: Ordered[Any]) -> None:
         self.group, self.order = declared.group, declared.order
         self.groups: dict[Hashable, Any] = {}
-        self.members = RisingList if declared.rising else SortedList
+        self.members = SortedDeque if declared.rising else SortedList
 
     def count(self, group: Hashable, after: Any) -> int:
         """How many records the group has behind the order value; None is before all."""
         members = self.groups.get(group)
         if members is None:
             return 0
-        return len(members) if after is None else len(members) - self._behind(members, group, after)
+        return len(members) if after is None else len(members) - self._position_after(members, group, after)
 
     def ordered(self, group: Hashable, after: Any) -> Iterator[Any]:
         """The group's keys in order, behind the order value."""
         members = self.groups.get(group)
-        return iter(()) if members is None else map(_key, members.islice(self._behind(members, group, after)))
+        return iter(()) if members is None else map(_key, members.islice(self._position_after(members, group, after)))
 
     def backwards(self, group: Hashable, before: Any) -> Iterator[Any]:
         """The group's keys from the last one to the first, only those below the order value; None is behind all."""
@@ -234,17 +240,17 @@ class OrderedIndex(Follower):
         members = self.groups.get(group)
         return None if members is None else members[0][1]
 
-    def come(self, key: Any, old: Any, new: Any) -> None:
+    def on_insert(self, key: Any, old: Any, new: Any) -> None:
         group = self.group(new)
         if group is not None:
             self._add(group, (self.order(new), key))
 
-    def leave(self, key: Any, old: Any, new: Any) -> None:
+    def on_delete(self, key: Any, old: Any, new: Any) -> None:
         group = self.group(old)
         if group is not None:
             self._remove(group, (self.order(old), key))
 
-    def move(self, key: Any, old: Any, new: Any) -> None:
+    def on_update(self, key: Any, old: Any, new: Any) -> None:
         before, after = self.group(old), self.group(new)
         left = None if before is None else (self.order(old), key)
         place = None if after is None else (self.order(new), key)
@@ -255,12 +261,12 @@ class OrderedIndex(Follower):
         if left is not None:
             self._remove(before, left)
 
-    def load(self, found: Found) -> None:
+    def load(self, found: KeyedRecords) -> None:
         """Until it settles `groups` has plain lists, for the records of an image come in another order."""
         order = self.order
         self._gather([(group, (order(one), key)) for key, one in found if (group := self.group(one)) is not None])
 
-    def settle(self) -> Iterator[int]:
+    def finish_load(self) -> Iterator[int]:
         for group, members in self.groups.items():
             members.sort()
             self.groups[group] = self.members(members)
@@ -286,7 +292,7 @@ class OrderedIndex(Follower):
         if not members:
             del self.groups[group]
 
-    def _behind(self, members: Any, group: Hashable, after: Any) -> int:
+    def _position_after(self, members: Any, group: Hashable, after: Any) -> int:
         """The place of the first member behind the order value, which may be a tuple that is cut short."""
         if after is None:
             return 0
@@ -306,7 +312,7 @@ class KeyedIndex(OrderedIndex):
 
     def ordered(self, group: Hashable, after: Any) -> Iterator[Any]:
         members = self.groups.get(group)
-        return iter(()) if members is None else members.islice(self._behind(members, group, after))
+        return iter(()) if members is None else members.islice(self._position_after(members, group, after))
 
     def backwards(self, group: Hashable, before: Any) -> Iterator[Any]:
         members = self.groups.get(group, ())
@@ -319,25 +325,25 @@ class KeyedIndex(OrderedIndex):
         members = self.groups.get(group)
         return None if members is None else members[0]
 
-    def come(self, key: Any, old: Any, new: Any) -> None:
+    def on_insert(self, key: Any, old: Any, new: Any) -> None:
         group = self.group(new)
         if group is not None:
             self._add(group, key)
 
-    def leave(self, key: Any, old: Any, new: Any) -> None:
+    def on_delete(self, key: Any, old: Any, new: Any) -> None:
         group = self.group(old)
         if group is not None:
             self._remove(group, key)
 
-    def load(self, found: Found) -> None:
+    def load(self, found: KeyedRecords) -> None:
         self._gather([(group, key) for key, one in found if (group := self.group(one)) is not None])
 
-    def move(self, key: Any, old: Any, new: Any) -> None:
+    def on_update(self, key: Any, old: Any, new: Any) -> None:
         if self.group(old) != self.group(new):  # and a key never changes
-            self.come(key, None, new)
-            self.leave(key, old, None)
+            self.on_insert(key, None, new)
+            self.on_delete(key, old, None)
 
-    def _behind(self, members: Any, group: Hashable, after: Any) -> int:
+    def _position_after(self, members: Any, group: Hashable, after: Any) -> int:
         if after is None:
             return 0
         key = self.key(group, after)
@@ -348,20 +354,20 @@ class KeyedIndex(OrderedIndex):
 _key = itemgetter(1)  # of a pair of order and key
 
 
-def build(declared: Declared[Any], agents: Agents) -> Follower:
+def build(declared: IndexDeclaration[Any], agents: ActiveAgents) -> TableObserver:
     """agents: of the store; the indexes that count them are of several tables."""
     match declared:
         case Unique():
             return ManyUniqueIndex(declared) if declared.many else UniqueIndex(declared)
         case Ordered():
             return OrderedIndex(declared) if declared.key is None else KeyedIndex(declared)
-        case Tally():
-            return TallyIndex(declared)
-        case Tallies():
-            return TalliesIndex(declared)
-        case Shelved():
-            return ShelfIndex(declared)
-        case AtWork():
-            return AtWorkIndex(declared, agents)
-        case Home():
-            return HomeIndex(declared, agents)
+        case Sum():
+            return SumIndex(declared)
+        case Counts():
+            return CountsIndex(declared)
+        case Dispatch():
+            return DispatchIndex(declared)
+        case AgentLeases():
+            return AgentLeasesIndex(declared, agents)
+        case SpaceOwner():
+            return SpaceOwnerIndex(declared, agents)

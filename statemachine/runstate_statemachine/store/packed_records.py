@@ -34,17 +34,17 @@ class Packing:
 
     def __init__(self, record: type[Record], settled: Callable[[Any], bool]) -> None:
         self.settled = settled
-        self._record, self._later = record, _later(record)
+        self._record, self._optional = record, _optional_positions(record)
         self._inner: list[tuple[int, type[Record], list[int]]] = []  # fields that are records, by place
         types = _types(record)
         for place, declared in enumerate(types):
             inner = _record_in(declared)
             if inner is not None:
-                self._inner.append((place, inner, _later(inner)))
+                self._inner.append((place, inner, _optional_positions(inner)))
                 types[place] = tuple[tuple(_types(inner))] | None  # type: ignore[misc]
         self._decode = msgspec.msgpack.Decoder(tuple[tuple(types)]).decode  # type: ignore[misc]
 
-    def kept(self, record: Any) -> Any:
+    def stored_form(self, record: Any) -> Any:
         """The record as `PackedRecords` has it. Raises OverflowError or ValueError for what no image could hold."""
         return self.pack(record) if self.settled(record) else record
 
@@ -60,7 +60,7 @@ class Packing:
         for place, inner, later in self._inner:
             if values[place] is not None:
                 values[place] = inner(*(_unset(values[place], later) if later else values[place]))
-        return self._record(*(_unset(values, self._later) if self._later else values))
+        return self._record(*(_unset(values, self._optional) if self._optional else values))
 
 
 @cache
@@ -79,7 +79,7 @@ def _may_be_unset(declared: Any) -> bool:
     return UnsetType in get_args(declared)
 
 
-def _later(record: type[Record]) -> list[int]:
+def _optional_positions(record: type[Record]) -> list[int]:
     """The places of fields that may be unset."""
     hints = get_type_hints(record, include_extras=True)
     return [place for place, name in enumerate(record.__struct_fields__) if _may_be_unset(hints[name])]

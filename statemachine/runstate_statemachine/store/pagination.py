@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from runstate_statemachine.schema.errors import VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
 from runstate_statemachine.schema.types import Record
 from runstate_statemachine.store.tables import Ordered, Rows
 
@@ -38,7 +38,7 @@ def page(
     last = rows.first(index, group)
     after = decode_cursor(cursor)
     if after is not None and last is not None and not _comparable(after, index.order(last)):
-        raise Refused(VALIDATION_FAILED, "cursor: not one that this list answered")
+        raise ApiError(VALIDATION_FAILED, "cursor: not one that this list answered")
     for examined, row in enumerate(rows.ordered(index, group, after=after)):
         if len(found) == limit or examined == EXAMINED_MAX:
             assert last is not None
@@ -60,7 +60,7 @@ def decode_cursor(cursor: str | None) -> Any:
         data = urlsafe_b64decode(cursor.encode("ascii") + b"=" * (-len(cursor) % 4))
         return _orders.decode(data)
     except (UnicodeEncodeError, Base64Error, msgspec.DecodeError) as error:
-        raise Refused(VALIDATION_FAILED, "cursor: not one that a list answered") from error
+        raise ApiError(VALIDATION_FAILED, "cursor: not one that a list answered") from error
 
 
 def _comparable(left: Any, right: Any) -> bool:

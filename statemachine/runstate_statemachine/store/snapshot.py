@@ -17,7 +17,7 @@ import msgspec
 from msgspec.msgpack import Decoder
 
 from runstate_statemachine.schema.types import Record
-from runstate_statemachine.store.indexes import ManyUniqueIndex, OrderedIndex, TallyIndex, UniqueIndex
+from runstate_statemachine.store.indexes import ManyUniqueIndex, OrderedIndex, SumIndex, UniqueIndex
 from runstate_statemachine.store.tables import TABLES, Dirty, Store, encode_record
 
 FORMATS = {1: 1, 2: 1}  # feature level to the format that images are written in; the last two are read
@@ -25,7 +25,7 @@ HASH_BYTES = 16
 LOADED_AT_ONCE = 256
 DROPPED_AT_ONCE = 4096
 # What reading a record raises that is none.
-NO_RECORD = (msgspec.MsgspecError, KeyError, UnicodeError, AssertionError, TypeError, ValueError)
+RECORD_ERRORS = (msgspec.MsgspecError, KeyError, UnicodeError, AssertionError, TypeError, ValueError)
 
 _LONG = b"\xc1"  # never the first byte of a key in msgpack
 _LONGEST_KEY = 384
@@ -34,11 +34,11 @@ _MODULUS = 1 << 128
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class ImageStateError(Exception):
+class SnapshotStateError(Exception):
     """The bytes are no image that this build can load: damaged, or of another release."""
 
 
-class Values(msgspec.Struct, frozen=True, array_like=True):
+class SnapshotValues(msgspec.Struct, frozen=True, array_like=True):
     """What a machine has besides its records. Later formats add fields at the end.
 
     index: of the last entry that it applied. chain: the chain digest after it.
@@ -53,10 +53,10 @@ class Values(msgspec.Struct, frozen=True, array_like=True):
     chain: bytes
 
 
-class Frozen(msgspec.Struct, frozen=True):
+class FrozenState(msgspec.Struct, frozen=True):
     """A machine between two entries: its values, and the records that changed since it was frozen the last time."""
 
-    values: Values
+    values: SnapshotValues
     dirty: Dirty
 
 
@@ -65,10 +65,10 @@ def format_of(feature_level: int) -> int:
     return FORMATS[max(feature_level, 1)]
 
 
-def check_values(values: Values) -> None:
+def check_values(values: SnapshotValues) -> None:
     """Raises ImageStateError for what this build cannot read."""
     if values.format not in FORMATS.values() or values.feature_level > max(FORMATS):
-        raise ImageStateError(
+        raise SnapshotStateError(
             f"it has format {values.format} of feature level {values.feature_level}, this build reads formats "
             f"{', '.join(map(str, sorted(set(FORMATS.values()))))} up to level {max(FORMATS)}: start a newer build"
         )
@@ -90,7 +90,7 @@ def record_hash(name: bytes, data: bytes) -> bytes:
     return blake2b(name + data, digest_size=HASH_BYTES).digest()
 
 
-class Content:
+class ContentDigest:
     """The content digest of a set of records, and how many there are."""
 
     __slots__ = ("_sum", "records")
@@ -121,9 +121,9 @@ def records_of(store: Store) -> Iterator[tuple[bytes, bytes]]:
             yield record_name(rows.table.name, key), encode_record(rows[key])
 
 
-def content_of(store: Store) -> Content:
+def content_of(store: Store) -> ContentDigest:
     """Of a whole store, by going through all of it."""
-    content = Content()
+    content = ContentDigest()
     for name, data in records_of(store):
         content.add(record_hash(name, data))
     return content
@@ -140,7 +140,7 @@ class Loader:
 
     def __init__(self) -> None:
         self.store = Store()
-        self.content = Content()
+        self.content = ContentDigest()
         self._table = b""  # of the last record
         self._decode: Callable[[bytes], Record] = Decoder(Record).decode
         self._read: list[Record] = []  # of that table; they go into the store together, which costs two thirds as much
@@ -158,8 +158,8 @@ class Loader:
             elif len(self._read) == LOADED_AT_ONCE:
                 self._load()
             self._read.append(self._decode(data))
-        except NO_RECORD as error:
-            raise ImageStateError(f"record {name[:80]!r} is none of this build: {error}") from error
+        except RECORD_ERRORS as error:
+            raise SnapshotStateError(f"record {name[:80]!r} is none of this build: {error}") from error
         return hashed
 
     def finish(self) -> Iterator[int]:
@@ -169,8 +169,8 @@ class Loader:
         """
         try:
             self._load()
-        except NO_RECORD as error:
-            raise ImageStateError(f"a record is none of this build: {error}") from error
+        except RECORD_ERRORS as error:
+            raise SnapshotStateError(f"a record is none of this build: {error}") from error
         yield from self.store.finish()
 
     def _load(self) -> None:
@@ -191,14 +191,14 @@ def drop(store: Store) -> Iterator[None]:
                     yield from _empty(index.keys)
                 case UniqueIndex():
                     yield from _empty(index.keys)
-                case TallyIndex():
+                case SumIndex():
                     yield from _empty(index.sums)
                 case OrderedIndex():
                     for members in index.groups.values():
                         yield from _shorten(members)
                     yield from _empty(index.groups)
     for items in store.due.values():
-        parts: list[dict[Any, Any]] = [items._slots, *items._noted.values()]
+        parts: list[dict[Any, Any]] = [items._slots, *items._indexed_ms.values()]
         for part in parts:
             yield from _empty(part)
         while items._heap:

@@ -15,38 +15,38 @@ FORWARD = 64  # to move a value towards the front costs as much as this many tha
 SLACK = 512  # places in front that are given back only when they are as many as the values
 
 
-class RisingList:
+class SortedDeque:
     """Sorted values, each once. `_values` begins with `_gone` empty places."""
 
-    __slots__ = ("_gone", "_values")
+    __slots__ = ("_start", "_values")
 
     def __init__(self, values: Iterable[Any] = ()) -> None:
         """values: sorted, each once."""
         self._values: list[Any] = list(values)
-        self._gone = 0
+        self._start = 0
 
     def __len__(self) -> int:
-        return len(self._values) - self._gone
+        return len(self._values) - self._start
 
     def __iter__(self) -> Iterator[Any]:
         return self.islice(0)
 
     def __getitem__(self, place: int) -> Any:
         """The value at a place counted from 0."""
-        return self._values[self._gone + place]
+        return self._values[self._start + place]
 
     def islice(self, start: int) -> Iterator[Any]:
         """The values from a place on. It goes there at once: `itertools.islice` would walk past all before."""
         values = self._values
-        return map(values.__getitem__, range(self._gone + start, len(values)))
+        return map(values.__getitem__, range(self._start + start, len(values)))
 
     def bisect_left(self, value: Any) -> int:
         """The place of the first value that is not below the given one."""
-        return bisect_left(self._values, value, lo=self._gone) - self._gone
+        return bisect_left(self._values, value, lo=self._start) - self._start
 
     def add(self, value: Any) -> bool:
         """Whether it was not there yet."""
-        values, gone = self._values, self._gone
+        values, gone = self._values, self._start
         if len(values) == gone or values[-1] < value:
             values.append(value)
             return True
@@ -55,14 +55,14 @@ class RisingList:
             return False
         if gone and FORWARD * (place - gone) < len(values) - place:
             values[gone - 1 : place] = [*values[gone:place], value]
-            self._gone = gone - 1
+            self._start = gone - 1
         else:
             values.insert(place, value)
         return True
 
     def remove(self, value: Any) -> None:
         """Raises ValueError for a value that is not there."""
-        values, gone = self._values, self._gone
+        values, gone = self._values, self._start
         if len(values) == gone:
             raise ValueError(value)
         if values[gone] == value:
@@ -78,7 +78,7 @@ class RisingList:
                 del values[place]
                 return
             values[gone : place + 1] = [None, *values[gone:place]]
-        self._gone = gone + 1
-        if self._gone == len(values) or self._gone > max(SLACK, len(self)):
-            del values[: self._gone]
-            self._gone = 0
+        self._start = gone + 1
+        if self._start == len(values) or self._start > max(SLACK, len(self)):
+            del values[: self._start]
+            self._start = 0

@@ -19,24 +19,24 @@ from typing import Any, Generic, TypeAlias, TypeVar
 import msgspec
 
 from runstate_statemachine.schema.types import Record
-from runstate_statemachine.store.agent_index import Agents, AtWork, Home
-from runstate_statemachine.store.auth_cache import Callers
-from runstate_statemachine.store.deadline_index import DueItems, DueOf
-from runstate_statemachine.store.dispatch_index import ShelfIndex, Shelved
-from runstate_statemachine.store.index_updates import Follower, States, Steps
+from runstate_statemachine.store.agent_index import ActiveAgents, AgentLeases, SpaceOwner
+from runstate_statemachine.store.auth_cache import AuthCache
+from runstate_statemachine.store.deadline_index import DeadlineIndex, DeadlineObserver
+from runstate_statemachine.store.dispatch_index import Dispatch, DispatchIndex
+from runstate_statemachine.store.index_updates import States, TableObserver, UpdateSteps
 from runstate_statemachine.store.indexes import (
-    Declared,
+    Counts,
+    IndexDeclaration,
     Ordered,
     OrderedIndex,
-    Tallies,
-    Tally,
-    TallyIndex,
+    Sum,
+    SumIndex,
     Unique,
     UniqueIndex,
     build,
 )
 from runstate_statemachine.store.packed_records import PackedRecords, packing
-from runstate_statemachine.store.usage_index import Charges, Usage, Usages
+from runstate_statemachine.store.usage_index import Usage, UsageIndex, Usages
 
 R = TypeVar("R", bound=Record)
 
@@ -49,25 +49,25 @@ class Rows(Generic[R]):
     def __init__(self, table: Table[R], store: Store) -> None:
         self.table = table
         self._key = table.key
-        self._note = store.changes.append
+        self._log_change = store.changes.append
         self._packing = None if table.settled is None else packing(table.record, table.settled)
         self._records: dict[Any, Any] = {} if self._packing is None else PackedRecords(self._packing)
         self.get = self._records.get
-        self._indexes: dict[Any, Follower] = {one: build(one, store.agents) for one in table.indexes}
+        self._indexes: dict[Any, TableObserver] = {one: build(one, store.agents) for one in table.indexes}
         self._index_list = tuple(self._indexes.values())
-        self._stated = "state" in table.record.__struct_fields__
+        self._has_state = "state" in table.record.__struct_fields__
         followers = [(index, one.states, one.fixed) for one, index in self._indexes.items()]
         for due in table.due:
             items = store.due[due.clock]
-            followers.append((DueOf(due.kind, due.at, items), due.states, False))
-            if due.put_off:
-                items.put_off(due.kind, lambda key, at=due.at: at(self._records[key]))  # type: ignore[misc]
-        self._charges = None if table.space is None else Charges(table.space, table.weight, store.usage)
-        if self._charges is not None:
-            followers.append((self._charges, (), False))
-        if table.callers:
-            followers.append((store.callers, (), False))
-        self._steps = Steps(followers)
+            followers.append((DeadlineObserver(due.kind, due.at, items), due.states, False))
+            if due.lazy:
+                items.postpone_lazily(due.kind, lambda key, at=due.at: at(self._records[key]))  # type: ignore[misc]
+        self._usage = None if table.space is None else UsageIndex(table.space, table.weight, store.usage)
+        if self._usage is not None:
+            followers.append((self._usage, (), False))
+        if table.invalidates_auth:
+            followers.append((store.auth_cache, (), False))
+        self._steps = UpdateSteps(followers)
 
     def __len__(self) -> int:
         return len(self._records)
@@ -82,7 +82,7 @@ class Rows(Generic[R]):
     @property
     def weight(self) -> int:
         """What the spaces pay for all the records together."""
-        return 0 if self._charges is None else self._charges.total
+        return 0 if self._usage is None else self._usage.total
 
     def all(self) -> Iterator[R]:
         """Every record, in no order: for what is done to each of them by itself. Nothing may change meanwhile."""
@@ -93,14 +93,14 @@ class Rows(Generic[R]):
         key = self._key(record)
         old = self.get(key)
         self._replace(key, old, record)
-        self._note((self, key, old, record))
+        self._log_change((self, key, old, record))
         return record
 
     def delete(self, key: Any) -> None:
         """Remove an existing record."""
         old = self._records[key]
         self._replace(key, old, None)
-        self._note((self, key, old, None))
+        self._log_change((self, key, old, None))
 
     def load(self, records: Iterable[R]) -> None:
         """Add records to a store that is being made. Nothing may be looked for in it before the rows have settled."""
@@ -109,16 +109,16 @@ class Rows(Generic[R]):
         for record in records:
             key = key_of(record)
             assert key not in there, f"{key!r} is there twice"
-            there[key] = record if packing is None else packing.kept(record)
-            found[record.state if self._stated else ""].append((key, record))  # type: ignore[attr-defined]
+            there[key] = record if packing is None else packing.stored_form(record)
+            found[record.state if self._has_state else ""].append((key, record))  # type: ignore[attr-defined]
         for state, some in found.items():
-            for follower in self._steps.following(state):
+            for follower in self._steps.observers_of(state):
                 follower.load(some)
 
-    def settle(self) -> Iterator[int]:
+    def finish_load(self) -> Iterator[int]:
         """All records are loaded: make ready what follows them, in steps. Each yields how many records it was for."""
         for index in self._index_list:
-            yield from index.settle()
+            yield from index.finish_load()
 
     def find(self, index: Unique[R], value: Hashable) -> R | None:
         found = self._indexes[index]
@@ -126,9 +126,9 @@ class Rows(Generic[R]):
         key = found.find(value)
         return None if key is None else self._records[key]
 
-    def tally(self, index: Tally[R] | Tallies[R], group: Hashable) -> int:
+    def total(self, index: Sum[R] | Counts[R], group: Hashable) -> int:
         found = self._indexes[index]
-        assert isinstance(found, TallyIndex)
+        assert isinstance(found, SumIndex)
         return found.sums.get(group, 0)
 
     def count(self, index: Ordered[R], group: Hashable, after: Any = None) -> int:
@@ -153,17 +153,17 @@ class Rows(Generic[R]):
         assert isinstance(found, OrderedIndex)
         return found
 
-    def shelves(self, index: Shelved[R]) -> ShelfIndex:
+    def dispatch_index(self, index: Dispatch[R]) -> DispatchIndex:
         """The index itself, which answers with keys."""
         found = self._indexes[index]
-        assert isinstance(found, ShelfIndex)
+        assert isinstance(found, DispatchIndex)
         return found
 
     def _replace(self, key: Any, old: R | None, new: R | None) -> None:
         """The only place where records and all that follows them change. Changes nothing when it raises."""
-        before = None if old is None else old.state if self._stated else ""  # type: ignore[attr-defined]
-        after = None if new is None else new.state if self._stated else ""  # type: ignore[attr-defined]
-        kept = new if self._packing is None or new is None else self._packing.kept(new)
+        before = None if old is None else old.state if self._has_state else ""  # type: ignore[attr-defined]
+        after = None if new is None else new.state if self._has_state else ""  # type: ignore[attr-defined]
+        kept = new if self._packing is None or new is None else self._packing.stored_form(new)
         steps = self._steps[before, after]
         try:
             for step in steps:
@@ -198,7 +198,7 @@ class Due(Generic[R]):
     at: Callable[[R], int | None]
     run: Callable[[Any, R], None]  # (Context, record)
     states: States = ()
-    put_off: bool = False
+    lazy: bool = False
 
     def when(self, record: Any) -> int | None:
         """The time at which the record is due, None if it is not to be."""
@@ -224,18 +224,18 @@ class Table(Generic[R]):
     weight: Callable[[R], int] = lambda _: 256
     topic: Callable[[R], Any] | None = None
     also: Callable[[R], Iterable[Any]] | None = None
-    awaited: bool = True
-    indexes: tuple[Declared[R], ...] = ()
+    watchable: bool = True
+    indexes: tuple[IndexDeclaration[R], ...] = ()
     due: tuple[Due[R], ...] = ()
     settled: Callable[[R], bool] | None = None
-    callers: bool = False
+    invalidates_auth: bool = False
 
     def __post_init__(self) -> None:
         assert self.name not in TABLES, self.name
         TABLES[self.name] = self
         for due in self.due:
             assert due.clock in ("lease", "wall"), due
-            assert self.awaited, "the leader tells by what is touched whether due work gets on"
+            assert self.watchable, "the leader tells by what is touched whether due work gets on"
             assert due.kind not in DUE_KINDS, due.kind
             DUE_KINDS[due.kind] = (self, due)
 
@@ -243,7 +243,9 @@ class Table(Generic[R]):
 TABLES: dict[str, Table[Any]] = {}
 DUE_KINDS: dict[str, tuple[Table[Any], Due[Any]]] = {}
 
-Packed: TypeAlias = tuple[int, str, str, str, str | None, bytes]  # number in the entry, type, kind, id, run, payload
+PackedEvent: TypeAlias = tuple[
+    int, str, str, str, str | None, bytes
+]  # number in the entry, type, kind, id, run, payload
 Change: TypeAlias = tuple["Rows[Any]", Any, Any, Any]  # rows, key, old record, new record
 Dirty: TypeAlias = dict[tuple[str, Any], Record | None]  # (table name, key) to the record as it is now, None for none
 
@@ -264,11 +266,11 @@ class Store:
     """All tables of one replica, with the changes since it was last settled, and the events told of them, by space."""
 
     changes: list[Change] = field(default_factory=list)
-    told: list[tuple[str, Packed]] = field(default_factory=list)
+    events: list[tuple[str, PackedEvent]] = field(default_factory=list)
     usage: Usages = field(default_factory=dict)
-    agents: Agents = field(default_factory=Agents)
-    callers: Callers = field(default_factory=Callers)
-    due: dict[str, DueItems] = field(default_factory=lambda: {"lease": DueItems(), "wall": DueItems()})
+    agents: ActiveAgents = field(default_factory=ActiveAgents)
+    auth_cache: AuthCache = field(default_factory=AuthCache)
+    due: dict[str, DeadlineIndex] = field(default_factory=lambda: {"lease": DeadlineIndex(), "wall": DeadlineIndex()})
     # What was changed since it was last taken, for whoever writes images; None while nobody does.
     dirty: Dirty | None = None
     _rows: dict[Table[Any], Rows[Any]] = field(default_factory=dict)
@@ -285,7 +287,7 @@ class Store:
 
         told: a former length of `told`.
         """
-        del self.told[told:]
+        del self.events[told:]
         changes = self.changes
         while len(changes) > mark:
             rows, key, old, new = changes.pop()
@@ -304,7 +306,7 @@ class Store:
                 written.append(new)
         _encode_into(written, self._scratch)
 
-    def settle(self) -> list[Topic]:
+    def commit(self) -> list[Topic]:
         """Forget the changes, and begin another list of events. Returns the topics that changed, for those who wait."""
         touched: dict[Topic, None] = {}
         dirty = self.dirty
@@ -313,7 +315,7 @@ class Store:
             place = (table.name, key)
             if dirty is not None:
                 dirty[place] = new
-            if not table.awaited:
+            if not table.watchable:
                 continue
             topic = table.topic
             touched[place if topic is None else (table.name, topic(new if new is not None else old))] = None
@@ -321,7 +323,7 @@ class Store:
                 for beside in table.also(new if new is not None else old):
                     touched[table.name, beside] = None
         self.changes.clear()
-        self.told = []
+        self.events = []
         return list(touched)
 
     def take_dirty(self) -> Dirty:
@@ -352,25 +354,25 @@ class Store:
     def finish(self) -> Iterator[int]:
         """All records are loaded: make ready what follows them, in steps. Each yields how many records it was for."""
         for rows in self._rows.values():
-            yield from rows.settle()
+            yield from rows.finish_load()
 
 
 __all__ = [
     "DUE_KINDS",
     "TABLES",
-    "AtWork",
+    "AgentLeases",
     "Change",
+    "Counts",
     "Dirty",
+    "Dispatch",
     "Due",
-    "Home",
     "Ordered",
-    "Packed",
+    "PackedEvent",
     "Rows",
-    "Shelved",
+    "SpaceOwner",
     "Store",
+    "Sum",
     "Table",
-    "Tallies",
-    "Tally",
     "Topic",
     "Unique",
     "Usage",

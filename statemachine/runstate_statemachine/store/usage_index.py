@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, TypeAlias
 
-from runstate_statemachine.store.index_updates import Follower, Found
+from runstate_statemachine.store.index_updates import KeyedRecords, TableObserver
 
 
 @dataclass(slots=True)
@@ -21,14 +21,14 @@ class Usage:
 Usages: TypeAlias = dict[str, Usage]  # by space; one that keeps nothing has none
 
 
-class Charges(Follower):
+class UsageIndex(TableObserver):
     """Has the spaces pay for the records of one table."""
 
     def __init__(self, space: Callable[[Any], str], weight: Callable[[Any], int], usages: Usages) -> None:
         self._space, self._weight, self._usages = space, weight, usages
         self.total = 0  # size of all records of the table
 
-    def come(self, key: Any, old: Any, new: Any) -> None:
+    def on_insert(self, key: Any, old: Any, new: Any) -> None:
         space, weight = self._space(new), self._weight(new)
         usage = self._usages.get(space)
         if usage is None:
@@ -37,7 +37,7 @@ class Charges(Follower):
         usage.bytes += weight
         self.total += weight
 
-    def load(self, found: Found) -> None:
+    def load(self, found: KeyedRecords) -> None:
         weights: dict[str, list[int]] = defaultdict(list)
         for _, record in found:
             weights[self._space(record)].append(self._weight(record))
@@ -47,7 +47,7 @@ class Charges(Follower):
             usage.bytes += sum(some)
             self.total += sum(some)
 
-    def leave(self, key: Any, old: Any, new: Any) -> None:
+    def on_delete(self, key: Any, old: Any, new: Any) -> None:
         space, weight = self._space(old), self._weight(old)
         usage = self._usages[space]
         usage.records -= 1
@@ -56,11 +56,11 @@ class Charges(Follower):
         if not usage.records:
             del self._usages[space]
 
-    def move(self, key: Any, old: Any, new: Any) -> None:
+    def on_update(self, key: Any, old: Any, new: Any) -> None:
         space = self._space(new)
         if space != self._space(old):
-            self.come(key, None, new)
-            self.leave(key, old, None)
+            self.on_insert(key, None, new)
+            self.on_delete(key, old, None)
         else:
             more = self._weight(new) - self._weight(old)
             self._usages[space].bytes += more

@@ -7,30 +7,30 @@ operation unless very many run out at once; so there are never more than the pla
 from __future__ import annotations
 
 from runstate_statemachine.core.context import View
-from runstate_statemachine.schema.errors import CONCURRENCY_LIMITED, Refused
+from runstate_statemachine.schema.errors import CONCURRENCY_LIMITED, ApiError
 from runstate_statemachine.tenancy.organizations import Organization
 
 RETRY_MS = 1_000
 
 
-def require_room(view: View, holder: str, session: str) -> None:
+def require_capacity(view: View, holder: str, session: str) -> None:
     """Raises CONCURRENCY_LIMITED unless the client may begin to hold something, or holds something already."""
-    refused = crowded(view, holder, session)
+    refused = limit_error(view, holder, session)
     if refused is not None:
         raise refused
 
 
-def crowded(view: View, holder: str, session: str) -> Refused | None:
+def limit_error(view: View, holder: str, session: str) -> ApiError | None:
     """What `require_room` raises."""
     organization: Organization = view.organization
     most = organization.plan.agents_at_once
     if most is None:
         return None
     agents = view.store.agents
-    working = agents.working.get(organization.id, 0)
-    if working < most or agents.works(view.space, holder, session):
+    working = agents.per_organization.get(organization.id, 0)
+    if working < most or agents.is_active(view.space, holder, session):
         return None
-    return Refused(
+    return ApiError(
         CONCURRENCY_LIMITED,
         f"{organization.name!r} has {working} agents at work and its plan allows {most}; another one may begin when "
         "one of them holds nothing any more",

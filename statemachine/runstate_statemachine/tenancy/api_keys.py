@@ -19,17 +19,17 @@ from msgspec import UNSET, Meta, UnsetType
 
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import ADMIN, Access, Permission, operation, query
-from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, RESOURCE_EXHAUSTED, VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, RESOURCE_EXHAUSTED, VALIDATION_FAILED, ApiError
 from runstate_statemachine.schema.log_entry import SYSTEM, encode_operation
 from runstate_statemachine.schema.types import (
     LIST_LIMIT_DEFAULT,
-    Answer,
     Cursor,
     Id,
     Limit,
     Name,
     Record,
     Request,
+    Response,
     Time,
     time_ms,
     time_text,
@@ -40,7 +40,7 @@ from runstate_statemachine.tenancy import key_last_used, spaces
 
 PERMISSIONS_DEFAULT = (Permission.WORK, Permission.RESOURCE_CONFIG, Permission.READ)
 KEYS_MAX = 10_000  # of one space
-EXPIRED_KEPT_MS = 30 * 86_400_000  # wall time for which an expired key is still listed
+EXPIRED_RETENTION_MS = 30 * 86_400_000  # wall time for which an expired key is still listed
 HASH_BYTES = 32
 USES_MAX = 500  # keys in one operation that notes their uses
 
@@ -55,9 +55,9 @@ class ApiKey(Record, frozen=True):
     created_at_ms: int
 
 
-def _forget(context: Context, key: ApiKey) -> None:
+def _purge(context: Context, key: ApiKey) -> None:
     context.rows(KEYS).delete(key.id)
-    key_last_used.forget(context, key.id)
+    key_last_used.purge(context, key.id)
 
 
 BY_HASH: Unique[ApiKey] = Unique(by=lambda k: k.hash)
@@ -69,14 +69,14 @@ KEYS = Table(
     key=lambda k: k.id,
     space=lambda k: k.space,
     weight=lambda k: 256 + 4 * len(k.name or ""),
-    callers=True,
+    invalidates_auth=True,
     indexes=(BY_HASH, IN_SPACE),
     due=(
         Due(
             "keys.forget",
             "wall",
-            at=lambda k: None if k.expires_at_ms is None else k.expires_at_ms + EXPIRED_KEPT_MS,
-            run=_forget,
+            at=lambda k: None if k.expires_at_ms is None else k.expires_at_ms + EXPIRED_RETENTION_MS,
+            run=_purge,
         ),
     ),
 )
@@ -112,7 +112,7 @@ class RevokeKeyOf(RevokeKey, frozen=True, kw_only=True):
     space_id: Id
 
 
-class KeyView(Answer, frozen=True, kw_only=True):
+class KeyView(Response, frozen=True, kw_only=True):
     """key: the secret, added by the node to the first answer to its creation; nothing shows it again."""
 
     id: str
@@ -130,17 +130,17 @@ class ListedKey(KeyView, frozen=True, kw_only=True):
     last_used_at: str | None
 
 
-class Keys(Answer, frozen=True):
+class Keys(Response, frozen=True):
     keys: list[ListedKey]
     next_cursor: str | None
 
 
-class Revoked(Answer, frozen=True):
+class Revoked(Response, frozen=True):
     id: str
     revoked: bool
 
 
-def told(key: ApiKey) -> dict[str, Any]:
+def _view_fields(key: ApiKey) -> dict[str, Any]:
     """What everybody who manages keys is shown of one."""
     return {
         "id": key.id,
@@ -155,7 +155,7 @@ def told(key: ApiKey) -> dict[str, Any]:
 def _create(context: Context, space_id: str, request: CreateKey) -> KeyView:
     expires_at_ms = None if request.expires_at is None else time_ms(request.expires_at)
     permissions = tuple(sorted(set(request.permissions or PERMISSIONS_DEFAULT)))
-    return KeyView(**told(make(context, space_id, request.name, permissions, expires_at_ms, request.hash)))
+    return KeyView(**_view_fields(make(context, space_id, request.name, permissions, expires_at_ms, request.hash)))
 
 
 def make(
@@ -170,11 +170,11 @@ def make(
     rows = context.rows(KEYS)
     assert len(hashed) == HASH_BYTES, "the node fills in the hash"
     if expires_at_ms is not None and expires_at_ms <= context.wall_now_ms:
-        raise Refused(VALIDATION_FAILED, f"expiresAt: must be after now, which is {time_text(context.wall_now_ms)}")
+        raise ApiError(VALIDATION_FAILED, f"expiresAt: must be after now, which is {time_text(context.wall_now_ms)}")
     if rows.find(BY_HASH, hashed) is not None:
-        raise Refused(CONFLICT, "this secret is in use already; ask again for another")
+        raise ApiError(CONFLICT, "this secret is in use already; ask again for another")
     if rows.count(IN_SPACE, space_id) >= KEYS_MAX:
-        raise Refused(RESOURCE_EXHAUSTED, f"the space has its maximum of {KEYS_MAX} keys; revoke some first")
+        raise ApiError(RESOURCE_EXHAUSTED, f"the space has its maximum of {KEYS_MAX} keys; revoke some first")
     key = ApiKey(
         id=context.new_id("key"),
         space=space_id,
@@ -193,7 +193,7 @@ def find(context: Context, space_id: str, key_id: str) -> ApiKey:
     """Raises NOT_FOUND, also for a key of another space."""
     key = context.rows(KEYS).get(key_id)
     if key is None or key.space != space_id:
-        raise Refused(NOT_FOUND, f"there is no key {key_id!r} in this space")
+        raise ApiError(NOT_FOUND, f"there is no key {key_id!r} in this space")
     return key
 
 
@@ -203,13 +203,13 @@ def _list(view: View, space_id: str, request: ListKeys) -> Keys:
     for row in rows:
         used_at_ms = key_last_used.last(view, row.id)
         used_at = None if used_at_ms is None else time_text(used_at_ms)
-        listed.append(ListedKey(**told(row), last_used_at=used_at))
+        listed.append(ListedKey(**_view_fields(row), last_used_at=used_at))
     return Keys(keys=listed, next_cursor=cursor)
 
 
 def _revoke(context: Context, space_id: str, request: RevokeKey) -> Revoked:
     key = find(context, space_id, request.key_id)
-    _forget(context, key)
+    _purge(context, key)
     return Revoked(id=key.id, revoked=True)
 
 
@@ -278,7 +278,7 @@ class NoteUses(Request, frozen=True):
     keys: Annotated[tuple[Id, ...], Meta(max_length=USES_MAX)]
 
 
-class Noted(Answer, frozen=True):
+class Noted(Response, frozen=True):
     pass
 
 
@@ -328,17 +328,17 @@ def _rotate(context: Context, space_id: str, request: RotateKey) -> RotatedKey:
     now_ms = context.wall_now_ms
     old = find(context, space_id, request.key_id)
     if old.expires_at_ms is not None and old.expires_at_ms <= now_ms:
-        raise Refused(CONFLICT, f"the key expired at {time_text(old.expires_at_ms)}; make another one")
+        raise ApiError(CONFLICT, f"the key expired at {time_text(old.expires_at_ms)}; make another one")
     if old.expires_at_ms is not None and request.expires_at is None:
         text = f"expiresAt: is needed, for the key that is replaced ends at {time_text(old.expires_at_ms)}"
-        raise Refused(VALIDATION_FAILED, text)
+        raise ApiError(VALIDATION_FAILED, text)
     expires_at_ms = None if request.expires_at is None else time_ms(request.expires_at)
     new = make(context, space_id, old.name, old.permissions, expires_at_ms, request.hash)
     ends_at_ms = now_ms + 1000 * request.overlap_seconds
     if old.expires_at_ms is not None:
         ends_at_ms = min(ends_at_ms, old.expires_at_ms)
     context.rows(KEYS).put(msgspec.structs.replace(old, expires_at_ms=ends_at_ms))
-    return RotatedKey(**told(new), replaces=old.id, replaced_expires_at=time_text(ends_at_ms))
+    return RotatedKey(**_view_fields(new), replaces=old.id, replaced_expires_at=time_text(ends_at_ms))
 
 
 @operation("keys.rotate", "POST /keys/{keyId}/rotate", permissions=ADMIN, errors=_ERRORS, front_fields=("hash",))

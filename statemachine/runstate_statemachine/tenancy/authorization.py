@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from runstate_statemachine.core.context import View
 from runstate_statemachine.core.declarations import Access, Operation, Permission, Query
-from runstate_statemachine.schema.errors import FORBIDDEN, SPACE_SUSPENDED, UNAUTHENTICATED, Refused
+from runstate_statemachine.schema.errors import FORBIDDEN, SPACE_SUSPENDED, UNAUTHENTICATED, ApiError
 from runstate_statemachine.schema.log_entry import OPERATOR, SYSTEM
 from runstate_statemachine.tenancy.api_keys import BY_HASH, KEYS, ApiKey
 from runstate_statemachine.tenancy.organizations import ORGANIZATIONS
@@ -18,16 +18,16 @@ from runstate_statemachine.tenancy.spaces import SPACES
 _SPACE, _KEY, _OPERATOR, _SYSTEM = Access.SPACE, Access.KEY, Access.OPERATOR, Access.SYSTEM
 
 
-def identify(view: View, declared: Operation | Query) -> ApiKey | None:
+def authenticate(view: View, declared: Operation | Query) -> ApiKey | None:
     """The key behind the request; None for the operator and the cluster itself.
 
     Raises UNAUTHENTICATED, FORBIDDEN (another space, or the operator's call without the operator's key) or
     SPACE_SUSPENDED.
     """
-    actor, known = view.actor, view.store.callers.known
+    actor, known = view.actor, view.store.auth_cache.known
     if declared.access is _SPACE and (caller := known.get((actor, view.space))) is not None:
         key, space, organization = caller
-        if key.expires_at_ms is None or key.expires_at_ms > view.told_now_ms:
+        if key.expires_at_ms is None or key.expires_at_ms > view.read_now_ms:
             view.space, view.organization = space.id, organization
             return key  # type: ignore[no-any-return]
     if actor in (OPERATOR, SYSTEM):
@@ -35,28 +35,30 @@ def identify(view: View, declared: Operation | Query) -> ApiKey | None:
             return None
         if actor == OPERATOR and declared.access is _OPERATOR:
             return None
-        raise Refused(UNAUTHENTICATED, "this call needs an API key of the space")
+        raise ApiError(UNAUTHENTICATED, "this call needs an API key of the space")
     key = view.rows(KEYS).find(BY_HASH, actor)
     space = None if key is None else view.rows(SPACES).get(key.space)
     # For a reader by the time that it is: the last entry may be long ago, and the key would go on until the next one.
-    expired = key is not None and key.expires_at_ms is not None and key.expires_at_ms <= view.told_now_ms
+    expired = key is not None and key.expires_at_ms is not None and key.expires_at_ms <= view.read_now_ms
     if key is None or space is None or space.deleted or expired:
-        raise Refused(UNAUTHENTICATED, "the API key is unknown, expired or revoked")
+        raise ApiError(UNAUTHENTICATED, "the API key is unknown, expired or revoked")
     if declared.access is _OPERATOR:
-        raise Refused(FORBIDDEN, "this call needs the operator key")
+        raise ApiError(FORBIDDEN, "this call needs the operator key")
     if declared.access is not _KEY:
         if key.space != view.space:
-            raise Refused(FORBIDDEN, "the API key belongs to another space")
+            raise ApiError(FORBIDDEN, "the API key belongs to another space")
         view.space = space.id  # the same, and one object for all records that name it
         view.organization = organization = view.rows(ORGANIZATIONS)[space.organization_id]
         if space.suspended or organization.suspended:
             what = "space" if space.suspended else "organization of the space"
-            raise Refused(SPACE_SUSPENDED, f"the {what} is suspended; ask the operator")
+            raise ApiError(SPACE_SUSPENDED, f"the {what} is suspended; ask the operator")
         known[actor, space.id] = key, space, organization
     return key
 
 
-def permit(key: ApiKey | None, declared: Operation | Query, permissions: frozenset[Permission] | None = None) -> None:
+def require_permission(
+    key: ApiKey | None, declared: Operation | Query, permissions: frozenset[Permission] | None = None
+) -> None:
     """Raises FORBIDDEN when the key has none of the permissions that the call needs.
 
     permissions: what is needed instead of what is declared, for a part of the call that needs less.
@@ -66,4 +68,4 @@ def permit(key: ApiKey | None, declared: Operation | Query, permissions: frozens
         return
     if needs.isdisjoint(key.permissions):
         needed = " or ".join(sorted(needs))
-        raise Refused(FORBIDDEN, f"the API key lacks the permission {needed}")
+        raise ApiError(FORBIDDEN, f"the API key lacks the permission {needed}")

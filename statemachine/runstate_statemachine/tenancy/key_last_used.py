@@ -26,13 +26,13 @@ IN_SPACE: Ordered[KeyUse] = Ordered(group=lambda u: u.space, order=lambda u: u.k
 
 KEY_USES = Table("key_uses", KeyUse, key=lambda u: u.key, space=lambda u: u.space, indexes=(IN_SPACE,))
 
-cleanup_hooks.of_space("key uses", cleanup_hooks.deleting(KEY_USES, IN_SPACE))
+cleanup_hooks.register_space("key uses", cleanup_hooks.delete_step(KEY_USES, IN_SPACE))
 
 
 def is_noted(view: View, key_id: str) -> bool:
     """Whether a use of this moment would change nothing."""
     before = view.rows(KEY_USES).get(key_id)
-    return before is not None and view.told_now_ms < before.used_at_ms + HOUR_MS
+    return before is not None and view.read_now_ms < before.used_at_ms + HOUR_MS
 
 
 def note(context: Context, key_id: str, space: str) -> None:
@@ -47,7 +47,7 @@ def last(view: View, key_id: str) -> int | None:
     return None if use is None else use.used_at_ms
 
 
-def forget(context: Context, key_id: str) -> None:
+def purge(context: Context, key_id: str) -> None:
     """The key is gone."""
     if key_id in context.rows(KEY_USES):
         context.rows(KEY_USES).delete(key_id)

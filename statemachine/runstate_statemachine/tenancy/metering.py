@@ -14,15 +14,15 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from runstate_statemachine.core.context import Context, View
-from runstate_statemachine.schema.errors import OPERATIONS_EXHAUSTED, Refused
+from runstate_statemachine.schema.errors import OPERATIONS_EXHAUSTED, ApiError
 from runstate_statemachine.schema.periods import MONTH, next_start
 from runstate_statemachine.schema.types import Record, time_text
-from runstate_statemachine.store.tables import Store, Table, Tally
+from runstate_statemachine.store.tables import Store, Sum, Table
 from runstate_statemachine.tenancy.organizations import Organization
 from runstate_statemachine.tenancy.spaces import SPACES
 
 
-class Counted(Record, frozen=True):
+class OperationCount(Record, frozen=True):
     """Operations of a month. of: a space, or the organization itself for its spaces that are gone.
 
     until_ms: wall time at which the month ends.
@@ -34,11 +34,11 @@ class Counted(Record, frozen=True):
     operations: int
 
 
-IN_MONTH: Tally[Counted] = Tally(group=lambda c: (c.organization_id, c.until_ms), amount=lambda c: c.operations)
-COUNTS = Table("operation_counts", Counted, key=lambda c: c.of, awaited=False, indexes=(IN_MONTH,))
+IN_MONTH: Sum[OperationCount] = Sum(group=lambda c: (c.organization_id, c.until_ms), amount=lambda c: c.operations)
+COUNTS = Table("operation_counts", OperationCount, key=lambda c: c.of, watchable=False, indexes=(IN_MONTH,))
 
 
-class Done:
+class EntryMeter:
     """Operations of the entry that is being applied, by space; by organization where a plan bounds them."""
 
     __slots__ = ("_bounded", "_in_space")
@@ -72,10 +72,10 @@ class Done:
             counted = rows.get(space)
             if counted is not None and counted.until_ms > wall_now_ms:
                 of, until_ms = counted.organization_id, counted.until_ms
-                rows.put(Counted(space, of, until_ms, counted.operations + operations))
+                rows.put(OperationCount(space, of, until_ms, counted.operations + operations))
             else:
                 of = store.rows(SPACES)[space].organization_id
-                rows.put(Counted(space, of, next_start(MONTH, wall_now_ms), operations))
+                rows.put(OperationCount(space, of, next_start(MONTH, wall_now_ms), operations))
         self._in_space = {}
         self._bounded.clear()
         return done
@@ -83,21 +83,21 @@ class Done:
 
 def used(view: View, organization_id: str) -> int:
     """Operations of the organization this month, up to the last entry."""
-    return view.rows(COUNTS).tally(IN_MONTH, (organization_id, month_end(view)))
+    return view.rows(COUNTS).total(IN_MONTH, (organization_id, month_end(view)))
 
 
 def used_in_space(view: View, space_id: str) -> int:
     """As `used`, of one space."""
     counted = view.rows(COUNTS).get(space_id)
-    return 0 if counted is None or counted.until_ms <= view.told_now_ms else counted.operations
+    return 0 if counted is None or counted.until_ms <= view.read_now_ms else counted.operations
 
 
 def month_end(view: View) -> int:
     """Wall time at which the next month begins. A reader may ask in another month than that of the last entry."""
-    return next_start(MONTH, view.told_now_ms)
+    return next_start(MONTH, view.read_now_ms)
 
 
-def hand_on(context: Context, space_id: str) -> None:
+def transfer_to_organization(context: Context, space_id: str) -> None:
     """Leave the count of a space that goes to its organization."""
     rows = context.rows(COUNTS)
     gone = rows.get(space_id)
@@ -108,14 +108,14 @@ def hand_on(context: Context, space_id: str) -> None:
         of = gone.organization_id
         others = rows.get(of)
         before = others.operations if others is not None and others.until_ms == gone.until_ms else 0
-        rows.put(Counted(of, of, gone.until_ms, before + gone.operations))
+        rows.put(OperationCount(of, of, gone.until_ms, before + gone.operations))
 
 
 def _require_left(view: View, organization: Organization, most: int, used: int) -> None:
     if used < most:
         return
     until_ms = month_end(view)
-    raise Refused(
+    raise ApiError(
         OPERATIONS_EXHAUSTED,
         f"{organization.name!r} has done {used} operations this month and its plan allows {most}; new work goes on at "
         f"{time_text(until_ms)}, or when the operator changes the plan. Renewals and hand-backs go on",

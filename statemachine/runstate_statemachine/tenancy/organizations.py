@@ -13,18 +13,18 @@ from msgspec import Meta
 
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import Access, operation, query
-from runstate_statemachine.schema.errors import NOT_FOUND, Refused
+from runstate_statemachine.schema.errors import NOT_FOUND, ApiError
 from runstate_statemachine.schema.types import (
     COUNT_MAX,
     LIST_LIMIT_DEFAULT,
     PAYLOAD_BYTES_MAX,
-    Answer,
     Cursor,
     Id,
     Limit,
     Name,
     Record,
     Request,
+    Response,
     time_text,
 )
 from runstate_statemachine.store.pagination import page
@@ -60,10 +60,10 @@ class Organization(Record, frozen=True):
 
 ALL: Ordered[Organization] = Ordered(group=lambda _: 0, order=lambda o: (o.created_at_ms, o.id))
 
-ORGANIZATIONS = Table("organizations", Organization, key=lambda o: o.id, callers=True, indexes=(ALL,))
+ORGANIZATIONS = Table("organizations", Organization, key=lambda o: o.id, invalidates_auth=True, indexes=(ALL,))
 
 
-def begin(context: Context) -> None:
+def create_default(context: Context) -> None:
     """Make the default organization, as part of the cluster's first entry."""
     context.rows(ORGANIZATIONS).put(
         Organization(id=DEFAULT, name="default", plan=Plan(), created_at_ms=context.wall_now_ms)
@@ -74,7 +74,7 @@ def find(view: View, organization_id: str) -> Organization:
     """Raises NOT_FOUND."""
     organization = view.rows(ORGANIZATIONS).get(organization_id)
     if organization is None:
-        raise Refused(NOT_FOUND, f"there is no organization {organization_id!r}")
+        raise ApiError(NOT_FOUND, f"there is no organization {organization_id!r}")
     return organization
 
 
@@ -119,7 +119,7 @@ class ListOrganizations(Request, frozen=True):
     cursor: Cursor | None = None
 
 
-class PlanView(Answer, frozen=True):
+class PlanView(Response, frozen=True):
     operations_per_month: int | None
     agents_at_once: int | None
     spaces: int | None
@@ -127,7 +127,7 @@ class PlanView(Answer, frozen=True):
     payload_bytes: int | None
 
 
-class OrganizationView(Answer, frozen=True):
+class OrganizationView(Response, frozen=True):
     id: str
     name: str
     plan: PlanView
@@ -135,7 +135,7 @@ class OrganizationView(Answer, frozen=True):
     created_at: str
 
 
-class Organizations(Answer, frozen=True):
+class Organizations(Response, frozen=True):
     organizations: list[OrganizationView]
     next_cursor: str | None
 

@@ -14,27 +14,27 @@ from msgspec import Meta
 from runstate_statemachine.core import events
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import Access, event_types, operation, query
-from runstate_statemachine.schema.errors import ENTITLEMENT_EXCEEDED, NOT_FOUND, RESOURCE_EXHAUSTED, Refused
+from runstate_statemachine.schema.errors import ENTITLEMENT_EXCEEDED, NOT_FOUND, RESOURCE_EXHAUSTED, ApiError
 from runstate_statemachine.schema.types import (
     LIST_LIMIT_DEFAULT,
-    Answer,
     Cursor,
     Id,
     Limit,
     Name,
     Record,
     Request,
+    Response,
     time_text,
 )
 from runstate_statemachine.store.pagination import page
-from runstate_statemachine.store.tables import Home, Ordered, Table, Usage
+from runstate_statemachine.store.tables import Ordered, SpaceOwner, Table, Usage
 from runstate_statemachine.tenancy import organizations
 from runstate_statemachine.tenancy.organizations import ORGANIZATIONS, Organization
 
 DAY_MS = 86_400_000
 USES_NOTED_MS = 3_600_000  # that a key was asked for is noted at most so often
 NEARLY_FULL_PERCENT = 80
-ROOM_AGAIN_PERCENT = 70  # below it the next crossing is told again
+NEARLY_FULL_RESET_PERCENT = 70  # below it the next crossing is told again
 
 
 class Settings(Record, frozen=True):
@@ -66,9 +66,9 @@ ALL: Ordered[Space] = Ordered(group=lambda s: None if s.deleted else 0, order=la
 OF_ORGANIZATION: Ordered[Space] = Ordered(
     group=lambda s: None if s.deleted else s.organization_id, order=lambda s: s.id
 )
-HOME: Home[Space] = Home(of=lambda s: (s.id, s.organization_id))
+OWNER: SpaceOwner[Space] = SpaceOwner(of=lambda s: (s.id, s.organization_id))
 
-SPACES = Table("spaces", Space, key=lambda s: s.id, callers=True, indexes=(ALL, OF_ORGANIZATION, HOME))
+SPACES = Table("spaces", Space, key=lambda s: s.id, invalidates_auth=True, indexes=(ALL, OF_ORGANIZATION, OWNER))
 
 event_types(space_nearly_full="the space keeps four fifths of the records or bytes that it may")
 
@@ -77,11 +77,11 @@ def find(view: View, space_id: str) -> Space:
     """Raises NOT_FOUND, also for a space that is being deleted."""
     space = view.rows(SPACES).get(space_id)
     if space is None or space.deleted:
-        raise Refused(NOT_FOUND, f"there is no space {space_id!r}")
+        raise ApiError(NOT_FOUND, f"there is no space {space_id!r}")
     return space
 
 
-def kept_ms(view: View, usual_ms: int | None = None) -> int:
+def effective_retention_ms(view: View, usual_ms: int | None = None) -> int:
     """For how long what has finished in the space of the request is kept: so long, or less if the plan says so.
 
     usual_ms: the days of `resultDays` when not given.
@@ -93,18 +93,18 @@ def kept_ms(view: View, usual_ms: int | None = None) -> int:
     return usual_ms if most is None else min(usual_ms, most * DAY_MS)
 
 
-def key_kept_ms(view: View) -> int:
+def key_retention_ms(view: View) -> int:
     """As `kept_ms`, of a key from its last noted use on: later uses that were not noted count as well."""
-    return kept_ms(view) + USES_NOTED_MS
+    return effective_retention_ms(view) + USES_NOTED_MS
 
 
-events.AGE_BOUNDS.append(kept_ms)
+events.AGE_BOUNDS.append(effective_retention_ms)
 
 
 # ---------------------------------------------------------------------- the bound on what it keeps
 
 
-def full(view: View) -> Refused | None:
+def full_error(view: View) -> ApiError | None:
     """The refusal of new work in the space of the request, None while it may keep more."""
     space = view.rows(SPACES).get(view.space)
     usage = view.store.usage.get(view.space)
@@ -112,13 +112,13 @@ def full(view: View) -> Refused | None:
         return None
     settings = space.settings
     if usage.records >= settings.max_records:
-        return Refused(RESOURCE_EXHAUSTED, f"the space holds its maximum of {settings.max_records} records")
+        return ApiError(RESOURCE_EXHAUSTED, f"the space holds its maximum of {settings.max_records} records")
     if usage.bytes >= settings.max_bytes:
-        return Refused(RESOURCE_EXHAUSTED, f"the space holds its maximum of {settings.max_bytes} bytes")
+        return ApiError(RESOURCE_EXHAUSTED, f"the space holds its maximum of {settings.max_bytes} bytes")
     return None
 
 
-def kept(view: View) -> tuple[int, int]:
+def current_usage(view: View) -> tuple[int, int]:
     """How many records and bytes the space of the request keeps."""
     usage = view.store.usage.get(view.space, _NOTHING)
     return usage.records, usage.bytes
@@ -141,7 +141,7 @@ def note_usage(context: Context) -> None:
             bytes=usage.bytes,
             maxBytes=settings.max_bytes,
         )
-    elif space.nearly_full and not _above(usage, settings, ROOM_AGAIN_PERCENT):
+    elif space.nearly_full and not _above(usage, settings, NEARLY_FULL_RESET_PERCENT):
         context.rows(SPACES).put(msgspec.structs.replace(space, nearly_full=False))
 
 
@@ -186,7 +186,7 @@ class ListSpaces(Request, frozen=True):
     cursor: Cursor | None = None
 
 
-class SettingsView(Answer, frozen=True):
+class SettingsView(Response, frozen=True):
     max_hold_seconds: int
     max_lapses: int
     max_records: int
@@ -196,7 +196,7 @@ class SettingsView(Answer, frozen=True):
     event_count: int
 
 
-class SpaceView(Answer, frozen=True):
+class SpaceView(Response, frozen=True):
     """records, bytes: what it keeps now; bytes is an estimate, the one that its bound is measured by."""
 
     id: str
@@ -209,7 +209,7 @@ class SpaceView(Answer, frozen=True):
     bytes: int
 
 
-class Spaces(Answer, frozen=True):
+class Spaces(Response, frozen=True):
     spaces: list[SpaceView]
     next_cursor: str | None
 
@@ -235,16 +235,16 @@ def _changed(settings: Settings, change: SettingsChange | None) -> Settings:
     return msgspec.structs.replace(settings, **given)
 
 
-def _keep_events(context: Context, space: Space) -> None:
+def _set_event_retention(context: Context, space: Space) -> None:
     settings = space.settings
     events.retain(context.store, space.id, settings.event_count, settings.event_days, context.wall_now_ms)
 
 
-def _require_room(view: View, organization: Organization) -> None:
+def _require_space_allowed(view: View, organization: Organization) -> None:
     """Raises ENTITLEMENT_EXCEEDED when the plan allows no more spaces."""
     most, there = organization.plan.spaces, view.rows(SPACES).count(OF_ORGANIZATION, organization.id)
     if most is not None and there >= most:
-        raise Refused(
+        raise ApiError(
             ENTITLEMENT_EXCEEDED,
             f"{organization.name!r} has {there} spaces and its plan allows {most}; delete one, or change the plan",
             limit=most,
@@ -259,7 +259,7 @@ def create(context: Context, request: CreateSpace) -> SpaceView:
     ENTITLEMENT_EXCEEDED: the plan of the organization allows no more.
     """
     organization = organizations.find(context, request.organization_id or organizations.DEFAULT)
-    _require_room(context, organization)
+    _require_space_allowed(context, organization)
     space = Space(
         id=context.new_id("spc"),
         name=request.name,
@@ -269,7 +269,7 @@ def create(context: Context, request: CreateSpace) -> SpaceView:
         created_at_ms=context.wall_now_ms,
     )
     context.rows(SPACES).put(space)
-    _keep_events(context, space)
+    _set_event_retention(context, space)
     context.mark_created()
     return _view(context, space)
 
@@ -285,7 +285,7 @@ def change(context: Context, request: ChangeSpace) -> SpaceView:
     )
     if new != old:
         context.rows(SPACES).put(new)
-        _keep_events(context, new)
+        _set_event_retention(context, new)
     return _view(context, new)
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from runstate_statemachine.core.context import View
 from runstate_statemachine.core.declarations import Access, query
 from runstate_statemachine.schema.errors import NOT_FOUND
-from runstate_statemachine.schema.types import LIST_LIMIT_DEFAULT, Answer, Cursor, Id, Limit, Request, time_text
+from runstate_statemachine.schema.types import LIST_LIMIT_DEFAULT, Cursor, Id, Limit, Request, Response, time_text
 from runstate_statemachine.store.pagination import page
 from runstate_statemachine.store.tables import Usage
 from runstate_statemachine.tenancy import metering, organizations
@@ -17,14 +17,14 @@ from runstate_statemachine.tenancy.organizations import ORGANIZATIONS, Organizat
 from runstate_statemachine.tenancy.spaces import OF_ORGANIZATION, SPACES, Space
 
 
-class Used(Answer, frozen=True):
+class Used(Response, frozen=True):
     """limit: None for none."""
 
     used: int
     limit: int | None
 
 
-class OrganizationUsage(Answer, frozen=True):
+class OrganizationUsage(Response, frozen=True):
     """operations: of this month, until resets_at. agents: who are at work now. retention_days, payload_bytes: bounds of
     the plan, None for none.
     """
@@ -40,7 +40,7 @@ class OrganizationUsage(Answer, frozen=True):
     payload_bytes: int | None
 
 
-class SpaceUsage(Answer, frozen=True):
+class SpaceUsage(Response, frozen=True):
     """operations: of this month. records, bytes: what it keeps now."""
 
     id: str
@@ -50,18 +50,18 @@ class SpaceUsage(Answer, frozen=True):
     bytes: int
 
 
-class UsageHere(Answer, frozen=True):
+class UsageHere(Response, frozen=True):
     space: SpaceUsage
     organization: OrganizationUsage
 
 
-class UsageOfSpaces(Answer, frozen=True):
+class UsageOfSpaces(Response, frozen=True):
     organization: OrganizationUsage
     spaces: list[SpaceUsage]
     next_cursor: str | None
 
 
-class UsageOfOrganizations(Answer, frozen=True):
+class UsageOfOrganizations(Response, frozen=True):
     organizations: list[OrganizationUsage]
     next_cursor: str | None
 
@@ -74,7 +74,7 @@ def of_organization(view: View, organization: Organization) -> OrganizationUsage
         suspended=organization.suspended,
         operations=Used(metering.used(view, id_), plan.operations_per_month),
         resets_at=time_text(metering.month_end(view)),
-        agents=Used(view.store.agents.working.get(id_, 0), plan.agents_at_once),
+        agents=Used(view.store.agents.per_organization.get(id_, 0), plan.agents_at_once),
         spaces=Used(view.rows(SPACES).count(OF_ORGANIZATION, id_), plan.spaces),
         retention_days=plan.retention_days,
         payload_bytes=plan.payload_bytes,

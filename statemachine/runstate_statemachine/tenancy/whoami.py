@@ -6,7 +6,7 @@ from msgspec import UNSET, UnsetType
 
 from runstate_statemachine.core.context import View
 from runstate_statemachine.core.declarations import ANY, Access, query
-from runstate_statemachine.schema.types import Answer, Request, time_text
+from runstate_statemachine.schema.types import Request, Response, time_text
 from runstate_statemachine.tenancy.api_keys import BY_HASH, KEYS
 from runstate_statemachine.tenancy.spaces import SPACES
 
@@ -15,7 +15,7 @@ class WhoAmI(Request, frozen=True):
     pass
 
 
-class Identity(Answer, frozen=True):
+class Identity(Response, frozen=True):
     space_id: str
     space_name: str
     key_id: str

@@ -8,7 +8,7 @@ import pytest
 
 from runstate_api.auth.authentication import Authenticator
 from runstate_api.auth.credentials import Credentials
-from runstate_statemachine.schema.errors import UNAUTHENTICATED, Refused
+from runstate_statemachine.schema.errors import UNAUTHENTICATED, ApiError
 from runstate_statemachine.schema.log_entry import OPERATOR
 
 KEY = "rsop_0123456789abcdef"
@@ -35,6 +35,6 @@ def test_a_key_of_any_bytes_is_just_unknown() -> None:
 
 @pytest.mark.parametrize("header", [None, "", "secret", "Basic secret", "Bearer", "Bearer ", "Bearer    "])
 def test_without_a_bearer_key_nobody_asks(header: str | None) -> None:
-    with pytest.raises(Refused) as refused:
+    with pytest.raises(ApiError) as refused:
         Authenticator(Credentials()).actor(header)
     assert refused.value.error is UNAUTHENTICATED

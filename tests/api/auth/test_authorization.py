@@ -6,11 +6,11 @@ import asyncio
 
 import pytest
 
-from runstate_api.auth.authorization import Gate
-from runstate_api.dispatch.not_found import stand_in
+from runstate_api.auth.authorization import Authorizer
+from runstate_api.dispatch.not_found import placeholder_query
 from runstate_api.http.request import Call
 from runstate_statemachine.core.declarations import OPERATIONS, Access
-from runstate_statemachine.schema.errors import FORBIDDEN, IDEMPOTENCY_CONFLICT, UNAUTHENTICATED, Refused
+from runstate_statemachine.schema.errors import FORBIDDEN, IDEMPOTENCY_CONFLICT, UNAUTHENTICATED, ApiError
 from runstate_statemachine.schema.log_entry import OPERATOR
 from runstate_statemachine.tenancy.api_keys import BY_HASH, KEYS
 from tests.api.support.server import Api, served
@@ -31,15 +31,15 @@ def actor_of(api: Api) -> bytes:
 
 async def refusal(api: Api, call: Call, access: Access = Access.SPACE) -> object:
     try:
-        await Gate(api.replica).require(call, stand_in(access))
-    except Refused as refused:
+        await Authorizer(api.replica).require(call, placeholder_query(access))
+    except ApiError as refused:
         return refused.error
     return None
 
 
 @served
 async def test_a_key_is_known_or_is_not(api: Api) -> None:
-    gate, create, spaces = Gate(api.replica), OPERATIONS["scopes.create"], OPERATIONS["spaces.create"]
+    gate, create, spaces = Authorizer(api.replica), OPERATIONS["scopes.create"], OPERATIONS["spaces.create"]
     actor = actor_of(api)
     assert gate.is_known(call_of(api, actor), create)
     assert not gate.is_known(call_of(api, b"x" * 32), create)
@@ -94,11 +94,11 @@ async def test_it_asks_the_cluster_before_it_judges(api: Api) -> None:
 async def test_the_kept_answer_comes_before_permission_and_validity(api: Api) -> None:
     body = b'{"name":"x"}'
     first = await api.call("POST", "/scopes", body, idempotency_key="i")
-    gate, create = Gate(api.replica), OPERATIONS["scopes.create"]
+    gate, create = Authorizer(api.replica), OPERATIONS["scopes.create"]
     kept = await gate.admit(call_of(api, actor_of(api), "i", body), create)
     assert kept is not None
     assert (kept.status, kept.body, kept.replayed) == (201, first.content, True)
     assert await gate.admit(call_of(api, actor_of(api), "other", body), create) is None
-    with pytest.raises(Refused) as refused:
+    with pytest.raises(ApiError) as refused:
         await gate.admit(call_of(api, actor_of(api), "i", b"{}"), create)
     assert refused.value.error is IDEMPOTENCY_CONFLICT

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from runstate_api.auth.credentials import KEYS_MAX, KeyFileError, credentials_of, read_keys
+from runstate_api.auth.credentials import KEYS_MAX, KeyFileError, load_credentials, read_keys
 from runstate_cluster.config.node_config import NodeConfig
 
 OLD, NEW = "rsop_0123456789abcdef", "rsop_fedcba9876543210"
@@ -67,11 +67,11 @@ def test_a_key_is_changed_with_both_open_meanwhile(
     config = NodeConfig(
         id="n1", listen="127.0.0.1:1", peers={"n1": "127.0.0.1:2"}, data=tmp_path, operator_key_file=path
     )
-    monkeypatch.setattr("runstate_api.auth.credentials.LOOK_SECONDS", 0.01)
+    monkeypatch.setattr("runstate_api.auth.credentials.POLL_INTERVAL_S", 0.01)
 
     async def scenario() -> None:
-        credentials = credentials_of(config)
-        keeping = asyncio.create_task(credentials.keep_up())
+        credentials = load_credentials(config)
+        keeping = asyncio.create_task(credentials.reload_forever())
 
         async def becomes(content: str, *keys: str) -> None:
             (tmp_path / "new").write_text(content)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from runstate_api.auth.key_last_used import tell_uses
+from runstate_api.auth.key_last_used import report_used_keys
 from runstate_statemachine.tenancy.key_last_used import HOUR_MS
 from tests.api.support.server import Api, served
 
@@ -18,7 +18,7 @@ async def test_a_use_is_told_once_an_hour(api: Api) -> None:
     async def tell() -> int:
         """How many entries that takes."""
         before = len(api.replica.entries)
-        await tell_uses(api.server._callers, api.replica)
+        await report_used_keys(api.server._rate_limiter, api.replica)
         return len(api.replica.entries) - before
 
     assert await last_uses() == {None}

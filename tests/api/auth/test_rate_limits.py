@@ -101,7 +101,7 @@ def test_who_had_a_key_is_a_stranger_once_it_has_ended() -> None:
             assert (await api.call("GET", "/scopes", key=key)).status == 200
         for key in (await api.operate("GET", f"/spaces/{api.space}/keys"))["keys"][1:]:
             await api.operate("DELETE", f"/spaces/{api.space}/keys/{key['id']}")
-        api.server._callers.take_used(asyncio.get_running_loop().time())
+        api.server._rate_limiter.take_used(asyncio.get_running_loop().time())
         codes = [(await api.call("GET", "/scopes", key=keys[i % 2])).code for i in range(AT_ONCE + 3)]
         assert (codes[0], codes[-1]) == ("UNAUTHENTICATED", "RATE_LIMITED")  # they share the rate of a single key
         assert (await api.call("GET", "/scopes")).status == 200
@@ -121,7 +121,7 @@ def test_a_key_may_have_so_many_requests_that_wait() -> None:
         assert sorted(reply.code for reply in at_once) == ["CLAIM_HELD"] * 2 + ["RATE_LIMITED"] * 18
         polls = [asyncio.create_task(wait()) for _ in range(2)]
         async with asyncio.timeout(20):
-            while len(api.server._hub) < 2:
+            while len(api.server._registry) < 2:
                 await asyncio.sleep(0)
         refused = await wait()
         assert (refused.status, refused.code) == (429, "RATE_LIMITED")

@@ -6,30 +6,30 @@ import logging
 
 import pytest
 
-from runstate_api.core.error_mapping import as_refused
-from runstate_api.core.replica import Exhausted, Unavailable
-from runstate_statemachine.schema.errors import CONFLICT, INTERNAL, RESOURCE_EXHAUSTED, UNAVAILABLE, Refused
+from runstate_api.core.error_mapping import to_api_error
+from runstate_api.core.replica import DiskExhausted, Unavailable
+from runstate_statemachine.schema.errors import CONFLICT, INTERNAL, RESOURCE_EXHAUSTED, UNAVAILABLE, ApiError
 from tests.api.support.server import Api, served
 
 
 def test_a_refusal_stays_what_it_is() -> None:
-    refused = Refused(CONFLICT, "other settings", differs=["units"])
-    assert as_refused(refused, "req_1") is refused
+    refused = ApiError(CONFLICT, "other settings", differs=["units"])
+    assert to_api_error(refused, "req_1") is refused
 
 
 def test_want_of_a_leader_says_that_nothing_was_changed() -> None:
-    refused = as_refused(Unavailable("no leader took it"), "req_1")
+    refused = to_api_error(Unavailable("no leader took it"), "req_1")
     assert (refused.error, refused.message) == (UNAVAILABLE, "no leader took it; nothing was changed")
 
 
 def test_want_of_disk_space_is_told_as_it_is() -> None:
-    refused = as_refused(Exhausted("n1 has 3 MiB"), "req_1")
+    refused = to_api_error(DiskExhausted("n1 has 3 MiB"), "req_1")
     assert (refused.error, refused.message) == (RESOURCE_EXHAUSTED, "n1 has 3 MiB")
 
 
 def test_everything_else_is_a_defect_that_is_logged_but_not_told(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.ERROR, "runstate.http"):
-        refused = as_refused(KeyError("secret"), "req_1")
+        refused = to_api_error(KeyError("secret"), "req_1")
     assert refused.error is INTERNAL
     assert "secret" not in refused.message
     assert "secret" in caplog.text

@@ -78,7 +78,7 @@ def test_what_was_answered_is_there_after_a_restart(tmp_path: Path) -> None:
             )
             assert {reply.status for reply in replies} == {201}
             waiting = asyncio.create_task(api.call("POST", "/claims", {**body, "holder": "next", "waitMs": 20_000}))
-            await eventually(lambda: len(api.server._hub) == 1)
+            await eventually(lambda: len(api.server._registry) == 1)
             assert (await api.call("POST", "/claims/k/release", {"token": first["token"]})).status == 200
             assert (await waiting)["generation"] == 2
             reply = await api.request("GET", "/readyz")

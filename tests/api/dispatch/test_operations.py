@@ -20,8 +20,8 @@ CLAIM = {"key": "k", "holder": "h", "holderSession": "s"}
 def held_for(monkeypatch: pytest.MonkeyPatch, seconds: float) -> Iterator[None]:
     """Let requests wait for a leader as long as this instead of 8 s."""
     with monkeypatch.context() as patch:
-        patch.setattr("runstate_api.handler.HOLD_SECONDS", seconds)
-        patch.setattr("runstate_api.dispatch.proposals.HOLD_SECONDS", seconds)
+        patch.setattr("runstate_api.handler.LEADER_WAIT_SECONDS", seconds)
+        patch.setattr("runstate_api.dispatch.proposals.LEADER_WAIT_SECONDS", seconds)
         yield
 
 
@@ -136,7 +136,7 @@ async def test_a_request_waits_for_a_leader(api: Api) -> None:
     api.replica.led = False
     write = asyncio.create_task(api.call("POST", "/claims", {**CLAIM, "scopeId": run}))
     read = asyncio.create_task(api.call("GET", f"/scopes/{run}"))
-    await eventually(lambda: api.server.front.in_flight == 2)
+    await eventually(lambda: api.server.handler.in_flight == 2)
     api.replica.led = True
     assert (await write).status == 201
     assert (await read).status == 200
@@ -207,9 +207,9 @@ async def test_a_request_stands_in_line_until_its_turn(api: Api) -> None:
     run = await api.run()
     claim = await api.call("POST", "/claims", {**CLAIM, "scopeId": run})
     first = waiting(api, run, "first")
-    await eventually(lambda: len(api.server._hub) == 1)
+    await eventually(lambda: len(api.server._registry) == 1)
     second = waiting(api, run, "second")
-    await eventually(lambda: len(api.server._hub) == 2)
+    await eventually(lambda: len(api.server._registry) == 2)
     index = api.replica.machine.index
     await asyncio.sleep(0.02)
     assert api.replica.machine.index == index, "who waits costs the log nothing"
@@ -219,7 +219,7 @@ async def test_a_request_stands_in_line_until_its_turn(api: Api) -> None:
     assert not second.done()
     await api.call("POST", "/claims/k/release", {"token": granted["token"]})
     assert (await second)["generation"] == 3
-    assert len(api.server._hub) == 0
+    assert len(api.server._registry) == 0
 
 
 @served
@@ -237,7 +237,7 @@ async def test_a_place_whose_client_has_gone_is_given_up_and_takes_nothing(api: 
     run = await api.run()
     claim = await api.call("POST", "/claims", {**CLAIM, "scopeId": run})
     gone = waiting(api, run, "gone")
-    await eventually(lambda: len(api.server._hub) == 1)
+    await eventually(lambda: len(api.server._registry) == 1)
     gone.cancel()
     await eventually(lambda: not api.replica.machine.store.dump()["waiters"])
     await api.call("POST", "/claims/k/release", {"token": claim["token"]})
@@ -249,13 +249,13 @@ async def test_a_client_that_comes_back_with_its_key_keeps_its_place(api: Api) -
     run = await api.run()
     claim = await api.call("POST", "/claims", {**CLAIM, "scopeId": run})
     first = waiting(api, run, "first", idempotency_key="i")
-    await eventually(lambda: len(api.server._hub) == 1)
+    await eventually(lambda: len(api.server._registry) == 1)
     second = waiting(api, run, "second")
-    await eventually(lambda: len(api.server._hub) == 2)
+    await eventually(lambda: len(api.server._registry) == 2)
     first.cancel()
     await asyncio.sleep(0.01)
     again = waiting(api, run, "first", idempotency_key="i")
-    await eventually(lambda: api.server.front.in_flight == 3)
+    await eventually(lambda: api.server.handler.in_flight == 3)
     await api.call("POST", "/claims/k/release", {"token": claim["token"]})
     granted = await again
     assert (granted.status, granted["generation"]) == (201, 2)
@@ -272,7 +272,7 @@ async def test_who_waits_longer_than_a_request_lasts_goes_on_in_the_same_place(a
     assert (waits.status, set(waits.body)) == (202, {"waiterId", "scopeId", "key"})
     api.replica.advance(1_000_000)  # past what other answers are kept for
     second = waiting(api, run, "second")
-    await eventually(lambda: len(api.server._hub) == 1)
+    await eventually(lambda: len(api.server._registry) == 1)
     assert (await api.call("POST", "/claims", body, idempotency_key="i")).body == waits.body
     await api.call("POST", "/claims/k/release", {"token": claim["token"]})
     again = await api.call("POST", "/claims", body, idempotency_key="i")
@@ -297,7 +297,7 @@ async def test_with_a_key_that_nobody_comes_back_with_the_place_goes_too(api: Ap
     run = await api.run()
     await api.call("POST", "/claims", {**CLAIM, "scopeId": run})
     first = waiting(api, run, "first", idempotency_key="i")
-    await eventually(lambda: len(api.server._hub) == 1)
+    await eventually(lambda: len(api.server._registry) == 1)
     first.cancel()
     await eventually(lambda: not api.replica.machine.store.dump()["waiters"])
 
@@ -307,7 +307,7 @@ async def test_a_place_in_the_line_of_a_run_that_ends(api: Api) -> None:
     run = await api.run()
     await api.call("POST", "/claims", {**CLAIM, "scopeId": run})
     waiter = waiting(api, run, "first")
-    await eventually(lambda: len(api.server._hub) == 1)
+    await eventually(lambda: len(api.server._registry) == 1)
     await api.call("POST", f"/scopes/{run}/cancel")
     api.replica.advance(0)
     assert (await waiter).code == "SCOPE_CANCELLED"
@@ -318,8 +318,8 @@ async def test_a_draining_node_lets_nobody_wait(api: Api) -> None:
     run = await api.run()
     await api.call("POST", "/claims", {**CLAIM, "scopeId": run})
     waiter = waiting(api, run, "first")
-    await eventually(lambda: len(api.server._hub) == 1)
-    api.server._hub.drain()
+    await eventually(lambda: len(api.server._registry) == 1)
+    api.server._registry.drain()
     assert (await waiter).code == "CLAIM_HELD"
     assert (await waiting(api, run, "second")).code == "CLAIM_HELD"
 

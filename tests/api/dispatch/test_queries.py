@@ -57,7 +57,7 @@ async def test_a_read_by_post_takes_a_body_and_makes_no_entry(api: Api) -> None:
 async def test_a_poll_answers_with_the_entry_that_settles_it(api: Api) -> None:
     run, token = await held(api)
     polls = [poll(api, run) for _ in range(5)]
-    await eventually(lambda: len(api.server._hub) == 5)
+    await eventually(lambda: len(api.server._registry) == 5)
     index = api.replica.machine.index
     await api.call("POST", "/once/acquire", {**ONCE, "key": "other", "scopeId": run})
     assert not any(task.done() for task in polls)
@@ -66,8 +66,8 @@ async def test_a_poll_answers_with_the_entry_that_settles_it(api: Api) -> None:
         reply = await task
         assert (reply["state"], reply["result"]) == ("DONE", [1])
         assert int(reply.headers["X-Raft-Index"].partition("/")[0]) > index
-    assert len(api.server._hub) == 0
-    assert not api.server._hub._waiting
+    assert len(api.server._registry) == 0
+    assert not api.server._registry._watchers
 
 
 @served
@@ -87,7 +87,7 @@ async def test_a_poll_of_what_is_settled_does_not_wait(api: Api) -> None:
 async def test_a_poll_ends_when_there_can_be_no_answer_any_more(api: Api) -> None:
     run, _ = await held(api)
     task = poll(api, run)
-    await eventually(lambda: len(api.server._hub) == 1)
+    await eventually(lambda: len(api.server._registry) == 1)
     await api.call("POST", f"/scopes/{run}/cancel")
     assert (await task).status == 200
 
@@ -96,7 +96,7 @@ async def test_a_poll_ends_when_there_can_be_no_answer_any_more(api: Api) -> Non
 async def test_a_lapse_ends_a_poll_with_no_client_asking(api: Api) -> None:
     run, _ = await held(api)
     task = poll(api, run)
-    await eventually(lambda: len(api.server._hub) == 1)
+    await eventually(lambda: len(api.server._registry) == 1)
     api.replica.advance(30_001)
     assert (await task)["state"] == "OPEN"
 
@@ -106,7 +106,7 @@ async def test_a_poll_costs_the_log_nothing_and_outlives_its_leader(api: Api) ->
     run, token = await held(api)
     index, reads = api.replica.machine.index, api.replica.reads
     task = poll(api, run)
-    await eventually(lambda: len(api.server._hub) == 1)
+    await eventually(lambda: len(api.server._registry) == 1)
     api.replica.led = False
     await asyncio.sleep(0.01)
     api.replica.led = True
@@ -120,18 +120,18 @@ async def test_a_poll_costs_the_log_nothing_and_outlives_its_leader(api: Api) ->
 async def test_a_poll_whose_client_has_gone_is_forgotten(api: Api) -> None:
     run, _ = await held(api)
     task = poll(api, run)
-    await eventually(lambda: len(api.server._hub) == 1)
+    await eventually(lambda: len(api.server._registry) == 1)
     task.cancel()
-    await eventually(lambda: len(api.server._hub) == 0)
-    await eventually(lambda: api.server.front.in_flight == 0)
+    await eventually(lambda: len(api.server._registry) == 0)
+    await eventually(lambda: api.server.handler.in_flight == 0)
 
 
 @served
 async def test_a_draining_node_answers_polls_early(api: Api) -> None:
     run, _ = await held(api)
     task = poll(api, run)
-    await eventually(lambda: len(api.server._hub) == 1)
-    api.server._hub.drain()
+    await eventually(lambda: len(api.server._registry) == 1)
+    api.server._registry.drain()
     assert (await task)["state"] == "HELD"
     assert (await poll(api, run))["state"] == "HELD"
 
@@ -141,7 +141,7 @@ async def test_a_key_that_is_revoked_ends_its_polls(api: Api) -> None:
     run, token = await held(api)
     keys = (await api.operate("GET", f"/spaces/{api.space}/keys"))["keys"]
     task = poll(api, run)
-    await eventually(lambda: len(api.server._hub) == 1)
+    await eventually(lambda: len(api.server._registry) == 1)
     other = await api.make_key()
     await api.operate("DELETE", f"/spaces/{api.space}/keys/{keys[0]['id']}")
     body = {"scopeId": run, "key": "w", "token": token, "result": 1}
@@ -153,7 +153,7 @@ async def test_a_key_that_is_revoked_ends_its_polls(api: Api) -> None:
 async def test_a_watch_goes_on_where_it_was(api: Api) -> None:
     start = (await api.call("GET", "/watch?waitSeconds=0"))["nextCursor"]
     task = asyncio.create_task(api.call("GET", f"/watch?types=claim.acquired&cursor={start}&waitSeconds=20"))
-    await eventually(lambda: len(api.server._hub) == 1)
+    await eventually(lambda: len(api.server._registry) == 1)
     run = await api.run()
     for _ in range(3):
         await api.call("POST", "/scopes", {})
@@ -178,9 +178,9 @@ async def test_thousands_of_idle_polls_are_cheap(api: Api) -> None:
     run, token = await held(api)
     tasks = [poll(api, run) for _ in range(500)]
     async with asyncio.timeout(60):
-        while len(api.server._hub) < 500:
+        while len(api.server._registry) < 500:
             await asyncio.sleep(0.01)
-    assert len(api.server._hub._waiting) == 2  # the key, and its run
+    assert len(api.server._registry._watchers) == 2  # the key, and its run
     await api.call("POST", "/once/complete", {"scopeId": run, "key": "w", "token": token, "result": None})
     replies: list[Any] = await asyncio.gather(*tasks)
     assert {reply["state"] for reply in replies} == {"DONE"}

@@ -87,7 +87,7 @@ async def test_the_first_time_of_a_cron_line_is_told_by_the_node(api: Api) -> No
 async def test_the_first_time_lies_behind_what_the_cluster_says_the_time_is(api: Api) -> None:
     """The last entry may be long ago."""
     run = await api.run()
-    api.replica.machine.told_wall_ms = lambda: api.replica.clocks.wall_ms + 3_600_000
+    api.replica.machine.read_wall_ms = lambda: api.replica.clocks.wall_ms + 3_600_000
     made = await api.call("POST", "/timers", {"scopeId": run, "cron": "*/30 * * * *"})
     assert made["fireAt"] == "2026-01-01T01:30:00.000Z"
 

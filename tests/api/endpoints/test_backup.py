@@ -12,7 +12,7 @@ import pytest
 
 from runstate_api.endpoints import backup
 from runstate_cluster.backup.format import BackupError, Reader
-from runstate_cluster.backup.verify import look_through
+from runstate_cluster.backup.verify import verify_backup
 from tests.api.support.server import OPERATOR_KEY, Api, served
 
 PATH = "/admin/v1/backup"
@@ -31,7 +31,7 @@ async def test_the_operator_gets_everything(api: Api) -> None:
     await api.operate("POST", "/spaces", {"name": "another"}, idempotency_key="whose answer is of no space")
     reply = await api.operate("GET", "/backup")
     assert (reply.status, reply.headers["Content-Type"]) == (200, "application/octet-stream")
-    contents = look_through(Reader(io.BytesIO(reply.content)))
+    contents = verify_backup(Reader(io.BytesIO(reply.content)))
     assert contents.spaces[api.space].name == "default"
     assert {space.name for space in contents.spaces.values()} == {"default", "another"}
     assert contents.head.index == api.replica.machine.index
@@ -88,7 +88,7 @@ async def test_a_reader_that_stands_still_is_given_up_and_makes_room(api: Api, m
     monkeypatch.setattr(backup, "STALLED_S", 1.0)
     request = f"GET {PATH} HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {OPERATOR_KEY}\r\n\r\n".encode()
     stalled: list[Any] = []
-    for _ in range(backup.AT_ONCE):
+    for _ in range(backup.CONCURRENT_BACKUPS_MAX):
         reader, writer = await asyncio.open_connection("127.0.0.1", api.port, limit=1024)
         writer.write(request)
         assert await reader.read(12) == b"HTTP/1.1 200"
@@ -96,7 +96,7 @@ async def test_a_reader_that_stands_still_is_given_up_and_makes_room(api: Api, m
     refused = await api.operate("GET", "/backup")
     assert refused.code == "SERVICE_RATE_LIMITED"
     async with asyncio.timeout(30):
-        while closed < backup.AT_ONCE:
+        while closed < backup.CONCURRENT_BACKUPS_MAX:
             await asyncio.sleep(0.01)
     for writer in stalled:
         writer.close()

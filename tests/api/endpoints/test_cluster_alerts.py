@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from runstate_api.endpoints.cluster_health import ClusterHealth, MemberHealth, State, troubles
+from runstate_api.endpoints.cluster_health import ClusterHealth, MemberHealth, State, cluster_alerts
 from tests.api.support.server import Api, served
 
 
@@ -25,12 +25,12 @@ async def test_a_space_hears_that_a_node_is_gone_and_that_new_work_is_refused(ap
 
 def test_what_may_yet_be_lost_is_said() -> None:
     leads, follows, gone = ("leader", True), ("follower", True), ("unreachable", None)
-    assert list(troubles(health(1, leads, follows, follows, refuses=None))) == []
-    (last,) = troubles(health(0, leads, follows, gone))
+    assert list(cluster_alerts(health(1, leads, follows, follows, refuses=None))) == []
+    (last,) = cluster_alerts(health(0, leads, follows, gone))
     assert last.message == (
         "The node 'n3' of the cluster is not reached. When one more node is lost, nothing is answered until it is back."
     )
-    (first,) = troubles(health(1, leads, follows, follows, follows, gone))
+    (first,) = cluster_alerts(health(1, leads, follows, follows, follows, gone))
     assert first.message.endswith("It goes on when 1 more node is lost.")
-    (new,) = troubles(health(0, leads, follows, ("follower", False)))
+    (new,) = cluster_alerts(health(0, leads, follows, ("follower", False)))
     assert "'n3' lost its disk and does not count until it is admitted" in new.message

@@ -86,7 +86,7 @@ async def test_a_reader_resumes_where_it_was(api: Api) -> None:
 
 @served
 async def test_the_cursor_moves_while_nothing_matches(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(event_stream, "BREATH_SECONDS", 0.02)
+    monkeypatch.setattr(event_stream, "HEARTBEAT_SECONDS", 0.02)
     async with Reader(api, "?types=claim.acquired") as reader:
         first = (await reader.block())["id"]
         await api.run()
@@ -141,10 +141,10 @@ async def test_a_key_that_is_revoked_ends_the_stream(api: Api) -> None:
 @served
 async def test_it_ends_with_its_client_and_with_the_node(api: Api) -> None:
     async with Reader(api):
-        await eventually(lambda: len(api.server._hub) == 1)
-    await eventually(lambda: api.server.front.in_flight == 0)
+        await eventually(lambda: len(api.server._registry) == 1)
+    await eventually(lambda: api.server.handler.in_flight == 0)
     async with Reader(api) as reader:
-        await eventually(lambda: len(api.server._hub) == 1)
+        await eventually(lambda: len(api.server._registry) == 1)
         stopping = asyncio.create_task(api.server.stop(5.0))
         while await reader.block():
             pass

@@ -8,7 +8,7 @@ import pytest
 
 from runstate_api.core.limits import BODY_BYTES, BODY_BYTES_FREE
 from runstate_api.http import body as http_body
-from runstate_api.http.body import Held
+from runstate_api.http.body import BodyBudget
 from tests.api.support.server import Api, served
 
 
@@ -72,8 +72,8 @@ async def test_a_body_that_does_not_come_is_not_waited_for(api: Api, monkeypatch
 @served
 async def test_large_bodies_of_all_requests_together_have_a_bound(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     """Else whoever reaches the port, with a key or without, has a node keep a mebibyte for every connection."""
-    front = api.server.front
-    monkeypatch.setattr(front, "held", Held(2 * BODY_BYTES))
+    front = api.server.handler
+    monkeypatch.setattr(front, "held", BodyBudget(2 * BODY_BYTES))
     head = f"POST /v1/spaces/{api.space}/scopes HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {api.key}\r\n"
     padded = b'{"name":"x"' + b" " * (BODY_BYTES - 12) + b"}"
     slow = []
@@ -82,7 +82,7 @@ async def test_large_bodies_of_all_requests_together_have_a_bound(api: Api, monk
         writer.write(f"{head}Content-Length: {BODY_BYTES}\r\n\r\n".encode() + padded[:-1])
         slow.append((reader, writer))
     async with asyncio.timeout(10):
-        while front.held.bytes < 2 * BODY_BYTES - 2:
+        while front.body_budget.bytes < 2 * BODY_BYTES - 2:
             await asyncio.sleep(0)
     reply = await api.call("POST", "/scopes", padded)
     assert (reply.status, reply.code) == (429, "SERVICE_RATE_LIMITED")
@@ -92,8 +92,8 @@ async def test_large_bodies_of_all_requests_together_have_a_bound(api: Api, monk
     assert (await slow[0][0].readuntil(b"\r\n\r\n")).startswith(b"HTTP/1.1 201 ")
     slow[1][1].transport.abort()  # who goes away gives back as well
     async with asyncio.timeout(10):
-        while front.held.bytes:
+        while front.body_budget.bytes:
             await asyncio.sleep(0)
     assert (await api.call("POST", "/scopes", padded)).status == 201
-    assert front.held.bytes == 0
+    assert front.body_budget.bytes == 0
     slow[0][1].close()

@@ -100,9 +100,9 @@ async def test_http_1_0_is_answered_and_closed(api: Api) -> None:
 
 @served
 async def test_a_connection_over_the_bound_is_told_so(api: Api) -> None:
-    room = api.server._http.room
+    room = api.server._http.limiter
     await api.run()  # on a connection that is known from then on
-    room.most = room.count
+    room.limit = room.count
     answer = await api.wire(b"")
     assert answer.startswith(b"HTTP/1.1 429 "), answer
     assert envelope(answer)["code"] == "SERVICE_RATE_LIMITED"
@@ -148,7 +148,7 @@ async def test_whose_head_comes_in_two_parts_is_answered(api: Api, monkeypatch: 
 @served
 async def test_who_does_not_read_a_large_answer_loses_the_connection(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "READER_SECONDS", 0.3)
-    room = api.server._http.room
+    room = api.server._http.limiter
     before = room.count
     _, writer = await asyncio.open_connection("127.0.0.1", api.port, limit=1024)
     async with asyncio.timeout(10):
@@ -167,7 +167,7 @@ async def test_a_node_full_of_silent_connections_still_serves_who_works(api: Api
     body = {"key": "k", "scopeId": run, "holder": "h", "holderSession": "s"}
     token = (await api.call("POST", "/claims", body))["token"]
     http = api.server._http
-    http.room.most = 10
+    http.limiter.limit = 10
     silent = []
     for number in range(30):
         silent.append((await asyncio.open_connection("127.0.0.1", api.port))[1])
@@ -175,7 +175,7 @@ async def test_a_node_full_of_silent_connections_still_serves_who_works(api: Api
             assert (await api.call("POST", "/claims/k/renew", {"token": token})).status == 200
             answer = await api.wire(b"GET /healthz HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
             assert answer.startswith(b"HTTP/1.1 200 ")
-    assert http.room.turned_out > 15
+    assert http.limiter.evicted > 15
     for writer in silent:
         writer.close()
 
@@ -186,7 +186,7 @@ async def test_the_kernel_ends_connections_without_a_sign_of_life(api: Api) -> N
     (connection, *_) = api.server._http
     assert connection.transport is not None
     accepted = connection.transport.get_extra_info("socket")
-    milliseconds = 1000 * round(limits.SILENCE_SECONDS)
+    milliseconds = 1000 * round(limits.TCP_TIMEOUT_SECONDS)
     assert accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == milliseconds
     assert accepted.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE) == 1
 
@@ -216,7 +216,7 @@ async def test_who_offers_another_protocol_is_answered_in_this_one(api: Api, pro
     reader, writer = await asyncio.open_connection("127.0.0.1", api.port)
     for _ in range(2):
         writer.write(f"{offer}Content-Length: 14\r\n\r\n".encode() + b'{"name":"its')
-        await eventually(lambda: api.server.front.in_flight == 1)
+        await eventually(lambda: api.server.handler.in_flight == 1)
         writer.write(b'"}')
         assert b'"name":"its"' in await reader.readuntil(b"}")
     writer.write(f"{head}Content-Length: 0\r\nConnection: close\r\n\r\n".encode())
@@ -231,7 +231,7 @@ async def test_a_long_pipeline_is_answered_whole(api: Api) -> None:
     reader, writer = await asyncio.open_connection("127.0.0.1", api.port)
     for number in range(QUEUED + 1):
         writer.write(f"{head % number}Content-Length: 2\r\n\r\n".encode())
-        await eventually(lambda: api.server.front.in_flight == 1)
+        await eventually(lambda: api.server.handler.in_flight == 1)
         writer.write(b"{}")
         assert (await reader.readuntil(b"}")).startswith(b"HTTP/1.1 201 ")
     count = 10 * QUEUED
@@ -270,8 +270,8 @@ async def _waiting(api: Api, run: str, wait_ms: int) -> tuple[asyncio.StreamRead
     poll = f"GET /v1/spaces/{api.space}/once?scopeId={run}&key=w&waitMs={wait_ms} HTTP/1.1\r\nHost: x\r\n"
     reader, writer = await asyncio.open_connection("127.0.0.1", api.port)
     writer.write(f"{poll}Authorization: Bearer {api.key}\r\n\r\n".encode())
-    await eventually(lambda: api.server.front.in_flight == 1)
-    (connection,) = (one for one in api.server._http if not one.quiet)
+    await eventually(lambda: api.server.handler.in_flight == 1)
+    (connection,) = (one for one in api.server._http if not one.idle)
     return reader, writer, connection
 
 
@@ -379,7 +379,7 @@ async def test_answered_requests_are_not_kept_for_a_slow_reader(api: Api) -> Non
     _, writer = await asyncio.open_connection("127.0.0.1", api.port, limit=1024)
     writer.write(b"GET /healthz HTTP/1.1\r\nHost: slow\r\n\r\n" * 5)
     writer.write(b"GET /openapi.json HTTP/1.1\r\nHost: slow\r\n\r\n" * 200)
-    await eventually(lambda: api.server._http.readers.bytes > 0)
+    await eventually(lambda: api.server._http.slow_clients.bytes > 0)
     requests = [one for one in gc.get_objects() if type(one) is web.BaseRequest]
     assert sum(one.headers.get("Host") == "slow" for one in requests) == 1
     writer.close()

@@ -6,64 +6,64 @@ from typing import Any
 
 import pytest
 
-from runstate_api.http.connection_limits import Room, address_of
+from runstate_api.http.connection_limits import ConnectionLimiter, address_of
 from runstate_statemachine.schema.errors import SERVICE_RATE_LIMITED
 
 
-class Guest:
+class FakeConnection:
     """What a room knows of a connection."""
 
     def __init__(self, address: str = "10.0.0.1", *, known: bool = False) -> None:
-        self.address, self.known, self.dropped = address, known, False
+        self.address, self.authenticated, self.dropped = address, known, False
 
     def drop(self) -> None:
         self.dropped = True
 
 
 def connection(address: str = "10.0.0.1", *, known: bool = False) -> Any:
-    return Guest(address, known=known)
+    return FakeConnection(address, known=known)
 
 
 def test_the_oldest_stranger_makes_room_and_who_is_known_stays() -> None:
-    room = Room(most=3)
+    room = ConnectionLimiter(most=3)
     old, worker, young = connection(), connection(), connection()
-    assert [room.enter(one) for one in (old, worker, young)] == [None] * 3
+    assert [room.add(one) for one in (old, worker, young)] == [None] * 3
     worker.known = True
     new = connection()
-    assert room.enter(new) is None
+    assert room.add(new) is None
     assert (old.dropped, worker.dropped, young.dropped, new.dropped) == (True, False, False, False)
-    room.leave(old)
-    assert room.enter(connection()) is None
+    room.remove(old)
+    assert room.add(connection()) is None
     assert (worker.dropped, young.dropped, new.dropped) == (False, True, False)
-    assert room.turned_out == 2
+    assert room.evicted == 2
 
 
 def test_when_all_are_known_who_comes_is_told_so() -> None:
-    room = Room(most=2)
+    room = ConnectionLimiter(most=2)
     for _ in range(2):
-        assert room.enter(connection(known=True)) is None
+        assert room.add(connection(known=True)) is None
     late = connection()
-    refused = room.enter(late)
+    refused = room.add(late)
     assert refused is not None
     assert refused.error is SERVICE_RATE_LIMITED
     assert "maximum of 2 connections" in refused.message
-    room.leave(late)
+    room.remove(late)
     assert room.count == 2
 
 
 def test_one_address_cannot_have_them_all() -> None:
-    room = Room(most=10, most_of_address=2)
+    room = ConnectionLimiter(most=10, most_of_address=2)
     first = connection("10.0.0.1")
-    assert room.enter(first) is None
-    assert room.enter(connection("10.0.0.1")) is None
+    assert room.add(first) is None
+    assert room.add(connection("10.0.0.1")) is None
     third = connection("10.0.0.1")
-    refused = room.enter(third)
+    refused = room.add(third)
     assert refused is not None
     assert refused.message == "10.0.0.1 has its maximum of 2 connections to this node"
-    room.leave(third)
-    assert room.enter(connection("10.0.0.2")) is None
-    room.leave(first)
-    assert room.enter(connection("10.0.0.1")) is None
+    room.remove(third)
+    assert room.add(connection("10.0.0.2")) is None
+    room.remove(first)
+    assert room.add(connection("10.0.0.1")) is None
 
 
 @pytest.mark.parametrize(

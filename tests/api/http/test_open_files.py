@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from runstate_api.http.connection_limits import RESERVED, connections_allowed
+from runstate_api.http.connection_limits import RESERVED_FILES, connections_allowed
 
 
 @pytest.fixture(autouse=True)
@@ -21,7 +21,7 @@ def test_the_soft_limit_is_raised_as_far_as_is_needed() -> None:
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (512, hard))
     assert connections_allowed(600) == 600
-    assert resource.getrlimit(resource.RLIMIT_NOFILE) == (600 + RESERVED, hard)
+    assert resource.getrlimit(resource.RLIMIT_NOFILE) == (600 + RESERVED_FILES, hard)
 
 
 def test_it_is_never_lowered() -> None:
@@ -33,4 +33,4 @@ def test_it_is_never_lowered() -> None:
 def test_what_the_hard_limit_leaves_is_all_there_is(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda _: (1024, 1024))
     monkeypatch.setattr(resource, "setrlimit", lambda *_: None)
-    assert connections_allowed(20_000) == 1024 - RESERVED
+    assert connections_allowed(20_000) == 1024 - RESERVED_FILES

@@ -13,19 +13,19 @@ from tests.api.support.server import Api, served
 
 @served
 async def test_connections_are_dropped_unread(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pause_detector, "LOOK_SECONDS", 0.02)
+    monkeypatch.setattr(pause_detector, "TICK_SECONDS", 0.02)
     monkeypatch.setattr(pause_detector, "STALL_SECONDS", 0.2)
     http = api.server._http
-    http.stall_watch.close()
-    http.stall_watch = pause_detector.StallWatch(http.drop_all)
+    http.pause_detector.close()
+    http.pause_detector = pause_detector.PauseDetector(http.drop_all)
     index = api.replica.machine.index
     _, writer = await asyncio.open_connection("127.0.0.1", api.port)
-    while http.room.count < 2:
+    while http.limiter.count < 2:
         await asyncio.sleep(0.001)
     head = f"PUT /v1/spaces/{api.space}/runs/x HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {api.key}\r\n"
     writer.write(f"{head}Content-Length: 0\r\n\r\n".encode())
     time.sleep(0.5)  # the loop stands still; nothing can be awaited
-    while http.room.count:
+    while http.limiter.count:
         await asyncio.sleep(0.001)
     assert api.replica.machine.index == index
     writer.close()
@@ -34,21 +34,21 @@ async def test_connections_are_dropped_unread(api: Api, monkeypatch: pytest.Monk
 
 @served
 async def test_an_awake_loop_drops_nothing(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pause_detector, "LOOK_SECONDS", 0.005)
+    monkeypatch.setattr(pause_detector, "TICK_SECONDS", 0.005)
     dropped: list[int] = []
-    watch = pause_detector.StallWatch(lambda: dropped.append(1))
+    watch = pause_detector.PauseDetector(lambda: dropped.append(1))
     await asyncio.sleep(0.05)
-    assert not watch.stood_still()
+    assert not watch.check()
     watch.close()
     assert not dropped
 
 
 @served
 async def test_what_arrives_after_a_standstill_is_not_looked_at(api: Api) -> None:
-    watch = api.server._http.stall_watch
+    watch = api.server._http.pause_detector
     await api.request("GET", "/healthz")
-    watch._last -= pause_detector.LOOK_SECONDS + pause_detector.STALL_SECONDS + 1
-    assert watch.stood_still()
-    assert not watch.stood_still()
-    while api.server._http.room.count:
+    watch._last -= pause_detector.TICK_SECONDS + pause_detector.STALL_SECONDS + 1
+    assert watch.check()
+    assert not watch.check()
+    while api.server._http.limiter.count:
         await asyncio.sleep(0.001)

@@ -12,7 +12,7 @@ import pytest
 
 from runstate_api.http.endpoint import Page
 from runstate_api.http.response import Responder, with_request_id
-from runstate_statemachine.machine import Outcome, refusal
+from runstate_statemachine.machine import Outcome, error_outcome
 from runstate_statemachine.schema.errors import (
     CLAIM_HELD,
     METHOD_NOT_ALLOWED,
@@ -20,7 +20,7 @@ from runstate_statemachine.schema.errors import (
     STALE_CLAIM,
     UNAUTHENTICATED,
     UNAVAILABLE,
-    Refused,
+    ApiError,
 )
 from tests.api.support.replica import LocalReplica
 
@@ -40,7 +40,7 @@ def test_an_outcome() -> None:
     status, headers, body = rendered(lambda responder: responder.render("req_1", outcome))
     assert (status, body) == ("HTTP/1.1 201 Created", b'{"a":1}')
     date = parsedate_to_datetime(headers.pop("Date"))
-    assert date.timestamp() == LocalReplica().machine.told_wall_ms() // 1000, "it is the cluster's time"
+    assert date.timestamp() == LocalReplica().machine.read_wall_ms() // 1000, "it is the cluster's time"
     assert headers == {
         "Content-Type": "application/json",
         "Content-Length": "7",
@@ -60,37 +60,37 @@ def test_a_replay_says_so_and_a_204_is_empty() -> None:
 
 
 def test_a_refusal_gets_the_request_id_into_its_envelope() -> None:
-    refused = Refused(CLAIM_HELD, "held", retry_after_ms=2_500, holder="h")
-    status, headers, body = rendered(lambda responder: responder.refused("req_1", refused, 5))
+    refused = ApiError(CLAIM_HELD, "held", retry_after_ms=2_500, holder="h")
+    status, headers, body = rendered(lambda responder: responder.render_error("req_1", refused, 5))
     assert status == "HTTP/1.1 409 Conflict"
     assert (headers["Retry-After"], headers["X-Raft-Index"]) == ("2.5", "5/0")
     assert json.loads(body) == {
         "error": {"code": "CLAIM_HELD", "message": "held", "details": {"holder": "h"}, "requestId": "req_1"}
     }
-    assert with_request_id(refusal(Refused(STALE_CLAIM), 1, 0).body, 'a"b').endswith(b',"requestId":"a\\"b"}}')
+    assert with_request_id(error_outcome(ApiError(STALE_CLAIM), 1, 0).body, 'a"b').endswith(b',"requestId":"a\\"b"}}')
 
 
 @pytest.mark.parametrize(
     ("refused", "seconds"),
     [
-        (Refused(RATE_LIMITED), "1"),
-        (Refused(UNAVAILABLE), "0.5"),
-        (Refused(RATE_LIMITED, retry_after_ms=0), "0.05"),
-        (Refused(CLAIM_HELD, retry_after_ms=1_234), "1.234"),
-        (Refused(CLAIM_HELD, retry_after_ms=3_600_000), "30"),
-        (Refused(CLAIM_HELD), None),
-        (Refused(STALE_CLAIM), None),
+        (ApiError(RATE_LIMITED), "1"),
+        (ApiError(UNAVAILABLE), "0.5"),
+        (ApiError(RATE_LIMITED, retry_after_ms=0), "0.05"),
+        (ApiError(CLAIM_HELD, retry_after_ms=1_234), "1.234"),
+        (ApiError(CLAIM_HELD, retry_after_ms=3_600_000), "30"),
+        (ApiError(CLAIM_HELD), None),
+        (ApiError(STALE_CLAIM), None),
     ],
 )
-def test_when_to_come_again(refused: Refused, seconds: str | None) -> None:
-    assert rendered(lambda responder: responder.refused("r", refused, 0))[1].get("Retry-After") == seconds
+def test_when_to_come_again(refused: ApiError, seconds: str | None) -> None:
+    assert rendered(lambda responder: responder.render_error("r", refused, 0))[1].get("Retry-After") == seconds
 
 
 def test_headers_that_a_status_asks_for() -> None:
-    refused = Refused(METHOD_NOT_ALLOWED, "no", allow=["GET", "POST"])
-    assert rendered(lambda responder: responder.refused("r", refused, 0))[1]["Allow"] == "GET, POST"
-    refused = Refused(UNAUTHENTICATED)
-    _, headers, _ = rendered(lambda responder: responder.refused("r", refused, 0))
+    refused = ApiError(METHOD_NOT_ALLOWED, "no", allow=["GET", "POST"])
+    assert rendered(lambda responder: responder.render_error("r", refused, 0))[1]["Allow"] == "GET, POST"
+    refused = ApiError(UNAUTHENTICATED)
+    _, headers, _ = rendered(lambda responder: responder.render_error("r", refused, 0))
     assert headers["WWW-Authenticate"] == "Bearer"
     assert "X-Raft-Index" not in headers
 

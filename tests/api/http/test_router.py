@@ -16,7 +16,7 @@ assert registry.PRIMITIVES
 
 
 @dataclass(frozen=True)
-class Spot:
+class FakeEndpoint:
     """An endpoint that is only found, never called."""
 
     method: str
@@ -24,19 +24,19 @@ class Spot:
     name: str = ""
     access: Access | None = None
 
-    async def answer(self, call: Call) -> Result:
+    async def handle(self, call: Call) -> Result:
         raise AssertionError(call)
 
 
 SPOTS = [
-    Spot("GET", "/tasks"),
-    Spot("POST", "/tasks"),
-    Spot("POST", "/tasks/admit"),
-    Spot("GET", "/tasks/{id}"),
-    Spot("POST", "/tasks/{id}/cancel"),
-    Spot("PUT", "/mailboxes/by-name/{name}"),
-    Spot("POST", "/mailboxes/{id}/messages"),
-    Spot("GET", "/"),
+    FakeEndpoint("GET", "/tasks"),
+    FakeEndpoint("POST", "/tasks"),
+    FakeEndpoint("POST", "/tasks/admit"),
+    FakeEndpoint("GET", "/tasks/{id}"),
+    FakeEndpoint("POST", "/tasks/{id}/cancel"),
+    FakeEndpoint("PUT", "/mailboxes/by-name/{name}"),
+    FakeEndpoint("POST", "/mailboxes/{id}/messages"),
+    FakeEndpoint("GET", "/"),
 ]
 ROUTER = Router(SPOTS)
 
@@ -78,13 +78,15 @@ def test_allowed_methods_are_those_of_every_branch() -> None:
 
 def test_a_path_is_declared_once() -> None:
     with pytest.raises(AssertionError, match="declared twice"):
-        Router([Spot("GET", "/a/{x}"), Spot("GET", "/a/{y}")])
+        Router([FakeEndpoint("GET", "/a/{x}"), FakeEndpoint("GET", "/a/{y}")])
 
 
 @pytest.mark.parametrize("declared", [*OPERATIONS.values(), *QUERIES.values()], ids=lambda d: d.name)
 def test_everything_declared_is_found_at_its_path(declared: object) -> None:
     spots = [
-        Spot(d.method, PREFIXES[d.access] + d.path, d.name) for d in (*OPERATIONS.values(), *QUERIES.values()) if d.path
+        FakeEndpoint(d.method, PREFIXES[d.access] + d.path, d.name)
+        for d in (*OPERATIONS.values(), *QUERIES.values())
+        if d.path
     ]
     wanted = [spot for spot in spots if spot.name == getattr(declared, "name", "")]
     for spot in wanted:

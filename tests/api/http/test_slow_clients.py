@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from runstate_api.core import limits
-from runstate_api.http.slow_clients import Readers
+from runstate_api.http.slow_clients import SlowClients
 
 
 class Writing:
@@ -24,19 +24,19 @@ class Writing:
         self.aborted = True
 
 
-def enter(readers: Readers, left: int) -> tuple[Any, Writing]:
+def enter(readers: SlowClients, left: int) -> tuple[Any, Writing]:
     connection: Any = object()
     transport: Any = Writing(left)
-    readers.enter(connection, transport)
+    readers.add(connection, transport)
     return connection, transport
 
 
 def test_the_slowest_goes_when_too_much_is_unread() -> None:
     async def scenario() -> None:
-        readers = Readers(bytes_max=1_000)
+        readers = SlowClients(bytes_max=1_000)
         (_, oldest), (quick, caught_up), (_, young) = (enter(readers, 300) for _ in range(3))
-        readers.leave(quick)
-        readers.leave(quick)
+        readers.remove(quick)
+        readers.remove(quick)
         _, new = enter(readers, 500)
         assert [one.aborted for one in (oldest, caught_up, young, new)] == [True, False, False, False]
         _, large = enter(readers, 2_000)
@@ -50,7 +50,7 @@ def test_who_takes_some_of_it_goes_on_and_who_takes_none_ends(monkeypatch: pytes
     monkeypatch.setattr(limits, "READER_SECONDS", 0.05)
 
     async def scenario() -> None:
-        readers = Readers(bytes_max=4 << 30)
+        readers = SlowClients(bytes_max=4 << 30)
         (_, reading), (_, asleep) = (enter(readers, 1 << 30) for _ in range(2))
         async with asyncio.timeout(20):
             while not asleep.aborted:

@@ -19,7 +19,7 @@ import runstate
 from chaos.harness.cli import run
 from runstate_api.app import serve_http
 from runstate_api.http.listener import listen
-from runstate_api.http.tls import https_of
+from runstate_api.http.tls import load_certificate
 from runstate_cluster.config.node_config import NodeConfig
 from runstate_cluster.tls.ca import CLIENTS, Authority
 from runstate_cluster.tls.contexts import CertificateError
@@ -61,19 +61,19 @@ def files(tmp_path: Path) -> Files:
 
 def test_one_that_clients_would_refuse_is_not_used(files: Files) -> None:
     files.put("10.0.0.1", "n1.example.com")
-    assert https_of(files.config(host="10.0.0.1")) is not None
-    assert https_of(files.config(host="n1.example.com")) is not None
+    assert load_certificate(files.config(host="10.0.0.1")) is not None
+    assert load_certificate(files.config(host="n1.example.com")) is not None
     with pytest.raises(CertificateError, match=r"clients that come to 127\.0\.0\.1 would refuse .*IP address mismatch"):
-        https_of(files.config())
+        load_certificate(files.config())
     with pytest.raises(CertificateError, match=r"come to n2\.example\.com would refuse .*Hostname mismatch"):
-        https_of(files.config(host="n2.example.com"))
+        load_certificate(files.config(host="n2.example.com"))
     files.put("127.0.0.1", days=-1)
     with pytest.raises(CertificateError, match="certificate has expired"):
-        https_of(files.config())
+        load_certificate(files.config())
     files.key.write_text("no key")
     with pytest.raises(CertificateError, match="cannot be used together"):
-        https_of(files.config())
-    assert https_of(msgspec.structs.replace(files.config(), https_certificate=None)) is None
+        load_certificate(files.config())
+    assert load_certificate(msgspec.structs.replace(files.config(), https_certificate=None)) is None
 
 
 def ends_at(port: int, context: ssl.SSLContext) -> str:
@@ -89,7 +89,7 @@ def ends_at(port: int, context: ssl.SSLContext) -> str:
 def test_every_kind_of_client_is_served_and_a_new_certificate_greets_who_comes_next(
     files: Files, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr("runstate_api.auth.credentials.LOOK_SECONDS", 0.05)
+    monkeypatch.setattr("runstate_api.auth.credentials.POLL_INTERVAL_S", 0.05)
     files.put("127.0.0.1")
     trusted = str(files.authority.certificate)
     listening = socket.create_server(("127.0.0.1", 0))
@@ -143,7 +143,7 @@ def test_every_kind_of_client_is_served_and_a_new_certificate_greets_who_comes_n
 def test_who_never_ends_the_greeting_makes_room(files: Files) -> None:
     """Nobody counts them as connections, but each is an open file."""
     files.put("127.0.0.1")
-    https = https_of(files.config())
+    https = load_certificate(files.config())
     assert https is not None
 
     async def scenario() -> None:

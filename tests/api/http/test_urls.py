@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from runstate_api.http.urls import parameters, segments, split_target
-from runstate_statemachine.schema.errors import VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
 
 
 @pytest.mark.parametrize(
@@ -43,7 +43,7 @@ def test_segments_are_decoded_one_by_one(path: str, expected: list[str]) -> None
 
 @pytest.mark.parametrize("path", ["/a%", "/%2", "/%zz", "/%ff", "/%ed%a0%80", "/\udcff"])
 def test_a_segment_that_is_no_text_is_refused(path: str) -> None:
-    with pytest.raises(Refused) as refused:
+    with pytest.raises(ApiError) as refused:
         segments(path)
     assert refused.value.error is VALIDATION_FAILED
     assert refused.value.message.startswith("path: ")
@@ -65,6 +65,6 @@ def test_parameters_are_decoded() -> None:
     ],
 )
 def test_parameters_that_are_no_text_or_double_are_refused(query: str, message: str) -> None:
-    with pytest.raises(Refused) as refused:
+    with pytest.raises(ApiError) as refused:
         parameters(query)
     assert refused.value.message == message

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 
 from runstate_api.http.connection import Connection
-from runstate_api.longpoll.client_presence import Presence
+from runstate_api.longpoll.client_presence import ClientPresence
 
 
 class Link(Connection):
@@ -26,20 +26,20 @@ class Link(Connection):
 
 def test_gone_when_the_only_one_is_lost() -> None:
     async def scenario() -> None:
-        presence, link, calls = Presence(), Link(), []
+        presence, link, calls = ClientPresence(), Link(), []
         presence.join(link)
         presence.on_gone(lambda: calls.append(1))
-        assert presence.here
+        assert presence.connected
         assert not presence.gone
         link.lose()
-        assert (presence.here, presence.gone, calls) == (False, True, [1])
+        assert (presence.connected, presence.gone, calls) == (False, True, [1])
 
     asyncio.run(scenario())
 
 
 def test_one_that_is_lost_already_never_was_there() -> None:
     async def scenario() -> None:
-        presence, link, calls = Presence(), Link(), []
+        presence, link, calls = ClientPresence(), Link(), []
         link.lose()
         presence.join(link)
         presence.on_gone(lambda: calls.append(1))
@@ -50,12 +50,12 @@ def test_one_that_is_lost_already_never_was_there() -> None:
 
 def test_as_long_as_one_is_left_nobody_is_gone() -> None:
     async def scenario() -> None:
-        presence, one, two = Presence(), Link(), Link()
+        presence, one, two = ClientPresence(), Link(), Link()
         presence.join(one)
         presence.join(two)
         presence.join(two)
         one.lose()
-        assert presence.here
+        assert presence.connected
         two.lose()
         assert presence.gone
 
@@ -64,10 +64,10 @@ def test_as_long_as_one_is_left_nobody_is_gone() -> None:
 
 def test_within_the_grace_one_may_come_back() -> None:
     async def scenario() -> None:
-        presence, one, two = Presence(0.05), Link(), Link()
+        presence, one, two = ClientPresence(0.05), Link(), Link()
         presence.join(one)
         one.lose()
-        assert not presence.here
+        assert not presence.connected
         presence.join(two)
         await asyncio.sleep(0.1)
         assert not presence.gone
@@ -82,10 +82,10 @@ def test_within_the_grace_one_may_come_back() -> None:
 
 def test_closed_it_watches_nobody() -> None:
     async def scenario() -> None:
-        presence, link = Presence(), Link()
+        presence, link = ClientPresence(), Link()
         presence.join(link)
         presence.close()
         assert not link._watchers
-        assert not presence.here
+        assert not presence.connected
 
     asyncio.run(scenario())

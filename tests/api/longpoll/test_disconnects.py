@@ -9,8 +9,8 @@ from typing import Any
 import aiohttp
 import pytest
 
-from runstate_api.longpoll.waiter_groups import Crowd, Place
-from runstate_api.longpoll.watchers import Over
+from runstate_api.longpoll.waiter_groups import Waiter, WaiterGroup
+from runstate_api.longpoll.watchers import EndReason
 from runstate_statemachine.core.declarations import Offer
 from runstate_statemachine.schema.log_entry import decode_operation
 from tests.api.dispatch.test_operations import eventually, held_for
@@ -36,12 +36,12 @@ async def test_who_goes_while_there_is_no_leader_takes_nothing(api: Api) -> None
     early = asyncio.create_task(box.receive(WAIT_MS))
     await eventually(lambda: api.replica._led._waiters)
     early.cancel()
-    (connection,) = [one for one in api.server._http if not one.quiet]
+    (connection,) = [one for one in api.server._http if not one.idle]
     await eventually(lambda: connection.lost)
     assert box.send_elsewhere(1) == 201
     api.replica.led = True
     await settled(api)
-    assert (box.written(), api.server.front.in_flight) == (0, 0)
+    assert (box.written(), api.server.handler.in_flight) == (0, 0)
     assert payloads([await box.receive()]) == [1]
 
 
@@ -49,15 +49,15 @@ async def test_who_goes_while_there_is_no_leader_takes_nothing(api: Api) -> None
 async def test_the_wake_of_one_that_goes_at_that_moment_passes_on(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     box = await Box.made(api)
     first, second = await box.park(2)
-    real = Crowd._wake
+    real = WaiterGroup._wake
 
-    def goes(crowd: Crowd, place: Place, offer: Offer) -> None:
+    def goes(crowd: WaiterGroup, place: Waiter, offer: Offer) -> None:
         real(crowd, place, offer)
         monkeypatch.undo()
         assert place.poll is not None
-        place.poll.end(Over.GONE)  # woken, but not yet come to run
+        place.poll.end(EndReason.GONE)  # woken, but not yet come to run
 
-    monkeypatch.setattr(Crowd, "_wake", goes)
+    monkeypatch.setattr(WaiterGroup, "_wake", goes)
     await box.send(1)
     assert payloads([await second]) == [1]
     with pytest.raises(aiohttp.ServerDisconnectedError):
@@ -86,7 +86,7 @@ async def test_what_was_handed_out_to_one_who_has_gone_is_taken_back(api: Api, w
         await eventually(lambda: box.parked == 1)
         await box.send(payload)
     await eventually(lambda: box.written() == 1)
-    (connection,) = [one for one in api.server._http if not one.quiet]
+    (connection,) = [one for one in api.server._http if not one.idle]
     (second,) = await box.park()
     first.cancel()
     await eventually(lambda: connection.lost)
@@ -110,7 +110,7 @@ async def test_what_is_handed_out_in_the_turn_in_which_the_client_goes_is_taken_
         outcome = await real(operation, **options)
         if decode_operation(operation).name == "messages.receive":
             api.replica.propose = real  # type: ignore[method-assign]
-            (connection,) = [one for one in api.server._http if not one.quiet]
+            (connection,) = [one for one in api.server._http if not one.idle]
             connection.transport.close()
         return outcome
 
@@ -176,7 +176,7 @@ async def test_with_a_key_to_come_back_with_nothing_is_taken_back(api: Api) -> N
 async def test_a_draining_node_answers_early(api: Api) -> None:
     box = await Box.made(api)
     parked = await box.park(3)
-    api.server._hub.drain()
+    api.server._registry.drain()
     assert {reply.status for reply in await asyncio.gather(*parked)} == {204}
     assert (await box.receive(WAIT_MS)).status == 204
     await box.send(1)
@@ -188,7 +188,7 @@ async def test_a_repeat_with_its_key_gets_the_same_delivery(api: Api) -> None:
     box = await Box.made(api)
     (first,) = await box.park(idempotency_key="i")
     repeat = asyncio.create_task(box.receive(WAIT_MS, idempotency_key="i"))
-    await eventually(lambda: api.server.front.in_flight == 2)
+    await eventually(lambda: api.server.handler.in_flight == 2)
     await box.send(1)
     one, other = await asyncio.gather(first, repeat)
     assert (one.content, one.headers["X-Raft-Index"]) == (other.content, other.headers["X-Raft-Index"])
@@ -209,7 +209,7 @@ async def test_a_client_that_comes_back_with_its_key_keeps_its_place(api: Api) -
     first.cancel()
     await asyncio.sleep(0.01)
     again = asyncio.create_task(box.receive(WAIT_MS, idempotency_key="i"))
-    await eventually(lambda: api.server.front.in_flight == 3)
+    await eventually(lambda: api.server.handler.in_flight == 3)
     await box.send(1)
     assert payloads([await again]) == [1]
     await box.send(2)
@@ -221,8 +221,8 @@ async def test_while_nobody_is_there_nothing_is_taken_also_with_a_key(api: Api) 
     box = await Box.made(api)
     (first,) = await box.park(idempotency_key="i")
     first.cancel()
-    (poll,) = api.server._hub._polls
-    await eventually(lambda: not poll._presence.here)
+    (poll,) = api.server._registry._polls
+    await eventually(lambda: not poll._presence.connected)
     await box.send(1)
     await settled(api)
     assert (box.written(), box.parked) == (0, 0)

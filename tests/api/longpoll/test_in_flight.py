@@ -5,21 +5,21 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from runstate_api.longpoll.client_presence import Presence
-from runstate_api.longpoll.in_flight import InFlight, Running, attended
+from runstate_api.longpoll.client_presence import ClientPresence
+from runstate_api.longpoll.in_flight import InFlight, InFlightOperation, track_presence
 from tests.api.longpoll.test_client_presence import Link
 
 
 def test_it_is_found_while_it_runs() -> None:
     in_flight: InFlight = {}
-    with Running(in_flight, ("s", "k")) as running:
+    with InFlightOperation(in_flight, ("s", "k")) as running:
         assert in_flight == {("s", "k"): running}
     assert not in_flight
 
 
 def test_a_failure_leaves_nothing_behind() -> None:
     in_flight: InFlight = {}
-    with suppress(RuntimeError), Running(in_flight, ("s", "k")):
+    with suppress(RuntimeError), InFlightOperation(in_flight, ("s", "k")):
         raise RuntimeError
     assert not in_flight
 
@@ -27,7 +27,7 @@ def test_a_failure_leaves_nothing_behind() -> None:
 def test_repeats_wait_for_its_end() -> None:
     async def scenario() -> None:
         in_flight: InFlight = {}
-        with Running(in_flight, ("s", "k")) as running:
+        with InFlightOperation(in_flight, ("s", "k")) as running:
             waiting = [asyncio.create_task(running.wait_ended(None)) for _ in range(3)]
             await asyncio.sleep(0)
             waiting[0].cancel()
@@ -42,14 +42,14 @@ def test_repeats_wait_for_its_end() -> None:
 def test_a_repeat_is_there_for_the_first_one_as_well() -> None:
     async def scenario() -> None:
         early, late = Link(), Link()
-        with Running({}, ("s", "k")) as running:
+        with InFlightOperation({}, ("s", "k")) as running:
             waiting = [asyncio.create_task(running.wait_ended(early))]
             await asyncio.sleep(0)
             assert running.joined == [early]
-            running.presence = Presence()
+            running.presence = ClientPresence()
             waiting.append(asyncio.create_task(running.wait_ended(late)))
             await asyncio.sleep(0)
-            assert running.presence.here
+            assert running.presence.connected
             late.lose()
             assert running.presence.gone
         await asyncio.gather(*waiting)
@@ -60,19 +60,19 @@ def test_a_repeat_is_there_for_the_first_one_as_well() -> None:
 def test_who_waits_on_purpose_is_attended_by_all_who_ask_for_it() -> None:
     async def scenario() -> None:
         first, early, late = Link(), Link(), Link()
-        with Running({}, ("s", "k")) as running:
+        with InFlightOperation({}, ("s", "k")) as running:
             waiting = [asyncio.create_task(running.wait_ended(early))]
             await asyncio.sleep(0)
-            with attended(first, running) as presence:
+            with track_presence(first, running) as presence:
                 waiting.append(asyncio.create_task(running.wait_ended(late)))
                 await asyncio.sleep(0)
                 first.lose()
                 early.lose()
-                assert presence.here
+                assert presence.connected
                 late.lose()
-                assert (presence.here, presence.gone) == (False, False), "it may come back within a moment"
+                assert (presence.connected, presence.gone) == (False, False), "it may come back within a moment"
         await asyncio.gather(*waiting)
-        with attended(early, None) as presence:
+        with track_presence(early, None) as presence:
             assert presence.gone, "without a key nobody comes back"
 
     asyncio.run(scenario())

@@ -50,7 +50,7 @@ async def test_one_message_wakes_the_first_who_came(api: Api) -> None:
         await settled(api)
         assert box.written() == number + 1, "nobody else was proposed"
         assert box.parked == 4 - number
-    assert not api.server.front._measures.woken_in_vain
+    assert not api.server.handler._counters.empty_wakeups
 
 
 @served
@@ -162,7 +162,7 @@ async def test_what_a_crowd_waits_for_may_change_while_it_waits(api: Api) -> Non
 
 @served
 async def test_a_window_that_opens_by_itself_wakes_one_to_make_the_entry(api: Api) -> None:
-    api.replica.machine.told_wall_ms = lambda: api.replica.clocks.wall_ms
+    api.replica.machine.read_wall_ms = lambda: api.replica.clocks.wall_ms
     await api.call("PUT", "/allowances/by-name/q", {"unitsLimit": 2, "windowSeconds": 60})
     quota = (await api.call("GET", "/allowances"))["allowances"][0]["id"]
     box = await Box.made(api)
@@ -226,7 +226,7 @@ async def test_who_was_woken_in_vain_goes_back_to_the_front(api: Api) -> None:
     await eventually(lambda: box.written() == 1)
     await settled(api)
     assert (first.done(), second.done(), box.parked) == (False, False, 2)
-    assert api.server.front._measures.woken_in_vain == 1
+    assert api.server.handler._counters.empty_wakeups == 1
     await box.send(2)
     assert payloads([await first]) == [2]
     assert not second.done()

@@ -34,9 +34,9 @@ def written(api: Api) -> list[str]:
 async def test_a_wait_is_answered_by_the_entry_that_opens_the_window(api: Api) -> None:
     run, quota = await used_up(api)
     first = waiting(api, run, quota)
-    await eventually(lambda: len(api.server._hub) == 1)
+    await eventually(lambda: len(api.server._registry) == 1)
     second = waiting(api, run, quota)
-    await eventually(lambda: len(api.server._hub) == 2)
+    await eventually(lambda: len(api.server._registry) == 2)
     before = written(api)
     api.replica.advance(60_000)
     reply = await first
@@ -48,7 +48,7 @@ async def test_a_wait_is_answered_by_the_entry_that_opens_the_window(api: Api) -
     api.replica.advance(60_000)
     assert (await second)["state"] == "GRANTED"
     assert written(api) == before, "who waits writes nothing, nor who is served"
-    assert len(api.server._hub) == 0
+    assert len(api.server._registry) == 0
 
 
 @served
@@ -66,9 +66,9 @@ async def test_a_wait_whose_time_is_up_keeps_its_place_and_writes_nothing(api: A
 async def test_a_repeat_of_a_wait_is_about_the_same_place(api: Api) -> None:
     run, quota = await used_up(api)
     task = waiting(api, run, quota, idempotency_key="i")
-    await eventually(lambda: len(api.server._hub) == 1)
+    await eventually(lambda: len(api.server._registry) == 1)
     again = waiting(api, run, quota, idempotency_key="i")
-    await eventually(lambda: api.server.front.in_flight == 2)
+    await eventually(lambda: api.server.handler.in_flight == 2)
     api.replica.advance(60_000)
     replies = [await task, await again]
     assert [reply["state"] for reply in replies] == ["GRANTED", "GRANTED"]
@@ -84,7 +84,7 @@ async def test_a_long_poll_of_a_waiter_ends_with_its_run(api: Api) -> None:
     waiter = await waiting(api, run, quota, wait_ms=0)
     assert (waiter.status, waiter["state"]) == (201, "WAITING")
     poll = asyncio.create_task(api.call("GET", f"/allowance-waiters/{waiter['waiterId']}?waitMs=20000"))
-    await eventually(lambda: len(api.server._hub) == 1)
+    await eventually(lambda: len(api.server._registry) == 1)
     await api.call("POST", f"/scopes/{run}/cancel")
     assert (await poll)["state"] == "CANCELLED"
 
@@ -109,7 +109,7 @@ async def test_a_wait_that_loses_its_leader_is_not_told_to_come_again_unless_tha
     run, quota = await used_up(api)
     with held_for(monkeypatch, 0.05):
         task = waiting(api, run, quota, wait_ms=200, idempotency_key=key)
-        await eventually(lambda: len(api.server._hub) == 1)
+        await eventually(lambda: len(api.server._registry) == 1)
         api.replica.led = False
         if key is None:
             with pytest.raises(Exception, match="Server disconnected"):

@@ -14,15 +14,15 @@ from typing import Any
 import pytest
 import uvloop
 
-from runstate_api.core.counters import Measures
+from runstate_api.core.counters import HttpCounters
 from runstate_api.core.replica import Unavailable
-from runstate_api.http.endpoint import NoAnswer
+from runstate_api.http.endpoint import NoResponse
 from runstate_api.http.request import Call
-from runstate_api.longpoll.parking import Parking
-from runstate_api.longpoll.watchers import Hub
+from runstate_api.longpoll.parking import ParkedRequests
+from runstate_api.longpoll.watchers import WatchRegistry
 from runstate_statemachine.core.declarations import Offer
-from runstate_statemachine.machine import Applied, Outcome
-from runstate_statemachine.schema.errors import SCOPE_CANCELLED, Refused
+from runstate_statemachine.machine import ApplyResult, Outcome
+from runstate_statemachine.schema.errors import SCOPE_CANCELLED, ApiError
 from tests.api.longpoll.test_client_presence import Link
 from tests.tiers import seeds
 
@@ -51,7 +51,7 @@ class Shop:
         self.subscribe = self._subscribers.append
         self.subscribe_jumps = self._jumped.append
 
-    def told_wall_ms(self) -> int:
+    def read_wall_ms(self) -> int:
         return int(self._now() * 1000)
 
     def serving(self, kind: str) -> list[str]:
@@ -62,7 +62,7 @@ class Shop:
 
     def offer(self, name: str, kind: str, space: str, actor: bytes) -> Offer:
         if self.ended:
-            raise Refused(SCOPE_CANCELLED, "the run ended")
+            raise ApiError(SCOPE_CANCELLED, "the run ended")
         count = self.there(kind)
         if count and self.rough == "under":
             count = max(1, count // 2)
@@ -80,7 +80,7 @@ class Shop:
         """One entry. jump: readers are told only that all may be different."""
         self.index += 1
         before, known = self.stock.copy(), (self.ended, self.opens_ms)
-        if self.opens_ms is not None and self.opens_ms <= self.told_wall_ms() - BEHIND_MS:
+        if self.opens_ms is not None and self.opens_ms <= self.read_wall_ms() - BEHIND_MS:
             self.opens_ms = None
             self.stock.update(KINDS)
         answer = None if change is None else change()
@@ -95,7 +95,7 @@ class Shop:
                 jumped(self.index)
         else:
             for subscriber in self._subscribers:
-                subscriber(self.index, Applied([], touched))
+                subscriber(self.index, ApplyResult([], touched))
         return answer
 
     def take(self, kind: str) -> int:
@@ -120,7 +120,7 @@ class Shop:
         status = self.apply(lambda: self.take(kind))
         index = self.index
         if fate < 0.08:
-            raise NoAnswer
+            raise NoResponse
         await self.dawdle()
         return Outcome(status, "", b"", index, 0)
 
@@ -132,9 +132,9 @@ class Shop:
 class Scene:
     def __init__(self, seed: int, rough: str) -> None:
         self.shop = Shop(seed, rough)
-        self.hub = Hub(self.shop)  # type: ignore[arg-type]
-        self.measures = Measures()
-        self.parking = Parking(self.shop, self.hub, self.measures)  # type: ignore[arg-type]
+        self.registry = WatchRegistry(self.shop)  # type: ignore[arg-type]
+        self.counters = HttpCounters()
+        self.parking = ParkedRequests(self.shop, self.registry, self.counters)  # type: ignore[arg-type]
         self.waiting: dict[asyncio.Task[Outcome], tuple[str, Link]] = {}
         self.ended = Counter[Any]()
         self.declared: Any = SimpleNamespace(name="recv", park=SimpleNamespace(crowd=lambda kind: kind))
@@ -174,7 +174,7 @@ class Scene:
             case 9 if self.waiting:
                 dice.choice(list(self.waiting.values()))[1].lose()
             case 11 if shop.opens_ms is None:
-                opens_ms = shop.told_wall_ms() + dice.randrange(OPEN_MS)
+                opens_ms = shop.read_wall_ms() + dice.randrange(OPEN_MS)
                 shop.apply(lambda: setattr(shop, "opens_ms", opens_ms))
             case 12 if dice.random() < 0.3:
                 shop.apply(lambda: shop.stock.update(dice.choice(KINDS)), jump=True)  # an image
@@ -207,7 +207,7 @@ def test_nobody_waits_for_what_is_there(seed: int, rough: str) -> None:
             await scene.come_to_rest()
         assert scene.ended[200] > 20, scene.ended
         assert scene.ended[204] > 0, scene.ended
-        assert scene.ended[NoAnswer] > 0, scene.ended
+        assert scene.ended[NoResponse] > 0, scene.ended
         scene.shop.opens_ms = None
         scene.shop.apply(scene.shop.stock.clear)
         for _ in range(10):
@@ -218,12 +218,12 @@ def test_nobody_waits_for_what_is_there(seed: int, rough: str) -> None:
         async with asyncio.timeout(3):
             while scene.waiting:
                 await asyncio.sleep(0)
-        assert scene.ended[Refused] >= 10
+        assert scene.ended[ApiError] >= 10
         assert scene.shop.proposals == proposals, "who is refused is not proposed"
         assert len(scene.parking) == 0
-        assert (len(scene.hub), scene.hub._waiting) == (0, {})
+        assert (len(scene.registry), scene.registry._watchers) == (0, {})
         contention = scene.parking._contention
-        assert (contention._taking, contention._held_back) == ({}, {})
+        assert (contention._pending, contention._blocked) == ({}, {})
 
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(scenario())

@@ -100,7 +100,7 @@ async def test_the_most_notable_are_named_and_the_others_are_one(api: Api, monke
 
 @served
 async def test_a_look_is_bounded_and_says_what_it_left_out(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(utilization, "THINGS_MAX", 4)
+    monkeypatch.setattr(utilization, "OBJECTS_MAX", 4)
     for number in range(6):
         await api.call("POST", "/mailboxes", {"name": f"q{number}"})
     found = await told(api)

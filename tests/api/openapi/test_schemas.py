@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from runstate_api.openapi.schemas import Schemas
-from runstate_statemachine.schema.types import Answer, Id, Key, LeaseSeconds, Request, WaitMs
+from runstate_statemachine.schema.types import Id, Key, LeaseSeconds, Request, Response, WaitMs
 
 
 class Sample(Request, frozen=True, kw_only=True):
@@ -13,11 +13,11 @@ class Sample(Request, frozen=True, kw_only=True):
     wait_ms: WaitMs = 0
 
 
-class Inner(Answer, frozen=True):
+class Inner(Response, frozen=True):
     count: int
 
 
-class Outer(Answer, frozen=True):
+class Outer(Response, frozen=True):
     inner: Inner
     name: str | None
 
@@ -36,9 +36,9 @@ def test_a_body_is_the_named_part_of_a_request() -> None:
 
 def test_answers_bring_what_they_are_made_of() -> None:
     schemas = Schemas()
-    assert schemas.answer(Outer) == {"$ref": "#/components/schemas/Outer"}
+    assert schemas.reference(Outer) == {"$ref": "#/components/schemas/Outer"}
     assert set(schemas.components()) == {"Outer", "Inner"}
-    schemas.answer(Outer)
+    schemas.reference(Outer)
 
 
 def test_parameters_are_never_null_and_patterns_are_portable() -> None:

@@ -86,7 +86,7 @@ class Box:
 
     @property
     def parked(self) -> int:
-        return len(self.api.server._hub)
+        return len(self.api.server._registry)
 
     def written(self, name: str = "messages.receive") -> int:
         """How many operations of that name are in the log."""

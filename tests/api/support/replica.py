@@ -10,14 +10,14 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import replace
 
-from runstate_api.core.replica import Exhausted, OutcomeUnknown, Unavailable
+from runstate_api.core.replica import DiskExhausted, OutcomeUnknown, Unavailable
 from runstate_api.testing.replica import NODE, Clocks, MemoryMember, MemoryReplica, MemoryStatus
 from runstate_statemachine.machine import Outcome
 
 WALL_START_MS = 1_767_225_600_000  # 2026-01-01T00:00:00Z
 
 
-class StillClocks(Clocks):
+class ManualClocks(Clocks):
     """They move when they are told to."""
 
     lease_ms = 0
@@ -44,9 +44,9 @@ class LocalReplica(MemoryReplica):
         self.losing = False
         self._led = asyncio.Event()
         self._led.set()
-        super().__init__(url, StillClocks(), {NODE: 7, "n2": 8})
+        super().__init__(url, ManualClocks(), {NODE: 7, "n2": 8})
         self.defects: list[Exception] = []
-        self.machine.on_defect = self.defects.append
+        self.machine.on_internal_error = self.defects.append
 
     @property
     def ready(self) -> bool:
@@ -55,7 +55,7 @@ class LocalReplica(MemoryReplica):
     async def propose(self, operation: bytes, *, urgent: bool, deadline: float) -> Outcome:
         await self._leader(deadline)
         if self.exhausted is not None and not urgent:
-            raise Exhausted(self.exhausted)
+            raise DiskExhausted(self.exhausted)
         outcome = await super().propose(operation, urgent=urgent, deadline=deadline)
         if self.losing:
             await asyncio.sleep(deadline - asyncio.get_running_loop().time())

@@ -54,7 +54,7 @@ def fields(declared: Operation | Query) -> list[Field]:
     """All that a caller may send."""
     info = inspect.type_info(declared.request)
     assert isinstance(info, inspect.StructType)
-    fronted = declared.front_fields if isinstance(declared, Operation) else ()
+    fronted = declared.server_fields if isinstance(declared, Operation) else ()
     return [Field(f.encode_name, _bare(f.type), f.required) for f in info.fields if f.name not in fronted]
 
 

@@ -12,7 +12,7 @@ from runstate_statemachine.core.events import events_after
 from runstate_statemachine.primitives.timers.handlers import PollTimers
 from runstate_statemachine.schema.log_entry import OPERATOR, encode_operation
 from tests.api.dispatch.test_operations import eventually
-from tests.api.support.replica import StillClocks
+from tests.api.support.replica import ManualClocks
 
 ACTOR = b"s" * 32  # the hash of a secret that nobody needs to know
 
@@ -50,7 +50,7 @@ def in_a_loop(test: Callable[[], Awaitable[None]]) -> Callable[[], None]:
 
 @in_a_loop
 async def test_what_falls_due_while_time_passes_happens_at_its_moment() -> None:
-    shop = Shop(StillClocks())
+    shop = Shop(ManualClocks())
     began = shop.replica.clocks.wall_ms
     for seconds in (120, 60, 300):
         shop.do("timers.create", {"scopeId": shop.run, "afterSeconds": seconds})
@@ -61,13 +61,13 @@ async def test_what_falls_due_while_time_passes_happens_at_its_moment() -> None:
 
 @in_a_loop
 async def test_timers_with_a_cron_line_are_told_their_next_time() -> None:
-    shop = Shop(StillClocks())  # at midnight
+    shop = Shop(ManualClocks())  # at midnight
     hour_ms = 3_600_000
     first_ms = shop.replica.clocks.wall_ms + hour_ms
     shop.do("timers.create", {"scopeId": shop.run, "cron": "0 * * * *", "firstMs": first_ms})
     for _ in range(3):
         shop.replica.advance(hour_ms)
-        (fired,) = shop.replica.machine.answer("timers.poll", PollTimers(scope_id=shop.run), shop.space, ACTOR).timers
+        (fired,) = shop.replica.machine.query("timers.poll", PollTimers(scope_id=shop.run), shop.space, ACTOR).timers
         shop.do("timers.ack", {"timerId": fired.id, "token": fired.token})
     assert shop.events("timer.fired") == [first_ms + hour_ms * hours for hours in range(3)]
 
@@ -75,7 +75,7 @@ async def test_timers_with_a_cron_line_are_told_their_next_time() -> None:
 @in_a_loop
 async def test_it_works_off_by_itself_what_is_due() -> None:
     shop = Shop(Clocks())
-    shop.replica.run_by_itself()
+    shop.replica.start()
     shop.do("claims.acquire", {"key": "k", "scopeId": shop.run, "holder": "h", "holderSession": "s", "leaseSeconds": 1})
     assert not shop.events("claim.lapsed")
     await eventually(lambda: bool(shop.events("claim.lapsed")))

@@ -9,10 +9,10 @@ import msgspec
 import pytest
 from msgspec import Meta, Raw
 
-from runstate_api.validation.decoders import OperationDoor, QueryDoor
+from runstate_api.validation.decoders import OperationDecoder, QueryDecoder
 from runstate_statemachine import registry
 from runstate_statemachine.core.declarations import OPERATIONS, QUERIES
-from runstate_statemachine.schema.errors import VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
 from runstate_statemachine.schema.types import NULL, Key, Payload, Request, Time, WaitMs
 
 assert registry.PRIMITIVES
@@ -37,13 +37,13 @@ class Polled(Request, frozen=True, kw_only=True):
     cursor: str | None = None
 
 
-def operation_door(*fields: str) -> OperationDoor:
-    declared = replace(OPERATIONS["scopes.create"], request=Sample, front_fields=("hash",))
-    return OperationDoor(declared, fields)
+def operation_door(*fields: str) -> OperationDecoder:
+    declared = replace(OPERATIONS["scopes.create"], request=Sample, server_fields=("hash",))
+    return OperationDecoder(declared, fields)
 
 
 DOOR = operation_door("key")
-QUERY = QueryDoor(replace(QUERIES["scopes.get"], request=Polled), ["name"])
+QUERY = QueryDecoder(replace(QUERIES["scopes.get"], request=Polled), ["name"])
 
 
 def through(body: str | bytes, key: str = "k", query: str = "") -> tuple[dict[str, Any], int]:
@@ -53,7 +53,7 @@ def through(body: str | bytes, key: str = "k", query: str = "") -> tuple[dict[st
 
 
 def refused(body: str | bytes, key: str = "k", query: str = "") -> str:
-    with pytest.raises(Refused) as caught:
+    with pytest.raises(ApiError) as caught:
         through(body, key, query)
     assert caught.value.error is VALIDATION_FAILED
     return caught.value.message
@@ -129,7 +129,7 @@ def test_an_operation_takes_no_query_parameters() -> None:
 
 
 def test_a_lower_bound_of_the_plan_is_named() -> None:
-    with pytest.raises(Refused, match="payload: exceeds 10 bytes"):
+    with pytest.raises(ApiError, match="payload: exceeds 10 bytes"):
         DOOR.read(["k"], "", b'{"payload":"123456789"}', 10)
     DOOR.read(["k"], "", b'{"payload":"12345678"}', 10)
 
@@ -165,7 +165,7 @@ def test_a_query_is_read_by_the_types_of_its_fields() -> None:
     ],
 )
 def test_refusals_of_queries(query: str, message: str) -> None:
-    with pytest.raises(Refused) as caught:
+    with pytest.raises(ApiError) as caught:
         QUERY.read(["n"], query)
     assert caught.value.message == message
 
@@ -176,7 +176,7 @@ def test_what_goes_through_a_door_the_machine_can_read(name: str) -> None:
     declared = OPERATIONS[name]
     fields = {field.encode_name: field for field in msgspec.structs.fields(declared.request)}
     path = [part[1:-1] for part in declared.path.split("/") if part.startswith("{")]
-    door = OperationDoor(declared, path)
+    door = OperationDecoder(declared, path)
     if any(fields[field].required for field in door.body_names):
         return
     arguments, _ = door.read(["x"] * len(path), "", b"")

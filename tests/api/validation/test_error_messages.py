@@ -9,7 +9,7 @@ import msgspec
 import pytest
 from msgspec import Meta, Raw
 
-from runstate_api.validation.error_messages import bounds, sentence
+from runstate_api.validation.error_messages import bounds, format_validation_error
 from runstate_statemachine import registry
 from runstate_statemachine.core.declarations import OPERATIONS, QUERIES
 from runstate_statemachine.schema.types import Id, Key, LeaseSeconds, Limit, Payload, Request, Text, Time, Token, WaitMs
@@ -92,7 +92,7 @@ def test_bounds_are_those_of_the_types() -> None:
 def test_a_sentence_names_the_field_and_its_bound(body: bytes, message: str) -> None:
     with pytest.raises(msgspec.ValidationError) as error:
         msgspec.json.decode(body, type=Sample)
-    assert sentence(str(error.value), bounds(Sample)) == message
+    assert format_validation_error(str(error.value), bounds(Sample)) == message
 
 
 @pytest.mark.parametrize("declared", [*OPERATIONS.values(), *QUERIES.values()], ids=lambda d: d.name)

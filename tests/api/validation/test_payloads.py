@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from runstate_api.validation.payloads import compacted, deeper_than
-from runstate_statemachine.schema.errors import Refused
+from runstate_api.validation.payloads import compact_payload, deeper_than
+from runstate_statemachine.schema.errors import ApiError
 
 JSON_VALUES = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False, allow_infinity=False) | st.text(),
@@ -40,28 +40,28 @@ def quoted(text: str) -> str:
     ],
 )
 def test_text_is_compact_and_unescaped(text: str, compact: str) -> None:
-    assert compacted("payload", text.encode()).decode() == compact
+    assert compact_payload("payload", text.encode()).decode() == compact
 
 
 @given(JSON_VALUES)
 def test_the_value_stays_and_the_text_is_what_a_client_would_measure(value: object) -> None:
     compact = json.dumps(value, separators=(",", ":"), ensure_ascii=False)
     for spelled in (compact, json.dumps(value), json.dumps(value, indent=3)):
-        assert compacted("payload", spelled.encode("utf-8", "surrogatepass")) == compact.encode()
+        assert compact_payload("payload", spelled.encode("utf-8", "surrogatepass")) == compact.encode()
 
 
 def test_the_bound_is_on_the_compact_text() -> None:
     for text in (quoted("x" * 65_534), f"[{' ' * 70_000}{quoted('x' * 65_532)}]", quoted(r"\u00e9" * 32_767)):
-        assert len(compacted("payload", text.encode())) == 65_536
+        assert len(compact_payload("payload", text.encode())) == 65_536
     for text in (quoted("x" * 65_535), quoted(r"\u00e9" * 32_768), quoted("é" * 32_768)):
-        with pytest.raises(Refused, match="payload: exceeds 65536 bytes"):
-            compacted("payload", text.encode())
+        with pytest.raises(ApiError, match="payload: exceeds 65536 bytes"):
+            compact_payload("payload", text.encode())
 
 
 def test_a_lower_bound_is_named() -> None:
-    assert compacted("input", b'"12345678"', 10) == b'"12345678"'
-    with pytest.raises(Refused, match="input: exceeds 10 bytes"):
-        compacted("input", b'"123456789"', 10)
+    assert compact_payload("input", b'"12345678"', 10) == b'"12345678"'
+    with pytest.raises(ApiError, match="input: exceeds 10 bytes"):
+        compact_payload("input", b'"123456789"', 10)
 
 
 @pytest.mark.parametrize(("begin", "end"), [("[", "]"), ('{"a":', "}")])
@@ -69,10 +69,10 @@ def test_the_bound_on_nesting(begin: str, end: str) -> None:
     def nested(levels: int) -> bytes:
         return (begin * levels + "1" + end * levels).encode()
 
-    assert compacted("result", nested(64)) == nested(64)
+    assert compact_payload("result", nested(64)) == nested(64)
     for levels in (65, 500, 3_000):
-        with pytest.raises(Refused, match="nested more than 64 deep"):
-            compacted("result", nested(levels))
+        with pytest.raises(ApiError, match="nested more than 64 deep"):
+            compact_payload("result", nested(levels))
 
 
 def test_brackets_in_strings_and_side_by_side_are_no_nesting() -> None:

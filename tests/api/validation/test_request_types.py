@@ -8,7 +8,7 @@ import msgspec
 import pytest
 from msgspec import UNSET, Meta, Raw, UnsetType
 
-from runstate_api.validation.request_types import base_types, part, payload_paths
+from runstate_api.validation.request_types import base_types, partial_struct, payload_paths
 from runstate_statemachine.schema.types import NULL, Key, LeaseSeconds, Payload, Request, Time
 
 
@@ -38,7 +38,7 @@ NAMES = ["token", "leaseSeconds", "count", "maybe", "at", "result", "observation
 
 
 def body(text: str) -> Any:
-    return msgspec.json.decode(text, type=part(Sample, NAMES, "Body"))
+    return msgspec.json.decode(text, type=partial_struct(Sample, NAMES, "Body"))
 
 
 def test_null_is_absent_for_what_is_optional() -> None:
@@ -82,8 +82,8 @@ def test_bounds_stay(text: str) -> None:
 
 
 def test_payloads_are_found_wherever_they_are() -> None:
-    assert payload_paths(part(Sample, NAMES, "Body")) == [("result", "payload"), ("observation",)]
-    assert payload_paths(part(Sample, ["token"], "Body")) == []
+    assert payload_paths(partial_struct(Sample, NAMES, "Body")) == [("result", "payload"), ("observation",)]
+    assert payload_paths(partial_struct(Sample, ["token"], "Body")) == []
 
 
 def test_base_types_look_through_bounds_and_unions() -> None:
@@ -96,6 +96,6 @@ def test_base_types_look_through_bounds_and_unions() -> None:
 
 
 def test_a_strict_part_keeps_defaults_for_schemas() -> None:
-    strict = part(Sample, ["count", "token"], "Body", lenient=False)
+    strict = partial_struct(Sample, ["count", "token"], "Body", lenient=False)
     fields = {field.name: (field.required, field.default) for field in msgspec.structs.fields(strict)}
     assert fields == {"token": (True, msgspec.NODEFAULT), "count": (False, 5)}

@@ -14,14 +14,14 @@ from runstate_cluster.backup.create import PART
 from runstate_cluster.backup.format import BackupError, Reader
 from runstate_cluster.node import Unavailable
 from runstate_cluster.runtime.failpoints import ACTIONS
-from runstate_cluster.storage.snapshot_settings import ImageLimits
+from runstate_cluster.storage.snapshot_settings import SnapshotSettings
 from runstate_statemachine.machine import Machine
 from runstate_statemachine.store.snapshot import Loader
 from runstate_statemachine.tenancy.organizations import ORGANIZATIONS
 from tests.simulation.cluster import SimulatedCluster, SimulatedNode, simulate
 from tests.simulation.test_installs import Load, follower, settle
 
-SMALL = ImageLimits(chunk_bytes=50_000)
+SMALL = SnapshotSettings(chunk_bytes=50_000)
 
 
 async def backed_up(cluster: SimulatedCluster, node: SimulatedNode, pause_s: float = 0.0) -> bytes:
@@ -77,18 +77,18 @@ def test_a_node_without_a_leader_gives_none() -> None:
 def test_who_waits_for_an_image_that_does_not_come_is_told() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         node = await cluster.elected()
-        node.core.imaging.writer.hold()
+        node.core.snapshots.writer.pause()
         await cluster.write(node.id, b"x")
         with pytest.raises(BackupError, match="more than 30 s behind"):
             await backed_up(cluster, node)
-        node.core.imaging.writer.release()
+        node.core.snapshots.writer.resume()
         assert machine_of(await backed_up(cluster, node)).index
 
     simulate(scenario)
 
 
 def test_a_reader_that_creeps_does_not_have_the_image_grow_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(backup_create, "LONGEST_S", 5.0)
+    monkeypatch.setattr(backup_create, "MAX_DURATION_S", 5.0)
 
     async def scenario(cluster: SimulatedCluster) -> None:
         node = await cluster.elected()
@@ -96,16 +96,16 @@ def test_a_reader_that_creeps_does_not_have_the_image_grow_for_ever(monkeypatch:
             await backed_up(cluster, node, pause_s=3.0)
         assert machine_of(await backed_up(cluster, node)).index
 
-    simulate(scenario, limits=ImageLimits(chunk_bytes=100))
+    simulate(scenario, limits=SnapshotSettings(chunk_bytes=100))
 
 
 def test_a_disk_that_fails_while_it_is_read_ends_the_backup_and_not_the_node() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         node = await cluster.elected()
-        assert node.running._ground is not None
-        node.running._ground.images.points.arm(PART, ACTIONS["fail"], 2)
+        assert node.running._resources is not None
+        node.running._resources.snapshots.points.arm(PART, ACTIONS["fail"], 2)
         with pytest.raises(BackupError, match=PART):
             await backed_up(cluster, node)
         assert machine_of(await backed_up(cluster, node)).index
 
-    simulate(scenario, limits=ImageLimits(chunk_bytes=100))
+    simulate(scenario, limits=SnapshotSettings(chunk_bytes=100))

@@ -11,10 +11,10 @@ import msgspec
 import pytest
 
 from runstate_cluster.backup.create import back_up_machine
-from runstate_cluster.backup.format import FRAME_BYTES_MAX, BackupError, Reader, Writer, head_of
+from runstate_cluster.backup.format import FRAME_BYTES_MAX, BackupError, Reader, Writer, make_header
 from runstate_cluster.storage.snapshot_format import seal
 from runstate_statemachine.machine import Machine
-from runstate_statemachine.store.snapshot import Content, Loader, content_of
+from runstate_statemachine.store.snapshot import ContentDigest, Loader, content_of
 from tests.cluster.support.snapshots import history, run, same
 
 
@@ -90,14 +90,14 @@ def test_a_first_line_that_never_ends_nesting_is_damaged() -> None:
 
 
 def test_what_unpacks_to_more_than_any_part_takes_no_memory(machine: Machine) -> None:
-    writer = Writer(head_of(machine.values, Content(), 1, 1, "n1", 0))
+    writer = Writer(make_header(machine.values, ContentDigest(), 1, 1, "n1", 0))
     bomb = [seal(b"x\x00", bytes(FRAME_BYTES_MAX + 1))]
     data = writer.begin() + writer.add([(b"x\x00", bomb[0][1])])
     assert "larger than any" in refusal(data)
 
 
 def test_a_node_gives_no_record_that_its_disk_has_damaged(machine: Machine) -> None:
-    writer = Writer(head_of(machine.values, content_of(machine.store), 1, 1, "n1", 0))
+    writer = Writer(make_header(machine.values, content_of(machine.store), 1, 1, "n1", 0))
     writer.begin()
     _, stored = seal(b"runs\x00a", b"content")
     with pytest.raises(BackupError, match="is damaged on the disk"):
@@ -108,5 +108,5 @@ def test_a_node_gives_no_record_that_its_disk_has_damaged(machine: Machine) -> N
 
 
 def test_a_head_has_every_value_of_the_machine(machine: Machine) -> None:
-    head = head_of(machine.values, Content(), 9, 3, "n1", 0)
+    head = make_header(machine.values, ContentDigest(), 9, 3, "n1", 0)
     assert msgspec.json.decode(msgspec.json.encode(head), type=type(head)).values == machine.values

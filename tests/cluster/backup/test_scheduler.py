@@ -17,10 +17,10 @@ from chaos.harness.tmpfs import MIB, fill, free_bytes
 from runstate_cluster.backup import scheduler as backup_scheduler
 from runstate_cluster.backup.create import back_up_machine
 from runstate_cluster.backup.format import BackupError, Reader
-from runstate_cluster.backup.scheduler import APART_S, ScheduledBackups
-from runstate_cluster.backup.verify import look_through
+from runstate_cluster.backup.scheduler import STAGGER_S, BackupScheduler
+from runstate_cluster.backup.verify import verify_backup
 from runstate_cluster.config.node_config import NodeConfig
-from runstate_cluster.replica.status import NodeStatus, nothing_known
+from runstate_cluster.replica.status import NodeStatus, initial_status
 from runstate_cluster.runtime.metrics import Metrics
 from runstate_statemachine.machine import Machine
 from runstate_statemachine.store.snapshot import content_of
@@ -50,10 +50,10 @@ class Node:
         self.cluster_id = "0123abcd" * 4
         self.parts = 1_000_000
         self.now = T0
-        self.backups = ScheduledBackups(self, now=lambda: self.now)
+        self.backups = BackupScheduler(self, now=lambda: self.now)
 
     def status(self) -> NodeStatus:
-        return replace(nothing_known(self.config.id), leader_id="n1")
+        return replace(initial_status(self.config.id), leader_id="n1")
 
     async def backup(self, deadline: float) -> AsyncGenerator[bytes, None]:
         async def parts() -> AsyncGenerator[bytes, None]:
@@ -67,7 +67,7 @@ class Node:
     def look(self, after_s: float = 0.0) -> list[str]:
         """Who has written what there is, the oldest first, once it has looked."""
         self.now += after_s
-        asyncio.run(self.backups.look())
+        asyncio.run(self.backups.back_up_if_due())
         return written(self.config.data)
 
 
@@ -78,21 +78,21 @@ def written(folder: Path) -> list[str]:
 def test_the_first_that_follows_writes_and_the_others_see_it(tmp_path: Path) -> None:
     n1, n2, n3 = (Node(tmp_path, name) for name in ("n1", "n2", "n3"))
     assert (n1.look(), n3.look(), n2.look()) == ([], [], ["n2"])
-    for after_s in (APART_S, 2 * APART_S, HOUR_S - 4 * APART_S):
+    for after_s in (STAGGER_S, 2 * STAGGER_S, HOUR_S - 4 * STAGGER_S):
         assert n1.look(after_s) == n3.look(after_s) == n2.look(after_s) == ["n2"]
     assert n2.metrics.backup_seconds == n1.metrics.backup_seconds == T0
-    assert n2.look(APART_S) == ["n2", "n2"]
+    assert n2.look(STAGGER_S) == ["n2", "n2"]
     (latest,) = sorted(tmp_path.iterdir())[1:]
     assert latest.stat().st_mode & 0o777 == 0o600
     with latest.open("rb") as file:
-        assert look_through(Reader(file)).head.records == content_of(Node.machine.store).records
+        assert verify_backup(Reader(file)).head.records == content_of(Node.machine.store).records
 
 
 def test_when_it_is_gone_the_next_one_does(tmp_path: Path) -> None:
     n1, n3 = Node(tmp_path, "n1"), Node(tmp_path, "n3")
     assert (n1.look(), n3.look()) == ([], [])
-    assert (n1.look(APART_S), n3.look(APART_S)) == ([], ["n3"])
-    assert n1.look(APART_S) == ["n3"]
+    assert (n1.look(STAGGER_S), n3.look(STAGGER_S)) == ([], ["n3"])
+    assert n1.look(STAGGER_S) == ["n3"]
 
 
 def test_nobody_begins_while_another_one_writes(tmp_path: Path) -> None:
@@ -100,7 +100,7 @@ def test_nobody_begins_while_another_one_writes(tmp_path: Path) -> None:
     draft.touch()
     node = Node(tmp_path)
     assert node.look() == []
-    os.utime(draft, (time.time() - 2 * APART_S,) * 2)  # it was killed
+    os.utime(draft, (time.time() - 2 * STAGGER_S,) * 2)  # it was killed
     assert node.look() == ["n2"]
 
 
@@ -166,7 +166,7 @@ def test_no_more_of_them_go_than_the_next_one_takes(tmp_path: Path) -> None:
 def test_a_directory_that_hangs_holds_up_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     node, answers = Node(tmp_path), threading.Event()
     monkeypatch.setattr(backup_scheduler, "STALLED_S", 0.05)
-    monkeypatch.setattr(node.backups, "_look_around", answers.wait)
+    monkeypatch.setattr(node.backups, "_scan", answers.wait)
     for _ in range(3):
         with pytest.raises(TimeoutError):
             node.look()

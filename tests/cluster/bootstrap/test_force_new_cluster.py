@@ -13,21 +13,21 @@ from runstate_cluster.bootstrap.force_new_cluster import (
     ENDED,
     OWNED,
     PLANNED,
-    LastCopy,
     RecoveryError,
-    look_at,
+    ReplicaSummary,
+    inspect_replica,
     recover_cluster,
 )
 from runstate_cluster.runtime.disk_thread import DiskThread
 from runstate_cluster.runtime.failpoints import Failpoints
 from runstate_cluster.runtime.interfaces import InstallMark
-from runstate_cluster.storage.crash_recovery import ImageGround, recover
+from runstate_cluster.storage.crash_recovery import SnapshotResources, recover
 from runstate_cluster.storage.data_directory import DataDirectoryError, open_data_directory
-from runstate_cluster.wal.log import FORMAT, Journal
+from runstate_cluster.wal.log import FORMAT, Wal
 from runstate_cluster.wal.store import AFTER_COMMIT, BEFORE_COMMIT
-from runstate_statemachine.core.cluster_record import GENERATIONS_A_SECOND, Awaited, cluster, generation_floor
+from runstate_statemachine.core.cluster_record import GENERATIONS_PER_SECOND, Learner, cluster, generation_floor
 from runstate_statemachine.machine import Machine
-from runstate_statemachine.membership.replacement import list_node_operation, recover_operation
+from runstate_statemachine.membership.replacement import promote_operation, recover_operation
 from runstate_statemachine.schema.log_entry import decode_entry, decode_operation, encode_entry
 from tests.cluster.storage.test_crash_recovery import LOG, TERM, Node
 from tests.cluster.storage.test_snapshot_loader import threaded
@@ -62,7 +62,7 @@ def imaged(node: Node, index: int = 30) -> None:
     node.change(lambda journal: journal.deleteEntriesTo(index - 10))
 
 
-def recovered(node: Node, *failpoints: str) -> LastCopy:
+def recovered(node: Node, *failpoints: str) -> ReplicaSummary:
     return asyncio.run(recover_cluster(node.path, ME, Failpoints(failpoints)))
 
 
@@ -72,13 +72,13 @@ def refusal(node: Node, *failpoints: str) -> str:
     return str(refused.value)
 
 
-def start(node: Node) -> tuple[Machine, Journal]:
+def start(node: Node) -> tuple[Machine, Wal]:
     """As a node starts: image and log together, what is known to be committed applied."""
     directory = open_data_directory(node.path, ME)
-    journal, machine = directory.open_journal(), Machine()
+    journal, machine = directory.open_wal(), Machine()
 
     async def scenario(worker: DiskThread) -> None:
-        image = await recover(journal, ImageGround(node.images, worker, journal.identity), machine)
+        image = await recover(journal, SnapshotResources(node.images, worker, journal.identity), machine)
         image.close()
 
     threaded(scenario)
@@ -89,7 +89,7 @@ def start(node: Node) -> tuple[Machine, Journal]:
     return machine, journal
 
 
-def is_the_last_copy(node: Node, made: LastCopy, first_index: int) -> None:
+def is_the_last_copy(node: Node, made: ReplicaSummary, first_index: int) -> None:
     machine, journal = start(node)
     assert (journal.first_index, journal.last_index, journal.getRaftCommitIndex()) == (first_index, 61, 61)
     assert (journal.last_term, journal.getCurrentTerm(), journal.getVotedForNodeId()) == (TERM + 4, TERM + 4, ME)
@@ -102,13 +102,13 @@ def is_the_last_copy(node: Node, made: LastCopy, first_index: int) -> None:
     (operation,) = last.operations
     now_ms = json.loads(decode_operation(operation).arguments)["nowMs"]
     assert operation == recover_operation(made.cluster_id, ME, OWNER.incarnation, now_ms)
-    assert generation_floor(machine.store) == now_ms // 1000 * GENERATIONS_A_SECOND
+    assert generation_floor(machine.store) == now_ms // 1000 * GENERATIONS_PER_SECOND
     assert (last.lease_now_ms, last.wall_now_ms) == (before.lease_now_ms, before.wall_now_ms)
     before.apply(61, last)
     assert machine.store.dump() == before.store.dump()
     assert machine.chain == before.chain
     assert machine.members() == {ME: OWNER.incarnation}
-    assert machine.awaited() == dict.fromkeys(made.others, Awaited(0, 61))
+    assert machine.learners() == dict.fromkeys(made.others, Learner(0, 61))
     assert made.others
     assert (made.cluster_id, made.epoch, made.last_index) == (machine.cluster_id, EPOCH + 1, 61)
     assert made.cluster_id not in (OWNER.cluster_id, before_id)
@@ -133,12 +133,12 @@ def test_broken_off_at_any_step_no_node_starts_and_the_next_call_ends_it(node: N
             open_data_directory(node.path, ME)
         planned = json.loads((node.path / "identity.json").read_text())["recoveringTo"]
         with pytest.raises(RecoveryError, match=f"as cluster {planned} was interrupted: confirm it again"):
-            asyncio.run(look_at(node.path, ME))
+            asyncio.run(inspect_replica(node.path, ME))
         made = recovered(node)
         assert made.cluster_id == planned
         is_the_last_copy(node, made, first_index=index or 1)
     assert "it needs no other to go on. Start it" in refusal(node)
-    is_the_last_copy(node, asyncio.run(look_at(node.path, ME)), first_index=index or 1)
+    is_the_last_copy(node, asyncio.run(inspect_replica(node.path, ME)), first_index=index or 1)
 
 
 def test_an_install_that_was_under_way_is_ended_first(node: Node) -> None:
@@ -151,7 +151,7 @@ def test_an_install_that_was_under_way_is_ended_first(node: Node) -> None:
 def test_a_look_changes_nothing(node: Node) -> None:
     imaged(node)
     before = (node.path / "identity.json").read_bytes()
-    found = asyncio.run(look_at(node.path, ME))
+    found = asyncio.run(inspect_replica(node.path, ME))
     assert (found.last_index, found.last_term, found.epoch) == (60, TERM, EPOCH)
     assert (node.path / "identity.json").read_bytes() == before
     machine, journal = start(node)
@@ -162,7 +162,7 @@ def test_a_look_changes_nothing(node: Node) -> None:
 def test_it_can_be_done_again_to_a_cluster_that_grew_again(node: Node) -> None:
     first = recovered(node)
     joined = first.others[0]
-    operation = list_node_operation(joined, 77)
+    operation = promote_operation(joined, 77)
     entry = encode_entry(0, 0, bytes(16), [operation], [("", 0, 0)])
     journal = node.journal()
     journal.add(b"\x20" + entry, 62, TERM + 4)
@@ -189,7 +189,7 @@ def test_a_copy_that_never_counted_says_so(tmp_path: Path, node: Node) -> None:
     joining = open_data_directory(directory, ME)
     joining.join(LOG[0][1], OWNER.cluster_id)
     joining.close()
-    assert not asyncio.run(look_at(directory, ME)).counted
+    assert not asyncio.run(inspect_replica(directory, ME)).counted
 
 
 def test_an_older_copy_says_so(node: Node) -> None:
@@ -197,6 +197,6 @@ def test_an_older_copy_says_so(node: Node) -> None:
     directory = open_data_directory(node.path, ME)
     directory.condemn("n2 said: it is older")
     directory.close()
-    assert asyncio.run(look_at(node.path, ME)).condemned == "n2 said: it is older"
+    assert asyncio.run(inspect_replica(node.path, ME)).condemned == "n2 said: it is older"
     assert recovered(node).condemned == "n2 said: it is older"
-    assert asyncio.run(look_at(node.path, ME)).condemned is None
+    assert asyncio.run(inspect_replica(node.path, ME)).condemned is None

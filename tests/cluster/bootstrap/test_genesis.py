@@ -12,14 +12,20 @@ from chaos.harness.ports import free_addresses
 from runstate_cluster.bootstrap import genesis as bootstrap_module
 from runstate_cluster.bootstrap.force_new_cluster import recover_cluster
 from runstate_cluster.bootstrap.genesis import BootstrapError, await_genesis, bootstrap
-from runstate_cluster.bootstrap.protocol import Answers, RequestError, RequestRefused, ask_standing, deliver_genesis
+from runstate_cluster.bootstrap.protocol import (
+    BootstrapResponder,
+    RequestError,
+    RequestRefused,
+    deliver_genesis,
+    query_status,
+)
 from runstate_cluster.config.node_config import NodeConfig
 from runstate_cluster.storage.data_directory import DataDirectory, open_data_directory, read_genesis
 from runstate_cluster.tls.reloader import PeerCertificates
 from runstate_cluster.transport.framing import encode_frame
 from runstate_cluster.transport.handshake import PROTOCOL, PeerInfo, hello_frame
 from runstate_cluster.transport.peers import PeerTransport
-from runstate_cluster.wal.log import JournalError
+from runstate_cluster.wal.log import WalError
 from runstate_statemachine.schema.log_entry import genesis_entry
 from tests.cluster.support.certificates import Authority
 from tests.cluster.support.loops import LOOPS, AsyncioLoop, LoopFactory, run, until
@@ -70,7 +76,7 @@ class Nodes:
         directory.path.rename(directory.path.with_suffix(".lost"))
 
     def genesis(self, name: str) -> bytes | None:
-        journal = self.directory(name).open_journal()
+        journal = self.directory(name).open_wal()
         genesis = journal.genesis
         journal.close()
         return genesis
@@ -85,9 +91,9 @@ class Nodes:
     async def running(self, name: str) -> AsyncIterator[PeerTransport]:
         """The node as it is after genesis: its peer port is the transport's."""
         directory = self.directory(name)
-        journal = directory.open_journal()
+        journal = directory.open_wal()
         me = PeerInfo(PROTOCOL, journal.identity.cluster_id, name, directory.incarnation, 1, 1, "http://x", None)
-        answers = Answers(directory, self.peers.keys(), journal.genesis)
+        answers = BootstrapResponder(directory, self.peers.keys(), journal.genesis)
         transport = PeerTransport(me, self.peers, listen=self.peers[name], answer_stranger=answers)
         await transport.start()
         try:
@@ -148,7 +154,7 @@ def test_the_port_is_free_when_the_wait_is_over(loop: LoopFactory, tmp_path: Pat
         await one.begun()
         genesis = one.genesis("n1")
         async with one.running("n1"):
-            assert (await ask_standing("n1", one.peers["n1"], None, 2)).genesis == genesis
+            assert (await query_status("n1", one.peers["n1"], None, 2)).genesis == genesis
 
     nodes(loop, tmp_path, work, 1)
 
@@ -284,7 +290,7 @@ def test_a_node_that_lost_its_disk_follows_as_a_new_incarnation(
 
 
 def test_a_bootstrap_does_not_list_a_lost_disk_anew(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bootstrap_module, "_LOOK_AROUND_SECONDS", 100.0)
+    monkeypatch.setattr(bootstrap_module, "_DISCOVERY_SECONDS", 100.0)
 
     async def work(three: Nodes) -> None:
         entry = three.entry()
@@ -295,7 +301,7 @@ def test_a_bootstrap_does_not_list_a_lost_disk_anew(tmp_path: Path, monkeypatch:
             three.wait("n3")
             with pytest.raises(BootstrapError, match=r"n3 is a member of cluster cluster-a, but its journal was lost"):
                 await bootstrap(three.peers)
-        assert not three.directory("n3").has_journal
+        assert not three.directory("n3").has_wal
 
     nodes(AsyncioLoop, tmp_path, work)
 
@@ -309,7 +315,7 @@ def test_a_node_that_is_not_there_is_named(loop: LoopFactory, tmp_path: Path) ->
         three.wait("n1", "n3")
         with pytest.raises(BootstrapError, match=r"n2 at 127\.0\.0\.1:\d+: connection refused\. Start all nodes first"):
             await bootstrap(three.peers, timeout_seconds=0.3)
-        assert not any(three.directory(name).has_journal for name in three.peers)
+        assert not any(three.directory(name).has_wal for name in three.peers)
 
     nodes(loop, tmp_path, work)
 
@@ -347,7 +353,7 @@ def test_a_node_with_other_peers_refuses_its_genesis(loop: LoopFactory, tmp_path
         two = {name: three.peers[name] for name in ("n1", "n2")}
         with pytest.raises(BootstrapError, match="has the members n1, n2, but n1 was configured with n1, n2, n3"):
             await bootstrap(two)
-        assert not three.directory("n1").has_journal
+        assert not three.directory("n1").has_wal
 
     nodes(loop, tmp_path, work)
 
@@ -369,7 +375,7 @@ def test_a_journal_that_cannot_be_written_is_told(
 ) -> None:
     async def work(one: Nodes) -> None:
         def full(*_: object) -> None:
-            raise JournalError("the disk is full")
+            raise WalError("the disk is full")
 
         monkeypatch.setattr(DataDirectory, "write_genesis", full)
         one.wait()
@@ -395,7 +401,7 @@ def test_something_else_on_the_port_is_told(loop: LoopFactory, tmp_path: Path) -
         server.close()
         await server.wait_closed()
         with pytest.raises(RequestError):
-            await ask_standing("n1", one.peers["n1"], None, 0.5)
+            await query_status("n1", one.peers["n1"], None, 0.5)
 
     nodes(loop, tmp_path, work, 1)
 
@@ -442,7 +448,7 @@ def test_a_disk_that_the_old_genesis_lists_does_not_join(
             three.wait("n3")
             with pytest.raises(BootstrapError, match="it joins by itself once it runs with an empty data directory"):
                 await bootstrap(three.peers)
-        assert not three.directory("n1").has_journal
+        assert not three.directory("n1").has_wal
 
     nodes(loop, tmp_path, work)
 

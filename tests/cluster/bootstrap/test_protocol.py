@@ -8,11 +8,11 @@ import pytest
 from chaos.harness.ports import free_addresses
 from runstate_cluster.bootstrap.protocol import (
     WRITTEN,
-    Answers,
+    BootstrapResponder,
     RequestError,
     RequestRefused,
-    ask_standing,
     deliver_genesis,
+    query_status,
 )
 from runstate_cluster.storage.data_directory import open_data_directory
 from runstate_cluster.transport.framing import encode_frame
@@ -23,7 +23,7 @@ from tests.cluster.support.loops import AsyncioLoop, run
 
 def test_answers_are_none_to_what_they_do_not_know(tmp_path: Path) -> None:
     directory = open_data_directory(tmp_path, "n1")
-    answers = Answers(directory, {"n1"})
+    answers = BootstrapResponder(directory, {"n1"})
     for frame in (None, 7, [], ["bootstrap"], ["bootstrap?", 1], ["genesis", b"", 1], {"genesis": b""}):
         assert answers(frame) is None
     assert answers(["bootstrap?"]) == ["bootstrap", PROTOCOL, "n1", directory.incarnation, None, None]
@@ -49,7 +49,7 @@ def _answered(answer: bytes) -> list[RequestError]:
         (address,) = free_addresses(1)
         async with await asyncio.start_server(other, *address.split(":")):
             for request in (
-                ask_standing("n1", address, None, 0.5),
+                query_status("n1", address, None, 0.5),
                 deliver_genesis("n1", address, None, b"", 0.5),
             ):
                 try:
@@ -106,9 +106,9 @@ def test_nobody_there_may_be_asked_again() -> None:
     async def work() -> None:
         (address,) = free_addresses(1)
         with pytest.raises(RequestError) as caught:
-            await ask_standing("n1", address, None, 0.5)
+            await query_status("n1", address, None, 0.5)
         assert not isinstance(caught.value, RequestRefused)
         with pytest.raises(RequestRefused, match="not host:port"):
-            await ask_standing("n1", "nowhere", None, 0.5)
+            await query_status("n1", "nowhere", None, 0.5)
 
     run(AsyncioLoop, work())

@@ -10,14 +10,14 @@ import pytest
 
 from runstate_cluster.backup.create import back_up_machine
 from runstate_cluster.backup.format import BackupError
-from runstate_cluster.bootstrap.force_new_cluster import LastCopy, look_at
-from runstate_cluster.bootstrap.restore import IMAGED, LOADED, WRITTEN, restore_cluster
+from runstate_cluster.bootstrap.force_new_cluster import ReplicaSummary, inspect_replica
+from runstate_cluster.bootstrap.restore import LOADED, SNAPSHOT_IN_PLACE, WRITTEN, restore_cluster
 from runstate_cluster.runtime.disk_thread import DiskThread
 from runstate_cluster.runtime.failpoints import Failpoints
-from runstate_cluster.storage.crash_recovery import ImageGround, recover
+from runstate_cluster.storage.crash_recovery import SnapshotResources, recover
 from runstate_cluster.storage.data_directory import open_data_directory
 from runstate_cluster.wal.archive import read_archive
-from runstate_statemachine.core.cluster_record import generation_floor, numbered
+from runstate_statemachine.core.cluster_record import entry_number, generation_floor
 from runstate_statemachine.machine import Machine
 from runstate_statemachine.schema.log_entry import decode_entry
 from tests.cluster.storage.test_snapshot_loader import threaded
@@ -36,7 +36,7 @@ def backup(machine: Machine) -> bytes:
     return b"".join(back_up_machine(machine, "n1"))
 
 
-def restored(backup: bytes, path: Path, *failpoints: str, archive: Path | None = None) -> LastCopy:
+def restored(backup: bytes, path: Path, *failpoints: str, archive: Path | None = None) -> ReplicaSummary:
     points = Failpoints(failpoints)
     return asyncio.run(restore_cluster(io.BytesIO(backup), path, "a", MEMBERS, archive=archive, points=points))
 
@@ -44,12 +44,14 @@ def restored(backup: bytes, path: Path, *failpoints: str, archive: Path | None =
 def started(path: Path) -> Machine:
     """As a node starts on the directory."""
     directory, machine = open_data_directory(path, "a"), Machine()
-    journal = directory.open_journal()
+    journal = directory.open_wal()
 
     async def scenario(worker: DiskThread) -> None:
-        from runstate_cluster.storage.snapshot_directory import DiskImages
+        from runstate_cluster.storage.snapshot_directory import SnapshotDirectory
 
-        image = await recover(journal, ImageGround(DiskImages(path / "image"), worker, journal.identity), machine)
+        image = await recover(
+            journal, SnapshotResources(SnapshotDirectory(path / "image"), worker, journal.identity), machine
+        )
         image.close()
 
     threaded(scenario)
@@ -73,13 +75,13 @@ def test_the_new_cluster_has_the_state_behind_one_entry_more(machine: Machine, b
     assert generation_floor(again.store) > generation_floor(machine.store)
 
 
-@pytest.mark.parametrize("step", [LOADED, WRITTEN, IMAGED])
+@pytest.mark.parametrize("step", [LOADED, WRITTEN, SNAPSHOT_IN_PLACE])
 def test_interrupted_at_any_step_it_is_done_again(backup: bytes, tmp_path: Path, step: str) -> None:
     path = tmp_path / "data"
     with pytest.raises(BackupError, match=f"failpoint {step}"):
         restored(backup, path, f"{step}=fail")
     directory = open_data_directory(path, "a")
-    assert not directory.has_journal
+    assert not directory.has_wal
     directory.close()
     made = restored(backup, path)
     assert started(path).cluster_id == made.cluster_id
@@ -89,14 +91,14 @@ def test_a_directory_of_a_node_is_left_as_it_is(backup: bytes, tmp_path: Path) -
     made = restored(backup, tmp_path / "data")
     with pytest.raises(BackupError, match=f"holds a of cluster {made.cluster_id}, and is left as it is"):
         restored(backup, tmp_path / "data")
-    assert asyncio.run(look_at(tmp_path / "data", "a")) == made
+    assert asyncio.run(inspect_replica(tmp_path / "data", "a")) == made
 
 
 def test_of_a_damaged_backup_nothing_is_made(backup: bytes, tmp_path: Path) -> None:
     with pytest.raises(BackupError, match="its end is missing"):
         restored(backup[:-1], tmp_path / "data")
     directory = open_data_directory(tmp_path / "data", "a")
-    assert not directory.has_journal
+    assert not directory.has_wal
     directory.close()
 
 
@@ -115,4 +117,4 @@ def test_a_clock_that_is_behind_the_backup_is_told_and_gives_no_number_twice(
     assert "the clock of this machine says 2001-09-09" in caplog.text
     again = started(tmp_path / "data").store
     assert generation_floor(again) > generation_floor(machine.store)
-    assert numbered(again, made.last_index) > numbered(machine.store, machine.index) + 1
+    assert entry_number(again, made.last_index) > entry_number(machine.store, machine.index) + 1

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from runstate_cluster.config.node_config import NodeConfig, broken_rules
+from runstate_cluster.config.node_config import NodeConfig, find_violations
 
 PEERS = {"n1": "127.0.0.1:7073", "n2": "127.0.0.1:7074", "n3": "127.0.0.1:7075"}
 REMOTE = {"n1": "10.0.0.1:7080", "n2": "10.0.0.2:7080", "n3": "10.0.0.3:7080"}
@@ -26,7 +26,7 @@ def config(tmp_path: Path, **changes: Any) -> NodeConfig:
 
 
 def test_a_good_one_breaks_none(tmp_path: Path) -> None:
-    assert broken_rules(config(tmp_path)) == []
+    assert find_violations(config(tmp_path)) == []
 
 
 @pytest.mark.parametrize(
@@ -65,26 +65,26 @@ def test_a_good_one_breaks_none(tmp_path: Path) -> None:
 def test_a_broken_rule_names_the_option_and_what_is_right(
     tmp_path: Path, changes: dict[str, Any], option: str, said: str
 ) -> None:
-    broken = broken_rules(config(tmp_path, **changes))
+    broken = find_violations(config(tmp_path, **changes))
     assert any(name == option and said in rule for name, rule in broken), broken
 
 
 def test_members_elsewhere_need_tls_or_the_express_wish(tmp_path: Path) -> None:
     remote = config(tmp_path, peers=REMOTE, peer_listen="10.0.0.1:7080")
-    assert broken_rules(msgspec.structs.replace(remote, allow_plaintext_peers=True)) == []
+    assert find_violations(msgspec.structs.replace(remote, allow_plaintext_peers=True)) == []
     files = {name: tmp_path / name for name in ("tls_ca", "tls_certificate", "tls_key")}
     for path in files.values():
         path.write_text("pem")
-    assert broken_rules(msgspec.structs.replace(remote, **files)) == []
+    assert find_violations(msgspec.structs.replace(remote, **files)) == []
     del files["tls_key"]
-    assert [name for name, _ in broken_rules(msgspec.structs.replace(remote, **files))] == ["tls_key"]
+    assert [name for name, _ in find_violations(msgspec.structs.replace(remote, **files))] == ["tls_key"]
 
 
 def test_named_files_must_be_there(tmp_path: Path) -> None:
-    assert broken_rules(config(tmp_path, operator_key_file=tmp_path / "none")) == [
+    assert find_violations(config(tmp_path, operator_key_file=tmp_path / "none")) == [
         ("operator_key_file", "there is no such file")
     ]
-    assert [name for name, _ in broken_rules(config(tmp_path, operator_key_file=tmp_path))] == ["operator_key_file"]
+    assert [name for name, _ in find_violations(config(tmp_path, operator_key_file=tmp_path))] == ["operator_key_file"]
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root can read everything")
@@ -92,11 +92,11 @@ def test_named_files_must_be_readable(tmp_path: Path) -> None:
     secret = tmp_path / "key"
     secret.write_text("k")
     secret.chmod(0)
-    assert broken_rules(config(tmp_path, operator_key_file=secret)) == [
+    assert find_violations(config(tmp_path, operator_key_file=secret)) == [
         ("operator_key_file", "must be readable by the user that runs the node")
     ]
 
 
 def test_data_must_be_a_directory(tmp_path: Path) -> None:
     (tmp_path / "data").write_text("")
-    assert broken_rules(config(tmp_path)) == [("data", "must be a directory")]
+    assert find_violations(config(tmp_path)) == [("data", "must be a directory")]

@@ -4,9 +4,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from runstate_cluster.raft.clocks import FASTEST, SLOWEST, LeaseClock, WallClock
+from runstate_cluster.raft.clocks import MAX_RATE, MIN_RATE, LeaseClock, WallClock
 from runstate_cluster.raft.quorum import Quorum
-from runstate_cluster.runtime.fatal import InvariantBroken
+from runstate_cluster.runtime.fatal import InvariantViolation
 
 DAY_MS = 86_400_000
 START_MS = 1_700_000_000_000
@@ -15,8 +15,8 @@ START_MS = 1_700_000_000_000
 def test_a_new_leader_starts_at_the_larger_of_log_and_heartbeat_and_waits_a_second() -> None:
     for logged_ms, heard_ms in ((5_000, 7_000), (7_000, 5_000)):
         clock = LeaseClock(0.6)
-        clock.hear(heard_ms, 10.0)
-        clock.lead(logged_ms, 20.0)
+        clock.on_heartbeat(heard_ms, 10.0)
+        clock.start_leading(logged_ms, 20.0)
         assert [clock.now_ms(20.0 + seconds) for seconds in (0.0, 0.5, 1.0, 1.5, 61.0)] == [
             7_000,
             7_000,
@@ -28,43 +28,43 @@ def test_a_new_leader_starts_at_the_larger_of_log_and_heartbeat_and_waits_a_seco
 
 def test_lease_time_does_not_run_while_nobody_leads() -> None:
     clock = LeaseClock(0.6)
-    clock.hear(1_000, 10.0)
+    clock.on_heartbeat(1_000, 10.0)
     assert clock.now_ms(10.25) == 1_250  # a follower's estimate
     assert clock.now_ms(3_600.0) == 1_600  # no leader was heard for long
-    clock.lead(900, 3_600.0)
+    clock.start_leading(900, 3_600.0)
     assert clock.now_ms(3_600.0) == 1_000
 
 
 def test_lease_time_goes_on_from_what_this_leader_stamped_last() -> None:
     clock = LeaseClock(0.6)
-    clock.lead(1_000, 0.0)
+    clock.start_leading(1_000, 0.0)
     assert clock.stamp(5.0) == 5_000
-    clock.stop(5.0)
-    clock.hear(4_000, 6.0)  # an old heartbeat
-    clock.lead(1_000, 7.0)
+    clock.stop_leading(5.0)
+    clock.on_heartbeat(4_000, 6.0)  # an old heartbeat
+    clock.start_leading(1_000, 7.0)
     assert clock.stamp(7.0) == 5_000
-    with pytest.raises(InvariantBroken):
+    with pytest.raises(InvariantViolation):
         LeaseClock(0.6).stamp(0.0)
 
 
 def test_lease_time_does_not_run_while_the_leader_stands_still() -> None:
     clock = LeaseClock(0.6)
-    clock.lead(0, 0.0)
+    clock.start_leading(0, 0.0)
     for tenth in range(31):
-        clock.look(tenth / 10)
+        clock.skip_stall(tenth / 10)
     assert clock.stamp(3.05) == 2_050
-    clock.look(3.5)  # a long turn, and no more
+    clock.skip_stall(3.5)  # a long turn, and no more
     assert clock.stamp(3.5) == 2_500
-    clock.look(63.5)
+    clock.skip_stall(63.5)
     assert [clock.stamp(63.5 + seconds) for seconds in (0.0, 1.0, 1.5)] == [2_500, 2_500, 3_000]
-    clock.stop(100.0)
+    clock.stop_leading(100.0)
     assert clock.now_ms(100.0) == 3_000
 
 
 def test_a_leader_knows_when_lease_time_will_be_reached() -> None:
     clock = LeaseClock(0.6)
     assert clock.reaches_at(1) == float("inf")
-    clock.lead(1_000, 10.0)
+    clock.start_leading(1_000, 10.0)
     for lease_ms in (900, 1_000, 1_001, 1_500, 99_999):
         assert clock.now_ms(clock.reaches_at(lease_ms)) >= lease_ms
     assert clock.reaches_at(1_500) == pytest.approx(11.5, abs=0.001)
@@ -79,14 +79,14 @@ class Clocks:
         self.clock = WallClock(Quorum(lambda: members, "n1", 1))
         self.now = 0.0
         self.told()
-        self.clock.lead(logged_ms, self.own_ms(), self.now)
+        self.clock.start_leading(logged_ms, self.own_ms(), self.now)
 
     def own_ms(self, node_id: str = "n1") -> int:
         return START_MS + int(self.now * 1000) + self.skew_ms[node_id]
 
     def told(self) -> None:
         for node_id in self.skew_ms.keys() - {"n1"}:
-            self.clock.sample(node_id, self.own_ms(node_id), self.now)
+            self.clock.record_sample(node_id, self.own_ms(node_id), self.now)
 
     def run(self, seconds: float) -> float:
         """Returns how far wall time is from the truth, in milliseconds, at the end."""
@@ -94,7 +94,7 @@ class Clocks:
         while self.now < ends_at:
             self.now += 0.05
             self.told()
-            self.clock.steer(self.own_ms(), self.now)
+            self.clock.adjust(self.own_ms(), self.now)
             self.clock.stamp(self.now)
         return self.clock.stamp(self.now) - (START_MS + self.now * 1000)
 
@@ -131,19 +131,19 @@ def test_how_far_ahead_each_clock_is_that_was_heard_lately() -> None:
 
 def test_steering_is_bounded_both_ways() -> None:
     ahead = Clocks(START_MS + 900, n2=0, n3=0)
-    assert ahead.run(1.0) == pytest.approx(900 - 1000 * (1 - SLOWEST), abs=5)
+    assert ahead.run(1.0) == pytest.approx(900 - 1000 * (1 - MIN_RATE), abs=5)
     assert abs(ahead.run(30.0)) < 5
     behind = Clocks(START_MS - 900, n2=0, n3=0)
-    assert behind.run(1.0) == pytest.approx(-900 + 1000 * (FASTEST - 1), abs=5)
+    assert behind.run(1.0) == pytest.approx(-900 + 1000 * (MAX_RATE - 1), abs=5)
 
 
 def test_a_node_knows_that_its_own_clock_is_off() -> None:
     clock = WallClock(Quorum(lambda: {"n1": 1}, "n1", 1))
-    assert not clock.is_off(0, 5.0)  # it has nothing to compare with
-    clock.hear(START_MS, 10.0)
-    assert not clock.is_off(START_MS + 1_900, 10.0)
-    assert clock.is_off(START_MS + 2_100, 10.0)
-    assert clock.is_off(START_MS, 13.0)
+    assert not clock.is_skewed(0, 5.0)  # it has nothing to compare with
+    clock.on_heartbeat(START_MS, 10.0)
+    assert not clock.is_skewed(START_MS + 1_900, 10.0)
+    assert clock.is_skewed(START_MS + 2_100, 10.0)
+    assert clock.is_skewed(START_MS, 13.0)
 
 
 @given(
@@ -160,10 +160,10 @@ def test_wall_time_never_falls(steps: list[tuple[float, int, int, bool]]) -> Non
         clocks.now += seconds
         clocks.told()
         if again:  # another led meanwhile and is heard, then this node leads again
-            clocks.clock.stop()
-            clocks.clock.hear(clocks.own_ms("n3"), clocks.now)
-            clocks.clock.lead(logged_ms, clocks.own_ms(), clocks.now)
-        clocks.clock.steer(clocks.own_ms(), clocks.now)
+            clocks.clock.stop_leading()
+            clocks.clock.on_heartbeat(clocks.own_ms("n3"), clocks.now)
+            clocks.clock.start_leading(logged_ms, clocks.own_ms(), clocks.now)
+        clocks.clock.adjust(clocks.own_ms(), clocks.now)
         stamp = clocks.clock.stamp(clocks.now)
         assert stamp >= logged_ms
         logged_ms = stamp

@@ -27,7 +27,7 @@ def test_a_sole_voter_wins_only_after_its_term_is_durable():
     engine = make_engine(members={"n1": INCARNATIONS["n1"]})
     engine.consensus.start_election()
     assert (engine.consensus.has_won(), engine.is_leader, engine.last_index) == (False, False, 1)
-    engine.journal.sync()
+    engine.wal.sync()
     assert engine.consensus.has_won()
 
 
@@ -35,7 +35,7 @@ def test_a_membership_change_voids_the_election():
     members = dict(INCARNATIONS)
     engine = make_engine(members=members)
     engine.consensus.start_election()
-    engine.journal.sync()
+    engine.wal.sync()
     vote(engine, "n2")
     del members["n2"]
     assert not engine.consensus.has_won()
@@ -46,7 +46,7 @@ def test_votes_count_only_in_their_own_term():
     engine.consensus.start_election()
     vote(engine, "n2")
     engine.consensus.start_election()
-    engine.journal.sync()
+    engine.wal.sync()
     vote(engine, "n2", term=engine.term - 1)
     assert not engine.consensus.has_won()
     vote(engine, "n2")
@@ -64,14 +64,14 @@ def test_refusing_a_repeated_request_does_not_free_the_vote():
 @pytest.mark.parametrize(("count", "last_index"), [(0, 8), (2, 8), (3, 8), (5, 8), (8, 10)])
 def test_a_request_that_starts_in_the_compacted_log_matches(count, last_index):
     engine = make_engine(8, applied_index=6)
-    engine.trim_to(5)
+    engine.compact_to(5)
     assert append(engine, (2, 1), [1] * count) == (True, 3 + count)
     assert engine.last_index == last_index
 
 
 def test_matching_an_old_entry_does_not_read_the_rest_of_the_log():
     engine = make_engine(100)
-    engine.journal.entries = read = Mock(wraps=engine.journal.entries)
+    engine.wal.entries = read = Mock(wraps=engine.wal.entries)
     assert append(engine, (2, 1), []).success
     read.assert_called_once_with(2, 2)
 
@@ -88,7 +88,7 @@ def test_elections_and_commits_need_a_majority_of_admitted_disks():
 
         candidate = make_engine(members=members)
         candidate.consensus.start_election()
-        candidate.journal.sync()
+        candidate.wal.sync()
         for name in responders:
             vote(candidate, name)
             leader.consensus.acknowledge(name, leader.last_index)
@@ -101,7 +101,7 @@ def test_the_library_neither_steps_down_nor_pickles_after_an_hour():
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("pysyncobj.syncobj.pickle", pickle := Mock())
         patch.setattr("pysyncobj.serializer.pickle", pickle)
-        engine.journal.add(b"\x00a command of PySyncObj's own type", 6, 1)
+        engine.wal.add(b"\x00a command of PySyncObj's own type", 6, 1)
         pickle.loads.side_effect = AssertionError("unpickled a command")
         elect(engine).consensus.acknowledge("n2", 7)
         patch.setattr("pysyncobj.syncobj.monotonicTime", lambda: time.clock_gettime(time.CLOCK_MONOTONIC_RAW) + 3600)

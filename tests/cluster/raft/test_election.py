@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from runstate_cluster.raft.messages import Appended, PreVote, PreVoteAnswer, RequestVote, Transfer, Vote
+from runstate_cluster.raft.messages import AppendResponse, PreVote, PreVoteResponse, RequestVote, TimeoutNow, Vote
 from runstate_cluster.raft.state import Role
 from tests.simulation.cluster import ELECTION_TIMEOUT_MS, SimulatedCluster, simulate
 from tests.simulation.lone import INCARNATIONS, LoneNode, alone, command
@@ -27,8 +27,8 @@ def test_a_pre_vote_changes_no_state() -> None:
     """F10: no pre-vote."""
 
     async def scenario(node: LoneNode) -> None:
-        engine, deadline, syncs = node.core.engine, node.core.election.deadline, node.disk.syncs
-        answer = await node.answer("n2", support(50), PreVoteAnswer)
+        engine, deadline, syncs = node.core.state, node.core.election.deadline, node.disk.syncs
+        answer = await node.answer("n2", support(50), PreVoteResponse)
         assert (answer.term, answer.nonce, answer.granted) == (1, 77, True)
         assert (engine.term, engine.voted_for, node.core.election.deadline) == (1, None, deadline)
         assert node.disk.syncs == syncs
@@ -51,7 +51,7 @@ def test_support_is_given_as_a_vote_would_be(frame: PreVote, granted: bool) -> N
     async def scenario(node: LoneNode) -> None:
         await node.tell("n3", node.append(3, (1, 1), [(3, command("x"))]))
         node.core.election._heard_at = float("-inf")
-        assert (await node.answer("n2", frame, PreVoteAnswer)).granted is granted
+        assert (await node.answer("n2", frame, PreVoteResponse)).granted is granted
 
     alone(scenario)
 
@@ -63,9 +63,9 @@ def test_a_follower_that_hears_its_leader_refuses_and_keeps_its_term() -> None:
         await node.tell("n3", node.append(3, (1, 1), []))
         await asyncio.sleep(SHORTEST_S * 0.9)
         node.take()
-        assert not (await node.answer("n2", support(9), PreVoteAnswer)).granted
+        assert not (await node.answer("n2", support(9), PreVoteResponse)).granted
         vote = await node.answer("n2", request(9), Vote)
-        assert (vote.granted, vote.term, node.core.engine.leader_id) == (False, 3, "n3")
+        assert (vote.granted, vote.term, node.core.state.leader_id) == (False, 3, "n3")
         assert (await node.answer("n2", request(9, transfer=5), Vote)).granted
 
     alone(scenario)
@@ -76,11 +76,11 @@ def test_a_leader_that_a_majority_answers_refuses_and_keeps_its_term() -> None:
 
     async def scenario(node: LoneNode) -> None:
         term = await node.lead()
-        assert not (await node.answer("n3", PreVote(term + 5, 7, 99, 99, 1003), PreVoteAnswer)).granted
+        assert not (await node.answer("n3", PreVote(term + 5, 7, 99, 99, 1003), PreVoteResponse)).granted
         assert not (await node.answer("n3", RequestVote(term + 5, 99, 99, 1003, 0), Vote)).granted
-        assert node.core.engine.is_leader
+        assert node.core.state.is_leader
         assert (await node.answer("n3", RequestVote(term + 5, 99, 99, 1003, 8), Vote)).granted
-        assert not node.core.engine.is_leader
+        assert not node.core.state.is_leader
 
     alone(scenario)
 
@@ -88,13 +88,13 @@ def test_a_leader_that_a_majority_answers_refuses_and_keeps_its_term() -> None:
 def test_answers_to_an_earlier_attempt_count_for_nothing() -> None:
     async def scenario(node: LoneNode) -> None:
         election = node.core.election
-        while not election._attempt:
+        while not election._pre_vote_nonce:
             await asyncio.sleep(0.01)
-        node.give("n2", PreVoteAnswer(1, election._attempt + 1, True, INCARNATIONS["n2"]))
-        node.give("n2", PreVoteAnswer(1, election._attempt, False, INCARNATIONS["n2"]))
-        assert node.core.engine.term == 1
-        node.give("n2", PreVoteAnswer(1, election._attempt, True, INCARNATIONS["n2"]))
-        assert (node.core.engine.term, node.core.engine.role) == (2, Role.CANDIDATE)
+        node.give("n2", PreVoteResponse(1, election._pre_vote_nonce + 1, True, INCARNATIONS["n2"]))
+        node.give("n2", PreVoteResponse(1, election._pre_vote_nonce, False, INCARNATIONS["n2"]))
+        assert node.core.state.term == 1
+        node.give("n2", PreVoteResponse(1, election._pre_vote_nonce, True, INCARNATIONS["n2"]))
+        assert (node.core.state.term, node.core.state.role) == (2, Role.CANDIDATE)
 
     alone(scenario)
 
@@ -104,16 +104,16 @@ def test_a_node_that_was_cut_off_disturbs_nobody_when_it_returns() -> None:
 
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
-        term = leader.core.engine.term
+        term = leader.core.state.term
         away = next(node for node in cluster.nodes.values() if node is not leader)
         cluster.network.isolate(away.id)
         await asyncio.sleep(10)
-        assert away.core.engine.term == term
+        assert away.core.state.term == term
         cluster.network.heal()
         await cluster.write(away.id, b"x")
         await cluster.until(cluster.settled)
-        assert leader.core.engine.is_leader
-        assert leader.core.engine.term == term
+        assert leader.core.state.is_leader
+        assert leader.core.state.term == term
 
     simulate(scenario)
 
@@ -124,11 +124,11 @@ def test_a_node_that_sees_the_leader_only_through_others_disturbs_nobody() -> No
         away = next(node for node in cluster.nodes.values() if node is not leader)
         cluster.network.block(leader.id, away.id)
         cluster.network.block(away.id, leader.id)
-        term = leader.core.engine.term
+        term = leader.core.state.term
         for number in range(20):
             await cluster.write(leader.id, b"w%d" % number)
             await asyncio.sleep(0.3)
-        assert leader.core.engine.term == term
+        assert leader.core.state.term == term
 
     simulate(scenario)
 
@@ -159,10 +159,10 @@ def test_who_has_not_heard_yet_that_it_counts_votes() -> None:
 
 def test_a_request_for_votes_leaves_after_the_own_vote_is_durable() -> None:
     async def scenario(node: LoneNode) -> None:
-        while not node.core.election._attempt:
+        while not node.core.election._pre_vote_nonce:
             await asyncio.sleep(0.01)
         node.take()
-        node.give("n2", PreVoteAnswer(1, node.core.election._attempt, True, INCARNATIONS["n2"]))
+        node.give("n2", PreVoteResponse(1, node.core.election._pre_vote_nonce, True, INCARNATIONS["n2"]))
         assert node.take() == []
         await node.turn()
         assert (node.disk.term, node.disk.vote) == (2, "n1")
@@ -182,9 +182,9 @@ def test_a_leader_that_no_majority_answers_steps_down_in_one_election_timeout() 
         await asyncio.sleep(2)
         cluster.network.isolate(leader.id)
         begun = cluster.loop.now
-        await cluster.until(lambda: not leader.core.engine.is_leader)
+        await cluster.until(lambda: not leader.core.state.is_leader)
         assert SHORTEST_S < cluster.loop.now - begun < LONGEST_S + 0.2
-        assert leader.core.engine.leader_id is None
+        assert leader.core.state.leader_id is None
 
     simulate(scenario)
 
@@ -196,7 +196,7 @@ def test_a_leader_goes_on_with_one_of_two_followers() -> None:
         for number in range(20):
             await cluster.write(leader.id, b"w%d" % number)
             await asyncio.sleep(0.3)
-        assert leader.core.leads()
+        assert leader.core.is_active_leader()
 
     simulate(scenario)
 
@@ -225,7 +225,7 @@ def test_a_node_whose_disk_is_not_listed_follows_and_counts_for_nothing() -> Non
         with pytest.raises(Exception, match="deadline"):
             await cluster.write("n1", b"no majority", seconds=5.0)
         assert cluster.loop.now > begun + 4.9
-        assert not cluster["n3"].core.leads()
+        assert not cluster["n3"].core.is_active_leader()
 
     simulate(scenario)
 
@@ -257,15 +257,15 @@ def test_only_the_leader_of_the_term_can_ask_for_an_election_and_only_once() -> 
     async def scenario(node: LoneNode) -> None:
         await node.tell("n2", node.append(3, (1, 1), [(3, command("x"))]))
         for sender, frame in [
-            ("n3", Transfer(3, 8, 2)),  # not the leader
-            ("n2", Transfer(2, 8, 2)),  # of an earlier term
-            ("n2", Transfer(3, 8, 3)),  # this log is shorter
+            ("n3", TimeoutNow(3, 8, 2)),  # not the leader
+            ("n2", TimeoutNow(2, 8, 2)),  # of an earlier term
+            ("n2", TimeoutNow(3, 8, 3)),  # this log is shorter
         ]:
             assert await node.tell(sender, frame) == []
-        sent = await node.tell("n2", Transfer(3, 9, 2))
+        sent = await node.tell("n2", TimeoutNow(3, 9, 2))
         assert [(to, frame.transfer) for to, frame in sent if isinstance(frame, RequestVote)] == [("n2", 9), ("n3", 9)]
-        assert node.core.engine.term == 4
-        assert await node.tell("n2", Transfer(3, 9, 2)) == []
+        assert node.core.state.term == 4
+        assert await node.tell("n2", TimeoutNow(3, 9, 2)) == []
 
     alone(scenario)
 
@@ -277,8 +277,8 @@ def test_who_is_asked_to_lead_before_it_has_applied_what_is_committed_stands_onc
         await node.tell("n2", node.append(3, (1, 1), [(3, command("x"))]))
         node.take()
         node.give("n2", node.append(3, (2, 3), [(3, command("y"))], commit=3, round=2))
-        node.give("n2", Transfer(3, 9, 3))
-        assert node.core.engine.applied_index < 3
+        node.give("n2", TimeoutNow(3, 9, 3))
+        assert node.core.state.applied_index < 3
         await node.turn()
         sent = node.take()
         assert [(to, frame.transfer) for to, frame in sent if isinstance(frame, RequestVote)] == [("n2", 9), ("n3", 9)]
@@ -290,27 +290,27 @@ def test_a_request_to_lead_is_forgotten_with_its_term() -> None:
     async def scenario(node: LoneNode) -> None:
         await node.tell("n2", node.append(3, (1, 1), [(3, command("x"))]))
         node.give("n2", node.append(3, (2, 3), [(3, command("y"))], commit=3, round=2))
-        node.give("n2", Transfer(3, 9, 3))
+        node.give("n2", TimeoutNow(3, 9, 3))
         node.give("n3", node.append(4, (1, 1), []))
         await node.turn()
         assert not [frame for _, frame in node.take() if isinstance(frame, RequestVote)]
-        assert node.core.engine.term == 4
+        assert node.core.state.term == 4
 
     alone(scenario)
 
 
 def test_a_higher_term_in_an_answer_ends_a_candidacy() -> None:
     async def scenario(node: LoneNode) -> None:
-        while not node.core.election._attempt:
+        while not node.core.election._pre_vote_nonce:
             await asyncio.sleep(0.01)
-        node.give("n2", PreVoteAnswer(1, node.core.election._attempt, True, INCARNATIONS["n2"]))
+        node.give("n2", PreVoteResponse(1, node.core.election._pre_vote_nonce, True, INCARNATIONS["n2"]))
         node.give("n3", Vote(8, False, INCARNATIONS["n3"], 0))
-        assert (node.core.engine.term, node.core.engine.role) == (8, Role.FOLLOWER)
+        assert (node.core.state.term, node.core.state.role) == (8, Role.FOLLOWER)
         node.give("n2", Vote(2, True, INCARNATIONS["n2"], 0))
         await node.turn()
-        assert not node.core.engine.is_leader
-        node.give("n2", Appended(7, 1, INCARNATIONS["n2"], True, 1, 2, 1, 0))
-        assert node.core.engine.term == 8
+        assert not node.core.state.is_leader
+        node.give("n2", AppendResponse(7, 1, INCARNATIONS["n2"], True, 1, 2, 1, 0))
+        assert node.core.state.term == 8
 
     alone(scenario)
 
@@ -322,14 +322,14 @@ def test_votes_that_come_late_make_a_leader_whom_its_own_next_attempt_does_not_u
     """
 
     async def scenario(node: LoneNode) -> None:
-        engine, election = node.core.engine, node.core.election
+        engine, election = node.core.state, node.core.election
 
         async def asked() -> int:
-            while not (attempt := election._attempt):
+            while not (attempt := election._pre_vote_nonce):
                 await asyncio.sleep(0.01)
             return attempt
 
-        node.give("n2", PreVoteAnswer(1, await asked(), True, INCARNATIONS["n2"]))
+        node.give("n2", PreVoteResponse(1, await asked(), True, INCARNATIONS["n2"]))
         assert (engine.term, engine.role) == (2, Role.CANDIDATE)
         late = await asked()
         node.give("n2", Vote(2, True, INCARNATIONS["n2"], node.clocks.wall_ms()))
@@ -338,13 +338,13 @@ def test_votes_that_come_late_make_a_leader_whom_its_own_next_attempt_does_not_u
         call = asyncio.ensure_future(
             node.replica.propose(SimulatedCluster.operation(b"once"), urgent=False, deadline=node.clocks.now + 5)
         )
-        node.core.intake.paused = True  # it waits at the leader
+        node.core.proposal_queue.paused = True  # it waits at the leader
         await node.turn()
-        node.give("n2", PreVoteAnswer(1, late, True, INCARNATIONS["n2"]))
+        node.give("n2", PreVoteResponse(1, late, True, INCARNATIONS["n2"]))
         await node.turn()
         assert (engine.term, engine.role) == (2, Role.LEADER)
-        node.core.intake.paused = False
-        node.core.kick()
+        node.core.proposal_queue.paused = False
+        node.core.schedule()
         await node.turn()
         node.acknowledge("n2")
         await node.turn()

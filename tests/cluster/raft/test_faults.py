@@ -11,9 +11,17 @@ from typing import Any
 import pytest
 
 from runstate_cluster.node import OutcomeUnknown, Unavailable
-from runstate_cluster.raft.messages import Appended, AppendEntries, PreVote, PreVoteAnswer, Propose, RequestVote, Vote
+from runstate_cluster.raft.messages import (
+    AppendEntries,
+    AppendResponse,
+    PreVote,
+    PreVoteResponse,
+    Propose,
+    RequestVote,
+    Vote,
+)
 from runstate_cluster.raft.state import ENTRY, NO_OP
-from runstate_statemachine.machine import Applied, Machine, Outcome
+from runstate_statemachine.machine import ApplyResult, Machine, Outcome
 from tests.simulation.cluster import SimulatedCluster, SimulatedNode, attempt, simulate
 from tests.simulation.lone import INCARNATIONS, LoneNode, alone, command
 
@@ -30,7 +38,7 @@ def test_f1_an_acknowledgement_says_only_what_a_power_loss_leaves() -> None:
         acknowledged = [m for _, m in node.transport.sent if m["type"] == "appended"]
         assert [m["match_index"] for m in acknowledged] == [4]
         await node.restart()
-        assert (node.core.engine.last_index, node.core.engine.term) == (4, 3)
+        assert (node.core.state.last_index, node.core.state.term) == (4, 3)
 
     alone(scenario)
 
@@ -118,10 +126,10 @@ def test_f4_a_deposed_leader_reports_no_success_for_what_never_committed() -> No
 def test_f4_a_late_refusal_below_match_is_ignored() -> None:
     async def scenario(node: LoneNode) -> None:
         term = await node.lead()
-        last = node.core.engine.last_index
+        last = node.core.state.last_index
         progress = node.core.replication.progress["n2"]
         assert progress.match_index == last
-        late = Appended(term, progress.match_round - 1, INCARNATIONS["n2"], False, 0, 1, 0, 0)
+        late = AppendResponse(term, progress.match_round - 1, INCARNATIONS["n2"], False, 0, 1, 0, 0)
         node.give("n2", late)
         await node.turn()
         assert progress.match_index == last
@@ -145,7 +153,7 @@ def test_f4_a_snapshot_drops_no_acknowledged_tail(snapshot: dict[str, Any]) -> N
     async def scenario(node: LoneNode) -> None:
         await node.tell("n2", node.append(3, (1, 1), [(3, command(f"o{n}")) for n in range(20)], commit=11))
         assert await node.tell("n2", snapshot) == []
-        engine = node.core.engine
+        engine = node.core.state
         assert (engine.term, engine.commit_index, engine.last_index) == (3, 11, 21)
         assert node.replica.metrics.malformed_frames == 1
         shorter = await node.answer("n3", RequestVote(9, 15, 3, INCARNATIONS["n3"], 1), Vote)
@@ -161,12 +169,12 @@ def test_f5_a_late_frame_cuts_nothing_off() -> None:
     async def scenario(node: LoneNode) -> None:
         entries = [(3, command(f"o{number}")) for number in range(9)]
         await node.tell("n2", node.append(3, (1, 1), entries, round=5))
-        late = await node.answer("n2", node.append(3, (1, 1), entries[:2], round=2), Appended)
+        late = await node.answer("n2", node.append(3, (1, 1), entries[:2], round=2), AppendResponse)
         assert late.success
         assert late.match_index == 3
-        heartbeat = await node.answer("n2", node.append(3, (2, 3), [], round=6), Appended)
+        heartbeat = await node.answer("n2", node.append(3, (2, 3), [], round=6), AppendResponse)
         assert heartbeat.success
-        assert node.core.engine.last_index == 10
+        assert node.core.state.last_index == 10
 
     alone(scenario)
 
@@ -174,11 +182,11 @@ def test_f5_a_late_frame_cuts_nothing_off() -> None:
 def test_f5_a_real_conflict_is_cut_off_and_replaced() -> None:
     async def scenario(node: LoneNode) -> None:
         await node.tell("n2", node.append(3, (1, 1), [(3, command(f"o{n}")) for n in range(9)], commit=4))
-        refused = await node.answer("n3", node.append(5, (12, 5), []), Appended)
+        refused = await node.answer("n3", node.append(5, (12, 5), []), AppendResponse)
         assert (refused.success, refused.hint) == (False, 11)
-        refused = await node.answer("n3", node.append(5, (10, 4), []), Appended)
+        refused = await node.answer("n3", node.append(5, (10, 4), []), AppendResponse)
         assert (refused.success, refused.hint) == (False, 5)  # the whole term that does not fit, above the commit
-        taken = await node.answer("n3", node.append(5, (5, 3), [(4, command("x")), (5, command("y"))]), Appended)
+        taken = await node.answer("n3", node.append(5, (5, 3), [(4, command("x")), (5, command("y"))]), AppendResponse)
         assert (taken.success, taken.match_index) == (True, 7)
         assert [term for _, _, term in node.disk.records] == [1, 3, 3, 3, 3, 4, 5]
 
@@ -216,11 +224,11 @@ def test_f5_an_acknowledged_write_survives_late_frames_of_a_replaced_connection(
 def test_f6_a_lower_term_is_answered_with_the_own_one() -> None:
     async def scenario(node: LoneNode) -> None:
         await node.tell("n2", node.append(9, (1, 1), []))
-        answer = await node.answer("n3", node.append(4, (1, 1), []), Appended)
+        answer = await node.answer("n3", node.append(4, (1, 1), []), AppendResponse)
         assert (answer.term, answer.success) == (9, False)
         vote = await node.answer("n3", RequestVote(4, 99, 4, INCARNATIONS["n3"], 0), Vote)
         assert (vote.term, vote.granted) == (9, False)
-        support = await node.answer("n3", PreVote(4, 7, 99, 4, INCARNATIONS["n3"]), PreVoteAnswer)
+        support = await node.answer("n3", PreVote(4, 7, 99, 4, INCARNATIONS["n3"]), PreVoteResponse)
         assert (support.term, support.granted) == (9, False)
         refused = await node.tell("n3", Propose(4, 1, 0, [(0, False, b"x")]))
         assert refused[0][1].term == 9
@@ -231,9 +239,9 @@ def test_f6_a_lower_term_is_answered_with_the_own_one() -> None:
 def test_f6_a_leader_that_sees_a_higher_term_steps_down() -> None:
     async def scenario(node: LoneNode) -> None:
         term = await node.lead()
-        node.give("n3", Appended(term + 4, 1, INCARNATIONS["n3"], False, 0, 0, 1, 0))
-        assert not node.core.engine.is_leader
-        assert node.core.engine.term == term + 4
+        node.give("n3", AppendResponse(term + 4, 1, INCARNATIONS["n3"], False, 0, 0, 1, 0))
+        assert not node.core.state.is_leader
+        assert node.core.state.term == term + 4
 
     alone(scenario)
 
@@ -243,24 +251,28 @@ def test_f6_one_voter_is_one_vote_and_an_unlisted_disk_none() -> None:
         """Of five nodes one answers for all, twice and with another disk."""
         node = cluster["n1"]
         await node.start()
-        election, engine = node.core.election, node.core.engine
-        await cluster.until(lambda: bool(election._attempt))
+        election, engine = node.core.election, node.core.state
+        await cluster.until(lambda: bool(election._pre_vote_nonce))
         for incarnation in (1001, 1001, 1001, 7, 8):
-            election.on_pre_vote_answer("n2", PreVoteAnswer(1, election._attempt, True, incarnation), cluster.loop.now)
+            election.on_pre_vote_response(
+                "n2", PreVoteResponse(1, election._pre_vote_nonce, True, incarnation), cluster.loop.now
+            )
         for unlisted in ("n3", "n4", "n5"):
-            election.on_pre_vote_answer(unlisted, PreVoteAnswer(1, election._attempt, True, 7), cluster.loop.now)
+            election.on_pre_vote_response(
+                unlisted, PreVoteResponse(1, election._pre_vote_nonce, True, 7), cluster.loop.now
+            )
         assert engine.term == 1  # two of five is no majority
-        election.on_pre_vote_answer("n3", PreVoteAnswer(1, election._attempt, True, 1002), cluster.loop.now)
+        election.on_pre_vote_response("n3", PreVoteResponse(1, election._pre_vote_nonce, True, 1002), cluster.loop.now)
         assert engine.term == 2
         for incarnation in (1001, 1001, 1001, 7, 8):
             election.on_vote("n2", Vote(2, True, incarnation, 0), cluster.loop.now)
         for unlisted in ("n3", "n4", "n5"):
             election.on_vote(unlisted, Vote(2, True, 7, 0), cluster.loop.now)
-        node.core.kick()
+        node.core.schedule()
         await asyncio.sleep(0.001)
         assert not engine.is_leader
         election.on_vote("n3", Vote(2, True, 1002, 0), cluster.loop.now)
-        node.core.kick()
+        node.core.schedule()
         await asyncio.sleep(0.001)
         assert engine.is_leader
 
@@ -270,14 +282,16 @@ def test_f6_one_voter_is_one_vote_and_an_unlisted_disk_none() -> None:
 def test_f6_an_acknowledgement_of_an_earlier_term_or_an_unlisted_disk_commits_nothing() -> None:
     async def scenario(node: LoneNode) -> None:
         term = await node.lead()
-        committed, last = node.core.engine.commit_index, node.core.engine.last_index
+        committed, last = node.core.state.commit_index, node.core.state.last_index
         write = asyncio.ensure_future(propose(node, 0.3))
         await node.turn()
-        assert node.core.engine.last_index == last + 1
+        assert node.core.state.last_index == last + 1
         round_ = node.core.replication.round
-        await node.tell("n3", Appended(term - 1, round_, INCARNATIONS["n3"], True, last + 1, last + 2, last + 1, 0))
-        await node.tell("n3", Appended(term, round_, 4711, True, last + 1, last + 2, last + 1, 0))
-        assert node.core.engine.commit_index == committed
+        await node.tell(
+            "n3", AppendResponse(term - 1, round_, INCARNATIONS["n3"], True, last + 1, last + 2, last + 1, 0)
+        )
+        await node.tell("n3", AppendResponse(term, round_, 4711, True, last + 1, last + 2, last + 1, 0))
+        assert node.core.state.commit_index == committed
         with pytest.raises(OutcomeUnknown):
             await write
 
@@ -287,7 +301,7 @@ def test_f6_an_acknowledgement_of_an_earlier_term_or_an_unlisted_disk_commits_no
 def test_f6_a_node_with_a_higher_term_comes_back_in() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()
-        late = next(node for node in cluster.nodes.values() if not node.core.leads())
+        late = next(node for node in cluster.nodes.values() if not node.core.is_active_leader())
         late.crash()
         late.disk.term, late.disk.vote = 40, late.id
         await cluster.write(cluster.alive[0].id, b"meanwhile")
@@ -296,7 +310,7 @@ def test_f6_a_node_with_a_higher_term_comes_back_in() -> None:
         await cluster.write(late.id, b"through it")
         await cluster.until(cluster.settled)
         cluster.check_log()
-        assert late.core.engine.term > 40
+        assert late.core.state.term > 40
 
     simulate(scenario)
 
@@ -324,7 +338,7 @@ def test_f7_an_exception_out_of_apply_ends_the_node_and_is_not_retried(monkeypat
         leader = await cluster.elected()
         tries = 0
 
-        def apply(machine: Machine, index: int, entry: Any) -> Applied:
+        def apply(machine: Machine, index: int, entry: Any) -> ApplyResult:
             nonlocal tries
             if machine is leader.running.machine:
                 tries += 1
@@ -346,7 +360,7 @@ def test_f7_an_exception_out_of_a_subscriber_ends_the_node_and_nothing_is_applie
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
 
-        def fail(index: int, applied: Applied) -> None:
+        def fail(index: int, applied: ApplyResult) -> None:
             raise _Dies
 
         leader.running.subscribe(fail)
@@ -365,7 +379,7 @@ def test_f8_the_log_has_one_command_type_of_ours_and_an_unknown_one_ends_the_nod
         entries = [(3, bytes((NO_OP,))), (3, command("x"))]
         await node.tell("n2", node.append(3, (1, 1), entries, commit=3))
         assert {data[0] for data, _, _ in node.disk.records} == {ENTRY, NO_OP}
-        assert node.core.engine.applied_index == 3
+        assert node.core.state.applied_index == 3
         await node.tell("n2", node.append(3, (3, 3), [(3, b"\x00" + b"a pickle")], commit=4))
         assert node.ended is not None
         assert "command of type 0" in node.ended
@@ -415,14 +429,14 @@ def test_f11_a_call_that_waits_over_a_change_of_leader_is_settled_by_it() -> Non
 
 def test_f11_the_library_s_own_queue_and_forwarding_are_closed() -> None:
     async def scenario(node: LoneNode) -> None:
-        raft = node.core.engine._raft
+        raft = node.core.state._raft
         with pytest.raises(RuntimeError):
             raft._applyCommand(b"x", None, 0)
         with pytest.raises(RuntimeError):
             raft.doTick()
         assert await node.tell("n2", {"type": "apply_command", "command": b"\x00x", "request_id": 1}) == []
         assert await node.tell("n2", {"type": "timeout_now", "term": 9}) == []
-        assert node.core.engine.last_index == 1
+        assert node.core.state.last_index == 1
 
     alone(scenario)
 
@@ -436,7 +450,7 @@ def test_f12_a_leader_that_was_cut_off_answers_no_read() -> None:
         others = [node_id for node_id in cluster.ids if node_id != old.id]
         cluster.network.isolate(old.id)
         early = asyncio.ensure_future(cluster.read(old.id, seconds=30.0))
-        assert old.core.engine.is_leader
+        assert old.core.state.is_leader
         await cluster.elected(among=others)
         for number in range(10):
             await cluster.write(others[0], b"new%d" % number)
@@ -453,13 +467,13 @@ def test_f12_a_leader_that_was_cut_off_answers_no_read() -> None:
 
 def test_f12_a_new_leader_answers_no_read_before_its_own_entry_is_applied() -> None:
     async def behind(node: LoneNode) -> None:
-        engine = node.core.engine
+        engine = node.core.state
         await node.tell("n3", node.append(4, (1, 1), [(4, command("committed, as far as n3 knew"))], commit=1))
         while not engine.is_leader:
             await asyncio.sleep(0.01)
             for to, frame in node.take():
                 if to == "n2" and isinstance(frame, PreVote):
-                    node.give("n2", PreVoteAnswer(frame.term - 1, frame.nonce, True, 1002))
+                    node.give("n2", PreVoteResponse(frame.term - 1, frame.nonce, True, 1002))
                 elif to == "n2" and isinstance(frame, RequestVote):
                     node.give("n2", Vote(frame.term, True, 1002, 0))
         read = asyncio.ensure_future(node.replica.read(node.loop.now + 5))

@@ -6,13 +6,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from runstate_cluster.raft.messages import Appended
+from runstate_cluster.raft.messages import AppendResponse
 from tests.simulation.lone import LoneNode, alone, command
 
 
 def test_the_commit_index_rises_to_what_the_frame_proved_and_never_falls() -> None:
     async def scenario(node: LoneNode) -> None:
-        engine = node.core.engine
+        engine = node.core.state
         await node.tell("n2", node.append(3, (1, 1), [(3, command(f"o{n}")) for n in range(9)], commit=1))
         await node.tell("n2", node.append(3, (3, 3), [], commit=99))
         assert engine.commit_index == 3
@@ -27,7 +27,7 @@ def test_the_commit_index_rises_to_what_the_frame_proved_and_never_falls() -> No
 def test_the_answer_to_an_earlier_term_counts_for_no_round_of_a_later_one() -> None:
     async def scenario(node: LoneNode) -> None:
         await node.tell("n2", node.append(5, (1, 1), []))
-        answer = await node.answer("n3", node.append(4, (1, 1), [], round=1000), Appended)
+        answer = await node.answer("n3", node.append(4, (1, 1), [], round=1000), AppendResponse)
         assert (answer.term, answer.round, answer.success) == (5, 0, False)
 
     alone(scenario)
@@ -35,9 +35,9 @@ def test_the_answer_to_an_earlier_term_counts_for_no_round_of_a_later_one() -> N
 
 def test_a_frame_before_the_first_entry_agrees_and_proves_nothing() -> None:
     async def scenario(node: LoneNode) -> None:
-        answer = await node.answer("n2", node.append(3, (0, 0), [], commit=9), Appended)
+        answer = await node.answer("n2", node.append(3, (0, 0), [], commit=9), AppendResponse)
         assert (answer.success, answer.match_index) == (True, 0)
-        assert node.core.engine.commit_index == 1
+        assert node.core.state.commit_index == 1
 
     alone(scenario)
 
@@ -50,8 +50,8 @@ def test_a_quiet_frame_is_answered_only_when_it_does_not_fit() -> None:
 
         await node.tell("n2", node.append(3, (1, 1), [(3, command("x"))]))
         assert await node.tell("n2", quiet((2, 3))) == []
-        assert node.core.engine.commit_index == 2
-        assert not (await node.answer("n2", quiet((5, 3)), Appended)).success
+        assert node.core.state.commit_index == 2
+        assert not (await node.answer("n2", quiet((5, 3)), AppendResponse)).success
 
     alone(scenario)
 
@@ -83,8 +83,8 @@ def test_a_leader_that_differs_in_what_is_committed_ends_the_node() -> None:
 def test_a_log_that_got_shorter_than_what_was_acknowledged_ends_the_node() -> None:
     async def scenario(node: LoneNode) -> None:
         await node.tell("n2", node.append(3, (1, 1), [(3, command(f"o{n}")) for n in range(9)]))
-        node.journal.deleteEntriesFrom(7)
-        node.journal.sync()
+        node.wal.deleteEntriesFrom(7)
+        node.wal.sync()
         await node.tell("n2", node.append(3, (7, 3), []))
         assert "10 was acknowledged" in (node.ended or "")
 
@@ -121,14 +121,14 @@ def test_whatever_arrives_in_whatever_order_the_log_becomes_the_leaders(
         node.disk.records += [(command(f"o{index}"), index, term) for index, term in enumerate(terms[1:], 2)]
         node.disk.term = 6
         await node.restart()
-        engine, acknowledged = node.core.engine, 0
+        engine, acknowledged = node.core.state, 0
         for number, part in enumerate([*given_frames, _Frame(1, 9, 10)], 1):
             entries = [
                 (LEADERS_LOG[index - 1], command(f"o{index}"))
                 for index in range(part.start + 1, min(part.start + part.count, 10) + 1)
             ]
             frame = node.append(7, (part.start, LEADERS_LOG[part.start - 1]), entries, commit=part.commit, round=number)
-            answer = await node.answer("n2", frame, Appended)
+            answer = await node.answer("n2", frame, AppendResponse)
             if answer.success:
                 assert answer.match_index == part.start + len(entries)
                 acknowledged = max(acknowledged, answer.match_index)

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from runstate_cluster.raft.messages import Transfer
+from runstate_cluster.raft.messages import TimeoutNow
 from tests.simulation.cluster import ELECTION_TIMEOUT_MS, SimulatedCluster, simulate
 from tests.simulation.lone import LoneNode, alone
 
@@ -46,18 +46,18 @@ def test_requests_wait_while_it_is_under_way_and_go_on_when_it_is_undone() -> No
     async def scenario(node: LoneNode) -> None:
         term = await node.lead()
         ended: list[bool] = []
-        assert node.core.handover.begin(node.loop.now, ended.append)
-        assert not node.core.handover.begin(node.loop.now, ended.append)  # one at a time
-        node.core.kick()
+        assert node.core.transfer.begin(node.loop.now, ended.append)
+        assert not node.core.transfer.begin(node.loop.now, ended.append)  # one at a time
+        node.core.schedule()
         await node.turn()
-        asked = [frame for to, frame in node.take() if to == "n2" and isinstance(frame, Transfer)]
-        assert [(frame.term, frame.last_index) for frame in asked] == [(term, node.core.engine.last_index)]
-        last = node.core.engine.last_index
+        asked = [frame for to, frame in node.take() if to == "n2" and isinstance(frame, TimeoutNow)]
+        assert [(frame.term, frame.last_index) for frame in asked] == [(term, node.core.state.last_index)]
+        last = node.core.state.last_index
         operation = SimulatedCluster.operation(b"x")
         write = asyncio.ensure_future(node.replica.propose(operation, urgent=False, deadline=node.loop.now + 5))
         begun = node.loop.now
         while not ended:
-            assert node.core.engine.last_index == last
+            assert node.core.state.last_index == last
             node.acknowledge("n2")
             await asyncio.sleep(0.01)
         assert ended == [False]
@@ -65,7 +65,7 @@ def test_requests_wait_while_it_is_under_way_and_go_on_when_it_is_undone() -> No
         await node.turn()
         node.acknowledge("n2")
         assert (await write).index == last + 1
-        assert node.core.engine.is_leader
+        assert node.core.state.is_leader
 
     alone(scenario)
 
@@ -75,27 +75,27 @@ def test_the_target_is_asked_once_it_has_everything() -> None:
 
     async def scenario(node: LoneNode) -> None:
         await node.lead()
-        node.core.engine.append(b"entry")
-        assert node.core.handover.begin(node.loop.now, lambda _: None)
-        node.core.kick()
+        node.core.state.append(b"entry")
+        assert node.core.transfer.begin(node.loop.now, lambda _: None)
+        node.core.schedule()
         await node.turn()
-        assert not [frame for _, frame in node.take() if isinstance(frame, Transfer)]
-        node.core.engine.consensus.acknowledge("n2", node.core.engine.last_index)
-        node.core.handover.turn()
-        node.core.handover.turn()
-        node.journal.sync()
+        assert not [frame for _, frame in node.take() if isinstance(frame, TimeoutNow)]
+        node.core.state.consensus.acknowledge("n2", node.core.state.last_index)
+        node.core.transfer.step()
+        node.core.transfer.step()
+        node.wal.sync()
         node.core.outbox.flush()
-        assert len([frame for _, frame in node.take() if isinstance(frame, Transfer)]) == 1
+        assert len([frame for _, frame in node.take() if isinstance(frame, TimeoutNow)]) == 1
 
     alone(scenario)
 
 
 def test_there_is_nobody_to_hand_over_to() -> None:
     async def scenario(node: LoneNode) -> None:
-        assert not node.core.handover.begin(node.loop.now, lambda _: None)
+        assert not node.core.transfer.begin(node.loop.now, lambda _: None)
         await node.lead()
-        node.core.replication.progress["n2"].answered_at = float("-inf")
-        assert not node.core.handover.begin(node.loop.now, lambda _: None)
+        node.core.replication.progress["n2"].responded_at = float("-inf")
+        assert not node.core.transfer.begin(node.loop.now, lambda _: None)
 
     alone(scenario)
 
@@ -104,11 +104,11 @@ def test_a_target_that_is_gone_is_not_waited_for() -> None:
     async def scenario(node: LoneNode) -> None:
         await node.lead()
         ended: list[bool] = []
-        assert node.core.handover.begin(node.loop.now, ended.append)
+        assert node.core.transfer.begin(node.loop.now, ended.append)
         node.transport.disconnect("n2")
         await asyncio.sleep(0.06)
         assert ended == [False]
-        assert not node.core.intake.paused
-        assert not node.core.handover.begin(node.loop.now, ended.append)
+        assert not node.core.proposal_queue.paused
+        assert not node.core.transfer.begin(node.loop.now, ended.append)
 
     alone(scenario)

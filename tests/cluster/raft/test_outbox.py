@@ -2,14 +2,14 @@
 
 import pytest
 
-from runstate_cluster.raft.messages import Appended, RequestVote, Vote
-from runstate_cluster.raft.outbox import barrier
-from runstate_cluster.runtime.fatal import InvariantBroken
+from runstate_cluster.raft.messages import AppendResponse, RequestVote, Vote
+from runstate_cluster.raft.outbox import check_barrier
+from runstate_cluster.runtime.fatal import InvariantViolation
 from tests.simulation.lone import LoneNode, alone, command
 
 
-def acknowledgement(term: int, match_index: int, round: int = 1, success: bool = True) -> Appended:
-    return Appended(term, round, 1, success, match_index, 0, match_index, 0)
+def acknowledgement(term: int, match_index: int, round: int = 1, success: bool = True) -> AppendResponse:
+    return AppendResponse(term, round, 1, success, match_index, 0, match_index, 0)
 
 
 def test_the_last_acknowledgement_of_a_turn_stands_for_those_before() -> None:
@@ -40,7 +40,7 @@ def test_a_heartbeat_behind_the_end_of_an_install_takes_nothing_back() -> None:
         node.core.outbox.put("n2", acknowledgement(1, 0, round=3))
         node.core.outbox.flush()
         ((_, sent),) = node.take()
-        assert isinstance(sent, Appended)
+        assert isinstance(sent, AppendResponse)
         assert (sent.match_index, sent.round) == (5, 3)
 
     alone(scenario)
@@ -50,8 +50,8 @@ def test_a_promise_of_a_term_that_has_passed_is_dropped() -> None:
     async def scenario(node: LoneNode) -> None:
         node.core.outbox.put("n2", acknowledgement(1, 1))
         node.core.outbox.put("n3", Vote(1, True, 1, 0))
-        node.core.engine.adopt_term(2)
-        node.journal.sync()
+        node.core.state.adopt_term(2)
+        node.wal.sync()
         node.core.outbox.flush()
         assert node.take() == []
 
@@ -62,10 +62,10 @@ def test_a_promise_of_a_term_that_has_passed_is_dropped() -> None:
     ("to", "frame"),
     [("n2", acknowledgement(1, 2)), ("n2", Vote(1, True, 1, 0)), ("n2", RequestVote(1, 1, 1, 1, 0))],
 )
-def test_a_promise_that_is_not_durable_ends_the_node(to: str, frame: Appended | Vote | RequestVote) -> None:
+def test_a_promise_that_is_not_durable_ends_the_node(to: str, frame: AppendResponse | Vote | RequestVote) -> None:
     async def scenario(node: LoneNode) -> None:
         node.core.outbox.put(to, frame)
-        with pytest.raises(InvariantBroken, match="more than is durable"):
+        with pytest.raises(InvariantViolation, match="more than is durable"):
             node.core.outbox.flush()
 
     alone(scenario)
@@ -73,15 +73,15 @@ def test_a_promise_that_is_not_durable_ends_the_node(to: str, frame: Appended | 
 
 def test_the_barrier_stands_before_whoever_sends() -> None:
     async def scenario(node: LoneNode) -> None:
-        engine = node.core.engine
-        engine.journal.add(command("x"), 2, 1)
-        barrier(engine, {"type": "append_entries"})
-        barrier(engine, {"type": "pre_vote"})
+        engine = node.core.state
+        engine.wal.add(command("x"), 2, 1)
+        check_barrier(engine, {"type": "append_entries"})
+        check_barrier(engine, {"type": "pre_vote"})
         for kind in ("appended", "vote", "propose", "read_answer"):
-            with pytest.raises(InvariantBroken, match=f"a {kind} frame"):
-                barrier(engine, {"type": kind})
-        node.journal.sync()
-        barrier(engine, {"type": "vote"})
+            with pytest.raises(InvariantViolation, match=f"a {kind} frame"):
+                check_barrier(engine, {"type": kind})
+        node.wal.sync()
+        check_barrier(engine, {"type": "vote"})
         assert node.transport.before_send({"type": "vote"}) is None
 
     alone(scenario)

@@ -4,14 +4,14 @@ import asyncio
 
 import pytest
 
-from runstate_cluster.raft.messages import Propose, Refused
+from runstate_cluster.raft.messages import ProposalRejection, Propose
 from runstate_cluster.raft.proposal_queue import (
-    ENTRY_BYTES,
-    ENTRY_OPERATIONS,
-    NO_ROOM,
+    MAX_ENTRY_BYTES,
+    MAX_ENTRY_OPERATIONS,
+    MAX_QUEUED_OPERATIONS,
     NOT_LEADER,
-    WAITING_OPERATIONS,
-    Room,
+    QUEUE_FULL,
+    Capacity,
 )
 from runstate_statemachine.schema.log_entry import OPERATOR, Entry, decode_entry, decode_operation, encode_operation
 from tests.simulation.lone import LoneNode, alone
@@ -19,7 +19,7 @@ from tests.simulation.lone import LoneNode, alone
 
 def entries(node: LoneNode) -> list[Entry]:
     """Of the log after genesis, no-ops not counted."""
-    records = [command for command, _, _ in node.journal.entries(2, 1 << 30)]
+    records = [command for command, _, _ in node.wal.entries(2, 1 << 30)]
     return [decode_entry(command[1:]) for command in records if command[0] == 0x20]
 
 
@@ -40,8 +40,8 @@ def proposal(term: int, *operations: tuple[int, bool, bytes], session: int = 5, 
     return Propose(term, session, floor, list(operations))
 
 
-async def refused(node: LoneNode, frame: Propose) -> list[Refused]:
-    return [sent for _, sent in await node.tell("n3", frame) if isinstance(sent, Refused)]
+async def refused(node: LoneNode, frame: Propose) -> list[ProposalRejection]:
+    return [sent for _, sent in await node.tell("n3", frame) if isinstance(sent, ProposalRejection)]
 
 
 def test_all_that_waits_in_one_turn_is_one_entry_and_urgent_operations_come_first() -> None:
@@ -50,12 +50,12 @@ def test_all_that_waits_in_one_turn_is_one_entry_and_urgent_operations_come_firs
         operations = [(number, number % 3 == 2, named(str(number))) for number in range(9)]
         node.give("n3", proposal(term, *operations[:5]))
         node.give("n3", proposal(term, *operations[5:]))
-        node.core.intake.offer(0, True, named("own"))
+        node.core.proposal_queue.offer(0, True, named("own"))
         await node.turn()
         (entry,) = entries(node)
         assert names(entry) == ["2", "5", "8", "own", "0", "1", "3", "4", "6", "7"]
         assert entry.origins[0] == ("n3", 5, 2)
-        assert entry.origins[3] == ("n1", node.core.intake._session, 0)
+        assert entry.origins[3] == ("n1", node.core.proposal_queue._session, 0)
 
     alone(scenario)
 
@@ -63,17 +63,19 @@ def test_all_that_waits_in_one_turn_is_one_entry_and_urgent_operations_come_firs
 def test_entries_are_bounded_and_a_large_operation_goes_alone() -> None:
     async def scenario(node: LoneNode) -> None:
         term = await node.lead()
-        await node.tell("n3", proposal(term, *((number, False, named("x")) for number in range(ENTRY_OPERATIONS + 1))))
-        assert [len(entry.operations) for entry in entries(node)] == [ENTRY_OPERATIONS, 1]
+        await node.tell(
+            "n3", proposal(term, *((number, False, named("x")) for number in range(MAX_ENTRY_OPERATIONS + 1)))
+        )
+        assert [len(entry.operations) for entry in entries(node)] == [MAX_ENTRY_OPERATIONS, 1]
         node.acknowledge("n2")
         await node.turn()
-        sizes = (ENTRY_BYTES + 1, 100, ENTRY_BYTES - 100, 99)
+        sizes = (MAX_ENTRY_BYTES + 1, 100, MAX_ENTRY_BYTES - 100, 99)
         await node.tell("n3", proposal(term, *((1000 + n, False, sized(size)) for n, size in enumerate(sizes))))
         node.acknowledge("n2")
         await node.turn()
         assert [[len(op) for op in e.operations] for e in entries(node)[2:]] == [
-            [ENTRY_BYTES + 1],
-            [100, ENTRY_BYTES - 100],
+            [MAX_ENTRY_BYTES + 1],
+            [100, MAX_ENTRY_BYTES - 100],
             [99],
         ]
 
@@ -116,20 +118,20 @@ def test_an_operation_that_is_sent_again_is_appended_once() -> None:
 def test_what_is_refused_for_want_of_room_stays_refused_when_it_is_sent_again() -> None:
     async def scenario(node: LoneNode) -> None:
         term = await node.lead()
-        node.core.intake.paused = True
-        last = WAITING_OPERATIONS * 2 // 3 + 1
+        node.core.proposal_queue.paused = True
+        last = MAX_QUEUED_OPERATIONS * 2 // 3 + 1
         many = [(number, False, named("x")) for number in range(last + 1)]
         assert [frame.sequences for frame in await refused(node, proposal(term, *many))] == [[last]]
         assert await refused(node, proposal(term, (last + 1, True, named("urgent")))) == []
-        node.core.intake.paused = False
+        node.core.proposal_queue.paused = False
         (again,) = await refused(node, proposal(term, (last, False, named("x")), (last + 1, True, named("urgent"))))
-        assert (again.sequences, again.reason, again.proposed_term) == ([last], NO_ROOM, term)
+        assert (again.sequences, again.reason, again.proposed_term) == ([last], QUEUE_FULL, term)
         for _ in range(100):
             node.acknowledge("n2")
             await node.turn()
         assert sum(len(entry.operations) for entry in entries(node)) == last + 1
         await node.tell("n3", proposal(term, (last + 2, False, named("y")), floor=last + 2))
-        assert node.core.intake._sessions["n3", 5].refused == set()
+        assert node.core.proposal_queue._sessions["n3", 5].rejected == set()
 
     alone(scenario)
 
@@ -149,13 +151,15 @@ def test_whoever_does_not_lead_that_term_refuses_all_of_it() -> None:
 def test_what_waits_when_leadership_ends_is_given_back_and_never_appended() -> None:
     async def scenario(node: LoneNode) -> None:
         term = await node.lead()
-        node.core.intake.paused = True
+        node.core.proposal_queue.paused = True
         mine = asyncio.ensure_future(node.replica.propose(named("own"), urgent=False, deadline=node.loop.now + 5))
         await node.tell("n3", proposal(term, (0, False, named("a"))))
         await node.tell("n3", proposal(term, (1, False, named("b")), session=6))
         sent = await node.tell("n2", node.append(term + 1, (2, term), [], commit=2))
         back = [
-            (frame.session, frame.sequences, frame.proposed_term) for _, frame in sent if isinstance(frame, Refused)
+            (frame.session, frame.sequences, frame.proposed_term)
+            for _, frame in sent
+            if isinstance(frame, ProposalRejection)
         ]
         assert back == [(5, [0], term), (6, [1], term)]
         forwarded = [frame for to, frame in sent if to == "n2" and isinstance(frame, Propose)]
@@ -168,30 +172,30 @@ def test_what_waits_when_leadership_ends_is_given_back_and_never_appended() -> N
 
 @pytest.mark.parametrize(("urgent", "fits"), [(False, 6), (True, 9)])
 def test_a_third_of_the_room_is_kept_for_what_is_urgent(urgent: bool, fits: int) -> None:
-    room = Room(9, 1000)
-    assert [room.take(1, urgent) for _ in range(10)] == [number < fits for number in range(10)]
-    room = Room(1000, 9)
-    assert [room.take(1, urgent) for _ in range(10)] == [number < fits for number in range(10)]
+    room = Capacity(9, 1000)
+    assert [room.try_add(1, urgent) for _ in range(10)] == [number < fits for number in range(10)]
+    room = Capacity(1000, 9)
+    assert [room.try_add(1, urgent) for _ in range(10)] == [number < fits for number in range(10)]
 
 
 def test_an_empty_room_takes_what_is_larger_than_itself() -> None:
-    room = Room(9, 9)
-    assert room.take(100, False)
-    assert not room.take(1, True)
-    room.give(100)
-    assert room.take(1, False)
+    room = Capacity(9, 9)
+    assert room.try_add(100, False)
+    assert not room.try_add(1, True)
+    room.remove(100)
+    assert room.try_add(1, False)
     assert (room.operations, room.bytes) == (1, 1)
 
 
 def test_without_disk_space_new_operations_are_refused_for_good_and_urgent_ones_taken() -> None:
     async def scenario(node: LoneNode) -> None:
         term = await node.lead()
-        node.core.intake.exhausted = "the disk is full"
+        node.core.proposal_queue.exhausted = "the disk is full"
         operations = ((0, False, named("new")), (1, True, named("urgent")), (2, False, named("newer")))
         (answer,) = await refused(node, proposal(term, *operations))
         assert (answer.sequences, answer.reason, answer.exhausted) == ([0, 2], "the disk is full", True)
         assert [names(entry) for entry in entries(node)] == [["urgent"]]
-        node.core.intake.exhausted = None  # a copy that comes again stays refused
+        node.core.proposal_queue.exhausted = None  # a copy that comes again stays refused
         (answer,) = await refused(node, proposal(term, *operations))
         assert (answer.sequences, answer.exhausted) == ([0, 2], False)
         assert len(entries(node)) == 1
@@ -204,7 +208,7 @@ def test_a_copy_of_what_was_taken_is_not_refused_for_want_of_disk_space() -> Non
         term = await node.lead()
         frame = proposal(term, (0, False, named("taken")))
         assert await refused(node, frame) == []
-        node.core.intake.exhausted = "the disk is full"
+        node.core.proposal_queue.exhausted = "the disk is full"
         assert await refused(node, frame) == []  # its caller would be told that it is not applied
         assert len(entries(node)) == 1
 

@@ -7,9 +7,9 @@ from unittest.mock import Mock
 import pytest
 
 from runstate_cluster.node import OutcomeUnknown, Unavailable
-from runstate_cluster.raft.messages import AppendEntries, Propose, Refused
-from runstate_cluster.raft.proposal_queue import NO_ROOM, NOT_LEADER, WAITING_OPERATIONS
-from runstate_cluster.raft.proposer import HELD_OPERATIONS, OPERATION_BYTES, SENT_BYTES
+from runstate_cluster.raft.messages import AppendEntries, ProposalRejection, Propose
+from runstate_cluster.raft.proposal_queue import MAX_QUEUED_OPERATIONS, NOT_LEADER, QUEUE_FULL
+from runstate_cluster.raft.proposer import MAX_HELD_OPERATIONS, MAX_OPERATION_BYTES, MAX_PENDING_BYTES
 from runstate_cluster.runtime.interfaces import Message
 from runstate_cluster.transport.peers import BUFFER_MAX_BYTES
 from runstate_statemachine.machine import Outcome
@@ -90,7 +90,7 @@ def test_an_entry_of_a_later_term_tells_that_it_was_not_applied() -> None:
         assert proposals(node, "n3") == []  # not applied yet
         node.give("n3", node.append(4, (3, 4), [], commit=3))
         await node.turn()
-        node.core.kick()
+        node.core.schedule()
         await node.turn()
         assert proposals(node, "n3") == [(4, [1])]
         await node.tell("n3", node.append(4, (3, 4), [(4, entry_of(node, 1))], commit=4))
@@ -118,7 +118,7 @@ def test_what_is_refused_waits_again_and_is_not_sent_to_the_same_leadership() ->
         await node.turn()
         node.take()
         session = node.core.proposer._session
-        await node.tell("n2", Refused(4, 3, session, [0], NOT_LEADER))
+        await node.tell("n2", ProposalRejection(4, 3, session, [0], NOT_LEADER))
         await asyncio.sleep(0.5)
         assert proposals(node) == []
         with pytest.raises(Unavailable):
@@ -133,7 +133,7 @@ def test_what_is_refused_for_want_of_room_is_tried_again_with_the_next_tick() ->
         waiting = propose(node)
         await node.turn()
         node.take()
-        await node.tell("n2", Refused(3, 3, node.core.proposer._session, [0], NO_ROOM))
+        await node.tell("n2", ProposalRejection(3, 3, node.core.proposer._session, [0], QUEUE_FULL))
         assert proposals(node) == []
         await asyncio.sleep(0.06)
         assert proposals(node) == [(3, [1])]
@@ -155,7 +155,7 @@ def test_after_a_reconnection_all_is_sent_again_in_order_and_once() -> None:
         node.transport.connect("n2")
         await node.turn()
         assert proposals(node) == [(3, [0, 1, 2])]
-        node.core.kick()
+        node.core.schedule()
         await node.turn()
         assert proposals(node) == []
         for task in waiting:
@@ -175,7 +175,7 @@ def test_a_refusal_of_the_second_copy_says_nothing_of_the_first() -> None:
         node.transport.connect("n2")
         await node.turn()
         assert proposals(node) == [(3, [0]), (3, [0])]
-        await node.tell("n2", Refused(4, 3, node.core.proposer._session, [0], NOT_LEADER))
+        await node.tell("n2", ProposalRejection(4, 3, node.core.proposer._session, [0], NOT_LEADER))
         await node.tell("n3", node.append(4, (2, 3), [], commit=2))
         assert proposals(node, "n3") == []
         await node.tell("n3", node.append(4, (2, 3), [(3, entry_of(node, 0)), (4, b"\x01")], commit=4))
@@ -190,9 +190,9 @@ def test_refusals_for_another_process_or_an_older_tag_are_ignored() -> None:
         waiting = propose(node, 0.3)
         await node.turn()
         session = node.core.proposer._session
-        await node.tell("n2", Refused(3, 3, session + 1, [0], NO_ROOM))
-        await node.tell("n2", Refused(3, 2, session, [0], NO_ROOM))
-        await node.tell("n2", Refused(3, 3, session, [7], NO_ROOM))
+        await node.tell("n2", ProposalRejection(3, 3, session + 1, [0], QUEUE_FULL))
+        await node.tell("n2", ProposalRejection(3, 2, session, [0], QUEUE_FULL))
+        await node.tell("n2", ProposalRejection(3, 3, session, [7], QUEUE_FULL))
         with pytest.raises(OutcomeUnknown):
             await waiting
 
@@ -208,7 +208,7 @@ def test_operations_of_an_earlier_life_settle_nobody() -> None:
         waiting = propose(node, 0.3)
         await node.turn()
         await node.tell("n2", node.append(3, (2, 3), [(3, old)], commit=3))
-        assert node.core.engine.applied_index == 3
+        assert node.core.state.applied_index == 3
         with pytest.raises(OutcomeUnknown):
             await waiting
 
@@ -223,7 +223,7 @@ def test_a_caller_that_gave_up_is_not_sent_if_it_was_not_yet() -> None:
         await follow(node)
         await node.turn()
         assert proposals(node) == []
-        assert node.core.proposer._room.operations == 0
+        assert node.core.proposer._held_capacity.operations == 0
 
     alone(scenario)
 
@@ -231,22 +231,22 @@ def test_a_caller_that_gave_up_is_not_sent_if_it_was_not_yet() -> None:
 def test_at_the_leader_what_waits_past_its_deadline_is_taken_back() -> None:
     async def scenario(node: LoneNode) -> None:
         await node.lead()
-        node.core.intake.paused = True
+        node.core.proposal_queue.paused = True
         with pytest.raises(Unavailable):
             await propose(node, 0.1)
-        node.core.intake.paused = False
-        last = node.core.engine.last_index
-        node.core.kick()
+        node.core.proposal_queue.paused = False
+        last = node.core.state.last_index
+        node.core.schedule()
         await node.turn()
-        assert node.core.engine.last_index == last
+        assert node.core.state.last_index == last
 
     alone(scenario)
 
 
 def fill_the_leader(node: LoneNode, term: int) -> None:
     """As much new work of n3 as there is room for."""
-    node.core.intake.paused = True
-    usual = [(number, False, OPERATION) for number in range(WAITING_OPERATIONS * 2 // 3 + 1)]
+    node.core.proposal_queue.paused = True
+    usual = [(number, False, OPERATION) for number in range(MAX_QUEUED_OPERATIONS * 2 // 3 + 1)]
     node.give("n3", Propose(term, 5, 0, usual))
 
 
@@ -258,10 +258,10 @@ def test_at_the_leader_no_new_work_without_room_stands_before_a_renewal() -> Non
         assert node.core.proposer._paused
         urgent = asyncio.ensure_future(node.replica.propose(OPERATION, urgent=True, deadline=node.loop.now + 5))
         await asyncio.sleep(0.1)
-        node.core.intake.paused = False
-        node.core.kick()
+        node.core.proposal_queue.paused = False
+        node.core.schedule()
         await node.turn()
-        (entry,) = [decode_entry(command[1:]) for command, _, _ in node.journal.entries(3, 1)]
+        (entry,) = [decode_entry(command[1:]) for command, _, _ in node.wal.entries(3, 1)]
         assert entry.origins[0][0] == "n1"
         node.acknowledge("n2")
         await node.turn()
@@ -275,15 +275,15 @@ def test_at_the_leader_no_new_work_without_room_stands_before_a_renewal() -> Non
 def test_many_that_expire_together_at_the_leader_are_taken_back_in_one_go() -> None:
     async def scenario(node: LoneNode) -> None:
         term = await node.lead()
-        node.core.intake.paused = True
+        node.core.proposal_queue.paused = True
         waiting = [propose(node, 0.2) for _ in range(2000)]
         node.give("n3", Propose(term, 5, 0, [(number, False, OPERATION) for number in range(19_000)]))
         await node.turn()
         assert node.core.proposer._pending
-        withdraw = node.core.intake.withdraw = Mock(wraps=node.core.intake.withdraw)
+        withdraw = node.core.proposal_queue.withdraw = Mock(wraps=node.core.proposal_queue.withdraw)
         await asyncio.wait(waiting)
         assert {str(task.exception()) for task in waiting} == {"the operation waited at the leader until its deadline"}
-        assert node.core.intake._room.operations == 19_000
+        assert node.core.proposal_queue._capacity.operations == 19_000
         assert [len(call.args[0]) for call in withdraw.call_args_list if call.args[0]] == [2000]
 
     alone(scenario)
@@ -302,7 +302,7 @@ def test_what_is_on_its_way_fits_into_a_connection_also_after_it_broke() -> None
         def sent() -> list[int]:
             frames = [frame for to, frame in node.take() if to == "n2" and isinstance(frame, Propose)]
             operations = [operation for frame in frames for operation in frame.operations]
-            assert sum(len(data) for _, _, data in operations) <= SENT_BYTES < BUFFER_MAX_BYTES * 2 // 3
+            assert sum(len(data) for _, _, data in operations) <= MAX_PENDING_BYTES < BUFFER_MAX_BYTES * 2 // 3
             return [sequence for sequence, _, _ in operations]
 
         await node.turn()
@@ -327,10 +327,10 @@ def test_what_is_on_its_way_fits_into_a_connection_also_after_it_broke() -> None
 
 def test_what_is_held_is_bounded() -> None:
     async def scenario(node: LoneNode) -> None:
-        waiting = [propose(node) for _ in range(HELD_OPERATIONS)]
+        waiting = [propose(node) for _ in range(MAX_HELD_OPERATIONS)]
         await node.turn()
         turned_away = [task for task in waiting if task.done()]
-        assert len(turned_away) == HELD_OPERATIONS - (HELD_OPERATIONS * 2 // 3 + 1)
+        assert len(turned_away) == MAX_HELD_OPERATIONS - (MAX_HELD_OPERATIONS * 2 // 3 + 1)
         assert all(isinstance(task.exception(), Unavailable) for task in turned_away)
         urgent = node.replica.propose(OPERATION, urgent=True, deadline=node.loop.now + 5)
         waiting.append(asyncio.ensure_future(urgent))
@@ -339,7 +339,7 @@ def test_what_is_held_is_bounded() -> None:
         for task in waiting:
             task.cancel()
         with pytest.raises(ValueError, match="at most"):
-            await node.replica.propose(bytes(OPERATION_BYTES + 1), urgent=True, deadline=node.loop.now + 5)
+            await node.replica.propose(bytes(MAX_OPERATION_BYTES + 1), urgent=True, deadline=node.loop.now + 5)
 
     alone(scenario)
 
@@ -347,7 +347,7 @@ def test_what_is_held_is_bounded() -> None:
 def test_the_largest_operations_pass_in_numbers() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()
-        big = bytes(OPERATION_BYTES - 200)
+        big = bytes(MAX_OPERATION_BYTES - 200)
 
         async def write(node_id: str) -> Outcome:
             from runstate_statemachine.schema.log_entry import OPERATOR, encode_operation
@@ -377,7 +377,7 @@ def test_a_node_that_stops_tells_everybody_who_waits() -> None:
         await follow(node)
         sent = propose(node)
         await node.turn()
-        node.core.proposer._barred_term = 3
+        node.core.proposer._deposed_term = 3
         unsent = propose(node)
         await node.turn()
         node.replica.crash()
@@ -434,8 +434,8 @@ def test_append_entries_leave_before_the_leaders_own_sync() -> None:
         node.transport.send = send  # type: ignore[method-assign,assignment]
         waiting = propose(node, 0.1)
         await node.turn()
-        assert durable == [node.core.engine.last_index - 1]
-        assert node.disk.records[-1][1] == node.core.engine.last_index
+        assert durable == [node.core.state.last_index - 1]
+        assert node.disk.records[-1][1] == node.core.state.last_index
         assert [frame for _, frame in node.take() if isinstance(frame, AppendEntries)]
         with pytest.raises(OutcomeUnknown):
             await waiting

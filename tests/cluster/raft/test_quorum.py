@@ -7,11 +7,11 @@ MEMBERS = {"n1": 1, "n2": 2, "n3": 3}
 
 def test_only_listed_incarnations_count() -> None:
     quorum = Quorum(lambda: MEMBERS, "n1", 1)
-    assert quorum.lists_me
-    assert quorum.lists("n2", 2)
-    assert not quorum.lists("n2", 3)
-    assert not quorum.lists("n9", 0)
-    assert not Quorum(lambda: MEMBERS, "n1", 9).lists_me
+    assert quorum.self_is_voter
+    assert quorum.is_voter("n2", 2)
+    assert not quorum.is_voter("n2", 3)
+    assert not quorum.is_voter("n9", 0)
+    assert not Quorum(lambda: MEMBERS, "n1", 9).self_is_voter
 
 
 def test_a_majority_is_a_set() -> None:
@@ -40,5 +40,5 @@ def test_the_list_is_that_of_the_moment() -> None:
     members = dict(MEMBERS)
     quorum = Quorum(lambda: members, "n1", 1)
     members["n3"] = 33
-    assert not quorum.lists("n3", 3)
-    assert quorum.lists("n3", 33)
+    assert not quorum.is_voter("n3", 3)
+    assert quorum.is_voter("n3", 33)

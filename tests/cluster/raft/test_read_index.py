@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from runstate_cluster.node import Unavailable
-from runstate_cluster.raft.messages import AppendEntries, ReadAnswer, ReadIndex
+from runstate_cluster.raft.messages import AppendEntries, ReadIndex, ReadIndexResponse
 from tests.simulation.cluster import SimulatedCluster, simulate
 from tests.simulation.lone import LoneNode, alone
 
@@ -34,7 +34,7 @@ def test_a_leader_waits_for_a_round_that_left_after_the_question() -> None:
         assert not reading.done()
         node.acknowledge("n2", round=asked_in + 1)  # the frame to n2 is the first of the round
         await node.turn()
-        assert await reading == node.core.engine.applied_index
+        assert await reading == node.core.state.applied_index
 
     alone(scenario)
 
@@ -67,7 +67,7 @@ def test_a_follower_asks_once_a_turn_and_waits_until_it_has_applied_so_far() -> 
         readers = [read(node) for _ in range(3)]
         await node.turn()
         (number,) = questions(node, "n2")
-        await node.tell("n2", ReadAnswer(3, number, 2))
+        await node.tell("n2", ReadIndexResponse(3, number, 2))
         assert not readers[0].done()
         await node.tell("n2", node.append(3, (2, 3), [], commit=2))
         assert [await task for task in readers] == [2, 2, 2]
@@ -88,14 +88,14 @@ def test_the_next_leader_and_a_new_connection_are_asked_again() -> None:
         for _ in range(6):  # an answer may be lost in other ways
             await asyncio.sleep(0.1)
             node.give("n2", node.append(3, (2, 3), [], commit=2))
-        node.core.kick()
+        node.core.schedule()
         await node.turn()
         assert len(questions(node, "n2")) == 1
         node.give("n3", node.append(4, (2, 3), [(4, b"\x01")], commit=2))
-        node.core.kick()
+        node.core.schedule()
         await node.turn()
         (number,) = questions(node, "n3")
-        await node.tell("n3", ReadAnswer(4, number, 2))
+        await node.tell("n3", ReadIndexResponse(4, number, 2))
         assert await reading == 2
 
     alone(scenario)
@@ -114,10 +114,10 @@ def test_the_answer_to_a_process_that_has_ended_is_none_for_the_next() -> None:
         reading = read(node)
         await node.turn()
         (number,) = questions(node, "n2")
-        await node.tell("n2", ReadAnswer(3, old, 2))
+        await node.tell("n2", ReadIndexResponse(3, old, 2))
         await node.turn()
         assert not reading.done()
-        await node.tell("n2", ReadAnswer(3, number, 2))
+        await node.tell("n2", ReadIndexResponse(3, number, 2))
         assert await reading == 2
 
     alone(scenario)
@@ -125,13 +125,13 @@ def test_the_answer_to_a_process_that_has_ended_is_none_for_the_next() -> None:
 
 def test_who_does_not_lead_sends_the_asker_on() -> None:
     async def scenario(node: LoneNode) -> None:
-        answer = await node.answer("n3", ReadIndex(1, 7), ReadAnswer)
+        answer = await node.answer("n3", ReadIndex(1, 7), ReadIndexResponse)
         assert (answer.number, answer.index) == (7, 0)
         term = await node.lead()
-        assert (await node.answer("n3", ReadIndex(term - 1, 8), ReadAnswer)).index == 0
-        assert [f for _, f in await node.tell("n3", ReadIndex(term, 9)) if isinstance(f, ReadAnswer)] == []
+        assert (await node.answer("n3", ReadIndex(term - 1, 8), ReadIndexResponse)).index == 0
+        assert [f for _, f in await node.tell("n3", ReadIndex(term, 9)) if isinstance(f, ReadIndexResponse)] == []
         sent = await node.tell("n2", node.append(term + 1, (2, term), [], commit=2))
-        assert ("n3", ReadAnswer(term, 9, 0)) in sent
+        assert ("n3", ReadIndexResponse(term, 9, 0)) in sent
 
     alone(scenario)
 

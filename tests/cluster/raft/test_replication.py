@@ -2,15 +2,15 @@
 
 import asyncio
 
-from runstate_cluster.raft.messages import Appended, AppendEntries, Expelled
-from runstate_cluster.raft.proposal_queue import IN_FLIGHT
-from runstate_cluster.raft.replication import NEWS_S, WINDOW_BYTES, WINDOW_FRAMES, Progress
+from runstate_cluster.raft.messages import AppendEntries, AppendResponse, Expulsion
+from runstate_cluster.raft.proposal_queue import MAX_IN_FLIGHT
+from runstate_cluster.raft.replication import COMMIT_NOTICE_DELAY_S, WINDOW_BYTES, WINDOW_FRAMES, Progress
 from tests.simulation.cluster import SimulatedCluster, simulate
 from tests.simulation.lone import INCARNATIONS, LoneNode, alone, command
 
 
 def refuse(node: LoneNode, peer: str, round: int, last_index: int, hint: int) -> None:
-    node.give(peer, Appended(node.core.engine.term, round, INCARNATIONS[peer], False, 0, hint, last_index, 0))
+    node.give(peer, AppendResponse(node.core.state.term, round, INCARNATIONS[peer], False, 0, hint, last_index, 0))
 
 
 def progress(node: LoneNode, peer: str) -> Progress:
@@ -34,8 +34,8 @@ def test_a_follower_that_does_not_answer_costs_a_bounded_window() -> None:
         await node.turn()
         node.acknowledge("n3", 2)
         await node.turn()
-        assert WINDOW_BYTES <= progress(node, "n3").unanswered_bytes < WINDOW_BYTES + (1 << 20)
-        assert len(progress(node, "n3").unanswered) <= WINDOW_FRAMES
+        assert WINDOW_BYTES <= progress(node, "n3").in_flight_bytes < WINDOW_BYTES + (1 << 20)
+        assert len(progress(node, "n3").in_flight) <= WINDOW_FRAMES
         node.take()
         for _ in range(10):
             await asyncio.sleep(0.05)
@@ -50,11 +50,11 @@ def test_a_follower_that_does_not_answer_costs_a_bounded_window() -> None:
 def test_small_frames_are_bounded_by_their_number() -> None:
     async def scenario(node: LoneNode) -> None:
         await node.lead()
-        node.acknowledge("n3", node.core.engine.last_index)
+        node.acknowledge("n3", node.core.state.last_index)
         for number in range(3 * WINDOW_FRAMES):
-            node.core.engine.append(b"entry %d" % number)
+            node.core.state.append(b"entry %d" % number)
             node.core.replication.send(node.loop.now)
-        assert len(progress(node, "n3").unanswered) == WINDOW_FRAMES
+        assert len(progress(node, "n3").in_flight) == WINDOW_FRAMES
         node.replica.crash()
 
     alone(scenario)
@@ -79,12 +79,12 @@ def test_a_follower_that_is_behind_is_found_in_a_few_probes_and_caught_up() -> N
 def test_commit_needs_a_majority_and_the_own_disk() -> None:
     async def scenario(node: LoneNode) -> None:
         await node.lead()
-        engine = node.core.engine
+        engine = node.core.state
         index = engine.append(b"entry")
-        assert node.journal.dirty
+        assert node.wal.dirty
         node.acknowledge("n2", index)
         assert not node.core.replication.advance_commit()
-        node.journal.sync()
+        node.wal.sync()
         assert node.core.replication.advance_commit()
         assert engine.commit_index == index
         node.replica.crash()
@@ -97,12 +97,12 @@ def test_a_late_acknowledgement_takes_nothing_back() -> None:
 
     async def scenario(node: LoneNode) -> None:
         await node.lead()
-        engine, progress = node.core.engine, node.core.replication.progress["n2"]
+        engine, progress = node.core.state, node.core.replication.progress["n2"]
         before, index = engine.last_index, engine.append(b"entry")
         node.acknowledge("n2", index, round=9)
         node.acknowledge("n2", before, round=8)
         assert (progress.match_index, progress.next_index) == (index, index + 1)
-        node.journal.sync()
+        node.wal.sync()
         assert node.core.replication.advance_commit()
         assert engine.commit_index == index
         node.replica.crash()
@@ -114,7 +114,7 @@ def test_entries_of_an_earlier_term_are_committed_only_with_one_of_the_own_term(
     async def scenario(node: LoneNode) -> None:
         log_of(node, 5, 1)
         await node.restart()
-        engine = node.core.engine
+        engine = node.core.state
         assert engine.commit_index == 1
         await node.lead()
         assert engine.commit_index == 7
@@ -125,12 +125,12 @@ def test_entries_of_an_earlier_term_are_committed_only_with_one_of_the_own_term(
     async def older_only(node: LoneNode) -> None:
         log_of(node, 5, 1)
         await node.restart()
-        replication, engine = node.core.replication, node.core.engine
+        replication, engine = node.core.replication, node.core.state
         engine.consensus.start_election()
-        engine.journal.sync()
+        engine.wal.sync()
         engine.become_leader()
         node.core.leadership.begin(node.loop.now)
-        engine.journal.sync()
+        engine.wal.sync()
         node.acknowledge("n2", 6, round=1)  # all of term 1, but not the no-op
         assert not replication.advance_commit()
         assert engine.commit_index == 1
@@ -147,18 +147,18 @@ def test_a_follower_whose_disk_lost_what_it_acknowledged_is_refused_and_counts_n
         log_of(node, 5, 1)
         await node.restart()
         term = await node.lead()
-        last = node.core.engine.last_index
+        last = node.core.state.last_index
         node.transport.disconnect("n2")
         node.transport.connect("n2")
         await node.turn()
         refuse(node, "n2", node.core.replication.round, 3, 4)
         await node.turn()
-        told = [frame for to, frame in node.take() if to == "n2" and isinstance(frame, Expelled)]
+        told = [frame for to, frame in node.take() if to == "n2" and isinstance(frame, Expulsion)]
         assert len(told) == 1
         assert told[0].term == term
         assert f"acknowledged {last}" in told[0].reason
-        index = node.core.engine.append(b"entry")
-        node.journal.sync()
+        index = node.core.state.append(b"entry")
+        node.wal.sync()
         node.acknowledge("n2", index)
         assert not node.core.replication.advance_commit()
         node.replica.crash()
@@ -196,10 +196,10 @@ def test_a_node_that_came_back_with_another_disk_starts_anew() -> None:
         await node.restart()
         term = await node.lead()
         assert progress(node, "n2").match_index == 7
-        node.give("n2", Appended(term, node.core.replication.round, 4711, False, 0, 2, 1, 0))
+        node.give("n2", AppendResponse(term, node.core.replication.round, 4711, False, 0, 2, 1, 0))
         assert progress(node, "n2").match_index == 0
         assert not progress(node, "n2").expelled
-        assert node.core.replication.answered_since(0.0) == set()
+        assert node.core.replication.responded_since(0.0) == set()
 
     alone(scenario)
 
@@ -212,7 +212,7 @@ def test_followers_learn_of_a_commit_at_once() -> None:
             await cluster.write(leader.id, b"w%d" % number)
             begun = cluster.loop.now
             await cluster.until(cluster.settled)
-            assert cluster.loop.now - begun < NEWS_S + 0.004
+            assert cluster.loop.now - begun < COMMIT_NOTICE_DELAY_S + 0.004
 
     simulate(scenario)
 
@@ -224,13 +224,13 @@ def test_entries_in_flight_are_two_and_frames_may_be_lost_at_any_time() -> None:
 
         def watch(sender: str, receiver: str, message: object) -> None:
             nonlocal deepest
-            engine = leader.core.engine
+            engine = leader.core.state
             deepest = max(deepest, engine.last_index - engine.commit_index)
 
         cluster.network.watchers.append(watch)
         writes = [asyncio.ensure_future(cluster.write(leader.id, b"w%d" % number)) for number in range(5000)]
         await asyncio.gather(*writes)
-        assert deepest == IN_FLIGHT
+        assert deepest == MAX_IN_FLIGHT
         assert leader.running.metrics.entries_proposed <= 12
 
     simulate(scenario)

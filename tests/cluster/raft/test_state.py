@@ -7,8 +7,8 @@ from pathlib import Path
 import pysyncobj
 import pytest
 
-from runstate_cluster.raft.state import Engine, Role
-from runstate_cluster.runtime.fatal import InvariantBroken
+from runstate_cluster.raft.state import RaftState, Role
+from runstate_cluster.runtime.fatal import InvariantViolation
 from tests.cluster.support.raft_state import elect, make_engine
 from tests.simulation.lone import command
 
@@ -54,44 +54,44 @@ def test_a_restarted_node_believes_its_own_commit_index_as_far_as_its_log_goes()
 
 
 def test_an_empty_journal_is_refused_and_no_entry_is_made_up() -> None:
-    with pytest.raises(InvariantBroken, match="genesis"):
+    with pytest.raises(InvariantViolation, match="genesis"):
         make_engine(0)
 
 
-def _forbidden() -> list[Callable[[Engine], object]]:
-    def votes_twice(engine: Engine) -> None:
+def _forbidden() -> list[Callable[[RaftState], object]]:
+    def votes_twice(engine: RaftState) -> None:
         engine._raft.log.setCurrentTerm(engine.term, "n2")
         engine._raft.log.setCurrentTerm(engine.term, "n3")
 
-    def follows_two(engine: Engine) -> None:
+    def follows_two(engine: RaftState) -> None:
         engine.follow("n2")
         engine.follow("n3")
 
-    def leads_and_follows(engine: Engine) -> None:
+    def leads_and_follows(engine: RaftState) -> None:
         elect(engine)
         engine.follow("n2")
 
-    def leads_before_its_vote_is_durable(engine: Engine) -> None:
+    def leads_before_its_vote_is_durable(engine: RaftState) -> None:
         engine.consensus.start_election()
         engine.become_leader()
 
-    def counts_an_entry_of_an_earlier_term(engine: Engine) -> None:
+    def counts_an_entry_of_an_earlier_term(engine: RaftState) -> None:
         elect(engine)
         engine._raft.tick = lambda voters: engine._raft.set_commit_index(5)
         engine.consensus.advance_commit([])
 
-    def has_less_applied_than_before(engine: Engine) -> None:
+    def has_less_applied_than_before(engine: RaftState) -> None:
         engine.apply_committed(lambda index, term, command: None, lambda: True)
         engine.check_order()
         engine.applied_index -= 1
         engine.check_order()
 
-    def has_less_committed_than_before(engine: Engine) -> None:
+    def has_less_committed_than_before(engine: RaftState) -> None:
         engine.check_order()
         engine._raft.commit_index -= 1
         engine.check_order()
 
-    def has_more_applied_than_committed(engine: Engine) -> None:
+    def has_more_applied_than_committed(engine: RaftState) -> None:
         engine.applied_index = engine.commit_index + 1
         engine.check_order()
 
@@ -108,9 +108,9 @@ def _forbidden() -> list[Callable[[Engine], object]]:
         lambda engine: engine.adopt_term(engine.term),
         lambda engine: engine._raft.set_commit_index(engine.commit_index - 1),
         lambda engine: engine._raft.set_commit_index(engine.last_index + 1),
-        lambda engine: engine.trim_to(engine.applied_index + 1),
-        lambda engine: engine.jump_to(engine.commit_index),
-        lambda engine: engine.jump_to(engine.last_index + 1),
+        lambda engine: engine.compact_to(engine.applied_index + 1),
+        lambda engine: engine.advance_to_snapshot(engine.commit_index),
+        lambda engine: engine.advance_to_snapshot(engine.last_index + 1),
         lambda engine: engine.append(b"entry"),
         lambda engine: engine._raft.log.add(b"x", engine.last_index + 2, 1),
         lambda engine: engine._raft.log.add(b"x", engine.last_index + 1, 2),
@@ -118,8 +118,8 @@ def _forbidden() -> list[Callable[[Engine], object]]:
 
 
 @pytest.mark.parametrize("step", _forbidden())
-def test_what_raft_forbids_is_refused(step: Callable[[Engine], object]) -> None:
-    with pytest.raises(InvariantBroken):
+def test_what_raft_forbids_is_refused(step: Callable[[RaftState], object]) -> None:
+    with pytest.raises(InvariantViolation):
         step(make_engine(5, 3))
 
 
@@ -130,17 +130,17 @@ def test_a_node_goes_on_behind_the_entry_of_its_image() -> None:
     engine._raft.set_commit_index(8)
     engine.apply_committed(lambda index, term, command: applied.append(index), lambda: True)
     assert applied == [7, 8]
-    engine.trim_to(7)
+    engine.compact_to(7)
     assert (engine.first_index, engine.last_index) == (7, 9)
-    engine.trim_to(7)
-    with pytest.raises(InvariantBroken, match="would be trimmed to 6"):
-        engine.trim_to(6)
-    engine.jump_to(9)
+    engine.compact_to(7)
+    with pytest.raises(InvariantViolation, match="would be trimmed to 6"):
+        engine.compact_to(6)
+    engine.advance_to_snapshot(9)
     assert (engine.applied_index, engine.commit_index) == (9, 9)
 
 
 def test_an_image_of_an_entry_that_is_not_in_the_log_is_refused() -> None:
-    with pytest.raises(InvariantBroken, match="not in the log"):
+    with pytest.raises(InvariantViolation, match="not in the log"):
         make_engine(5, 3, applied_index=6)
 
 

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from runstate_cluster.node import HandoverRefused, Unavailable
-from runstate_cluster.raft.messages import HandOver, NotHandedOver, Transfer
+from runstate_cluster.node import TransferRejected, Unavailable
+from runstate_cluster.raft.messages import TimeoutNow, TransferFailure, TransferRequest
 from tests.simulation.cluster import SimulatedCluster, SimulatedNode, simulate
 from tests.simulation.lone import LoneNode, alone
 
@@ -29,7 +29,7 @@ def test_the_named_member_leads_and_nothing_is_lost(through: str) -> None:
             leader = await cluster.elected()
             target, third = followers(cluster, leader)
             asked = {"the leader": leader, "the target": target, "the third": third}[through]
-            term = leader.core.engine.term
+            term = leader.core.state.term
             writes = [
                 asyncio.ensure_future(cluster.write(cluster.ids[place % 3], b"%d-%d" % (number, place)))
                 for place in range(60)
@@ -39,7 +39,7 @@ def test_the_named_member_leads_and_nothing_is_lost(through: str) -> None:
             assert cluster.loop.now - begun < 0.2
             await asyncio.gather(*writes)
             assert (await cluster.elected()) is target
-            assert target.core.engine.term == term + 1  # one election, and everybody voted
+            assert target.core.state.term == term + 1  # one election, and everybody voted
         await cluster.until(cluster.settled)
         cluster.check_log()
 
@@ -60,11 +60,11 @@ def test_without_a_name_the_follower_that_is_furthest_leads() -> None:
 def test_who_leads_already_stays() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
-        term = leader.core.engine.term
+        term = leader.core.state.term
         for asked in cluster.nodes.values():
-            await cluster.until(lambda asked=asked: asked.core.engine.leader_id == leader.id)  # type: ignore[misc]
+            await cluster.until(lambda asked=asked: asked.core.state.leader_id == leader.id)  # type: ignore[misc]
             assert await transfer(cluster, asked, leader.id) == leader.id
-        assert leader.core.engine.term == term
+        assert leader.core.state.term == term
 
     simulate(scenario)
 
@@ -77,10 +77,10 @@ def test_it_is_refused_at_once_where_it_cannot_be() -> None:
         await asyncio.sleep(1.0)
         for asked in (leader, other):
             begun = cluster.loop.now
-            with pytest.raises(HandoverRefused, match=f"{gone.id} does not follow at the moment"):
+            with pytest.raises(TransferRejected, match=f"{gone.id} does not follow at the moment"):
                 await transfer(cluster, asked, gone.id)
             assert cluster.loop.now - begun < 0.2
-        assert leader.core.leads()
+        assert leader.core.is_active_leader()
         await cluster.write(other.id, b"x")
 
     simulate(scenario)
@@ -89,7 +89,7 @@ def test_it_is_refused_at_once_where_it_cannot_be() -> None:
 def test_a_cluster_of_one_has_nobody_to_hand_over_to() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
-        with pytest.raises(HandoverRefused, match="no other member"):
+        with pytest.raises(TransferRejected, match="no other member"):
             await transfer(cluster, leader, None)
 
     simulate(scenario, size=1)
@@ -112,7 +112,7 @@ def test_one_that_is_undone_is_told_and_work_goes_on() -> None:
             with pytest.raises(Unavailable, match=r"in time|leads now"):
                 await wish
             await cluster.elected()
-            if not leader.core.engine.is_leader:
+            if not leader.core.state.is_leader:
                 break  # the target's higher term was seen, and somebody was elected anew
         assert write is not None
         await write
@@ -159,23 +159,23 @@ def test_a_node_that_stops_keeps_nobody_waiting() -> None:
 
 def test_the_leader_answers_only_where_it_comes_to_nothing() -> None:
     async def scenario(node: LoneNode) -> None:
-        frame = HandOver(1, 5, None)
-        answer = await node.answer("n3", frame, NotHandedOver)
+        frame = TransferRequest(1, 5, None)
+        answer = await node.answer("n3", frame, TransferFailure)
         assert (answer.number, answer.reason, answer.final) == (5, "n1 does not lead", False)
         term = await node.lead()
-        answer = await node.answer("n3", HandOver(term, 6, "n3"), NotHandedOver)  # it has never answered
+        answer = await node.answer("n3", TransferRequest(term, 6, "n3"), TransferFailure)  # it has never answered
         assert (answer.number, answer.final) == (6, True)
-        sent = [frame for _, frame in await node.tell("n3", HandOver(term, 7, "n2"))]
-        assert any(isinstance(frame, Transfer) for frame in sent)
-        assert not any(isinstance(frame, NotHandedOver) for frame in sent)
-        answer = await node.answer("n3", HandOver(term, 8, None), NotHandedOver)
+        sent = [frame for _, frame in await node.tell("n3", TransferRequest(term, 7, "n2"))]
+        assert any(isinstance(frame, TimeoutNow) for frame in sent)
+        assert not any(isinstance(frame, TransferFailure) for frame in sent)
+        answer = await node.answer("n3", TransferRequest(term, 8, None), TransferFailure)
         assert (answer.reason, answer.final) == ("leadership is being handed over to n2 already", True)
         node.take()
-        undone: list[NotHandedOver] = []
+        undone: list[TransferFailure] = []
         while not undone:
             node.acknowledge("n2")
             await asyncio.sleep(0.01)
-            undone = [frame for to, frame in node.take() if to == "n3" and isinstance(frame, NotHandedOver)]
+            undone = [frame for to, frame in node.take() if to == "n3" and isinstance(frame, TransferFailure)]
         assert [(frame.number, frame.reason, frame.final) for frame in undone] == [
             (7, "n2 did not take over in time; n1 leads on", False)
         ]

@@ -5,9 +5,9 @@ from itertools import pairwise
 
 import pytest
 
-from runstate_cluster.raft.messages import Appended
+from runstate_cluster.raft.messages import AppendResponse
 from runstate_cluster.replica.applier import SLICE_S
-from runstate_statemachine.machine import Applied, Machine
+from runstate_statemachine.machine import ApplyResult, Machine
 from runstate_statemachine.schema.log_entry import Entry
 from tests.simulation.lone import LoneNode, alone, command
 
@@ -16,7 +16,7 @@ def test_a_long_log_is_applied_in_slices_and_others_are_answered_between(monkeyp
     async def scenario(node: LoneNode) -> None:
         original, cost_s = Machine.apply, 0.004
 
-        def slow(machine: Machine, index: int, entry: Entry) -> Applied:
+        def slow(machine: Machine, index: int, entry: Entry) -> ApplyResult:
             node.loop.now += cost_s
             return original(machine, index, entry)
 
@@ -24,15 +24,15 @@ def test_a_long_log_is_applied_in_slices_and_others_are_answered_between(monkeyp
         await asyncio.sleep(0.01)
         node.give("n2", node.append(3, (1, 1), [(3, command(f"o{n}")) for n in range(100)], commit=101))
         begun, applied = node.loop.now, []
-        while node.core.engine.applied_index < 101:
+        while node.core.state.applied_index < 101:
             await asyncio.sleep(0)
-            applied.append(node.core.engine.applied_index)
+            applied.append(node.core.state.applied_index)
             node.give("n2", node.append(3, (101, 3), [], round=len(applied)))
         # A slice is five entries; a kicked turn and one of the timer may fall into one pass of the loop.
         assert max(later - earlier for earlier, later in pairwise(applied)) <= 12
         assert node.loop.now - begun == pytest.approx(0.4)
         assert node.replica.metrics.long_turns == 0
-        answers = [frame for _, frame in node.take() if isinstance(frame, Appended)]
+        answers = [frame for _, frame in node.take() if isinstance(frame, AppendResponse)]
         assert len(answers) > 0.4 / SLICE_S / 2
 
     alone(scenario)

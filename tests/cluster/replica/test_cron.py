@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from runstate_cluster.replica.cron import CronError, next_ms, require_sound
+from runstate_cluster.replica.cron import CronError, next_ms, validate
 
 NOW_MS = 1_767_225_600_000  # 2026-01-01T00:00:00Z
 NEW_YORK = "America/New_York"  # at 2:00 clocks go to 3:00 on 2026-03-08, and back to 1:00 on 2026-11-01
@@ -163,7 +163,7 @@ def test_a_time_lies_behind_and_none_lies_between(zone: str, minute: int, cron: 
 )
 def test_a_line_that_cannot_be_used(cron: str, why: str) -> None:
     with pytest.raises(CronError, match=why) as caught:
-        require_sound(cron, "UTC", NOW_MS)
+        validate(cron, "UTC", NOW_MS)
     assert caught.value.field == "cron"
     assert str(caught.value).startswith("cron: ")
 
@@ -174,7 +174,7 @@ def test_a_line_that_cannot_be_used(cron: str, why: str) -> None:
 )
 def test_a_time_zone_that_is_none(zone: str) -> None:
     with pytest.raises(CronError) as caught:
-        require_sound("* * * * *", zone, NOW_MS)
+        validate("* * * * *", zone, NOW_MS)
     assert caught.value.field == "timeZone"
 
 

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from runstate_cluster.replica.cron_scheduler import AGAIN_S, AT_ONCE, TOLD
+from runstate_cluster.replica.cron_scheduler import BATCH_SIZE, RETRY_S, SCHEDULE_APPENDED
 from runstate_statemachine.machine import Outcome
-from runstate_statemachine.primitives.timers.cron_scheduling import asking
-from runstate_statemachine.primitives.timers.state import FIRINGS, TIMERS, Firing, Timer, turns_at
+from runstate_statemachine.primitives.timers.cron_scheduling import awaiting_schedule
+from runstate_statemachine.primitives.timers.state import FIRINGS, TIMERS, Firing, Timer, next_fire_ms
 from runstate_statemachine.schema.log_entry import OPERATOR, decode_entry, decode_operation, encode_operation
 from tests.simulation.cluster import WALL_MS, SimulatedCluster, simulate
 from tests.simulation.lone import LoneNode, alone
@@ -104,10 +104,10 @@ def test_skip_goes_on_with_each_ack_and_rests_without() -> None:
         timer = await clockwork.arm("SKIP")
         await clockwork.until_minute(0)
         leader = await cluster.elected()
-        rested_at = leader.core.engine.last_index
+        rested_at = leader.core.state.last_index
         await clockwork.until_minute(5)
         assert clockwork.minutes(timer) == [0]
-        written = leader.core.engine.last_index - rested_at
+        written = leader.core.state.last_index - rested_at
         assert written <= 5, "the mark of each minute behind which nodes compare, and nothing else"
         (firing,) = clockwork.firings(timer)
         await clockwork.do("timers.ack", timerId=timer, token=firing.token)
@@ -141,7 +141,7 @@ def test_a_leader_that_dies_between_a_firing_and_the_next_time_leaves_it_to_the_
                     leader.kill()
 
             if minute % 2 == 0:
-                leader.core._points.arm(TOLD, die)
+                leader.core._failpoints.arm(SCHEDULE_APPENDED, die)
             await clockwork.until_minute(minute, 10.0)
             if minute % 2 == 0:
                 deaths += leader.replica is None
@@ -204,14 +204,14 @@ def test_a_node_that_gets_an_image_knows_what_is_asked_and_can_lead_on() -> None
         timers = [await clockwork.arm(missed) for missed in ("CATCH_UP", "SKIP", "CATCH_UP")]
         leader = await cluster.elected()
         late = next(node for node in cluster.nodes.values() if node is not leader)
-        last = late.core.engine.last_index
+        last = late.core.state.last_index
         late.crash()
         await clockwork.until_minute(2)
         for number in range(60):
             await cluster.write(leader.id, b"%d" % number)
             await asyncio.sleep(0.05)
         await cluster.until(
-            lambda: all(node.core.engine.first_index > last + 1 for node in cluster.alive), 60, "the log is trimmed"
+            lambda: all(node.core.state.first_index > last + 1 for node in cluster.alive), 60, "the log is trimmed"
         )
         await late.start()
         await cluster.until(lambda: cluster.installs > 0)
@@ -219,7 +219,7 @@ def test_a_node_that_gets_an_image_knows_what_is_asked_and_can_lead_on() -> None
         for node in cluster.nodes.values():
             if node is not late:
                 node.crash()
-        assert not late.core.leads()
+        assert not late.core.is_active_leader()
         others = [node for node in cluster.nodes.values() if node is not late]
         await others[0].start()
         (firing,) = clockwork.firings(timers[1])
@@ -240,7 +240,7 @@ def test_many_that_ask_at_once_are_told_in_bounded_entries() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         clockwork = Clockwork(cluster)
         await clockwork.begin()
-        timers = [await clockwork.arm("CATCH_UP") for _ in range(3 * AT_ONCE + 1)]
+        timers = [await clockwork.arm("CATCH_UP") for _ in range(3 * BATCH_SIZE + 1)]
         await clockwork.until_minute(1, 1.0)
         assert {tuple(clockwork.minutes(timer)) for timer in timers} == {(0, 1)}
         told = [
@@ -250,7 +250,7 @@ def test_many_that_ask_at_once_are_told_in_bounded_entries() -> None:
             for _, command in cluster.log("n1")
             if command[0] != 1
         ]
-        assert max(told) == AT_ONCE
+        assert max(told) == BATCH_SIZE
         assert sum(told) == 2 * len(timers), "each was said once"
         await clockwork.settle()
 
@@ -284,17 +284,17 @@ def test_a_line_that_the_leader_cannot_read_keeps_no_other_waiting_and_is_looked
         await clockwork.until_minute(2)
         assert clockwork.minutes(timer) == [0, 1, 2]
         leader = await cluster.elected()
-        assert [one.id for one in asking(leader.running.machine.store)] == strange
-        written, turns = leader.core.engine.last_index, leader.running.metrics.turn_seconds.count
-        await asyncio.sleep(AGAIN_S / 4)
-        assert leader.core.engine.last_index - written <= 1
+        assert [one.id for one in awaiting_schedule(leader.running.machine.store)] == strange
+        written, turns = leader.core.state.last_index, leader.running.metrics.turn_seconds.count
+        await asyncio.sleep(RETRY_S / 4)
+        assert leader.core.state.last_index - written <= 1
         assert leader.running.metrics.turn_seconds.count - turns < 2_000, "it does not try all the time"
         monkeypatch.setattr("runstate_cluster.replica.cron.FIELDS", 1)
         monkeypatch.setattr(
             "runstate_cluster.replica.cron.CronSim", lambda cron, after: iter([after.replace(year=2030)])
         )
-        await asyncio.sleep(AGAIN_S)
-        assert turns_at(clockwork.record(strange[0])) is not None
+        await asyncio.sleep(RETRY_S)
+        assert next_fire_ms(clockwork.record(strange[0])) is not None
         await cluster.until(cluster.settled)
 
     simulate(scenario)
@@ -315,7 +315,7 @@ def test_nothing_is_said_before_the_firing_is_committed_nor_twice_meanwhile() ->
         key = b64encode(ACTOR).decode()
         await done("spaces.create-key", OPERATOR, "", spaceId=space, hash=key, permissions=["work"])
         run = (await done("scopes.create", ACTOR, space))["id"]
-        engine = node.core.engine
+        engine = node.core.state
         call = {
             "scopeId": run,
             "cron": "* * * * *",

@@ -3,8 +3,8 @@
 import asyncio
 from typing import Any
 
-from runstate_cluster.raft.clocks import STANDSTILL_S
-from runstate_statemachine.machine import Applied, Machine
+from runstate_cluster.raft.clocks import LEASE_GRACE_S
+from runstate_statemachine.machine import ApplyResult, Machine
 from runstate_statemachine.schema.log_entry import Entry
 from tests.simulation.cluster import SimulatedCluster, simulate
 
@@ -21,13 +21,13 @@ class Due:
         original = Machine.apply
         due = self
 
-        def apply(machine: Machine, index: int, entry: Entry) -> Applied:
+        def apply(machine: Machine, index: int, entry: Entry) -> ApplyResult:
             applied = original(machine, index, entry)
             left = due.left.get(id(machine), due.items)
             if entry.lease_now_ms >= due.at_ms and left:
                 done = min(due.per_entry, left)
                 due.left[id(machine)] = left - done
-                applied = Applied(applied.outcomes, [*applied.touched, *([("due", 1)] if done else [])])
+                applied = ApplyResult(applied.outcomes, [*applied.touched, *([("due", 1)] if done else [])])
             return applied
 
         monkeypatch.setattr(Machine, "apply", apply)
@@ -41,15 +41,15 @@ def test_due_work_is_proposed_at_its_time_with_no_client_asking(monkeypatch: Any
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         led_at = leader.core.election._led_since
-        reached = led_at + STANDSTILL_S + 3.0
+        reached = led_at + LEASE_GRACE_S + 3.0
         due = Due(monkeypatch, 3000, 1, 1)
         await asyncio.sleep(reached - cluster.loop.now - 0.001)
-        assert leader.core.engine.last_index == 2
+        assert leader.core.state.last_index == 2
         await asyncio.sleep(0.01)
-        assert leader.core.engine.last_index == 3
+        assert leader.core.state.last_index == 3
         assert due.left[id(leader.running.machine)] == 0
         await asyncio.sleep(5)
-        assert leader.core.engine.last_index == 3
+        assert leader.core.state.last_index == 3
         assert leader.running.metrics.due_stalls == 0
 
     simulate(scenario)
@@ -59,11 +59,11 @@ def test_what_is_left_is_proposed_at_once_one_entry_after_the_other(monkeypatch:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         Due(monkeypatch, 3000, 100, 10)
-        await cluster.until(lambda: leader.core.engine.last_index >= 3)
+        await cluster.until(lambda: leader.core.state.last_index >= 3)
         begun = cluster.loop.now
         await cluster.until(lambda: leader.running.machine.due_lease_ms is None)
         assert cluster.loop.now - begun < 0.1
-        assert leader.core.engine.last_index == 12
+        assert leader.core.state.last_index == 12
         await cluster.until(cluster.settled)
 
     simulate(scenario)
@@ -73,9 +73,9 @@ def test_work_that_makes_no_progress_is_tried_with_a_growing_pause(monkeypatch: 
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         Due(monkeypatch, 0, 1, 0)
-        cluster.loop.call_soon(leader.core.kick)
+        cluster.loop.call_soon(leader.core.schedule)
         await asyncio.sleep(20)
-        entries = leader.core.engine.last_index - 2
+        entries = leader.core.state.last_index - 2
         assert 20 <= entries <= 30
         assert entries - 1 <= leader.running.metrics.due_stalls <= entries
 

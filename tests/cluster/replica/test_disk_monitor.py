@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from runstate_cluster.node import Exhausted
-from runstate_cluster.replica.disk_monitor import LOOK_S, MIB, DiskMarks, LocalDisk, NoDiskSpace, prepare
+from runstate_cluster.node import DiskExhausted
+from runstate_cluster.replica.disk_monitor import MIB, POLL_S, DiskThresholds, LocalDisk, NoDiskSpace, prepare_disk
 from runstate_statemachine.machine import Outcome
 from tests.simulation.cluster import SimulatedCluster, SimulatedNode, attempt, simulate
 from tests.simulation.disk import Disk, SimulatedSpace
 from tests.tiers import seeds
 
-MARKS = DiskMarks(1024 * MIB, 512 * MIB, 256 * MIB, 256 * MIB)  # the defaults
+MARKS = DiskThresholds(1024 * MIB, 512 * MIB, 256 * MIB, 256 * MIB)  # the defaults
 PLENTY, LOW = 1 << 40, 1000 * MIB
 SEEDS = range(1, 9)
 
@@ -27,7 +27,7 @@ async def urgent(cluster: SimulatedCluster, node_id: str, name: bytes) -> Outcom
 async def refuses(cluster: SimulatedCluster, node_id: str, name: bytes) -> str:
     """New work is refused through this node, and at once. Returns why."""
     began = cluster.loop.now
-    with pytest.raises(Exhausted) as refused:
+    with pytest.raises(DiskExhausted) as refused:
         await cluster.write(node_id, name)
     assert cluster.loop.now - began < 0.1
     return str(refused.value)
@@ -42,7 +42,7 @@ def test_a_low_leader_takes_no_new_work_and_what_ends_work_goes_on_through_every
         leader = await cluster.elected()
         await cluster.write(leader.id, b"before")
         leader.disk.free_bytes = LOW
-        await asyncio.sleep(LOOK_S + 0.1)
+        await asyncio.sleep(POLL_S + 0.1)
         for node_id in cluster.ids:
             said = await refuses(cluster, node_id, b"new through " + node_id.encode())
             assert f"{leader.id} has 1000 MiB" in said
@@ -51,7 +51,7 @@ def test_a_low_leader_takes_no_new_work_and_what_ends_work_goes_on_through_every
         assert leader.running.metrics.disk_exhausted == 1
         assert sum(node.running.metrics.operations_exhausted for node in cluster.nodes.values()) == 3
         leader.disk.free_bytes = PLENTY
-        await asyncio.sleep(LOOK_S + 0.1)
+        await asyncio.sleep(POLL_S + 0.1)
         assert leader.running.metrics.disk_exhausted == 0
         await cluster.write(leader.id, b"after")
         await cluster.until(cluster.settled)
@@ -64,11 +64,11 @@ def test_due_work_is_done_although_the_disk_is_low() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         leader.disk.free_bytes = LOW
-        await asyncio.sleep(LOOK_S + 0.1)
+        await asyncio.sleep(POLL_S + 0.1)
         proposed = leader.running.metrics.entries_proposed
-        leader.core.intake.append_empty()  # as `duties` does
-        leader.core.kick()
-        await cluster.until(lambda: leader.core.engine.commit_index == leader.core.engine.last_index)
+        leader.core.proposal_queue.append_empty()  # as `duties` does
+        leader.core.schedule()
+        await cluster.until(lambda: leader.core.state.commit_index == leader.core.state.last_index)
         assert leader.running.metrics.entries_proposed == proposed + 1
 
     simulate(scenario)
@@ -79,7 +79,7 @@ def test_one_low_follower_of_three_keeps_nobody_from_working() -> None:
         leader = await cluster.elected()
         low, _ = others(cluster, leader)
         low.disk.free_bytes = LOW
-        await asyncio.sleep(LOOK_S + 0.1)
+        await asyncio.sleep(POLL_S + 0.1)
         assert leader.core.replication.free_bytes()[low.id] == LOW  # it is known,
         await cluster.write(low.id, b"x")  # and no reason
 
@@ -91,21 +91,21 @@ def test_new_work_is_refused_where_the_last_majority_needs_a_low_disk() -> None:
         leader = await cluster.elected()
         low, other = others(cluster, leader)
         low.disk.free_bytes = LOW
-        await asyncio.sleep(LOOK_S + 0.1)
+        await asyncio.sleep(POLL_S + 0.1)
         other.crash()
         await asyncio.sleep(0.7)  # the leader has not heard of it for an election timeout
         assert f"{low.id} has 1000 MiB" in await refuses(cluster, leader.id, b"one is gone")
         assert (await urgent(cluster, leader.id, b"urgent")).status == 201
         await other.start()
-        await cluster.until(lambda: leader.core.intake.exhausted is None)
+        await cluster.until(lambda: leader.core.proposal_queue.exhausted is None)
         await cluster.write(leader.id, b"it is back")
         other.disk.free_bytes = LOW
-        await asyncio.sleep(LOOK_S + 0.2)
+        await asyncio.sleep(POLL_S + 0.2)
         said = await refuses(cluster, low.id, b"both are low")
         assert f"{low.id} has 1000 MiB" in said
         assert f"{other.id} has 1000 MiB" in said
         low.disk.free_bytes = PLENTY
-        await asyncio.sleep(LOOK_S + 0.2)
+        await asyncio.sleep(POLL_S + 0.2)
         await cluster.write(low.id, b"one is enough")
         await cluster.until(cluster.settled)
         cluster.check_log()
@@ -118,14 +118,14 @@ def test_a_new_leader_lets_all_followers_tell_before_it_judges() -> None:
         leader = await cluster.elected()
         low, other = others(cluster, leader)
         low.disk.free_bytes = LOW
-        await asyncio.sleep(LOOK_S + 0.1)
+        await asyncio.sleep(POLL_S + 0.1)
         # The others have an election timeout to tell, and the low one is heard first.
         cluster.network.block(other.id, leader.id)
         cluster.network.block(leader.id, other.id)
         led_since = cluster.loop.now
-        leader.core.disk_space._leads = (leader.core.engine.term, led_since)
+        leader.core.disk_monitor._leader_since = (leader.core.state.term, led_since)
         while cluster.loop.now < led_since + 0.5:
-            assert leader.core.intake.exhausted is None
+            assert leader.core.proposal_queue.exhausted is None
             await asyncio.sleep(0.01)
 
     simulate(scenario)
@@ -137,7 +137,7 @@ def test_the_ballast_is_made_given_up_and_made_again(caplog: pytest.LogCaptureFi
         node = others(cluster, leader)[0]
         await cluster.until(lambda: node.disk.ballast_bytes == MARKS.size)
         node.disk.free_bytes = MARKS.ballast - 1
-        await asyncio.sleep(LOOK_S + 0.1)
+        await asyncio.sleep(POLL_S + 0.1)
         assert (node.disk.ballast_bytes, node.disk.free_bytes) == (0, MARKS.ballast - 1 + MARKS.size)
         assert node.running.metrics.disk_ballast == 0
         assert "the ballast is given up" in caplog.text
@@ -159,7 +159,7 @@ def test_below_the_stop_mark_a_node_ends_and_the_others_go_on_and_nothing_is_los
         await cluster.write(full.id, b"acknowledged")
         cluster.may_end.add(full.id)
         full.disk.free_bytes = 0
-        await asyncio.sleep(LOOK_S + 0.1)
+        await asyncio.sleep(POLL_S + 0.1)
         assert full.running.metrics.disk_ballast == 0  # the ballast was given up first, and there is a little room
         full.disk.free_bytes = MARKS.stop - 1
         await cluster.until(lambda: full.replica is None)
@@ -216,8 +216,8 @@ def test_a_ballast_holds_real_room_and_is_whole_or_not_there(tmp_path: Path) -> 
     assert disk.has_ballast
     assert ballast.stat().st_blocks * 512 >= 3 * MIB
     assert LocalDisk(tmp_path, 4 * MIB).has_ballast is False  # another size was configured
-    disk.give_up_ballast()
-    disk.give_up_ballast()
+    disk.release_ballast()
+    disk.release_ballast()
     assert list(tmp_path.iterdir()) == []
     huge = LocalDisk(tmp_path, 1 << 60)
     with pytest.raises(OSError, match=r"space|large"):
@@ -230,16 +230,16 @@ def test_a_ballast_holds_real_room_and_is_whole_or_not_there(tmp_path: Path) -> 
 
 def test_a_start_needs_more_than_the_stop_mark_and_gives_the_ballast_up_for_it() -> None:
     space = SimulatedSpace(Disk(free_bytes=PLENTY))
-    prepare(space, MARKS)
+    prepare_disk(space, MARKS)
     assert space.has_ballast
     space.disk.free_bytes = MARKS.stop - MARKS.size
-    prepare(space, MARKS)
+    prepare_disk(space, MARKS)
     assert not space.has_ballast
     space.disk.free_bytes = MARKS.stop - 1
     with pytest.raises(NoDiskSpace, match=r"has 255 MiB free, and a node does not start below 256 MiB"):
-        prepare(space, MARKS)
+        prepare_disk(space, MARKS)
     space.disk.free_bytes = MARKS.low + MARKS.size - 1
-    prepare(space, MARKS)
+    prepare_disk(space, MARKS)
     assert not space.has_ballast
 
 
@@ -248,5 +248,5 @@ def test_a_start_without_room_for_the_ballast_goes_on(caplog: pytest.LogCaptureF
         def make_ballast(self) -> None:
             raise OSError(28, "No space left on device")
 
-    prepare(Broken(Disk(free_bytes=PLENTY)), MARKS)
+    prepare_disk(Broken(Disk(free_bytes=PLENTY)), MARKS)
     assert "no ballast" in caplog.text

@@ -4,11 +4,11 @@ from typing import NoReturn
 
 import pytest
 
-from runstate_cluster.raft.messages import Diverged
+from runstate_cluster.raft.messages import DivergenceReport
 from runstate_cluster.raft.quorum import Quorum
-from runstate_cluster.replica.divergence_check import REMEMBERED, Digests
+from runstate_cluster.replica.divergence_check import HISTORY_ENTRIES, DivergenceCheck
 from runstate_cluster.runtime.metrics import Metrics
-from runstate_statemachine.machine import Applied, Machine
+from runstate_statemachine.machine import ApplyResult, Machine
 from runstate_statemachine.schema.log_entry import Entry
 from tests.simulation.cluster import SimulatedCluster, simulate
 
@@ -28,7 +28,7 @@ class Told:
         self.calls: list[tuple[str, int, bytes]] = []
         quorum = Quorum(lambda: {"n1": 1, "n2": 2, "n3": 3}, "n1", 1)
         self.metrics = Metrics()
-        self.digests = Digests(quorum, self.metrics, _end, lambda *call: self.calls.append(call[:3]))
+        self.digests = DivergenceCheck(quorum, self.metrics, _end, lambda *call: self.calls.append(call[:3]))
 
 
 def test_equal_digests_at_equal_index_disturb_nobody() -> None:
@@ -55,7 +55,7 @@ def test_a_difference_is_found_whoever_is_ahead(ahead: bool) -> None:
 
 def test_what_is_too_old_is_not_compared() -> None:
     told = Told()
-    for index in range(1, REMEMBERED + 2):
+    for index in range(1, HISTORY_ENTRIES + 2):
         told.digests.on_applied(index, ONE)
     told.digests.on_leader_digest("n2", 1, OTHER)
     assert told.calls == []
@@ -78,12 +78,12 @@ def test_behind_an_image_only_what_came_since_is_compared() -> None:
 def test_a_leader_stops_when_a_majority_has_another_digest() -> None:
     told = Told()
     told.digests.on_applied(5, ONE)
-    told.digests.on_diverged("n2", Diverged(2, 5, ONE))
-    told.digests.on_diverged("n2", Diverged(2, 5, OTHER))
-    told.digests.on_diverged("n2", Diverged(2, 5, OTHER))
-    told.digests.on_diverged("n3", Diverged(2, 5, b"3" * 32))
+    told.digests.on_report("n2", DivergenceReport(2, 5, ONE))
+    told.digests.on_report("n2", DivergenceReport(2, 5, OTHER))
+    told.digests.on_report("n2", DivergenceReport(2, 5, OTHER))
+    told.digests.on_report("n3", DivergenceReport(2, 5, b"3" * 32))
     with pytest.raises(_Ended, match="n2, n3 agree"):
-        told.digests.on_diverged("n3", Diverged(2, 5, OTHER))
+        told.digests.on_report("n3", DivergenceReport(2, 5, OTHER))
 
 
 def test_a_replica_that_computes_something_else_stops_and_computes_it_anew(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -93,7 +93,7 @@ def test_a_replica_that_computes_something_else_stops_and_computes_it_anew(monke
         cluster.may_end = {wrong.id}
         machine, original = wrong.running.machine, Machine.apply
 
-        def apply(self: Machine, index: int, entry: Entry) -> Applied:
+        def apply(self: Machine, index: int, entry: Entry) -> ApplyResult:
             applied = original(self, index, entry)
             if self is machine:
                 self.chain = OTHER

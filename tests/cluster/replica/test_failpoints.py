@@ -13,8 +13,8 @@ from runstate_cluster.node import OutcomeUnknown, Unavailable
 from runstate_cluster.raft.replication import SENT
 from runstate_cluster.replica.applier import AFTER_APPLY, BEFORE_APPLY
 from runstate_cluster.replica.inbox import RECEIVED
-from runstate_cluster.replica.leadership import BEGUN
-from runstate_cluster.replica.loop import COMMITTED, TURN
+from runstate_cluster.replica.leadership import LEADERSHIP_STARTED
+from runstate_cluster.replica.loop import COMMITTED, ITERATION
 from runstate_cluster.runtime.failpoints import ACTIONS
 from runstate_cluster.snapshotting.sender import CHUNK
 from runstate_statemachine.machine import Outcome
@@ -53,7 +53,7 @@ def test_a_leader_that_dies_with_an_entry_on_its_way_loses_nothing(point: str) -
             leader = await cluster.elected()
             other = next(node for node in cluster.nodes.values() if node is not leader)
             await cluster.write(other.id, b"%d before" % number)
-            leader.core._points.arm(point, death(cluster, leader))
+            leader.core._failpoints.arm(point, death(cluster, leader))
             at_leader = asyncio.ensure_future(cluster.write(leader.id, b"%d at the leader" % number, seconds=2))
             elsewhere = asyncio.ensure_future(cluster.write(other.id, b"%d elsewhere" % number))
             with pytest.raises((OutcomeUnknown, Unavailable)):
@@ -69,7 +69,7 @@ def test_a_leader_that_dies_with_an_entry_on_its_way_loses_nothing(point: str) -
 def test_a_leader_that_dies_with_the_first_entry_of_its_term_unsent_leads_no_further_than_that() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         for node in cluster.nodes.values():
-            node.core._points.arm(BEGUN, death(cluster, node))
+            node.core._failpoints.arm(LEADERSHIP_STARTED, death(cluster, node))
         await cluster.until(lambda: any(node.replica is None for node in cluster.nodes.values()))
         (first,) = [node for node in cluster.nodes.values() if node.replica is None]
         await cluster.until(lambda: sum(node.replica is None for node in cluster.nodes.values()) == 2)
@@ -78,7 +78,7 @@ def test_a_leader_that_dies_with_the_first_entry_of_its_term_unsent_leads_no_fur
             if node.replica is None:
                 await node.start()
             else:
-                node.core._points.disarm(BEGUN)
+                node.core._failpoints.disarm(LEADERSHIP_STARTED)
         await cluster.elected()
         await cluster.write("n1", b"x")
         await settle(cluster)
@@ -94,7 +94,7 @@ def test_three_leaders_in_a_second_lose_nothing() -> None:
             began, led = cluster.loop.now, []
             while len(led) < 3:
                 leader = await cluster.elected()
-                led.append(leader.core.engine.term)
+                led.append(leader.core.state.term)
                 writes += [
                     asyncio.ensure_future(attempt(cluster.write(node_id, b"%d %d %s" % (number, len(led), name))))
                     for name, node_id in ((node_id.encode(), node_id) for node_id in cluster.ids)
@@ -117,7 +117,7 @@ def test_an_error_in_one_replicas_apply_ends_that_one_alone(action: str, point: 
         await cluster.elected()
         victim = cluster["n2"]
         cluster.may_end.add(victim.id)
-        victim.core._points.arm(point, ACTIONS[action])
+        victim.core._failpoints.arm(point, ACTIONS[action])
         other = "n1" if cluster["n1"] is not victim else "n3"
         await cluster.write(other, b"x")
         await cluster.until(lambda: victim.replica is None)
@@ -140,14 +140,14 @@ def test_frames_that_are_lost_doubled_or_late_do_no_harm(action: str, seed: int)
         for number in range(150):
             node = cluster[rng.choice(cluster.ids)]
             for kind in rng.sample(LATE_OR_TWICE, 2):
-                node.core._points.arm(RECEIVED[kind], ACTIONS[action], rng.randint(1, 4))
+                node.core._failpoints.arm(RECEIVED[kind], ACTIONS[action], rng.randint(1, 4))
             writes.append(asyncio.ensure_future(attempt(cluster.write(node.id, b"w%d" % number))))
             if number % 10 == 0:
                 reads.append(asyncio.ensure_future(attempt_to_read(cluster, rng.choice(cluster.ids))))
             await asyncio.sleep(rng.uniform(0.0, 0.1))
         for node in cluster.nodes.values():
             for kind in LATE_OR_TWICE:
-                node.core._points.disarm(RECEIVED[kind])
+                node.core._failpoints.disarm(RECEIVED[kind])
         await asyncio.gather(*writes, *reads)
         await settle(cluster)
         assert cluster.acknowledged
@@ -169,19 +169,19 @@ def test_frames_of_an_install_that_are_lost_doubled_or_late_do_no_harm(action: s
         for number in range(3):
             leader = await cluster.elected()
             late = cluster[rng.choice([node_id for node_id in cluster.ids if node_id != leader.id])]
-            behind = late.core.engine.last_index
+            behind = late.core.state.last_index
             late.crash()
-            while any(node.core.engine.first_index <= behind + 1 for node in cluster.alive):
+            while any(node.core.state.first_index <= behind + 1 for node in cluster.alive):
                 await attempt(cluster.write(rng.choice(cluster.alive).id, b"%d-%f" % (number, cluster.loop.now)))
             await late.start()
             for node in cluster.nodes.values():
                 for kind in INSTALLING:
                     first = rng.randint(1, 6)
-                    node.core._points.arm(RECEIVED[kind], ACTIONS[action], first, first + rng.randint(0, 1))
+                    node.core._failpoints.arm(RECEIVED[kind], ACTIONS[action], first, first + rng.randint(0, 1))
             await cluster.until(lambda late=late: late.running.ready, 60)  # type: ignore[misc]
         for node in cluster.nodes.values():
             for kind in INSTALLING:
-                node.core._points.disarm(RECEIVED[kind])
+                node.core._failpoints.disarm(RECEIVED[kind])
         await settle(cluster)
         assert cluster.installs
 
@@ -194,9 +194,9 @@ def test_a_leader_that_cannot_read_a_chunk_ends_and_the_next_one_sends_the_image
         cluster.may_end.add(leader.id)
         late = next(node for node in cluster.nodes.values() if node is not leader)
         late.crash()
-        while leader.core.engine.first_index < 20:
+        while leader.core.state.first_index < 20:
             await cluster.write(leader.id, b"%f" % cluster.loop.now)
-        leader.core._points.arm(CHUNK, ACTIONS["fail"], 2)
+        leader.core._failpoints.arm(CHUNK, ACTIONS["fail"], 2)
         await late.start()
         await cluster.until(lambda: leader.replica is None)
         assert "failpoint transfer.chunk" in str(leader.ended)
@@ -216,7 +216,7 @@ def test_a_turn_that_fails_ends_the_node() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         cluster.may_end.add(leader.id)
-        leader.core._points.arm(TURN, ACTIONS["fail"])
+        leader.core._failpoints.arm(ITERATION, ACTIONS["fail"])
         await cluster.until(lambda: leader.replica is None)
         assert leader.ended == "a turn failed: OSError: [Errno 5] failpoint loop.turn"
 

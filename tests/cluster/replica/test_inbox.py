@@ -7,7 +7,7 @@ import pytest
 
 from runstate_cluster.raft import messages
 from runstate_cluster.raft.messages import AnyFrame, ReadIndex
-from runstate_cluster.replica.inbox import LATE_S, RECEIVED, Reception
+from runstate_cluster.replica.inbox import LATE_S, RECEIVED, Inbox
 from runstate_cluster.runtime.failpoints import Failpoints
 from runstate_cluster.runtime.interfaces import SystemClocks
 from runstate_cluster.runtime.metrics import Metrics
@@ -28,7 +28,7 @@ class Desk:
     def __init__(self, *specs: str) -> None:
         self.seen: list[object] = []
         self.metrics = Metrics()
-        self.reception = Reception(
+        self.reception = Inbox(
             SystemClocks(),
             self.metrics,
             _end,
@@ -51,7 +51,7 @@ class Desk:
 
 def test_every_kind_of_frame_has_a_handler() -> None:
     async def scenario(node: LoneNode) -> None:
-        assert node.core._arrivals.handlers().keys() == set(AnyFrame.__args__)
+        assert node.core._dispatcher.handlers().keys() == set(AnyFrame.__args__)
 
     alone(scenario)
 

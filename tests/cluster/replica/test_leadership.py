@@ -21,12 +21,12 @@ def test_clocks_go_on_from_the_last_entry_of_the_log_applied_or_not() -> None:
 def test_a_later_leadership_knows_nothing_of_an_earlier_one() -> None:
     async def scenario(node: LoneNode) -> None:
         term = await node.lead()
-        node.core.intake.paused = True
+        node.core.proposal_queue.paused = True
         assert node.core.replication.progress["n2"].match_index > 0
         await node.tell("n2", node.append(term + 1, (2, term), [], commit=2))
         assert node.core.replication.progress == {}
-        assert not node.core.intake.paused
-        assert node.core.intake.is_idle
+        assert not node.core.proposal_queue.paused
+        assert node.core.proposal_queue.is_idle
         node.core.election.deadline = 0.0
         later = await node.lead()
         assert later > term + 1

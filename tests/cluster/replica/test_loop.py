@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from runstate_cluster.raft.messages import AppendEntries, RequestVote
-from runstate_cluster.raft.replication import NEWS_S
+from runstate_cluster.raft.replication import COMMIT_NOTICE_DELAY_S
 from tests.simulation.cluster import SimulatedCluster, simulate
 from tests.simulation.lone import LoneNode, alone, command
 
@@ -18,20 +18,20 @@ def test_what_arrives_after_the_end_is_ignored() -> None:
         node.transport.disconnect("n2")
         await asyncio.sleep(5)
         assert node.take() == []
-        assert node.core.engine.term == 1
+        assert node.core.state.term == 1
 
     alone(scenario)
 
 
 def test_a_turn_that_takes_long_is_counted(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(node: LoneNode) -> None:
-        sync = node.journal.sync
+        sync = node.wal.sync
 
         def slow() -> None:
             node.loop.now += 0.2
             sync()
 
-        monkeypatch.setattr(node.journal, "sync", slow)
+        monkeypatch.setattr(node.wal, "sync", slow)
         await node.tell("n2", node.append(3, (1, 1), [(3, command("x"))]))
         assert node.replica.metrics.long_turns == 1
 
@@ -51,12 +51,14 @@ def test_the_commit_travels_with_the_next_entries_or_alone() -> None:
         ]
         await node.turn()
         node.take()
-        index = node.core.engine.last_index
-        await asyncio.sleep(2 * NEWS_S)  # nor at once when the last frame is long ago: the caller is told first
+        index = node.core.state.last_index
+        await asyncio.sleep(
+            2 * COMMIT_NOTICE_DELAY_S
+        )  # nor at once when the last frame is long ago: the caller is told first
         node.acknowledge("n2")
         await node.turn()
         assert [frame for to, frame in node.take() if to == "n3" and isinstance(frame, AppendEntries)] == []
-        await asyncio.sleep(2 * NEWS_S)
+        await asyncio.sleep(2 * COMMIT_NOTICE_DELAY_S)
         news = [frame for to, frame in node.take() if to == "n3" and isinstance(frame, AppendEntries)]
         assert [(frame.quiet, frame.commit_index, frame.entries) for frame in news] == [(True, index, [])]
         await asyncio.gather(*waiting)

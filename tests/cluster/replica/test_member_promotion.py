@@ -5,8 +5,8 @@ import json
 
 import pytest
 
-from runstate_cluster.raft.messages import Appended, PreVote, PreVoteAnswer, RequestVote
-from runstate_statemachine.membership.replacement import list_node_operation
+from runstate_cluster.raft.messages import AppendResponse, PreVote, PreVoteResponse, RequestVote
+from runstate_statemachine.membership.replacement import promote_operation
 from runstate_statemachine.schema.log_entry import OPERATOR, decode_entry, encode_entry, encode_operation
 from tests.simulation.cluster import ELECTION_TIMEOUT_MS, WALL_MS
 from tests.simulation.lone import INCARNATIONS, LoneNode, alone, command
@@ -26,8 +26,8 @@ def entry(operation: bytes) -> bytes:
 
 def acknowledge(node: LoneNode, index: int, incarnation: int) -> None:
     """n3 acknowledges the log up to index, with this disk."""
-    engine, round_ = node.core.engine, node.core.replication.round
-    frame = Appended(engine.term, round_, incarnation, True, index, index + 1, index, node.clocks.wall_ms())
+    engine, round_ = node.core.state, node.core.replication.round
+    frame = AppendResponse(engine.term, round_, incarnation, True, index, index + 1, index, node.clocks.wall_ms())
     node.give("n3", frame)
 
 
@@ -44,7 +44,7 @@ async def admitted(node: LoneNode) -> int:
 
 def proposed(node: LoneNode) -> list[bytes]:
     """The operations in the last entry of the log."""
-    engine = node.core.engine
+    engine = node.core.state
     ((last, _, _),) = engine.records(engine.last_index, 1, 1 << 20)
     return list(decode_entry(last[1:]).operations)
 
@@ -60,13 +60,13 @@ def test_it_is_listed_once_it_has_what_the_others_had(caplog: pytest.LogCaptureF
         for behind in (1, index - 1):
             acknowledge(node, behind, NEW)
             await asyncio.sleep(0.1)
-            assert node.core.engine.last_index == index
+            assert node.core.state.last_index == index
         acknowledge(node, index, NEW)
         await node.turn()
-        assert node.core.engine.last_index == index + 1
-        assert proposed(node) == [list_node_operation("n3", NEW)]
+        assert node.core.state.last_index == index + 1
+        assert proposed(node) == [promote_operation("n3", NEW)]
         await asyncio.sleep(0.1)
-        assert node.core.engine.last_index == index + 1  # once, while it is on its way
+        assert node.core.state.last_index == index + 1  # once, while it is on its way
         assert "n3" not in node.replica.machine.members()
         node.acknowledge("n2")
         await node.turn()
@@ -82,12 +82,12 @@ def test_neither_disk_counts_in_between() -> None:
         index = await admitted(node)
         writing = asyncio.ensure_future(_write(node))
         await node.turn()
-        last = node.core.engine.last_index
+        last = node.core.state.last_index
         assert last > index
         for incarnation in (OLD, NEW):
             acknowledge(node, last, incarnation)
             await node.turn()
-            assert node.core.engine.commit_index == index
+            assert node.core.state.commit_index == index
         node.acknowledge("n2")
         await node.turn()
         assert (await writing).status == 201
@@ -105,7 +105,7 @@ def test_the_old_disk_is_not_listed_again_by_itself() -> None:
         index = await admitted(node)
         acknowledge(node, index, OLD)
         await asyncio.sleep(0.2)
-        assert node.core.engine.last_index == index
+        assert node.core.state.last_index == index
 
     alone(scenario)
 
@@ -113,11 +113,11 @@ def test_the_old_disk_is_not_listed_again_by_itself() -> None:
 def test_the_next_leader_lists_it_if_the_first_one_did_not() -> None:
     async def scenario(node: LoneNode) -> None:
         await node.tell("n2", node.append(2, (1, 1), [(2, entry(admission()))], commit=2))
-        assert node.replica.machine.awaited().keys() == {"n3"}
+        assert node.replica.machine.learners().keys() == {"n3"}
         await node.lead()
-        acknowledge(node, node.core.engine.last_index, NEW)
+        acknowledge(node, node.core.state.last_index, NEW)
         await node.turn()
-        assert proposed(node) == [list_node_operation("n3", NEW)]
+        assert proposed(node) == [promote_operation("n3", NEW)]
 
     alone(scenario)
 
@@ -133,7 +133,7 @@ async def supported_by(node: LoneNode, incarnation: int) -> bool:
         await asyncio.sleep(0.01)
         for to, frame in node.take():
             if to == "n3" and isinstance(frame, PreVote):
-                node.give("n3", PreVoteAnswer(frame.term - 1, frame.nonce, True, incarnation))
+                node.give("n3", PreVoteResponse(frame.term - 1, frame.nonce, True, incarnation))
             if isinstance(frame, RequestVote):
                 return True
     return False
@@ -151,10 +151,10 @@ def test_who_has_the_second_entry_asks_the_old_disk_no_more(knows: bool) -> None
         entries = [(2, entry(admission()))]
         await node.tell("n2", node.append(2, (1, 1), entries, commit=1))
         if knows:
-            frame = node.append(2, (2, 2), [(2, entry(list_node_operation("n3", NEW)))], commit=2, round=2)
+            frame = node.append(2, (2, 2), [(2, entry(promote_operation("n3", NEW)))], commit=2, round=2)
             await node.tell("n2", frame)
         await node.restart()
-        assert node.core.engine.last_index == (3 if knows else 2)
+        assert node.core.state.last_index == (3 if knows else 2)
         assert await supported_by(node, OLD) is not knows
 
     alone(scenario)
@@ -168,7 +168,7 @@ def test_nobody_stands_before_it_has_applied_what_it_knows(monkeypatch: pytest.M
         slices = node.core.applier.apply_slice
         monkeypatch.setattr(node.core.applier, "apply_slice", lambda: False)
         await node.tell("n2", node.append(2, (3, 2), [], commit=3, round=2))
-        assert (node.core.engine.applied_index, node.core.engine.commit_index) == (1, 3)
+        assert (node.core.state.applied_index, node.core.state.commit_index) == (1, 3)
         assert not await supported_by(node, OLD)
         monkeypatch.setattr(node.core.applier, "apply_slice", slices)
         assert await supported_by(node, OLD)

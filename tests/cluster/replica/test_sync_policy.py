@@ -9,19 +9,19 @@ from collections.abc import Callable, Sequence
 from runstate_cluster.node import OutcomeUnknown, Unavailable
 from runstate_cluster.raft.messages import (
     AppendEntries,
-    Differs,
+    HashMismatch,
     InstallProgress,
     PreVote,
+    ProposalRejection,
     Propose,
-    Refused,
     RequestVote,
-    Transfer,
+    TimeoutNow,
     Vote,
 )
-from runstate_cluster.raft.proposal_queue import NO_ROOM
-from runstate_cluster.raft.proposer import FRAME_BYTES
+from runstate_cluster.raft.proposal_queue import QUEUE_FULL
+from runstate_cluster.raft.proposer import MAX_FRAME_BYTES
 from runstate_cluster.replica.disk_monitor import MIB
-from runstate_cluster.replica.inbox import HELD_BYTES, LATE_S, RECEIVED
+from runstate_cluster.replica.inbox import LATE_S, MAX_HELD_BYTES, RECEIVED
 from runstate_cluster.replica.sync_policy import BUSY_CALLERS
 from runstate_cluster.runtime.failpoints import Failpoints
 from runstate_statemachine.machine import Outcome
@@ -70,10 +70,10 @@ def entries_sent(node: LoneNode) -> list[AppendEntries]:
 def test_entries_leave_before_the_flush_and_the_rest_of_the_turn_waits_for_it() -> None:
     async def scenario(node: LoneNode) -> None:
         calls = await busy(node)
-        engine = node.core.engine
+        engine = node.core.state
         assert len(entries_sent(node)) == 2, "disks of leader and followers work at the same time"
         index, before = engine.last_index, engine.commit_index
-        assert engine.journal.durable_index == before < index
+        assert engine.wal.durable_index == before < index
         node.acknowledge("n2")
         node.acknowledge("n3")
         await node.turn()
@@ -81,7 +81,7 @@ def test_entries_leave_before_the_flush_and_the_rest_of_the_turn_waits_for_it() 
         assert not any(one.done() for one in calls)
         node.syncs.finish()
         await node.turn()
-        assert engine.journal.durable_index == engine.commit_index == index
+        assert engine.wal.durable_index == engine.commit_index == index
         assert [one.result().status for one in calls] == [201] * len(calls)
 
     alone(scenario)
@@ -111,18 +111,18 @@ def test_callers_are_taken_in_meanwhile_and_come_with_the_next_entry() -> None:
 def test_no_vote_of_a_later_term_is_given_nor_remembered_before_the_end() -> None:
     async def scenario(node: LoneNode) -> None:
         calls = await busy(node)
-        term = node.core.engine.term
+        term = node.core.state.term
         node.take()
         node.give("n3", RequestVote(term + 5, 99, term, 1003, node.clocks.wall_ms()))
         node.transport.disconnect("n2")
         node.transport.connect("n2")
         await node.turn()
-        assert (node.core.engine.term, node.take()) == (term, [])
+        assert (node.core.state.term, node.take()) == (term, [])
         node.syncs.finish()
         await node.turn()
         sent = [frame for _, frame in node.take()]
         assert not any(isinstance(frame, Vote) and frame.granted and frame.term > node.disk.term for frame in sent)
-        assert node.core.engine.journal.durable_term == node.core.engine.term
+        assert node.core.state.wal.durable_term == node.core.state.term
         give_up(calls)
 
     alone(scenario)
@@ -133,15 +133,15 @@ def test_timeouts_wait_and_are_judged_after_what_arrived() -> None:
 
     async def scenario(node: LoneNode) -> None:
         calls = await busy(node)
-        term = node.core.engine.term
+        term = node.core.state.term
         for _ in range(40):
             await asyncio.sleep(0.1)
             node.acknowledge("n2")
         node.take()
         node.syncs.finish()
         await asyncio.sleep(0.1)
-        assert node.core.engine.is_leader
-        assert node.core.engine.term == term
+        assert node.core.state.is_leader
+        assert node.core.state.term == term
         assert not any(isinstance(frame, PreVote) for _, frame in node.take())
         assert all(one.result().status == 201 for one in calls)
 
@@ -153,13 +153,13 @@ def test_operations_of_other_nodes_wait_in_line_too() -> None:
         calls = await busy(node)
         node.take()
         operation = SimulatedCluster.operation(b"theirs")
-        node.give("n2", Propose(node.core.engine.term, 7, 0, [(0, False, operation)]))
+        node.give("n2", Propose(node.core.state.term, 7, 0, [(0, False, operation)]))
         await node.turn()
         assert node.take() == []
         node.syncs.finish()
         await node.turn()
         sent = [frame for _, frame in node.take()]
-        assert not any(isinstance(frame, Refused) for frame in sent)
+        assert not any(isinstance(frame, ProposalRejection) for frame in sent)
         assert any(
             operation in command for frame in sent if isinstance(frame, AppendEntries) for _, command in frame.entries
         )
@@ -205,15 +205,15 @@ def test_a_node_that_stops_meanwhile_goes_on_with_no_turn() -> None:
 def test_a_head_that_is_removed_meanwhile_is_written_down_before_anything_leaves() -> None:
     async def scenario(node: LoneNode) -> None:
         calls = await busy(node)
-        engine = node.core.engine
+        engine = node.core.state
         node.acknowledge("n2")
         syncs = node.disk.syncs
-        node.journal.deleteEntriesTo(1)
-        assert engine.journal.dirty
+        node.wal.deleteEntriesTo(1)
+        assert engine.wal.dirty
         node.syncs.finish()
         await node.turn()
         assert node.disk.syncs == syncs + 2
-        assert not engine.journal.dirty
+        assert not engine.wal.dirty
         assert all(one.result().status == 201 for one in calls)
 
     alone(scenario)
@@ -226,7 +226,7 @@ def test_with_few_callers_and_a_fast_disk_the_loop_stands_still() -> None:
         calls = call(node, many("a", BUSY_CALLERS - 1))
         await node.turn()
         assert not node.syncs.under_way
-        assert node.core.engine.journal.durable_index == node.core.engine.last_index
+        assert node.core.state.wal.durable_index == node.core.state.last_index
         node.acknowledge("n2")
         await node.turn()
         assert all(one.done() for one in calls)
@@ -241,7 +241,7 @@ def test_what_the_timer_brings_is_not_put_off_by_flushes_that_follow_each_other(
         calls = await busy(node)
         node.disk.free_bytes = MIB
         flushes = 0
-        while node.core.intake.exhausted is None:
+        while node.core.proposal_queue.exhausted is None:
             assert node.syncs.under_way, "one follows the other"
             assert flushes < 30, "nothing looked at the disk"
             calls += call(node, many(f"b{flushes} "))
@@ -251,7 +251,7 @@ def test_what_the_timer_brings_is_not_put_off_by_flushes_that_follow_each_other(
             flushes += 1
             for _ in range(20):
                 await asyncio.sleep(0)
-        assert "disk_low_mib" in node.core.intake.exhausted
+        assert "disk_low_mib" in node.core.proposal_queue.exhausted
         give_up(calls)
 
     alone(scenario)
@@ -289,7 +289,7 @@ def test_a_loop_that_stood_still_in_a_flush_reads_before_it_judges() -> None:
         node.acknowledge("n2")
         await node.turn()
         await node.turn()
-        assert node.core.engine.is_leader
+        assert node.core.state.is_leader
         give_up(calls)
 
     alone(scenario)
@@ -304,14 +304,14 @@ def test_a_flush_costs_no_turns_while_news_of_a_commit_wait() -> None:
         calls += call(node, many("b"))
         await node.turn()
         assert node.syncs.under_way
-        pulse, asked = node.core._pulse, 0
+        pulse, asked = node.core._ticker, 0
 
         def counted() -> float:
             nonlocal asked
             asked += 1
             return node.clocks.now  # somebody has not heard
 
-        pulse._put_off_to = counted
+        pulse._deferred_at = counted
         await asyncio.sleep(3.0)
         assert asked < 50
         give_up(calls)
@@ -324,23 +324,23 @@ def test_what_waits_in_line_is_bounded_and_keeps_its_order() -> None:
 
     async def scenario(node: LoneNode) -> None:
         calls = await busy(node)
-        term, size = node.core.engine.term, FRAME_BYTES // 4
+        term, size = node.core.state.term, MAX_FRAME_BYTES // 4
         sequence = 0
         while not node.syncs.waits:
             operations = [(sequence + place, False, bytes(size)) for place in range(4)]
             node.give("n2", Propose(term, 7, 0, operations))
             sequence += 4
-            assert sequence * size <= HELD_BYTES + FRAME_BYTES
-        assert sequence * size > HELD_BYTES - FRAME_BYTES
+            assert sequence * size <= MAX_HELD_BYTES + MAX_FRAME_BYTES
+        assert sequence * size > MAX_HELD_BYTES - MAX_FRAME_BYTES
         node.give("n2", Propose(term, 7, 0, [(sequence, False, b"x")]))
         assert node.syncs.waits == 2, "and so for each that was read already"
         node.syncs.finish()
-        (session,) = node.core.intake._sessions.values()
+        (session,) = node.core.proposal_queue._sessions.values()
         assert session.highest == sequence
-        taken = [origin[2] for origin, _ in node.core.intake._usual if origin[0] == "n2"]
+        taken = [origin[2] for origin, _ in node.core.proposal_queue._normal if origin[0] == "n2"]
         assert taken == sorted(taken)
-        refused = [frame for _, frame in node.core.outbox._waiting if isinstance(frame, Refused)]
-        assert {frame.reason for frame in refused} <= {NO_ROOM}
+        refused = [frame for _, frame in node.core.outbox._waiting if isinstance(frame, ProposalRejection)]
+        assert {frame.reason for frame in refused} <= {QUEUE_FULL}
         node.core.outbox._waiting.clear()
         node.core.close()
         give_up(calls)
@@ -365,9 +365,9 @@ def test_small_messages_are_bounded_too() -> None:
 def test_a_frame_that_comes_late_waits_in_line_like_any_other() -> None:
     async def scenario(node: LoneNode) -> None:
         await node.lead()
-        term = node.core.engine.term
-        node.core._reception._points = points = Failpoints([f"{RECEIVED['request_vote']}=late"])
-        assert points.on
+        term = node.core.state.term
+        node.core._inbox._failpoints = points = Failpoints([f"{RECEIVED['request_vote']}=late"])
+        assert points.enabled
         node.give("n3", RequestVote(term + 1, 99, term, 1003, transfer=5))
         node.syncs.behind = True
         calls = call(node, many("a"))
@@ -375,10 +375,10 @@ def test_a_frame_that_comes_late_waits_in_line_like_any_other() -> None:
         assert node.syncs.under_way
         await asyncio.sleep(LATE_S + 0.1)
         assert node.ended is None
-        assert node.core.engine.term == term
+        assert node.core.state.term == term
         node.syncs.finish()
         await node.turn()
-        assert node.core.engine.term == term + 1
+        assert node.core.state.term == term + 1
         give_up(calls)
 
     alone(scenario)
@@ -432,12 +432,12 @@ def test_a_last_word_is_said_after_the_flush() -> None:
     async def scenario(node: LoneNode) -> None:
         calls = await busy(node)
         node.take()
-        node.core._farewell.tell_and_end(["n2", "n3"], Differs(node.core.engine.term, 5, b""), "nobody knows")
+        node.core._final_message.send_and_exit(["n2", "n3"], HashMismatch(node.core.state.term, 5, b""), "nobody knows")
         await asyncio.sleep(0.5)
         assert (node.ended, node.take()) == (None, [])
         node.syncs.finish()
         await node.turn()
-        assert [(to, type(frame)) for to, frame in node.take()] == [("n2", Differs), ("n3", Differs)]
+        assert [(to, type(frame)) for to, frame in node.take()] == [("n2", HashMismatch), ("n3", HashMismatch)]
         await asyncio.sleep(0.2)
         assert node.ended == "nobody knows"
         give_up(calls)
@@ -448,7 +448,7 @@ def test_a_last_word_is_said_after_the_flush() -> None:
 def test_a_leader_that_is_stopped_in_a_long_flush_hands_over_after_it() -> None:
     async def scenario(node: LoneNode) -> None:
         calls = await busy(node)
-        term = node.core.engine.term
+        term = node.core.state.term
         await asyncio.sleep(1.5)  # for longer than a follower may be silent; it was not
         node.acknowledge("n2")
         node.take()
@@ -457,10 +457,10 @@ def test_a_leader_that_is_stopped_in_a_long_flush_hands_over_after_it() -> None:
         assert not stopping.done()
         node.syncs.finish()
         await node.turn()
-        asked = [(to, frame) for to, frame in node.take() if isinstance(frame, Transfer)]
+        asked = [(to, frame) for to, frame in node.take() if isinstance(frame, TimeoutNow)]
         assert [to for to, _ in asked] == ["n2"]
         node.syncs.behind = False
-        node.give("n2", RequestVote(term + 1, node.core.engine.last_index, term, 1002, asked[0][1].nonce))
+        node.give("n2", RequestVote(term + 1, node.core.state.last_index, term, 1002, asked[0][1].nonce))
         await asyncio.wait_for(stopping, 10)
         assert all(one.result().status == 201 for one in calls)
 

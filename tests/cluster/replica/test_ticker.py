@@ -3,7 +3,7 @@
 import asyncio
 from typing import NoReturn
 
-from runstate_cluster.replica.ticker import Pulse
+from runstate_cluster.replica.ticker import Ticker
 from tests.simulation.cluster import SimulatedClocks, SimulatedCluster, simulate
 from tests.simulation.virtual_loop import NodeEnded, VirtualLoop
 
@@ -23,12 +23,12 @@ def test_kicks_of_one_moment_are_one_turn() -> None:
             nonlocal turns
             turns += 1
 
-        pulse = Pulse(SimulatedClocks(loop), _end, turn, lambda: None, lambda now: now + 10)
+        pulse = Ticker(SimulatedClocks(loop), _end, turn, lambda: None, lambda now: now + 10)
         for _ in range(5):
-            pulse.kick()
+            pulse.schedule()
         await asyncio.sleep(0)
         assert turns == 1
-        pulse.kick()
+        pulse.schedule()
         pulse.close()
         await asyncio.sleep(0)
         assert turns == 1
@@ -49,17 +49,17 @@ def test_the_timer_follows_what_is_due_next_and_waits_for_input() -> None:
             due_at = loop.now + 5
 
         begun = loop.now
-        pulse = Pulse(SimulatedClocks(loop), _end, lambda: None, tick, lambda now: due_at)
+        pulse = Ticker(SimulatedClocks(loop), _end, lambda: None, tick, lambda now: due_at)
         pulse.start()
         await asyncio.sleep(0.001)
         order.clear()
         due_at = begun + 2
-        pulse.kick()  # a turn finds that something is due earlier
+        pulse.schedule()  # a turn finds that something is due earlier
         await asyncio.sleep(1.999)
 
         def input_arrives(left: int) -> None:
             order.append("input")
-            pulse.got_input(True)
+            pulse.on_input(True)
             if left:
                 loop.call_soon(input_arrives, left - 1)
 
@@ -83,7 +83,7 @@ def test_a_node_that_slept_reads_first_and_asks_for_no_election() -> None:
             follower.sleep(0.8)
             await asyncio.sleep(1.0)
         assert asked == []
-        assert leader.core.engine.is_leader
+        assert leader.core.state.is_leader
 
     simulate(scenario)
 
@@ -91,12 +91,12 @@ def test_a_node_that_slept_reads_first_and_asks_for_no_election() -> None:
 def test_a_leader_that_slept_less_than_others_wait_goes_on_leading() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
-        term = leader.core.engine.term
+        term = leader.core.state.term
         for number in range(20):
             write = asyncio.ensure_future(cluster.write(leader.id, b"w%d" % number))
             leader.sleep(0.25)
             await write
-        assert leader.core.engine.term == term
-        assert leader.core.leads()
+        assert leader.core.state.term == term
+        assert leader.core.is_active_leader()
 
     simulate(scenario)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from runstate_cluster.runtime.background_tasks import Tasks
+from runstate_cluster.runtime.background_tasks import BackgroundTasks
 
 
 def test_a_failure_ends_the_node_and_cancelling_does_not() -> None:
@@ -22,15 +22,15 @@ def test_a_failure_ends_the_node_and_cancelling_does_not() -> None:
         await asyncio.Event().wait()
 
     async def scenario() -> None:
-        tasks = Tasks(end, "something long")
-        await tasks.begin(fail)
+        tasks = BackgroundTasks(end, "something long")
+        await tasks.start(fail)
         assert reasons == ["something long failed: KeyError: 'place'"]
-        waiting = [tasks.begin(wait) for _ in range(2)]
+        waiting = [tasks.start(wait) for _ in range(2)]
         await asyncio.sleep(0)
         tasks.cancel()
         await asyncio.wait(waiting)
         assert all(task.cancelled() for task in waiting)
-        tasks.begin(wait)
+        tasks.start(wait)
         tasks.cancel()  # before it began
         await asyncio.sleep(0)
         assert len(reasons) == 1

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from runstate_cluster.runtime.disk_thread import LOOK_S, DiskThread
+from runstate_cluster.runtime.disk_thread import MAX_CHECK_CREDIT_S, DiskThread
 
 
 class Ended(Exception):
@@ -46,7 +46,7 @@ def test_jobs_run_in_their_order_in_one_thread_and_results_come_on_the_loop() ->
             return number
 
         for number in range(50):
-            worker.do(lambda number=number: job(number), lambda n: seen.append((n, threading.get_ident() == here)))
+            worker.submit(lambda number=number: job(number), lambda n: seen.append((n, threading.get_ident() == here)))
         assert await worker.run(lambda: job(50)) == 50
         assert seen == [(number, True) for number in range(50)]
         assert len(threads) == 1
@@ -60,9 +60,9 @@ def test_a_job_that_fails_ends_the_node() -> None:
         def fail() -> None:
             raise OSError(28, "No space left on device")
 
-        worker.do(fail)
+        worker.submit(fail)
         await asyncio.sleep(0.05)
-        worker.do(lambda: None, lambda _: pytest.fail("it went on"))
+        worker.submit(lambda: None, lambda _: pytest.fail("it went on"))
         await asyncio.sleep(0.05)
 
     assert worked(scenario) == ["the image thread failed: [Errno 28] No space left on device"]
@@ -73,7 +73,7 @@ def test_a_result_that_cannot_be_taken_ends_the_node() -> None:
         def take(_: None) -> None:
             raise KeyError("place")
 
-        worker.do(lambda: None, take)
+        worker.submit(lambda: None, take)
         await worker.run(lambda: None)
 
     assert worked(scenario) == ["a result of the image thread failed: KeyError: 'place'"]
@@ -107,15 +107,15 @@ def test_a_job_that_hangs_ends_the_node_but_not_time_in_which_nothing_ran() -> N
     async def scenario(worker: DiskThread) -> None:
         go_on = threading.Event()
         for _ in range(20):
-            worker.look(1000.0)  # nothing was asked for
-        worker.do(go_on.wait)
+            worker.check_hang(1000.0)  # nothing was asked for
+        worker.submit(go_on.wait)
         try:
-            worker.look(1000.0)
-            worker.look(1000.0)  # a process that slept
+            worker.check_hang(1000.0)
+            worker.check_hang(1000.0)  # a process that slept
             for _ in range(5):
-                worker.look(LOOK_S)
+                worker.check_hang(MAX_CHECK_CREDIT_S)
             with pytest.raises(Ended):
-                worker.look(LOOK_S)
+                worker.check_hang(MAX_CHECK_CREDIT_S)
         finally:
             go_on.set()
 
@@ -126,9 +126,9 @@ def test_a_slow_thread_that_goes_on_is_not_ended() -> None:
     async def scenario(worker: DiskThread) -> None:
         for _ in range(30):
             done = asyncio.Event()
-            worker.do(lambda: None, lambda _, done=done: done.set())
+            worker.submit(lambda: None, lambda _, done=done: done.set())
             for _ in range(3):
-                worker.look(LOOK_S)
+                worker.check_hang(MAX_CHECK_CREDIT_S)
             await done.wait()
 
     assert worked(scenario, hangs_s=4.0) == []
@@ -137,7 +137,7 @@ def test_a_slow_thread_that_goes_on_is_not_ended() -> None:
 def test_close_waits_for_what_was_asked_and_tells_nobody() -> None:
     async def scenario(worker: DiskThread) -> None:
         seen: list[str] = []
-        worker.do(lambda: seen.append("done"), lambda _: seen.append("told"))
+        worker.submit(lambda: seen.append("done"), lambda _: seen.append("told"))
         worker.close()
         await asyncio.sleep(0)
         assert seen == ["done"]

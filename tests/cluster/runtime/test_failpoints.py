@@ -66,7 +66,7 @@ def test_what_fails_raises_what_the_real_fault_does(action: str, kind: type[Base
 def test_what_is_told_is_for_the_passer_and_may_last() -> None:
     points = Failpoints([f"{BEFORE_COMMIT}=drop@2-3", f"{BEFORE_COMMIT}=step:-50@5", f"{BEFORE_COMMIT}=late@5-5"])
     assert [points.reach(BEFORE_COMMIT) for _ in range(6)] == [None, "drop", "drop", None, "late", None]
-    assert not points.on
+    assert not points.enabled
 
 
 def test_a_stall_keeps_the_caller_for_so_long() -> None:

@@ -9,7 +9,7 @@ from typing import NoReturn
 
 import pytest
 
-from runstate_cluster.runtime.fatal import EXIT_STATUS, SyncWatch, guarded
+from runstate_cluster.runtime.fatal import EXIT_STATUS, SyncWatchdog, guarded
 
 
 class _Ended(BaseException):
@@ -62,7 +62,7 @@ def test_fatal_says_why_and_leaves_without_cleaning_up() -> None:
 
 def test_a_sync_that_hangs_ends_the_node() -> None:
     end, hang = End(), threading.Event()
-    watch = SyncWatch(end, hangs_s=0.05, look_s=0.01)
+    watch = SyncWatchdog(end, hangs_s=0.05, look_s=0.01)
     watch._thread = threading.Thread(target=lambda: _quietly(watch), daemon=True)
     watch.start()
     stuck = threading.Thread(target=watch.run, args=(hang.wait,), daemon=True)
@@ -73,14 +73,14 @@ def test_a_sync_that_hangs_ends_the_node() -> None:
     stuck.join()
 
 
-def _quietly(watch: SyncWatch) -> None:
+def _quietly(watch: SyncWatchdog) -> None:
     with contextlib.suppress(_Ended):
         watch._watch()
 
 
 def test_syncs_that_end_disturb_nobody() -> None:
     end = End()
-    watch = SyncWatch(end, hangs_s=0.05, look_s=0.005)
+    watch = SyncWatchdog(end, hangs_s=0.05, look_s=0.005)
     watch.start()
     ends_at = time.monotonic() + 0.3
     while time.monotonic() < ends_at:
@@ -94,7 +94,7 @@ def test_a_sync_that_fails_is_not_taken_for_one_that_ended() -> None:
     def fail() -> None:
         raise OSError("full")
 
-    watch = SyncWatch(End())
+    watch = SyncWatchdog(End())
     with pytest.raises(OSError, match="full"):
         watch.run(fail)
     assert watch._ended != watch._begun

@@ -7,13 +7,20 @@ import pytest
 
 from runstate_cluster.runtime.disk_thread import DiskThread
 from runstate_cluster.runtime.failpoints import Failpoints
-from runstate_cluster.runtime.interfaces import ImageFile, ImageFolder, JournalPort, SystemClocks, TransportPort, Worker
+from runstate_cluster.runtime.interfaces import (
+    SnapshotFile,
+    SnapshotStore,
+    SystemClocks,
+    TransportPort,
+    WalPort,
+    Worker,
+)
 from runstate_cluster.storage.lmdb_file import LmdbFile
-from runstate_cluster.storage.snapshot_directory import DiskImages
+from runstate_cluster.storage.snapshot_directory import SnapshotDirectory
 from runstate_cluster.transport.peers import PeerTransport
-from runstate_cluster.wal.log import Journal
-from tests.simulation.disk import SimulatedJournal
-from tests.simulation.images import SimulatedFile, SimulatedImages, SimulatedThread
+from runstate_cluster.wal.log import Wal
+from tests.simulation.disk import SimulatedWal
+from tests.simulation.images import SimulatedFile, SimulatedSnapshotStore, SimulatedThread
 from tests.simulation.transport import SimulatedTransport
 
 
@@ -21,10 +28,10 @@ def _names(port: type) -> set[str]:
     return {name for name in vars(port) if not name.startswith("_")} | set(get_type_hints(port))
 
 
-@pytest.mark.parametrize("journal", [Journal, SimulatedJournal])
+@pytest.mark.parametrize("journal", [Wal, SimulatedWal])
 def test_journals_have_what_the_core_asks_for(journal: type) -> None:
     made = set(dir(journal)) | {"dirty", "mark"}
-    assert _names(JournalPort) <= made
+    assert _names(WalPort) <= made
 
 
 @pytest.mark.parametrize("transport", [PeerTransport, SimulatedTransport])
@@ -35,10 +42,10 @@ def test_transports_have_what_the_core_asks_for(transport: type) -> None:
 @pytest.mark.parametrize(
     ("port", "made"),
     [
-        (ImageFolder, DiskImages),
-        (ImageFolder, SimulatedImages),
-        (ImageFile, LmdbFile),
-        (ImageFile, SimulatedFile),
+        (SnapshotStore, SnapshotDirectory),
+        (SnapshotStore, SimulatedSnapshotStore),
+        (SnapshotFile, LmdbFile),
+        (SnapshotFile, SimulatedFile),
         (Worker, DiskThread),
         (Worker, SimulatedThread),
     ],

@@ -5,13 +5,13 @@ import logging
 import pytest
 
 from runstate_cluster.node import Replica
-from runstate_cluster.runtime.log_throttle import AGAIN_SECONDS, Defects
+from runstate_cluster.runtime.log_throttle import WINDOW_S, InternalErrorLog
 from tests.simulation.cluster import SimulatedCluster, simulate
 
 
 def test_the_same_defect_is_told_once_a_minute_and_each_with_its_place(caplog: pytest.LogCaptureFixture) -> None:
     now = 0.0
-    defects = Defects(logging.getLogger("cluster"), clock=lambda: now)
+    defects = InternalErrorLog(logging.getLogger("cluster"), clock=lambda: now)
 
     def fail(value: object) -> None:
         try:
@@ -19,14 +19,14 @@ def test_the_same_defect_is_told_once_a_minute_and_each_with_its_place(caplog: p
                 raise LookupError("here")
             raise LookupError("there")
         except LookupError as error:
-            defects.tell(error)
+            defects.report(error)
 
     for value in (True, True, False, True, False):
         fail(value)
     assert [record.exc_text is not None or record.exc_info is not None for record in caplog.records] == [True, True]
     assert "LookupError: here" in caplog.text
     assert "LookupError: there" in caplog.text
-    now = AGAIN_SECONDS
+    now = WINDOW_S
     fail(True)
     assert len(caplog.records) == 3
 
@@ -35,7 +35,7 @@ def test_a_node_tells_them(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         replica: Replica = leader.running
-        replica.machine.on_defect(LookupError("of the machine"))
+        replica.machine.on_internal_error(LookupError("of the machine"))
         assert "LookupError: of the machine" in caplog.text
 
     simulate(scenario)

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from runstate_cluster.node import OutcomeUnknown, Replica, Unavailable
-from runstate_cluster.raft.messages import Appended, Install, InstallChunk, RequestVote, Vote
+from runstate_cluster.raft.messages import AppendResponse, InstallChunk, InstallSnapshot, RequestVote, Vote
 from runstate_cluster.storage.lmdb_file import LmdbFile
-from runstate_cluster.storage.snapshot_format import ImageError
-from runstate_cluster.storage.snapshot_settings import ImageLimits
+from runstate_cluster.storage.snapshot_format import SnapshotError
+from runstate_cluster.storage.snapshot_settings import SnapshotSettings
 from runstate_statemachine.machine import Outcome
 from runstate_statemachine.store.snapshot import record_name
 from tests.cluster.snapshotting.test_installer import follow, pass_by, run_to, state
@@ -33,7 +33,7 @@ from tests.simulation.test_random import EARLY
 
 def test_f2_trimming_changes_no_entry_that_stays() -> None:
     async def scenario(node: LoneNode) -> None:
-        node.limits = ImageLimits(kept_entries=0)
+        node.limits = SnapshotSettings(kept_entries=0)
         await node.restart()
         offer, seen = Offer(), []
         node.disk.passed = lambda what: seen.append((what, list(node.disk.records)))
@@ -52,9 +52,9 @@ def test_f2_a_trim_is_one_transaction() -> None:
         offer = Offer()
         await node.tell("n2", follow(node, offer.log[1:50]))
         before = node.disk.syncs
-        node.core.engine.trim_to(40)
+        node.core.state.compact_to(40)
         assert len(node.disk.records) == 50
-        node.core.kick()
+        node.core.schedule()
         await node.turn()
         assert (node.disk.syncs, node.disk.records) == (before + 1, offer.log[39:50])
 
@@ -66,12 +66,12 @@ def test_f2_an_image_that_does_not_match_leaves_the_journal_as_it_is() -> None:
         offer = Offer()
         await node.tell("n2", follow(node, offer.log[1:50]))
         await asyncio.sleep(0.6)
-        assert node.core.imaging.writer.image.index == 50
+        assert node.core.snapshots.writer.snapshot.index == 50
         node.replica.crash()
         node.thread.kill()
         node.disk.records[40:] = [(data, at, 2) for data, at, _ in node.disk.records[40:]]
         before = list(node.disk.records)
-        with pytest.raises(ImageError, match="they do not belong together"):
+        with pytest.raises(SnapshotError, match="they do not belong together"):
             await node.start()
         assert node.disk.records == before
 
@@ -95,7 +95,7 @@ def test_f3_a_node_whose_image_cannot_be_read_does_not_start(tmp_path: Path, dam
 
     async def second() -> None:
         replica = Replica(config)
-        with pytest.raises(ImageError) as raised:
+        with pytest.raises(SnapshotError) as raised:
             await replica.start()
         assert "move the directory `image` in the data directory away" in str(raised.value)
         assert not replica.ready
@@ -143,8 +143,8 @@ def test_f4_a_deposed_leader_never_reports_success_for_what_was_not_committed() 
         lost = [asyncio.ensure_future(cluster.write(old.id, b"lost%d" % number, 30.0)) for number in range(3)]
         await cluster.elected(among=others)
         load = Load(cluster, others)
-        await cluster.until(lambda: all(cluster[i].core.engine.first_index > 10 for i in others), 60, "trimmed")
-        assert old.core.engine.last_index > 3  # it has them in its log
+        await cluster.until(lambda: all(cluster[i].core.state.first_index > 10 for i in others), 60, "trimmed")
+        assert old.core.state.last_index > 3  # it has them in its log
         cluster.network.heal()
         await cluster.until(lambda: cluster.installs == 1, 30, "an image")
         await load.stop()
@@ -163,10 +163,10 @@ def test_f4_a_deposed_leader_never_reports_success_for_what_was_not_committed() 
 def test_f4_a_late_image_takes_nothing_of_an_acknowledged_tail() -> None:
     async def scenario(node: LoneNode) -> None:
         offer = Offer(100, further=20)
-        answer = await node.answer("n2", follow(node, offer.log[1:], commit=120), Appended)
+        answer = await node.answer("n2", follow(node, offer.log[1:], commit=120), AppendResponse)
         assert answer.match_index == 120
         for transfer in (1, 2):  # a second one, that a late answer had started, as well
-            answer = await node.answer("n2", offer.install(transfer=transfer), Appended)
+            answer = await node.answer("n2", offer.install(transfer=transfer), AppendResponse)
             assert answer.match_index == 120
             for chunk in offer.chunks(transfer=transfer):
                 node.give("n2", chunk)
@@ -183,12 +183,12 @@ def test_f4_a_late_image_takes_nothing_of_an_acknowledged_tail() -> None:
 def test_f4_a_late_refusal_below_match_starts_no_transfer_and_sends_nothing_again() -> None:
     async def scenario(leader: Leader) -> None:
         node = leader.node
-        engine = node.core.engine
+        engine = node.core.state
         before = node.core.replication.progress["n2"].next_index
-        node.give("n2", Appended(engine.term, 1, INCARNATIONS["n2"], False, 0, 2, engine.last_index, 0))
+        node.give("n2", AppendResponse(engine.term, 1, INCARNATIONS["n2"], False, 0, 2, engine.last_index, 0))
         await leader.wait(0.3)
         sent = [frame for to, frame in node.take() if to == "n2"]
-        assert not [frame for frame in sent if isinstance(frame, Install | InstallChunk)]
+        assert not [frame for frame in sent if isinstance(frame, InstallSnapshot | InstallChunk)]
         assert node.core.replication.progress["n2"].next_index == before
 
     leading(scenario)
@@ -200,14 +200,14 @@ def test_f4_a_node_killed_and_caught_up_again_and_again_never_has_less() -> None
         load = Load(cluster, cluster.ids[:2])
         late, reached = cluster["n3"], 0
         for _ in range(4):
-            behind = late.core.engine.last_index
+            behind = late.core.state.last_index
             late.crash()
             await trimmed(cluster, behind)
             await late.start()
             await cluster.until(lambda: late.running.ready, 30, "ready")
             await asyncio.sleep(0.5)
-            assert late.core.engine.commit_index > reached
-            reached = late.core.engine.commit_index
+            assert late.core.state.commit_index > reached
+            reached = late.core.state.commit_index
         assert cluster.installs == 4
         await load.stop()
         await settle(cluster)

@@ -8,10 +8,10 @@ from typing import Any, NoReturn, cast
 import msgspec
 import pytest
 
-from runstate_cluster.raft.messages import AnyFrame, Content, Differs
+from runstate_cluster.raft.messages import AnyFrame, HashMismatch, HashReport
 from runstate_cluster.raft.quorum import Quorum
-from runstate_cluster.snapshotting.hash_check import REMEMBERED, Contents
-from runstate_statemachine.membership.genesis import IMAGE_HERE
+from runstate_cluster.snapshotting.hash_check import MAX_CHECKPOINTS, HashCheck
+from runstate_statemachine.membership.genesis import CHECKPOINT
 from runstate_statemachine.tenancy.organizations import ORGANIZATIONS
 from tests.simulation.cluster import SimulatedCluster, SimulatedNode, simulate
 from tests.simulation.test_random import EARLY
@@ -31,7 +31,7 @@ class Node:
         self.proposed: list[bytes] = []
         self.condemned: list[str] = []
         self.connected = {"n2", "n3"}
-        self.last_words: tuple[list[str], Differs, str] | None = None
+        self.last_words: tuple[list[str], HashMismatch, str] | None = None
         self.engine = SimpleNamespace(
             node_id="n1",
             term=4,
@@ -40,7 +40,7 @@ class Node:
             is_connected=lambda node_id: node_id in self.connected,
         )
         self.intake = SimpleNamespace(paused=False, append_alone=self.proposed.append)
-        self.contents = Contents(
+        self.contents = HashCheck(
             cast(Any, self.engine),
             cast(Any, SimpleNamespace(put=lambda *sent: self.sent.append(sent))),
             Quorum(lambda: {"n1": 1, "n2": 2, "n3": 3}, "n1", 1),
@@ -60,7 +60,7 @@ class Node:
         self.last_words = words  # type: ignore[assignment]
 
     def hears(self, node_id: str, digest: bytes, index: int = 9, incarnation: int | None = None) -> None:
-        self.contents.on_content(node_id, Content(4, index, digest, incarnation or int(node_id[1])))
+        self.contents.on_content(node_id, HashReport(4, index, digest, incarnation or int(node_id[1])))
 
 
 # ---------------------------------------------------------------------- the mark
@@ -69,25 +69,25 @@ class Node:
 def test_a_leader_marks_once_a_minute_whoever_marked_before() -> None:
     node = Node()
     for now in (1000.0, 1059.9):
-        node.contents.turn(now)
+        node.contents.propose_if_due(now)
     assert node.proposed == []
-    node.contents.turn(1060.0)
-    node.contents.turn(1060.1)
-    assert node.proposed == [IMAGE_HERE]
-    node.contents.on_mark(1100.0)
-    node.contents.turn(1159.0)
+    node.contents.propose_if_due(1060.0)
+    node.contents.propose_if_due(1060.1)
+    assert node.proposed == [CHECKPOINT]
+    node.contents.on_checkpoint(1100.0)
+    node.contents.propose_if_due(1159.0)
     assert len(node.proposed) == 1
     node.intake.paused = True  # leadership is being handed over
-    node.contents.turn(1160.0)
+    node.contents.propose_if_due(1160.0)
     assert len(node.proposed) == 1
     node.intake.paused = False
-    node.contents.turn(1160.0)
+    node.contents.propose_if_due(1160.0)
     assert len(node.proposed) == 2
 
 
 def test_nobody_else_marks() -> None:
     node = Node(leader_id="n2")
-    node.contents.turn(5000.0)
+    node.contents.propose_if_due(5000.0)
     assert node.proposed == []
 
 
@@ -109,7 +109,7 @@ def test_a_follower_that_differs_from_the_majority_is_told() -> None:
     node.contents.on_digest(9, ONE)
     assert node.sent == []  # one against one
     node.hears("n2", ONE)
-    assert node.sent == [("n3", Differs(4, 9, ONE))]
+    assert node.sent == [("n3", HashMismatch(4, 9, ONE))]
 
 
 def test_a_leader_that_differs_from_the_majority_stops() -> None:
@@ -128,7 +128,7 @@ def test_without_a_majority_all_stop() -> None:
     node.hears("n3", THIRD)
     assert node.last_words is not None
     to, frame, reason = node.last_words
-    assert (to, frame) == (["n2", "n3"], Differs(4, 9, b""))
+    assert (to, frame) == (["n2", "n3"], HashMismatch(4, 9, b""))
     assert "nobody knows who is right" in reason
 
 
@@ -143,9 +143,9 @@ def test_digests_of_other_marks_and_of_disks_that_do_not_count_are_not_compared(
 
 def test_what_is_remembered_is_bounded() -> None:
     node = Node()
-    for index in range(1, 5 * REMEMBERED):
+    for index in range(1, 5 * MAX_CHECKPOINTS):
         node.hears("n2", ONE, index)
-    assert len(node.contents._told) == REMEMBERED
+    assert len(node.contents._digests) == MAX_CHECKPOINTS
 
 
 # ---------------------------------------------------------------------- a follower
@@ -163,16 +163,16 @@ def test_a_follower_tells_the_leader_as_soon_as_there_is_one() -> None:
     node.connected.add("n2")
     node.contents.tick()
     node.contents.tick()
-    assert node.sent == [("n2", Content(4, 9, ONE, 1))]
+    assert node.sent == [("n2", HashReport(4, 9, ONE, 1))]
 
 
 @pytest.mark.parametrize(("right", "said"), [(ONE, "than the majority"), (b"", "nobody knows who is right")])
 def test_a_follower_that_is_told_stops(right: bytes, said: str) -> None:
     node = Node(leader_id="n2")
-    node.contents.on_differs("n3", Differs(4, 9, right))
-    node.contents.on_differs("n2", Differs(3, 9, right))
+    node.contents.on_differs("n3", HashMismatch(4, 9, right))
+    node.contents.on_differs("n2", HashMismatch(3, 9, right))
     with pytest.raises(_Ended, match=said):
-        node.contents.on_differs("n2", Differs(4, 9, right))
+        node.contents.on_differs("n2", HashMismatch(4, 9, right))
     assert len(node.condemned) == len(right[:1]), "nobody knows who is wrong: all may start again"
 
 

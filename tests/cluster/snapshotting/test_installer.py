@@ -9,9 +9,9 @@ import msgspec
 import pytest
 
 from runstate_cluster.node import OutcomeUnknown
-from runstate_cluster.raft.messages import Appended, AppendEntries, InstallChunk, InstallProgress
+from runstate_cluster.raft.messages import AppendEntries, AppendResponse, InstallChunk, InstallProgress
 from runstate_cluster.runtime.interfaces import LogRecord
-from runstate_cluster.storage.snapshot_settings import ImageLimits
+from runstate_cluster.storage.snapshot_settings import SnapshotSettings
 from runstate_statemachine.machine import Machine
 from tests.cluster.support.snapshot_offers import Offer, run
 from tests.cluster.support.snapshots import same
@@ -29,7 +29,7 @@ async def offered(node: LoneNode, offer: Offer, **how: Any) -> None:
     assert (progress.received, progress.loaded) == (0, 0)
 
 
-async def installed(node: LoneNode, offer: Offer, **how: Any) -> Appended:
+async def installed(node: LoneNode, offer: Offer, **how: Any) -> AppendResponse:
     """Have it take the image; returns the acknowledgement."""
     await offered(node, offer, **how)
     term, transfer = how.get("term", 4), how.get("transfer", 1)
@@ -38,12 +38,12 @@ async def installed(node: LoneNode, offer: Offer, **how: Any) -> Appended:
         await pass_by(node)
         sent = [frame for to, frame in node.take() if to == "n2"]
         assert any(isinstance(f, InstallProgress) and (f.transfer, f.received) == (transfer, number) for f in sent)
-    (acknowledged,) = [frame for frame in sent if isinstance(frame, Appended)]
+    (acknowledged,) = [frame for frame in sent if isinstance(frame, AppendResponse)]
     return acknowledged
 
 
 def state(node: LoneNode) -> tuple[int, int, int, int]:
-    engine = node.core.engine
+    engine = node.core.state
     return engine.first_index, engine.last_index, engine.commit_index, engine.applied_index
 
 
@@ -64,7 +64,7 @@ def test_an_image_takes_the_place_and_the_log_goes_on_from_it() -> None:
         assert node.disk.records == [offer.log[49]]
         assert node.disk.mark is None
         assert list(node.disk.images) == [node.disk.current_image] == ["image-2"]
-        answer = await node.answer("n2", follow(node, offer.log[50:]), Appended)
+        answer = await node.answer("n2", follow(node, offer.log[50:]), AppendResponse)
         assert answer.match_index == 60
         assert same(node.replica.machine, run_to(offer, 60))
         await node.restart()
@@ -119,7 +119,7 @@ def test_an_image_at_or_below_the_commit_index_is_answered_with_what_it_has() ->
     async def scenario(node: LoneNode) -> None:
         offer = Offer()
         await node.tell("n2", follow(node, offer.log[1:60], commit=55))
-        answer = await node.answer("n2", offer.install(), Appended)
+        answer = await node.answer("n2", offer.install(), AppendResponse)
         assert (answer.success, answer.match_index) == (True, 55)
         assert state(node) == (1, 60, 55, 55)
         assert node.disk.mark is None
@@ -131,7 +131,7 @@ def test_a_log_that_holds_the_last_entry_of_the_image_keeps_everything() -> None
     async def scenario(node: LoneNode) -> None:
         offer = Offer()
         await node.tell("n2", follow(node, offer.log[1:60], commit=20))
-        answer = await node.answer("n2", offer.install(), Appended)
+        answer = await node.answer("n2", offer.install(), AppendResponse)
         assert (answer.success, answer.match_index) == (True, 50)
         assert state(node) == (1, 60, 20, 20)
 
@@ -267,7 +267,7 @@ def test_an_offer_while_one_is_complete_waits_for_the_outcome() -> None:
         node.give("n2", Offer(55).install(transfer=2))
         await pass_by(node)
         assert state(node) == (50, 50, 50, 50)
-        answer = await node.answer("n2", follow(node, offer.log[50:55]), Appended)
+        answer = await node.answer("n2", follow(node, offer.log[50:55]), AppendResponse)
         assert answer.match_index == 55
 
     alone(scenario)
@@ -283,7 +283,7 @@ def test_the_answer_to_another_leader_counts_no_round_of_the_one_before() -> Non
         await node.tell("n3", node.append(5, (200, 4), [], round=1))
         node.take()
         await pass_by(node)
-        told = [(to, f.term, f.round, f.match_index) for to, f in node.take() if isinstance(f, Appended)]
+        told = [(to, f.term, f.round, f.match_index) for to, f in node.take() if isinstance(f, AppendResponse)]
         assert told == [("n3", 5, 0, 50)]
 
     alone(scenario)
@@ -292,7 +292,7 @@ def test_the_answer_to_another_leader_counts_no_round_of_the_one_before() -> Non
 @pytest.mark.parametrize("how", ["stalled", "connection", "log"])
 def test_an_install_that_is_given_up_leaves_nothing(how: str) -> None:
     async def scenario(node: LoneNode) -> None:
-        node.limits = ImageLimits(stalled_s=0.4)
+        node.limits = SnapshotSettings(stalled_s=0.4)
         await node.restart()
         offer = Offer()
         await offered(node, offer)

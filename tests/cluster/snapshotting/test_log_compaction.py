@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from runstate_cluster.runtime.fatal import InvariantBroken
-from runstate_cluster.snapshotting.log_compaction import Trimming
-from runstate_cluster.storage.snapshot_settings import ImageLimits
+from runstate_cluster.runtime.fatal import InvariantViolation
+from runstate_cluster.snapshotting.log_compaction import LogCompactor
+from runstate_cluster.storage.snapshot_settings import SnapshotSettings
 
 
 @dataclass
@@ -22,17 +22,17 @@ class Log:
     applied_index: int = 0
     trims: list[int] = field(default_factory=list)
 
-    def trim_to(self, index: int) -> None:
+    def compact_to(self, index: int) -> None:
         assert self.first_index < index <= self.applied_index
         self.first_index = index
         self.trims.append(index)
 
 
 class Node:
-    def __init__(self, limits: ImageLimits, first_index: int = 1, image_index: int = 0) -> None:
+    def __init__(self, limits: SnapshotSettings, first_index: int = 1, image_index: int = 0) -> None:
         self.log = Log(first_index, image_index)
         self.needed: int | None = None
-        self.trimming = Trimming(cast(Any, self.log), limits, image_index, lambda: self.needed)
+        self.trimming = LogCompactor(cast(Any, self.log), limits, image_index, lambda: self.needed)
 
     def apply(self, count: int, size: int = 100) -> None:
         self.log.applied_index += count
@@ -47,7 +47,7 @@ class Node:
         self.trimming.on_durable(self.image())
 
 
-NOTHING_KEPT = ImageLimits(kept_entries=0)
+NOTHING_KEPT = SnapshotSettings(kept_entries=0)
 
 
 def test_the_log_goes_back_to_the_image_before_the_last_durable_one() -> None:
@@ -71,7 +71,7 @@ def test_an_image_that_is_not_durable_yet_lets_nothing_go() -> None:
 
 
 def test_so_many_entries_are_kept() -> None:
-    node = Node(ImageLimits(kept_entries=1000))
+    node = Node(SnapshotSettings(kept_entries=1000))
     for _ in range(50):
         node.apply(100)
         node.whole_image()
@@ -79,7 +79,7 @@ def test_so_many_entries_are_kept() -> None:
 
 
 def test_so_many_bytes_are_kept() -> None:
-    node = Node(ImageLimits(kept_bytes=1000 * 100))
+    node = Node(SnapshotSettings(kept_bytes=1000 * 100))
     for _ in range(50):
         node.apply(100)
         node.whole_image()
@@ -114,7 +114,7 @@ def test_after_a_restart_the_image_that_was_found_counts_as_the_last_one() -> No
 
 
 def test_what_an_earlier_life_left_goes_once_it_is_older_than_what_is_kept() -> None:
-    node = Node(ImageLimits(kept_entries=1000), first_index=400, image_index=700)
+    node = Node(SnapshotSettings(kept_entries=1000), first_index=400, image_index=700)
     for _ in range(7):
         node.apply(100)
         node.whole_image()
@@ -143,7 +143,7 @@ def test_an_image_that_goes_back_or_runs_ahead_ends_the_node() -> None:
     node.apply(100)
     node.whole_image()
     for index in (99, 101):
-        with pytest.raises(InvariantBroken, match=f"an image of entry {index}"):
+        with pytest.raises(InvariantViolation, match=f"an image of entry {index}"):
             node.trimming.on_durable(index)
 
 
@@ -155,7 +155,7 @@ def test_an_image_that_goes_back_or_runs_ahead_ends_the_node() -> None:
 def test_whatever_happens_the_image_before_the_last_durable_one_meets_the_log(
     steps: list[tuple[int, int, bool, bool]], kept_entries: int, kept_bytes: int
 ) -> None:
-    node = Node(ImageLimits(kept_entries=kept_entries, kept_bytes=kept_bytes))
+    node = Node(SnapshotSettings(kept_entries=kept_entries, kept_bytes=kept_bytes))
     durable, frozen, transfers = [0, 0], [0], []
     for count, size, written, transfer in steps:
         node.apply(count, size)

@@ -8,21 +8,21 @@ from typing import Any
 
 import msgspec
 
-from runstate_cluster.raft.messages import Appended, AppendEntries, Install, InstallChunk, InstallProgress
-from runstate_cluster.snapshotting.sender import Transfers
+from runstate_cluster.raft.messages import AppendEntries, AppendResponse, InstallChunk, InstallProgress, InstallSnapshot
+from runstate_cluster.snapshotting.sender import SnapshotSender
 from runstate_cluster.storage.snapshot_format import decode_meta
-from runstate_cluster.storage.snapshot_settings import ImageLimits
+from runstate_cluster.storage.snapshot_settings import SnapshotSettings
 from runstate_statemachine.schema.log_entry import OPERATOR, encode_operation
 from tests.simulation.lone import INCARNATIONS, LoneNode, alone
 
-LIMITS = ImageLimits(
+LIMITS = SnapshotSettings(
     every_s=0.1,
     kept_entries=0,
     chunk_bytes=600,
     window_chunks=2,
     transfer_log_bytes=20_000,
     stalled_s=2.0,
-    again_s=0.5,
+    retry_s=0.5,
 )
 
 
@@ -39,7 +39,7 @@ class Leader:
         await self.node.lead()
         for _ in range(8):
             await self.write(5)
-        assert self.node.core.engine.first_index > 20
+        assert self.node.core.state.first_index > 20
         self.sent()
 
     async def write(self, count: int, size: int = 10) -> None:
@@ -71,25 +71,25 @@ class Leader:
     def refuse(self) -> None:
         """n3 says how little it has."""
         core = self.node.core
-        answer = Appended(core.engine.term, core.replication.round, INCARNATIONS["n3"], False, 0, 2, 1, 0)
+        answer = AppendResponse(core.state.term, core.replication.round, INCARNATIONS["n3"], False, 0, 2, 1, 0)
         self.node.give("n3", answer)
 
-    async def offer(self) -> Install:
+    async def offer(self) -> InstallSnapshot:
         self.refuse()
         await self.wait(0.02)
-        (install,) = [frame for frame in self.sent() if isinstance(frame, Install)]
+        (install,) = [frame for frame in self.sent() if isinstance(frame, InstallSnapshot)]
         return install
 
     async def progress(self, transfer: int, received: int, loaded: int = 0) -> list[InstallChunk]:
         """n3 has so much; returns the chunks that follow."""
-        self.node.give("n3", InstallProgress(self.node.core.engine.term, transfer, received, loaded))
+        self.node.give("n3", InstallProgress(self.node.core.state.term, transfer, received, loaded))
         for _ in range(8):
             await self.node.turn()
         return [frame for frame in self.sent() if isinstance(frame, InstallChunk)]
 
     @property
-    def transfers(self) -> Transfers:
-        return self.node.core.imaging.transfers
+    def transfers(self) -> SnapshotSender:
+        return self.node.core.snapshots.sender
 
 
 def leading(scenario: Callable[[Leader], Coroutine[Any, Any, None]]) -> None:
@@ -104,7 +104,7 @@ def leading(scenario: Callable[[Leader], Coroutine[Any, Any, None]]) -> None:
 def test_the_whole_image_arrives_in_chunks_within_the_window() -> None:
     async def scenario(leader: Leader) -> None:
         install = await leader.offer()
-        meta, engine = decode_meta(install.meta), leader.node.core.engine
+        meta, engine = decode_meta(install.meta), leader.node.core.state
         assert (meta.index, meta.term) == (install.index, install.entry_term)
         assert engine.first_index <= install.index <= engine.applied_index
         assert install.command == engine.records(install.index, 1, 1)[0][0]
@@ -141,11 +141,11 @@ def test_after_the_image_the_log_goes_on_and_was_kept_for_that() -> None:
         await leader.progress(install.transfer, 0)
         for _ in range(4):
             await leader.write(5)
-            leader.node.give("n3", InstallProgress(leader.node.core.engine.term, install.transfer, 0, _ + 1))
-        engine = leader.node.core.engine
+            leader.node.give("n3", InstallProgress(leader.node.core.state.term, install.transfer, 0, _ + 1))
+        engine = leader.node.core.state
         assert engine.first_index == install.index
         leader.sent()
-        answer = Appended(
+        answer = AppendResponse(
             engine.term, install.round, INCARNATIONS["n3"], True, install.index, install.index + 1, install.index, 0
         )
         leader.node.give("n3", answer)
@@ -165,7 +165,7 @@ def test_one_transfer_a_follower_and_its_answers_alone_count() -> None:
         install = await leader.offer()
         leader.refuse()
         await leader.wait(0.3)
-        assert not [frame for frame in leader.sent() if isinstance(frame, Install)]
+        assert not [frame for frame in leader.sent() if isinstance(frame, InstallSnapshot)]
         assert await leader.progress(install.transfer + 1, 0) == []
         assert await leader.progress(install.transfer - 1, 3) == []
         assert len(await leader.progress(install.transfer, 0)) == 2
@@ -183,7 +183,7 @@ def test_a_transfer_without_progress_is_given_up_and_a_new_one_begins_with_a_new
             await leader.write(5)
         assert leader.transfers.needed_index() == install.index
         await leader.wait(1.5)
-        (again,) = [frame for frame in leader.sent() if isinstance(frame, Install)]
+        (again,) = [frame for frame in leader.sent() if isinstance(frame, InstallSnapshot)]
         assert again.transfer > install.transfer
         assert again.index > install.index
 
@@ -209,7 +209,7 @@ def test_a_log_that_grows_too_much_meanwhile_makes_it_begin_again() -> None:
             await leader.progress(install.transfer, 0)
             await leader.write(4, size=1000)
         await leader.wait(0.2)
-        (again,) = [frame for frame in leader.sent() if isinstance(frame, Install)]
+        (again,) = [frame for frame in leader.sent() if isinstance(frame, InstallSnapshot)]
         assert again.index > install.index
 
     leading(scenario)
@@ -220,9 +220,9 @@ def test_a_refused_image_is_offered_again_after_a_pause() -> None:
         install = await leader.offer()
         assert await leader.progress(install.transfer, -1) == []
         await leader.wait(0.4)
-        assert not [frame for frame in leader.sent() if isinstance(frame, Install)]
+        assert not [frame for frame in leader.sent() if isinstance(frame, InstallSnapshot)]
         await leader.wait(0.3)
-        assert [frame for frame in leader.sent() if isinstance(frame, Install)]
+        assert [frame for frame in leader.sent() if isinstance(frame, InstallSnapshot)]
 
     leading(scenario)
 
@@ -231,7 +231,7 @@ def test_a_lost_connection_or_leadership_ends_it_and_lets_go_of_the_snapshot() -
     async def scenario(leader: Leader) -> None:
         install = await leader.offer()
         await leader.progress(install.transfer, 0)
-        snapshot = leader.transfers._running["n3"].snapshot
+        snapshot = leader.transfers._running["n3"].reader
         assert snapshot is not None
         leader.node.transport.disconnect("n3")
         await leader.wait(0.1)
@@ -241,7 +241,7 @@ def test_a_lost_connection_or_leadership_ends_it_and_lets_go_of_the_snapshot() -
         leader.node.transport.connect("n3")
         again = await leader.offer()
         assert again.transfer > install.transfer
-        await leader.node.tell("n2", leader.node.append(leader.node.core.engine.term + 1, (1, 1), []))
+        await leader.node.tell("n2", leader.node.append(leader.node.core.state.term + 1, (1, 1), []))
         assert leader.transfers.needed_index() is None
         assert await leader.progress(again.transfer, 1) == []
 
@@ -251,8 +251,8 @@ def test_a_lost_connection_or_leadership_ends_it_and_lets_go_of_the_snapshot() -
 def test_one_that_ends_before_its_snapshot_is_there_sends_nothing() -> None:
     async def scenario(leader: Leader) -> None:
         leader.transfers.begin("n3", leader.node.loop.now)
-        leader.transfers.lost_connection("n3")
+        leader.transfers.on_disconnected("n3")
         await leader.wait(0.1)
-        assert not [frame for frame in leader.sent() if isinstance(frame, Install)]
+        assert not [frame for frame in leader.sent() if isinstance(frame, InstallSnapshot)]
 
     leading(scenario)

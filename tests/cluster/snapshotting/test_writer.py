@@ -8,9 +8,9 @@ import random
 import pytest
 
 from runstate_cluster.runtime.fatal import Fatal
-from runstate_cluster.snapshotting.writer import ImageWriter
-from runstate_cluster.storage.snapshot_format import ImageMeta
-from runstate_statemachine.membership.genesis import IMAGE_HERE
+from runstate_cluster.snapshotting.writer import SnapshotWriter
+from runstate_cluster.storage.snapshot_format import SnapshotMeta
+from runstate_statemachine.membership.genesis import CHECKPOINT
 from runstate_statemachine.schema.log_entry import encode_entry
 from runstate_statemachine.store.snapshot import content_of
 from tests.cluster.snapshotting.test_installer import follow, pass_by
@@ -20,20 +20,20 @@ from tests.simulation.images import SimulatedThread
 from tests.simulation.lone import LoneNode, alone
 
 
-def writer(node: LoneNode) -> ImageWriter:
-    return node.core.imaging.writer
+def writer(node: LoneNode) -> SnapshotWriter:
+    return node.core.snapshots.writer
 
 
 def written(node: LoneNode) -> list[int]:
     """From now on: the indexes of the images that became durable."""
     indexes: list[int] = []
-    before = writer(node)._written
+    before = writer(node)._on_written
 
-    def note(meta: ImageMeta, marked: bool) -> None:
+    def note(meta: SnapshotMeta, marked: bool) -> None:
         indexes.append(meta.index)
         before(meta, marked)
 
-    writer(node)._written = note
+    writer(node)._on_written = note
     return indexes
 
 
@@ -60,7 +60,7 @@ def test_an_image_holds_what_changed_and_its_digest() -> None:
         offer = Offer()
         await node.tell("n2", follow(node, offer.log[1:50]))
         await asyncio.sleep(0.6)
-        meta = writer(node).image.meta
+        meta = writer(node).snapshot.meta
         assert meta is not None
         assert (meta.index, meta.term, meta.content, meta.records) == (50, 3, offer.meta.content, offer.meta.records)
         assert meta.content == content_of(node.replica.machine.store).digest
@@ -79,7 +79,7 @@ def slow_thread(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_marked_entry_has_an_image_of_exactly_itself(slow_thread: None) -> None:
     async def scenario(node: LoneNode) -> None:
         offer, indexes = Offer(), written(node)
-        mark = b"\x20" + encode_entry(9, 9, bytes(16), [IMAGE_HERE], [("", 0, 0)])
+        mark = b"\x20" + encode_entry(9, 9, bytes(16), [CHECKPOINT], [("", 0, 0)])
         log = [(mark, at, 3) if at in (20, 21, 33) else (data, at, 3) for data, at, _ in offer.log[1:50]]
         await node.tell("n2", follow(node, log))
         await asyncio.sleep(3.0)
@@ -95,14 +95,14 @@ def test_writes_do_not_overlap_and_none_begins_while_it_is_held(slow_thread: Non
         await node.tell("n2", follow(node, offer.log[1:20]))
         await asyncio.sleep(0.55)
         assert writer(node).busy
-        assert not writer(node).hold()
+        assert not writer(node).pause()
         await node.tell("n2", follow(node, offer.log[20:40]))
         await asyncio.sleep(2.0)
-        assert writer(node).hold()
-        assert writer(node).image.index == 20
-        writer(node).release()
+        assert writer(node).pause()
+        assert writer(node).snapshot.index == 20
+        writer(node).resume()
         await asyncio.sleep(1.0)
-        assert writer(node).image.index == 40
+        assert writer(node).snapshot.index == 40
         await pass_by(node)
 
     alone(scenario)

@@ -9,12 +9,12 @@ import pytest
 
 from runstate_cluster.runtime.disk_thread import DiskThread
 from runstate_cluster.runtime.interfaces import InstallMark
-from runstate_cluster.storage.crash_recovery import ImageGround, next_name, recover
+from runstate_cluster.storage.crash_recovery import SnapshotResources, next_name, recover
 from runstate_cluster.storage.lmdb_file import LmdbFile
-from runstate_cluster.storage.snapshot import Image
-from runstate_cluster.storage.snapshot_directory import CURRENT_FILE, DiskImages
-from runstate_cluster.storage.snapshot_format import ImageError
-from runstate_cluster.wal.log import Journal
+from runstate_cluster.storage.snapshot import Snapshot
+from runstate_cluster.storage.snapshot_directory import CURRENT_FILE, SnapshotDirectory
+from runstate_cluster.storage.snapshot_format import SnapshotError
+from runstate_cluster.wal.log import Wal
 from runstate_statemachine.machine import Machine
 from tests.cluster.storage.test_snapshot_loader import threaded
 from tests.cluster.support.snapshots import OWNER, history, run, same
@@ -29,12 +29,12 @@ class Node:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self.images = DiskImages(path / "image")
-        Journal.create(str(path / "journal"), OWNER, LOG[0][1]).close()
+        self.images = SnapshotDirectory(path / "image")
+        Wal.create(str(path / "journal"), OWNER, LOG[0][1]).close()
         self.change(lambda journal: self.write(journal, len(LOG)))
 
-    def journal(self) -> Journal:
-        return Journal(str(self.path / "journal"))
+    def journal(self) -> Wal:
+        return Wal(str(self.path / "journal"))
 
     def change(self, act: object) -> None:
         journal = self.journal()
@@ -43,15 +43,15 @@ class Node:
         journal.close()
 
     @staticmethod
-    def write(journal: Journal, last: int) -> None:
+    def write(journal: Wal, last: int) -> None:
         if journal.getCurrentTerm() < TERM:
             journal.setCurrentTerm(TERM, None)
         for index in range(journal.last_index + 1, last + 1):
             journal.add(b"\x20" + LOG[index - 1][1], index, TERM)
 
-    def image(self, name: str, index: int, owner: object = OWNER) -> Image:
+    def image(self, name: str, index: int, owner: object = OWNER) -> Snapshot:
         """An image of the first entries, in a directory of this name; not the current one."""
-        image = Image(name, self.images.open(name), owner)  # type: ignore[arg-type]
+        image = Snapshot(name, self.images.open(name), owner)  # type: ignore[arg-type]
         machine = Machine()
         machine.freeze()
         image.write(run(machine, LOG[:index]).freeze(), index, TERM)
@@ -62,12 +62,12 @@ class Node:
         self.image(name, index)
         self.images.switch(name)
 
-    def start(self) -> tuple[Machine, Image, Journal]:
+    def start(self) -> tuple[Machine, Snapshot, Wal]:
         """Raises what a start raises; the rest of the log is applied."""
         journal, machine = self.journal(), Machine()
 
-        async def scenario(worker: DiskThread) -> Image:
-            return await recover(journal, ImageGround(self.images, worker, OWNER), machine)
+        async def scenario(worker: DiskThread) -> Snapshot:
+            return await recover(journal, SnapshotResources(self.images, worker, OWNER), machine)
 
         try:
             image = threaded(scenario)
@@ -78,7 +78,7 @@ class Node:
         return machine, image, journal
 
     def refusal(self) -> str:
-        with pytest.raises(ImageError) as raised:
+        with pytest.raises(SnapshotError) as raised:
             self.start()
         return str(raised.value)
 
@@ -88,7 +88,7 @@ def node(tmp_path: Path) -> Node:
     return Node(tmp_path)
 
 
-def mark(node: Node, image: Image) -> InstallMark:
+def mark(node: Node, image: Snapshot) -> InstallMark:
     meta = image.meta
     assert meta is not None
     return InstallMark(meta.index, meta.term, b"\x20" + LOG[meta.index - 1][1], meta.content, image.name)
@@ -108,9 +108,9 @@ def test_an_empty_image_is_on_the_disk_before_it_is_the_current_one(
 ) -> None:
     """Its file is made without a sync; after a power loss an unsynced one may be of no length, and is refused."""
     done = list[str]()
-    flush, switch = LmdbFile.flush, DiskImages.switch
+    flush, switch = LmdbFile.flush, SnapshotDirectory.switch
     monkeypatch.setattr(LmdbFile, "flush", lambda file: (done.append("flush"), flush(file)))
-    monkeypatch.setattr(DiskImages, "switch", lambda folder, name: (done.append("switch"), switch(folder, name)))
+    monkeypatch.setattr(SnapshotDirectory, "switch", lambda folder, name: (done.append("switch"), switch(folder, name)))
     _, image, journal = node.start()
     assert done == ["flush", "switch"]
     journal.close()
@@ -203,7 +203,7 @@ def test_an_image_that_ends_outside_the_log_is_refused(node: Node, first: int, l
 def test_an_image_that_ends_with_another_entry_is_refused(node: Node) -> None:
     node.current("image-1", 30)
 
-    def rewrite(journal: Journal) -> None:
+    def rewrite(journal: Wal) -> None:
         journal.deleteEntriesFrom(25)
         journal.setCurrentTerm(TERM + 1, None)
         for index in range(26, 41):

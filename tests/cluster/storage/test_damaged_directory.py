@@ -18,11 +18,11 @@ from runstate_cluster.config.node_config import NodeConfig
 from runstate_cluster.node import Replica
 from runstate_cluster.raft.state import ENTRY
 from runstate_cluster.runtime.disk_thread import DiskThread
-from runstate_cluster.storage.crash_recovery import ImageGround, recover
+from runstate_cluster.storage.crash_recovery import SnapshotResources, recover
 from runstate_cluster.storage.data_directory import DataDirectoryError, open_data_directory
-from runstate_cluster.storage.snapshot_directory import DiskImages
-from runstate_cluster.storage.snapshot_format import ImageError
-from runstate_cluster.wal.log import JournalError
+from runstate_cluster.storage.snapshot_directory import SnapshotDirectory
+from runstate_cluster.storage.snapshot_format import SnapshotError
+from runstate_cluster.wal.log import WalError
 from runstate_statemachine.machine import Machine
 from runstate_statemachine.schema.log_entry import decode_entry
 from tests.cluster.support.loops import until
@@ -53,11 +53,11 @@ async def start(data: Path) -> tuple[Any, ...]:
     """What a node would go on with. Raises what keeps it from starting."""
     directory = open_data_directory(data, "n1")
     try:
-        journal = directory.open_journal()
+        journal = directory.open_wal()
         worker = DiskThread(end)
         try:
             machine = Machine()
-            ground = ImageGround(DiskImages(data / "image"), worker, journal.identity)
+            ground = SnapshotResources(SnapshotDirectory(data / "image"), worker, journal.identity)
             image = await recover(journal, ground, machine)
             for command, index, _ in journal.entries(machine.index + 1, journal.last_index - machine.index):
                 if command[0] == ENTRY:
@@ -102,7 +102,7 @@ def test_a_damaged_directory_is_as_it_was_or_refused_with_what_to_do(tmp_path: P
         done = f"seed {seed}: {damage(copy, Random(seed))}"
         try:
             assert asyncio.run(start(copy)) == whole, done
-        except (DataDirectoryError, ImageError, JournalError) as error:
+        except (DataDirectoryError, SnapshotError, WalError) as error:
             refusals[done] = str(error)
         shutil.rmtree(copy)
     assert not {done: said for done, said in refusals.items() if not any(advice in said for advice in ADVICE)}

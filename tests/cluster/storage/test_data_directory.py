@@ -12,7 +12,7 @@ import pytest
 
 from runstate_cluster.runtime.failpoints import Failpoints
 from runstate_cluster.storage.data_directory import DataDirectory, DataDirectoryError, open_data_directory, read_genesis
-from runstate_cluster.wal.log import Journal, JournalError, JournalIdentity
+from runstate_cluster.wal.log import Wal, WalError, WalIdentity
 from runstate_cluster.wal.segments import SEGMENT_BYTES
 from runstate_cluster.wal.store import BEFORE_COMMIT
 from runstate_statemachine.schema.log_entry import encode_entry, encode_operation, genesis_entry
@@ -57,7 +57,7 @@ def _refusal(data: Path, node_id: str = "n1") -> str:
 def test_a_new_directory_gets_an_incarnation_for_ever(data: Path) -> None:
     first = open_data_directory(data, "n1")
     assert 0 < first.incarnation < 2**63
-    assert not first.has_journal
+    assert not first.has_wal
     assert first.cluster_id is None
     first.close()
     again = open_data_directory(data, "n1")
@@ -75,9 +75,9 @@ def test_two_directories_have_different_incarnations(tmp_path: Path) -> None:
 def test_genesis_begins_the_journal(directory: DataDirectory, data: Path) -> None:
     entry = _genesis(directory.incarnation)
     directory.write_genesis(entry)
-    assert directory.has_journal
+    assert directory.has_wal
     assert directory.cluster_id == "cluster-a"
-    journal = directory.open_journal()
+    journal = directory.open_wal()
     assert journal[:] == [(b"\x20" + entry, 1, 1)]
     assert journal.genesis == entry
     told = journal.identity
@@ -85,7 +85,7 @@ def test_genesis_begins_the_journal(directory: DataDirectory, data: Path) -> Non
     journal.close()
     directory.close()
     again = open_data_directory(data, "n1")
-    assert again.has_journal
+    assert again.has_wal
     assert again.cluster_id == "cluster-a"
     again.close()
 
@@ -99,7 +99,7 @@ def test_genesis_is_written_once(directory: DataDirectory) -> None:
 def test_a_genesis_that_does_not_list_this_incarnation_is_refused(directory: DataDirectory) -> None:
     with pytest.raises(ValueError, match=f"does not list n1 with its incarnation {directory.incarnation}"):
         directory.write_genesis(_genesis(directory.incarnation ^ 1))
-    assert not directory.has_journal
+    assert not directory.has_wal
 
 
 def test_a_genesis_of_a_later_release_is_refused(directory: DataDirectory) -> None:
@@ -115,8 +115,8 @@ def test_a_lost_disk_joins_as_a_new_incarnation(directory: DataDirectory) -> Non
     with pytest.raises(ValueError, match="earlier incarnation"):
         directory.join(genesis_entry("cluster-a", OTHERS, 1000, b"e" * 16), "cluster-a")
     directory.join(_genesis(5), "cluster-a")
-    assert directory.has_journal
-    journal = directory.open_journal()
+    assert directory.has_wal
+    journal = directory.open_wal()
     assert journal.identity.incarnation == directory.incarnation
     assert journal.last_index == 1
     journal.close()
@@ -264,17 +264,17 @@ def test_a_crash_before_the_journals_first_transaction_leaves_an_empty_node(data
     incarnation = directory.incarnation
     directory.close()
     entry = _genesis(incarnation)
-    with pytest.raises(JournalError):
-        Journal.create(
+    with pytest.raises(WalError):
+        Wal.create(
             str(data / "journal"),
-            JournalIdentity("cluster-a", "n1", incarnation),
+            WalIdentity("cluster-a", "n1", incarnation),
             entry,
             failpoints=Failpoints([f"{BEFORE_COMMIT}=fail"]),
         )
     again = open_data_directory(data, "n1")
-    assert (again.has_journal, again.incarnation) == (False, incarnation)
+    assert (again.has_wal, again.incarnation) == (False, incarnation)
     again.write_genesis(entry)
-    assert again.has_journal
+    assert again.has_wal
     again.close()
 
 

@@ -8,10 +8,10 @@ import pytest
 from chaos.harness.tmpfs import MIB, clear, fill, free_bytes
 from runstate_cluster.replica.disk_monitor import LocalDisk
 from runstate_cluster.runtime.filesystem import write_durably
-from runstate_cluster.storage.snapshot import Image
-from runstate_cluster.storage.snapshot_directory import DiskImages
-from runstate_cluster.storage.snapshot_format import ImageError
-from runstate_cluster.wal.log import Journal, JournalError, JournalIdentity
+from runstate_cluster.storage.snapshot import Snapshot
+from runstate_cluster.storage.snapshot_directory import SnapshotDirectory
+from runstate_cluster.storage.snapshot_format import SnapshotError
+from runstate_cluster.wal.log import Wal, WalError, WalIdentity
 from runstate_statemachine.machine import Machine
 from runstate_statemachine.schema.log_entry import decode_entry, encode_entry, genesis_entry
 from tests.simulation.cluster import SimulatedCluster
@@ -20,7 +20,7 @@ from tests.small_disk import needs_root, small_disk
 pytestmark = [pytest.mark.slow, needs_root]
 
 PAGE = 4096
-OWNER = JournalIdentity("full", "n1", 7)
+OWNER = WalIdentity("full", "n1", 7)
 GENESIS = genesis_entry("full", {"n1": 7}, 0, bytes(16))
 
 
@@ -33,7 +33,7 @@ def disk(tmp_path: Path) -> Iterator[Path]:
 def test_a_journal_that_finds_no_room_keeps_what_it_had_and_goes_on_with_more(disk: Path) -> None:
     """The room ends in the middle of everything that one commit writes: at its first page, at the second, …"""
     path = str(disk / "journal")
-    journal = Journal.create(path, OWNER, GENESIS)
+    journal = Wal.create(path, OWNER, GENESIS)
     refused = 0
     for pages in range(0, 400, 7):
         durable = journal.last_index
@@ -43,7 +43,7 @@ def test_a_journal_that_finds_no_room_keeps_what_it_had_and_goes_on_with_more(di
             journal.add(bytes((32,)) + bytes(40_000), journal.last_index + 1, 1)
             try:
                 journal.sync()
-            except JournalError as error:
+            except WalError as error:
                 failed = error
                 break
             durable = journal.last_index
@@ -51,11 +51,11 @@ def test_a_journal_that_finds_no_room_keeps_what_it_had_and_goes_on_with_more(di
             refused += 1
             assert "No space left" in str(failed)
             assert "Free space" in str(failed)
-            with pytest.raises(JournalError):
+            with pytest.raises(WalError):
                 journal.term_at(1)  # nobody can know what is durable: it serves no more
         journal.close()
         clear(disk)
-        journal = Journal(path)
+        journal = Wal(path)
         assert journal.last_index == durable
         journal.deleteEntriesTo(journal.last_index - 1)  # what is trimmed gives room
         journal.sync()
@@ -64,10 +64,10 @@ def test_a_journal_that_finds_no_room_keeps_what_it_had_and_goes_on_with_more(di
 
 
 def test_an_image_that_finds_no_room_is_the_one_before_and_goes_on_with_more(disk: Path) -> None:
-    folder = DiskImages(disk / "image")
+    folder = SnapshotDirectory(disk / "image")
     machine = Machine()
     machine.apply(1, decode_entry(GENESIS))
-    image = Image("image-1", folder.open("image-1"), OWNER)
+    image = Snapshot("image-1", folder.open("image-1"), OWNER)
     image.write(machine.freeze(), 1, 1)
     index, refused = 1, 0
     for pages in range(0, 120, 3):
@@ -80,7 +80,7 @@ def test_an_image_that_finds_no_room_is_the_one_before_and_goes_on_with_more(dis
         said = None
         try:
             image.write(frozen, index + 1, 1)
-        except ImageError as error:
+        except SnapshotError as error:
             said = str(error)
         clear(disk)
         if said is not None:
@@ -88,13 +88,13 @@ def test_an_image_that_finds_no_room_is_the_one_before_and_goes_on_with_more(dis
             assert "No space left" in said or "Input/output error" in said, said  # LMDB takes a short write for that
             assert "Free space" in said
             image.close()
-            image = Image("image-1", folder.open("image-1"), OWNER)
+            image = Snapshot("image-1", folder.open("image-1"), OWNER)
             assert image.index == index
             frozen.dirty.update(changed)
             image.write(frozen, index + 1, 1)
         index += 1
     image.close()
-    again = Image("image-1", folder.open("image-1"), OWNER)
+    again = Snapshot("image-1", folder.open("image-1"), OWNER)
     assert again.index == index
     again.close()
     assert refused > 5, "hardly anything was refused: this proves nothing"
@@ -118,7 +118,7 @@ def test_a_ballast_is_real_room(disk: Path) -> None:
     local.make_ballast()
     assert before - 9 * MIB < free_bytes(disk) <= before - 8 * MIB
     fill(disk, 0)
-    local.give_up_ballast()
+    local.release_ballast()
     assert free_bytes(disk) >= 8 * MIB
     fill(disk, 7 * MIB)
     with pytest.raises(OSError, match="No space left"):

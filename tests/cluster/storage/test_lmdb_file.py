@@ -9,7 +9,7 @@ import lmdb
 import pytest
 
 from runstate_cluster.storage.lmdb_file import DATA_FILE, LmdbFile
-from runstate_cluster.storage.snapshot_format import META_KEY, ImageError
+from runstate_cluster.storage.snapshot_format import META_KEY, SnapshotError
 
 
 def fill(file: LmdbFile, count: int = 400, size: int = 300) -> None:
@@ -28,7 +28,7 @@ def test_a_transaction_is_there_when_the_file_is_opened_again(tmp_path: Path) ->
         assert transaction.pop(b"t\x0000008") is None
     file.close()
     file = LmdbFile(str(tmp_path))
-    snapshot = file.snapshot()
+    snapshot = file.reader()
     records = dict(snapshot.after(None, 1 << 30))
     assert snapshot.meta() == b"about it"
     assert META_KEY not in records
@@ -48,7 +48,7 @@ def test_a_transaction_that_raises_leaves_nothing(tmp_path: Path) -> None:
 
     with pytest.raises(KeyError):
         fail()
-    snapshot = file.snapshot()
+    snapshot = file.reader()
     assert snapshot.after(None, 1000) == []
     assert snapshot.meta() is None
     snapshot.close()
@@ -61,7 +61,7 @@ def test_a_draft_is_there_once_it_was_flushed(tmp_path: Path) -> None:
     draft.flush()
     draft.close()
     file = LmdbFile(str(tmp_path))
-    snapshot = file.snapshot()
+    snapshot = file.reader()
     assert len(snapshot.after(None, 1 << 30)) == 400
     snapshot.close()
     file.close()
@@ -70,13 +70,13 @@ def test_a_draft_is_there_once_it_was_flushed(tmp_path: Path) -> None:
 def test_it_is_opened_with_the_flags_that_keep_promises(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     real = lmdb.open
     monkeypatch.setattr(lmdb, "open", lambda path, **options: real(path, **{**options, "metasync": False}))
-    with pytest.raises(ImageError, match="would lose writes"):
+    with pytest.raises(SnapshotError, match="would lose writes"):
         LmdbFile(str(tmp_path))
 
 
 def test_a_full_map_is_told_apart(tmp_path: Path) -> None:
     file = LmdbFile(str(tmp_path), map_size_bytes=64 << 10)
-    with pytest.raises(ImageError, match="greatest size"):
+    with pytest.raises(SnapshotError, match="greatest size"):
         fill(file, 1000)
     file.close()
 
@@ -88,13 +88,13 @@ def test_a_file_that_was_cut_short_is_refused(tmp_path: Path, cut: float) -> Non
     file.close()
     data = (tmp_path / DATA_FILE).read_bytes()
     (tmp_path / DATA_FILE).write_bytes(data[: int(len(data) * cut) // 4096 * 4096])
-    with pytest.raises(ImageError, match="is damaged"):
+    with pytest.raises(SnapshotError, match="is damaged"):
         LmdbFile(str(tmp_path))
 
 
 def test_a_file_that_is_something_else_is_refused(tmp_path: Path) -> None:
     (tmp_path / DATA_FILE).write_bytes(b"\x00" * 20_000)
-    with pytest.raises(ImageError, match="is damaged"):
+    with pytest.raises(SnapshotError, match="is damaged"):
         LmdbFile(str(tmp_path))
 
 
@@ -102,7 +102,7 @@ def test_a_file_that_is_something_else_is_refused(tmp_path: Path) -> None:
 def test_a_flipped_bit_is_refused_or_seen_in_the_records_or_harmless(tmp_path: Path, seed: int) -> None:
     file = LmdbFile(str(tmp_path))
     fill(file)
-    snapshot = file.snapshot()
+    snapshot = file.reader()
     whole = snapshot.after(None, 1 << 30)
     snapshot.close()
     file.close()
@@ -112,10 +112,10 @@ def test_a_flipped_bit_is_refused_or_seen_in_the_records_or_harmless(tmp_path: P
     (tmp_path / DATA_FILE).write_bytes(data)
     try:
         file = LmdbFile(str(tmp_path))
-    except ImageError as error:
+    except SnapshotError as error:
         assert "is damaged" in str(error)  # noqa: PT017
         return
-    snapshot = file.snapshot()
+    snapshot = file.reader()
     found = snapshot.after(None, 1 << 30)
     changed = [one for one, other in zip(whole, found, strict=False) if one != other]
     assert len(found) in (len(whole), 0) or changed

@@ -12,10 +12,10 @@ import msgspec
 import pytest
 
 from runstate_cluster.runtime.failpoints import Failpoints
-from runstate_cluster.runtime.interfaces import ImageFile
-from runstate_cluster.storage.snapshot import AFTER_COMMIT, BEFORE_COMMIT, RECORD, Image
-from runstate_cluster.storage.snapshot_directory import DiskImages
-from runstate_cluster.storage.snapshot_format import ImageError
+from runstate_cluster.runtime.interfaces import SnapshotFile
+from runstate_cluster.storage.snapshot import AFTER_COMMIT, BEFORE_COMMIT, RECORD, Snapshot
+from runstate_cluster.storage.snapshot_directory import SnapshotDirectory
+from runstate_cluster.storage.snapshot_format import SnapshotError
 from runstate_statemachine.machine import Machine
 from runstate_statemachine.store.snapshot import content_of
 from tests.cluster.support.snapshots import OWNER, history, loaded, run, same
@@ -24,20 +24,20 @@ ROOT = Path(__file__).resolve().parents[3]
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> DiskImages:
-    return DiskImages(tmp_path / "image")
+def folder(tmp_path: Path) -> SnapshotDirectory:
+    return SnapshotDirectory(tmp_path / "image")
 
 
 @pytest.fixture
-def file(folder: DiskImages) -> Iterator[ImageFile]:
+def file(folder: SnapshotDirectory) -> Iterator[SnapshotFile]:
     file = folder.open("image-1")
     yield file
     file.close()
 
 
-def test_an_image_that_follows_a_machine_is_that_machine(folder: DiskImages, file: ImageFile) -> None:
+def test_an_image_that_follows_a_machine_is_that_machine(folder: SnapshotDirectory, file: SnapshotFile) -> None:
     log = history()
-    machine, image = Machine(), Image("image-1", file, OWNER)
+    machine, image = Machine(), Snapshot("image-1", file, OWNER)
     assert (image.index, image.meta) == (0, None)
     machine.freeze()
     for place in range(0, len(log), 7):
@@ -47,19 +47,19 @@ def test_an_image_that_follows_a_machine_is_that_machine(folder: DiskImages, fil
         assert meta.content == content_of(machine.store).digest
     assert same(loaded(image), machine)
     image.close()
-    again = Image("image-1", folder.open("image-1"), OWNER)
+    again = Snapshot("image-1", folder.open("image-1"), OWNER)
     assert again.meta == meta
     assert same(loaded(again), machine)
     again.close()
 
 
-def test_a_snapshot_stays_what_it_was(file: ImageFile) -> None:
+def test_a_snapshot_stays_what_it_was(file: SnapshotFile) -> None:
     log = history()
-    machine, image = Machine(), Image("image-1", file, OWNER)
+    machine, image = Machine(), Snapshot("image-1", file, OWNER)
     machine.freeze()
     run(machine, log[:20])
     image.write(machine.freeze(), 20, 2)
-    meta, snapshot = image.snapshot()
+    meta, snapshot = image.reader()
     before = snapshot.after(None, 1 << 30)
     run(machine, log[20:])
     image.write(machine.freeze(), machine.index, 2)
@@ -69,12 +69,12 @@ def test_a_snapshot_stays_what_it_was(file: ImageFile) -> None:
     snapshot.close()
 
 
-def test_a_snapshot_is_read_in_pieces_of_bounded_bytes(file: ImageFile) -> None:
-    machine, image = Machine(), Image("image-1", file, OWNER)
+def test_a_snapshot_is_read_in_pieces_of_bounded_bytes(file: SnapshotFile) -> None:
+    machine, image = Machine(), Snapshot("image-1", file, OWNER)
     machine.freeze()
     run(machine, history())
     image.write(machine.freeze(), machine.index, 2)
-    meta, snapshot = image.snapshot()
+    meta, snapshot = image.reader()
     names: list[bytes] = []
     while records := snapshot.after(names[-1] if names else None, 2000):
         assert sum(len(name) + len(stored) for name, stored in records[:-1]) < 2000
@@ -84,62 +84,62 @@ def test_a_snapshot_is_read_in_pieces_of_bounded_bytes(file: ImageFile) -> None:
     snapshot.close()
 
 
-def test_an_empty_image_has_no_snapshot(file: ImageFile) -> None:
-    with pytest.raises(ImageError, match="there is no image yet"):
-        Image("image-1", file, OWNER).snapshot()
+def test_an_empty_image_has_no_snapshot(file: SnapshotFile) -> None:
+    with pytest.raises(SnapshotError, match="there is no image yet"):
+        Snapshot("image-1", file, OWNER).reader()
 
 
-def test_a_filled_draft_is_the_image_that_it_was_filled_from(folder: DiskImages, file: ImageFile) -> None:
-    machine, image = Machine(), Image("image-1", file, OWNER)
+def test_a_filled_draft_is_the_image_that_it_was_filled_from(folder: SnapshotDirectory, file: SnapshotFile) -> None:
+    machine, image = Machine(), Snapshot("image-1", file, OWNER)
     machine.freeze()
     run(machine, history())
     image.write(machine.freeze(), machine.index, 2)
-    meta, snapshot = image.snapshot()
+    meta, snapshot = image.reader()
     other = msgspec.structs.replace(OWNER, node_id="n2", incarnation=102)
-    draft = Image("image-2", folder.open("image-2", draft=True), other)
+    draft = Snapshot("image-2", folder.open("image-2", draft=True), other)
     for record in snapshot.after(None, 1 << 30):
         draft.fill([record])
     snapshot.close()
     draft.finish(meta)
     assert draft.meta == msgspec.structs.replace(meta, owner=other)
     draft.close()
-    opened = Image("image-2", folder.open("image-2"), other)
+    opened = Snapshot("image-2", folder.open("image-2"), other)
     assert same(loaded(opened), machine)
     opened.close()
 
 
-def test_an_image_never_goes_back(file: ImageFile) -> None:
-    machine, image = Machine(), Image("image-1", file, OWNER)
+def test_an_image_never_goes_back(file: SnapshotFile) -> None:
+    machine, image = Machine(), Snapshot("image-1", file, OWNER)
     machine.freeze()
     run(machine, history())
     image.write(machine.freeze(), 50, 2)
-    with pytest.raises(ImageError, match="back from entry 50 to 49"):
+    with pytest.raises(SnapshotError, match="back from entry 50 to 49"):
         image.write(machine.freeze(), 49, 2)
 
 
-def test_somebody_elses_image_is_refused(file: ImageFile) -> None:
-    machine, image = Machine(), Image("image-1", file, OWNER)
+def test_somebody_elses_image_is_refused(file: SnapshotFile) -> None:
+    machine, image = Machine(), Snapshot("image-1", file, OWNER)
     machine.freeze()
     image.write(run(machine, history()).freeze(), machine.index, 2)
     for changed in ({"cluster_id": "other"}, {"node_id": "n2"}, {"incarnation": 5}):
-        with pytest.raises(ImageError, match="it belongs to"):
-            Image("image-1", file, msgspec.structs.replace(OWNER, **changed))
+        with pytest.raises(SnapshotError, match="it belongs to"):
+            Snapshot("image-1", file, msgspec.structs.replace(OWNER, **changed))
 
 
-def test_records_without_a_description_are_refused(file: ImageFile) -> None:
+def test_records_without_a_description_are_refused(file: SnapshotFile) -> None:
     with file.transaction() as transaction:
         transaction.replace(b"claims\x00x", b"y")
-    with pytest.raises(ImageError, match="no description"):
-        Image("image-1", file, OWNER)
+    with pytest.raises(SnapshotError, match="no description"):
+        Snapshot("image-1", file, OWNER)
 
 
 # ---------------------------------------------------------------------- ends in the middle
 
 
 @pytest.mark.parametrize("point", [RECORD, BEFORE_COMMIT])
-def test_a_write_that_fails_leaves_the_image_before(folder: DiskImages, file: ImageFile, point: str) -> None:
+def test_a_write_that_fails_leaves_the_image_before(folder: SnapshotDirectory, file: SnapshotFile, point: str) -> None:
     log, points = history(), Failpoints()
-    machine, image = Machine(), Image("image-1", file, OWNER, points)
+    machine, image = Machine(), Snapshot("image-1", file, OWNER, points)
     machine.freeze()
     run(machine, log[:20])
     image.write(machine.freeze(), 20, 2)
@@ -150,10 +150,10 @@ def test_a_write_that_fails_leaves_the_image_before(folder: DiskImages, file: Im
 
     points.arm(point, fail, 2 if point == RECORD else 1)
     run(machine, log[20:])
-    with pytest.raises(ImageError, match=r"No space left on device.* Free space"):
+    with pytest.raises(SnapshotError, match=r"No space left on device.* Free space"):
         image.write(machine.freeze(), machine.index, 2)
     image.close()
-    again = Image("image-1", folder.open("image-1"), OWNER)
+    again = Snapshot("image-1", folder.open("image-1"), OWNER)
     assert again.index == 20
     assert same(loaded(again), before)
     again.close()
@@ -180,14 +180,14 @@ for place in range(0, len(log), 10):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("point", [f"{RECORD}=kill@25", f"{BEFORE_COMMIT}=kill@3", f"{AFTER_COMMIT}=kill@3"])
-def test_killed_at_any_step_of_a_save_it_is_one_whole_image(folder: DiskImages, point: str) -> None:
+def test_killed_at_any_step_of_a_save_it_is_one_whole_image(folder: SnapshotDirectory, point: str) -> None:
     run_ = subprocess.run(
         [sys.executable, "-c", SAVES, str(folder.path), point], cwd=ROOT, capture_output=True, timeout=60, check=False
     )
     assert run_.returncode == -signal.SIGKILL, run_.stderr.decode()
     told = [int(line) for line in run_.stdout.split()]
     assert told
-    image = Image("image-1", folder.open("image-1"), OWNER)
+    image = Snapshot("image-1", folder.open("image-1"), OWNER)
     assert image.index == told[-1] + (10 if point.startswith(AFTER_COMMIT) else 0)
     assert same(loaded(image), run(Machine(), history()[: image.index]))
     image.close()

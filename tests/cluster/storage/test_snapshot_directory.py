@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from runstate_cluster.storage.snapshot_directory import CURRENT_FILE, DiskImages
-from runstate_cluster.storage.snapshot_format import ImageError
+from runstate_cluster.storage.snapshot_directory import CURRENT_FILE, SnapshotDirectory
+from runstate_cluster.storage.snapshot_format import SnapshotError
 
 
 def test_the_current_image_is_what_was_switched_to_last(tmp_path: Path) -> None:
-    folder = DiskImages(tmp_path / "image")
+    folder = SnapshotDirectory(tmp_path / "image")
     assert folder.current() is None
     assert folder.names() == []
     for name in ("image-1", "image-2"):
@@ -20,7 +20,7 @@ def test_the_current_image_is_what_was_switched_to_last(tmp_path: Path) -> None:
         assert folder.current() == name
     assert sorted(folder.names()) == ["image-1", "image-2"]
     folder.remove("image-1")
-    assert DiskImages(tmp_path / "image").current() == "image-2"
+    assert SnapshotDirectory(tmp_path / "image").current() == "image-2"
     assert folder.names() == ["image-2"]
 
 
@@ -28,17 +28,17 @@ def test_a_switch_is_on_the_disk_before_the_next_life_believes_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A process may be killed between the rename and the sync of the directory."""
-    folder = DiskImages(tmp_path / "image")
+    folder = SnapshotDirectory(tmp_path / "image")
     folder.open("image-1").close()
     folder.switch("image-1")
     synced = list[Path]()
     monkeypatch.setattr("runstate_cluster.storage.snapshot_directory.sync_directory", synced.append)
-    assert DiskImages(tmp_path / "image").current() == "image-1"
+    assert SnapshotDirectory(tmp_path / "image").current() == "image-1"
     assert synced == [tmp_path / "image"]
 
 
 def test_what_is_no_image_is_left_alone(tmp_path: Path) -> None:
-    folder = DiskImages(tmp_path / "image")
+    folder = SnapshotDirectory(tmp_path / "image")
     for name in ("image-0", "image-x", "images-1", "lost+found"):
         (tmp_path / "image" / name).mkdir()
     assert folder.names() == []
@@ -54,20 +54,20 @@ def test_what_is_no_image_is_left_alone(tmp_path: Path) -> None:
     ],
 )
 def test_a_current_that_leads_nowhere_is_refused(tmp_path: Path, content: bytes, said: str) -> None:
-    folder = DiskImages(tmp_path / "image")
+    folder = SnapshotDirectory(tmp_path / "image")
     folder.open("image-1").close()
     (tmp_path / "image" / CURRENT_FILE).write_bytes(content)
-    with pytest.raises(ImageError, match=said):
+    with pytest.raises(SnapshotError, match=said):
         folder.current()
 
 
 def test_a_disk_that_refuses_is_told_with_its_reason(tmp_path: Path) -> None:
     (tmp_path / "image").write_bytes(b"a file is in the way")
-    with pytest.raises(ImageError, match="cannot be made"):
-        DiskImages(tmp_path / "image")
-    folder = DiskImages(tmp_path / "other")
-    with pytest.raises(ImageError, match="cannot be removed: No such file"):
+    with pytest.raises(SnapshotError, match="cannot be made"):
+        SnapshotDirectory(tmp_path / "image")
+    folder = SnapshotDirectory(tmp_path / "other")
+    with pytest.raises(SnapshotError, match="cannot be removed: No such file"):
         folder.remove("image-3")
     (tmp_path / "other" / "image-4").write_bytes(b"")
-    with pytest.raises(ImageError, match="cannot be made"):
+    with pytest.raises(SnapshotError, match="cannot be made"):
         folder.open("image-4")

@@ -5,18 +5,18 @@ from __future__ import annotations
 import pytest
 
 from runstate_cluster.storage.snapshot_format import (
-    ImageError,
-    ImageMeta,
+    SnapshotError,
+    SnapshotMeta,
     data_of,
     decode_meta,
     encode_meta,
     hash_of,
     seal,
 )
-from runstate_statemachine.store.snapshot import HASH_BYTES, Values, record_hash
+from runstate_statemachine.store.snapshot import HASH_BYTES, SnapshotValues, record_hash
 from tests.cluster.support.snapshots import OWNER
 
-META = ImageMeta(OWNER, 70, 3, bytes(16), 5, Values(1, 1, "cls_test", 69, 10, 20, bytes(32)))
+META = SnapshotMeta(OWNER, 70, 3, bytes(16), 5, SnapshotValues(1, 1, "cls_test", 69, 10, 20, bytes(32)))
 
 
 def test_a_description_comes_back() -> None:
@@ -27,7 +27,7 @@ def test_a_description_comes_back() -> None:
 def test_a_damaged_description_is_refused(place: int) -> None:
     data = bytearray(encode_meta(META))
     data[place] ^= 1
-    with pytest.raises(ImageError, match="is damaged"):
+    with pytest.raises(SnapshotError, match="is damaged"):
         decode_meta(bytes(data))
 
 
@@ -35,7 +35,7 @@ def test_a_description_of_something_else_is_refused() -> None:
     import zlib
 
     for content, said in ((b"something else", "no image of this system"), (b"runstate image\n\x90", "cannot be read")):
-        with pytest.raises(ImageError, match=said):
+        with pytest.raises(SnapshotError, match=said):
             decode_meta(zlib.crc32(content).to_bytes(4, "big") + content)
 
 

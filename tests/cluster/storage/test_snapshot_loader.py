@@ -11,11 +11,11 @@ import msgspec
 import pytest
 
 from runstate_cluster.runtime.disk_thread import DiskThread
-from runstate_cluster.runtime.interfaces import ImageFile
-from runstate_cluster.storage.snapshot import Image
-from runstate_cluster.storage.snapshot_directory import DiskImages
-from runstate_cluster.storage.snapshot_format import META_KEY, ImageError, decode_meta, encode_meta, seal
-from runstate_cluster.storage.snapshot_loader import STEP_RECORDS, drop_store, load_image
+from runstate_cluster.runtime.interfaces import SnapshotFile
+from runstate_cluster.storage.snapshot import Snapshot
+from runstate_cluster.storage.snapshot_directory import SnapshotDirectory
+from runstate_cluster.storage.snapshot_format import META_KEY, SnapshotError, decode_meta, encode_meta, seal
+from runstate_cluster.storage.snapshot_loader import STEP_RECORDS, drop_store, load_snapshot
 from runstate_statemachine.machine import Machine
 from runstate_statemachine.store.tables import Store
 from tests.cluster.support.snapshots import OWNER, history, run, same
@@ -40,16 +40,16 @@ def threaded(scenario: Callable[[DiskThread], Coroutine[Any, Any, T]]) -> T:
 
 
 @pytest.fixture
-def file(tmp_path: Path) -> ImageFile:
-    machine, file = Machine(), DiskImages(tmp_path).open("image-1")
+def file(tmp_path: Path) -> SnapshotFile:
+    machine, file = Machine(), SnapshotDirectory(tmp_path).open("image-1")
     machine.freeze()
-    Image("image-1", file, OWNER).write(run(machine, history()).freeze(), machine.index, 2)
+    Snapshot("image-1", file, OWNER).write(run(machine, history()).freeze(), machine.index, 2)
     return file
 
 
-def test_the_store_is_that_of_the_machine(file: ImageFile) -> None:
+def test_the_store_is_that_of_the_machine(file: SnapshotFile) -> None:
     async def scenario(worker: DiskThread) -> Machine:
-        meta, store = await load_image(Image("image-1", file, OWNER), worker)
+        meta, store = await load_snapshot(Snapshot("image-1", file, OWNER), worker)
         machine = Machine()
         machine.restore(meta.values, store)
         return machine
@@ -57,36 +57,36 @@ def test_the_store_is_that_of_the_machine(file: ImageFile) -> None:
     assert same(threaded(scenario), run(Machine(), history()))
 
 
-def change(file: ImageFile, key: bytes, value: bytes | None) -> None:
+def change(file: SnapshotFile, key: bytes, value: bytes | None) -> None:
     with file.transaction() as transaction:
         transaction.pop(key)
         if value is not None:
             transaction.replace(key, value)
 
 
-def a_record(file: ImageFile) -> tuple[bytes, bytes]:
-    snapshot = file.snapshot()
+def a_record(file: SnapshotFile) -> tuple[bytes, bytes]:
+    snapshot = file.reader()
     (record,) = snapshot.after(b"organizations\x00", 1)
     snapshot.close()
     return record
 
 
-def refusal(file: ImageFile) -> str:
+def refusal(file: SnapshotFile) -> str:
     async def scenario(worker: DiskThread) -> str:
-        with pytest.raises(ImageError) as raised:
-            await load_image(Image("image-1", file, OWNER), worker)
+        with pytest.raises(SnapshotError) as raised:
+            await load_snapshot(Snapshot("image-1", file, OWNER), worker)
         return str(raised.value)
 
     return threaded(scenario)
 
 
-def test_a_damaged_record_is_named(file: ImageFile) -> None:
+def test_a_damaged_record_is_named(file: SnapshotFile) -> None:
     name, stored = a_record(file)
     change(file, name, stored[:-1] + bytes([stored[-1] ^ 1]))
     assert refusal(file).startswith(("record b'organizations", "record b'"))
 
 
-def test_a_record_that_is_gone_or_too_much_shows_in_the_digest(file: ImageFile) -> None:
+def test_a_record_that_is_gone_or_too_much_shows_in_the_digest(file: SnapshotFile) -> None:
     name, stored = a_record(file)
     change(file, name, None)
     assert "were written" in refusal(file)
@@ -96,8 +96,8 @@ def test_a_record_that_is_gone_or_too_much_shows_in_the_digest(file: ImageFile) 
     assert "is there twice" in refusal(file)
 
 
-def test_another_format_says_to_start_a_newer_build(file: ImageFile) -> None:
-    snapshot = file.snapshot()
+def test_another_format_says_to_start_a_newer_build(file: SnapshotFile) -> None:
+    snapshot = file.reader()
     meta = decode_meta(snapshot.meta() or b"")
     snapshot.close()
     values = msgspec.structs.replace(meta.values, feature_level=3)
@@ -120,13 +120,13 @@ def test_the_loop_runs_while_an_image_is_loaded_and_a_store_dropped(tmp_path: Pa
         machine.freeze()
         for number in range(count):
             machine.store.rows(specimens.table).put(Specimen(id=f"s{number}", group="g", rank=number))
-        machine.store.settle()
-        image = Image("image-1", DiskImages(tmp_path).open("image-1"), OWNER)
+        machine.store.commit()
+        image = Snapshot("image-1", SnapshotDirectory(tmp_path).open("image-1"), OWNER)
         image.write(machine.freeze(), 1, 1)
         told: list[int] = []
 
         async def scenario(worker: DiskThread) -> tuple[int, int, Store]:
-            loading, (_, store) = await turns(load_image(image, worker, told.append))
+            loading, (_, store) = await turns(load_snapshot(image, worker, told.append))
             dropping, _ = await turns(drop_store(store))
             return loading, dropping, store
 

@@ -4,8 +4,8 @@ from unittest.mock import Mock
 
 from runstate_cluster.raft.messages import Vote
 from runstate_cluster.raft.quorum import Quorum
-from runstate_cluster.raft.state import Engine
-from tests.simulation.disk import Disk, SimulatedJournal
+from runstate_cluster.raft.state import RaftState
+from tests.simulation.disk import Disk, SimulatedWal
 from tests.simulation.lone import INCARNATIONS, ScriptedTransport, command
 
 
@@ -15,14 +15,14 @@ def make_engine(records=1, commit_index=1, applied_index=0, members=INCARNATIONS
     disk.records += [(command(f"o{index}"), index, 1) for index in range(2, records + 1)]
     disk.commit_index = commit_index
     quorum = Quorum(lambda: members, "n1", INCARNATIONS["n1"])
-    return Engine(quorum, list(INCARNATIONS), SimulatedJournal(disk), ScriptedTransport("n1"), Mock(), applied_index)
+    return RaftState(quorum, list(INCARNATIONS), SimulatedWal(disk), ScriptedTransport("n1"), Mock(), applied_index)
 
 
 def elect(engine):
     """Win an election with the vote of n2, and sync the no-op entry."""
     engine.consensus.start_election()
-    engine.journal.sync()
+    engine.wal.sync()
     engine.consensus.count_vote("n2", Vote(engine.term, True, INCARNATIONS["n2"], 0))
     engine.become_leader()
-    engine.journal.sync()
+    engine.wal.sync()
     return engine

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import msgspec
 
-from runstate_cluster.raft.messages import Install, InstallChunk
-from runstate_cluster.storage.snapshot_format import ImageMeta, encode_meta, seal
-from runstate_cluster.wal.records import JournalIdentity
+from runstate_cluster.raft.messages import InstallChunk, InstallSnapshot
+from runstate_cluster.storage.snapshot_format import SnapshotMeta, encode_meta, seal
+from runstate_cluster.wal.records import WalIdentity
 from runstate_statemachine.machine import Machine
 from runstate_statemachine.schema.log_entry import decode_entry, genesis_entry
-from runstate_statemachine.store.snapshot import Content, record_name
+from runstate_statemachine.store.snapshot import ContentDigest, record_name
 from tests.simulation.cluster import WALL_MS
 from tests.simulation.lone import INCARNATIONS, command
 
@@ -26,7 +26,7 @@ class Offer:
         self.log = [(genesis, 1, 1)]
         self.log += [(command(f"o{at}", lease_now_ms=at), at, entry_term) for at in range(2, index + further + 1)]
         self.machine = run(Machine(), self.log[:index])
-        content = Content()
+        content = ContentDigest()
         self.records: dict[bytes, bytes] = {}
         for table, rows in self.machine.store.dump().items():
             for key, data in rows.items():
@@ -34,12 +34,12 @@ class Offer:
                 hashed, self.records[name] = seal(name, data)
                 content.add(hashed)
         values = self.machine.freeze().values
-        owner = JournalIdentity("lone", "n2", INCARNATIONS["n2"])
-        self.meta = ImageMeta(owner, index, entry_term, content.digest, content.records, values)
+        owner = WalIdentity("lone", "n2", INCARNATIONS["n2"])
+        self.meta = SnapshotMeta(owner, index, entry_term, content.digest, content.records, values)
 
-    def install(self, term: int = 4, transfer: int = 1, round: int = 7, commit: int = 60) -> Install:
+    def install(self, term: int = 4, transfer: int = 1, round: int = 7, commit: int = 60) -> InstallSnapshot:
         meta, last = encode_meta(self.meta), self.log[self.index - 1][0]
-        return Install(term, transfer, round, self.index, self.entry_term, last, meta, commit)
+        return InstallSnapshot(term, transfer, round, self.index, self.entry_term, last, meta, commit)
 
     def chunks(self, term: int = 4, transfer: int = 1, size: int = 40) -> list[InstallChunk]:
         """The records, so many a chunk, and an empty last one, as a leader sends them."""

@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections import deque
 from functools import cache
 
-from runstate_cluster.storage.snapshot import Image
+from runstate_cluster.storage.snapshot import Snapshot
 from runstate_cluster.storage.snapshot_format import data_of, hash_of
-from runstate_cluster.wal.records import JournalIdentity
+from runstate_cluster.wal.records import WalIdentity
 from runstate_statemachine.machine import Machine
 from runstate_statemachine.schema.log_entry import decode_entry
 from runstate_statemachine.store.snapshot import Loader, record_hash
 from tests.statemachine.invariants.test_properties import happen
 
-OWNER = JournalIdentity("cls_test", "n1", 101)
+OWNER = WalIdentity("cls_test", "n1", 101)
 
 
 @cache
@@ -30,9 +30,9 @@ def run(machine: Machine, log: list[tuple[int, bytes]]) -> Machine:
     return machine
 
 
-def loaded(image: Image) -> Machine:
+def loaded(image: Snapshot) -> Machine:
     """The machine that an image makes, everything in it checked."""
-    meta, snapshot = image.snapshot()
+    meta, snapshot = image.reader()
     loader = Loader()
     name = None
     try:

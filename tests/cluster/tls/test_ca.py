@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from runstate_cluster.tls.ca import AUTHORITY_DAYS, Authority, AuthorityError
-from runstate_cluster.tls.contexts import peer_contexts, prove
+from runstate_cluster.tls.contexts import peer_contexts, verify_own_certificate
 
 
 def test_what_it_signs_is_what_members_ask_for(tmp_path: Path) -> None:
@@ -15,7 +15,7 @@ def test_what_it_signs_is_what_members_ask_for(tmp_path: Path) -> None:
     assert made.is_new
     paths = made.sign("node_1-a", days=10)
     assert [path.name for path in paths] == ["node_1-a.pem", "node_1-a.key"]
-    proven = prove(*peer_contexts(made.certificate, *paths))
+    proven = verify_own_certificate(*peer_contexts(made.certificate, *paths))
     assert proven.names == {"node_1-a"}
     assert proven.ends_at - time.time() == pytest.approx(10 * 86_400, abs=60)
 
@@ -27,7 +27,7 @@ def test_it_is_found_again_and_signs_on(tmp_path: Path) -> None:
     assert not again.is_new
     server, _ = peer_contexts(first.certificate, *one)
     _, client = peer_contexts(again.certificate, *again.sign("n2", days=1))
-    assert prove(server, client).names == {"n1"}
+    assert verify_own_certificate(server, client).names == {"n1"}
 
 
 def test_keys_are_for_their_owner_alone_and_certificates_for_all(tmp_path: Path) -> None:
@@ -69,7 +69,9 @@ def test_a_key_of_another_authority_is_told(tmp_path: Path) -> None:
 
 def test_no_certificate_outlives_its_authority(tmp_path: Path) -> None:
     made = Authority(tmp_path)
-    ends_at = prove(*peer_contexts(made.certificate, *made.sign("n1", days=2 * AUTHORITY_DAYS))).ends_at
+    ends_at = verify_own_certificate(
+        *peer_contexts(made.certificate, *made.sign("n1", days=2 * AUTHORITY_DAYS))
+    ).ends_at
     assert ends_at <= time.time() + AUTHORITY_DAYS * 86_400
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from runstate_cluster.tls.contexts import CertificateError, peer_contexts, prove
+from runstate_cluster.tls.contexts import CertificateError, peer_contexts, verify_own_certificate
 from tests.cluster.support.certificates import Authority
 
 
@@ -18,7 +18,7 @@ def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
 def test_each_end_knows_the_others_name(authority: Authority) -> None:
     server, _ = peer_contexts(authority.certificate, *authority.sign("n1"))
     _, client = peer_contexts(authority.certificate, *authority.sign("n2"))
-    proven = prove(server, client)
+    proven = verify_own_certificate(server, client)
     assert proven.names == {"n1"}
     assert 86_400 < proven.ends_at - time.time() < 3 * 86_400
 
@@ -35,12 +35,12 @@ def test_another_authority_is_nobody(authority: Authority, tmp_path: Path) -> No
     theirs = peer_contexts(stranger.certificate, *stranger.sign("n2"))
     for server, client in ((ours[0], theirs[1]), (theirs[0], ours[1])):
         with pytest.raises(CertificateError, match=r"self-signed|issuer|signature"):
-            prove(server, client)
+            verify_own_certificate(server, client)
 
 
 def test_an_expired_certificate_is_told(authority: Authority) -> None:
     with pytest.raises(CertificateError, match="certificate has expired"):
-        prove(*peer_contexts(authority.certificate, *authority.sign("n1", days=-1)))
+        verify_own_certificate(*peer_contexts(authority.certificate, *authority.sign("n1", days=-1)))
 
 
 def test_files_that_cannot_be_read_are_told(authority: Authority, tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from runstate_cluster.config.node_config import NodeConfig
-from runstate_cluster.tls.contexts import CertificateError, prove
+from runstate_cluster.tls.contexts import CertificateError, verify_own_certificate
 from runstate_cluster.tls.reloader import PeerCertificates, certificates_of
 from tests.cluster.support.certificates import Authority
 
@@ -61,13 +61,13 @@ def test_one_that_others_would_not_accept_is_refused(files: Files, tmp_path: Pat
 def test_replaced_files_are_taken_up(files: Files, authority: Authority) -> None:
     used = files.read()
     before, ends_at = used.server, used.ends_at
-    assert not used.look()
+    assert not used.reload()
     files.put(*authority.sign("n1", days=40))
-    assert used.look()
+    assert used.reload()
     assert used.server is not before
     assert used.ends_at > ends_at
-    assert prove(used.server, used.client).ends_at == used.ends_at
-    assert not used.look()
+    assert verify_own_certificate(used.server, used.client).ends_at == used.ends_at
+    assert not used.reload()
 
 
 def test_between_two_files_nothing_is_complained_of(
@@ -76,10 +76,10 @@ def test_between_two_files_nothing_is_complained_of(
     used = files.read()
     certificate, key = authority.sign("n1", days=40)
     files.put(certificate=certificate)
-    assert not used.look()
+    assert not used.reload()
     assert caplog.text == ""
     files.put(key=key)
-    assert used.look()
+    assert used.reload()
 
 
 def test_files_that_cannot_be_used_change_nothing_and_are_told_once(
@@ -89,17 +89,17 @@ def test_files_that_cannot_be_used_change_nothing_and_are_told_once(
     before = used.server
     files.put(certificate=authority.sign("n1")[0])
     for _ in range(5):
-        assert not used.look()
+        assert not used.reload()
     files.key.unlink()
     for _ in range(5):
-        assert not used.look()
+        assert not used.reload()
     assert used.server is before
     told = [record.message for record in caplog.records]
     assert len(told) == 2
     assert "key values mismatch" in told[0]
     assert "No such file" in told[1]
     files.put(*authority.sign("n1"))
-    assert used.look()
+    assert used.reload()
 
 
 def test_another_authority_takes_the_place_of_the_first(files: Files, tmp_path: Path) -> None:
@@ -107,12 +107,12 @@ def test_another_authority_takes_the_place_of_the_first(files: Files, tmp_path: 
     used = files.read()
     another = Authority(tmp_path / "another")
     shutil.copy(another.certificate, files.ca)
-    assert not used.look()
+    assert not used.reload()
     old_client = used.client
     files.put(*another.sign("n1"))
-    assert used.look()
+    assert used.reload()
     with pytest.raises(CertificateError):
-        prove(used.server, old_client)
+        verify_own_certificate(used.server, old_client)
 
 
 def test_a_link_that_is_turned_is_a_change(files: Files, tmp_path: Path, authority: Authority) -> None:
@@ -128,7 +128,7 @@ def test_a_link_that_is_turned_is_a_change(files: Files, tmp_path: Path, authori
     turned = tmp_path / "turned"
     turned.symlink_to(folders[1])
     os.replace(turned, current)
-    assert used.look()
+    assert used.reload()
 
 
 def test_the_configuration_names_them(files: Files, tmp_path: Path) -> None:

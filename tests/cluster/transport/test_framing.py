@@ -7,9 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from runstate_cluster.transport.framing import (
+    KEEPALIVE,
     LENGTH_BYTES,
     MAX_FRAME_BYTES,
-    STILL_HERE,
     FrameReader,
     FramingError,
     decode_body,
@@ -37,7 +37,7 @@ def test_frames_come_back_whatever_the_chunks(values: list[object], sizes: list[
 
 
 def test_a_whole_batch_is_one_read() -> None:
-    assert FrameReader(100).feed(encode_frame({"a": b"1"}) * 3 + STILL_HERE) == [{"a": b"1"}] * 3 + [None]
+    assert FrameReader(100).feed(encode_frame({"a": b"1"}) * 3 + KEEPALIVE) == [{"a": b"1"}] * 3 + [None]
 
 
 def test_a_frame_over_the_bound_is_refused_by_its_length_alone() -> None:

@@ -4,10 +4,10 @@ import msgspec
 import pytest
 
 from runstate_cluster.transport.handshake import (
-    HelloError,
+    HandshakeError,
     PeerInfo,
+    check_hello,
     hello_frame,
-    judge_hello,
     read_hello,
     refusal_frame,
     refusal_reason,
@@ -18,7 +18,7 @@ OTHER = PeerInfo(1, "cluster-a", "n2", 2**63 - 1, 1, 1, "http://127.0.0.1:7071",
 
 
 def _judge(info: PeerInfo, certified: set[str] | None = None) -> PeerInfo:
-    return judge_hello(hello_frame(info), ME, {"n2", "n3"}, certified)
+    return check_hello(hello_frame(info), ME, {"n2", "n3"}, certified)
 
 
 def test_a_member_of_this_cluster_is_accepted() -> None:
@@ -29,8 +29,8 @@ def test_a_member_of_this_cluster_is_accepted() -> None:
 def test_what_differs_between_releases_is_for_others_to_judge() -> None:
     info = msgspec.structs.replace(OTHER, feature_level=7, incarnation=5, format=9, release="2.0")
     assert _judge(info) == info
-    assert judge_hello([*hello_frame(info), "said by a later release"], ME, {"n2"}) == info
-    assert judge_hello(hello_frame(OTHER)[:9], ME, {"n2"}) == OTHER  # an earlier one says less
+    assert check_hello([*hello_frame(info), "said by a later release"], ME, {"n2"}) == info
+    assert check_hello(hello_frame(OTHER)[:9], ME, {"n2"}) == OTHER  # an earlier one says less
 
 
 @pytest.mark.parametrize(
@@ -43,14 +43,16 @@ def test_what_differs_between_releases_is_for_others_to_judge() -> None:
     ],
 )
 def test_a_mismatch_is_refused_with_a_reason(change: dict[str, object], reason: str) -> None:
-    with pytest.raises(HelloError, match=reason):
+    with pytest.raises(HandshakeError, match=reason):
         _judge(msgspec.structs.replace(OTHER, **change))
 
 
 @pytest.mark.parametrize("field", ["cluster_id", "node_id", "http_url", "release"])
 @pytest.mark.parametrize("text", ["x" * 3_000, "a\nb", "\x1b[31m", "http://x\r\nSet-Cookie: a"])
 def test_texts_that_no_node_has_are_refused_and_not_repeated(field: str, text: str) -> None:
-    with pytest.raises(HelloError, match=r"^its hello is malformed: the .* must be at most \d+ printable characters$"):
+    with pytest.raises(
+        HandshakeError, match=r"^its hello is malformed: the .* must be at most \d+ printable characters$"
+    ):
         _judge(msgspec.structs.replace(OTHER, **{field: text}))
 
 
@@ -62,9 +64,9 @@ def test_the_reason_of_a_refusal_is_one_short_line() -> None:
 
 
 def test_a_certificate_speaks_only_for_the_name_in_it() -> None:
-    with pytest.raises(HelloError, match="calls itself n2, but its certificate speaks for n3"):
+    with pytest.raises(HandshakeError, match="calls itself n2, but its certificate speaks for n3"):
         _judge(OTHER, {"n3"})
-    with pytest.raises(HelloError, match="speaks for nobody"):
+    with pytest.raises(HandshakeError, match="speaks for nobody"):
         _judge(OTHER, set())
 
 
@@ -86,7 +88,7 @@ def test_a_certificate_speaks_only_for_the_name_in_it() -> None:
     ids=lambda frame: repr(frame)[:40],
 )
 def test_what_is_no_hello_is_refused(frame: object) -> None:
-    with pytest.raises(HelloError):
+    with pytest.raises(HandshakeError):
         read_hello(frame)
 
 
@@ -114,9 +116,11 @@ def test_a_second_process_of_a_disk_is_refused_while_the_first_is_connected(
 ) -> None:
     present = msgspec.structs.replace(OTHER, life=5, lives=(4, 5))
     frame = hello_frame(msgspec.structs.replace(present, **change))
-    assert judge_hello(frame, ME, {OTHER.node_id})
+    assert check_hello(frame, ME, {OTHER.node_id})
     if accepted:
-        assert judge_hello(frame, ME, {OTHER.node_id}, connected=lambda node_id: present)
+        assert check_hello(frame, ME, {OTHER.node_id}, connected=lambda node_id: present)
         return
-    with pytest.raises(HelloError, match="is connected already, and a second process says that it runs on the same"):
-        judge_hello(frame, ME, {OTHER.node_id}, connected=lambda node_id: present)
+    with pytest.raises(
+        HandshakeError, match="is connected already, and a second process says that it runs on the same"
+    ):
+        check_hello(frame, ME, {OTHER.node_id}, connected=lambda node_id: present)

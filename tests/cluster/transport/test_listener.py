@@ -11,7 +11,7 @@ import pytest
 import uvloop
 
 from chaos.harness.ports import free_addresses
-from runstate_cluster.tls.contexts import certified
+from runstate_cluster.tls.contexts import peer_certificate
 from runstate_cluster.transport import listener
 from runstate_cluster.transport.address_policy import TransportError
 from runstate_cluster.transport.listener import PeerListener, listen_for_peers, renew_certificates
@@ -35,7 +35,7 @@ class Dialled:
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader, self._writer = reader, writer
-        self.ends_at = certified(writer.get_extra_info("ssl_object")).ends_at
+        self.ends_at = peer_certificate(writer.get_extra_info("ssl_object")).ends_at
 
     @classmethod
     async def dial(cls, address: str, context: ssl.SSLContext) -> "Dialled":
@@ -71,7 +71,7 @@ def test_who_comes_after_a_renewal_is_greeted_with_the_new_certificate(loop: Loo
         for days in (10, 20, 30):
             before = await Dialled.dial(address, used.client)
             files.put(*files.authority.sign("n1", days))
-            assert used.look()
+            assert used.reload()
             await listener.renew(used.server)
             after = await Dialled.dial(address, used.client)
             assert before.ends_at < after.ends_at == used.ends_at
@@ -150,7 +150,7 @@ def test_after_the_end_nobody_is_accepted(loop: LoopFactory, tmp_path: Path) -> 
 def test_replaced_files_are_found_by_themselves(
     loop: LoopFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(listener, "LOOK_SECONDS", 0.01)
+    monkeypatch.setattr(listener, "POLL_INTERVAL_S", 0.01)
 
     async def work(files: Files, listener: PeerListener, address: str) -> None:
         used = files.read()

@@ -14,9 +14,9 @@ import pytest
 from chaos.harness.ports import free_addresses
 from runstate_cluster.tls.reloader import PeerCertificates
 from runstate_cluster.transport import peers as transport_module
-from runstate_cluster.transport.framing import STILL_HERE, FrameReader, encode_frame
+from runstate_cluster.transport.framing import KEEPALIVE, FrameReader, encode_frame
 from runstate_cluster.transport.handshake import PROTOCOL, REFUSED, hello_frame
-from runstate_cluster.transport.peers import PeerInfo, PeerTransport, TransportError, silence_seconds
+from runstate_cluster.transport.peers import PeerInfo, PeerTransport, TransportError, idle_timeout_seconds
 from tests.cluster.support.certificates import Authority
 from tests.cluster.support.loops import LOOPS, AsyncioLoop, LoopFactory, run, until
 
@@ -343,8 +343,8 @@ def test_a_node_that_moved_is_found_where_it_is_now(loop: LoopFactory) -> None:
         await one.transport.close()
         moved = {**two.transport._addresses, "n1": free_addresses(1)[0]}
         with pytest.raises(TransportError, match="the address of n1, 'nowhere', is not host:port"):
-            two.transport.find_at({**moved, "n1": "nowhere"})
-        two.transport.find_at(moved)
+            two.transport.set_addresses({**moved, "n1": "nowhere"})
+        two.transport.set_addresses(moved)
         again = Member("n1", moved)
         await again.transport.start()
         await until(lambda: two.connected("n1"))
@@ -517,7 +517,7 @@ def test_the_dialling_side_refuses_as_well(loop: LoopFactory, caplog: pytest.Log
         (b"\x00\x00\x13\x88" + b"\x91" * 5000, "not msgpack"),
         (encode_frame({"type": "append_entries"}), "no hello"),
         (encode_frame(["hello"]), "no hello"),
-        (STILL_HERE, "no hello"),
+        (KEEPALIVE, "no hello"),
         (encode_frame([REFUSED, "you"]), "it refused this node: you"),
     ],
     ids=lambda value: repr(value)[:30],
@@ -592,15 +592,15 @@ def test_no_garbage_hurts_the_node_or_its_other_connections(loop: LoopFactory) -
 def test_strangers_are_bounded(
     loop: LoopFactory, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(transport_module, "STRANGERS_MAX", 3)
+    monkeypatch.setattr(transport_module, "UNIDENTIFIED_MAX", 3)
 
     async def work(one: Member) -> None:
         raws = [await Raw.dial(one.transport._listen) for _ in range(3)]
-        await until(lambda: len(one.transport._strangers) == 3)
+        await until(lambda: len(one.transport._unidentified) == 3)
         assert await (await Raw.dial(one.transport._listen)).frames_until_closed() == []
         for raw in raws:
             raw.close()
-        await until(lambda: not one.transport._strangers)
+        await until(lambda: not one.transport._unidentified)
 
     alone(loop, work)
     assert "3 others have not said who they are" in caplog.text
@@ -657,7 +657,7 @@ def test_a_stranger_that_says_nothing_is_closed(loop: LoopFactory, caplog: pytes
 def test_a_stranger_that_trickles_is_closed(
     loop: LoopFactory, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(transport_module, "STRANGER_SECONDS", 0.6)
+    monkeypatch.setattr(transport_module, "IDENTIFY_SECONDS", 0.6)
 
     async def work(one: Member) -> None:
         raw = await Raw.dial(one.transport._listen)
@@ -719,7 +719,7 @@ def test_a_loop_that_was_late_first_reads_what_has_arrived(loop: LoopFactory) ->
         def stall(*_: object) -> None:
             stalled.set()
             for raw in raws:
-                os.write(raw.writer.get_extra_info("socket").fileno(), STILL_HERE)
+                os.write(raw.writer.get_extra_info("socket").fileno(), KEEPALIVE)
             time.sleep(1.5)
 
         one.transport.setOnMessageReceivedCallback(stall)
@@ -740,7 +740,7 @@ def test_a_loop_that_was_late_first_reads_what_has_arrived(loop: LoopFactory) ->
 def test_a_node_that_stood_still_drops_what_it_was_sent_meanwhile(
     loop: LoopFactory, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(transport_module, "STOOD_STILL_SECONDS", 1.2)
+    monkeypatch.setattr(transport_module, "PAUSE_LIMIT_SECONDS", 1.2)
 
     async def work(one: Member) -> None:
         raw = await greeted(one)
@@ -780,8 +780,8 @@ def test_a_peer_that_is_too_slow_is_closed(
 
 
 def test_silence_is_four_heartbeats_and_a_second_at_least() -> None:
-    assert silence_seconds(50) == 1.0
-    assert silence_seconds(1000) == 4.0
+    assert idle_timeout_seconds(50) == 1.0
+    assert idle_timeout_seconds(1000) == 4.0
 
 
 # ------------------------------------------------------------------ start, stop, faults of the engine
@@ -889,8 +889,8 @@ def test_members_talk_over_mutual_tls(loop: LoopFactory, authority: Authority) -
         one.send("n2", data=bytes(1 << 20))
         two.send("n1", number=1)
         await until(lambda: one.heard and two.heard)
-        assert one.transport._connections["n2"].certified.names == {"n2"}
-        assert two.transport._connections["n1"].certified.names == {"n1"}
+        assert one.transport._connections["n2"].certificate.names == {"n2"}
+        assert two.transport._connections["n1"].certificate.names == {"n1"}
         for member in members:
             await member.transport.close()
 

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from runstate_cluster.storage.data_directory import LIVES_MAX, DataDirectoryError, open_data_directory
+from runstate_cluster.storage.data_directory import BOOT_HISTORY_MAX, DataDirectoryError, open_data_directory
 from runstate_cluster.transport.handshake import PROTOCOL, PeerInfo, read_hello
-from runstate_cluster.transport.rollback_detection import PEERS_FILE, PROMISES, PeerLives
+from runstate_cluster.transport.rollback_detection import PEERS_FILE, PROMISES, BootHistory
 
 
 def info(life: int, lives: tuple[int, ...], term: int = 1, incarnation: int = 7, node_id: str = "n2") -> PeerInfo:
@@ -31,9 +31,9 @@ def lives(count: int, start: int = 1) -> tuple[int, ...]:
     ],
 )
 def test_the_disk_itself_goes_on(later: PeerInfo) -> None:
-    known = PeerLives()
-    known.meet(info(3, lives(3)))
-    assert known.outdated(later) is None
+    known = BootHistory()
+    known.record_boot(info(3, lives(3)))
+    assert known.detect_rollback(later) is None
 
 
 @pytest.mark.parametrize(
@@ -45,66 +45,66 @@ def test_the_disk_itself_goes_on(later: PeerInfo) -> None:
     ],
 )
 def test_a_copy_from_before_the_life_that_was_met_is_told(copy: PeerInfo) -> None:
-    known = PeerLives()
-    known.meet(info(3, lives(3)))
-    reason = known.outdated(copy)
+    known = BootHistory()
+    known.record_boot(info(3, lives(3)))
+    reason = known.detect_rollback(copy)
     assert reason is not None
     assert "n2 runs on an older copy of its disk, from before its start number 3" in reason
 
 
 def test_it_is_remembered_over_a_restart(tmp_path: Path) -> None:
-    PeerLives(tmp_path).meet(info(3, lives(3)))
-    again = PeerLives(tmp_path)
-    assert again.outdated(info(4, (*lives(2), 77, 78))) is not None
-    assert again.outdated(info(4, lives(4))) is None
+    BootHistory(tmp_path).record_boot(info(3, lives(3)))
+    again = BootHistory(tmp_path)
+    assert again.detect_rollback(info(4, (*lives(2), 77, 78))) is not None
+    assert again.detect_rollback(info(4, lives(4))) is None
 
 
 def test_a_damaged_memory_is_forgotten_and_told(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / PEERS_FILE).write_bytes(b'{"n2":')
-    assert PeerLives(tmp_path).outdated(info(2, lives(2))) is None
+    assert BootHistory(tmp_path).detect_rollback(info(2, lives(2))) is None
     assert "what was known of the peers' disks is forgotten" in caplog.text
 
 
 def test_no_flipped_bit_of_it_ends_another_node(tmp_path: Path) -> None:
     """Whoever is told that it is an older copy never starts again, so nothing is told of a memory that is damaged."""
-    PeerLives(tmp_path).meet(info(5, lives(5), term=9))
+    BootHistory(tmp_path).record_boot(info(5, lives(5), term=9))
     whole = (tmp_path / PEERS_FILE).read_bytes()
-    assert PeerLives(tmp_path).outdated(info(4, lives(4), term=9)) is not None
+    assert BootHistory(tmp_path).detect_rollback(info(4, lives(4), term=9)) is not None
     for bit in range(8 * len(whole)):
         damaged = bytearray(whole)
         damaged[bit // 8] ^= 1 << bit % 8
         (tmp_path / PEERS_FILE).write_bytes(damaged)
-        assert PeerLives(tmp_path).outdated(info(6, lives(6), term=9)) is None, bit
+        assert BootHistory(tmp_path).detect_rollback(info(6, lives(6), term=9)) is None, bit
 
 
 def test_a_memory_of_before_there_was_a_checksum_is_read(tmp_path: Path) -> None:
-    PeerLives(tmp_path).meet(info(5, lives(5)))
+    BootHistory(tmp_path).record_boot(info(5, lives(5)))
     file = tmp_path / PEERS_FILE
     file.write_bytes(file.read_bytes().partition(b"\n")[0])
-    assert PeerLives(tmp_path).outdated(info(4, lives(4))) is not None
+    assert BootHistory(tmp_path).detect_rollback(info(4, lives(4))) is not None
 
 
 @pytest.mark.parametrize("kind", sorted(PROMISES))
 def test_a_copy_of_an_earlier_term_is_told(kind: str) -> None:
-    known = PeerLives()
-    known.meet(info(3, lives(3), term=4))
-    known.heard(info(3, lives(3), term=4), {"type": kind, "term": 5})
-    assert known.outdated(info(4, lives(4), term=5)) is None
-    assert "of term 4 though it was in term 5" in str(known.outdated(info(4, lives(4), term=4)))
+    known = BootHistory()
+    known.record_boot(info(3, lives(3), term=4))
+    known.record_term(info(3, lives(3), term=4), {"type": kind, "term": 5})
+    assert known.detect_rollback(info(4, lives(4), term=5)) is None
+    assert "of term 4 though it was in term 5" in str(known.detect_rollback(info(4, lives(4), term=4)))
 
 
 def test_a_new_disk_is_not_taken_for_a_copy_by_what_the_old_one_promised() -> None:
     """The connection of the old one may end only when the new one is there: its machine was lost without a word."""
-    known, old, new = PeerLives(), info(3, lives(3), term=4), info(1, (99,), term=1, incarnation=8)
-    known.meet(old)
-    known.meet(new)
-    known.heard(old, {"type": "appended", "term": 5})
-    assert known.outdated(info(2, (99, 100), term=1, incarnation=8)) is None
+    known, old, new = BootHistory(), info(3, lives(3), term=4), info(1, (99,), term=1, incarnation=8)
+    known.record_boot(old)
+    known.record_boot(new)
+    known.record_term(old, {"type": "appended", "term": 5})
+    assert known.detect_rollback(info(2, (99, 100), term=1, incarnation=8)) is None
 
 
 def test_a_hello_tells_the_term_on_the_disk_of_now() -> None:
     term = [3]
-    known = PeerLives(term=lambda: term[0])
+    known = BootHistory(term=lambda: term[0])
     me = info(3, lives(3), term=0)
     assert read_hello(known.hello(me)).term == 3
     term[0] = 4
@@ -113,19 +113,19 @@ def test_a_hello_tells_the_term_on_the_disk_of_now() -> None:
 
 def test_a_directory_counts_its_lives(tmp_path: Path) -> None:
     told = []
-    for _ in range(LIVES_MAX + 3):
+    for _ in range(BOOT_HISTORY_MAX + 3):
         directory = open_data_directory(tmp_path, "n2")
-        told.append(directory.begin_life())
+        told.append(directory.record_boot())
         directory.close()
-    assert [life for life, _ in told] == list(range(1, LIVES_MAX + 4))
+    assert [life for life, _ in told] == list(range(1, BOOT_HISTORY_MAX + 4))
     ids = [ids[-1] for _, ids in told]
     assert len(set(ids)) == len(ids)
-    assert list(told[-1][1]) == ids[-LIVES_MAX:]
+    assert list(told[-1][1]) == ids[-BOOT_HISTORY_MAX:]
 
 
 def test_an_older_copy_starts_no_more(tmp_path: Path) -> None:
     directory = open_data_directory(tmp_path, "n2")
-    end = PeerLives(condemn=directory.condemn).refused_by("n1", "it is an older copy")
+    end = BootHistory(condemn=directory.condemn).on_rejected("n1", "it is an older copy")
     assert end == "n1 refuses this node: it is an older copy"
     directory.close()
     with pytest.raises(DataDirectoryError, match="starts no more: n1 said: it is an older copy"):

@@ -13,11 +13,11 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from runstate_cluster.runtime.interfaces import InstallMark
-from runstate_cluster.wal.log import GENESIS_TERM, Journal, JournalError, JournalIdentity, LogEntry
-from runstate_cluster.wal.segments import sizes
-from runstate_cluster.wal.store import AFTER_COMMIT, BEFORE_COMMIT, DROPPED_SEGMENTS
+from runstate_cluster.wal.log import GENESIS_TERM, LogEntry, Wal, WalError, WalIdentity
+from runstate_cluster.wal.segments import segment_sizes
+from runstate_cluster.wal.store import AFTER_COMMIT, BEFORE_COMMIT, MAX_SEGMENTS_DROPPED
 
-IDENTITY = JournalIdentity("cluster-a", "n1", 4711)
+IDENTITY = WalIdentity("cluster-a", "n1", 4711)
 
 
 @pytest.fixture
@@ -26,28 +26,28 @@ def path(tmp_path: Path) -> str:
 
 
 @pytest.fixture
-def journal(path: str) -> Iterator[Journal]:
-    made = Journal.create(path, IDENTITY, b"genesis")
+def journal(path: str) -> Iterator[Wal]:
+    made = Wal.create(path, IDENTITY, b"genesis")
     yield made
     made.close()
 
 
-def _fill(journal: Journal, last: int, term: int = 2, size: int = 20) -> None:
+def _fill(journal: Wal, last: int, term: int = 2, size: int = 20) -> None:
     if journal.getCurrentTerm() < term:
         journal.setCurrentTerm(term, None)
     for index in range(journal.last_index + 1, last + 1):
         journal.add(b"%d " % index + b"x" * size, index, term)
 
 
-def _reopened(journal: Journal, **options: Any) -> Journal:
+def _reopened(journal: Wal, **options: Any) -> Wal:
     journal.close()
-    return Journal(journal.path, **options)
+    return Wal(journal.path, **options)
 
 
 # ------------------------------------------------------------------ what is kept
 
 
-def test_a_new_journal_begins_with_genesis_in_term_1(journal: Journal) -> None:
+def test_a_new_journal_begins_with_genesis_in_term_1(journal: Wal) -> None:
     assert journal[:] == [(b"\x20genesis", 1, GENESIS_TERM)]
     assert (journal.getCurrentTerm(), journal.getVotedForNodeId(), journal.getRaftCommitIndex()) == (1, None, 1)
     assert journal.genesis == b"genesis"
@@ -55,7 +55,7 @@ def test_a_new_journal_begins_with_genesis_in_term_1(journal: Journal) -> None:
     assert not journal.dirty
 
 
-def test_entries_term_and_vote_come_back_after_a_sync(journal: Journal) -> None:
+def test_entries_term_and_vote_come_back_after_a_sync(journal: Wal) -> None:
     journal.setCurrentTerm(3, "n2")
     _fill(journal, 10, term=3)
     journal.setRaftCommitIndex(7)
@@ -68,7 +68,7 @@ def test_entries_term_and_vote_come_back_after_a_sync(journal: Journal) -> None:
     again.close()
 
 
-def test_what_was_not_synced_is_gone_and_was_never_called_durable(journal: Journal) -> None:
+def test_what_was_not_synced_is_gone_and_was_never_called_durable(journal: Wal) -> None:
     _fill(journal, 5)
     journal.sync()
     journal.setCurrentTerm(9, "n3")
@@ -80,7 +80,7 @@ def test_what_was_not_synced_is_gone_and_was_never_called_durable(journal: Journ
     again.close()
 
 
-def test_sync_makes_durable_and_a_second_one_has_nothing_to_do(journal: Journal) -> None:
+def test_sync_makes_durable_and_a_second_one_has_nothing_to_do(journal: Wal) -> None:
     journal.setCurrentTerm(2, "n3")
     _fill(journal, 5)
     journal.sync()
@@ -92,7 +92,7 @@ def test_sync_makes_durable_and_a_second_one_has_nothing_to_do(journal: Journal)
     journal.sync()
 
 
-def test_a_truncation_and_what_replaces_it_are_one_transaction(journal: Journal) -> None:
+def test_a_truncation_and_what_replaces_it_are_one_transaction(journal: Wal) -> None:
     _fill(journal, 20)
     journal.sync()
     journal.deleteEntriesFrom(10)
@@ -113,23 +113,23 @@ SMALL = 32 << 10  # bytes of a segment
 
 
 def test_a_removed_head_is_gone_at_once_and_its_files_bit_by_bit(path: str) -> None:
-    journal = Journal.create(path, IDENTITY, b"genesis", segment_bytes=SMALL)
+    journal = Wal.create(path, IDENTITY, b"genesis", segment_bytes=SMALL)
     for last in range(2, 500):
         _fill(journal, last, size=1000)
         journal.sync()
-    files = len(sizes(path))
-    assert files > 3 * DROPPED_SEGMENTS
+    files = len(segment_sizes(path))
+    assert files > 3 * MAX_SEGMENTS_DROPPED
     journal.deleteEntriesTo(490)
     journal.sync()
     assert (journal.first_index, len(journal)) == (491, 9)
-    assert len(sizes(path)) == files - DROPPED_SEGMENTS
+    assert len(segment_sizes(path)) == files - MAX_SEGMENTS_DROPPED
     again = _reopened(journal, segment_bytes=SMALL)
     assert (again.first_index, len(again)) == (491, 9)
     assert again.genesis == b"genesis"
     for last in range(500, 505):
         _fill(again, last, size=1000)
         again.sync()
-    assert len(sizes(path)) <= 2
+    assert len(segment_sizes(path)) <= 2
     last_one = _reopened(again)
     assert (last_one[0][1], last_one.last_index) == (491, 504)
     last_one.close()
@@ -137,13 +137,13 @@ def test_a_removed_head_is_gone_at_once_and_its_files_bit_by_bit(path: str) -> N
 
 def test_a_log_that_grows_and_is_trimmed_for_long_stays_small(path: str) -> None:
     """Files are used again, and what stood in them before never comes back."""
-    journal = Journal.create(path, IDENTITY, b"genesis", segment_bytes=SMALL)
+    journal = Wal.create(path, IDENTITY, b"genesis", segment_bytes=SMALL)
     for last in range(2, 3_000):
         _fill(journal, last, size=last % 1500)
         if last % 7 == 0:
             journal.deleteEntriesTo(len(journal) - 5)
         journal.sync()
-        assert len(sizes(path)) <= 4
+        assert len(segment_sizes(path)) <= 4
         if last % 500 == 0:
             expected = journal[:]
             journal = _reopened(journal, segment_bytes=SMALL)
@@ -152,7 +152,7 @@ def test_a_log_that_grows_and_is_trimmed_for_long_stays_small(path: str) -> None
 
 
 def test_a_transaction_larger_than_a_file_gets_a_larger_file(path: str) -> None:
-    journal = Journal.create(path, IDENTITY, b"genesis", segment_bytes=SMALL)
+    journal = Wal.create(path, IDENTITY, b"genesis", segment_bytes=SMALL)
     journal.setCurrentTerm(2, None)
     for size in (100, 3 << 20, 100, SMALL - 600, SMALL - 500, SMALL - 1, SMALL):
         journal.add(bytes(size), journal.last_index + 1, 2)
@@ -166,7 +166,7 @@ def test_a_transaction_larger_than_a_file_gets_a_larger_file(path: str) -> None:
     again.close()
 
 
-def test_a_cleared_log_begins_anywhere(journal: Journal) -> None:
+def test_a_cleared_log_begins_anywhere(journal: Wal) -> None:
     _fill(journal, 30)
     journal.sync()
     journal.clear()
@@ -191,7 +191,7 @@ def test_a_cleared_log_begins_anywhere(journal: Journal) -> None:
 MARK = InstallMark(900, 2, b"\x20last", b"c" * 16, "image-7")
 
 
-def test_an_install_is_marked_by_a_transaction_and_ended_by_one_with_the_log_that_follows_it(journal: Journal) -> None:
+def test_an_install_is_marked_by_a_transaction_and_ended_by_one_with_the_log_that_follows_it(journal: Wal) -> None:
     assert journal.mark is None
     _fill(journal, 20)
     journal.set_mark(MARK)
@@ -215,7 +215,7 @@ def test_an_install_is_marked_by_a_transaction_and_ended_by_one_with_the_log_tha
     third.close()
 
 
-def test_a_mark_that_was_not_synced_is_gone_with_all_that_went_with_it(journal: Journal) -> None:
+def test_a_mark_that_was_not_synced_is_gone_with_all_that_went_with_it(journal: Wal) -> None:
     _fill(journal, 20)
     journal.sync()
     journal.set_mark(MARK)
@@ -232,30 +232,30 @@ def test_a_mark_that_was_not_synced_is_gone_with_all_that_went_with_it(journal: 
 
 
 def test_a_joining_node_starts_with_an_empty_log(path: str) -> None:
-    with pytest.raises(JournalError, match="no journal"):
-        Journal(path)
-    journal = Journal.create(path, IDENTITY)
+    with pytest.raises(WalError, match="no journal"):
+        Wal(path)
+    journal = Wal.create(path, IDENTITY)
     assert (len(journal), journal.getCurrentTerm(), journal.getRaftCommitIndex(), journal.genesis) == (0, 0, 0, None)
     with pytest.raises(IndexError):
         journal[-1]
     journal.close()
 
 
-def test_a_journal_is_never_begun_twice(journal: Journal) -> None:
+def test_a_journal_is_never_begun_twice(journal: Wal) -> None:
     journal.close()
-    with pytest.raises(JournalError, match=r"already, of .*n1.*left as it is"):
-        Journal.create(journal.path, IDENTITY, b"another genesis")
+    with pytest.raises(WalError, match=r"already, of .*n1.*left as it is"):
+        Wal.create(journal.path, IDENTITY, b"another genesis")
 
 
 # ------------------------------------------------------------------ reading
 
 
-def test_it_reads_as_a_list_does_from_memory_and_from_disk(journal: Journal) -> None:
+def test_it_reads_as_a_list_does_from_memory_and_from_disk(journal: Wal) -> None:
     _fill(journal, 300, size=100)
     journal.sync()
     expected = journal[:]
     small = _reopened(journal, window_bytes=3_000)
-    assert small._window.first_index > 250
+    assert small._cache.first_index > 250
     for item in (0, 1, 5, 299, -1, -2, -299, -300):
         assert small[item] == expected[item]
     for cut in (slice(3, 9), slice(0, 300), slice(280, 290), slice(200, 299), slice(299, None), slice(-5, None)):
@@ -273,7 +273,7 @@ def test_it_reads_as_a_list_does_from_memory_and_from_disk(journal: Journal) -> 
     small.close()
 
 
-def test_a_long_log_is_read_in_pieces_of_bounded_bytes(journal: Journal) -> None:
+def test_a_long_log_is_read_in_pieces_of_bounded_bytes(journal: Wal) -> None:
     _fill(journal, 300, size=100)
     journal.sync()
     everything = journal[:]
@@ -289,11 +289,11 @@ def test_a_long_log_is_read_in_pieces_of_bounded_bytes(journal: Journal) -> None
         again.close()
 
 
-def test_a_piece_over_the_border_of_the_window_keeps_its_bound(journal: Journal) -> None:
+def test_a_piece_over_the_border_of_the_window_keeps_its_bound(journal: Wal) -> None:
     _fill(journal, 300, size=100)
     journal.sync()
     again = _reopened(journal, window_bytes=30_000)
-    border = again._window.first_index
+    border = again._cache.first_index
     assert 100 < border < 290
     size = len(again.entries(border, 1)[0][0])
     for fits in (1, 4, 5, 6, 9):
@@ -302,7 +302,7 @@ def test_a_piece_over_the_border_of_the_window_keeps_its_bound(journal: Journal)
     again.close()
 
 
-def test_reading_below_the_head_is_an_error(journal: Journal) -> None:
+def test_reading_below_the_head_is_an_error(journal: Wal) -> None:
     _fill(journal, 30)
     journal.deleteEntriesTo(10)
     with pytest.raises(IndexError, match="first one kept is 11"):
@@ -310,24 +310,24 @@ def test_reading_below_the_head_is_an_error(journal: Journal) -> None:
 
 
 def test_memory_is_bounded_by_the_window(path: str) -> None:
-    Journal.create(path, IDENTITY, b"genesis").close()
-    journal = Journal(path, window_bytes=100_000)
+    Wal.create(path, IDENTITY, b"genesis").close()
+    journal = Wal(path, window_bytes=100_000)
     for index in range(1, 41):
         _fill(journal, index * 50, size=1_000)
         journal.sync()
-        assert journal._window.size_bytes <= 100_000 + 50 * 1_300
+        assert journal._cache.size_bytes <= 100_000 + 50 * 1_300
     again = _reopened(journal, window_bytes=100_000)
-    assert again._window.size_bytes <= 100_000
+    assert again._cache.size_bytes <= 100_000
     assert len(again) == 2_000
     again.close()
 
 
 def test_a_truncation_below_the_window_goes_on_from_there(path: str) -> None:
-    Journal.create(path, IDENTITY, b"genesis").close()
-    journal = Journal(path, window_bytes=3_000)
+    Wal.create(path, IDENTITY, b"genesis").close()
+    journal = Wal(path, window_bytes=3_000)
     _fill(journal, 300, size=100)
     journal.sync()
-    assert journal._window.first_index > 100
+    assert journal._cache.first_index > 100
     journal.deleteEntriesFrom(50)
     assert (journal.last_index, journal[-1][1], journal[0][1]) == (50, 50, 1)
     _fill(journal, 60, size=7)
@@ -341,41 +341,41 @@ def test_a_truncation_below_the_window_goes_on_from_there(path: str) -> None:
 # ------------------------------------------------------------------ what it refuses
 
 
-def test_it_refuses_what_raft_forbids(journal: Journal) -> None:
+def test_it_refuses_what_raft_forbids(journal: Wal) -> None:
     journal.setCurrentTerm(5, "n2")
     _fill(journal, 4, term=5)
-    with pytest.raises(JournalError, match="gap"):
+    with pytest.raises(WalError, match="gap"):
         journal.add(b"", 6, 5)
-    with pytest.raises(JournalError, match="term 4"):
+    with pytest.raises(WalError, match="term 4"):
         journal.add(b"", 5, 4)
-    with pytest.raises(JournalError, match="term 6"):
+    with pytest.raises(WalError, match="term 6"):
         journal.add(b"", 5, 6)
-    with pytest.raises(JournalError, match="go down from 5 to 4"):
+    with pytest.raises(WalError, match="go down from 5 to 4"):
         journal.setCurrentTerm(4, None)
-    with pytest.raises(JournalError, match="would change from n2 to n3"):
+    with pytest.raises(WalError, match="would change from n2 to n3"):
         journal.setCurrentTerm(5, "n3")
-    with pytest.raises(JournalError, match="would change from n2 to None"):
+    with pytest.raises(WalError, match="would change from n2 to None"):
         journal.setCurrentTerm(5, None)
     journal.setCurrentTerm(6, None)
     journal.setCurrentTerm(6, "n3")
 
 
-def test_two_processes_or_two_opens_are_refused(journal: Journal) -> None:
-    with pytest.raises(JournalError, match="already open"):
-        Journal(journal.path)
+def test_two_processes_or_two_opens_are_refused(journal: Wal) -> None:
+    with pytest.raises(WalError, match="already open"):
+        Wal(journal.path)
 
 
 # ------------------------------------------------------------------ failing disks
 
 
 @pytest.mark.parametrize("point", [BEFORE_COMMIT, AFTER_COMMIT])
-def test_a_failed_sync_is_never_forgotten_by_the_next(journal: Journal, point: str) -> None:
+def test_a_failed_sync_is_never_forgotten_by_the_next(journal: Wal, point: str) -> None:
     """F1, F7: a journal that carried on would acknowledge what the disk does not have."""
     _fill(journal, 5)
     journal.sync()
     journal._store._points.arm(point, lambda name: (_ for _ in ()).throw(OSError(28, "No space left on device")))
     _fill(journal, 8)
-    with pytest.raises(JournalError, match="No space left on device"):
+    with pytest.raises(WalError, match="No space left on device"):
         journal.sync()
     calls: list[Any] = [
         journal.sync,
@@ -397,7 +397,7 @@ def test_a_failed_sync_is_never_forgotten_by_the_next(journal: Journal, point: s
         lambda: journal.setRaftCommitIndex(3),
     ]
     for call in calls:
-        with pytest.raises(JournalError, match="No space left on device"):
+        with pytest.raises(WalError, match="No space left on device"):
             call()
     again = _reopened(journal)
     assert again.last_index == (5 if point == BEFORE_COMMIT else 8)
@@ -423,7 +423,7 @@ for batch in range(10):
 @pytest.mark.parametrize("turn", [1, 4, 5, 6, 10])
 @pytest.mark.parametrize(("point", "extra"), [(BEFORE_COMMIT, 0), (AFTER_COMMIT, 3)])
 def test_killed_around_a_commit_it_has_all_or_nothing_of_it(
-    journal: Journal, path: str, point: str, turn: int, extra: int
+    journal: Wal, path: str, point: str, turn: int, extra: int
 ) -> None:
     journal.close()
     run = subprocess.run(
@@ -432,7 +432,7 @@ def test_killed_around_a_commit_it_has_all_or_nothing_of_it(
     assert run.returncode == -SIGKILL, run.stderr
     acknowledged = int(run.stdout.split()[-1]) if run.stdout else 1
     assert acknowledged == 1 + 3 * (turn - 1)
-    again = Journal(path)
+    again = Wal(path)
     assert again.last_index == acknowledged + extra
     assert again.getVotedForNodeId() == ("n2" if again.last_index > 1 else None)
     assert again.first_index == (6 if again.last_index > 13 else 1)
@@ -458,26 +458,26 @@ while True:
 """
 
 
-def test_a_disk_that_takes_no_more_keeps_what_it_has(journal: Journal, path: str) -> None:
+def test_a_disk_that_takes_no_more_keeps_what_it_has(journal: Wal, path: str) -> None:
     journal.close()
     run = subprocess.run([sys.executable, "-c", FULL, path], capture_output=True, text=True, check=True)
     *acknowledged, error = run.stdout.splitlines()
     assert "could not be written" in error
     assert "Free space on the disk or replace it" in error
     assert len(acknowledged) > 20
-    again = Journal(path)
+    again = Wal(path)
     assert again.last_index == int(acknowledged[-1])
     again.close()
 
 
-def test_a_hanging_disk_hangs_the_sync_and_nothing_is_durable(journal: Journal, path: str) -> None:
+def test_a_hanging_disk_hangs_the_sync_and_nothing_is_durable(journal: Wal, path: str) -> None:
     journal.close()
     with pytest.raises(subprocess.TimeoutExpired) as hung:
         subprocess.run(
             [sys.executable, "-c", CRASH, path, f"{BEFORE_COMMIT}=hang@2"], stdout=-1, timeout=3, check=False
         )
     assert hung.value.stdout == b"4\n"
-    again = Journal(path)
+    again = Wal(path)
     assert again.last_index == 4
     again.close()
 
@@ -491,7 +491,7 @@ class AgainstAList(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.folder = tempfile.TemporaryDirectory()
-        self.journal = Journal.create(self.folder.name, IDENTITY, b"genesis", segment_bytes=SMALL)
+        self.journal = Wal.create(self.folder.name, IDENTITY, b"genesis", segment_bytes=SMALL)
         self.log: list[LogEntry] = self.journal[:]
         self.meta: tuple[int, str | None] = (1, None)
         self.synced = (list(self.log), self.meta)
@@ -536,7 +536,7 @@ class AgainstAList(RuleBasedStateMachine):
     @rule(window_bytes=st.sampled_from([1, 2_000, 20_000]))
     def crash(self, window_bytes: int) -> None:
         self.journal.close()
-        self.journal = Journal(self.folder.name, window_bytes=window_bytes, segment_bytes=SMALL)
+        self.journal = Wal(self.folder.name, window_bytes=window_bytes, segment_bytes=SMALL)
         self.log, self.meta = list(self.synced[0]), self.synced[1]
 
     @rule(start=st.integers(0, 40), length=st.integers(0, 40))

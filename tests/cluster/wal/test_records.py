@@ -7,11 +7,11 @@ from hypothesis import strategies as st
 
 from runstate_cluster.runtime.interfaces import InstallMark
 from runstate_cluster.wal.records import (
-    JournalError,
-    JournalIdentity,
-    JournalState,
     Record,
-    SegmentHead,
+    SegmentHeader,
+    WalError,
+    WalIdentity,
+    WalState,
     decode_record,
     encode_record,
 )
@@ -21,20 +21,20 @@ ENTRY = st.tuples(st.binary(max_size=50), NUMBER, NUMBER)
 
 
 @given(
-    state=st.builds(JournalState, NUMBER, st.one_of(st.none(), st.text()), NUMBER, NUMBER, NUMBER, NUMBER),
+    state=st.builds(WalState, NUMBER, st.one_of(st.none(), st.text()), NUMBER, NUMBER, NUMBER, NUMBER),
     entries=st.lists(ENTRY, max_size=3),
     mark=st.one_of(st.none(), st.builds(InstallMark, NUMBER, NUMBER, st.binary(), st.binary(), st.text())),
     genesis=st.one_of(st.none(), st.binary()),
 )
 def test_a_record_comes_back_as_it_was(
-    state: JournalState, entries: list[tuple[bytes, int, int]], mark: InstallMark | None, genesis: bytes | None
+    state: WalState, entries: list[tuple[bytes, int, int]], mark: InstallMark | None, genesis: bytes | None
 ) -> None:
-    head = SegmentHead(3, 17, JournalIdentity("c", "n", 5), genesis)
+    head = SegmentHeader(3, 17, WalIdentity("c", "n", 5), genesis)
     for record in (Record(state, entries, True, mark, head), Record(state, entries, False, None)):
         assert decode_record(encode_record(record)) == record
 
 
 @pytest.mark.parametrize("data", [b"", b"\xc1", msgspec.msgpack.encode([1, 2]), msgspec.msgpack.encode({"a": 1})])
 def test_what_is_no_record_is_named(data: bytes) -> None:
-    with pytest.raises(JournalError, match=r"cannot be read .* start the release that wrote it"):
+    with pytest.raises(WalError, match=r"cannot be read .* start the release that wrote it"):
         decode_record(data)

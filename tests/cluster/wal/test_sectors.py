@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from runstate_cluster.wal import sectors as wal_sectors
-from runstate_cluster.wal.sectors import CONTENT_BYTES, SECTOR_BYTES, Damaged
+from runstate_cluster.wal.sectors import CONTENT_BYTES, SECTOR_BYTES, CorruptionError
 
 
 @given(
@@ -29,20 +29,20 @@ def test_a_record_comes_back(record: bytes, owner: int, sequence: int, before: i
 
 def test_behind_the_last_record_there_is_nothing_or_what_was_there_before() -> None:
     old, new = wal_sectors.encode(1, 4, bytes(1500)), wal_sectors.encode(1, 9, bytes(1500))
-    assert wal_sectors.cut_off_bytes(bytes(5 * SECTOR_BYTES), 0, 1, 9) == 0
-    assert wal_sectors.cut_off_bytes(old, 0, 1, 9) == 0
-    assert wal_sectors.cut_off_bytes(new[:SECTOR_BYTES] + old[SECTOR_BYTES:], 0, 1, 9) == SECTOR_BYTES
-    assert wal_sectors.cut_off_bytes(bytes(SECTOR_BYTES) + new[SECTOR_BYTES:], 0, 1, 9) == len(new)
+    assert wal_sectors.torn_write_bytes(bytes(5 * SECTOR_BYTES), 0, 1, 9) == 0
+    assert wal_sectors.torn_write_bytes(old, 0, 1, 9) == 0
+    assert wal_sectors.torn_write_bytes(new[:SECTOR_BYTES] + old[SECTOR_BYTES:], 0, 1, 9) == SECTOR_BYTES
+    assert wal_sectors.torn_write_bytes(bytes(SECTOR_BYTES) + new[SECTOR_BYTES:], 0, 1, 9) == len(new)
 
 
 def test_the_first_record_of_a_file_may_be_of_a_new_owner() -> None:
     """Only the very one that was being written, and nowhere else."""
     piece = bytes(SECTOR_BYTES) + wal_sectors.encode(2, 9, bytes(1500))[SECTOR_BYTES:]
-    assert wal_sectors.cut_off_bytes(piece, 0, 1, 9) == len(piece)
-    with pytest.raises(Damaged, match="another journal's record"):
-        wal_sectors.cut_off_bytes(piece, 0, 1, 8)
-    with pytest.raises(Damaged, match="another journal's record"):
-        wal_sectors.cut_off_bytes(bytes(SECTOR_BYTES) + piece, SECTOR_BYTES, 1, 9)
+    assert wal_sectors.torn_write_bytes(piece, 0, 1, 9) == len(piece)
+    with pytest.raises(CorruptionError, match="another journal's record"):
+        wal_sectors.torn_write_bytes(piece, 0, 1, 8)
+    with pytest.raises(CorruptionError, match="another journal's record"):
+        wal_sectors.torn_write_bytes(bytes(SECTOR_BYTES) + piece, SECTOR_BYTES, 1, 9)
 
 
 @pytest.mark.parametrize(
@@ -56,5 +56,5 @@ def test_the_first_record_of_a_file_may_be_of_a_new_owner() -> None:
     ],
 )
 def test_anything_else_is_damage(said: str, data: bytes) -> None:
-    with pytest.raises(Damaged, match=said):
-        wal_sectors.cut_off_bytes(data, 0, 1, 9)
+    with pytest.raises(CorruptionError, match=said):
+        wal_sectors.torn_write_bytes(data, 0, 1, 9)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from runstate_cluster.wal.segments import SPARE, InUse, Segments, sizes
+from runstate_cluster.wal.segments import SPARE, DirectoryInUseError, Segments, segment_sizes
 
 SIZE = 64 << 10
 
@@ -19,23 +19,23 @@ def path(tmp_path: Path) -> str:
 
 def test_a_segment_is_full_of_zeros_on_the_disk_from_the_beginning(path: str) -> None:
     segments = Segments(path, SIZE)
-    assert segments.begin(1, 10) == SIZE
-    assert segments.whole(1) == bytes(SIZE)
+    assert segments.create(1, 10) == SIZE
+    assert segments.read_all(1) == bytes(SIZE)
     assert os.stat(Path(path, f"log-1-{SIZE}")).st_blocks * 512 >= SIZE
-    assert segments.begin(2, SIZE + 1) == 1 << 20
-    assert segments.sizes == sizes(path) == {1: SIZE, 2: 1 << 20}
+    assert segments.create(2, SIZE + 1) == 1 << 20
+    assert segments.sizes == segment_sizes(path) == {1: SIZE, 2: 1 << 20}
     segments.close()
 
 
 def test_what_is_not_needed_becomes_the_next_one(path: str) -> None:
     segments = Segments(path, SIZE)
-    segments.begin(1, 10)
+    segments.create(1, 10)
     segments.write(1, 512, b"old")
-    segments.begin(2, 10)
+    segments.create(2, 10)
     assert segments.read(1, 512, 3) == b"old"
     segments.drop_oldest(reuse=True)
     assert (Path(path, SPARE)).exists()
-    segments.begin(3, 10)
+    segments.create(3, 10)
     assert segments.read(3, 512, 3) == b"old"
     segments.drop_oldest(reuse=False)
     assert sorted(os.listdir(path)) == [f"log-3-{SIZE}"]
@@ -44,10 +44,10 @@ def test_what_is_not_needed_becomes_the_next_one(path: str) -> None:
 
 def test_the_last_one_can_be_made_anew(path: str) -> None:
     segments = Segments(path, SIZE)
-    segments.begin(1, 10)
+    segments.create(1, 10)
     segments.write(1, 0, b"")
     segments.drop_last()
-    segments.begin(1, SIZE + 1)
+    segments.create(1, SIZE + 1)
     segments.write(1, 0, b"new")
     assert segments.read(1, 0, 3) == b"new"
     segments.close()
@@ -55,23 +55,23 @@ def test_the_last_one_can_be_made_anew(path: str) -> None:
 
 def test_one_user_at_a_time(path: str) -> None:
     segments = Segments(path, SIZE)
-    with pytest.raises(InUse):
+    with pytest.raises(DirectoryInUseError):
         Segments(path, SIZE)
     segments.close()
     segments.close()
     Segments(path, SIZE).close()
     with pytest.raises(OSError, match="closed"):
-        segments.begin(1, 10)
+        segments.create(1, 10)
 
 
 def test_no_room_leaves_no_half_file(path: str) -> None:
     segments = Segments(path, SIZE)
-    segments.begin(1, 10)
+    segments.create(1, 10)
     before, handler = resource.getrlimit(resource.RLIMIT_FSIZE), signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
     resource.setrlimit(resource.RLIMIT_FSIZE, (SIZE // 2, before[1]))
     try:
         with pytest.raises(OSError, match="File too large"):
-            segments.begin(2, 10)
+            segments.create(2, 10)
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, before)
         signal.signal(signal.SIGXFSZ, handler)

@@ -12,21 +12,21 @@ import msgspec
 import pytest
 
 from runstate_cluster.wal import sectors as wal_sectors
-from runstate_cluster.wal.log import Journal, JournalError, JournalIdentity, LogEntry
-from runstate_cluster.wal.records import JournalState, Record, SegmentHead, encode_record
+from runstate_cluster.wal.log import LogEntry, Wal, WalError, WalIdentity
+from runstate_cluster.wal.records import Record, SegmentHeader, WalState, encode_record
 from runstate_cluster.wal.sectors import SECTOR_BYTES
-from runstate_cluster.wal.segments import LMDB_FILE, sizes
-from runstate_cluster.wal.store import JournalStore
+from runstate_cluster.wal.segments import LMDB_FILE, segment_sizes
+from runstate_cluster.wal.store import WalStore
 
-IDENTITY = JournalIdentity("cluster-a", "n1", 4711)
+IDENTITY = WalIdentity("cluster-a", "n1", 4711)
 LAST = 60
 SEGMENT = 8 << 10
 
 
-def _make(folder: Path, identity: JournalIdentity = IDENTITY, last: int = LAST) -> str:
+def _make(folder: Path, identity: WalIdentity = IDENTITY, last: int = LAST) -> str:
     """A journal of several segments, with entries 31 to `last`; the oldest segments were used again."""
     path = str(folder)
-    journal = Journal.create(path, identity, b"genesis", segment_bytes=SEGMENT)
+    journal = Wal.create(path, identity, b"genesis", segment_bytes=SEGMENT)
     journal.setCurrentTerm(2, "n2")
     for index in range(2, last + 1):
         journal.add(b"%d" % index * (2000 if index % 7 == 0 else 90), index, 2)
@@ -50,7 +50,7 @@ def expected(path: str) -> list[LogEntry]:
 
 
 def _log(path: str) -> list[LogEntry]:
-    journal = Journal(path, segment_bytes=SEGMENT)
+    journal = Wal(path, segment_bytes=SEGMENT)
     try:
         return journal[:]
     finally:
@@ -58,20 +58,20 @@ def _log(path: str) -> list[LogEntry]:
 
 
 def _refusal(path: str) -> str:
-    with pytest.raises(JournalError) as refused:
-        Journal(path)
+    with pytest.raises(WalError) as refused:
+        Wal(path)
     return str(refused.value)
 
 
 def _segment(path: str, place: int) -> Path:
     """place: in the list of segments, -1 is the last one."""
-    number, size = list(sizes(path).items())[place]
+    number, size = list(segment_sizes(path).items())[place]
     return Path(path, f"log-{number}-{size}")
 
 
 def _used(data: bytes) -> int:
     """How many bytes of a segment are records of its own."""
-    first = wal_sectors.first_at(data, 0)
+    first = wal_sectors.sector_at(data, 0)
     assert first is not None
     offset, sequence = 0, first.sequence
     while (record := wal_sectors.record_at(data, offset, IDENTITY.owner, sequence)) is not None:
@@ -92,7 +92,7 @@ def _put_back(path: str, files: dict[Path, bytes]) -> None:
 
 def _add_one(path: str, size: int) -> None:
     """One more transaction."""
-    journal = Journal(path, segment_bytes=SEGMENT)
+    journal = Wal(path, segment_bytes=SEGMENT)
     journal.add(bytes([7]) * size, journal.last_index + 1, 2)
     journal.sync()
     journal.close()
@@ -133,20 +133,20 @@ def test_of_a_change_of_the_cluster_that_was_cut_off_nothing_is_left(path: str, 
     """The record by which a journal becomes another cluster's is the first one of a segment, with an owner of its own.
     Without it the journal is the old cluster's, and the recovery goes on."""
     new = msgspec.structs.replace(IDENTITY, cluster_id="cluster-b")
-    store = JournalStore(path, segment_bytes=SEGMENT)
-    state = JournalState(3, "n1", 61, 31, 61, 3)
+    store = WalStore(path, segment_bytes=SEGMENT)
+    state = WalState(3, "n1", 61, 31, 61, 3)
     entries = [*expected, (b"recovered", 61, 3)]
     store.commit(state, entries, identity=new)
     store.close()
     assert _log(path) == entries
-    file = Path(path, f"log-{max(sizes(path))}-{max(sizes(path).values())}")
+    file = Path(path, f"log-{max(segment_sizes(path))}-{max(segment_sizes(path).values())}")
     after = file.read_bytes()
     older = _make(Path(path).with_name("older"))
     for torn in _torn(bytes(len(after)), after, random.Random(2)):
         shutil.rmtree(path)
         shutil.copytree(older, path)
         file.write_bytes(torn)
-        store = JournalStore(path, segment_bytes=SEGMENT)
+        store = WalStore(path, segment_bytes=SEGMENT)
         assert store.identity == IDENTITY
         store.commit(state, entries, identity=new)
         store.close()
@@ -155,11 +155,11 @@ def test_of_a_change_of_the_cluster_that_was_cut_off_nothing_is_left(path: str, 
 
 def test_of_a_beginning_that_was_cut_off_nothing_is_left(tmp_path: Path) -> None:
     path = str(tmp_path / "journal")
-    Journal.create(path, IDENTITY, b"genesis" * 300, segment_bytes=SEGMENT).close()
+    Wal.create(path, IDENTITY, b"genesis" * 300, segment_bytes=SEGMENT).close()
     file = _segment(path, 0)
     for torn in _torn(bytes(SEGMENT), file.read_bytes(), random.Random(3)):
         file.write_bytes(torn)
-        journal = Journal.create(path, IDENTITY, b"genesis" * 300, segment_bytes=SEGMENT)
+        journal = Wal.create(path, IDENTITY, b"genesis" * 300, segment_bytes=SEGMENT)
         assert [index for _, index, _ in journal[:]] == [1]
         journal.close()
 
@@ -170,11 +170,11 @@ def test_what_a_failed_sync_left_is_written_again_before_it_is_believed(
 ) -> None:
     """A failed write leaves pages that the system holds to be clean: it shows them, and no later sync writes them."""
     before = _files(path)
-    journal = Journal(path, segment_bytes=SEGMENT)
+    journal = Wal(path, segment_bytes=SEGMENT)
     journal.add(bytes([7]) * size, journal.last_index + 1, 2)
     with monkeypatch.context() as patched:
         patched.setattr(os, "fdatasync", _no_disk)
-        with pytest.raises(JournalError, match="Input/output error"):
+        with pytest.raises(WalError, match="Input/output error"):
             journal.sync()
     journal.close()
 
@@ -203,13 +203,13 @@ def _no_disk(opened: int) -> None:
 
 def test_a_segment_that_was_begun_and_not_written_is_made_anew(path: str, expected: list[LogEntry]) -> None:
     """For example because the next transaction needs a larger one."""
-    Path(path, f"log-{max(sizes(path)) + 1}-{SEGMENT}").write_bytes(bytes(SEGMENT))
-    count = len(sizes(path))
+    Path(path, f"log-{max(segment_sizes(path)) + 1}-{SEGMENT}").write_bytes(bytes(SEGMENT))
+    count = len(segment_sizes(path))
     assert _log(path) == expected
-    assert len(sizes(path)) == count
+    assert len(segment_sizes(path)) == count
     _add_one(path, 2 * SEGMENT)
     assert len(_log(path)) == len(expected) + 1
-    assert len(sizes(path)) == count
+    assert len(segment_sizes(path)) == count
 
 
 def test_a_spare_of_an_earlier_life_is_not_trusted(path: str, expected: list[LogEntry]) -> None:
@@ -226,7 +226,7 @@ def test_a_spare_of_an_earlier_life_is_not_trusted(path: str, expected: list[Log
 def test_a_flipped_bit_is_refused_or_harmless(path: str, expected: list[LogEntry], seed: int) -> None:
     """Harmless where nothing stands that counts: behind a segment's last record nothing was promised."""
     chance = random.Random(seed)
-    file = _segment(path, chance.randrange(len(sizes(path))))
+    file = _segment(path, chance.randrange(len(segment_sizes(path))))
     data = bytearray(file.read_bytes())
     bit = chance.randrange(8 * _used(bytes(data)))
     data[bit // 8] ^= 1 << bit % 8
@@ -237,15 +237,15 @@ def test_a_flipped_bit_is_refused_or_harmless(path: str, expected: list[LogEntry
 def test_every_sector_of_a_promised_record_that_is_gone_is_missed(path: str, expected: list[LogEntry]) -> None:
     """The last record may be a write that was cut off; none before it."""
     data = _segment(path, -1).read_bytes()
-    last = wal_sectors.first_at(data, _used(data) - SECTOR_BYTES)
+    last = wal_sectors.sector_at(data, _used(data) - SECTOR_BYTES)
     assert last is not None
     newest = last.sequence
-    for place in range(len(sizes(path))):
+    for place in range(len(segment_sizes(path))):
         file = _segment(path, place)
         data = file.read_bytes()
         ends = _used(data)
         for offset in range(0, ends, SECTOR_BYTES):
-            sector = wal_sectors.first_at(data, offset)
+            sector = wal_sectors.sector_at(data, offset)
             assert sector is not None
             if file == _segment(path, -1) and sector.sequence == newest:
                 continue
@@ -256,7 +256,7 @@ def test_every_sector_of_a_promised_record_that_is_gone_is_missed(path: str, exp
 
 
 def test_a_truncated_file_is_refused_at_any_length(path: str, expected: list[LogEntry]) -> None:
-    for place in range(len(sizes(path))):
+    for place in range(len(segment_sizes(path))):
         file = _segment(path, place)
         data = file.read_bytes()
         for length in [*range(0, len(data), 3571), SECTOR_BYTES, len(data) - 1, len(data) - SECTOR_BYTES]:
@@ -268,7 +268,7 @@ def test_a_truncated_file_is_refused_at_any_length(path: str, expected: list[Log
 
 @pytest.mark.parametrize("place", [0, 1])
 def test_a_lost_segment_is_missed(path: str, place: int) -> None:
-    assert len(sizes(path)) > 2
+    assert len(segment_sizes(path)) > 2
     _segment(path, place).unlink()
     assert "but 31 to 60 were written" in _refusal(path)
 
@@ -287,9 +287,9 @@ def test_a_last_segment_in_which_nothing_is_any_more_is_missed(path: str, conten
 
 def _write_segment(path: str, number: int, entries: list[LogEntry]) -> Path:
     """The only segment of a journal, with one record and without an end."""
-    head = SegmentHead(number, IDENTITY.owner, IDENTITY, None)
+    head = SegmentHeader(number, IDENTITY.owner, IDENTITY, None)
     last = entries[-1][1]
-    record = encode_record(Record(JournalState(1, None, last, 1, last, 1), entries, True, None, head))
+    record = encode_record(Record(WalState(1, None, last, 1, last, 1), entries, True, None, head))
     sectors = wal_sectors.encode(IDENTITY.owner, 1, record)
     file = Path(path, f"log-{number}-{SEGMENT}")
     file.parent.mkdir()
@@ -302,12 +302,12 @@ def test_an_end_is_not_written_where_a_record_is(tmp_path: Path) -> None:
     path = str(tmp_path / "journal")
     file = _write_segment(path, 1, [(b"x" * (SEGMENT - SEGMENT // 10), 1, 1)])
     full = file.read_bytes()
-    assert wal_sectors.first_at(full, SEGMENT - SECTOR_BYTES) is not None
-    journal = Journal(path, segment_bytes=SEGMENT)
+    assert wal_sectors.sector_at(full, SEGMENT - SECTOR_BYTES) is not None
+    journal = Wal(path, segment_bytes=SEGMENT)
     journal.add(b"y", 2, 1)
     journal.sync()
     journal.close()
-    assert len(sizes(path)) == 2
+    assert len(segment_sizes(path)) == 2
     assert file.read_bytes() == full
     assert len(_log(path)) == 2
 
@@ -316,12 +316,12 @@ def test_numbers_of_segments_may_be_large(tmp_path: Path) -> None:
     """This one stands for 4 EiB that were written."""
     path = str(tmp_path / "journal")
     _write_segment(path, 1 << 39, [(b"one", 1, 1), (b"two", 2, 1)])
-    journal = Journal(path, segment_bytes=SEGMENT, window_bytes=1)
+    journal = Wal(path, segment_bytes=SEGMENT, window_bytes=1)
     for index in range(3, 9):
         journal.add(b"more" * 500, index, 1)
         journal.sync()
-    assert min(sizes(path)) == 1 << 39
-    assert max(sizes(path)) > 1 << 39
+    assert min(segment_sizes(path)) == 1 << 39
+    assert max(segment_sizes(path)) > 1 << 39
     assert [index for _, index, _ in journal[:]] == list(range(1, 9))
     journal.close()
     assert len(_log(path)) == 8
@@ -329,11 +329,11 @@ def test_numbers_of_segments_may_be_large(tmp_path: Path) -> None:
 
 def test_segments_before_a_gap_are_what_was_being_removed(path: str, expected: list[LogEntry]) -> None:
     """A crash may undo the removal of an older one and not that of a younger."""
-    known = sizes(path)
+    known = segment_sizes(path)
     assert min(known) > 2
     Path(path, f"log-{min(known) - 2}-{SEGMENT}").write_bytes(b"anything")
     assert _log(path) == expected
-    assert sizes(path) == known
+    assert segment_sizes(path) == known
 
 
 def test_a_segment_under_another_name_is_refused(path: str) -> None:
@@ -342,9 +342,9 @@ def test_a_segment_under_another_name_is_refused(path: str) -> None:
 
 
 def test_a_segment_of_another_journal_is_refused(path: str, tmp_path: Path) -> None:
-    other = _make(tmp_path / "other", JournalIdentity("cluster-a", "n2", 4712))
-    assert sizes(other) == sizes(path)
-    for place in range(len(sizes(path))):
+    other = _make(tmp_path / "other", WalIdentity("cluster-a", "n2", 4712))
+    assert segment_sizes(other) == segment_sizes(path)
+    for place in range(len(segment_sizes(path))):
         mine = _segment(path, place).read_bytes()
         shutil.copy(_segment(other, place), _segment(path, place))
         assert "journal" in _refusal(path)
@@ -361,12 +361,12 @@ def test_what_another_journal_left_behind_the_records_is_refused(path: str) -> N
 
 
 def test_damage_after_the_opening_is_seen_by_the_read(path: str) -> None:
-    journal = Journal(path, window_bytes=1, segment_bytes=SEGMENT)
+    journal = Wal(path, window_bytes=1, segment_bytes=SEGMENT)
     file = _segment(path, 0)
     data = file.read_bytes()
     file.write_bytes(bytes(len(data)))
     try:
-        with pytest.raises(JournalError, match="is damaged, in segment"):
+        with pytest.raises(WalError, match="is damaged, in segment"):
             journal.entries(31, 3)
     finally:
         journal.close()
@@ -375,8 +375,8 @@ def test_damage_after_the_opening_is_seen_by_the_read(path: str) -> None:
 # ------------------------------------------------------------------ records that contradict each other
 
 
-def _state(last_index: int, **fields: object) -> JournalState:
-    return msgspec.structs.replace(JournalState(2, "n2", 31, 31, last_index, 2), **fields)
+def _state(last_index: int, **fields: object) -> WalState:
+    return msgspec.structs.replace(WalState(2, "n2", 31, 31, last_index, 2), **fields)
 
 
 @pytest.mark.parametrize(
@@ -389,15 +389,15 @@ def _state(last_index: int, **fields: object) -> JournalState:
         ("the last entry has term 2, not 1", lambda store: store.commit(_state(61, last_term=1), [(b"", 61, 2)])),
     ],
 )
-def test_a_log_that_no_journal_wrote_is_refused(path: str, said: str, write: Callable[[JournalStore], None]) -> None:
-    store = JournalStore(path, segment_bytes=SEGMENT)
+def test_a_log_that_no_journal_wrote_is_refused(path: str, said: str, write: Callable[[WalStore], None]) -> None:
+    store = WalStore(path, segment_bytes=SEGMENT)
     write(store)
     store.close()
     assert said in _refusal(path)
 
 
 def test_a_gap_is_never_written(path: str, expected: list[LogEntry]) -> None:
-    store = JournalStore(path, segment_bytes=SEGMENT)
+    store = WalStore(path, segment_bytes=SEGMENT)
     with pytest.raises(AssertionError, match="gap"):
         store.commit(_state(62), [(b"", 62, 2)])
     store.close()
@@ -406,8 +406,8 @@ def test_a_gap_is_never_written(path: str, expected: list[LogEntry]) -> None:
 
 def test_another_format_is_refused(tmp_path: Path) -> None:
     path = str(tmp_path / "journal")
-    store = JournalStore(path, create=True)
-    store.commit(JournalState(), [], identity=JournalIdentity("cluster-a", "n1", 1, format=3))
+    store = WalStore(path, create=True)
+    store.commit(WalState(), [], identity=WalIdentity("cluster-a", "n1", 1, format=3))
     store.close()
     assert "has format 3, this release reads 2: start the release that wrote it" in _refusal(path)
     old = tmp_path / "old"

@@ -15,42 +15,42 @@ import pytest
 
 from runstate_cluster.runtime.disk_thread import DiskThread
 from runstate_cluster.runtime.failpoints import Failpoints
-from runstate_cluster.runtime.fatal import SyncWatch
-from runstate_cluster.wal.log import Journal, JournalError, JournalIdentity
+from runstate_cluster.runtime.fatal import SyncWatchdog
+from runstate_cluster.wal.log import Wal, WalError, WalIdentity
 from runstate_cluster.wal.store import AFTER_COMMIT, BEFORE_COMMIT
-from runstate_cluster.wal.syncer import FLUSH, JournalSync
+from runstate_cluster.wal.syncer import FLUSH, WalSyncer
 from tests.cluster.support.loops import LOOPS, LoopFactory, run
 
-IDENTITY = JournalIdentity("cluster-a", "n1", 4711)
+IDENTITY = WalIdentity("cluster-a", "n1", 4711)
 SEGMENT_BYTES = 64 << 10
 
 
 @pytest.fixture
-def journal(tmp_path: Path) -> Iterator[Journal]:
-    made = Journal.create(str(tmp_path / "journal"), IDENTITY, b"genesis", segment_bytes=SEGMENT_BYTES)
+def journal(tmp_path: Path) -> Iterator[Wal]:
+    made = Wal.create(str(tmp_path / "journal"), IDENTITY, b"genesis", segment_bytes=SEGMENT_BYTES)
     made.setCurrentTerm(2, "n1")
     made.sync()
     yield made
     made.close()
 
 
-def add(journal: Journal, count: int, size: int = 20) -> None:
+def add(journal: Wal, count: int, size: int = 20) -> None:
     for index in range(journal.last_index + 1, journal.last_index + 1 + count):
         journal.add(b"%d " % index + b"x" * size, index, 2)
 
 
-def begin(journal: Journal) -> int:
+def begin(journal: Wal) -> int:
     file = journal.begin_sync()
     assert file is not None
     return file
 
 
-def reopened(journal: Journal) -> Journal:
+def reopened(journal: Wal) -> Wal:
     journal.close()
-    return Journal(journal.path, segment_bytes=SEGMENT_BYTES)
+    return Wal(journal.path, segment_bytes=SEGMENT_BYTES)
 
 
-def test_nothing_is_durable_before_the_flush_has_ended(journal: Journal) -> None:
+def test_nothing_is_durable_before_the_flush_has_ended(journal: Wal) -> None:
     add(journal, 3)
     journal.setCurrentTerm(3, "n2")
     file = begin(journal)
@@ -65,7 +65,7 @@ def test_nothing_is_durable_before_the_flush_has_ended(journal: Journal) -> None
     found.close()
 
 
-def test_entries_are_read_meanwhile_and_more_follow_them(journal: Journal) -> None:
+def test_entries_are_read_meanwhile_and_more_follow_them(journal: Wal) -> None:
     for _ in range(20):
         add(journal, 5)
         os.fdatasync(begin(journal))
@@ -80,7 +80,7 @@ def test_entries_are_read_meanwhile_and_more_follow_them(journal: Journal) -> No
     found.close()
 
 
-CHANGES: dict[str, Callable[[Journal], object]] = {
+CHANGES: dict[str, Callable[[Wal], object]] = {
     "add": lambda journal: add(journal, 1),
     "truncate": lambda journal: journal.deleteEntriesFrom(2),
     "clear": lambda journal: journal.clear(),
@@ -92,16 +92,16 @@ CHANGES: dict[str, Callable[[Journal], object]] = {
 
 
 @pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
-def test_nothing_but_the_head_is_changed_meanwhile(journal: Journal, change: Callable[[Journal], object]) -> None:
+def test_nothing_but_the_head_is_changed_meanwhile(journal: Wal, change: Callable[[Wal], object]) -> None:
     add(journal, 3)
     begin(journal)
-    with pytest.raises(JournalError, match="while it is flushed"):
+    with pytest.raises(WalError, match="while it is flushed"):
         change(journal)
     journal.end_sync(None)
     assert journal.durable_index == 4
 
 
-def test_a_head_that_is_removed_meanwhile_waits_for_the_next_sync(journal: Journal) -> None:
+def test_a_head_that_is_removed_meanwhile_waits_for_the_next_sync(journal: Wal) -> None:
     add(journal, 9)
     journal.sync()
     add(journal, 1)
@@ -117,7 +117,7 @@ def test_a_head_that_is_removed_meanwhile_waits_for_the_next_sync(journal: Journ
     found.close()
 
 
-def test_a_process_that_is_gone_meanwhile_leaves_all_of_it_or_nothing(journal: Journal) -> None:
+def test_a_process_that_is_gone_meanwhile_leaves_all_of_it_or_nothing(journal: Wal) -> None:
     """What the system was given survives the process: all of it is there, and nothing depends on that."""
     add(journal, 3)
     begin(journal)
@@ -128,7 +128,7 @@ def test_a_process_that_is_gone_meanwhile_leaves_all_of_it_or_nothing(journal: J
     found.close()
 
 
-def test_where_one_flush_is_not_enough_the_caller_syncs_as_ever(journal: Journal) -> None:
+def test_where_one_flush_is_not_enough_the_caller_syncs_as_ever(journal: Wal) -> None:
     """At the end of a segment the next one is begun, and the end of the one before is marked."""
     refused = 0
     for _ in range(40):
@@ -149,18 +149,18 @@ def test_where_one_flush_is_not_enough_the_caller_syncs_as_ever(journal: Journal
     found.close()
 
 
-def test_there_is_nothing_to_flush_where_nothing_changed(journal: Journal) -> None:
+def test_there_is_nothing_to_flush_where_nothing_changed(journal: Wal) -> None:
     assert journal.begin_sync() is None
     assert not journal.dirty
 
 
-def test_after_a_failed_flush_nothing_is_believed(journal: Journal) -> None:
+def test_after_a_failed_flush_nothing_is_believed(journal: Wal) -> None:
     add(journal, 3)
     begin(journal)
-    with pytest.raises(JournalError, match=r"Input/output error.*Nothing was acknowledged that is not on disk"):
+    with pytest.raises(WalError, match=r"Input/output error.*Nothing was acknowledged that is not on disk"):
         journal.end_sync(OSError(errno.EIO, os.strerror(errno.EIO)))
     for use in (lambda: journal.durable_index, journal.sync, lambda: journal.entries(1, 1)):
-        with pytest.raises(JournalError, match="Input/output error"):
+        with pytest.raises(WalError, match="Input/output error"):
             use()
 
 
@@ -174,11 +174,11 @@ def end(reason: str, error: BaseException | None = None) -> NoReturn:
 
 @pytest.mark.parametrize("loop", LOOPS)
 def test_a_thread_flushes_while_the_loop_goes_on(
-    loop: LoopFactory, journal: Journal, monkeypatch: pytest.MonkeyPatch
+    loop: LoopFactory, journal: Wal, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:
-        watch, thread = SyncWatch(end), DiskThread(end, "journal")
-        syncs = JournalSync(journal, watch, thread)
+        watch, thread = SyncWatchdog(end), DiskThread(end, "journal")
+        syncs = WalSyncer(journal, watch, thread)
         assert not syncs.begin(lambda seconds: None), "there is nothing to flush"
         go_on = asyncio.Event()
         released = asyncio.get_running_loop().create_future()
@@ -204,7 +204,7 @@ def test_a_thread_flushes_while_the_loop_goes_on(
 
 
 @pytest.mark.parametrize("loop", LOOPS)
-def test_a_flush_that_fails_ends_the_node(loop: LoopFactory, journal: Journal, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_flush_that_fails_ends_the_node(loop: LoopFactory, journal: Wal, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         ended = asyncio.get_running_loop().create_future()
 
@@ -217,7 +217,7 @@ def test_a_flush_that_fails_ends_the_node(loop: LoopFactory, journal: Journal, m
 
         told: list[float] = []
         asyncio.get_running_loop().set_exception_handler(lambda loop, context: None)
-        syncs = JournalSync(journal, SyncWatch(note), DiskThread(note, "journal"))
+        syncs = WalSyncer(journal, SyncWatchdog(note), DiskThread(note, "journal"))
         add(journal, 3)
         monkeypatch.setattr(os, "fdatasync", broken)
         assert syncs.begin(told.append)
@@ -234,11 +234,11 @@ def test_a_disk_that_hangs_is_seen_wherever_it_does(tmp_path: Path, point: str) 
 
     async def scenario() -> None:
         points, hangs = Failpoints(), threading.Event()
-        journal = Journal.create(str(tmp_path / "journal"), IDENTITY, b"genesis", failpoints=points)
-        watch = SyncWatch(lambda reason, error=None: hangs.set() or end(reason), hangs_s=0.05, look_s=0.01)
+        journal = Wal.create(str(tmp_path / "journal"), IDENTITY, b"genesis", failpoints=points)
+        watch = SyncWatchdog(lambda reason, error=None: hangs.set() or end(reason), hangs_s=0.05, look_s=0.01)
         watch._thread = threading.Thread(target=lambda: _quietly(watch), daemon=True)
         watch.start()
-        syncs = JournalSync(journal, watch, DiskThread(end, "journal"), points)
+        syncs = WalSyncer(journal, watch, DiskThread(end, "journal"), points)
         points.arm(point, lambda _: hangs.wait(10))
         journal.setCurrentTerm(2, "n1")
         done = asyncio.Event()
@@ -251,15 +251,15 @@ def test_a_disk_that_hangs_is_seen_wherever_it_does(tmp_path: Path, point: str) 
     asyncio.run(scenario())
 
 
-def _quietly(watch: SyncWatch) -> None:
+def _quietly(watch: SyncWatchdog) -> None:
     with contextlib.suppress(Ended):
         watch._watch()
 
 
-def test_a_loop_that_is_late_is_not_taken_for_a_disk_that_hangs(journal: Journal) -> None:
+def test_a_loop_that_is_late_is_not_taken_for_a_disk_that_hangs(journal: Wal) -> None:
     async def scenario() -> None:
-        watch = SyncWatch(end, hangs_s=0.05, look_s=0.01)
-        syncs = JournalSync(journal, watch, DiskThread(end, "journal"))
+        watch = SyncWatchdog(end, hangs_s=0.05, look_s=0.01)
+        syncs = WalSyncer(journal, watch, DiskThread(end, "journal"))
         watch.start()
         add(journal, 3)
         took = asyncio.get_running_loop().create_future()
@@ -276,10 +276,10 @@ def test_a_loop_that_is_late_is_not_taken_for_a_disk_that_hangs(journal: Journal
     asyncio.run(scenario())
 
 
-def test_who_closes_it_waits_for_the_flush_and_the_next_one_may_open_it(journal: Journal) -> None:
+def test_who_closes_it_waits_for_the_flush_and_the_next_one_may_open_it(journal: Wal) -> None:
     async def scenario() -> None:
         points, told = Failpoints(), list[float]()
-        syncs = JournalSync(journal, SyncWatch(end), DiskThread(end, "journal"), points)
+        syncs = WalSyncer(journal, SyncWatchdog(end), DiskThread(end, "journal"), points)
         began, go_on = threading.Event(), threading.Event()
 
         def slow(_: str) -> None:

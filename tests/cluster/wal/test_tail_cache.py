@@ -2,11 +2,11 @@
 
 import pytest
 
-from runstate_cluster.wal.tail_cache import Window
+from runstate_cluster.wal.tail_cache import TailCache
 
 
-def _filled(count: int, limit_bytes: int = 1 << 20, command: bytes = b"x" * 100) -> Window:
-    window = Window(limit_bytes, [])
+def _filled(count: int, limit_bytes: int = 1 << 20, command: bytes = b"x" * 100) -> TailCache:
+    window = TailCache(limit_bytes, [])
     for index in range(1, count + 1):
         window.append((command, index, 1))
     return window

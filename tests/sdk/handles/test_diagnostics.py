@@ -10,8 +10,8 @@ import pytest
 
 from chaos.harness.waiting import eventually
 from runstate import NotFoundError, Runstate
-from runstate._runtime.loop import waited
-from runstate.handles.diagnostics import look_at_run
+from runstate._runtime.loop import run_sync
+from runstate.handles.diagnostics import fetch_run_details
 from runstate.testing import Server
 
 
@@ -70,7 +70,7 @@ def test_a_run_of_many_pages_is_told_whole(memory_server: Server, monkeypatch: p
         return await ask(method, path, query={**(query or {}), "limit": 2})
 
     monkeypatch.setattr(space, "request", ask_for_little)
-    assert waited(look_at_run(space, run.id)) == whole
+    assert run_sync(fetch_run_details(space, run.id)) == whole
     assert asked > 3
     monkeypatch.undo()
     for lease in leases:

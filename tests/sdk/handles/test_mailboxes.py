@@ -24,7 +24,7 @@ from runstate import (
     ValidationError,
     WaitTimeoutError,
 )
-from runstate._runtime.loop import waited
+from runstate._runtime.loop import run_sync
 from tests.sdk.proxy import Proxy
 from tests.sdk.settings import options
 
@@ -277,10 +277,10 @@ def test_ctrl_c_while_entering_a_block_leaves_its_delivery_to_others(
 
     def interrupted(call: Any) -> None:
         monkeypatch.undo()
-        waited(call)
+        run_sync(call)
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("runstate.handles.deliveries.waited", interrupted)
+    monkeypatch.setattr("runstate.handles.deliveries.run_sync", interrupted)
     with pytest.raises(KeyboardInterrupt), delivery:
         pytest.fail("it was interrupted before")
     assert box.receive(wait_ms=10_000) is not None

@@ -24,7 +24,7 @@ def client(memory_server: Server, request: pytest.FixtureRequest) -> Iterator[Ru
 
 
 def until_nothing_is_held(client: Runstate) -> None:
-    eventually(lambda: not client._space.core.leases, within_seconds=5, what="everything is handed back")
+    eventually(lambda: not client._space.session.leases, within_seconds=5, what="everything is handed back")
 
 
 def in_thread(call: Callable[[], Any]) -> Any:
@@ -46,7 +46,7 @@ def test_a_dropped_generator_hands_back_what_it_holds(client: Runstate) -> None:
         async for _ in pages():
             assert client.context() is not None
             break
-        while client._space.core.leases:  # the loop closes it in a task of its own
+        while client._space.session.leases:  # the loop closes it in a task of its own
             await asyncio.sleep(0.01)
         assert client.context() is None
         async with client.slots("pool") as context:
@@ -69,10 +69,10 @@ def test_each_block_hands_back_its_own_whoever_leaves_it(memory_server: Server, 
         async with pool as inner:
             own = await anext(second)
             await first.aclose()
-            assert [lease._hold.ended for lease in (others, inner, own)] == [True, False, False]
-        assert [lease._hold.ended for lease in (inner, own)] == [True, False]
+            assert [lease._lease.ended for lease in (others, inner, own)] == [True, False, False]
+        assert [lease._lease.ended for lease in (inner, own)] == [True, False]
         await asyncio.ensure_future(second.aclose())
-        assert own._hold.ended
+        assert own._lease.ended
 
     asyncio.run(main())
 
@@ -87,9 +87,9 @@ def test_threads_of_a_pool_leave_what_others_entered(client: Runstate) -> None:
     first, second = dependency(), dependency()
     others, own = in_thread(lambda: next(first)), next(second)
     first.close()
-    assert [lease._hold.ended for lease in (others, own)] == [True, False]
+    assert [lease._lease.ended for lease in (others, own)] == [True, False]
     in_thread(second.close)
-    assert own._hold.ended
+    assert own._lease.ended
     assert client.context() is None
     until_nothing_is_held(client)
 
@@ -105,7 +105,7 @@ def test_a_stack_leaves_what_its_task_entered_and_if_that_is_gone_what_is_left(
         leases.append(await stacks[2].enter_async_context(pool))
         for stack, ended in zip(reversed(stacks), ([2], [1, 2], [0, 1, 2]), strict=True):
             await stack.aclose()
-            assert [number for number, lease in enumerate(leases) if lease._hold.ended] == ended
+            assert [number for number, lease in enumerate(leases) if lease._lease.ended] == ended
 
     asyncio.run(main())
 
@@ -113,13 +113,13 @@ def test_a_stack_leaves_what_its_task_entered_and_if_that_is_gone_what_is_left(
 def test_a_process_that_was_forked_in_a_block_does_not_look_at_its_run_for_ever(
     client: Runstate, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("runstate.verbs.runs.LOOK_SECONDS", 0.05)
+    monkeypatch.setattr("runstate.verbs.runs.POLL_INTERVAL_SECONDS", 0.05)
     slots = client.slots("pool")
 
     def child() -> bool:
         with slots:
-            assert client._run._looked_at_in is not None
-        return eventually(lambda: client._run._looked_at_in is None, within_seconds=5, what="looked at no more")
+            assert client._run._polling_loop is not None
+        return eventually(lambda: client._run._polling_loop is None, within_seconds=5, what="looked at no more")
 
     with slots:
         assert forked(child) == 0
@@ -142,7 +142,7 @@ def test_work_whose_loop_was_closed_hands_back_what_it_holds(client: Runstate) -
             await asyncio.sleep(0.01)
 
     loop.run_until_complete(main())
-    assert len(client._space.core.leases) == 1
+    assert len(client._space.session.leases) == 1
     loop.close()
     gc.collect()
     until_nothing_is_held(client)

@@ -20,7 +20,7 @@ import pytest
 
 from chaos.harness.waiting import eventually
 from runstate import UnavailableError
-from runstate._runtime.loop import awaited, private_loop, waited
+from runstate._runtime.loop import private_loop, run_async, run_sync
 
 
 async def where() -> threading.Thread:
@@ -30,8 +30,8 @@ async def where() -> threading.Thread:
 
 def test_both_ways_lead_to_one_thread() -> None:
     home = private_loop().thread
-    assert waited(where()) is home
-    assert asyncio.run(awaited(where())) is home
+    assert run_sync(where()) is home
+    assert asyncio.run(run_async(where())) is home
     assert home.daemon
 
 
@@ -40,9 +40,9 @@ def test_errors_come_back_as_they_are() -> None:
         raise LookupError("here")
 
     with pytest.raises(LookupError, match="here"):
-        waited(fail())
+        run_sync(fail())
     with pytest.raises(LookupError, match="here"):
-        asyncio.run(awaited(fail()))
+        asyncio.run(run_async(fail()))
 
 
 def test_many_threads_and_loops_at_once() -> None:
@@ -51,10 +51,10 @@ def test_many_threads_and_loops_at_once() -> None:
         return 2 * number
 
     async def several(first: int) -> list[int]:
-        return await asyncio.gather(*[awaited(double(first + step)) for step in range(20)])
+        return await asyncio.gather(*[run_async(double(first + step)) for step in range(20)])
 
     with ThreadPoolExecutor(16) as pool:
-        plain = [pool.submit(waited, double(number)) for number in range(100)]
+        plain = [pool.submit(run_sync, double(number)) for number in range(100)]
         loops = [pool.submit(asyncio.run, several(number)) for number in range(16)]
         assert [future.result() for future in plain] == [2 * number for number in range(100)]
         for number, future in enumerate(loops):
@@ -63,11 +63,11 @@ def test_many_threads_and_loops_at_once() -> None:
 
 def test_a_blocking_call_inside_a_running_loop_works_and_one_on_the_private_loop_is_refused() -> None:
     async def blocking() -> threading.Thread:
-        return waited(where())
+        return run_sync(where())
 
     assert asyncio.run(blocking()) is private_loop().thread
     with pytest.raises(RuntimeError, match="wait for itself"):
-        waited(blocking())
+        run_sync(blocking())
 
 
 def test_cancelling_the_caller_cancels_the_call_and_waits_for_its_end() -> None:
@@ -82,7 +82,7 @@ def test_cancelling_the_caller_cancels_the_call_and_waits_for_its_end() -> None:
             said.append("ended")
 
     async def caller() -> None:
-        task = asyncio.ensure_future(awaited(call()))
+        task = asyncio.ensure_future(run_async(call()))
         while not said:
             await asyncio.sleep(0.001)
         task.cancel()
@@ -111,14 +111,14 @@ def test_what_arrives_for_a_cancelled_caller_is_given_up() -> None:
 
     async def caller() -> None:
         for number in range(300):
-            task = asyncio.ensure_future(awaited(bring(number), given_up.append))
+            task = asyncio.ensure_future(run_async(bring(number), given_up.append))
             await asyncio.sleep(number % 5 * 0.0007)
             task.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 delivered.append(await task)
 
     asyncio.run(caller())
-    waited(asyncio.sleep(0.01))
+    run_sync(asyncio.sleep(0.01))
     assert sorted(delivered + given_up) == brought
     assert delivered
     assert given_up
@@ -133,7 +133,7 @@ def test_a_call_that_insists_goes_on_when_its_caller_goes_at_whatever_moment() -
 
     async def caller() -> None:
         for number in range(10):
-            task = asyncio.ensure_future(awaited(tell(number), insist=True))
+            task = asyncio.ensure_future(run_async(tell(number), insist=True))
             await asyncio.sleep(0)  # until it has asked
             await asyncio.sleep(number * 0.0005)
             task.cancel()
@@ -151,7 +151,7 @@ def test_a_caller_whose_loop_is_gone_gives_up_the_result() -> None:
         await asyncio.sleep(0.05)
         return "late"
 
-    task = own.create_task(awaited(bring(), given_up.append))
+    task = own.create_task(run_async(bring(), given_up.append))
     own.run_until_complete(asyncio.sleep(0.01))
     task._log_destroy_pending = False  # type: ignore[attr-defined]  # the caller is thrown away with its loop
     own.close()
@@ -172,7 +172,7 @@ def test_ctrl_c_ends_a_blocking_call_and_cancels_it() -> None:
     timer = threading.Timer(0.1, signal.pthread_kill, [threading.main_thread().ident, signal.SIGINT])
     timer.start()
     with pytest.raises(KeyboardInterrupt):
-        waited(call(), given_up.append)
+        run_sync(call(), given_up.append)
     timer.join()
     eventually(lambda: ended and given_up == [7], within_seconds=5, what="cancelled, and the result given up")
 
@@ -217,7 +217,7 @@ def test_what_arrives_for_an_interrupted_caller_is_given_up_at_whatever_line_it_
         brought.append(interrupted.line)
         return interrupted.line
 
-    while interrupted.call(lambda: taken.append(waited(bring(), taken.append))):
+    while interrupted.call(lambda: taken.append(run_sync(bring(), taken.append))):
         eventually(lambda: taken == brought, within_seconds=5, what=lambda: f"{brought[-1]} is taken or given up")
     assert brought[-1] == interrupted.line > 10
 
@@ -230,8 +230,8 @@ def test_a_call_that_insists_is_made_though_its_caller_is_interrupted_while_it_b
     async def tell() -> None:
         done.append(interrupted.line)
 
-    while interrupted.call(lambda: waited(tell(), insist=True)):
-        waited(asyncio.sleep(0))
+    while interrupted.call(lambda: run_sync(tell(), insist=True)):
+        run_sync(asyncio.sleep(0))
     # Not yet in the first lines, which take no time.
     assert done == [*range(done[0], interrupted.line + 1)]
     assert len(done) > 10
@@ -247,11 +247,11 @@ def test_what_arrives_for_a_caller_that_was_closed_is_given_up() -> None:
         brought.set()
         return "late"
 
-    caller = awaited(bring(), given_up.append)
+    caller = run_async(bring(), given_up.append)
     task = own.create_task(caller)
     own.run_until_complete(asyncio.sleep(0))
     assert brought.wait(5)
-    waited(asyncio.sleep(0))
+    run_sync(asyncio.sleep(0))
     caller.close()
     eventually(lambda: given_up == ["late"], within_seconds=5, what="given up")
     task._log_destroy_pending = False  # type: ignore[attr-defined]
@@ -266,18 +266,18 @@ def test_a_call_that_insists_is_made_where_nobody_can_wait_for_it() -> None:
         done.append(what)
 
     async def in_its_own_thread() -> None:
-        waited(tell("own thread"), insist=True)
+        run_sync(tell("own thread"), insist=True)
 
     with pytest.raises(RuntimeError, match="no running event loop"):
-        awaited(tell("no loop"), insist=True).send(None)
+        run_async(tell("no loop"), insist=True).send(None)
     with pytest.raises(RuntimeError, match="wait for itself"):
-        waited(in_its_own_thread())
+        run_sync(in_its_own_thread())
     eventually(lambda: done == ["no loop", "own thread"], within_seconds=5, what="told")
 
 
 def test_nothing_spins_while_calls_wait() -> None:
     async def caller() -> None:
-        task = asyncio.ensure_future(awaited(asyncio.sleep(30)))
+        task = asyncio.ensure_future(run_async(asyncio.sleep(30)))
         await asyncio.sleep(0.05)
         before = time.process_time()
         await asyncio.sleep(1.0)
@@ -296,20 +296,20 @@ def test_the_callers_context_goes_along() -> None:
         return variable.get()
 
     variable.set("here")
-    assert waited(read()) == "here"
-    assert asyncio.run(awaited(read())) == "here"
+    assert run_sync(read()) == "here"
+    assert asyncio.run(run_async(read())) == "here"
 
 
 def test_a_forked_process_has_a_loop_of_its_own() -> None:
     parents = private_loop()
-    waited(where())
+    run_sync(where())
     reading, writing = os.pipe()
-    child = forked(lambda: os.write(writing, str(waited(where()).name).encode()) and private_loop() is not parents)
+    child = forked(lambda: os.write(writing, str(run_sync(where()).name).encode()) and private_loop() is not parents)
     os.close(writing)
     assert os.read(reading, 100) == b"runstate"
     os.close(reading)
     assert child == 0
-    assert waited(where()) is parents.thread
+    assert run_sync(where()) is parents.thread
 
 
 def forked(work: Any) -> int:
@@ -377,7 +377,7 @@ def test_a_call_that_the_end_of_the_loop_cuts_says_that_its_outcome_is_unknown()
         await asyncio.sleep(1)
 
     with pytest.raises(UnavailableError, match="closed") as caught:
-        waited(cut())
+        run_sync(cut())
     assert caught.value.outcome_unknown
 
 

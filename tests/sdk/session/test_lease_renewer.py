@@ -14,8 +14,8 @@ from chaos.harness.cluster import Cluster, Space
 from chaos.harness.waiting import eventually
 from runstate import AsyncRunstate, LeaseLostError, Runstate
 from runstate._runtime import clock
-from runstate._runtime.loop import waited
-from runstate._session.lease import Hold, Renewal
+from runstate._runtime.loop import run_sync
+from runstate._session.lease import Lease, Renewal
 from tests.sdk.proxy import Proxy
 from tests.sdk.runtime.test_loop import forked
 from tests.sdk.settings import options
@@ -87,10 +87,10 @@ def test_a_short_silence_costs_no_lease(shared_cluster: Cluster) -> None:
     with Proxy(shared_cluster.nodes[0].url) as proxy, Runstate(**options(space, [proxy.url])) as client:
         run = client.scopes.create()
         with run.claim("k").acquire(lease_seconds=4) as lease:
-            until, deadline = lease.expires_at, lease._hold.deadline
+            until, deadline = lease.expires_at, lease._lease.deadline
             proxy.freeze()
             assert not lease.signal.wait(2.0)  # the first renewal falls into it
-            assert lease._hold.deadline == deadline
+            assert lease._lease.deadline == deadline
             proxy.resume()
             eventually(lambda: lease.expires_at > until, within_seconds=3, what="renewed")
 
@@ -163,11 +163,13 @@ def test_a_renewal_of_ones_own_changes_how_long_it_lasts(shared_space: Space) ->
         run = client.scopes.create()
         with run.claim("k").acquire(lease_seconds=60) as lease:
             lease.renew(lease_seconds=2)
-            assert lease._hold.deadline - clock.now() <= 2 * 0.95
+            assert lease._lease.deadline - clock.now() <= 2 * 0.95
             assert not lease.signal.wait(4)
             lease.renew(lease_seconds=60)
             # One of 2 s may have been under way, and be answered later.
-            eventually(lambda: lease._hold.deadline - clock.now() > 50, within_seconds=10, what="it lasts for a minute")
+            eventually(
+                lambda: lease._lease.deadline - clock.now() > 50, within_seconds=10, what="it lasts for a minute"
+            )
         lease.renew()  # of one that is released: nothing
         lost = run.claim("k").acquire(lease_seconds=2)
         shared_space.do(shared_space.cluster.nodes[0], "POST", "/claims/k/revoke", {"scopeId": run.id})
@@ -195,19 +197,19 @@ def test_a_renewal_that_arrives_late_makes_no_second_owner(shared_cluster: Clust
 @pytest.mark.parametrize("in_doubt", [False, True])
 def test_of_renewals_that_are_under_way_together_the_shortest_counts(in_doubt: bool) -> None:
     now = clock.now()
-    hold = Hold("claim", "space", "/renew", {}, 60, now, "", ("claim", 1))
+    hold = Lease("claim", "space", "/renew", {}, 60, now, "", ("claim", 1))
 
     def answered(seconds: int, sent_at: float, in_doubt: bool = False) -> float:
-        hold.renewed(Renewal(seconds, sent_at, "", in_doubt))
+        hold.note_renewed(Renewal(seconds, sent_at, "", in_doubt))
         return hold.deadline - sent_at
 
-    hold.asking(10)
+    hold.note_sent(10)
     assert hold.deadline - now < 10
-    hold.asking(60)
+    hold.note_sent(60)
     assert answered(60, now + 2) == pytest.approx(9.5)
     answered(10, now + 1, in_doubt)
     assert hold.deadline - now == pytest.approx(11.5)
-    hold.asking(60)
+    hold.note_sent(60)
     # One that was sent more than once may arrive once more, nobody knows when.
     assert answered(60, now + 3) == pytest.approx(9.5 if in_doubt else 57)
 
@@ -254,7 +256,7 @@ def test_the_deadline_counts_from_the_first_time_that_the_request_was_sent(share
         took = clock.now() - begun
         assert proxy.cuts == 4
         assert took > 0.5
-        assert lease._hold.deadline - begun < 10 * 0.95 + 0.2
+        assert lease._lease.deadline - begun < 10 * 0.95 + 0.2
         lease.release()
 
 
@@ -262,13 +264,13 @@ def test_a_forked_process_holds_nothing_and_its_parent_loses_nothing(shared_spac
     client = Runstate(**options(shared_space))
     run = client.scopes.create()
     lease = run.claim("k").acquire(lease_seconds=2)
-    session = client._space.core.session
+    session = client._space.session.id
 
     def child() -> bool:
         assert lease.is_lost
         assert isinstance(lease.signal.reason, LeaseLostError)
         lease.release()  # not its own: nothing is told
-        assert client._space.core.session != session
+        assert client._space.session.id != session
         assert run.claim("k").try_acquire() == {"kind": "busy"}
         with run.claim("childs").acquire() as own:
             assert own.generation == 1
@@ -348,8 +350,8 @@ def test_nothing_is_left_to_do_when_nothing_is_held(shared_space: Space) -> None
         run = client.scopes.create()
         for _ in range(20):
             run.claim("k").acquire().release()
-        leases = client._space.core.leases
+        leases = client._space.session.leases
         assert len(leases) == 0
         eventually(lambda: leases._timer is None, within_seconds=3, what="no timer")
         assert (len(leases._due), len(leases._deadlines)) == (0, 0)
-        waited(asyncio.sleep(0))
+        run_sync(asyncio.sleep(0))

@@ -12,9 +12,9 @@ from aiohttp import web
 
 from chaos.harness.ports import HOST
 from runstate import AsyncRunstate, ConflictError, RateLimitError, Runstate, ValidationError
-from runstate._runtime.loop import awaited
-from runstate._transport.coalescing import Company
-from runstate._transport.http import Answer, Wire
+from runstate._runtime.loop import run_async
+from runstate._transport.coalescing import Coalescer
+from runstate._transport.http import HttpClient, Response
 from runstate.testing import Server
 from tests.sdk.proxy import Proxy
 
@@ -55,7 +55,7 @@ def at_once(calls: list[Any]) -> Any:
     async def gather() -> list[Any]:
         return await asyncio.gather(*calls, return_exceptions=True)
 
-    return awaited(gather())
+    return run_async(gather())
 
 
 def claim(client: AsyncRunstate, run: str, key: str, **more: Any) -> Any:
@@ -69,8 +69,8 @@ def test_each_has_its_own_outcome(memory_server: Server, proxy: Proxy) -> None:
             run = (await client.scopes.create()).id
             request = client._space.request
             settings = {"name": "quota", "unitsLimit": 1, "windowSeconds": 60}
-            quota = (await awaited(request("POST", "/allowances", settings))).body
-            await awaited(claim(client, run, "taken"))
+            quota = (await run_async(request("POST", "/allowances", settings))).body
+            await run_async(claim(client, run, "taken"))
             spent = {"scopeId": run, "holder": "h"}
             path = f"/allowances/{quota['id']}/consume"
             calls = [claim(client, run, f"k{number}") for number in range(MANY)]
@@ -128,7 +128,7 @@ def test_who_is_cancelled_takes_nobody_along(memory_server: Server, proxy: Proxy
                 return await asyncio.gather(*tasks, return_exceptions=True)
 
             proxy.freeze()
-            leaving = asyncio.ensure_future(awaited(some_leave()))
+            leaving = asyncio.ensure_future(run_async(some_leave()))
             await asyncio.sleep(0.2)
             proxy.resume()
             replies = await leaving
@@ -167,8 +167,8 @@ def test_a_server_that_takes_no_batches_is_asked_for_one_once(memory_server: Ser
 def test_who_goes_alone_in_the_end_has_only_the_time_that_is_left() -> None:
     given: dict[str, float] = {}
 
-    class Noting(Wire):
-        async def send(self, method: str, url: str, target: str, *rest: Any) -> Answer:
+    class Noting(HttpClient):
+        async def send(self, method: str, url: str, target: str, *rest: Any) -> Response:
             given[target.rpartition("/")[2]] = rest[-1]
             return await super().send(method, url, target, *rest)
 
@@ -180,7 +180,7 @@ def test_who_goes_alone_in_the_end_has_only_the_time_that_is_left() -> None:
 
     async def main() -> None:
         wire = Noting()
-        company = Company(wire, {})
+        company = Coalescer(wire, {})
         async with serving(slow) as url:
             headers = {"Idempotency-Key": "k"}
             calls = [company.send("POST", url, f"/v1/spaces/s/{n}", headers, b"{}", 20.0) for n in range(2)]

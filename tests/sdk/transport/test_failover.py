@@ -135,7 +135,7 @@ def silent() -> Iterator[str]:
 
 def test_a_node_that_cannot_be_reached_costs_a_moment_once(shared_cluster: Cluster, silent: str) -> None:
     space = shared_cluster.space("unreachable")
-    spy = patch.object(Endpoints, "failed", autospec=True, side_effect=Endpoints.failed)
+    spy = patch.object(Endpoints, "record_failure", autospec=True, side_effect=Endpoints.record_failure)
     with spy as failed, Runstate(**options(space, [silent, *shared_cluster.urls])) as client:
         for _ in range(20):
             client.scopes.create()

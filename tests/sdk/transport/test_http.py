@@ -6,7 +6,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from runstate._transport.http import NoAnswer, Wire
+from runstate._transport.http import HttpClient, NoResponse
 
 
 def test_a_timeout_retires_idle_connections_and_spares_requests_in_flight() -> None:
@@ -24,7 +24,7 @@ def test_a_timeout_retires_idle_connections_and_spares_requests_in_flight() -> N
             return web.Response()
 
         async with RawTestServer(handle) as server:
-            wire = Wire()
+            wire = HttpClient()
 
             async def get(path: str, seconds: float = 5.0) -> int:
                 return (await wire.send("GET", f"http://{server.host}:{server.port}", path, {}, None, seconds)).status
@@ -33,7 +33,7 @@ def test_a_timeout_retires_idle_connections_and_spares_requests_in_flight() -> N
             await polling.wait()
             await asyncio.gather(*[get("/") for _ in range(12)])
             silent.update(seen)
-            with pytest.raises(NoAnswer):
+            with pytest.raises(NoResponse):
                 await get("/", 0.05)
             assert await get("/") == 200
             finish.set()

@@ -8,7 +8,7 @@ from chaos.harness.waiting import eventually
 from runstate import Runstate
 from runstate._transport import idempotency
 from runstate_api.testing.server import MemoryServer
-from runstate_statemachine.idempotency.state import ANSWERS
+from runstate_statemachine.idempotency.state import RESPONSES
 
 CALLS = 30
 BATCH_KEYS = 8
@@ -41,7 +41,7 @@ def run(work, feature_level, expected):
         with Runstate(api_key=server.api_key, space_id=server.space_id, endpoints=server.url) as rs:
             for number in range(CALLS):
                 work(rs, number)
-            stored = server.replica.machine.store.rows(ANSWERS)
+            stored = server.replica.machine.store.rows(RESPONSES)
             eventually(lambda: expected(len(stored)), within_seconds=10, what=lambda: f"{len(stored)} are stored")
 
     async def main():

@@ -8,8 +8,8 @@ from chaos.harness.cluster import Cluster, Space
 from chaos.harness.waiting import eventually
 from runstate import AsyncRunstate, ConflictError, Runstate, UnavailableError, ValidationError
 from runstate import TimeoutError as RunstateTimeoutError
-from runstate._runtime.loop import awaited, waited
-from runstate._transport.retrying import encoded, given, segment
+from runstate._runtime.loop import run_async, run_sync
+from runstate._transport.retrying import drop_none, encode_json, quote_segment
 from tests.sdk.proxy import Proxy
 from tests.sdk.settings import options
 
@@ -72,14 +72,14 @@ def test_a_cluster_that_is_too_busy_is_waited_for_where_that_is_asked(shared_spa
     with Runstate(**options(shared_space)) as client:
         run = client.scopes.create()
         mailbox = shared_space.do(node, "POST", "/mailboxes", {"name": "small", "backlogLimit": 1})["id"]
-        transport = client._space.core.transport
+        transport = client._space.session.transport
         path, body = f"/v1/spaces/{shared_space.id}/mailboxes/{mailbox}/messages", {"scopeId": run.id, "payload": 1}
-        assert waited(transport.request("POST", path, body)).status == 201
+        assert run_sync(transport.request("POST", path, body)).status == 201
         with pytest.raises(ConflictError) as caught:
-            waited(transport.request("POST", path, body))
+            run_sync(transport.request("POST", path, body))
         assert (caught.value.code, caught.value.retryable) == ("BACKLOG_FULL", True)
         with pytest.raises(RunstateTimeoutError, match=r"too busy after 0\.2 s"):
-            waited(transport.request_patiently("POST", path, body, patience_seconds=0.2))
+            run_sync(transport.request_with_backoff("POST", path, body, patience_seconds=0.2))
 
         def settle() -> None:
             taken = {"scopeId": run.id, "holder": "h", "holderSession": "s"}
@@ -90,7 +90,7 @@ def test_a_cluster_that_is_too_busy_is_waited_for_where_that_is_asked(shared_spa
 
         async def both() -> int:
             waiting = asyncio.ensure_future(
-                awaited(transport.request_patiently("POST", path, body, patience_seconds=20.0))
+                run_async(transport.request_with_backoff("POST", path, body, patience_seconds=20.0))
             )
             await asyncio.sleep(0.3)
             await asyncio.to_thread(settle)
@@ -131,11 +131,11 @@ def test_a_wait_is_not_cut_by_the_time_for_an_attempt(shared_space: Space) -> No
 def test_what_has_no_json_is_refused_before_it_is_sent() -> None:
     for wrong in ({"a": object()}, {"a": float("nan")}, {"a": "\ud800"}):
         with pytest.raises(ValidationError, match="the body"):
-            encoded(wrong)
+            encode_json(wrong)
     with pytest.raises(ValidationError, match="surrogate"):
-        segment("\udc00")
-    assert segment("a/ä?%") == "a%2F%C3%A4%3F%25"
-    assert given(a=None, b=0, c=False) == {"b": 0, "c": False}
+        quote_segment("\udc00")
+    assert quote_segment("a/ä?%") == "a%2F%C3%A4%3F%25"
+    assert drop_none(a=None, b=0, c=False) == {"b": 0, "c": False}
 
 
 def test_a_frozen_node_does_not_keep_a_client_from_closing(shared_cluster: Cluster) -> None:

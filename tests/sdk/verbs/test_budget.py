@@ -145,7 +145,7 @@ def test_cancelled_calls_leave_nothing_reserved(shared_space: Space, client: Run
 
 
 def test_a_run_that_ends_meanwhile_is_charged_all_the_same(shared_space: Space, client: Runstate, name: str) -> None:
-    with Runstate(**options(shared_space, run=client._space.core.options.run)) as other:
+    with Runstate(**options(shared_space, run=client._space.session.options.run)) as other:
 
         @client.budget(name, reserve="0.30", cost=lambda _: "0.25", limit=5)
         def ask() -> str:

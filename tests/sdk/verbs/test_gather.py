@@ -151,7 +151,7 @@ def test_who_waits_outlasts_a_cut_network(
     shared_space: Space, worker: Runstate, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """For longer than a call of the client may take. The jobs go on, and so do those who wait for them."""
-    monkeypatch.setattr(gather, "HOLD_SECONDS", 0.2)
+    monkeypatch.setattr(gather, "LONG_POLL_SECONDS", 0.2)
     monkeypatch.setattr(long_poll, "HOLD_SECONDS", 0.2)
     go_on, begun, results = threading.Event(), list[int](), dict[str, Any]()
     queue = f"gather/ü {next(_names)}"
@@ -162,7 +162,7 @@ def test_who_waits_outlasts_a_cut_network(
         go_on.wait(60)
         return number
 
-    run = worker._space.core.config.run
+    run = worker._space.session.config.run
     with (
         serving(worker, queues=[work]),
         Proxy(shared_space.cluster.nodes[0].url) as proxy,
@@ -196,7 +196,7 @@ def test_many_inputs_in_few_requests(shared_space: Space, worker: Runstate, name
     numbers = list(range(300))
     with (
         Proxy(shared_space.cluster.nodes[0].url) as proxy,
-        Runstate(**options(shared_space, [proxy.url], run=worker._space.core.config.run)) as producer,
+        Runstate(**options(shared_space, [proxy.url], run=worker._space.session.config.run)) as producer,
     ):
         queue = producer.queue(name)
         producer.run_id()
@@ -213,7 +213,7 @@ def test_many_inputs_in_few_requests(shared_space: Space, worker: Runstate, name
 def test_a_key_that_may_not_see_events(shared_space: Space, worker: Runstate, name: str) -> None:
     assert worker.queue(name).gather(jobs(0)) == [0]  # the queue must exist, because the new key cannot create it
     made = shared_space.do(shared_space.cluster.nodes[0], "POST", "/keys", {"permissions": ["work"]})
-    run = worker._space.core.config.run
+    run = worker._space.session.config.run
     with Runstate(**options(shared_space, api_key=made["key"], run=run)) as producer:
         assert producer.queue(name).gather(jobs(1, 2, 3), need=3) == [1, 2, 3]
 

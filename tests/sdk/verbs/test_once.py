@@ -67,7 +67,7 @@ def test_work_that_no_node_gave_for_longer_than_its_lease_is_done_once(shared_sp
     ran: list[int] = []
     with (
         Proxy(shared_space.cluster.nodes[0].url) as proxy,
-        Runstate(**options(shared_space, [proxy.url], run=client._space.core.config.run)) as cut_off,
+        Runstate(**options(shared_space, [proxy.url], run=client._space.session.config.run)) as cut_off,
     ):
         cut_off.run_id()
         proxy.freeze()
@@ -211,7 +211,7 @@ def test_work_that_fails_because_another_run_has_ended_ends_only_itself(client: 
 
 
 def options_of(client: Runstate) -> dict[str, Any]:
-    given = client._space.core.options
+    given = client._space.session.options
     return {name: getattr(given, name) for name in ("api_key", "space_id", "endpoints", "run")}
 
 

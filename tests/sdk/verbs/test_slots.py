@@ -179,7 +179,7 @@ def test_the_end_of_the_run_ends_waits_and_takes_the_slot(shared_space: Space, c
     waiting = threading.Thread(target=note, args=[wait])
     waiting.start()
     eventually(lambda: looked(shared_space, pool)["waiting"] == 1, within_seconds=10, what="in line")
-    with Runstate(**options(shared_space, run=client._space.core.options.run)) as other:
+    with Runstate(**options(shared_space, run=client._space.session.options.run)) as other:
         other.stop()
     waiting.join(10)
     assert ends
@@ -234,7 +234,7 @@ def test_a_slot_that_is_lost_is_told(shared_space: Space, client: Runstate, pool
     node = shared_space.cluster.nodes[0]
 
     def lose() -> None:
-        (hold,) = client._space.core.leases._holds
+        (hold,) = client._space.session.leases._renewing
         grant = looked(shared_space, pool)["grants"][0]["id"]
         shared_space.do(node, "POST", f"/grants/{grant}/release", {"token": hold.body["token"]})
 

@@ -10,7 +10,7 @@ import pytest
 import runstate
 from chaos.harness.waiting import eventually
 from runstate import RunEvent, RunState, Runstate, RunStatus, Waiting, WorkerStatus
-from runstate._runtime.loop import waited
+from runstate._runtime.loop import run_sync
 from runstate.testing import Server
 
 
@@ -66,7 +66,7 @@ def test_the_events_of_the_space_are_there_under_the_same_name(client: Runstate)
 
 def test_how_the_run_stands(memory_server: Server, client: Runstate) -> None:
     assert client.status() == RunStatus(
-        RunState(client.run_id(), client._space.core.config.run, "running", None), [], []
+        RunState(client.run_id(), client._space.session.config.run, "running", None), [], []
     )
     run = client.scope(client.run_id())
 
@@ -91,7 +91,7 @@ def test_how_the_run_stands(memory_server: Server, client: Runstate) -> None:
 
 
 def test_a_key_that_may_only_work_sees_the_run_all_the_same(memory_server: Server, client: Runstate) -> None:
-    made = waited(client._space.request("POST", "/keys", {"permissions": ["work"]}))
+    made = run_sync(client._space.request("POST", "/keys", {"permissions": ["work"]}))
     with memory_server.client(api_key=made.body["key"], run="r") as worker:
         worker.stop()
         assert worker.status() == RunStatus(RunState(worker.status().run.id, "r", "stopped", None), [], [])

@@ -7,7 +7,7 @@ from base64 import b64encode
 import pytest
 
 from runstate_statemachine.core import audit
-from runstate_statemachine.core.audit import AUDIT, KEPT_MS
+from runstate_statemachine.core.audit import AUDIT, RETENTION_MS
 from runstate_statemachine.core.declarations import ADMIN, OPERATIONS, Access
 from tests.statemachine.support.driver import Driver
 
@@ -20,7 +20,7 @@ def driver() -> Driver:
         table = machine.store.rows(AUDIT)
         for number in [row.number for row in table.ordered(audit.NEWEST, 0)]:
             table.delete((number,))
-        machine.store.settle()
+        machine.store.commit()
     return driver
 
 
@@ -86,7 +86,7 @@ def test_newest_first_in_pages_of_one_space_or_all(driver: Driver) -> None:
 
 def test_rows_are_kept_for_ninety_days(driver: Driver) -> None:
     driver.do("spaces.create", name="staging")
-    driver.apply(advance_ms=KEPT_MS - 1)
+    driver.apply(advance_ms=RETENTION_MS - 1)
     driver.settle_due()
     assert len(driver.ask("audit.list")["audit"]) == 1
     driver.apply(advance_ms=1)

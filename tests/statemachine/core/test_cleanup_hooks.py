@@ -15,8 +15,8 @@ from tests.statemachine.support.specimens import Specimen
 
 @pytest.fixture(autouse=True)
 def empty_register(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cleanup_hooks, "IN_SCOPES", {})
-    monkeypatch.setattr(cleanup_hooks, "IN_SPACES", {})
+    monkeypatch.setattr(cleanup_hooks, "RUN_HOOKS", {})
+    monkeypatch.setattr(cleanup_hooks, "SPACE_HOOKS", {})
 
 
 def context(store: Store) -> Context:
@@ -40,31 +40,31 @@ def test_steps_share_the_budget_in_the_order_of_their_names(specimens: SimpleNam
     have, log = {"b": 3, "a": 4, "c": 2}, []
     step_of = steps(have, log)
     for name in have:
-        cleanup_hooks.of_scope(name, end=step_of(name), remove=step_of(name))
+        cleanup_hooks.register_run(name, end=step_of(name), remove=step_of(name))
     at = context(Store())
-    assert cleanup_hooks.end_in_scope(at, "scp_1", 5) == 5
+    assert cleanup_hooks.end_run(at, "scp_1", 5) == 5
     assert log == [("a", 4), ("b", 1)]
-    assert cleanup_hooks.remove_of_scope(at, "scp_1", 5) == 4  # less than asked for: nothing is left
+    assert cleanup_hooks.purge_run(at, "scp_1", 5) == 4  # less than asked for: nothing is left
     assert set(have.values()) == {0}
 
 
 def test_a_primitive_need_not_care_for_endings(specimens: SimpleNamespace) -> None:
     log: list[tuple[str, int]] = []
-    cleanup_hooks.of_scope("a", remove=steps({"a": 1}, log)("a"))
+    cleanup_hooks.register_run("a", remove=steps({"a": 1}, log)("a"))
     at = context(Store())
-    assert cleanup_hooks.end_in_scope(at, "scp_1", 5) == 0
+    assert cleanup_hooks.end_run(at, "scp_1", 5) == 0
     assert log == []
-    assert cleanup_hooks.remove_of_scope(at, "scp_1", 5) == 1
+    assert cleanup_hooks.purge_run(at, "scp_1", 5) == 1
 
 
 def test_a_name_is_taken_once(specimens: SimpleNamespace) -> None:
     step = steps({}, [])("a")
-    cleanup_hooks.of_scope("a", remove=step)
-    cleanup_hooks.of_space("a", step)
+    cleanup_hooks.register_run("a", remove=step)
+    cleanup_hooks.register_space("a", step)
     with pytest.raises(AssertionError):
-        cleanup_hooks.of_scope("a", remove=step)
+        cleanup_hooks.register_run("a", remove=step)
     with pytest.raises(AssertionError):
-        cleanup_hooks.of_space("a", step)
+        cleanup_hooks.register_space("a", step)
 
 
 def test_deleting_a_group_in_order(specimens: SimpleNamespace) -> None:
@@ -72,7 +72,7 @@ def test_deleting_a_group_in_order(specimens: SimpleNamespace) -> None:
     rows = store.rows(specimens.table)
     for number in range(5):
         rows.put(Specimen(id=f"s{number}", group="g" if number else "other", rank=-number))
-    step = cleanup_hooks.deleting(specimens.table, specimens.ranked)
+    step = cleanup_hooks.delete_step(specimens.table, specimens.ranked)
     at = context(store)
     assert step(at, "g", 3) == 3
     assert [row.id for row in rows.ordered(specimens.ranked, "g")] == ["s1"]

@@ -6,14 +6,14 @@ import msgspec
 
 from runstate_statemachine.core.cluster_record import (
     CLUSTER,
-    ENTRIES_A_SECOND,
+    ENTRIES_PER_SECOND,
     GENERATION_SHIFT,
-    GENERATIONS_A_SECOND,
+    GENERATIONS_PER_SECOND,
     LOST_ENTRIES_MAX,
     Cluster,
     begin_epoch,
+    entry_number,
     generation_floor,
-    numbered,
     was_lost,
 )
 from runstate_statemachine.core.context import INDEX_SHIFT
@@ -27,7 +27,7 @@ from tests.statemachine.support.driver import Driver
 def test_before_genesis_there_is_no_cluster() -> None:
     store = Store()
     assert generation_floor(store) == 0
-    assert numbered(store, 7) == 7
+    assert entry_number(store, 7) == 7
     assert not was_lost(store, 7)
 
 
@@ -35,7 +35,7 @@ def test_the_first_epoch_counts_from_nothing(driver: Driver) -> None:
     store = driver.first.store
     assert driver.first.store.rows(CLUSTER)["cluster"].epoch == 0
     assert generation_floor(store) == 0
-    assert numbered(store, 7) == 7
+    assert entry_number(store, 7) == 7
     assert not any(was_lost(store, index) for index in (0, 1, 7, 1 << 40))
 
 
@@ -44,7 +44,7 @@ def test_each_further_epoch_is_above_all_that_the_one_before_can_have_had(driver
         driver.apply([recover_operation(f"cls_{epoch}", "n1", epoch)])
         store, index = driver.first.store, driver.first.index
         assert generation_floor(store) == epoch << GENERATION_SHIFT
-        first = numbered(store, index)
+        first = entry_number(store, index)
         assert first == index + epoch * LOST_ENTRIES_MAX
         before = first - LOST_ENTRIES_MAX - 1
         assert [was_lost(store, at) for at in (before, before + 1, first - 1, first)] == [False, True, True, False]
@@ -60,19 +60,22 @@ def test_an_epoch_that_knows_its_time_is_above_all_that_came_of_the_same_past(dr
     for hours in range(2, 30):  # what the first one becomes, restored again and again with nothing done between
         driver.write(CLUSTER, begin_epoch(store, 10, then_ms + (hours - 1) * hour_ms, then_ms + hours * hour_ms))
     assert store.rows(CLUSTER)["cluster"].epoch == 29
-    given = generation_floor(store) + 3600 * GENERATIONS_A_SECOND, numbered(store, 10 + 3600 * ENTRIES_A_SECOND - 29)
+    given = (
+        generation_floor(store) + 3600 * GENERATIONS_PER_SECOND,
+        entry_number(store, 10 + 3600 * ENTRIES_PER_SECOND - 29),
+    )
     driver.write(CLUSTER, later)
     assert later.epoch == backup.epoch + 1
-    assert (generation_floor(store), numbered(store, 10)) >= given
+    assert (generation_floor(store), entry_number(store, 10)) >= given
 
 
 def test_an_epoch_rises_also_with_a_clock_that_went_back(driver: Driver) -> None:
     store, now_ms = driver.first.store, driver.wall_ms
     driver.write(CLUSTER, begin_epoch(store, 10, now_ms, now_ms + 1_000_000))
-    floor, first = generation_floor(store), numbered(store, 11)
+    floor, first = generation_floor(store), entry_number(store, 11)
     driver.write(CLUSTER, begin_epoch(store, 11, now_ms + 1_000_000, now_ms))
     assert generation_floor(store) > floor
-    assert numbered(store, 11) > first
+    assert entry_number(store, 11) > first
 
 
 def test_a_state_of_an_earlier_build_goes_on_above_the_numbers_that_it_has(driver: Driver) -> None:
@@ -97,5 +100,5 @@ def test_numbers_have_room_however_old_the_state_is(driver: Driver) -> None:
     store, year_9999_ms = driver.first.store, 253_402_300_800_000
     for index in range(10, 30):
         driver.write(CLUSTER, begin_epoch(store, index, 0, year_9999_ms))
-        assert numbered(store, index) << INDEX_SHIFT < 1 << 63
+        assert entry_number(store, index) << INDEX_SHIFT < 1 << 63
         assert generation_floor(store) <= COUNT_MAX

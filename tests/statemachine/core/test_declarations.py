@@ -20,7 +20,7 @@ from runstate_statemachine.core.declarations import (
     operation,
 )
 from runstate_statemachine.schema.errors import ERRORS
-from runstate_statemachine.schema.types import COUNT_MAX, Answer, Record, Request
+from runstate_statemachine.schema.types import COUNT_MAX, Record, Request, Response
 from runstate_statemachine.store.tables import DUE_KINDS, TABLES
 from tests.statemachine.support.driver import Driver
 from tests.statemachine.support.specimens import Done, Put
@@ -85,7 +85,7 @@ def test_everything_has_its_sentence(name: str) -> None:
     declared = DECLARED[name]
     assert declared.doc.strip().splitlines()[0].endswith(".")
     assert issubclass(declared.request, Request)
-    assert issubclass(declared.answer, Answer)
+    assert issubclass(declared.answer, Response)
 
 
 @pytest.mark.parametrize("name", OPERATIONS)
@@ -101,7 +101,7 @@ def test_what_waits_resumes_an_internal_operation(name: str) -> None:
 def test_what_is_handed_out_is_taken_back_by_whom_it_was_for(name: str) -> None:
     park = OPERATIONS[name].park
     if park is not None:
-        back = OPERATIONS[park.take_back]
+        back = OPERATIONS[park.rollback]
         assert back.access is Access.SYSTEM or back.permissions >= OPERATIONS[name].permissions
         assert back.urgent
         assert get_type_hints(park.undo)["return"] is back.request

@@ -17,7 +17,7 @@ from runstate_statemachine.core.events import (
     events_after,
     events_before,
     floor,
-    milestones_before,
+    notable_before,
 )
 from tests.statemachine.support.driver import Driver
 
@@ -105,7 +105,7 @@ def test_who_looks_for_milestones_reads_no_other_events(driver: Driver) -> None:
     driver.apply([*puts[:10], driver.operation("scopes.complete", scope_id=run), *puts[10:]])
     chunk = list(driver.first.store.rows(EVENTS).all())[-1]
     driver.write(EVENTS, msgspec.structs.replace(chunk, others=b"nobody reads this"))
-    found = list(milestones_before(driver.first.store, driver.space))
+    found = list(notable_before(driver.first.store, driver.space))
     assert [(event.type, event.aggregate_id) for event in found] == [("scope.completed", run)]
 
 

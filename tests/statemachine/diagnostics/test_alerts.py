@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from runstate_statemachine.diagnostics import alert_rules
-from runstate_statemachine.diagnostics.alerts import TOLD_MAX
+from runstate_statemachine.diagnostics.alerts import ALERTS_PER_KIND_MAX
 from runstate_statemachine.primitives.queues import activity as queue_activity
 from tests.statemachine.support.driver import Driver
 
@@ -35,7 +35,7 @@ def test_it_ripens_although_nothing_happens(driver: Driver) -> None:
     starving(driver, 1)
     assert not told(driver)
     for machine in (driver.first, driver.second):
-        machine.told_wall_ms = lambda: driver.wall_ms + 60_000
+        machine.read_wall_ms = lambda: driver.wall_ms + 60_000
     (one,) = told(driver)
     assert (one["kind"], one["name"]) == ("STARVED", "pool 00")
     assert one["heldBy"][0]["holder"] == "ann"
@@ -43,15 +43,15 @@ def test_it_ripens_although_nothing_happens(driver: Driver) -> None:
 
 def test_of_many_the_oldest_are_told_and_all_are_counted(driver: Driver) -> None:
     driver.first.checked = driver.checked = False
-    names = starving(driver, TOLD_MAX + 3)
+    names = starving(driver, ALERTS_PER_KIND_MAX + 3)
     driver.apply(advance_ms=60_000)
     answer = driver.ask("ops.attention")
-    assert [one["name"] for one in answer["attention"]] == names[:TOLD_MAX]
+    assert [one["name"] for one in answer["attention"]] == names[:ALERTS_PER_KIND_MAX]
     assert answer["counts"] == {"STARVED": len(names)}
 
 
 def test_who_looks_at_a_part_says_so(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(alert_rules, "LOOKED_AT_MAX", 1)
+    monkeypatch.setattr(alert_rules, "SCAN_MAX", 1)
     run = driver.do("scopes.create")["id"]
     for name in ("one", "two"):
         box = driver.do("mailboxes.create", name=name)["id"]
@@ -97,7 +97,7 @@ def test_the_usual_length_is_the_median_of_the_last_ones(driver: Driver) -> None
     assert usual() == 2_000
     work(10)  # within a second of the last one that was noted
     assert usual() == 2_000
-    for _ in range(queue_activity.LENGTHS_MAX):
+    for _ in range(queue_activity.SAMPLES_MAX):
         work(5_000)
     assert usual() == 5_000
-    assert len(driver.first.store.rows(queue_activity.PACES)[box].lengths) == queue_activity.LENGTHS_MAX
+    assert len(driver.first.store.rows(queue_activity.ACTIVITY)[box].lengths) == queue_activity.SAMPLES_MAX

@@ -144,7 +144,7 @@ def test_a_cooldown_is_told_also_while_units_are_left(queues: Lines) -> None:
 
 def test_who_asks_for_more_than_a_lowered_limit_is_passed_over(queues: Lines, monkeypatch: pytest.MonkeyPatch) -> None:
     gone, waiter = queues.join("quota", units=5), queues.join("quota", units=2)
-    monkeypatch.setattr("runstate_statemachine.primitives.quotas.state.SERVED_AT_ONCE", 0)
+    monkeypatch.setattr("runstate_statemachine.primitives.quotas.state.SERVE_BATCH_MAX", 0)
     queues.driver.do("allowances.change", allowance_id=queues.quota, units_limit=4)
     assert queues.told(gone)["state"] == "WAITING", "it was cancelled: this proves nothing"
     assert queues.reasons(waiter)[1]["until"] == queues.after(86_400_000)
@@ -198,7 +198,7 @@ def test_what_is_no_place_is_not_found(queues: Lines) -> None:
 
 
 def test_how_much_is_looked_at_is_bounded(queues: Lines, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(explain, "LOOKED_AT_MAX", 3)
+    monkeypatch.setattr(explain, "SCAN_MAX", 3)
     waiting = [queues.join("quota") for _ in range(6)]
     told = queues.told(waiting[5])
     assert told["position"] == 5, "one was granted at once"

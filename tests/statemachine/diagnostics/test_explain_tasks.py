@@ -76,7 +76,7 @@ def test_the_one_of_which_it_is_said_that_it_could_start_is_the_one_that_is_admi
 
 
 def test_what_is_looked_at_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(explain, "LINES_MAX", 3)
+    monkeypatch.setattr(explain, "LANES_MAX", 3)
     queue = Queue()
     for _ in range(6):
         queue.submit(queue.below(queue.root), blocked=True)

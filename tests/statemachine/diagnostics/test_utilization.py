@@ -6,7 +6,7 @@ from functools import partial
 
 from runstate_statemachine.core.context import View
 from runstate_statemachine.diagnostics import utilization
-from runstate_statemachine.diagnostics.utilization import Level
+from runstate_statemachine.diagnostics.utilization import Utilization
 from tests.statemachine.support.driver import Driver
 
 WHO = {"holder": "a", "holder_session": "s"}
@@ -14,12 +14,12 @@ WHO = {"holder": "a", "holder_session": "s"}
 
 def now(driver: Driver) -> View:
     view = driver.first.view("", b"")
-    view.told_now_ms = driver.wall_ms  # as a node tells it, between two entries
+    view.read_now_ms = driver.wall_ms  # as a node tells it, between two entries
     return view
 
 
-def found(driver: Driver) -> dict[tuple[str, str], Level]:
-    return {(kind, level.name): level for kind, level in utilization.look(partial(now, driver))}
+def found(driver: Driver) -> dict[tuple[str, str], Utilization]:
+    return {(kind, level.name): level for kind, level in utilization.scan(partial(now, driver))}
 
 
 def test_a_queue_tells_what_lies_there_and_how_long_it_has_waited(driver: Driver) -> None:
@@ -64,7 +64,7 @@ def test_a_look_goes_on_over_changes_of_the_state(driver: Driver) -> None:
     names = [f"q{number}" for number in range(6)]
     for name in names[:4]:
         driver.do("mailboxes.create", name=name)
-    looking, told = utilization.look(partial(now, driver)), []
+    looking, told = utilization.scan(partial(now, driver)), []
     for kind, level in looking:
         told += [level.name] if kind == "queue" else []
         if level.name == "q1":

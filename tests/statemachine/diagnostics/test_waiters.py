@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from runstate_statemachine import machine
-from runstate_statemachine.diagnostics.waiters import sorted_out
+from runstate_statemachine.diagnostics.waiters import group_by_kind
 from runstate_statemachine.leasing import wait_queue
 from runstate_statemachine.leasing.wait_queue import WAITERS
 from tests.statemachine.support.driver import Driver
@@ -60,7 +60,7 @@ def test_every_kind_of_line_is_told(queues: Lines) -> None:
     view = queues.driver.first.view(queues.driver.space, queues.driver.actor)
     for kind in ("pool", "quota", "claim"):
         queues.join(kind, kind)
-    kinds = [sorted_out(view, [waiter]) and waiter.kind for waiter in view.rows(WAITERS).all()]
+    kinds = [group_by_kind(view, [waiter]) and waiter.kind for waiter in view.rows(WAITERS).all()]
     assert sorted(kinds) == sorted(wait_queue.KINDS)
 
 

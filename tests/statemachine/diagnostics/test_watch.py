@@ -102,17 +102,17 @@ def test_a_watcher_asks_again_where_it_was(driver: Driver) -> None:
     assert declared.topics is not None
     request: Any = WatchEvents(types="scope.cancelled", wait_seconds=20)
     view = driver.first.view(driver.space, driver.actor)
-    page = driver.first.answer("events.watch", request, driver.space, driver.actor)
+    page = driver.first.query("events.watch", request, driver.space, driver.actor)
     assert not declared.settled(page)
     (topic,) = declared.topics(view, request)
     (scope_id,) = runs(driver, 1)
     assert topic in driver.applied.touched
     request = declared.again(request, page)
-    page = driver.first.answer("events.watch", request, driver.space, driver.actor)
+    page = driver.first.query("events.watch", request, driver.space, driver.actor)
     assert not declared.settled(page)
     request = declared.again(request, page)
     driver.do("scopes.cancel", scope_id=scope_id)
-    page = driver.first.answer("events.watch", request, driver.space, driver.actor)
+    page = driver.first.query("events.watch", request, driver.space, driver.actor)
     assert declared.settled(page)
     assert [event.type for event in page.events] == ["scope.cancelled"]
 

@@ -8,7 +8,7 @@ import pytest
 
 from runstate_statemachine.idempotency import state as idempotency
 from runstate_statemachine.idempotency.acknowledged_keys import BLOCKS
-from runstate_statemachine.idempotency.state import ANSWERS, KEPT_AT_LEAST_MS, KEPT_MS
+from runstate_statemachine.idempotency.state import RESPONSES, RETENTION_MIN_MS, RETENTION_MS
 from tests.statemachine.support.driver import Driver, Result
 from tests.statemachine.support.specimens import Specimen
 
@@ -25,7 +25,7 @@ def put(driver: Driver, key: str, fingerprint: bytes = ONE, **arguments: object)
 
 
 def count(driver: Driver) -> int:
-    return len(driver.first.store.rows(ANSWERS))
+    return len(driver.first.store.rows(RESPONSES))
 
 
 def test_a_repeat_gets_the_first_answer_and_changes_nothing(driver: Driver) -> None:
@@ -92,9 +92,9 @@ def test_a_record_is_looked_up_after_the_key_and_before_the_permission(driver: D
 
 def test_a_record_ends_after_a_quarter_of_an_hour_of_lease_time(driver: Driver) -> None:
     put(driver, "k")
-    driver.lease_ms += KEPT_MS - 1
+    driver.lease_ms += RETENTION_MS - 1
     assert put(driver, "k").replayed
-    driver.wall_ms += 10 * KEPT_MS
+    driver.wall_ms += 10 * RETENTION_MS
     assert put(driver, "k").replayed
     driver.lease_ms += 1
     again = put(driver, "k", OTHER)
@@ -109,19 +109,19 @@ def test_records_go_though_one_of_a_long_wait_is_older(driver: Driver) -> None:
     driver.do("claims.acquire", holder="ann", lease_seconds=3600, **claim)
     waits = driver.do("claims.acquire", holder="bob", wait_ms=1, ttl_seconds=86_400, idempotency=("b", ONE), **claim)
     assert waits.status == 202
-    driver.advance(KEPT_MS)
+    driver.advance(RETENTION_MS)
     driver.settle_due()
     for number in range(3):
         assert put(driver, f"k{number}").status in (200, 201)
-    driver.advance(KEPT_MS + 1_000)
+    driver.advance(RETENTION_MS + 1_000)
     driver.settle_due()
-    assert [answered.key for answered in driver.first.store.rows(ANSWERS).all()] == ["b"]
+    assert [answered.key for answered in driver.first.store.rows(RESPONSES).all()] == ["b"]
 
 
 def test_an_entry_that_only_forgets_records_is_progress(driver: Driver) -> None:
     """Else the leader would wait longer and longer before the next, and everything that is due with it."""
     put(driver, "k")
-    driver.apply(advance_ms=KEPT_MS)
+    driver.apply(advance_ms=RETENTION_MS)
     assert count(driver) == 0
     assert driver.applied.touched
 
@@ -132,7 +132,7 @@ def test_a_record_that_is_over_counts_no_more_although_the_sweep_had_no_room(
     monkeypatch.setattr("runstate_statemachine.machine.SWEPT_MAX", 1)
     put(driver, "k")
     driver.write(specimens.table, Specimen(id="first", space=driver.space, lease_at_ms=1))
-    driver.lease_ms += KEPT_MS
+    driver.lease_ms += RETENTION_MS
     again = put(driver, "k", OTHER)
     assert (again.status, again.replayed) == (200, False)
 
@@ -146,10 +146,10 @@ def test_level_1_evicts_the_oldest_records_after_two_minutes(specimens, monkeypa
     full = put(driver, "k4")
     assert (full.status, full.code) == (429, "SERVICE_RATE_LIMITED")
     assert "runstate cluster feature-level 2" in full.message
-    assert full.retry_after_ms == KEPT_AT_LEAST_MS - 4_000
+    assert full.retry_after_ms == RETENTION_MIN_MS - 4_000
     assert driver.do("specimens.put", id="a").status == 200, "work without a key goes on"
     assert put(driver, "k0").replayed, "a repeat needs no room"
-    driver.advance(KEPT_AT_LEAST_MS - 4_000)
+    driver.advance(RETENTION_MIN_MS - 4_000)
     assert put(driver, "k4").status == 200
     driver.advance(1_000)
     assert not put(driver, "k0", OTHER).code, "it was dropped to make room"
@@ -162,9 +162,9 @@ def test_what_changes_nothing_needs_no_room(driver: Driver, monkeypatch: pytest.
     put(driver, "k0")
     put(driver, "k1")
     assert driver.do("specimens.keep", idempotency=("k2", ONE)).status == 200
-    driver.advance(KEPT_AT_LEAST_MS)
+    driver.advance(RETENTION_MIN_MS)
     assert driver.do("specimens.keep", idempotency=("k2", ONE)).status == 200
-    assert sorted(answered.key for answered in driver.first.store.rows(ANSWERS).all()) == ["k0", "k1"]
+    assert sorted(answered.key for answered in driver.first.store.rows(RESPONSES).all()) == ["k0", "k1"]
 
 
 def test_a_space_at_its_limit_evicts_nothing_and_does_not_affect_others(driver, monkeypatch):
@@ -172,7 +172,7 @@ def test_a_space_at_its_limit_evicts_nothing_and_does_not_affect_others(driver, 
     monkeypatch.setattr(idempotency, "SPACE_SHARE", (8 << 30) // 1_000)
     for number in range(4):
         assert not put(driver, f"s:{number}").code
-    driver.advance(KEPT_MS - 1)
+    driver.advance(RETENTION_MS - 1)
     full = put(driver, "s:4")
     assert (full.status, full.code) == (429, "SERVICE_RATE_LIMITED")
     assert all(put(driver, f"s:{number}").replayed for number in range(4))
@@ -194,7 +194,7 @@ def test_a_late_copy_of_an_acknowledged_request_is_not_applied(driver):
     assert driver.do("idempotency.acknowledge", keys=keys[:1])["deleted"] == 1
     assert driver.do("idempotency.acknowledge", keys=[*keys, *keys, "s:2"])["deleted"] == 3
     assert count(driver) == 1
-    driver.advance(KEPT_MS - 1)
+    driver.advance(RETENTION_MS - 1)
     assert {put(driver, key).code for key in keys} == {"IDEMPOTENCY_CONFLICT"}
     assert put(driver, "s:1").replayed
     assert put(driver, "s:2").status == 200
@@ -232,8 +232,8 @@ class TestLargeDelivery:
 
     def test_is_replayed_whole_from_a_small_record(self, driver, deliver):
         first = deliver("k")
-        assert driver.first.store.rows(ANSWERS).weight < 1_000
-        driver.advance(KEPT_MS - 1)
+        assert driver.first.store.rows(RESPONSES).weight < 1_000
+        driver.advance(RETENTION_MS - 1)
         again = deliver("k")
         assert (again.replayed, again.body) == (True, first.body)
 

@@ -54,7 +54,7 @@ def is_silent(store: Store, mark: int, told: int) -> bool:
     """Whether something was changed since then of which nobody hears."""
     changes = store.changes[mark:]
     audited = any(rows.table is AUDIT for rows, _, _, _ in changes)
-    return any(new is not None for _, _, _, new in changes) and not audited and len(store.told) == told
+    return any(new is not None for _, _, _, new in changes) and not audited and len(store.events) == told
 
 
 @pytest.fixture
@@ -64,7 +64,7 @@ def silent(monkeypatch: pytest.MonkeyPatch) -> set[str]:
     run = CheckedMachine._run
 
     def watched(machine: CheckedMachine, index: int, position: int, data: bytes, entropy: bytes) -> Outcome:
-        mark, told = len(machine.store.changes), len(machine.store.told)
+        mark, told = len(machine.store.changes), len(machine.store.events)
         outcome = run(machine, index, position, data, entropy)
         if is_silent(machine.store, mark, told):
             found.add(decode_operation(data).name)
@@ -72,7 +72,7 @@ def silent(monkeypatch: pytest.MonkeyPatch) -> set[str]:
 
     def watching(kind: str, due: Callable[[Any, Any], None]) -> Callable[[Any, Any], None]:
         def run_due(context: Any, record: Any) -> None:
-            mark, told = len(context.store.changes), len(context.store.told)
+            mark, told = len(context.store.changes), len(context.store.events)
             due(context, record)
             if is_silent(context.store, mark, told):
                 found.add(kind)

@@ -25,23 +25,23 @@ from runstate_statemachine.runs import state as runs
 from tests.statemachine.invariants.test_properties import happen
 
 STEPS = [
-    (quotas, "SERVED_AT_ONCE", 2),
+    (quotas, "SERVE_BATCH_MAX", 2),
     (barriers, "STEP_RECORDS", 2),
     (events, "TRIM", 2),
     (groups, "STEP_RECORDS", 2),
     (wait_queue, "PASSED_MAX", 1),
     (machine, "SWEPT_MAX", 16),
-    (pools, "LAPSED_MAX", 1),
+    (pools, "EXPIRED_SCAN_MAX", 1),
     (pools, "CHANGES_MAX", 3),
-    (pools, "UNDONE_MAX", 1),
+    (pools, "CANCEL_BATCH_MAX", 1),
     (reservations, "ENDED_MAX", 4),
     (reservations, "OVERDUE_MAX", 1),
     (reservations, "STEP_RECORDS", 2),
     (runs, "STEP_RECORDS", 2),
-    (dispatch, "PASSED_MAX", 1),
+    (dispatch, "SKIPPED_MAX", 1),
     (space_deletion, "STEP_RECORDS", 2),
     (subscriptions, "STEP_RECORDS", 2),
-    (backlog, "LOOKED_AT_MAX", 3),
+    (backlog, "SCAN_MAX", 3),
     (backlog, "SWEPT_MAX", 1),
     (work_limits, "ENDED_MAX", 1),
 ]

@@ -6,7 +6,7 @@ import pytest
 
 from runstate_statemachine.core.context import Context
 from runstate_statemachine.leasing import leases
-from runstate_statemachine.schema.errors import Refused
+from runstate_statemachine.schema.errors import ApiError
 from tests.statemachine.support.driver import WALL_START_MS, Driver
 
 THING = "scp_1"
@@ -39,10 +39,10 @@ def test_only_the_current_token_of_a_live_lease_will_do(context: Context) -> Non
     lease = leases.grant(context, THING, 1, "ann", "s1", 30)
     leases.require(at(context, 39_999), lease, lease.token)
     for token in ("", lease.token + "0", lease.token[:-1], leases.grant(context, THING, 1, "ann", "s1", 30).token):
-        with pytest.raises(Refused) as refused:
+        with pytest.raises(ApiError) as refused:
             leases.require(context, lease, token)
         assert refused.value.error.code == "STALE_CLAIM"
-    with pytest.raises(Refused) as refused:
+    with pytest.raises(ApiError) as refused:
         leases.require(at(context, 40_000), lease, lease.token)
     assert refused.value.error.code == "STALE_CLAIM"
 
@@ -50,8 +50,8 @@ def test_only_the_current_token_of_a_live_lease_will_do(context: Context) -> Non
 def test_a_token_names_its_thing_and_no_two_are_alike(context: Context) -> None:
     tokens = [leases.grant(context, THING, 1, "ann", "s1", 30).token for _ in range(100)]
     assert len({*tokens}) == 100
-    assert {leases.thing_of(token) for token in tokens} == {THING}
-    assert leases.thing_of("no token at all") == "no token at all"
+    assert {leases.resource_of(token) for token in tokens} == {THING}
+    assert leases.resource_of("no token at all") == "no token at all"
 
 
 def test_a_first_time_may_be_shorter_than_the_lease(context: Context) -> None:
@@ -80,7 +80,7 @@ def test_nobody_renews_past_the_bound_of_the_space(context: Context) -> None:
     lease = leases.grant(context, THING, 1, "ann", "s1", 30)
     for now_ms in (30_000, 50_000, 69_999):
         lease = leases.renewed(at(context, now_ms), lease, 30)
-    with pytest.raises(Refused) as refused:
+    with pytest.raises(ApiError) as refused:
         leases.renewed(at(context, 70_000), lease, 1)
     assert refused.value.error.code == "LEASE_RENEWALS_EXHAUSTED"
     assert refused.value.details == {"maxHoldSeconds": 60}

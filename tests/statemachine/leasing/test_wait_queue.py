@@ -10,8 +10,8 @@ from runstate_statemachine.core import cleanup_hooks
 from runstate_statemachine.core.context import Context
 from runstate_statemachine.idempotency import state as idempotency
 from runstate_statemachine.leasing import wait_queue, waiter_outcomes, waiter_probes
-from runstate_statemachine.leasing.wait_queue import LINE, PASSED_MAX, SIGNALED, WAITERS, WAITING, Waiter
-from runstate_statemachine.leasing.waiter_outcomes import CANCELLED, ENDED, EXPIRED
+from runstate_statemachine.leasing.wait_queue import PASSED_MAX, QUEUE, SIGNALED, WAITERS, WAITING, Waiter
+from runstate_statemachine.leasing.waiter_outcomes import CANCELLED, EXPIRED, OUTCOMES
 from runstate_statemachine.store.tables import DUE_KINDS
 from tests.statemachine.support.driver import WALL_START_MS, Driver
 
@@ -45,7 +45,7 @@ class Counter:
         )
 
     def order(self, line: str = FIRST) -> list[str]:
-        return [waiter.holder for waiter in self.store.rows(WAITERS).ordered(LINE, (KIND, line))]
+        return [waiter.holder for waiter in self.store.rows(WAITERS).ordered(QUEUE, (KIND, line))]
 
     def sweep(self, now_ms: int) -> None:
         """Do what is due, as the machine does."""
@@ -75,11 +75,11 @@ def test_first_come_first_served(counter: Counter) -> None:
     counter.join("dan", SECOND)
     assert counter.order() == ["ann", "bob", "cem"]
     for holder in ("ann", "bob", "cem"):
-        waiter = wait_queue.call_up(counter.context(), KIND, FIRST)
+        waiter = wait_queue.select_next(counter.context(), KIND, FIRST)
         assert waiter is not None
         assert waiter.holder == holder
         wait_queue.serve(counter.context(), waiter)
-    assert wait_queue.call_up(counter.context(), KIND, FIRST) is None
+    assert wait_queue.select_next(counter.context(), KIND, FIRST) is None
     assert counter.order(SECOND) == ["dan"]
     assert counter.moved == []
 
@@ -110,7 +110,7 @@ def test_a_waiter_stands_until_its_time_is_up_whether_or_not_it_is_swept(counter
     assert wait_queue.find(counter.context(100), ann.id) is None
     assert wait_queue.head(counter.context(200), KIND, FIRST) is None
     assert counter.order() == ["ann", "bob"]  # looking changes nothing
-    assert wait_queue.call_up(counter.context(100), KIND, FIRST) == bob
+    assert wait_queue.select_next(counter.context(100), KIND, FIRST) == bob
     assert counter.order() == ["bob"]
 
 
@@ -141,7 +141,7 @@ def test_what_is_set_aside_passes_on_when_it_is_not_taken(counter: Counter) -> N
     ann, bob = counter.join("ann", wait_ms=1_000), counter.join("bob", wait_ms=9_000)
     signalled = wait_queue.signal(counter.context(900), ann, 5_000)
     assert (signalled.state, signalled.due_ms) == (SIGNALED, 5_900)  # its patience no longer counts
-    assert wait_queue.call_up(counter.context(5_899), KIND, FIRST) == signalled
+    assert wait_queue.select_next(counter.context(5_899), KIND, FIRST) == signalled
     counter.sweep(3_400)
     waiter_probes.confirm(counter.context(3_400), bob.id)
     counter.moved.clear()
@@ -149,27 +149,27 @@ def test_what_is_set_aside_passes_on_when_it_is_not_taken(counter: Counter) -> N
     assert counter.moved == []
     counter.sweep(5_900)
     assert (counter.order(), counter.moved) == (["bob"], [FIRST])
-    assert wait_queue.call_up(counter.context(5_900), KIND, FIRST) == bob
+    assert wait_queue.select_next(counter.context(5_900), KIND, FIRST) == bob
 
 
 def test_waiters_of_an_ended_run_stand_in_no_line(counter: Counter) -> None:
     ann = counter.join("ann")
     counter.scope_id = counter.other_scope_id
     bob = counter.join("bob")
-    scope = counter.store.rows(wait_queue.runs.SCOPES)[ann.scope_id]
+    scope = counter.store.rows(wait_queue.runs.RUNS)[ann.scope_id]
     wait_queue.runs.end(counter.context(), scope, "CANCELLED")
     assert wait_queue.head(counter.context(), KIND, FIRST) == bob
     assert wait_queue.find(counter.context(), ann.id) is None
     assert counter.order() == ["ann", "bob"]
-    assert cleanup_hooks.end_in_scope(counter.context(), ann.scope_id, 10) == 1
+    assert cleanup_hooks.end_run(counter.context(), ann.scope_id, 10) == 1
     assert (counter.order(), counter.moved) == (["bob"], [FIRST])
-    assert cleanup_hooks.end_in_scope(counter.context(), ann.scope_id, 10) == 0
+    assert cleanup_hooks.end_run(counter.context(), ann.scope_id, 10) == 0
 
 
 def test_the_end_of_a_run_is_worked_off_in_steps(counter: Counter) -> None:
     for number in range(5):
         counter.join(f"w{number}", f"line/{number}")
-    taken = [cleanup_hooks.end_in_scope(counter.context(), counter.scope_id, 2) for _ in range(4)]
+    taken = [cleanup_hooks.end_run(counter.context(), counter.scope_id, 2) for _ in range(4)]
     assert taken == [2, 2, 1, 0]
     assert len(counter.store.rows(WAITERS)) == 0
 
@@ -178,9 +178,9 @@ def test_the_end_of_a_run_moves_only_lines_that_it_was_first_in(counter: Counter
     counter.join("here")
     ended, counter.scope_id = counter.scope_id, counter.other_scope_id
     counter.join("gone")
-    assert cleanup_hooks.end_in_scope(counter.context(), counter.scope_id, 9) == 1
+    assert cleanup_hooks.end_run(counter.context(), counter.scope_id, 9) == 1
     assert (counter.order(), counter.moved) == (["here"], [])
-    assert cleanup_hooks.end_in_scope(counter.context(), ended, 9) == 1
+    assert cleanup_hooks.end_run(counter.context(), ended, 9) == 1
     assert counter.moved == [FIRST]
 
 
@@ -188,9 +188,9 @@ def test_a_line_is_moved_once_a_step_when_many_leave_it(counter: Counter) -> Non
     for number in range(4):
         counter.join(f"w{number}")
     counter.join("other", SECOND)
-    assert cleanup_hooks.end_in_scope(counter.context(), counter.scope_id, 3) == 3
+    assert cleanup_hooks.end_run(counter.context(), counter.scope_id, 3) == 3
     assert counter.moved == [FIRST]
-    assert cleanup_hooks.end_in_scope(counter.context(), counter.scope_id, 3) == 2
+    assert cleanup_hooks.end_run(counter.context(), counter.scope_id, 3) == 2
     assert counter.moved == [FIRST, FIRST, SECOND]
 
 
@@ -199,7 +199,7 @@ def test_a_run_that_is_forgotten_first_moves_its_lines_as_well(counter: Counter)
     counter.join("gone")
     gone, counter.scope_id = counter.scope_id, counter.other_scope_id
     counter.join("next")
-    assert cleanup_hooks.remove_of_scope(counter.context(), gone, 10) == 1
+    assert cleanup_hooks.purge_run(counter.context(), gone, 10) == 1
     assert (counter.order(), counter.moved) == (["next"], [FIRST])
 
 
@@ -209,9 +209,9 @@ def test_lines_whose_move_changes_much_are_left_to_the_next_step(
     monkeypatch.setattr(wait_queue, "CHANGES_MAX", 3)
     for number in range(6):
         counter.join(f"w{number}", f"line/{number % 3}")
-    assert cleanup_hooks.end_in_scope(counter.context(), counter.scope_id, 100) == 100, "it is not done"
+    assert cleanup_hooks.end_run(counter.context(), counter.scope_id, 100) == 100, "it is not done"
     assert counter.moved == ["line/0", "line/1"]
-    assert cleanup_hooks.end_in_scope(counter.context(), counter.scope_id, 100) == 2
+    assert cleanup_hooks.end_run(counter.context(), counter.scope_id, 100) == 2
     assert counter.moved == ["line/0", "line/1", "line/2"]
 
 
@@ -228,11 +228,11 @@ def test_many_who_have_gone_hold_nobody_up_for_ever(counter: Counter) -> None:
     head = wait_queue.head(counter.context(10), KIND, FIRST)
     assert head is not None
     assert head.holder == f"gone{PASSED_MAX}"
-    assert wait_queue.call_up(counter.context(10), KIND, FIRST) is None
+    assert wait_queue.select_next(counter.context(10), KIND, FIRST) is None
     assert counter.moved == []
     counter.sweep(10)
     assert counter.moved[-1:] == [FIRST]
-    assert wait_queue.call_up(counter.context(10), KIND, FIRST) == last
+    assert wait_queue.select_next(counter.context(10), KIND, FIRST) == last
 
 
 def test_who_leaves_in_vain_takes_its_idempotency_record_along(counter: Counter) -> None:
@@ -286,20 +286,20 @@ def test_a_kept_line_knows_how_its_waiters_ended(kept: Counter) -> None:
 def test_a_kept_line_judges_by_now_and_the_sweep_agrees(kept: Counter) -> None:
     ann, bob = kept.join("ann", wait_ms=100), kept.join("bob", wait_ms=500)
     assert [_end(kept, ann, now_ms) for now_ms in (99, 100)] == [None, (EXPIRED, "")]
-    assert len(kept.store.rows(ENDED)) == 0  # looking changes nothing
+    assert len(kept.store.rows(OUTCOMES)) == 0  # looking changes nothing
     kept.sweep(100)
-    wait_queue.runs.end(kept.context(), kept.store.rows(wait_queue.runs.SCOPES)[bob.scope_id], "CANCELLED")
+    wait_queue.runs.end(kept.context(), kept.store.rows(wait_queue.runs.RUNS)[bob.scope_id], "CANCELLED")
     assert _end(kept, bob) == (CANCELLED, "")
-    assert len(kept.store.rows(ENDED)) == 1
-    cleanup_hooks.end_in_scope(kept.context(100), kept.scope_id, 10)
+    assert len(kept.store.rows(OUTCOMES)) == 1
+    cleanup_hooks.end_run(kept.context(100), kept.scope_id, 10)
     assert [_end(kept, waiter, 100) for waiter in (ann, bob)] == [(EXPIRED, ""), (CANCELLED, "")]
-    assert len(kept.store.rows(ENDED)) == 2
+    assert len(kept.store.rows(OUTCOMES)) == 2
 
 
 def test_who_was_told_of_the_end_of_its_run_is_told_the_same_later(kept: Counter) -> None:
     """Its patience may be over as well by the time at which a large run is worked off."""
     ann = kept.join("ann", wait_ms=100)
-    wait_queue.runs.end(kept.context(), kept.store.rows(wait_queue.runs.SCOPES)[ann.scope_id], "CANCELLED")
+    wait_queue.runs.end(kept.context(), kept.store.rows(wait_queue.runs.RUNS)[ann.scope_id], "CANCELLED")
     assert [_end(kept, ann, now_ms) for now_ms in (99, 100)] == [(CANCELLED, "")] * 2
     wait_queue.leave(kept.context(100), ann)
     assert _end(kept, ann, 100) == (CANCELLED, "")
@@ -329,7 +329,7 @@ def test_lines_that_are_not_kept_leave_nothing_behind(counter: Counter) -> None:
     wait_queue.serve(counter.context(), ann)
     counter.sweep(100)
     assert [wait_queue.ended(counter.context(), waiter.id) for waiter in (ann, bob)] == [None, None]
-    assert len(counter.store.rows(ENDED)) == 0
+    assert len(counter.store.rows(OUTCOMES)) == 0
 
 
 def test_the_end_of_a_waiter_is_forgotten_after_its_time_and_with_its_run(kept: Counter) -> None:
@@ -338,15 +338,15 @@ def test_the_end_of_a_waiter_is_forgotten_after_its_time_and_with_its_run(kept: 
     bob = kept.join("bob")
     for waiter in (ann, bob):
         wait_queue.leave(kept.context(50), waiter, CANCELLED)
-    assert kept.store.rows(ENDED)[ann.id].forget_at_ms == 50 + waiter_outcomes.KEPT_MS
-    assert kept.store.due["lease"].first() == (50 + waiter_outcomes.KEPT_MS, "endings.forget", ann.id)
-    assert cleanup_hooks.remove_of_scope(kept.context(50), ann.scope_id, 10) == 1
+    assert kept.store.rows(OUTCOMES)[ann.id].forget_at_ms == 50 + waiter_outcomes.RETENTION_MS
+    assert kept.store.due["lease"].first() == (50 + waiter_outcomes.RETENTION_MS, "endings.forget", ann.id)
+    assert cleanup_hooks.purge_run(kept.context(50), ann.scope_id, 10) == 1
     assert _end(kept, ann) is None
     assert _end(kept, bob) == (CANCELLED, "")
 
 
 def test_a_space_keeps_so_many_ends_and_the_oldest_go_first(kept: Counter, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(waiter_outcomes, "ENDED_MAX", 3)
+    monkeypatch.setattr(waiter_outcomes, "OUTCOMES_MAX", 3)
     waiters = [kept.join(f"w{number}") for number in range(5)]
     for now_ms, waiter in enumerate(waiters):
         wait_queue.serve(kept.context(now_ms), waiter, "GRANTED", "con_1")
@@ -375,13 +375,13 @@ def test_who_leaves_a_kept_line_in_vain_leaves_its_idempotency_record(kept: Coun
 def test_the_next_one_for_whom_nothing_is_set_aside(kept: Counter) -> None:
     ann, bob, cem = (kept.join(name, units=units) for name, units in (("ann", 2), ("bob", 3), ("cem", 1)))
     wait_queue.signal(kept.context(), ann, 100)
-    assert wait_queue.call_up(kept.context(), KIND, FIRST, unsignalled=True) == bob
+    assert wait_queue.select_next(kept.context(), KIND, FIRST, unsignalled=True) == bob
     bob = wait_queue.signal(kept.context(), bob, 100)
-    assert wait_queue.call_up(kept.context(), KIND, FIRST, unsignalled=True) == cem
-    assert wait_queue.set_aside(kept.context(), KIND, FIRST) == 5
+    assert wait_queue.select_next(kept.context(), KIND, FIRST, unsignalled=True) == cem
+    assert wait_queue.reserved_units(kept.context(), KIND, FIRST) == 5
     wait_queue.leave(kept.context(), bob)  # not the first, and yet what was set aside for it is free
     assert kept.moved == [FIRST]
-    assert wait_queue.set_aside(kept.context(), KIND, FIRST) == 2
+    assert wait_queue.reserved_units(kept.context(), KIND, FIRST) == 2
     wait_queue.leave(kept.context(), cem)  # the first of those who wait, so that the next one may suffice with less
     assert kept.moved == [FIRST, FIRST]
 
@@ -389,12 +389,12 @@ def test_the_next_one_for_whom_nothing_is_set_aside(kept: Counter) -> None:
 def test_those_who_ask_for_more_than_there_can_be_are_cancelled_in_steps(kept: Counter) -> None:
     waiters = [kept.join(f"w{number}", units=units) for number, units in enumerate((3, 9, 2, 5, 4))]
     signalled = wait_queue.signal(kept.context(), waiters[1], 100)
-    assert wait_queue.asked(kept.context(), KIND, FIRST) == 14
+    assert wait_queue.requested_units(kept.context(), KIND, FIRST) == 14
     steps = [wait_queue.give_up_above(kept.context(), KIND, FIRST, 2, budget=2) for _ in range(2)]
     assert steps == [2, 1]
     assert kept.order() == [signalled.holder, "w2"]  # what is set aside is not taken away
     assert [_end(kept, waiter) for waiter in waiters[::4]] == [(CANCELLED, ""), (CANCELLED, "")]
-    assert wait_queue.asked(kept.context(), KIND, FIRST) == 2
+    assert wait_queue.requested_units(kept.context(), KIND, FIRST) == 2
     assert kept.moved == []
 
 
@@ -409,11 +409,11 @@ def test_what_was_set_aside_is_withdrawn_from_the_last_one_first_and_it_waits_on
         500,
         bob.place,
     )  # as it was, with the patience that it had
-    assert wait_queue.call_up(kept.context(), KIND, FIRST, unsignalled=True) == waits
-    assert wait_queue.set_aside(kept.context(), KIND, FIRST) == ann.units
+    assert wait_queue.select_next(kept.context(), KIND, FIRST, unsignalled=True) == waits
+    assert wait_queue.reserved_units(kept.context(), KIND, FIRST) == ann.units
     assert wait_queue.withdraw(kept.context(9_000), KIND, FIRST) is None  # its time was up
     assert _end(kept, ann) == (EXPIRED, "")
-    assert wait_queue.set_aside(kept.context(), KIND, FIRST) == 0
+    assert wait_queue.reserved_units(kept.context(), KIND, FIRST) == 0
 
 
 def test_a_request_that_stays_open_leaves_nothing_behind_in_a_kept_line_either(kept: Counter) -> None:

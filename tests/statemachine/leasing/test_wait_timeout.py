@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from runstate_statemachine.idempotency import state as idempotency
-from runstate_statemachine.idempotency.state import ANSWERS, KEPT_AT_LEAST_MS, KEPT_MS
+from runstate_statemachine.idempotency.state import RESPONSES, RETENTION_MIN_MS, RETENTION_MS
 from tests.statemachine.support.driver import Driver
 from tests.statemachine.support.result import Result
 
@@ -31,7 +31,7 @@ def wait(driver: Driver, contested: dict[str, Any], **more: Any) -> Result:
 
 def test_a_repeat_finds_the_place_as_long_as_it_stays(driver: Driver, contested: dict[str, Any]) -> None:
     place = wait(driver, contested)
-    driver.advance(2 * KEPT_MS)
+    driver.advance(2 * RETENTION_MS)
     again = wait(driver, contested)
     assert (again.status, again.replayed, again["waiterId"]) == (202, True, place["waiterId"])
 
@@ -42,7 +42,7 @@ def test_no_pressure_takes_the_answer_away_while_the_place_stays(
     place = wait(driver, contested)
     monkeypatch.setattr(idempotency, "BYTES_MAX", 1_200)
     for number in range(5):
-        driver.advance(KEPT_AT_LEAST_MS)
+        driver.advance(RETENTION_MIN_MS)
         assert driver.do("scopes.create", idempotency=(f"{number}", b"2" * 32)).status == 201
     again = wait(driver, contested)
     assert (again.status, again["waiterId"]) == (202, place["waiterId"])
@@ -54,6 +54,6 @@ def test_an_answer_of_a_place_that_nobody_comes_back_to_is_kept_no_longer_than_o
     ask = {"allowance_id": quota, "scope_id": driver.do("scopes.create")["id"], "units": 1, "ttl_seconds": 60}
     assert driver.do("allowances.wait", holder="ann", **ask).status == 201
     assert driver.do("allowances.wait", holder="bob", wait_ms=1, idempotency=BOB, **ask).status == 202
-    driver.advance(KEPT_MS)
+    driver.advance(RETENTION_MS)
     driver.settle_due()
-    assert not list(driver.first.store.rows(ANSWERS).all())
+    assert not list(driver.first.store.rows(RESPONSES).all())

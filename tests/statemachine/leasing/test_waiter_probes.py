@@ -22,7 +22,7 @@ class Queue:
         self.live: list[Result] = []
         self.target: dict[str, Any] = {"scope_id": driver.do("scopes.create")["id"], "holder": "h"}
         if form == "claim":
-            self.name, self.turn_ms = "claims.acquire", claims.TAKE_MS
+            self.name, self.turn_ms = "claims.acquire", claims.TAKE_TIMEOUT_MS
             self.target["key"] = "k"
         else:
             self.name, self.turn_ms = "permits.acquire", pools.SIGNAL_MS
@@ -107,7 +107,7 @@ def test_an_absent_waiter_blocks_no_newcomer_and_is_served_on_return(form: str, 
     queue.wait(queue.turn_ms)
     queue.held = queue.acquire()
     queue.release()
-    queue.wait(2 * claims.FORGOTTEN_MS)
+    queue.wait(2 * claims.RETENTION_MS)
     assert queue.take(skipped)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from runstate_statemachine.core.declarations import OPERATIONS
-from runstate_statemachine.membership.genesis import IMAGE_HERE
+from runstate_statemachine.membership.genesis import CHECKPOINT
 from runstate_statemachine.schema.log_entry import OPERATOR
 from tests.statemachine.support.driver import Driver
 
@@ -23,7 +23,7 @@ def test_a_second_genesis_changes_nothing(driver: Driver) -> None:
 
 def test_the_mark_for_an_image_changes_nothing_and_comes_from_the_cluster_alone(driver: Driver) -> None:
     before = driver.first.store.dump()
-    (marked,) = driver.apply([IMAGE_HERE])
+    (marked,) = driver.apply([CHECKPOINT])
     assert (marked.status, marked.body) == (200, {"index": driver.first.index})
     assert not OPERATIONS["cluster.image-here"].path  # nobody can call it
     assert driver.do("cluster.image-here", actor=OPERATOR).code == "UNAUTHENTICATED"

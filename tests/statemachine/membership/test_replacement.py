@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from runstate_statemachine.core.cluster_record import GENERATION_SHIFT, Awaited
+from runstate_statemachine.core.cluster_record import GENERATION_SHIFT, Learner
 from runstate_statemachine.core.context import INDEX_SHIFT
 from runstate_statemachine.core.declarations import OPERATIONS
-from runstate_statemachine.membership.replacement import list_node_operation, recover_operation
+from runstate_statemachine.membership.replacement import promote_operation, recover_operation
 from runstate_statemachine.schema.log_entry import OPERATOR
 from tests.statemachine.support.driver import Driver
 
@@ -20,7 +20,7 @@ def admit(driver: Driver, node_id: str, incarnation: int) -> tuple[int, object]:
 
 
 def listed(driver: Driver, node_id: str, incarnation: int) -> object:
-    (answer,) = driver.apply([list_node_operation(node_id, incarnation)])
+    (answer,) = driver.apply([promote_operation(node_id, incarnation)])
     return answer.body["counts"]
 
 
@@ -33,16 +33,16 @@ def audited(driver: Driver) -> list[str]:
 
 
 def test_the_old_disk_counts_no_more_before_the_new_one_does(driver: Driver) -> None:
-    assert OPERATIONS["cluster.admit-node"].front_fields == ("incarnation",)
+    assert OPERATIONS["cluster.admit-node"].server_fields == ("incarnation",)
     fresh = (1 << 63) - 1
     admitted = driver.do("cluster.admit-node", node_id="n2", incarnation=fresh)
     assert (admitted.status, admitted.body) == (200, {"nodeId": "n2", "incarnation": str(fresh), "counts": False})
     assert driver.first.members() == {"n1": 101, "n3": 103}
-    assert driver.first.awaited() == {"n2": Awaited(fresh, driver.first.index)}
+    assert driver.first.learners() == {"n2": Learner(fresh, driver.first.index)}
     assert driver.first.member_ids() == ["n1", "n2", "n3"]
     assert listed(driver, "n2", fresh) is True
     assert driver.first.members() == {"n1": 101, "n2": fresh, "n3": 103}
-    assert driver.first.awaited() == {}
+    assert driver.first.learners() == {}
     assert audited(driver) == ["cluster.admit-node"]
 
 
@@ -54,9 +54,9 @@ def test_admitting_what_counts_changes_nothing(driver: Driver) -> None:
 
 def test_admitting_it_again_changes_nothing(driver: Driver) -> None:
     assert admit(driver, "n2", 7) == (200, False)
-    since = driver.first.awaited()
+    since = driver.first.learners()
     assert admit(driver, "n2", 7) == (200, False)
-    assert driver.first.awaited() == since
+    assert driver.first.learners() == since
     assert audited(driver) == ["cluster.admit-node"]
 
 
@@ -129,7 +129,7 @@ def test_the_last_copy_is_a_new_cluster_of_one_that_awaits_the_others(driver: Dr
     assert driver.first.cluster_id == "cls_new"
     assert driver.first.members() == {"n2": 77}
     since = driver.first.index
-    assert driver.first.awaited() == {"n1": Awaited(0, since), "n3": Awaited(0, since)}
+    assert driver.first.learners() == {"n1": Learner(0, since), "n3": Learner(0, since)}
     assert listed(driver, "n3", 5) is True  # whichever disk it comes with
     assert listed(driver, "n1", 6) is True
     assert driver.first.members() == {"n1": 6, "n2": 77, "n3": 5}
@@ -151,7 +151,7 @@ def test_the_only_member_that_counts_is_not_taken_off(driver: Driver) -> None:
 def test_a_member_that_was_awaited_is_awaited_after_it_too(driver: Driver) -> None:
     admit(driver, "n3", 9)
     driver.apply([recover_operation("cls_new", "n2", 77)])
-    assert list(driver.first.awaited()) == ["n1", "n3"]
+    assert list(driver.first.learners()) == ["n1", "n3"]
 
 
 def test_no_generation_is_given_twice_over_a_recovery(driver: Driver) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from runstate_statemachine.core.cluster_record import GENERATIONS_A_SECOND, Awaited
+from runstate_statemachine.core.cluster_record import GENERATIONS_PER_SECOND, Learner
 from runstate_statemachine.leasing.leases import Lease
 from runstate_statemachine.membership.restore import Restore, restore_operation
 from runstate_statemachine.schema.log_entry import OPERATOR
@@ -43,7 +43,7 @@ def test_the_cluster_has_the_members_that_it_is_given(driver: Driver) -> None:
     since = driver.first.index
     assert driver.first.cluster_id == "cls_new"
     assert driver.first.members() == {"a": 77}
-    assert driver.first.awaited() == {"b": Awaited(0, since), "c": Awaited(0, since)}
+    assert driver.first.learners() == {"b": Learner(0, since), "c": Learner(0, since)}
 
 
 def test_nobody_goes_on_holding_a_key_and_the_next_in_line_gets_it(driver: Driver) -> None:
@@ -56,7 +56,7 @@ def test_nobody_goes_on_holding_a_key_and_the_next_in_line_gets_it(driver: Drive
     assert held(driver) == {}
     for call in ("renew", "release"):
         assert driver.do(f"claims.{call}", key="k", token=taken["token"]).code == "STALE_CLAIM"
-    floor = (driver.wall_ms + HOUR_MS) // 1000 * GENERATIONS_A_SECOND
+    floor = (driver.wall_ms + HOUR_MS) // 1000 * GENERATIONS_PER_SECOND
     for key in ("k", "never seen"):
         assert driver.do("claims.acquire", key=key, **owner)["generation"] > floor
 

@@ -116,11 +116,11 @@ def test_what_a_primitive_keeps_beside_the_runs_goes_too(driver: Driver) -> None
         asked.append((space_id, budget))
         return 0
 
-    cleanup_hooks.of_space("things", remove)
+    cleanup_hooks.register_space("things", remove)
     try:
         driver.do("spaces.delete", space_id=where["space"])
         driver.settle_due()
     finally:
-        del cleanup_hooks.IN_SPACES["things"]
+        del cleanup_hooks.SPACE_HOOKS["things"]
     assert {space for space, _ in asked} == {where["space"]}
     assert all(budget > 0 for _, budget in asked)

@@ -15,8 +15,8 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from runstate_statemachine.core import cleanup_hooks
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.runs import state as runs
-from runstate_statemachine.runs.state import SCOPES, TEARDOWNS
-from runstate_statemachine.schema.errors import DEADLINE_EXCEEDED, NOT_FOUND, SCOPE_CANCELLED, Refused
+from runstate_statemachine.runs.state import RUNS, TEARDOWNS
+from runstate_statemachine.schema.errors import DEADLINE_EXCEEDED, NOT_FOUND, SCOPE_CANCELLED, ApiError
 from runstate_statemachine.schema.types import time_text
 from runstate_statemachine.store.tables import Rows
 from tests.statemachine.support.driver import Driver
@@ -45,7 +45,7 @@ def refusal(driver: Driver, scope_id: str) -> str:
     """With which code the run refuses new work, "" if it takes some."""
     try:
         runs.require_active(view(driver), scope_id)
-    except Refused as refused:
+    except ApiError as refused:
         return refused.error.code
     return ""
 
@@ -63,7 +63,7 @@ def test_an_unknown_run_and_one_of_another_space_are_not_found(driver: Driver) -
     root = create(driver)
     assert refusal(driver, "scp_none") == NOT_FOUND.code
     other = View(driver.first.store, "spc_other", b"", 1, 0, 0)
-    with pytest.raises(Refused) as refused:
+    with pytest.raises(ApiError) as refused:
         runs.find(other, root)
     assert refused.value.error is NOT_FOUND
 
@@ -136,11 +136,11 @@ def test_what_ended_first_says_why_work_is_cancelled_whatever_ends_later(
 ) -> None:
     root = create(driver, deadline_ms=driver.wall_ms + 1000)
     child = create(driver, root, deadline_ms=driver.wall_ms + child_ms)
-    made = driver.first.store.rows(SCOPES)[child]
-    driver.write(SCOPES, msgspec.structs.replace(made, cancels_as="of the child", ends_as="COMPLETED"))
+    made = driver.first.store.rows(RUNS)[child]
+    driver.write(RUNS, msgspec.structs.replace(made, cancels_as="of the child", ends_as="COMPLETED"))
 
     def reasons() -> tuple[str | None, str]:
-        found = driver.first.store.rows(SCOPES)[child]
+        found = driver.first.store.rows(RUNS)[child]
         return runs.pending_reason(view(driver), found), state(driver, child)[1]
 
     monkeypatch.setattr("runstate_statemachine.machine.SWEPT_MAX", 0)
@@ -160,8 +160,8 @@ def test_a_run_that_ended_is_kept_for_longer_where_that_is_wanted(driver: Driver
     driver.do("scopes.cancel", scope_id=root)
     context = Context(driver.first.store, driver.space, b"", 0, 0, driver.wall_ms, position=0, entropy=b"")
     for days, kept in ((6, 7), (9, 9), (8, 9)):
-        runs.keep(context, driver.first.store.rows(SCOPES)[root], driver.wall_ms + days * DAY_MS)
-        assert driver.first.store.rows(SCOPES)[root].forget_at_ms == driver.wall_ms + kept * DAY_MS
+        runs.retain_until(context, driver.first.store.rows(RUNS)[root], driver.wall_ms + days * DAY_MS)
+        assert driver.first.store.rows(RUNS)[root].forget_at_ms == driver.wall_ms + kept * DAY_MS
 
 
 def test_lineage(driver: Driver) -> None:
@@ -196,9 +196,9 @@ def test_generations_go_on_from_the_highest_one_forgotten(driver: Driver) -> Non
     for generation in (7, 3):
         for machine in (driver.first, driver.second):
             context = Context(machine.store, driver.space, b"", machine.index, 0, 0, position=0, entropy=b"")
-            runs.forget_generation(context, root, generation)
-            runs.forget_generation(context, "scp_none", generation)
-            machine.store.settle()
+            runs.raise_generation_floor(context, root, generation)
+            runs.raise_generation_floor(context, "scp_none", generation)
+            machine.store.commit()
     driver.apply()
     assert runs.first_generation(runs.find(view(driver), root)) == 8
 
@@ -217,9 +217,11 @@ def tended(specimens: SimpleNamespace) -> Iterator[SimpleNamespace]:
             rows.put(Specimen(id=specimen.id, group=scope_id, rank=specimen.rank, runs=1))
         return min(len(waiting), budget)
 
-    cleanup_hooks.of_scope("specimens", end=mark, remove=cleanup_hooks.deleting(specimens.table, specimens.ranked))
+    cleanup_hooks.register_run(
+        "specimens", end=mark, remove=cleanup_hooks.delete_step(specimens.table, specimens.ranked)
+    )
     yield specimens
-    del cleanup_hooks.IN_SCOPES["specimens"]
+    del cleanup_hooks.RUN_HOOKS["specimens"]
 
 
 def fill(driver: Driver, table: object, scope_id: str, count: int) -> list[str]:
@@ -279,10 +281,10 @@ def test_runs_without_anything_in_them_count_as_well() -> None:
         driver.apply(advance_ms=1)
     assert len(paths) == 601 // runs.STEP_RECORDS + 1
     driver.advance(7 * DAY_MS)
-    left = [len(driver.first.store.rows(SCOPES))]
+    left = [len(driver.first.store.rows(RUNS))]
     while left[-1]:
         driver.apply(advance_ms=1)
-        left.append(len(driver.first.store.rows(SCOPES)))
+        left.append(len(driver.first.store.rows(RUNS)))
     assert [before - after for before, after in pairwise(left)] == [256, 256, 89]
 
 
@@ -311,7 +313,7 @@ def test_a_run_is_forgotten_a_week_after_its_end(tended: SimpleNamespace) -> Non
     driver.apply(advance_ms=7 * DAY_MS - 1)
     assert state(driver, below) == ("ACTIVE", "COMPLETED")
     driver.apply(advance_ms=1)
-    rows = driver.first.store.rows(SCOPES)
+    rows = driver.first.store.rows(RUNS)
     for _ in range(800 // runs.STEP_RECORDS):
         assert root in rows  # in steps, the deepest first
         driver.apply(advance_ms=1)

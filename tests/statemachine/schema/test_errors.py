@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from runstate_statemachine.schema import errors
-from runstate_statemachine.schema.errors import ERRORS, ErrorCode, Refused, Retry
+from runstate_statemachine.schema.errors import ERRORS, ApiError, ErrorCode, Retry
 
 STATUSES = {
     400: {"VALIDATION_FAILED"},
@@ -51,9 +51,9 @@ def test_what_is_over_a_rate_or_busy_may_be_tried_later() -> None:
 
 
 def test_a_refusal_carries_its_meaning_unless_told_more() -> None:
-    plain = Refused(errors.NOT_FOUND)
+    plain = ApiError(errors.NOT_FOUND)
     assert plain.message == str(plain) == errors.NOT_FOUND.meaning
     assert plain.details == {}
     assert plain.retry_after_ms is None
-    told = Refused(errors.CLAIM_HELD, "held", retry_after_ms=50, holder="w")
+    told = ApiError(errors.CLAIM_HELD, "held", retry_after_ms=50, holder="w")
     assert (told.message, told.retry_after_ms, told.details) == ("held", 50, {"holder": "w"})

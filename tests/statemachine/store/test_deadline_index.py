@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from runstate_statemachine.store.deadline_index import DueItems
+from runstate_statemachine.store.deadline_index import DeadlineIndex
 
 
-def drain(items: DueItems) -> list[tuple[int, str, str]]:
+def drain(items: DeadlineIndex) -> list[tuple[int, str, str]]:
     drained = []
     while (item := items.first()) is not None:
         drained.append(item)
@@ -20,7 +20,7 @@ def drain(items: DueItems) -> list[tuple[int, str, str]]:
 
 
 def test_oldest_first_then_by_kind_and_key() -> None:
-    items = DueItems()
+    items = DeadlineIndex()
     items.move("b", "1", None, 5)
     items.move("a", "2", None, 5)
     items.move("a", "1", None, 5)
@@ -29,14 +29,14 @@ def test_oldest_first_then_by_kind_and_key() -> None:
 
 
 def test_first_leaves_the_item_in_place() -> None:
-    items = DueItems()
+    items = DeadlineIndex()
     items.move("a", "1", None, 5)
     assert items.first() == items.first() == (5, "a", "1")
     assert len(items) == 1
 
 
 def test_a_moved_item_comes_up_at_its_new_time_only() -> None:
-    items = DueItems()
+    items = DeadlineIndex()
     items.move("a", "1", None, 5)
     items.move("a", "1", 5, 9)
     items.move("a", "2", None, 7)
@@ -44,7 +44,7 @@ def test_a_moved_item_comes_up_at_its_new_time_only() -> None:
 
 
 def test_an_item_moved_away_and_back_comes_up_once() -> None:
-    items = DueItems()
+    items = DeadlineIndex()
     for before_ms, after_ms in pairwise((None, 5, 9, 5)):
         items.move("a", "1", before_ms, after_ms)
     assert drain(items) == [(5, "a", "1")]
@@ -53,7 +53,7 @@ def test_an_item_moved_away_and_back_comes_up_once() -> None:
 
 @pytest.mark.parametrize("beside", [[], ["0"], ["0", "2"]])
 def test_what_is_not_there_is_removed_and_what_is_there_added_without_harm(beside: list[str]) -> None:
-    items = DueItems()
+    items = DeadlineIndex()
     for key in beside:
         items.move("a", key, None, 3)
     items.move("a", "1", 3, None)
@@ -64,7 +64,7 @@ def test_what_is_not_there_is_removed_and_what_is_there_added_without_harm(besid
 
 
 def test_dead_slots_do_not_pile_up() -> None:
-    items = DueItems()
+    items = DeadlineIndex()
     for before_ms, after_ms in pairwise((None, *range(10_000))):
         items.move("a", "1", before_ms, after_ms)
     assert len(items._heap) < 200
@@ -72,8 +72,8 @@ def test_dead_slots_do_not_pile_up() -> None:
 
 
 def test_what_is_put_off_costs_nothing_until_it_comes_up() -> None:
-    items, at = DueItems(), {"1": 5, "2": 7}
-    items.put_off("a", at.get)
+    items, at = DeadlineIndex(), {"1": 5, "2": 7}
+    items.postpone_lazily("a", at.get)
     for key, at_ms in at.items():
         items.move("a", key, None, at_ms)
     for later_ms in range(6, 1_000):
@@ -99,8 +99,8 @@ def test_what_is_put_off_costs_nothing_until_it_comes_up() -> None:
 
 def test_who_asks_what_is_due_by_now_pays_for_nothing_later() -> None:
     """However many leases were renewed: all of them at once would hold the loop for long."""
-    items, at = DueItems(), {}
-    items.put_off("a", at.__getitem__)
+    items, at = DeadlineIndex(), {}
+    items.postpone_lazily("a", at.__getitem__)
     for place in range(1, 1_001):
         at[str(place)] = 2_000
         items.move("a", str(place), None, place)
@@ -112,9 +112,9 @@ def test_who_asks_what_is_due_by_now_pays_for_nothing_later() -> None:
 @given(st.lists(st.tuples(st.sampled_from("ab"), st.sampled_from("1234"), st.none() | st.integers(0, 6))))
 def test_equals_a_sorted_dict(put_off: str, changes: list[tuple[str, str, int | None]]) -> None:
     """Whatever was put off, and however late the items are asked for."""
-    items, model = DueItems(), dict[tuple[str, str], int]()
+    items, model = DeadlineIndex(), dict[tuple[str, str], int]()
     for kind in put_off:
-        items.put_off(kind, lambda key, kind=kind: model[(kind, key)])  # type: ignore[misc]
+        items.postpone_lazily(kind, lambda key, kind=kind: model[(kind, key)])  # type: ignore[misc]
     for number, (kind, key, at_ms) in enumerate(changes):
         before_ms = model.pop((kind, key), None)
         if at_ms is not None:

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from runstate_statemachine.schema.types import Record
-from runstate_statemachine.store.dispatch_index import ShelfIndex, Shelved, Spot
+from runstate_statemachine.store.dispatch_index import Dispatch, DispatchIndex, Placement
 from tests.tiers import seeds
 
 PLACES = ("mine", "below", "root")
@@ -25,16 +25,16 @@ class Thing(Record, frozen=True):
     high: int
 
 
-def _spot(thing: Thing) -> Spot | None:
+def _spot(thing: Thing) -> Placement | None:
     return None if thing.out else (PLACES[: thing.high], thing.wants)
 
 
-def _kind(thing: Thing) -> Spot | None:
+def _kind(thing: Thing) -> Placement | None:
     return (PLACES[-1:], thing.wants) if thing.line else None
 
 
-DECLARED: Shelved[Thing] = Shelved(
-    line=lambda t: t.line or None, order=lambda t: (t.order, t.key), spot=_spot, kind=_kind
+DECLARED: Dispatch[Thing] = Dispatch(
+    lane=lambda t: t.line or None, order=lambda t: (t.order, t.key), placement=_spot, kind=_kind
 )
 
 
@@ -66,11 +66,11 @@ class Model:
         return sum(thing.wants == wants for thing in counted)
 
 
-def _answers(index: ShelfIndex, place: str) -> list[Any]:
+def _answers(index: DispatchIndex, place: str) -> list[Any]:
     """What is at a place by the index: of each shelf what is wanted, its first ones and how many would be there."""
     return [
-        (order, wants, list(index.firsts(place, wants)), index.lines(place, wants), index.count(place, wants))
-        for order, wants in index.shelves(place)
+        (order, wants, list(index.heads(place, wants)), index.lane_count(place, wants), index.count(place, wants))
+        for order, wants in index.buckets(place)
     ]
 
 
@@ -100,8 +100,8 @@ def _changed(random: Random, key: str, strict: bool) -> Thing | None:
     return Thing(key, line, random.randrange(5), wants, out, high)
 
 
-def _follow(index: ShelfIndex, key: str, old: Thing | None, new: Thing | None) -> None:
-    step = index.come if old is None else index.leave if new is None else index.move
+def _follow(index: DispatchIndex, key: str, old: Thing | None, new: Thing | None) -> None:
+    step = index.on_insert if old is None else index.on_delete if new is None else index.on_update
     if old is not None or new is not None:
         step(key, old, new)
 
@@ -109,7 +109,7 @@ def _follow(index: ShelfIndex, key: str, old: Thing | None, new: Thing | None) -
 @pytest.mark.parametrize("strict", [True, False])
 @seeds(range(40), fast=4)
 def test_it_answers_as_one_who_sorts_everything_anew(seed: int, strict: bool) -> None:
-    random, model, index = Random(seed), Model(), ShelfIndex(DECLARED)
+    random, model, index = Random(seed), Model(), DispatchIndex(DECLARED)
     for _ in range(400):
         key = f"k{random.randrange(24):02}"
         old, new = model.things.get(key), _changed(random, key, strict)
@@ -127,7 +127,7 @@ def test_it_answers_as_one_who_sorts_everything_anew(seed: int, strict: bool) ->
 
 
 def test_nothing_is_left_of_what_is_gone() -> None:
-    random, things, index = Random(1), {}, ShelfIndex(DECLARED)
+    random, things, index = Random(1), {}, DispatchIndex(DECLARED)
     for _ in range(500):
         key = f"k{random.randrange(24)}"
         new = _changed(random, key, strict=True)
@@ -135,27 +135,27 @@ def test_nothing_is_left_of_what_is_gone() -> None:
         things[key] = new
     for key, thing in things.items():
         _follow(index, key, thing, None)
-    left = (index._lines, index._shelves, index._racks, index._counts, index._kinds)
+    left = (index._lanes, index._buckets, index._bucket_order, index._counts, index._kinds)
     assert left == ({}, {}, {}, {}, {})
 
 
 def test_one_that_is_out_keeps_its_whole_line_back() -> None:
-    index = ShelfIndex(DECLARED)
+    index = DispatchIndex(DECLARED)
     first, second = Thing("1", "a", 1, "w", True, 1), Thing("2", "a", 2, "w", False, 1)
     _follow(index, "1", None, first)
     _follow(index, "2", None, second)
-    assert list(index.shelves("mine")) == []
+    assert list(index.buckets("mine")) == []
     _follow(index, "1", first, None)
-    assert list(index.firsts("mine", "w")) == [((2, "2"), "2")]
+    assert list(index.heads("mine", "w")) == [((2, "2"), "2")]
 
 
 def test_a_defect_in_a_declared_function_changes_nothing() -> None:
-    def spot(thing: Thing) -> Spot | None:
+    def spot(thing: Thing) -> Placement | None:
         if thing.wants == "broken":
             raise ValueError(thing)
         return _spot(thing)
 
-    index = ShelfIndex(Shelved(line=DECLARED.line, order=DECLARED.order, spot=spot, kind=_kind))
+    index = DispatchIndex(Dispatch(lane=DECLARED.lane, order=DECLARED.order, placement=spot, kind=_kind))
     thing = Thing("1", "a", 1, "w", False, 3)
     _follow(index, "1", None, thing)
     before = _answers(index, "root"), index.kinds("root")

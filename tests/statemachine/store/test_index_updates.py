@@ -6,31 +6,31 @@ from itertools import product
 
 import pytest
 
-from runstate_statemachine.store.index_updates import Follower, Steps
+from runstate_statemachine.store.index_updates import TableObserver, UpdateSteps
 
 STATES = (None, "a", "b", "c")
 FOLLOWED = ("a", "b")
 
 
-class Witness(Follower):
+class Witness(TableObserver):
     """Notes which step it was asked to take."""
 
     def __init__(self) -> None:
         self.asked: list[str] = []
 
-    def come(self, key: str, old: object, new: object) -> None:
+    def on_insert(self, key: str, old: object, new: object) -> None:
         self.asked.append("come")
 
-    def leave(self, key: str, old: object, new: object) -> None:
+    def on_delete(self, key: str, old: object, new: object) -> None:
         self.asked.append("leave")
 
-    def move(self, key: str, old: object, new: object) -> None:
+    def on_update(self, key: str, old: object, new: object) -> None:
         self.asked.append("move")
 
 
 def asked(change: tuple[str | None, str | None], states: tuple[str, ...], fixed: bool) -> list[str]:
     witness = Witness()
-    for step in Steps([(witness, states, fixed)])[change]:
+    for step in UpdateSteps([(witness, states, fixed)])[change]:
         step("key", None, None)
     return witness.asked
 
@@ -53,6 +53,6 @@ def test_a_follower_of_all_states_sees_every_record_come_and_go() -> None:
 
 @pytest.mark.parametrize("change", [*product(STATES, STATES)][1:])
 def test_the_way_back_is_of_the_same_followers_in_the_same_order(change: tuple[str | None, str | None]) -> None:
-    steps = Steps([(Witness(), (), False), (Witness(), FOLLOWED, False), (Witness(), ("c",), True)])
+    steps = UpdateSteps([(Witness(), (), False), (Witness(), FOLLOWED, False), (Witness(), ("c",), True)])
     there, back = steps[change], steps[change[::-1]]
     assert [step.__self__ for step in there] == [step.__self__ for step in back]  # type: ignore[attr-defined]

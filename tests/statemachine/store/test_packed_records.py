@@ -66,7 +66,7 @@ def test_only_what_is_settled_is_packed_and_nobody_sees_it() -> None:
     packing = Packing(Outer, settled=lambda outer: outer.count == 0)
     records = PackedRecords(packing)
     alive, over = FULL, msgspec.structs.replace(FULL, id="b", count=0)
-    records["a"], records["b"] = packing.kept(alive), packing.kept(over)
+    records["a"], records["b"] = packing.stored_form(alive), packing.stored_form(over)
     assert [type(kept) for kept in dict.values(records)] == [Outer, bytes]
     assert records["a"] is records.get("a") is alive
     assert records["b"] == records.get("b") == over

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from runstate_statemachine.schema.errors import VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
 from runstate_statemachine.store.pagination import EXAMINED_MAX, decode_cursor, encode_cursor, page
 from runstate_statemachine.store.tables import Store
 from tests.statemachine.support.specimens import Specimen
@@ -84,14 +84,14 @@ def test_an_empty_group_has_one_empty_page(rows: Any, specimens: SimpleNamespace
      encode_cursor(None), encode_cursor(msgspec.Raw(b"\x81\x91" * 350 + b"\x01"))],
 )  # fmt: skip
 def test_a_cursor_that_no_page_gave_is_refused(rows: Any, specimens: SimpleNamespace, cursor: str) -> None:
-    with pytest.raises(Refused) as refused:
+    with pytest.raises(ApiError) as refused:
         page(rows, specimens.ranked, "g", 5, cursor)
     assert refused.value.error is VALIDATION_FAILED
 
 
 @given(st.text(max_size=40) | st.binary(max_size=20).map(lambda data: encode_cursor(msgspec.Raw(data))))
 def test_reading_any_text_as_a_cursor_ends_in_an_answer(cursor: str) -> None:
-    with suppress(Refused):
+    with suppress(ApiError):
         decode_cursor(cursor)
 
 

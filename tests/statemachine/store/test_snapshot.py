@@ -11,16 +11,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from runstate_statemachine.idempotency.state import ANSWERS, OLDEST, Answered
+from runstate_statemachine.idempotency.state import OLDEST, RESPONSES, StoredResponse
 from runstate_statemachine.machine import Machine
 from runstate_statemachine.schema.log_entry import decode_entry
 from runstate_statemachine.store.snapshot import (
     DROPPED_AT_ONCE,
-    Content,
-    Frozen,
-    ImageStateError,
+    ContentDigest,
+    FrozenState,
     Loader,
-    Values,
+    SnapshotStateError,
+    SnapshotValues,
     check_values,
     content_of,
     drop,
@@ -28,7 +28,7 @@ from runstate_statemachine.store.snapshot import (
     record_hash,
     record_name,
 )
-from runstate_statemachine.store.sorted_deque import RisingList
+from runstate_statemachine.store.sorted_deque import SortedDeque
 from runstate_statemachine.store.tables import Store, encode_record
 from tests.statemachine.invariants.test_properties import happen
 from tests.statemachine.support.driver import Driver
@@ -42,10 +42,10 @@ class Image:
 
     def __init__(self) -> None:
         self.records: dict[bytes, bytes] = {}
-        self.content = Content()
-        self.values: Values | None = None
+        self.content = ContentDigest()
+        self.values: SnapshotValues | None = None
 
-    def write(self, frozen: Frozen) -> None:
+    def write(self, frozen: FrozenState) -> None:
         for (table, key), record in frozen.dirty.items():
             name = record_name(table, key)
             old = self.records.pop(name, None)
@@ -171,7 +171,7 @@ def test_names_of_usual_keys_sort_as_the_keys_do() -> None:
 
 @given(st.lists(st.binary(min_size=1, max_size=4), max_size=12, unique=True), st.randoms())
 def test_a_digest_depends_on_the_records_and_not_on_the_way_to_them(names: list[bytes], rng: random.Random) -> None:
-    straight, winding = Content(), Content()
+    straight, winding = ContentDigest(), ContentDigest()
     hashes = [record_hash(name, b"data") for name in names]
     for hashed in hashes:
         straight.add(hashed)
@@ -179,7 +179,7 @@ def test_a_digest_depends_on_the_records_and_not_on_the_way_to_them(names: list[
     for hashed in hashes:
         winding.add(hashed)
         winding.add(record_hash(b"passing", hashed))
-        winding = Content(winding.digest, winding.records)
+        winding = ContentDigest(winding.digest, winding.records)
         winding.remove(record_hash(b"passing", hashed))
     assert (straight.digest, straight.records) == (winding.digest, winding.records) or not names
     assert winding.records == len(names)
@@ -204,7 +204,7 @@ def test_a_digest_tells_a_record_from_one_of_another_name_or_content() -> None:
     ],
 )
 def test_what_is_no_record_is_refused(specimens: SimpleNamespace, name: bytes, data: bytes) -> None:
-    with pytest.raises(ImageStateError, match="is none of this build"):
+    with pytest.raises(SnapshotStateError, match="is none of this build"):
         Loader().add(name, data)
 
 
@@ -212,24 +212,24 @@ def test_a_record_that_is_there_twice_is_refused(specimens: SimpleNamespace) -> 
     loader = Loader()
     loader.add(record_name("specimens", "a"), encode_record(Specimen(id="a")))
     loader.add(record_name("specimens", "a"), encode_record(Specimen(id="a")))
-    with pytest.raises(ImageStateError, match="twice"):
+    with pytest.raises(SnapshotStateError, match="twice"):
         deque(loader.finish(), 0)
 
 
 def test_what_comes_in_another_order_than_it_is_listed_in_moves_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     """As the answers of a quarter of an hour do, by the hundred thousand: their names have a key that clients draw."""
     loader, draw = Loader(), random.Random(1)
-    answers = [Answered("spc", f"{draw.getrandbits(64):x}", b"", 201, b"{}", at, 0, at) for at in range(2_000)]
+    answers = [StoredResponse("spc", f"{draw.getrandbits(64):x}", b"", 201, b"{}", at, 0, at) for at in range(2_000)]
     moved: list[object] = []
     with monkeypatch.context() as patched:
-        patched.setattr(RisingList, "add", lambda _, value: moved.append(value))
+        patched.setattr(SortedDeque, "add", lambda _, value: moved.append(value))
         for answered in sorted(answers, key=lambda answered: answered.key):
             loader.add(record_name("idempotency", (answered.space, answered.key)), encode_record(answered))
         deque(loader.finish(), 0)
     store = loader.store
     assert not moved
-    assert list(store.rows(ANSWERS).ordered(OLDEST, 0)) == answers
-    assert isinstance(store.rows(ANSWERS)._ordered(OLDEST).groups[0], RisingList)
+    assert list(store.rows(RESPONSES).ordered(OLDEST, 0)) == answers
+    assert isinstance(store.rows(RESPONSES)._ordered(OLDEST).groups[0], SortedDeque)
 
 
 @pytest.mark.parametrize("changed", [{"format": 2}, {"format": 0}, {"feature_level": 3}])
@@ -237,7 +237,7 @@ def test_values_of_another_release_are_refused(changed: dict[str, int]) -> None:
     fine = Driver().first.freeze().values
     check_values(fine)
     check_values(Machine().freeze().values)
-    with pytest.raises(ImageStateError, match="start a newer build"):
+    with pytest.raises(SnapshotStateError, match="start a newer build"):
         check_values(msgspec.structs.replace(fine, **changed))
 
 
@@ -254,7 +254,7 @@ def test_a_store_is_dropped_in_steps(specimens: SimpleNamespace) -> None:
     for number in range(count):
         name = f"s{number}"
         store.rows(specimens.table).put(Specimen(id=name, alias=name, group="one", rank=number, lease_at_ms=number))
-    store.settle()
+    store.commit()
     steps, before = 0, len(store.rows(specimens.table)._records)
     for _ in drop(store):
         steps += 1

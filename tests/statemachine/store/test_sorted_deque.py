@@ -10,11 +10,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from runstate_statemachine.store import sorted_deque
-from runstate_statemachine.store.sorted_deque import FORWARD, SLACK, RisingList
+from runstate_statemachine.store.sorted_deque import FORWARD, SLACK, SortedDeque
 
 
 def test_values_come_in_order_from_any_place() -> None:
-    values = RisingList()
+    values = SortedDeque()
     for value in (3, 5, 4, 9):
         values.add(value)
     assert list(values) == [3, 4, 5, 9]
@@ -28,14 +28,14 @@ def test_reading_from_a_place_on_does_not_walk_past_all_before() -> None:
         def __iter__(self) -> Iterator[int]:
             raise AssertionError("from the begin on")
 
-    values = RisingList()
+    values = SortedDeque()
     values._values = Values(range(10))
     assert list(values.islice(8)) == [8, 9]
 
 
 @pytest.mark.parametrize("gone", [(), (3,), (9,), (3, 4, 5, 9)])
 def test_a_value_that_is_not_there_is_not_removed(gone: tuple[int, ...]) -> None:
-    values = RisingList()
+    values = SortedDeque()
     for value in (3, 4, 5, 9):
         values.add(value)
     for value in gone:
@@ -47,7 +47,7 @@ def test_a_value_that_is_not_there_is_not_removed(gone: tuple[int, ...]) -> None
 
 
 def test_places_in_front_are_given_back() -> None:
-    values = RisingList()
+    values = SortedDeque()
     for value in range(20 * SLACK):
         values.add(value)
         if value >= SLACK:
@@ -70,7 +70,7 @@ def test_one_that_stays_in_front_is_no_burden_to_all_behind_it() -> None:
             self.moved += len(self) - int(place)
             super().insert(place, value)
 
-    values = RisingList()
+    values = SortedDeque()
     values._values = kept = Values(range(2 * SLACK))
     for value in range(1, SLACK):
         values.remove(value)
@@ -89,7 +89,7 @@ def test_equals_a_sorted_list(forward: int, steps: list[tuple[bool, int]]) -> No
 
 
 def _compare(steps: list[tuple[bool, int]]) -> None:
-    values, expected = RisingList(), set[int]()
+    values, expected = SortedDeque(), set[int]()
     for add, value in steps:
         if add and value not in expected:
             values.add(value)
@@ -103,6 +103,6 @@ def _compare(steps: list[tuple[bool, int]]) -> None:
 
 
 def test_a_value_is_there_once_and_who_adds_it_is_told() -> None:
-    values = RisingList([1, 2, 4])
+    values = SortedDeque([1, 2, 4])
     assert [values.add(value) for value in (4, 2, 3, 5, 0)] == [False, False, True, True, True]
     assert list(values) == [0, 1, 2, 3, 4, 5]

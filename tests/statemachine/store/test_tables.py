@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from runstate_statemachine.store.tables import Due, Store, Table, Tally
+from runstate_statemachine.store.tables import Due, Store, Sum, Table
 from tests.statemachine.support.specimens import Specimen, declared
 from tests.statemachine.support.state import counted, derived, differences, rebuilt, snapshot
 
@@ -46,8 +46,8 @@ def test_reads_what_was_put(store: Store, specimens: SimpleNamespace) -> None:
     assert rows.count(specimens.ranked, "g", after=(2,)) == 1
     assert rows.count(specimens.ranked, "g", after=(9,)) == 0
     assert rows.count(specimens.ranked, "none", after=(9,)) == 0
-    assert rows.tally(specimens.total, "g") == 12
-    assert rows.tally(specimens.total, "none") == 0
+    assert rows.total(specimens.total, "g") == 12
+    assert rows.total(specimens.total, "none") == 0
 
 
 def test_backwards_is_the_same_from_the_other_end(store: Store, specimens: SimpleNamespace) -> None:
@@ -72,20 +72,20 @@ def test_a_sum_of_nothing_takes_part_like_any_other(store: Store, specimens: Sim
     rows = store.rows(specimens.table)
     rows.put(Specimen(id="a", group="g", amount=0))
     rows.put(Specimen(id="a", group="g", amount=3))
-    assert rows.tally(specimens.total, "g") == 3
+    assert rows.total(specimens.total, "g") == 3
     rows.put(Specimen(id="a", group="g", amount=0))
     rows.delete("a")
-    assert rows.tally(specimens.total, "g") == 0
+    assert rows.total(specimens.total, "g") == 0
 
 
 @pytest.mark.usefixtures("specimens")
 def test_a_tally_counts_records_unless_told_what_to_add_up() -> None:
-    by_group: Tally[Specimen] = Tally(group=lambda s: s.group)
+    by_group: Sum[Specimen] = Sum(group=lambda s: s.group)
     table = Table("counted-specimens", Specimen, key=lambda s: s.id, indexes=(by_group,))
     rows = Store().rows(table)
     for number in range(3):
         rows.put(Specimen(id=f"s{number}", group="g", amount=9))
-    assert rows.tally(by_group, "g") == 3
+    assert rows.total(by_group, "g") == 3
 
 
 @pytest.mark.usefixtures("specimens")
@@ -146,8 +146,8 @@ def test_settle_names_each_touched_topic_once_in_order(store: Store, specimens: 
     fill(store, specimens.table)
     store.rows(specimens.table).delete("b")
     store.rows(specimens.table).put(Specimen(id="c", rank=1))
-    assert store.settle() == [("specimens", "a"), ("specimens", "b"), ("specimens", "c")]
-    assert store.settle() == []
+    assert store.commit() == [("specimens", "a"), ("specimens", "b"), ("specimens", "c")]
+    assert store.commit() == []
 
 
 def test_sums_of_a_space_follow_its_records(store: Store, specimens: SimpleNamespace) -> None:
@@ -209,7 +209,7 @@ def test_anything_through_the_door_keeps_all_in_step(steps: list[Specimen | str]
                         rows.put(step)
                     case "mark" | "settle":
                         if step == "settle":
-                            store.settle()
+                            store.commit()
                         mark, kept = len(store.changes), snapshot(store)
                     case "undo":
                         store.undo(mark, 0)

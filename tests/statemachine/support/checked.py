@@ -6,7 +6,7 @@ import msgspec
 
 from runstate_statemachine.core.declarations import OPERATIONS
 from runstate_statemachine.machine import Machine, Outcome
-from runstate_statemachine.schema.errors import Refused
+from runstate_statemachine.schema.errors import ApiError
 from runstate_statemachine.schema.log_entry import Command, decode_operation
 from tests.statemachine.support.conformance import conforms
 from tests.statemachine.support.state import differences, snapshot
@@ -22,10 +22,10 @@ class CheckedMachine(Machine):
         super().__init__()
         self.checked = checked
         self.met: list[Exception] = []
-        self.on_defect = self.met.append
+        self.on_internal_error = self.met.append
 
     def _run(self, index: int, position: int, data: bytes, entropy: bytes) -> Outcome:
-        mark, told = len(self.store.changes), len(self.store.told)
+        mark, told = len(self.store.changes), len(self.store.events)
         before = snapshot(self.store) if self.checked else None
         command = decode_operation(data)
         found, offered = self._found(command), self._offered(command)
@@ -38,7 +38,7 @@ class CheckedMachine(Machine):
             assert len(self.store.changes) == mark, f"{outcome.code} left changes: {self.store.changes[mark:]}"
             if before is not None:
                 assert not (left := differences(before, snapshot(self.store))), (outcome.body, left)
-        events = [event[1] for _, event in self.store.told[told:]]
+        events = [event[1] for _, event in self.store.events[told:]]
         conforms(OPERATIONS[command.name], outcome, events)
         return outcome
 
@@ -50,7 +50,7 @@ class CheckedMachine(Machine):
         try:
             request = msgspec.json.decode(command.arguments, type=declared.request)
             found = self.look_up(command.name, request, command.space, command.actor)
-        except (Refused, msgspec.ValidationError, msgspec.DecodeError):
+        except (ApiError, msgspec.ValidationError, msgspec.DecodeError):
             return None
         return None if found is None else msgspec.json.encode(found)
 
@@ -62,7 +62,7 @@ class CheckedMachine(Machine):
         try:
             request = msgspec.json.decode(command.arguments, type=declared.request)
             offer = self.offer(command.name, request, command.space, command.actor)
-        except (Refused, msgspec.ValidationError, msgspec.DecodeError):
+        except (ApiError, msgspec.ValidationError, msgspec.DecodeError):
             return None
         assert all(often > 0 for _, often in offer.shared), "a crowd would wait for what is there"
         return offer.count > 0

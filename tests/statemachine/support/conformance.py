@@ -15,7 +15,7 @@ import msgspec
 from runstate_statemachine.core.declarations import Access, Operation, Query
 from runstate_statemachine.machine import Outcome
 from runstate_statemachine.schema.errors import ERRORS
-from runstate_statemachine.schema.types import InLine
+from runstate_statemachine.schema.types import WaitingResponse
 
 ANY_CALL = {"VALIDATION_FAILED", "UNAVAILABLE", "INTERNAL", "UNAUTHENTICATED", "FORBIDDEN"}
 IN_SPACE = {"SPACE_SUSPENDED"}
@@ -54,7 +54,7 @@ def conforms(declared: Operation | Query, outcome: Outcome, events: Sequence[str
         assert not outcome.body
     else:
         assert outcome.status in (200, 201, 202), outcome
-        _decode_strictly(outcome.body, in_line(declared) if outcome.status == 202 else declared.answer)
+        _decode_strictly(outcome.body, in_line(declared) if outcome.status == 202 else declared.response)
     if isinstance(declared, Operation):
         undeclared = set(events) - set(declared.events) - ANY_CHANGE
         assert not undeclared, f"{declared.name} emitted {undeclared}, which it does not declare"
@@ -66,7 +66,7 @@ def allowed_codes(declared: Operation | Query) -> set[str]:
     if declared.access is not Access.OPERATOR:
         allowed |= IN_SPACE
     if isinstance(declared, Operation):
-        allowed |= set() if declared.repeatable else KEYED
+        allowed |= set() if declared.idempotent else KEYED
         allowed |= set() if declared.urgent else NEW_WORK
         allowed |= PLANNED if declared.access is Access.SPACE and not declared.urgent else set()
     return allowed
@@ -76,7 +76,7 @@ def in_line(declared: Operation | Query) -> type:
     """The type of the answer to a caller that stands in a line now."""
     assert isinstance(declared, Operation)
     returned = get_type_hints(declared.apply)["return"]
-    (found,) = [one for one in get_args(returned) if isinstance(one, type) and issubclass(one, InLine)]
+    (found,) = [one for one in get_args(returned) if isinstance(one, type) and issubclass(one, WaitingResponse)]
     return found
 
 

@@ -16,8 +16,8 @@ from typing import Any
 import msgspec
 
 from runstate_statemachine.core.declarations import OPERATIONS, QUERIES, Access
-from runstate_statemachine.machine import Applied, Machine, Outcome, refusal
-from runstate_statemachine.schema.errors import VALIDATION_FAILED, Refused
+from runstate_statemachine.machine import ApplyResult, Machine, Outcome, error_outcome
+from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
 from runstate_statemachine.schema.log_entry import (
     OPERATOR,
     SYSTEM,
@@ -53,7 +53,7 @@ class Driver:
         self.reload_every = reload_every
         self.checked = checked
         self.log: list[tuple[int, bytes]] = []
-        self.applied = Applied([], [])
+        self.applied = ApplyResult([], [])
         self.lease_ms = 0
         self.wall_ms = WALL_START_MS
         self.space = ""
@@ -209,15 +209,15 @@ class Driver:
         """Put a record into both replicas past every operation."""
         for machine in (self.first, self.second):
             machine.store.rows(table).put(record)
-            machine.store.settle()
+            machine.store.commit()
 
     @contextmanager
     def expecting_defects(self) -> Iterator[list[Exception]]:
         """Let operations and due items have defects meanwhile; gives those that the first replica met."""
         expected: list[Exception] = []
-        self.first.on_defect = expected.append
+        self.first.on_internal_error = expected.append
         yield expected
-        self.first.on_defect = self.first.met.append
+        self.first.on_internal_error = self.first.met.append
 
     # ------------------------------------------------------------------ within
 
@@ -272,11 +272,11 @@ def _answer(machine: Machine, name: str, space: str, actor: bytes, data: bytes) 
         try:
             request = msgspec.json.decode(data, type=declared.request)
         except (msgspec.ValidationError, msgspec.DecodeError) as error:
-            raise Refused(VALIDATION_FAILED, str(error)) from error
-        answer = machine.answer(name, request, space, actor)
+            raise ApiError(VALIDATION_FAILED, str(error)) from error
+        answer = machine.query(name, request, space, actor)
         outcome = Outcome(200, "", msgspec.json.encode(answer), machine.index, 0)
-    except Refused as refused:
-        outcome = refusal(refused, machine.index, 0)
+    except ApiError as refused:
+        outcome = error_outcome(refused, machine.index, 0)
     assert not machine.store.changes, f"{name} changed something"
     conforms(declared, outcome)
     return outcome

@@ -13,7 +13,7 @@ import msgspec
 
 from runstate_statemachine.core.declarations import OPERATIONS
 from runstate_statemachine.machine import Machine
-from runstate_statemachine.schema.errors import SCOPE_CANCELLED, Refused
+from runstate_statemachine.schema.errors import SCOPE_CANCELLED, ApiError
 from runstate_statemachine.schema.log_entry import decode_operation
 from runstate_statemachine.store.tables import Topic
 from tests.statemachine.support.result import Result
@@ -42,7 +42,7 @@ class Parked:
         for waiting in self._waiting:
             try:
                 offer = machine.offer(*waiting)
-            except Refused:
+            except ApiError:
                 continue
             if not offer.count:
                 left.append(waiting)
@@ -58,7 +58,7 @@ class Parked:
         for waiting, (topics, again_at_ms) in zip(self._waiting, self._offered, strict=True):
             try:
                 something = machine.offer(*waiting).count > 0
-            except Refused as refused:  # a key or a space that is closed meanwhile is the door's to know
+            except ApiError as refused:  # a key or a space that is closed meanwhile is the door's to know
                 something = refused.error is SCOPE_CANCELLED
             timed = again_at_ms is not None and again_at_ms <= machine.wall_now_ms
             assert not something or timed or topics.intersection(touched), f"{waiting} was not woken"

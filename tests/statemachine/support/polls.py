@@ -12,7 +12,7 @@ import msgspec
 
 from runstate_statemachine.core.declarations import QUERIES
 from runstate_statemachine.machine import Machine
-from runstate_statemachine.schema.errors import Refused
+from runstate_statemachine.schema.errors import ApiError
 from runstate_statemachine.store.tables import Topic
 
 
@@ -29,7 +29,7 @@ class Polls:
         if declared.settled is None or actor is None:
             return
         request = msgspec.json.decode(raw, type=declared.request)
-        answer = machine.answer(name, request, space, actor)
+        answer = machine.query(name, request, space, actor)
         if not declared.settled(answer):
             request = request if declared.again is None else declared.again(request, answer)
             self._waiting = [*self._waiting[-5:], (name, request, space, actor)]
@@ -48,8 +48,8 @@ class Polls:
         for waiting, topics in zip(self._waiting, self._topics, strict=True):
             name, request, space, actor = waiting
             try:
-                answer = machine.answer(name, request, space, actor)
-            except Refused:
+                answer = machine.query(name, request, space, actor)
+            except ApiError:
                 continue
             settled = QUERIES[name].settled
             assert settled is not None

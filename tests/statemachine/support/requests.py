@@ -179,7 +179,7 @@ class Asking:
     def arguments(self, declared: Operation | Query) -> bytes:
         """The arguments of one call, as JSON."""
         random = self._random
-        by_node = declared.front_fields if isinstance(declared, Operation) else ()
+        by_node = declared.server_fields if isinstance(declared, Operation) else ()
         if not by_node and not random.randrange(40):
             return random.choice(BROKEN)
         remembered = self._fitting(declared)

@@ -12,9 +12,9 @@ from typing import Any
 
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import EVENT_TYPES, OPERATIONS, QUERIES, event_types, operation, query
-from runstate_statemachine.schema.errors import CONFLICT, Refused
-from runstate_statemachine.schema.types import UNSET, Answer, Record, Request, UnsetType
-from runstate_statemachine.store.tables import DUE_KINDS, TABLES, Due, Ordered, Table, Tally, Unique
+from runstate_statemachine.schema.errors import CONFLICT, ApiError
+from runstate_statemachine.schema.types import UNSET, Record, Request, Response, UnsetType
+from runstate_statemachine.store.tables import DUE_KINDS, TABLES, Due, Ordered, Sum, Table, Unique
 
 
 class Specimen(Record, frozen=True):
@@ -50,7 +50,7 @@ class Remove(Request, frozen=True):
     id: str
 
 
-class Done(Answer, frozen=True):
+class Done(Response, frozen=True):
     id: str
     token: str
     note: str | UnsetType = UNSET
@@ -90,7 +90,7 @@ def declared() -> Iterator[SimpleNamespace]:
 def _declare() -> SimpleNamespace:
     alias: Unique[Specimen] = Unique(by=lambda s: s.alias)
     ranked: Ordered[Specimen] = Ordered(group=lambda s: s.group, order=lambda s: (s.rank, s.id))
-    total: Tally[Specimen] = Tally(group=lambda s: s.group, amount=lambda s: s.amount)
+    total: Sum[Specimen] = Sum(group=lambda s: s.group, amount=lambda s: s.amount)
     table = Table(
         "specimens",
         Specimen,
@@ -125,7 +125,7 @@ def _declare() -> SimpleNamespace:
         rows.put(record)
         context.emit("specimen.put", ("specimen", request.id))
         if request.fault == "refused":
-            raise Refused(CONFLICT, "refused on demand, after a change", id=request.id)
+            raise ApiError(CONFLICT, "refused on demand, after a change", id=request.id)
         if request.fault:
             raise FAULTS[request.fault]
         return Done(id=request.id, token=context.token(request.id, 1))

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from runstate_statemachine.store.deadline_index import DueItems
-from runstate_statemachine.store.dispatch_index import ShelfIndex
+from runstate_statemachine.store.deadline_index import DeadlineIndex
+from runstate_statemachine.store.dispatch_index import DispatchIndex
 from runstate_statemachine.store.indexes import OrderedIndex, UniqueIndex
-from runstate_statemachine.store.sorted_deque import RisingList
+from runstate_statemachine.store.sorted_deque import SortedDeque
 from runstate_statemachine.store.tables import Rows, Store, Usage, encode_record
 
 
@@ -33,19 +33,19 @@ def derived(store: Store) -> dict[str, Any]:
     return state
 
 
-def _due(items: DueItems) -> set[tuple[int, str, Any]]:
+def _due(items: DeadlineIndex) -> set[tuple[int, str, Any]]:
     """Every item at its time; one that was put off may still stand where it was."""
     found, noted = set(), 0
     for (at_ms, kind), keys in items._slots.items():
-        for key in keys if isinstance(keys, RisingList) else [keys]:
+        for key in keys if isinstance(keys, SortedDeque) else [keys]:
             when = items._when.get(kind)
             due_ms = at_ms if when is None else when(key)
             assert due_ms is not None
             if when is not None:
-                assert items._noted[kind][key] == at_ms <= due_ms
+                assert items._indexed_ms[kind][key] == at_ms <= due_ms
                 noted += 1
             found.add((due_ms, kind, key))
-    assert noted == sum(map(len, items._noted.values()))
+    assert noted == sum(map(len, items._indexed_ms.values()))
     return found
 
 
@@ -112,8 +112,8 @@ def _count(rows: Rows[Any], sums: dict[str, Usage]) -> None:
 
 
 def _index(index: Any) -> dict[Any, Any]:
-    if isinstance(index, ShelfIndex):
-        parts = {"lines": index._lines, "shelves": index._shelves, "racks": index._racks}
+    if isinstance(index, DispatchIndex):
+        parts = {"lines": index._lanes, "shelves": index._buckets, "racks": index._bucket_order}
         found = {(name, group): list(members) for name, part in parts.items() for group, members in part.items()}
         found |= {("count", group): count for group, count in index._counts.items()}
         return found | {("kinds", place): dict(kinds) for place, kinds in index._kinds.items()}

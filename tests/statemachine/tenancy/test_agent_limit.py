@@ -89,7 +89,7 @@ def test_a_month_begins_at_midnight_of_utc(driver: Driver, seconds_before: int) 
 def test_a_reader_in_the_next_month_sees_nothing_used(driver: Driver) -> None:
     driver.do("scopes.create")
     for machine in (driver.first, driver.second):
-        machine.told_wall_ms = lambda: driver.wall_ms + 31 * DAY_MS
+        machine.read_wall_ms = lambda: driver.wall_ms + 31 * DAY_MS
     answer = driver.ask("usage.get")
     assert (answer["space"]["operations"], answer["organization"]["operations"]["used"]) == (0, 0)
     assert answer["organization"]["resetsAt"] == "2026-03-01T00:00:00.000Z"

@@ -11,7 +11,7 @@ import pytest
 from runstate_statemachine.core.declarations import OPERATIONS
 from runstate_statemachine.schema.log_entry import OPERATOR
 from runstate_statemachine.schema.types import time_text
-from runstate_statemachine.tenancy.api_keys import EXPIRED_KEPT_MS
+from runstate_statemachine.tenancy.api_keys import EXPIRED_RETENTION_MS
 from tests.statemachine.support.driver import Driver, Result
 
 DAY_MS = 86_400_000
@@ -55,8 +55,8 @@ def test_the_default_key(driver: Driver) -> None:
 
 def test_the_hash_is_the_nodes_to_fill_in(driver: Driver) -> None:
     for name in ("keys.create", "spaces.create-key"):
-        assert OPERATIONS[name].front_fields == ("hash",)
-        assert "key" in OPERATIONS[name].answer.__struct_fields__
+        assert OPERATIONS[name].server_fields == ("hash",)
+        assert "key" in OPERATIONS[name].response.__struct_fields__
     with driver.expecting_defects():
         assert driver.do("spaces.create-key", space_id=driver.space).code == "INTERNAL"
 
@@ -114,7 +114,7 @@ def test_a_key_expires_by_wall_time(driver: Driver, admin: bytes) -> None:
 
 def test_an_expired_key_is_listed_for_a_while(driver: Driver) -> None:
     make(driver, "s1", space_id=driver.space, expires_at=time_text(driver.wall_ms + 1000))
-    driver.apply(advance_ms=999 + EXPIRED_KEPT_MS)
+    driver.apply(advance_ms=999 + EXPIRED_RETENTION_MS)
     assert len(driver.ask("spaces.list-keys", space_id=driver.space)["keys"]) == 2
     driver.apply(advance_ms=1)
     assert len(driver.ask("spaces.list-keys", space_id=driver.space)["keys"]) == 1

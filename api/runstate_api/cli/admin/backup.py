@@ -17,7 +17,7 @@ from runstate_api.cli.core.table import table
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
-    from runstate_cluster.backup.verify import Contents
+    from runstate_cluster.backup.verify import BackupSummary
 
 
 def register(commands: "Commands") -> None:
@@ -60,11 +60,11 @@ def _backup(arguments: argparse.Namespace) -> int:
 
 def _verify(arguments: argparse.Namespace) -> int:
     from runstate_cluster.backup.format import BackupError, Reader
-    from runstate_cluster.backup.verify import look_through
+    from runstate_cluster.backup.verify import verify_backup
 
     with opened(arguments.file) as source:
         try:
-            contents = look_through(Reader(source))
+            contents = verify_backup(Reader(source))
         except BackupError as error:
             raise CommandError(f"{arguments.file} is no whole backup: {error}", NOT_WHOLE) from None
         except OSError as error:
@@ -76,7 +76,7 @@ def _verify(arguments: argparse.Namespace) -> int:
 # ---------------------------------------------------------------------- what is in it
 
 
-def _shown(contents: "Contents") -> str:
+def _shown(contents: "BackupSummary") -> str:
     head = contents.head
     lines = [
         f"cluster {head.cluster_id} at {head.taken_at}, up to entry {head.index} of term {head.term}",
@@ -88,7 +88,7 @@ def _shown(contents: "Contents") -> str:
     return "\n".join(lines)
 
 
-def _as_json(contents: "Contents") -> str:
+def _as_json(contents: "BackupSummary") -> str:
     head = contents.head
     return json.dumps(
         {

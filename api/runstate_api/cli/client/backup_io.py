@@ -15,7 +15,7 @@ from runstate_api.cli.client.settings import Connection
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 
 if TYPE_CHECKING:
-    from runstate_cluster.backup.verify import Contents
+    from runstate_cluster.backup.verify import BackupSummary
 
 STDOUT = "-"
 TIMEOUT_SECONDS = 45.0  # the node gives up what stands still for 30 s
@@ -74,7 +74,7 @@ def opened(file: str) -> BinaryIO:
 # ---------------------------------------------------------------------- taking one
 
 
-def back_up_to(connection: Connection, path: Path) -> "Contents":
+def back_up_to(connection: Connection, path: Path) -> "BackupSummary":
     """Put a whole backup under this name, durably, or leave what is there. Raises CommandError."""
     try:
         with whole_file(path) as file:
@@ -83,7 +83,7 @@ def back_up_to(connection: Connection, path: Path) -> "Contents":
         raise CommandError(f"{path} cannot be written: {error.strerror}") from None
 
 
-def take_backup(connection: Connection, sink: BinaryIO) -> "Contents":
+def take_backup(connection: Connection, sink: BinaryIO) -> "BackupSummary":
     """Write a backup of the first node that gives a whole one. Raises CommandError, and OSError of the sink."""
     if connection.operator_key is None:
         raise CommandError("a backup needs the operator key: give --operator-key-file or set RUNSTATE_OPERATOR_KEY")
@@ -100,9 +100,9 @@ def take_backup(connection: Connection, sink: BinaryIO) -> "Contents":
     raise CommandError("\n  ".join(["no node gave a whole backup:", *failures]))
 
 
-def _from(endpoint: str, key: str, sink: BinaryIO) -> "Contents":
+def _from(endpoint: str, key: str, sink: BinaryIO) -> "BackupSummary":
     from runstate_cluster.backup.format import BackupError, Reader
-    from runstate_cluster.backup.verify import look_through
+    from runstate_cluster.backup.verify import verify_backup
 
     connection = connection_to(endpoint, TIMEOUT_SECONDS)
     path = urlsplit(endpoint).path + "/admin/v1/backup"
@@ -118,7 +118,7 @@ def _from(endpoint: str, key: str, sink: BinaryIO) -> "Contents":
                 raise CommandError(said)
             raise _NotGivenError(said)
         try:
-            return look_through(Reader(_Coming(response), sink))
+            return verify_backup(Reader(_Coming(response), sink))
         except BackupError as error:
             raise _NotGivenError(str(error)) from None
     finally:

@@ -25,7 +25,7 @@ from runstate_api.cli.client.env_file import CA_FILE
 from runstate_api.cli.client.settings import Connection
 from runstate_api.cli.client.tls import tls_context
 from runstate_api.cli.core.errors import CommandError
-from runstate_cluster.tls.contexts import certified
+from runstate_cluster.tls.contexts import peer_certificate
 
 # A node without a leader holds a request for up to 8 s before it gives up; a command waits a little longer.
 TIMEOUT_SECONDS = 12.0
@@ -101,7 +101,7 @@ def request(
         content = json.dumps(body).encode()
     try:
         connection.request(method, urlsplit(endpoint).path + path, body=content, headers=headers)
-        ends_at = certified(connection.sock).ends_at if isinstance(connection.sock, ssl.SSLSocket) else None
+        ends_at = peer_certificate(connection.sock).ends_at if isinstance(connection.sock, ssl.SSLSocket) else None
         response = connection.getresponse()
         text = response.read()
     except TimeoutError:

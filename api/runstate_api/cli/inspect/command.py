@@ -45,8 +45,8 @@ def register(commands: "Commands") -> None:
 def _run(arguments: argparse.Namespace) -> int:
     from msgspec.json import encode
 
-    from runstate_cluster.storage.snapshot_format import ImageError
-    from runstate_cluster.wal.records import JournalError
+    from runstate_cluster.storage.snapshot_format import SnapshotError
+    from runstate_cluster.wal.records import WalError
 
     try:
         try:
@@ -59,21 +59,21 @@ def _run(arguments: argparse.Namespace) -> int:
         return 128 + signal.SIGPIPE
     except PermissionError as error:
         raise CommandError(f"failed to inspect {arguments.data}: {error}. Run this as the node's user.") from None
-    except (ImageError, JournalError, OSError) as error:
+    except (SnapshotError, WalError, OSError) as error:
         raise CommandError(f"failed to inspect {arguments.data}: {error}") from None
     return 0
 
 
 def _wal(arguments: argparse.Namespace) -> Iterator[dict[str, Any]]:
     from runstate_api.cli.inspect.decoding import describe_entry
-    from runstate_cluster.storage.data_directory import JOURNAL_FOLDER
-    from runstate_cluster.wal.offline_reader import copy_journal
+    from runstate_cluster.storage.data_directory import WAL_FOLDER
+    from runstate_cluster.wal.offline_reader import copy_wal
     from runstate_statemachine.core.declarations import OPERATIONS
 
     first, last = arguments.first, arguments.last
     if first is not None and last is not None and first > last:
         raise CommandError(f"--from {first} is greater than --to {last}; swap them", EXIT_USAGE)
-    log = copy_journal(str(_folder(arguments.data, JOURNAL_FOLDER)))
+    log = copy_wal(str(_folder(arguments.data, WAL_FOLDER)))
     if log.indexes and any(bound is not None and bound not in log.indexes for bound in (first, last)):
         print(f"runstate: the WAL has only entries {log.indexes[0]} to {log.indexes[-1]}", file=sys.stderr)
     names, unreadable = set(OPERATIONS), []
@@ -101,12 +101,12 @@ def _wal(arguments: argparse.Namespace) -> Iterator[dict[str, Any]]:
 
 def _snapshot(arguments: argparse.Namespace) -> Iterator[dict[str, Any]]:
     from runstate_api.cli.inspect.decoding import describe_record
-    from runstate_cluster.storage.data_directory import IMAGE_FOLDER
+    from runstate_cluster.storage.data_directory import SNAPSHOT_FOLDER
     from runstate_cluster.storage.snapshot_copy import read_records
     from runstate_statemachine.store.tables import TABLES
 
     names = set(TABLES)
-    for index, table, data in read_records(_folder(arguments.data, IMAGE_FOLDER)):
+    for index, table, data in read_records(_folder(arguments.data, SNAPSHOT_FOLDER)):
         names.add(table)
         if _matches(table, arguments.table):
             yield {"index": index, "table": table, "record": describe_record(table, data, arguments.payloads)}

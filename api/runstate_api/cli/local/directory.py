@@ -162,11 +162,11 @@ class LocalCluster:
 
     def lost_journals(self) -> list[str]:
         """The nodes of a bootstrapped cluster that have no journal any more."""
-        from runstate_cluster.storage.data_directory import JOURNAL_FOLDER
+        from runstate_cluster.storage.data_directory import WAL_FOLDER
 
         if self.state.cluster_id is None:
             return []
-        return [member.id for member in self.members if not (member.data / JOURNAL_FOLDER).exists()]
+        return [member.id for member in self.members if not (member.data / WAL_FOLDER).exists()]
 
     def cluster_ids(self) -> dict[str, str]:
         """The nodes whose directories say that they belong to a cluster, and to which one."""

@@ -166,12 +166,12 @@ def _adopt_recovery(local: LocalCluster) -> bool:
 
 def _have_majority(local: LocalCluster, lost: list[str]) -> bool:
     """Whether those that are left are a majority of those that count, by what one of them knows."""
-    from runstate_cluster.bootstrap.force_new_cluster import RecoveryError, look_at
+    from runstate_cluster.bootstrap.force_new_cluster import RecoveryError, inspect_replica
 
     for member in local.members:
         if member.id not in lost:
             try:
-                found = asyncio.run(look_at(member.data, member.id))
+                found = asyncio.run(inspect_replica(member.data, member.id))
             except RecoveryError as error:
                 _say(str(error))
                 continue

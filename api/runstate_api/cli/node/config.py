@@ -49,7 +49,7 @@ def _run(arguments: argparse.Namespace) -> int:
 def problems_of(config: "NodeConfig") -> Iterator[str]:
     """What the files say that an otherwise good configuration names; a line each."""
     from runstate_api.auth.credentials import KeyFileError, read_keys
-    from runstate_api.http.tls import https_of
+    from runstate_api.http.tls import load_certificate
     from runstate_cluster.tls.contexts import CertificateError
     from runstate_cluster.tls.reloader import certificates_of
 
@@ -57,7 +57,7 @@ def problems_of(config: "NodeConfig") -> Iterator[str]:
         lambda: read_keys(config.operator_key_file, "operator_key_file"),
         lambda: read_keys(config.metrics_key_file, "metrics_key_file"),
         lambda: certificates_of(config),
-        lambda: https_of(config),
+        lambda: load_certificate(config),
     ]
     for check in checks:
         try:

@@ -5,7 +5,7 @@ import os
 from typing import get_origin
 
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
-from runstate_cluster.config.node_config import OPTIONS, Configured, NodeConfig, configured
+from runstate_cluster.config.node_config import OPTIONS, LoadedConfig, NodeConfig, load_with_origins
 from runstate_cluster.config.options import CONFIG_FILE_VARIABLE, ConfigError, Option
 
 
@@ -22,10 +22,10 @@ def node_config(arguments: argparse.Namespace) -> NodeConfig:
     return node_configured(arguments).config
 
 
-def node_configured(arguments: argparse.Namespace) -> Configured:
+def node_configured(arguments: argparse.Namespace) -> LoadedConfig:
     """The same, with the origin of each value."""
     try:
-        return configured(arguments.config, os.environ, {name: getattr(arguments, name) for name in OPTIONS})
+        return load_with_origins(arguments.config, os.environ, {name: getattr(arguments, name) for name in OPTIONS})
     except ConfigError as error:
         raise CommandError(
             "the node's options are not right:\n  " + str(error).replace("\n", "\n  "), EXIT_USAGE

@@ -14,7 +14,7 @@ from runstate_api.cli.node.options import add_node_options, node_config
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
-    from runstate_cluster.bootstrap.force_new_cluster import LastCopy
+    from runstate_cluster.bootstrap.force_new_cluster import ReplicaSummary
 
 ACCEPT_FLAG = "--accept-loss-of-acknowledged-writes"
 
@@ -41,14 +41,14 @@ def register(commands: "Commands") -> None:
 
 
 def _run(arguments: argparse.Namespace) -> int:
-    from runstate_cluster.bootstrap.force_new_cluster import RecoveryError, look_at, recover_cluster
+    from runstate_cluster.bootstrap.force_new_cluster import RecoveryError, inspect_replica, recover_cluster
     from runstate_cluster.runtime.failpoints import Failpoints
 
     config = node_config(arguments)
     log_to_stderr(config.log_level, config.log_format)
     try:
         if not arguments.accepted:
-            found = asyncio.run(look_at(config.data, config.id))
+            found = asyncio.run(inspect_replica(config.data, config.id))
             print(_found(found))
             raise CommandError(f"nothing was changed. To do it, give {ACCEPT_FLAG}", EXIT_USAGE)
         made = asyncio.run(recover_cluster(config.data, config.id, Failpoints(config.failpoints)))
@@ -58,7 +58,7 @@ def _run(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _found(found: "LastCopy") -> str:
+def _found(found: "ReplicaSummary") -> str:
     lines = [
         f"{found.node_id} has cluster {found.cluster_id} up to entry {found.last_index} of term {found.last_term}.",
         f"Recovering makes a new cluster of it in which {found.node_id} alone counts.",
@@ -77,7 +77,7 @@ def _found(found: "LastCopy") -> str:
     return "\n".join(lines)
 
 
-def _made(made: "LastCopy") -> str:
+def _made(made: "ReplicaSummary") -> str:
     return "\n".join(
         (
             f"{made.node_id} is cluster {made.cluster_id} now, and alone counts in it: entry {made.last_index}, epoch "

@@ -14,7 +14,7 @@ from runstate_api.cli.node.options import add_node_options, node_config
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
-    from runstate_cluster.bootstrap.force_new_cluster import LastCopy
+    from runstate_cluster.bootstrap.force_new_cluster import ReplicaSummary
     from runstate_cluster.config.node_config import NodeConfig
 
 
@@ -45,7 +45,7 @@ def _run(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def restore(file: str, config: "NodeConfig") -> "LastCopy":
+def restore(file: str, config: "NodeConfig") -> "ReplicaSummary":
     """Make a cluster of the backup, on the data directory of this node. Raises CommandError."""
     from runstate_cluster.bootstrap.restore import BackupError, restore_cluster
     from runstate_cluster.runtime.failpoints import Failpoints

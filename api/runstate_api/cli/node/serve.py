@@ -118,12 +118,12 @@ async def _serve(config: NodeConfig, signals: Iterable[signal.Signals], reload_w
     from runstate_api.app import serve_http
     from runstate_api.auth.credentials import KeyFileError
     from runstate_cluster.node import Replica
-    from runstate_cluster.runtime.gc_tuning import calm_collector
+    from runstate_cluster.runtime.gc_tuning import tune_gc
     from runstate_cluster.storage.data_directory import DataDirectoryError
-    from runstate_cluster.storage.snapshot_format import ImageError
+    from runstate_cluster.storage.snapshot_format import SnapshotError
     from runstate_cluster.tls.contexts import CertificateError
     from runstate_cluster.transport.address_policy import TransportError
-    from runstate_cluster.wal.log import JournalError
+    from runstate_cluster.wal.log import WalError
 
     stop = asyncio.Event()
     for number in signals:
@@ -140,14 +140,14 @@ async def _serve(config: NodeConfig, signals: Iterable[signal.Signals], reload_w
         _log.critical("clients cannot be served on %s: %s", config.listen, error.strerror)
         return EXIT_FAILED
     drain_seconds = DRAIN_SECONDS
-    calm_collector()  # before the image is loaded: a million new objects would bring many full collections
+    tune_gc()  # before the image is loaded: a million new objects would bring many full collections
     try:
         # Before its genesis a node waits for as long as it takes, and must stop when told to all the same.
         if await _unless(stop, replica.start()):
-            reload_with(replica.find_peers_at)
+            reload_with(replica.set_peer_addresses)
             _log.info("node %s is reached at %s", config.id, config.advertise)
             await stop.wait()
-    except (CertificateError, DataDirectoryError, ImageError, JournalError, TransportError) as error:
+    except (CertificateError, DataDirectoryError, SnapshotError, WalError, TransportError) as error:
         _log.critical("this node cannot start: %s", error)
         drain_seconds = 0.0  # whoever asked already waits in vain
         return EXIT_FAILED

@@ -32,13 +32,19 @@ from runstate_statemachine.machine import Machine
 from runstate_statemachine.primitives.budgets import amounts
 from runstate_statemachine.primitives.once.state import DONE, FAILED, ONCE
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
-from runstate_statemachine.primitives.queues.records import DEAD, TASK_ENDS, UNSETTLED, Message, seen
+from runstate_statemachine.primitives.queues.records import (
+    DEAD,
+    TASK_FINAL_STATES,
+    UNSETTLED,
+    Message,
+    effective_status,
+)
 from runstate_statemachine.primitives.tasks.views import task_view
 from runstate_statemachine.primitives.timers.handlers import timer_view
 from runstate_statemachine.primitives.timers.state import ARMED, FIRED, TIMERS
 from runstate_statemachine.runs import state as run_state
-from runstate_statemachine.runs.state import SCOPES
-from runstate_statemachine.schema.errors import NOT_FOUND, Refused
+from runstate_statemachine.runs.state import RUNS
+from runstate_statemachine.schema.errors import NOT_FOUND, ApiError
 from runstate_statemachine.schema.types import time_text
 from runstate_statemachine.store.tables import Table
 from runstate_statemachine.tenancy.spaces import SPACES, SettingsView
@@ -66,11 +72,11 @@ def export(space_id: str, file: str, backup: str | None, connection: Connection 
 
 def _write(space_id: str, source: BinaryIO, file: str) -> None:
     from runstate_cluster.backup.format import BackupError
-    from runstate_cluster.backup.verify import machine_of
-    from runstate_statemachine.schema.errors import Refused
+    from runstate_cluster.backup.verify import load_machine
+    from runstate_statemachine.schema.errors import ApiError
 
     try:
-        machine, head = machine_of(source)
+        machine, head = load_machine(source)
         found = lines(machine, space_id, head.cluster_id, head.taken_at)
         encoded = (msgspec.json.encode(line) + b"\n" for line in found)
         if file == STDOUT:
@@ -81,7 +87,7 @@ def _write(space_id: str, source: BinaryIO, file: str) -> None:
             target.writelines(encoded)
     except BackupError as error:
         raise CommandError(f"the backup cannot be used: {error}") from None
-    except Refused as refused:
+    except ApiError as refused:
         raise CommandError(refused.message, EXIT_USAGE) from None
     except OSError as error:
         raise CommandError(f"{file} cannot be written: {error.strerror}") from None
@@ -111,7 +117,7 @@ def lines(machine: Machine, space_id: str, cluster_id: str, taken_at: str) -> It
     space = view.rows(SPACES).get(space_id)
     if space is None or space.deleted:
         names = ", ".join(f"{one.id} ({one.name})" for one in view.rows(SPACES).all() if not one.deleted)
-        raise Refused(NOT_FOUND, f"there is no space {space_id!r}; there are {names or 'none'}")
+        raise ApiError(NOT_FOUND, f"there is no space {space_id!r}; there are {names or 'none'}")
     yield {
         "type": "space",
         "format": FORMAT,
@@ -124,7 +130,7 @@ def lines(machine: Machine, space_id: str, cluster_id: str, taken_at: str) -> It
     settings = []
     for query, (type_, field, told) in SETTINGS.items():
         declared = QUERIES[query]
-        for row in _plain(declared.answer_from(view, declared.request()))[field]:
+        for row in _plain(declared.handle(view, declared.request()))[field]:
             line = {"type": type_, **{name: row[name] for name in told if row.get(name) is not None}}
             if type_ == "budget" and row["spent"] != amounts.text(amounts.join(int(row["spentMinor"])), row["scale"]):
                 line["spent"] = row["spent"]  # only where it differs, because importing it needs feature level 2
@@ -136,7 +142,7 @@ def lines(machine: Machine, space_id: str, cluster_id: str, taken_at: str) -> It
 
 
 def _of_runs(view: View, mailbox_settings: list[Line]) -> Iterator[Line]:
-    active = [scope for scope in _own(view, SCOPES) if run_state.ended(view, scope) is None]
+    active = [scope for scope in _own(view, RUNS) if run_state.ended(view, scope) is None]
     runs = {scope.id for scope in active}
     for scope in sorted(active, key=attrgetter("depth", "id")):
         yield _without_none(
@@ -148,9 +154,7 @@ def _of_runs(view: View, mailbox_settings: list[Line]) -> Iterator[Line]:
             deadline=_time(scope.deadline_ms),
             childLimit=scope.child_limit,
         )
-    for row in _plain(QUERIES["work-limits.list"].answer_from(view, QUERIES["work-limits.list"].request()))[
-        "workLimits"
-    ]:
+    for row in _plain(QUERIES["work-limits.list"].handle(view, QUERIES["work-limits.list"].request()))["workLimits"]:
         if row["scopeId"] in runs:
             yield {"type": "workLimit", **{name: row[name] for name in ("name", "scopeId", "maxOutstanding")}}
     for once in sorted(_own(view, ONCE), key=attrgetter("scope_id", "key")):
@@ -160,7 +164,7 @@ def _of_runs(view: View, mailbox_settings: list[Line]) -> Iterator[Line]:
             yield {"type": "once", "scopeId": once.scope_id, "key": once.key, "state": once.state, **work, **end}
     kept = [message for message in _own(view, MESSAGES) if message.scope_id in runs]
     kept.sort(key=attrgetter("number"))
-    yield from _messages(view, kept, lambda state: state in TASK_ENDS or state == DEAD)
+    yield from _messages(view, kept, lambda state: state in TASK_FINAL_STATES or state == DEAD)
     yield from mailbox_settings
     yield from _messages(view, kept, lambda state: state in UNSETTLED)
     for timer in sorted(_own(view, TIMERS), key=attrgetter("id")):
@@ -172,8 +176,8 @@ def _of_runs(view: View, mailbox_settings: list[Line]) -> Iterator[Line]:
 
 def _messages(view: View, messages: list[Message], wanted: Callable[[str], bool]) -> Iterator[Line]:
     for message in messages:
-        now = seen(view, message)
-        if not wanted(now.state) or (now.state in TASK_ENDS and not message.task):
+        now = effective_status(view, message)
+        if not wanted(now.state) or (now.state in TASK_FINAL_STATES and not message.task):
             continue
         line = _without_none(
             type="task" if message.task else "message",
@@ -185,7 +189,7 @@ def _messages(view: View, messages: list[Message], wanted: Callable[[str], bool]
             deadline=_time(message.deadline_ms),
             error=message.error,
         )
-        if now.state not in TASK_ENDS:
+        if now.state not in TASK_FINAL_STATES:
             line["payload"] = Raw(message.payload)
             if now.state in UNSETTLED and message.due_ms > view.lease_now_ms:
                 line["delayedUntil"] = view.lease_text(message.due_ms)
@@ -193,7 +197,7 @@ def _messages(view: View, messages: list[Message], wanted: Callable[[str], bool]
             shown = task_view(view, message)
             line["taskKey"] = message.key
             line |= {"outcome": shown.outcome} if isinstance(shown.outcome, Raw) else {}
-            told = ("outcomeReason",) if now.state in TASK_ENDS else ("workLimit", "requirements")
+            told = ("outcomeReason",) if now.state in TASK_FINAL_STATES else ("workLimit", "requirements")
             line |= {name: value for name, value in _plain(shown).items() if name in told}
         elif message.key:
             line["workKey"] = message.key

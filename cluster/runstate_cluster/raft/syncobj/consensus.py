@@ -11,9 +11,9 @@ from typing import NamedTuple
 from runstate_cluster.raft.messages import AppendEntries, RequestVote, Vote
 from runstate_cluster.raft.quorum import Quorum
 from runstate_cluster.raft.syncobj.node import Peer, RaftNode, Role
-from runstate_cluster.runtime.fatal import InvariantBroken
+from runstate_cluster.runtime.fatal import InvariantViolation
 from runstate_cluster.runtime.interfaces import LogRecord
-from runstate_cluster.storage.crash_recovery import holds
+from runstate_cluster.storage.crash_recovery import has_entry
 
 _SILENT_MEMBER = ""  # not a valid node ID, so it never votes or acknowledges
 
@@ -52,7 +52,7 @@ class Consensus:
 
     def _is_voter(self, voter_id: str, vote: Vote) -> bool:
         """Guard: PySyncObj counts a vote from any node, even one that lost its disk and so may vote twice."""
-        return self._quorum.lists(voter_id, vote.incarnation)
+        return self._quorum.is_voter(voter_id, vote.incarnation)
 
     def _is_first_vote(self, voter_id: str, vote: Vote) -> bool:
         """Guard: PySyncObj counts messages rather than voters, so a duplicate would count twice."""
@@ -125,7 +125,9 @@ class Consensus:
         assert response is not None
         if not response["success"] and prev_index <= node.commit_index:
             term = self._wal.term_at(prev_index)
-            raise InvariantBroken(f"entry {prev_index} is committed with term {term}, the leader has term {prev_term}")
+            raise InvariantViolation(
+                f"entry {prev_index} is committed with term {term}, the leader has term {prev_term}"
+            )
         return AppendResult(response["success"], response["next_node_idx"])
 
     def _skip_stored_entries(self, request: AppendEntries) -> tuple[int, int]:
@@ -135,7 +137,7 @@ class Consensus:
         """
         index, term = request.prev_index, request.prev_term
         for next_term, _ in request.entries:
-            stored = holds(self._wal, index + 1, next_term) and holds(self._wal, index, term)
+            stored = has_entry(self._wal, index + 1, next_term) and has_entry(self._wal, index, term)
             if not (stored or self._is_compacted(index)):
                 break
             index, term = index + 1, next_term
@@ -179,7 +181,7 @@ class Consensus:
         if node.commit_index == before:
             return False
         if (term := self._wal.term_at(node.commit_index)) != node.term:
-            raise InvariantBroken(f"entry {node.commit_index} of term {term} would be counted in term {node.term}")
+            raise InvariantViolation(f"entry {node.commit_index} of term {term} would be counted in term {node.term}")
         return True
 
     def _is_log_durable(self) -> bool:
@@ -196,4 +198,4 @@ class Consensus:
         With n members and k responses, the library then requires 1 + k > (n + 2) / 2, which is k > n / 2.
         """
         members = self._quorum.members.keys()
-        return members - {self._quorum.node_id} if self._quorum.lists_me else members | {_SILENT_MEMBER}
+        return members - {self._quorum.node_id} if self._quorum.self_is_voter else members | {_SILENT_MEMBER}

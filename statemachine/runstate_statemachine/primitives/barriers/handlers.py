@@ -24,9 +24,9 @@ from runstate_statemachine.schema.errors import (
     DEADLINE_EXCEEDED,
     NOT_FOUND,
     SCOPE_CANCELLED,
-    Refused,
+    ApiError,
 )
-from runstate_statemachine.schema.types import COUNT_MAX, Answer, Id, Key, Name, Request, WaitMs
+from runstate_statemachine.schema.types import COUNT_MAX, Id, Key, Name, Request, Response, WaitMs
 from runstate_statemachine.store.tables import Topic
 
 Target: TypeAlias = Annotated[int, Meta(ge=1, le=TARGET_MAX)]
@@ -72,7 +72,7 @@ class GetBarrier(Request, frozen=True):
     epoch: Epoch | None = None
 
 
-class BarrierView(Answer, frozen=True):
+class BarrierView(Response, frozen=True):
     """name: absent from one that has none. arrived: in the present epoch."""
 
     id: str
@@ -93,9 +93,9 @@ def _view(view: View, barrier: Barrier, into: type[BarrierView] = BarrierView) -
         id=barrier.id,
         scope_id=barrier.scope_id,
         target=barrier.target,
-        arrived=barriers.arrived(view, barrier),
+        arrived=barriers.arrival_count(view, barrier),
         epoch=barrier.epoch,
-        state=barriers.seen(view, barrier),  # type: ignore[arg-type]
+        state=barriers.effective_state(view, barrier),  # type: ignore[arg-type]
         name=UNSET if barrier.name is None else barrier.name,
     )
 
@@ -113,18 +113,18 @@ def create(context: Context, request: CreateBarrier) -> BarrierView:
     """Make a barrier without a name in a run."""
     scope = runs.require_active(context, request.scope_id)
     context.mark_created()
-    return _view(context, barriers.make(context, scope, None, request.target))
+    return _view(context, barriers.create(context, scope, None, request.target))
 
 
-def _found(view: View, request: DeclareBarrier) -> BarrierView | None:
+def _look_up(view: View, request: DeclareBarrier) -> BarrierView | None:
     scope = runs.find(view, request.scope_id)
-    barrier = barriers.named(view, scope.id, request.name)
+    barrier = barriers.find_by_name(view, scope.id, request.name)
     if barrier is None:
         if request.target is None:
-            raise Refused(NOT_FOUND, f"there is no barrier named {request.name!r} in scope {scope.id}")
+            raise ApiError(NOT_FOUND, f"there is no barrier named {request.name!r} in scope {scope.id}")
         return None
     if request.target not in (None, barrier.target):
-        raise Refused(
+        raise ApiError(
             CONFLICT,
             f"barrier {request.name!r} exists with other settings: target is {barrier.target}, not {request.target}",
             differs=["target"],
@@ -136,7 +136,7 @@ def _found(view: View, request: DeclareBarrier) -> BarrierView | None:
     "barriers.declare",
     "PUT /barriers/by-name/{name}",
     repeatable=True,
-    lookup=_found,
+    lookup=_look_up,
     errors=(NOT_FOUND, CONFLICT, SCOPE_CANCELLED, DEADLINE_EXCEEDED),
     events=("barrier.created",),
 )
@@ -148,7 +148,7 @@ def declare(context: Context, request: DeclareBarrier) -> BarrierView:
     scope = runs.require_active(context, request.scope_id)
     assert request.target is not None, request
     context.mark_created()
-    return _view(context, barriers.make(context, scope, request.name, request.target))
+    return _view(context, barriers.create(context, scope, request.name, request.target))
 
 
 # ---------------------------------------------------------------------- arriving, and the next epoch
@@ -170,11 +170,11 @@ def arrive(context: Context, request: ArriveAtBarrier) -> BarrierView:
     if epoch == barrier.epoch and barriers.has_arrived(context, barrier, request.arrival_key):
         return _view(context, barrier)
     if barriers.run_has_ended(context, barrier):
-        raise _cancelled(barrier)
+        raise _cancelled_error(barrier)
     if epoch > barrier.epoch:
-        raise _not_yet(barrier, epoch)
+        raise _future_epoch_error(barrier, epoch)
     if epoch < barrier.epoch or barrier.state == RELEASED:
-        raise Refused(BARRIER_RELEASED, f"epoch {epoch} of barrier {barrier.id} was released", epoch=barrier.epoch)
+        raise ApiError(BARRIER_RELEASED, f"epoch {epoch} of barrier {barrier.id} was released", epoch=barrier.epoch)
     return _view(context, barriers.arrive(context, barrier, request.arrival_key))
 
 
@@ -193,12 +193,12 @@ def reset(context: Context, request: ResetBarrier) -> BarrierView:
     if request.epoch is not None and request.epoch < barrier.epoch:
         return _view(context, barrier)
     if barriers.run_has_ended(context, barrier):
-        raise _cancelled(barrier)
+        raise _cancelled_error(barrier)
     if request.epoch is not None and request.epoch > barrier.epoch:
-        raise _not_yet(barrier, request.epoch)
+        raise _future_epoch_error(barrier, request.epoch)
     if barrier.state == OPEN:
-        there = barriers.arrived(context, barrier)
-        raise Refused(
+        there = barriers.arrival_count(context, barrier)
+        raise ApiError(
             CONFLICT,
             f"barrier {barrier.id} is not released: {there} of {barrier.target} have arrived in epoch {barrier.epoch}",
             epoch=barrier.epoch,
@@ -207,13 +207,13 @@ def reset(context: Context, request: ResetBarrier) -> BarrierView:
     return _view(context, barriers.reset(context, barrier))
 
 
-def _cancelled(barrier: Barrier) -> Refused:
-    return Refused(BARRIER_CANCELLED, f"the run of barrier {barrier.id} has ended")
+def _cancelled_error(barrier: Barrier) -> ApiError:
+    return ApiError(BARRIER_CANCELLED, f"the run of barrier {barrier.id} has ended")
 
 
-def _not_yet(barrier: Barrier, epoch: int) -> Refused:
+def _future_epoch_error(barrier: Barrier, epoch: int) -> ApiError:
     message = f"barrier {barrier.id} is in epoch {barrier.epoch}, and not yet in epoch {epoch}"
-    return Refused(CONFLICT, message, epoch=barrier.epoch)
+    return ApiError(CONFLICT, message, epoch=barrier.epoch)
 
 
 # ---------------------------------------------------------------------- looking
@@ -225,7 +225,7 @@ def _topics(view: View, request: GetBarrier) -> Sequence[Topic]:
     return [(BARRIERS.name, request.barrier_id), *lineage]
 
 
-def _pinned(request: GetBarrier, answer: BarrierView) -> GetBarrier:
+def _pin_epoch(request: GetBarrier, answer: BarrierView) -> GetBarrier:
     """Who waits for the present epoch waits for that one, also when the next one begins meanwhile."""
     return request if request.epoch is not None else msgspec.structs.replace(request, epoch=answer.epoch)
 
@@ -236,7 +236,7 @@ def _pinned(request: GetBarrier, answer: BarrierView) -> GetBarrier:
     errors=(NOT_FOUND,),
     topics=_topics,
     settled=lambda answer: not isinstance(answer, BarrierAwaited),
-    again=_pinned,
+    again=_pin_epoch,
 )
 def get(view: View, request: GetBarrier) -> BarrierView:
     """A barrier as it is. Waits until it is released, or that epoch is over, or its run has ended."""

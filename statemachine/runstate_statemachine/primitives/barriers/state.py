@@ -21,11 +21,11 @@ from runstate_statemachine.core import cleanup_hooks
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import event_types
 from runstate_statemachine.runs import state as runs
-from runstate_statemachine.runs.state import Scope
-from runstate_statemachine.schema.errors import NOT_FOUND, Refused
+from runstate_statemachine.runs.state import Run
+from runstate_statemachine.schema.errors import NOT_FOUND, ApiError
 from runstate_statemachine.schema.types import Record
 from runstate_statemachine.store.tables import Due, Ordered, Rows, Table, Unique
-from runstate_statemachine.tenancy.spaces import kept_ms
+from runstate_statemachine.tenancy.spaces import effective_retention_ms
 
 OPEN = "OPEN"
 RELEASED = "RELEASED"
@@ -70,7 +70,7 @@ class Arrival(Record, frozen=True):
     at_ms: int
 
 
-class Clearing(Record, frozen=True):
+class CleanupJob(Record, frozen=True):
     """There are arrivals of past epochs to remove. at_ms: lease time of the next step."""
 
     barrier_id: str
@@ -81,7 +81,7 @@ class Clearing(Record, frozen=True):
 # ---------------------------------------------------------------------- changes
 
 
-def make(context: Context, scope: Scope, name: str | None, target: int) -> Barrier:
+def create(context: Context, scope: Run, name: str | None, target: int) -> Barrier:
     """A new barrier of a run that takes new work."""
     assert 1 <= target <= TARGET_MAX, target
     barrier = Barrier(
@@ -101,12 +101,12 @@ def make(context: Context, scope: Scope, name: str | None, target: int) -> Barri
 
 def arrive(context: Context, barrier: Barrier, key: str) -> Barrier:
     """Count a key that has not arrived in this epoch, and release the barrier if it is the last one."""
-    assert seen(context, barrier) == OPEN, barrier
+    assert effective_state(context, barrier) == OPEN, barrier
     assert not has_arrived(context, barrier, key), (barrier, key)
     context.rows(ARRIVALS).put(
         Arrival(context.space, barrier.scope_id, barrier.id, barrier.epoch, key, context.wall_now_ms)
     )
-    there = arrived(context, barrier)
+    there = arrival_count(context, barrier)
     assert there <= barrier.target, (barrier, there)
     _emit(context, "barrier.arrived", barrier, arrivalKey=key, arrived=there)
     return _release(context, barrier) if there == barrier.target else barrier
@@ -117,7 +117,7 @@ def _release(context: Context, barrier: Barrier) -> Barrier:
     assert barrier.state == OPEN, barrier
     forget_at_ms = None
     if barrier.name is None:
-        forget_at_ms = context.wall_now_ms + kept_ms(context)
+        forget_at_ms = context.wall_now_ms + effective_retention_ms(context)
     released = msgspec.structs.replace(barrier, state=RELEASED, forget_at_ms=forget_at_ms)
     context.rows(BARRIERS).put(released)
     _emit(context, "barrier.released", released)
@@ -129,7 +129,7 @@ def reset(context: Context, barrier: Barrier) -> Barrier:
     assert barrier.state == RELEASED, barrier
     begun = msgspec.structs.replace(barrier, state=OPEN, epoch=barrier.epoch + 1, forget_at_ms=None)
     context.rows(BARRIERS).put(begun)
-    context.rows(CLEARINGS).put(Clearing(begun.id, begun.space, context.lease_now_ms))
+    context.rows(CLEANUP_JOBS).put(CleanupJob(begun.id, begun.space, context.lease_now_ms))
     _emit(context, "barrier.reset", begun)
     return begun
 
@@ -139,7 +139,7 @@ def _cancel(context: Context, barrier: Barrier) -> None:
     assert barrier.state == OPEN, barrier
     cancelled = msgspec.structs.replace(barrier, state=CANCELLED)
     context.rows(BARRIERS).put(cancelled)
-    _emit(context, "barrier.cancelled", cancelled, arrived=arrived(context, cancelled))
+    _emit(context, "barrier.cancelled", cancelled, arrived=arrival_count(context, cancelled))
 
 
 def _emit(context: Context, type_: str, barrier: Barrier, **facts: Any) -> None:
@@ -157,16 +157,16 @@ def _emit(context: Context, type_: str, barrier: Barrier, **facts: Any) -> None:
 # ---------------------------------------------------------------------- bookkeeping
 
 
-def _clear(context: Context, clearing: Clearing) -> None:
+def _run_cleanup_step(context: Context, clearing: CleanupJob) -> None:
     """Remove some of the arrivals of past epochs; go on from there with the next entry."""
     barrier = context.rows(BARRIERS)[clearing.barrier_id]
     if _remove_arrivals(context.rows(ARRIVALS), barrier.id, barrier.epoch, STEP_RECORDS) == STEP_RECORDS:
-        context.rows(CLEARINGS).put(msgspec.structs.replace(clearing, at_ms=context.lease_now_ms + 1))
+        context.rows(CLEANUP_JOBS).put(msgspec.structs.replace(clearing, at_ms=context.lease_now_ms + 1))
     else:
-        context.rows(CLEARINGS).delete(clearing.barrier_id)
+        context.rows(CLEANUP_JOBS).delete(clearing.barrier_id)
 
 
-def _forget(context: Context, barrier: Barrier) -> None:
+def _purge(context: Context, barrier: Barrier) -> None:
     """Remove a barrier that nobody can be expected to use again, its arrivals first."""
     if _remove_arrivals(context.rows(ARRIVALS), barrier.id, barrier.epoch + 1, STEP_RECORDS) == STEP_RECORDS:
         context.rows(BARRIERS).put(msgspec.structs.replace(barrier, forget_at_ms=context.wall_now_ms + 1))
@@ -184,8 +184,8 @@ def _remove_arrivals(rows: Rows[Arrival], barrier_id: str, below: int, budget: i
 
 
 def _delete(context: Context, barrier: Barrier) -> None:
-    if barrier.id in context.rows(CLEARINGS):
-        context.rows(CLEARINGS).delete(barrier.id)
+    if barrier.id in context.rows(CLEANUP_JOBS):
+        context.rows(CLEANUP_JOBS).delete(barrier.id)
     context.rows(BARRIERS).delete(barrier.id)
 
 
@@ -196,11 +196,11 @@ def find(view: View, barrier_id: str) -> Barrier:
     """The barrier of that id in the request's space. Raises NOT_FOUND."""
     barrier = view.rows(BARRIERS).get(barrier_id)
     if barrier is None or barrier.space != view.space:
-        raise Refused(NOT_FOUND, f"there is no barrier {barrier_id!r} in this space")
+        raise ApiError(NOT_FOUND, f"there is no barrier {barrier_id!r} in this space")
     return barrier
 
 
-def named(view: View, scope_id: str, name: str) -> Barrier | None:
+def find_by_name(view: View, scope_id: str, name: str) -> Barrier | None:
     """The barrier of that name in the run."""
     return view.rows(BARRIERS).find(BY_NAME, (scope_id, name))
 
@@ -210,7 +210,7 @@ def run_has_ended(view: View, barrier: Barrier) -> bool:
     return runs.ended(view, runs.find(view, barrier.scope_id)) is not None
 
 
-def seen(view: View, barrier: Barrier) -> str:
+def effective_state(view: View, barrier: Barrier) -> str:
     """The state by now: an open barrier of a run that has ended is cancelled, whether or not the step came by."""
     return CANCELLED if barrier.state == OPEN and run_has_ended(view, barrier) else barrier.state
 
@@ -220,7 +220,7 @@ def has_arrived(view: View, barrier: Barrier, key: str) -> bool:
     return (barrier.id, barrier.epoch, key) in view.rows(ARRIVALS)
 
 
-def arrived(view: View, barrier: Barrier) -> int:
+def arrival_count(view: View, barrier: Barrier) -> int:
     """How many have arrived in the present epoch."""
     return view.rows(ARRIVALS).count(AT_BARRIER, barrier.id, after=(barrier.epoch,))
 
@@ -233,8 +233,8 @@ def last_arrival(view: View, barrier: Barrier) -> Arrival | None:
 # ---------------------------------------------------------------------- tables
 
 BY_NAME: Unique[Barrier] = Unique(by=lambda b: None if b.name is None else (b.scope_id, b.name))
-IN_SCOPE: Ordered[Barrier] = Ordered(group=lambda b: b.scope_id, order=lambda b: b.id)
-OPEN_IN_SCOPE: Ordered[Barrier] = Ordered(group=lambda b: b.scope_id if b.state == OPEN else None, order=lambda b: b.id)
+IN_RUN: Ordered[Barrier] = Ordered(group=lambda b: b.scope_id, order=lambda b: b.id)
+OPEN_IN_RUN: Ordered[Barrier] = Ordered(group=lambda b: b.scope_id if b.state == OPEN else None, order=lambda b: b.id)
 OPEN_IN_SPACE: Ordered[Barrier] = Ordered(group=lambda b: b.space if b.state == OPEN else None, order=lambda b: b.id)
 AT_BARRIER: Ordered[Arrival] = Ordered(group=lambda a: a.barrier_id, order=lambda a: (a.epoch, a.key))
 NEWEST: Ordered[Arrival] = Ordered(
@@ -247,8 +247,8 @@ BARRIERS = Table(
     key=lambda b: b.id,
     space=lambda b: b.space,
     weight=lambda b: 512 + len(b.name or ""),
-    indexes=(BY_NAME, IN_SCOPE, OPEN_IN_SCOPE, OPEN_IN_SPACE),
-    due=(Due("barriers.forget", "wall", at=lambda b: b.forget_at_ms, run=_forget),),
+    indexes=(BY_NAME, IN_RUN, OPEN_IN_RUN, OPEN_IN_SPACE),
+    due=(Due("barriers.forget", "wall", at=lambda b: b.forget_at_ms, run=_purge),),
 )
 
 ARRIVALS = Table(
@@ -260,17 +260,17 @@ ARRIVALS = Table(
     indexes=(AT_BARRIER, NEWEST),
 )
 
-CLEARINGS = Table(
+CLEANUP_JOBS = Table(
     "barrier_clearings",
-    Clearing,
+    CleanupJob,
     key=lambda c: c.barrier_id,
     space=lambda c: c.space,
-    due=(Due("barriers.clear", "lease", at=lambda c: c.at_ms, run=_clear),),
+    due=(Due("barriers.clear", "lease", at=lambda c: c.at_ms, run=_run_cleanup_step),),
 )
 
 
 def _end(context: Context, scope_id: str, budget: int) -> int:
-    found = list(islice(context.rows(BARRIERS).ordered(OPEN_IN_SCOPE, scope_id), budget))
+    found = list(islice(context.rows(BARRIERS).ordered(OPEN_IN_RUN, scope_id), budget))
     for barrier in found:
         _cancel(context, barrier)
     return len(found)
@@ -278,7 +278,7 @@ def _end(context: Context, scope_id: str, budget: int) -> int:
 
 def _remove(context: Context, scope_id: str, budget: int) -> int:
     left = budget
-    while left > 0 and (barrier := context.rows(BARRIERS).first(IN_SCOPE, scope_id)) is not None:
+    while left > 0 and (barrier := context.rows(BARRIERS).first(IN_RUN, scope_id)) is not None:
         left -= _remove_arrivals(context.rows(ARRIVALS), barrier.id, barrier.epoch + 1, left)
         if left > 0:
             _delete(context, barrier)
@@ -286,4 +286,4 @@ def _remove(context: Context, scope_id: str, budget: int) -> int:
     return budget - left
 
 
-cleanup_hooks.of_scope("barriers", end=_end, remove=_remove)
+cleanup_hooks.register_run("barriers", end=_end, remove=_remove)

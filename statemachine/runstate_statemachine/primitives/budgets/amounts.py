@@ -15,7 +15,7 @@ from typing import Any, TypeAlias
 from msgspec import UNSET, UnsetType
 
 from runstate_statemachine.core.context import View
-from runstate_statemachine.schema.errors import VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
 from runstate_statemachine.schema.types import MINOR_MAX
 
 PLACES = 12
@@ -57,7 +57,7 @@ def parse(field: str, decimal: str, scale: int) -> int:
     whole, _, places = decimal.partition(".")
     amount = int(whole + places.ljust(scale + PLACES, "0"))
     if amount > AMOUNT_MAX:
-        raise Refused(VALIDATION_FAILED, f"{field}: must be at most {text(AMOUNT_MAX, scale)}")
+        raise ApiError(VALIDATION_FAILED, f"{field}: must be at most {text(AMOUNT_MAX, scale)}")
     return amount
 
 

@@ -20,8 +20,8 @@ from runstate_statemachine.primitives.budgets import amounts, reservations
 from runstate_statemachine.primitives.budgets import state as budgets
 from runstate_statemachine.primitives.budgets.reservations import NEWEST, RESERVATIONS, Reservation
 from runstate_statemachine.primitives.budgets.state import BUDGETS, BUDGETS_MAX, IN_SPACE, Budget, Terms
-from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, RESOURCE_EXHAUSTED, VALIDATION_FAILED, Refused
-from runstate_statemachine.schema.types import Answer, Currency, Id, Minor, Name, Request, minor, time_text
+from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, RESOURCE_EXHAUSTED, VALIDATION_FAILED, ApiError
+from runstate_statemachine.schema.types import Currency, Id, Minor, Name, Request, Response, minor, time_text
 
 CONFIGURE = frozenset({Permission.RESOURCE_CONFIG})
 
@@ -62,7 +62,7 @@ class ChangeBudget(Request, frozen=True):
     reset_every: ResetEvery | None = None
 
 
-class BudgetSettings(Answer, frozen=True):
+class BudgetSettings(Response, frozen=True):
     """Amounts are minor units: 250 at scale 2 is 2.50. resets_at: when what was spent becomes 0, null for never."""
 
     id: str
@@ -88,18 +88,18 @@ class BudgetSettings(Answer, frozen=True):
 )
 def create(context: Context, request: CreateBudget) -> BudgetSettings:
     """Create a budget. One that has the name already is answered if the settings given are its own, else CONFLICT."""
-    wanted = _wanted(request)
-    found = budgets.named(context, request.name)
-    return _made(context, request, wanted) if found is None else _checked(context, found, wanted)
+    wanted = _requested_settings(request)
+    found = budgets.find_by_name(context, request.name)
+    return _add(context, request, wanted) if found is None else _check_settings(context, found, wanted)
 
 
-def _declared(view: View, request: DeclareBudget) -> BudgetSettings | None:
-    wanted = _wanted(request)
-    found = budgets.named(view, request.name)
+def _look_up(view: View, request: DeclareBudget) -> BudgetSettings | None:
+    wanted = _requested_settings(request)
+    found = budgets.find_by_name(view, request.name)
     if found is not None:
-        return _checked(view, found, wanted)
+        return _check_settings(view, found, wanted)
     if not wanted:
-        raise Refused(NOT_FOUND, f"there is no budget {request.name!r} in this space")
+        raise ApiError(NOT_FOUND, f"there is no budget {request.name!r} in this space")
     return None
 
 
@@ -109,7 +109,7 @@ def _declared(view: View, request: DeclareBudget) -> BudgetSettings | None:
     permissions=CONFIGURE,
     audited=True,
     repeatable=True,
-    lookup=_declared,
+    lookup=_look_up,
     errors=(NOT_FOUND, CONFLICT, RESOURCE_EXHAUSTED),
     events=("budget.created",),
 )
@@ -118,11 +118,11 @@ def declare(context: Context, request: DeclareBudget) -> BudgetSettings:
 
     Without settings one that does not exist is NOT_FOUND. Creating one needs `currency`, `scale` and `limitMinor`.
     """
-    wanted = _wanted(request)
+    wanted = _requested_settings(request)
     for field in ("currency", "scale", "limitMinor"):
         if field not in wanted:
-            raise Refused(VALIDATION_FAILED, f"{field}: is needed to create the budget {request.name!r}, which is new")
-    return _made(context, request, wanted)
+            raise ApiError(VALIDATION_FAILED, f"{field}: is needed to create the budget {request.name!r}, which is new")
+    return _add(context, request, wanted)
 
 
 @operation(
@@ -138,7 +138,7 @@ def change(context: Context, request: ChangeBudget) -> BudgetSettings:
 
     CONFLICT: more is spent and reserved than the new limit allows.
     """
-    wanted = _wanted(request)
+    wanted = _requested_settings(request)
     budget = budgets.find(context, request.budget_id)
     terms = _terms(wanted, budget.terms)
     if terms == budget.terms:
@@ -147,7 +147,7 @@ def change(context: Context, request: ChangeBudget) -> BudgetSettings:
         budget = reservations.current(context, budget)
         spent, reserved = budget.spent, reservations.held(context, budget)
         if amounts.join(terms.limit_minor) < spent + reserved:
-            raise Refused(
+            raise ApiError(
                 CONFLICT,
                 f"limitMinor: must be at least {amounts.round_up(spent + reserved)}, which is spent or reserved",
                 **amounts.facts(context, budget.scale, spent=spent, reserved=reserved),
@@ -155,7 +155,7 @@ def change(context: Context, request: ChangeBudget) -> BudgetSettings:
     return settings(context, budgets.change(context, budget, terms))
 
 
-def _wanted(request: CreateBudget | DeclareBudget | ChangeBudget) -> dict[str, Any]:
+def _requested_settings(request: CreateBudget | DeclareBudget | ChangeBudget) -> dict[str, Any]:
     """The settings that are given, by their names on the wire, as a budget keeps them."""
     wanted: dict[str, Any] = {}
     if not isinstance(request, ChangeBudget):
@@ -173,20 +173,20 @@ def _terms(wanted: dict[str, Any], old: Terms) -> Terms:
     soft_minor = wanted.get("softLimitMinor", old.soft_limit_minor) or None
     terms = Terms(wanted.get("limitMinor", old.limit_minor), soft_minor, wanted.get("resetEvery", old.reset_every))
     if soft_minor is not None and soft_minor > terms.limit_minor:
-        raise Refused(VALIDATION_FAILED, f"softLimitMinor: must be at most {terms.limit_minor}, the limitMinor")
+        raise ApiError(VALIDATION_FAILED, f"softLimitMinor: must be at most {terms.limit_minor}, the limitMinor")
     return terms
 
 
-def _made(context: Context, request: CreateBudget | DeclareBudget, wanted: dict[str, Any]) -> BudgetSettings:
+def _add(context: Context, request: CreateBudget | DeclareBudget, wanted: dict[str, Any]) -> BudgetSettings:
     terms = _terms(wanted, Terms(0))
     if context.rows(BUDGETS).count(IN_SPACE, context.space) >= BUDGETS_MAX:
-        raise Refused(RESOURCE_EXHAUSTED, f"the space has its maximum of {BUDGETS_MAX} budgets")
+        raise ApiError(RESOURCE_EXHAUSTED, f"the space has its maximum of {BUDGETS_MAX} budgets")
     made = budgets.create(context, request.name, wanted["currency"], wanted["scale"], terms)
     context.mark_created()
     return settings(context, made)
 
 
-def _checked(view: View, found: Budget, wanted: dict[str, Any]) -> BudgetSettings:
+def _check_settings(view: View, found: Budget, wanted: dict[str, Any]) -> BudgetSettings:
     has: dict[str, Any] = {
         "currency": found.currency,
         "scale": found.scale,
@@ -197,7 +197,7 @@ def _checked(view: View, found: Budget, wanted: dict[str, Any]) -> BudgetSetting
     differs = [field for field, value in wanted.items() if value != has[field]]
     if differs:
         pairs = ", ".join(f"{field} is {has[field]}, not {wanted[field]}" for field in differs)
-        raise Refused(CONFLICT, f"budget {found.name!r} exists with other settings: {pairs}", differs=differs)
+        raise ApiError(CONFLICT, f"budget {found.name!r} exists with other settings: {pairs}", differs=differs)
     return settings(view, found)
 
 
@@ -231,7 +231,7 @@ class ListBudgets(Request, frozen=True):
     pass
 
 
-class ReservationView(Answer, frozen=True):
+class ReservationView(Response, frozen=True):
     """amount: as it was reserved; reserved: what of it is held still; spent: what was charged. stale: held for more
     than an hour without `settleBy`. The amounts are exact, in major units; their `*Minor` forms are rounded up.
     """
@@ -271,7 +271,7 @@ class BudgetView(BudgetSettings, frozen=True):
     reservations: list[ReservationView] | UnsetType = UNSET
 
 
-class Budgets(Answer, frozen=True):
+class Budgets(Response, frozen=True):
     budgets: list[BudgetView]
 
 

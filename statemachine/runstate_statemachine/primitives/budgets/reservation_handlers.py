@@ -20,8 +20,8 @@ from runstate_statemachine.primitives.budgets.reservations import (
     SETTLE,
     SETTLED,
     VOID,
-    Answered,
     Reservation,
+    StoredResponse,
 )
 from runstate_statemachine.primitives.budgets.state import Budget
 from runstate_statemachine.runs import state as runs
@@ -33,16 +33,16 @@ from runstate_statemachine.schema.errors import (
     NOT_FOUND,
     SCOPE_CANCELLED,
     VALIDATION_FAILED,
-    Refused,
+    ApiError,
 )
 from runstate_statemachine.schema.types import (
-    Answer,
     Exact,
     Id,
     Key,
     Minor,
     Name,
     Request,
+    Response,
     Time,
     minor,
     time_ms,
@@ -92,14 +92,14 @@ class Void(Request, frozen=True):
     work_key: Key
 
 
-class Reserved(Answer, frozen=True):
+class Reserved(Response, frozen=True):
     reservation_id: str
     reserved_minor: str
     state: State
     reserved: str | UnsetType = UNSET
 
 
-class Settled(Answer, frozen=True):
+class Settled(Response, frozen=True):
     """charged, uncharged: of the amount. remaining: what is reserved still. `*Minor` is rounded up."""
 
     reservation_id: str
@@ -112,7 +112,7 @@ class Settled(Answer, frozen=True):
     remaining: str | UnsetType = UNSET
 
 
-class Voided(Answer, frozen=True):
+class Voided(Response, frozen=True):
     reservation_id: str
     state: State
     released_minor: str
@@ -130,7 +130,7 @@ def reserve(context: Context, request: Reserve) -> Reserved:
     """Hold money of a budget before it is spent. INSUFFICIENT_BUDGET: so much is not available."""
     settle_by_ms = None if request.settle_by is None else time_ms(request.settle_by)
     if settle_by_ms is not None and settle_by_ms <= context.wall_now_ms:
-        raise Refused(VALIDATION_FAILED, f"settleBy: must be later than now, {time_text(context.wall_now_ms)}")
+        raise ApiError(VALIDATION_FAILED, f"settleBy: must be later than now, {time_text(context.wall_now_ms)}")
     budget, amount = _budget_and_amount(context, request)
     runs.require_active(context, request.scope_id)
     shortage = reservations.shortage(context, budget, amount)
@@ -160,7 +160,7 @@ def settle(context: Context, request: Settle) -> Settled:
     """
     budget, amount = _budget_and_amount(context, request)
     reservation = reservations.find(context, budget, request.reservation_id)
-    answered = reservations.recall(context, reservation.id, SETTLE, request.work_key)
+    answered = reservations.find_response(context, reservation.id, SETTLE, request.work_key)
     if answered is None:
         if not request.final or reservation.state == SETTLED:
             _require_active(context, reservation)
@@ -168,12 +168,12 @@ def settle(context: Context, request: Settle) -> Settled:
         answered = reservations.settle(context, reservation, amount, request.work_key, final=request.final)
     elif answered.amount != amount:
         first, now = amounts.text(answered.amount, budget.scale), amounts.text(amount, budget.scale)
-        raise Refused(
+        raise ApiError(
             IDEMPOTENCY_CONFLICT,
             f"workKey {request.work_key!r} settled {first} {budget.currency}, not {now}; use a new one",
             **amounts.facts(context, budget.scale, amount=answered.amount),
         )
-    return _settled(context, budget, answered)
+    return _settle_response(context, budget, answered)
 
 
 @operation(
@@ -188,7 +188,7 @@ def void(context: Context, request: Void) -> Voided:
     """Give back what is left of a reservation. CONFLICT: it has ended."""
     budget = budgets.find(context, request.budget_id)
     reservation = reservations.find(context, budget, request.reservation_id)
-    answered = reservations.recall(context, reservation.id, VOID, request.work_key)
+    answered = reservations.find_response(context, reservation.id, VOID, request.work_key)
     if answered is None:
         _require_active(context, reservation)
         answered = reservations.void(context, reservation, request.work_key)
@@ -202,7 +202,7 @@ def _budget_and_amount(context: Context, request: Reserve | Settle) -> tuple[Bud
         budget = budgets.find(context, request.budget_id)
         return budget, amounts.parse("amount", request.amount, budget.scale)
     if request.amount is not UNSET:
-        raise Refused(VALIDATION_FAILED, "amount: give either amount or amountMinor, not both")
+        raise ApiError(VALIDATION_FAILED, "amount: give either amount or amountMinor, not both")
     amount = amounts.join(minor("amountMinor", request.amount_minor))  # checked before the budget is looked up
     return budgets.find(context, request.budget_id), amount
 
@@ -210,22 +210,22 @@ def _budget_and_amount(context: Context, request: Reserve | Settle) -> tuple[Bud
 def _require_active(context: Context, reservation: Reservation) -> None:
     state = reservations.state(context, reservation)
     if state != ACTIVE:
-        raise Refused(CONFLICT, f"reservation {reservation.id} is {state}", state=state)
+        raise ApiError(CONFLICT, f"reservation {reservation.id} is {state}", state=state)
 
 
 def _require_covered(context: Context, budget: Budget, reservation: Reservation, amount: int, overrun: bool) -> None:
     if amount > reservation.left and not overrun:
         left = amounts.text(reservation.left, budget.scale)
-        raise Refused(
+        raise ApiError(
             CONFLICT,
             f"only {left} {budget.currency} of the reservation is left; `allowOverrun` charges more",
             **amounts.facts(context, budget.scale, remaining=reservation.left),
         )
     if amount < reservation.left and reservation.parts >= PARTS_MAX:
-        raise Refused(CONFLICT, f"settled in {PARTS_MAX} parts, and may be in no more; settle all of it, or void it")
+        raise ApiError(CONFLICT, f"settled in {PARTS_MAX} parts, and may be in no more; settle all of it, or void it")
 
 
-def _settled(context: Context, budget: Budget, answered: Answered) -> Settled:
+def _settle_response(context: Context, budget: Budget, answered: StoredResponse) -> Settled:
     charged, uncharged, remaining = answered.charged, answered.amount - answered.charged, answered.remaining
     return Settled(
         answered.reservation_id,

@@ -32,10 +32,10 @@ from runstate_statemachine.core.declarations import event_types
 from runstate_statemachine.primitives.budgets import amounts
 from runstate_statemachine.primitives.budgets import state as budgets
 from runstate_statemachine.primitives.budgets.state import Budget
-from runstate_statemachine.schema.errors import INSUFFICIENT_BUDGET, NOT_FOUND, Refused
+from runstate_statemachine.schema.errors import INSUFFICIENT_BUDGET, NOT_FOUND, ApiError
 from runstate_statemachine.schema.types import Record, time_text
-from runstate_statemachine.store.tables import Due, Ordered, Table, Tally, Topic
-from runstate_statemachine.tenancy.spaces import kept_ms
+from runstate_statemachine.store.tables import Due, Ordered, Sum, Table, Topic
+from runstate_statemachine.tenancy.spaces import effective_retention_ms
 
 ACTIVE = "ACTIVE"
 SETTLED = "SETTLED"
@@ -79,14 +79,14 @@ class Reservation(Record, frozen=True):
         return amounts.join(self.charged_minor)
 
 
-def turns_at(reservation: Reservation) -> int | None:
+def next_deadline_ms(reservation: Reservation) -> int | None:
     """The wall time at which time does something to it: it is released, or forgotten."""
     return reservation.settle_by_ms if reservation.state == ACTIVE else reservation.forget_at_ms
 
 
 # ---------------------------------------------------------------------- indexes
 
-RESERVED: Tally[Reservation] = Tally(group=lambda r: r.budget_id, amount=lambda r: r.left)
+RESERVED: Sum[Reservation] = Sum(group=lambda r: r.budget_id, amount=lambda r: r.left)
 BY_SETTLE_BY: Ordered[Reservation] = Ordered(
     group=lambda r: r.budget_id if r.state == ACTIVE and r.settle_by_ms is not None else None,
     order=lambda r: (r.settle_by_ms, r.number),
@@ -98,7 +98,7 @@ NEWEST: Ordered[Reservation] = Ordered(
 ENDED: Ordered[Reservation] = Ordered(
     group=lambda r: None if r.state == ACTIVE else r.space, order=lambda r: (r.ended_at_ms, r.number)
 )
-IN_SCOPE: Ordered[Reservation] = Ordered(
+IN_RUN: Ordered[Reservation] = Ordered(
     group=lambda r: r.scope_id if r.state == ACTIVE else None, order=lambda r: r.number
 )
 
@@ -107,7 +107,7 @@ SETTLE = "settle"
 VOID = "void"
 
 
-class Answered(Record, frozen=True):
+class StoredResponse(Record, frozen=True):
     """What a settlement or a voiding was answered, by its work key. amount: that was to be charged."""
 
     reservation_id: str
@@ -137,35 +137,37 @@ class Answered(Record, frozen=True):
         return amounts.join(self.released_minor)
 
 
-def keep(context: Context, answered: Answered) -> Answered:
+def store_response(context: Context, answered: StoredResponse) -> StoredResponse:
     """Remember an answer, once a reservation, action and work key."""
-    assert _key(answered) not in context.rows(ANSWERS), answered
-    return context.rows(ANSWERS).put(answered)
+    assert _key(answered) not in context.rows(RESPONSES), answered
+    return context.rows(RESPONSES).put(answered)
 
 
-def recall(view: View, reservation_id: str, action: str, work_key: str) -> Answered | None:
+def find_response(view: View, reservation_id: str, action: str, work_key: str) -> StoredResponse | None:
     """What the first call with that work key was answered."""
-    return view.rows(ANSWERS).get((reservation_id, action, work_key))
+    return view.rows(RESPONSES).get((reservation_id, action, work_key))
 
 
-def forget(context: Context, reservation_id: str, budget: int) -> int:
+def _delete_responses(context: Context, reservation_id: str, budget: int) -> int:
     """Delete answers of a reservation. budget: at most. Returns how many; below budget: all."""
-    rows = context.rows(ANSWERS)
+    rows = context.rows(RESPONSES)
     found = [_key(answered) for answered in islice(rows.ordered(OF_RESERVATION, reservation_id), budget)]
     for key in found:
         rows.delete(key)
     return len(found)
 
 
-def _key(answered: Answered) -> tuple[str, str, str]:
+def _key(answered: StoredResponse) -> tuple[str, str, str]:
     return answered.reservation_id, answered.action, answered.work_key
 
 
-OF_RESERVATION: Ordered[Answered] = Ordered(group=lambda a: a.reservation_id, order=lambda a: (a.action, a.work_key))
+OF_RESERVATION: Ordered[StoredResponse] = Ordered(
+    group=lambda a: a.reservation_id, order=lambda a: (a.action, a.work_key)
+)
 
-ANSWERS = Table(
+RESPONSES = Table(
     "reservation_answers",
-    Answered,
+    StoredResponse,
     key=_key,
     space=lambda a: a.space,
     weight=lambda a: 384 + len(a.work_key),
@@ -173,13 +175,13 @@ ANSWERS = Table(
 )
 
 
-RELEASED_KEPT_MS = 86_400_000  # wall time
-ENDED_KEPT_MS = 7 * 86_400_000  # wall time, of the other endings
+RELEASED_RETENTION_MS = 86_400_000  # wall time
+ENDED_RETENTION_MS = 7 * 86_400_000  # wall time, of the other endings
 ENDED_MAX = 250_000  # ended ones in one space; the oldest go first
 PARTS_MAX = 10_000  # of one reservation
 OVERDUE_MAX = 256  # past their settleBy and not swept yet: of so many of a budget one operation takes notice
 STEP_RECORDS = 256  # that one step of forgetting deletes
-EVICTED_AT_ONCE = 8  # records, as one reservation ends
+EVICT_BATCH_MAX = 8  # records, as one reservation ends
 
 event_types(
     budget_reserved="money of a budget was reserved",
@@ -216,7 +218,9 @@ def reserve(
     return made
 
 
-def settle(context: Context, reservation: Reservation, amount: int, work_key: str, *, final: bool = False) -> Answered:
+def settle(
+    context: Context, reservation: Reservation, amount: int, work_key: str, *, final: bool = False
+) -> StoredResponse:
     """Charge a reservation, and any excess that the budget covers. Charging all that is left, or more, ends it.
 
     final: charge the whole amount regardless of the limit, and end the reservation in any case.
@@ -241,20 +245,20 @@ def settle(context: Context, reservation: Reservation, amount: int, work_key: st
     _emit(context, "budget.settled", budget, after, work_key, **moved)
     _require_covered(context, budgets.charge(context, budget, charged))
     fields = amounts.stored(amount=amount, charged=charged, remaining=after.left)
-    return keep(context, Answered(after.id, SETTLE, work_key, after.space, after.state, **fields))
+    return store_response(context, StoredResponse(after.id, SETTLE, work_key, after.space, after.state, **fields))
 
 
-def void(context: Context, reservation: Reservation, work_key: str) -> Answered:
+def void(context: Context, reservation: Reservation, work_key: str) -> StoredResponse:
     """Give back what is left of an active reservation."""
     budget = current(context, budgets.find(context, reservation.budget_id))
     released = reservation.left
     reservation = _end(context, reservation, VOIDED)
     _require_covered(context, budget)
     _emit(context, "budget.voided", budget, reservation, work_key, released=released)
-    answered = Answered(
+    answered = StoredResponse(
         reservation.id, VOID, work_key, reservation.space, reservation.state, **amounts.stored(released=released)
     )
-    return keep(context, answered)
+    return store_response(context, answered)
 
 
 def release(context: Context, reservation: Reservation) -> None:
@@ -287,7 +291,9 @@ def _end(context: Context, reservation: Reservation, state: str, **changes: Any)
     assert reservation.state == ACTIVE or reservation.state != state == SETTLED, reservation
     assert state in (SETTLED, VOIDED, RELEASED), state
     rows, now_ms = context.rows(RESERVATIONS), context.wall_now_ms
-    forget_at_ms = now_ms + kept_ms(context, RELEASED_KEPT_MS if state == RELEASED else ENDED_KEPT_MS)
+    forget_at_ms = now_ms + effective_retention_ms(
+        context, RELEASED_RETENTION_MS if state == RELEASED else ENDED_RETENTION_MS
+    )
     ended = msgspec.structs.replace(
         reservation, state=state, ended_at_ms=now_ms, forget_at_ms=forget_at_ms, **amounts.stored(left=0), **changes
     )
@@ -295,7 +301,7 @@ def _end(context: Context, reservation: Reservation, state: str, **changes: Any)
     if rows.count(ENDED, ended.space) > ENDED_MAX:
         oldest = rows.first(ENDED, ended.space)
         assert oldest is not None
-        _delete(context, oldest, EVICTED_AT_ONCE)
+        _delete(context, oldest, EVICT_BATCH_MAX)
     return ended
 
 
@@ -322,7 +328,7 @@ def _emit(
     )
 
 
-def _turn(context: Context, reservation: Reservation) -> None:
+def _release_or_purge(context: Context, reservation: Reservation) -> None:
     """What time does to a reservation: it is released, and forgotten, in bounded steps."""
     if reservation.state == ACTIVE:
         release(context, reservation)
@@ -334,7 +340,7 @@ def _turn(context: Context, reservation: Reservation) -> None:
 def _delete(context: Context, reservation: Reservation, budget: int) -> int:
     """Delete the answers of an ended reservation, then itself. budget: records at most. Returns how many were."""
     assert reservation.state != ACTIVE, reservation
-    answers = forget(context, reservation.id, budget)
+    answers = _delete_responses(context, reservation.id, budget)
     if answers == budget:
         return budget
     context.rows(RESERVATIONS).delete(reservation.id)
@@ -348,7 +354,7 @@ def find(view: View, budget: Budget, reservation_id: str) -> Reservation:
     """The reservation of that id of the budget. Raises NOT_FOUND."""
     reservation = view.rows(RESERVATIONS).get(reservation_id)
     if reservation is None or reservation.budget_id != budget.id:
-        raise Refused(NOT_FOUND, f"budget {budget.id} has no reservation {reservation_id!r}, or has it no more")
+        raise ApiError(NOT_FOUND, f"budget {budget.id} has no reservation {reservation_id!r}, or has it no more")
     return reservation
 
 
@@ -371,7 +377,7 @@ def held(view: View, budget: Budget) -> int:
 
     It is more than `reserved` while more of them are out of time than one operation releases.
     """
-    return view.rows(RESERVATIONS).tally(RESERVED, budget.id)
+    return view.rows(RESERVATIONS).total(RESERVED, budget.id)
 
 
 def available(view: View, budget: Budget) -> int:
@@ -379,7 +385,7 @@ def available(view: View, budget: Budget) -> int:
     return max(budget.limit - budgets.spent(view, budget) - reserved(view, budget), 0)
 
 
-def shortage(view: View, budget: Budget, amount: int) -> Refused | None:
+def shortage(view: View, budget: Budget, amount: int) -> ApiError | None:
     """Why so much cannot be reserved now, as the refusal that says it; None if it can."""
     free = available(view, budget)
     if amount <= free:
@@ -389,7 +395,7 @@ def shortage(view: View, budget: Budget, amount: int) -> Refused | None:
     needed = amounts.text(amount, budget.scale)
     message = f"budget {budget.name!r} has {left} of {limit} {budget.currency} available, {needed} needed"
     facts: dict[str, Any] = {} if resets_at_ms is None else {"resetsAt": time_text(resets_at_ms)}
-    return Refused(INSUFFICIENT_BUDGET, message, **amounts.facts(view, budget.scale, available=free), **facts)
+    return ApiError(INSUFFICIENT_BUDGET, message, **amounts.facts(view, budget.scale, available=free), **facts)
 
 
 def _overdue(view: View, budget: Budget) -> list[Reservation]:
@@ -416,14 +422,14 @@ RESERVATIONS = Table(
     space=lambda r: r.space,
     weight=lambda r: 512 + len(r.holder),
     topic=lambda r: r.budget_id,
-    indexes=(RESERVED, BY_SETTLE_BY, NEWEST, ENDED, IN_SCOPE),
-    due=(Due("reservations.turn", "wall", at=turns_at, run=_turn),),
+    indexes=(RESERVED, BY_SETTLE_BY, NEWEST, ENDED, IN_RUN),
+    due=(Due("reservations.turn", "wall", at=next_deadline_ms, run=_release_or_purge),),
 )
 
 
-def _release_in_scope(context: Context, scope_id: str, budget: int) -> int:
+def _release_in_run(context: Context, scope_id: str, budget: int) -> int:
     """The run is forgotten: what was never settled in it is free again."""
-    found = list(islice(context.rows(RESERVATIONS).ordered(IN_SCOPE, scope_id), budget))
+    found = list(islice(context.rows(RESERVATIONS).ordered(IN_RUN, scope_id), budget))
     for reservation in found:
         release(context, reservation)
     return len(found)
@@ -437,5 +443,5 @@ def _remove_in_space(context: Context, space: str, budget: int) -> int:
     return budget - left
 
 
-cleanup_hooks.of_scope("reservations", remove=_release_in_scope)
-cleanup_hooks.of_space("reservations", remove=_remove_in_space)
+cleanup_hooks.register_run("reservations", remove=_release_in_run)
+cleanup_hooks.register_space("reservations", remove=_remove_in_space)

@@ -19,7 +19,7 @@ from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import event_types
 from runstate_statemachine.primitives.budgets import amounts
 from runstate_statemachine.schema import periods
-from runstate_statemachine.schema.errors import NOT_FOUND, Refused
+from runstate_statemachine.schema.errors import NOT_FOUND, ApiError
 from runstate_statemachine.schema.types import MINOR_MAX, Record, time_text
 from runstate_statemachine.store.tables import Due, Ordered, Table, Unique
 
@@ -90,7 +90,7 @@ def charge(context: Context, budget: Budget, amount: int) -> Budget:
         resets_at_ms = periods.next_start(budget.terms.reset_every, context.wall_now_ms)
     budget = msgspec.structs.replace(budget, resets_at_ms=resets_at_ms, **amounts.stored(spent=budget.spent + amount))
     _put(context, budget)
-    _tell_soft_limit(context, before, budget)
+    _emit_soft_limit(context, before, budget)
     return budget
 
 
@@ -105,7 +105,7 @@ def change(context: Context, budget: Budget, terms: Terms) -> Budget:
     _put(context, budget)
     exact = amounts.exact(context, budget.scale, limit=budget.limit)
     context.emit("budget.changed", ("budget", budget.id), name=budget.name, **facts(terms), **exact)
-    _tell_soft_limit(context, before, budget)
+    _emit_soft_limit(context, before, budget)
     return budget
 
 
@@ -138,7 +138,7 @@ def _put(context: Context, budget: Budget) -> None:
     context.rows(BUDGETS).put(budget)
 
 
-def _tell_soft_limit(context: Context, before: Budget, after: Budget) -> None:
+def _emit_soft_limit(context: Context, before: Budget, after: Budget) -> None:
     """An event for each time that the sum spent comes to the soft limit, or the soft limit down to the sum."""
     if _soft_limit_reached(before) or not _soft_limit_reached(after):
         return
@@ -162,11 +162,11 @@ def find(view: View, budget_id: str) -> Budget:
     """The budget of that id in the request's space. Raises NOT_FOUND."""
     budget = view.rows(BUDGETS).get(budget_id)
     if budget is None or budget.space != view.space:
-        raise Refused(NOT_FOUND, f"there is no budget {budget_id!r} in this space")
+        raise ApiError(NOT_FOUND, f"there is no budget {budget_id!r} in this space")
     return budget
 
 
-def named(view: View, name: str) -> Budget | None:
+def find_by_name(view: View, name: str) -> Budget | None:
     """The budget of that name in the request's space."""
     return view.rows(BUDGETS).find(BY_NAME, (view.space, name))
 
@@ -214,4 +214,4 @@ BUDGETS = Table(
     due=(Due("budgets.reset", "wall", at=lambda b: b.resets_at_ms, run=_reset),),
 )
 
-cleanup_hooks.of_space("budgets", remove=cleanup_hooks.deleting(BUDGETS, IN_SPACE))
+cleanup_hooks.register_space("budgets", remove=cleanup_hooks.delete_step(BUDGETS, IN_SPACE))

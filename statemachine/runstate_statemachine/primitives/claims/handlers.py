@@ -21,17 +21,17 @@ from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import ADMIN, Wait, operation, query
 from runstate_statemachine.leasing import leases, wait_queue, waiter_probes
 from runstate_statemachine.leasing.wait_queue import Waiter
-from runstate_statemachine.leasing.wait_timeout import PlaceSeconds, patience_ms
+from runstate_statemachine.leasing.wait_timeout import WaitTtlSeconds, timeout_ms
 from runstate_statemachine.primitives.claims import state as claims
 from runstate_statemachine.primitives.claims.state import (
     CLAIMS,
     HELD,
-    HELD_IN_SCOPE,
+    HELD_IN_RUN,
     LAPSED,
-    LINES,
     RELEASED,
     REVOKED,
-    TAKE_MS,
+    TAKE_TIMEOUT_MS,
+    WAIT_QUEUE_KIND,
     Claim,
 )
 from runstate_statemachine.runs import state as runs
@@ -44,25 +44,25 @@ from runstate_statemachine.schema.errors import (
     NOT_FOUND,
     SCOPE_CANCELLED,
     STALE_CLAIM,
-    Refused,
+    ApiError,
 )
 from runstate_statemachine.schema.types import (
     COUNT_MAX,
     LEASE_SECONDS_DEFAULT,
     LIST_LIMIT_DEFAULT,
     NULL,
-    Answer,
     Cursor,
     Id,
-    InLine,
     Key,
     LeaseSeconds,
     Limit,
     Name,
     Payload,
     Request,
+    Response,
     Text,
     Token,
+    WaitingResponse,
     WaitMs,
     time_text,
 )
@@ -80,7 +80,7 @@ class AcquireClaim(Request, frozen=True):
     holder_session: Name
     lease_seconds: LeaseSeconds | None = None
     wait_ms: WaitMs = 0
-    ttl_seconds: PlaceSeconds | None = None
+    ttl_seconds: WaitTtlSeconds | None = None
 
 
 class TakeClaim(Request, frozen=True):
@@ -90,7 +90,7 @@ class TakeClaim(Request, frozen=True):
     leave: bool
 
 
-class ClaimGranted(Answer, frozen=True):
+class ClaimGranted(Response, frozen=True):
     claim_id: str
     key: str
     scope_id: str
@@ -99,7 +99,7 @@ class ClaimGranted(Answer, frozen=True):
     lease_expires_at: str
 
 
-class ClaimInLine(InLine, frozen=True):
+class ClaimInLine(WaitingResponse, frozen=True):
     waiter_id: str
     scope_id: str
     key: str
@@ -137,34 +137,34 @@ def acquire(context: Context, request: AcquireClaim) -> ClaimGranted | ClaimInLi
     seconds = request.lease_seconds or LEASE_SECONDS_DEFAULT
     if claim is None:
         generation = runs.first_generation(scope)
-    elif _free(context, claim):
-        claim = claims.lapse_unswept(context, claim)
+    elif _is_free(context, claim):
+        claim = claims.expire_if_held(context, claim)
         generation = claim.lease.generation + 1
     elif request.wait_ms:
         return _join(context, request, seconds)
     else:
-        raise _held(context, claim)
-    agent_limit.require_room(context, request.holder, request.holder_session)
+        raise _held_error(context, claim)
+    agent_limit.require_capacity(context, request.holder, request.holder_session)
     lease = leases.grant(context, scope.id, generation, request.holder, request.holder_session, seconds)
-    return _granted(context, claims.begin(context, scope.id, request.key, lease, claim))
+    return _grant_response(context, claims.begin(context, scope.id, request.key, lease, claim))
 
 
-def _free(context: Context, claim: Claim) -> bool:
+def _is_free(context: Context, claim: Claim) -> bool:
     """Whether a newcomer may have the key: nobody owns it, and nobody is about to."""
     if claim.state == HELD and leases.live(context, claim.lease):
         return False
-    return wait_queue.head(context, LINES, claims.line_of(claim.scope_id, claim.key)) is None
+    return wait_queue.head(context, WAIT_QUEUE_KIND, claims.wait_queue_id(claim.scope_id, claim.key)) is None
 
 
 def _join(context: Context, request: AcquireClaim, seconds: int) -> ClaimInLine:
     waiter = wait_queue.join(
         context,
-        LINES,
-        claims.line_of(request.scope_id, request.key),
+        WAIT_QUEUE_KIND,
+        claims.wait_queue_id(request.scope_id, request.key),
         scope_id=request.scope_id,
         holder=request.holder,
         session=request.holder_session,
-        wait_ms=patience_ms(context, request.wait_ms, request.ttl_seconds),
+        wait_ms=timeout_ms(context, request.wait_ms, request.ttl_seconds),
         lease_seconds=seconds,
     )
     context.mark_waiting()
@@ -193,10 +193,10 @@ def take(context: Context, request: TakeClaim) -> ClaimGranted | ClaimInLine:
     if waiter is not None and waiter.state == wait_queue.WAITING:
         context.mark_waiting()
         return ClaimInLine(waiter_id=waiter.id, scope_id=request.scope_id, key=request.key)
-    if claim is None or claim.waiter != request.waiter_id or not claims.owned(context, claim):
-        raise _held(context, claim)
+    if claim is None or claim.waiter != request.waiter_id or not claims.is_owned(context, claim):
+        raise _held_error(context, claim)
     if waiter is not None:
-        crowded = agent_limit.crowded(context, waiter.holder, waiter.session)
+        crowded = agent_limit.limit_error(context, waiter.holder, waiter.session)
         if crowded is not None:
             return _leave(context, request, claim, waiter, crowded)
         context.keyed = waiter.keyed
@@ -204,11 +204,11 @@ def take(context: Context, request: TakeClaim) -> ClaimGranted | ClaimInLine:
         lease = leases.extended(context, claim.lease, claim.lease.seconds)
         claim = msgspec.structs.replace(claim, lease=lease)
         context.rows(CLAIMS).put(claim)
-    return _granted(context, claim)
+    return _grant_response(context, claim)
 
 
 def _leave(
-    context: Context, request: TakeClaim, claim: Claim | None, waiter: Waiter | None, crowded: Refused | None = None
+    context: Context, request: TakeClaim, claim: Claim | None, waiter: Waiter | None, crowded: ApiError | None = None
 ) -> ClaimInLine:
     """Remove the place in line, and refuse as if nobody had stood there.
 
@@ -216,19 +216,19 @@ def _leave(
     """
     error = runs.ended(context, runs.find(context, request.scope_id))
     if error is not None:
-        raise Refused(error)
+        raise ApiError(error)
     if waiter is None:
-        raise _held(context, claim)
+        raise _held_error(context, claim)
     if waiter.state != wait_queue.SIGNALED:
         wait_queue.leave(context, waiter)
     else:
         assert claim is not None, request
         claim = claims.end(context, claim, RELEASED, {})
-    context.refuse(crowded or _held(context, claim))
+    context.fail_without_undo(crowded or _held_error(context, claim))
     return ClaimInLine(waiter_id=waiter.id, scope_id=request.scope_id, key=request.key)
 
 
-def _granted(context: Context, claim: Claim) -> ClaimGranted:
+def _grant_response(context: Context, claim: Claim) -> ClaimGranted:
     context.mark_created()
     lease = claim.lease
     return ClaimGranted(
@@ -236,11 +236,11 @@ def _granted(context: Context, claim: Claim) -> ClaimGranted:
     )
 
 
-def _held(context: Context, claim: Claim | None) -> Refused:
+def _held_error(context: Context, claim: Claim | None) -> ApiError:
     """The refusal of one who cannot have the key now: whose it is, or is about to be."""
-    if claim is not None and claims.owned(context, claim):
+    if claim is not None and claims.is_owned(context, claim):
         lease = claim.lease
-        return Refused(
+        return ApiError(
             CLAIM_HELD,
             f"{claim.key!r} is held by {lease.holder!r}",
             retry_after_ms=leases.left_ms(context, lease),
@@ -248,16 +248,20 @@ def _held(context: Context, claim: Claim | None) -> Refused:
             generation=lease.generation,
             leaseExpiresAt=context.lease_text(lease.deadline_ms),
         )
-    head = None if claim is None else wait_queue.head(context, LINES, claims.line_of(claim.scope_id, claim.key))
+    head = (
+        None
+        if claim is None
+        else wait_queue.head(context, WAIT_QUEUE_KIND, claims.wait_queue_id(claim.scope_id, claim.key))
+    )
     if claim is None or head is None:
-        return Refused(CLAIM_HELD, "the place in line came to nothing; ask again", retry_after_ms=0)
-    return Refused(
+        return ApiError(CLAIM_HELD, "the place in line came to nothing; ask again", retry_after_ms=0)
+    return ApiError(
         CLAIM_HELD,
         f"{claim.key!r} is about to be held by {head.holder!r}, who is first in line",
-        retry_after_ms=TAKE_MS,
+        retry_after_ms=TAKE_TIMEOUT_MS,
         holder=head.holder,
-        generation=leases.never_given(context, claim.lease.generation + 1),
-        leaseExpiresAt=context.lease_text(context.lease_now_ms + TAKE_MS),
+        generation=leases.unused_generation(context, claim.lease.generation + 1),
+        leaseExpiresAt=context.lease_text(context.lease_now_ms + TAKE_TIMEOUT_MS),
     )
 
 
@@ -298,26 +302,26 @@ class ListClaims(Request, frozen=True):
     cursor: Cursor | None = None
 
 
-class ClaimRenewed(Answer, frozen=True):
+class ClaimRenewed(Response, frozen=True):
     lease_expires_at: str
     generation: int
 
 
-class ClaimReleased(Answer, frozen=True):
+class ClaimReleased(Response, frozen=True):
     released: bool
 
 
-class ClaimRevoked(Answer, frozen=True):
+class ClaimRevoked(Response, frozen=True):
     revoked: bool
 
 
-class ClaimVerified(Answer, frozen=True):
+class ClaimVerified(Response, frozen=True):
     valid: bool
     generation: int | UnsetType = UNSET
     lease_expires_at: str | UnsetType = UNSET
 
 
-class ClaimView(Answer, frozen=True):
+class ClaimView(Response, frozen=True):
     """state: HELD, or how the last ownership ended: RELEASED, LAPSED, REVOKED.
 
     holder to lease_expires_at: of the present owner, or the last one. observation: what the last release left, absent
@@ -337,7 +341,7 @@ class ClaimView(Answer, frozen=True):
     observation: Raw | UnsetType = UNSET
 
 
-class Claims(Answer, frozen=True):
+class Claims(Response, frozen=True):
     claims: list[ClaimView]
     next_cursor: str | None
 
@@ -351,7 +355,7 @@ class Claims(Answer, frozen=True):
 )
 def renew(context: Context, request: RenewClaim) -> ClaimRenewed:
     """Keep owning a key. Refused once the run has ended."""
-    claim = claims.of_token(context, request.key, request.token)
+    claim = claims.find_by_token(context, request.key, request.token)
     if claim is None:
         raise leases.stale()
     _require_current(context, claim, request.token)
@@ -371,14 +375,14 @@ def renew(context: Context, request: RenewClaim) -> ClaimRenewed:
 )
 def release(context: Context, request: ReleaseClaim) -> ClaimReleased:
     """Hand a key back. A repeat of one's own release is answered the same for five minutes, or until the next owner."""
-    claim = claims.of_token(context, request.key, request.token)
+    claim = claims.find_by_token(context, request.key, request.token)
     observation = None if request.observation == NULL else bytes(request.observation)
     if claim is None:
         raise leases.stale()
     if claim.state == RELEASED and claim.lease.token == request.token and claim.observation == observation:
         return ClaimReleased(released=True)
     _require_current(context, claim, request.token)
-    claims.end(context, claim, RELEASED, leases.told(observation), observation)
+    claims.end(context, claim, RELEASED, leases.observation_fields(observation), observation)
     return ClaimReleased(released=True)
 
 
@@ -403,11 +407,11 @@ def revoke(context: Context, request: RevokeClaim) -> ClaimRevoked:
     """
     scope = runs.find(context, request.scope_id)
     claim = context.rows(CLAIMS).get((scope.id, request.key))
-    if claim is None or not claims.owned(context, claim):
-        raise Refused(CONFLICT, f"nobody owns {request.key!r}")
+    if claim is None or not claims.is_owned(context, claim):
+        raise ApiError(CONFLICT, f"nobody owns {request.key!r}")
     generation = claim.lease.generation
     if request.generation not in (None, generation):
-        raise Refused(
+        raise ApiError(
             CONFLICT,
             f"generation: {request.key!r} is owned by generation {generation}, not {request.generation}",
             generation=generation,
@@ -423,14 +427,14 @@ def revoke(context: Context, request: RevokeClaim) -> ClaimRevoked:
 @query("claims.verify", "POST /claims/{key}/verify")
 def verify(view: View, request: VerifyClaim) -> ClaimVerified:
     """Whether a token is the current one of a key, for an outside system that is handed one. A lost one is no error."""
-    claim = claims.of_token(view, request.key, request.token)
-    if claim is None or not claims.owned(view, claim) or claim.lease.token != request.token:
+    claim = claims.find_by_token(view, request.key, request.token)
+    if claim is None or not claims.is_owned(view, claim) or claim.lease.token != request.token:
         return ClaimVerified(valid=False)
     return ClaimVerified(True, claim.lease.generation, view.lease_text(claim.lease.deadline_ms))
 
 
 @query("claims.list", "GET /claims", errors=(NOT_FOUND,))
-def list_some(view: View, request: ListClaims) -> Claims:
+def list_claims(view: View, request: ListClaims) -> Claims:
     """Who owns which keys of a run. With `key`: that one, also when its last owner has gone, as long as it is known."""
     scope = runs.find(view, request.scope_id)
     rows = view.rows(CLAIMS)
@@ -439,7 +443,7 @@ def list_some(view: View, request: ListClaims) -> Claims:
         return Claims(claims=[] if claim is None else [_view(view, claim)], next_cursor=None)
     found, cursor = page(
         rows,
-        HELD_IN_SCOPE,
+        HELD_IN_RUN,
         scope.id,
         request.limit,
         request.cursor,
@@ -449,8 +453,8 @@ def list_some(view: View, request: ListClaims) -> Claims:
 
 
 def _view(view: View, claim: Claim) -> ClaimView:
-    lease, owned = claim.lease, claims.owned(view, claim)
-    in_line = wait_queue.length(view, LINES, claims.line_of(claim.scope_id, claim.key))
+    lease, owned = claim.lease, claims.is_owned(view, claim)
+    in_line = wait_queue.length(view, WAIT_QUEUE_KIND, claims.wait_queue_id(claim.scope_id, claim.key))
     return ClaimView(
         claim_id=claim.id,
         key=claim.key,

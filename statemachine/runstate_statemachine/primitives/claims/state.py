@@ -24,17 +24,17 @@ from runstate_statemachine.leasing.leases import Lease
 from runstate_statemachine.leasing.wait_queue import Waiter
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.schema.types import Record
-from runstate_statemachine.store.tables import AtWork, Due, Ordered, Table
+from runstate_statemachine.store.tables import AgentLeases, Due, Ordered, Table
 
 HELD = "HELD"
 RELEASED = "RELEASED"
 LAPSED = "LAPSED"
 REVOKED = "REVOKED"
-ENDINGS = {RELEASED: "claim.released", LAPSED: "claim.lapsed", REVOKED: "claim.revoked"}  # state to event
+END_EVENTS = {RELEASED: "claim.released", LAPSED: "claim.lapsed", REVOKED: "claim.revoked"}  # state to event
 
-LINES = "claims"  # the kind of the lines
-TAKE_MS = 5_000  # lease time in which the next in line must fetch its token
-FORGOTTEN_MS = 5 * 60_000  # lease time after which a key that nobody owns is forgotten
+WAIT_QUEUE_KIND = "claims"  # the kind of the lines
+TAKE_TIMEOUT_MS = 5_000  # lease time in which the next in line must fetch its token
+RETENTION_MS = 5 * 60_000  # lease time after which a key that nobody owns is forgotten
 
 event_types(
     claim_acquired="a key got an owner; previousHolder and previousEnd: whose it was before, and how that ended; "
@@ -115,21 +115,21 @@ def end(context: Context, claim: Claim, state: str, facts: dict[str, Any], obser
         claim.lease,
         observation if state == RELEASED else claim.observation,
         "",
-        context.lease_now_ms + FORGOTTEN_MS,
+        context.lease_now_ms + RETENTION_MS,
     )
     context.rows(CLAIMS).put(ended)
-    _emit(context, ENDINGS[state], ended, facts)
-    return _pass_on(context, ended.scope_id, ended.key, ended) or ended
+    _emit(context, END_EVENTS[state], ended, facts)
+    return _grant_to_next_waiter(context, ended.scope_id, ended.key, ended) or ended
 
 
-def lapse_unswept(context: Context, claim: Claim) -> Claim:
+def expire_if_held(context: Context, claim: Claim) -> Claim:
     """End the ownership of a lease that has run out before the sweep came by, if it is one."""
     return end(context, claim, LAPSED, {}) if claim.state == HELD else claim
 
 
-def _pass_on(context: Context, scope_id: str, key: str, claim: Claim | None) -> Claim | None:
+def _grant_to_next_waiter(context: Context, scope_id: str, key: str, claim: Claim | None) -> Claim | None:
     """Give an unowned key to the next waiter; return None if there is none. claim: the key's record, if it has one."""
-    waiter = wait_queue.call_up(context, LINES, line_of(scope_id, key))
+    waiter = wait_queue.select_next(context, WAIT_QUEUE_KIND, wait_queue_id(scope_id, key))
     if waiter is None:
         return None
     lease = leases.grant(
@@ -139,40 +139,40 @@ def _pass_on(context: Context, scope_id: str, key: str, claim: Claim | None) -> 
         waiter.holder,
         waiter.session,
         waiter.lease_seconds,
-        first_ms=TAKE_MS,
+        first_ms=TAKE_TIMEOUT_MS,
     )
-    wait_queue.signal(context, waiter, TAKE_MS)
+    wait_queue.signal(context, waiter, TAKE_TIMEOUT_MS)
     return begin(context, scope_id, key, lease, claim, waiter)
 
 
-def _turn(context: Context, claim: Claim) -> None:
+def _expire_or_purge(context: Context, claim: Claim) -> None:
     """What time does to a claim: a lease lapses, a key that nobody owns is forgotten."""
     if claim.state == HELD:
         end(context, claim, LAPSED, {})
     else:
-        runs.forget_generation(context, claim.scope_id, claim.lease.generation)
+        runs.raise_generation_floor(context, claim.scope_id, claim.lease.generation)
         context.rows(CLAIMS).delete((claim.scope_id, claim.key))
 
 
-def _moved(context: Context, line: str) -> None:
+def _on_head_changed(context: Context, line: str) -> None:
     scope_id, _, key = line.partition("/")
     claim = context.rows(CLAIMS).get((scope_id, key))
     # From level 2, an absent waiter can return after the key's record was purged.
     free = context.feature_level >= 2 if claim is None else claim.state != HELD
     if free:
-        _pass_on(context, scope_id, key, claim)
+        _grant_to_next_waiter(context, scope_id, key, claim)
 
 
 def _emit(context: Context, type_: str, claim: Claim, facts: dict[str, Any]) -> None:
     lease = claim.lease
     told = {"claimId": claim.id, "key": claim.key, "holder": lease.holder, "generation": lease.generation, **facts}
-    context.tell(type_, ("claim", claim.key), claim.scope_id, told)
+    context.emit_payload(type_, ("claim", claim.key), claim.scope_id, told)
 
 
 # ---------------------------------------------------------------------- looking
 
 
-def line_of(scope_id: str, key: str) -> str:
+def wait_queue_id(scope_id: str, key: str) -> str:
     """The line of those who wait for the key. No id of a scope has a slash in it."""
     return f"{scope_id}/{key}"
 
@@ -182,23 +182,23 @@ def key_of(line: str) -> str:
     return line.partition("/")[2]
 
 
-def owned(view: View, claim: Claim) -> bool:
+def is_owned(view: View, claim: Claim) -> bool:
     """Whether the key has an owner by now."""
     return claim.state == HELD and leases.live(view, claim.lease)
 
 
-def of_token(view: View, key: str, token: str) -> Claim | None:
+def find_by_token(view: View, key: str, token: str) -> Claim | None:
     """The claim that a token is for, if it is for this key; whether it is the current token is not yet said."""
-    claim = view.rows(CLAIMS).get((leases.thing_of(token), key))
+    claim = view.rows(CLAIMS).get((leases.resource_of(token), key))
     return None if claim is None or claim.space != view.space else claim
 
 
 # ---------------------------------------------------------------------- the table
 
 # By id, so that what is new goes to the end.
-IN_SCOPE: Ordered[Claim] = Ordered(group=lambda c: c.scope_id, order=lambda c: c.id, fixed=True)
-HELD_IN_SCOPE: Ordered[Claim] = Ordered(group=lambda c: c.scope_id, order=lambda c: c.id, states=(HELD,), fixed=True)
-HELD_BY: AtWork[Claim] = AtWork(by=lambda c: (c.space, c.lease.holder, c.lease.session), states=(HELD,))
+IN_RUN: Ordered[Claim] = Ordered(group=lambda c: c.scope_id, order=lambda c: c.id, fixed=True)
+HELD_IN_RUN: Ordered[Claim] = Ordered(group=lambda c: c.scope_id, order=lambda c: c.id, states=(HELD,), fixed=True)
+HELD_BY: AgentLeases[Claim] = AgentLeases(by=lambda c: (c.space, c.lease.holder, c.lease.session), states=(HELD,))
 
 CLAIMS = Table(
     "claims",
@@ -206,14 +206,14 @@ CLAIMS = Table(
     key=lambda c: (c.scope_id, c.key),
     space=lambda c: c.space,
     weight=lambda c: 768 + len(c.key) + (0 if c.observation is None else len(c.observation)),
-    indexes=(IN_SCOPE, HELD_IN_SCOPE, HELD_BY),
+    indexes=(IN_RUN, HELD_IN_RUN, HELD_BY),
     due=(
         Due(
             "claims.turn",
             "lease",
             at=lambda c: c.lease.deadline_ms if c.state == HELD else c.forget_at_ms,
-            run=_turn,
-            put_off=True,
+            run=_expire_or_purge,
+            lazy=True,
         ),
     ),
 )
@@ -221,13 +221,17 @@ CLAIMS = Table(
 
 def _remove(context: Context, scope_id: str, budget: int) -> int:
     rows = context.rows(CLAIMS)
-    found = [claim.key for claim in islice(rows.ordered(IN_SCOPE, scope_id), budget)]
+    found = [claim.key for claim in islice(rows.ordered(IN_RUN, scope_id), budget)]
     for key in found:
         rows.delete((scope_id, key))
     return len(found)
 
 
 wait_queue.declare(
-    LINES, moved=_moved, told=lambda _, line: {"key": key_of(line)}, leased=True, check=waiter_probes.check
+    WAIT_QUEUE_KIND,
+    moved=_on_head_changed,
+    told=lambda _, line: {"key": key_of(line)},
+    leased=True,
+    check=waiter_probes.check,
 )
-cleanup_hooks.of_scope("claims", remove=_remove)
+cleanup_hooks.register_run("claims", remove=_remove)

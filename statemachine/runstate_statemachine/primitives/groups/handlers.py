@@ -26,16 +26,23 @@ from runstate_statemachine.primitives.groups import members as group_members
 from runstate_statemachine.primitives.groups import notifications
 from runstate_statemachine.primitives.groups import state as groups
 from runstate_statemachine.primitives.groups.members import ACCEPTED, REJECTED
-from runstate_statemachine.primitives.groups.state import FINALIZED, MEMBERS_MAX, N_ACCEPTED, OPEN, Group, seen
+from runstate_statemachine.primitives.groups.state import (
+    FINALIZED,
+    MEMBERS_MAX,
+    N_ACCEPTED,
+    OPEN,
+    Group,
+    effective_status,
+)
 from runstate_statemachine.primitives.queues import backlog, lifecycle
 from runstate_statemachine.primitives.queues import state as queues
-from runstate_statemachine.primitives.queues.lifecycle import DECIDED
+from runstate_statemachine.primitives.queues.lifecycle import GROUP_FINALIZED_EVENTS
 from runstate_statemachine.primitives.queues.records import SUCCEEDED
 from runstate_statemachine.primitives.queues.requirements import LATER_FIELDS, Requirements
-from runstate_statemachine.primitives.queues.state import MAILBOXES
+from runstate_statemachine.primitives.queues.state import QUEUES
 from runstate_statemachine.primitives.tasks import submission as task_submission
 from runstate_statemachine.runs import state as runs
-from runstate_statemachine.runs.state import SCOPES
+from runstate_statemachine.runs.state import RUNS
 from runstate_statemachine.schema.errors import (
     BACKLOG_FULL,
     CONFLICT,
@@ -44,10 +51,9 @@ from runstate_statemachine.schema.errors import (
     RESOURCE_EXHAUSTED,
     SCOPE_CANCELLED,
     VALIDATION_FAILED,
-    Refused,
+    ApiError,
 )
 from runstate_statemachine.schema.types import (
-    Answer,
     DelaySeconds,
     Id,
     Key,
@@ -55,6 +61,7 @@ from runstate_statemachine.schema.types import (
     Payload,
     Priority,
     Request,
+    Response,
     Time,
     WaitMs,
     time_ms,
@@ -66,7 +73,7 @@ Condition: TypeAlias = Literal["FIRST_ACCEPTED", "N_ACCEPTED", "ALL_TERMINAL"]
 State: TypeAlias = Literal["OPEN", "SEALED", "FINALIZED"]
 
 
-class GroupView(Answer, frozen=True):
+class GroupView(Response, frozen=True):
     """outcome: SUCCEEDED or FAILED, null until it is decided. accepted, rejected: once it is decided, those by which it
     was. pending: members that have not ended; absent once it is decided.
     """
@@ -90,7 +97,7 @@ class GroupView(Answer, frozen=True):
 
 
 def group_view(view: View, group: Group) -> GroupView:
-    standing, there = seen(view, group), group_members.counts(view, group.id)
+    standing, there = effective_status(view, group), group_members.counts(view, group.id)
     return GroupView(
         id=group.id,
         scope_id=group.scope_id,
@@ -111,7 +118,7 @@ def group_view(view: View, group: Group) -> GroupView:
     )
 
 
-Many: TypeAlias = Annotated[int, Meta(ge=1, le=MEMBERS_MAX)]
+MemberCount: TypeAlias = Annotated[int, Meta(ge=1, le=MEMBERS_MAX)]
 
 
 class CreateGroup(Request, frozen=True):
@@ -121,8 +128,8 @@ class CreateGroup(Request, frozen=True):
 
     mailbox_id: Id
     condition: Condition
-    threshold: Many | None = None
-    expected_members: Many | None = None
+    threshold: MemberCount | None = None
+    expected_members: MemberCount | None = None
     deadline: Time | None = None
     parent_scope_id: Id | None = None
 
@@ -156,7 +163,7 @@ class GetGroup(Request, frozen=True):
     wait_ms: WaitMs = 0
 
 
-class GroupCreated(Answer, frozen=True):
+class GroupCreated(Response, frozen=True):
     """scope_id: of the run in which its tasks are submitted."""
 
     group_id: str
@@ -164,7 +171,7 @@ class GroupCreated(Answer, frozen=True):
     state: State
 
 
-class GroupSubmitted(Answer, frozen=True):
+class GroupSubmitted(Response, frozen=True):
     """created: false for a task that was there."""
 
     task_id: str
@@ -186,10 +193,10 @@ def create(context: Context, request: CreateGroup) -> GroupCreated:
     A deadline that has passed already decides it at once. CONFLICT: the run above has as many active children as it
     may.
     """
-    _require_sound(request)
+    _validate_threshold(request)
     parent = None if request.parent_scope_id is None else runs.require_active(context, request.parent_scope_id)
     if parent is not None:
-        runs.require_place(context, parent, "parentScopeId")
+        runs.require_child_allowed(context, parent, "parentScopeId")
     group = groups.create(
         context,
         parent,
@@ -200,18 +207,18 @@ def create(context: Context, request: CreateGroup) -> GroupCreated:
         deadline_ms=None if request.deadline is None else time_ms(request.deadline),
     )
     context.mark_created()
-    return GroupCreated(group.id, group.scope_id, seen(context, group).state)  # type: ignore[arg-type]
+    return GroupCreated(group.id, group.scope_id, effective_status(context, group).state)  # type: ignore[arg-type]
 
 
-def _require_sound(request: CreateGroup) -> None:
+def _validate_threshold(request: CreateGroup) -> None:
     threshold, expected = request.threshold, request.expected_members
     if request.condition != N_ACCEPTED:
         if threshold is not None:
-            raise Refused(VALIDATION_FAILED, f"threshold: is for {N_ACCEPTED} alone, not for {request.condition}")
+            raise ApiError(VALIDATION_FAILED, f"threshold: is for {N_ACCEPTED} alone, not for {request.condition}")
     elif threshold is None:
-        raise Refused(VALIDATION_FAILED, f"threshold: is required for {N_ACCEPTED}")
+        raise ApiError(VALIDATION_FAILED, f"threshold: is required for {N_ACCEPTED}")
     elif expected is not None and threshold > expected:
-        raise Refused(VALIDATION_FAILED, f"threshold: must be at most expectedMembers, {expected}, and is {threshold}")
+        raise ApiError(VALIDATION_FAILED, f"threshold: must be at most expectedMembers, {expected}, and is {threshold}")
 
 
 # ---------------------------------------------------------------------- members
@@ -237,8 +244,8 @@ def submit(context: Context, request: SubmitToGroup) -> GroupSubmitted:
     mailbox.
     """
     group = groups.find(context, request.group_id)
-    gate, mailbox = context.rows(SCOPES).get(group.scope_id), context.rows(MAILBOXES)[group.mailbox_id]
-    task = None if gate is None else task_submission.joined(context, gate, mailbox, request.task_key)
+    gate, mailbox = context.rows(RUNS).get(group.scope_id), context.rows(QUEUES)[group.mailbox_id]
+    task = None if gate is None else task_submission.find_existing(context, gate, mailbox, request.task_key)
     if task is not None and group_members.find(context, group.id, task.task_id) is not None:
         return GroupSubmitted(task.task_id, created=False)
     created = task is None
@@ -287,13 +294,13 @@ def _require_open(context: Context, group_id: str) -> Group:
     group = groups.find(context, group_id)
     if group.parent_id is not None:
         runs.require_active(context, group.parent_id)
-    standing = seen(context, group)
+    standing = effective_status(context, group)
     if standing.state != OPEN:
         facts: dict[str, Any] = {}
         if standing.outcome:
             facts = {"outcome": standing.outcome, "outcomeReason": standing.reason}
         text = f"group {group.id} is {standing.state} and takes no new members"
-        raise Refused(CONFLICT, text, state=standing.state, **facts)
+        raise ApiError(CONFLICT, text, state=standing.state, **facts)
     return group
 
 
@@ -306,7 +313,7 @@ def _require_open(context: Context, group_id: str) -> Group:
     repeatable=True,
     urgent=True,
     errors=(NOT_FOUND,),
-    events=("group.sealed", *DECIDED),
+    events=("group.sealed", *GROUP_FINALIZED_EVENTS),
 )
 def close(context: Context, request: OneGroup) -> GroupView:
     """Let no more members in, and decide the group if those that are in it say so. A closed one stays as it is."""
@@ -319,15 +326,15 @@ def close(context: Context, request: OneGroup) -> GroupView:
     "POST /task-groups/{groupId}/seal",
     urgent=True,
     errors=(NOT_FOUND, CONFLICT),
-    events=("group.sealed", *DECIDED),
+    events=("group.sealed", *GROUP_FINALIZED_EVENTS),
 )
 def seal(context: Context, request: OneGroup) -> GroupView:
     """Close a group; CONFLICT for one that is decided."""
     group = groups.find(context, request.group_id)
-    standing = seen(context, group)
+    standing = effective_status(context, group)
     if standing.state == FINALIZED:
         text = f"group {group.id} is decided: {standing.outcome} ({standing.reason})"
-        raise Refused(CONFLICT, text, outcome=standing.outcome, outcomeReason=standing.reason)
+        raise ApiError(CONFLICT, text, outcome=standing.outcome, outcomeReason=standing.reason)
     return group_view(context, groups.seal(context, group) if group.state == OPEN else group)
 
 
@@ -350,7 +357,7 @@ def get(view: View, request: GetGroup) -> GroupView:
     return group_view(view, groups.find(view, request.group_id))
 
 
-class JudgeMember(Request, frozen=True):
+class VerdictRequest(Request, frozen=True):
     group_id: Id
     task_id: Id
 
@@ -363,12 +370,12 @@ class JudgeMember(Request, frozen=True):
     errors=(NOT_FOUND, CONFLICT),
     events=("group.accepted", *task_submission.ENDED_EVENTS),
 )
-def accept(context: Context, request: JudgeMember) -> GroupView:
+def accept(context: Context, request: VerdictRequest) -> GroupView:
     """Accept the result of a member. Once the group is decided a first verdict changes nothing.
 
     CONFLICT: the member has not ended, or did not succeed, or was rejected.
     """
-    return _judge(context, request, ACCEPTED)
+    return _apply_verdict(context, request, ACCEPTED)
 
 
 @operation(
@@ -379,28 +386,28 @@ def accept(context: Context, request: JudgeMember) -> GroupView:
     errors=(NOT_FOUND, CONFLICT),
     events=task_submission.ENDED_EVENTS,
 )
-def reject(context: Context, request: JudgeMember) -> GroupView:
+def reject(context: Context, request: VerdictRequest) -> GroupView:
     """Reject the result of a member; one that did not succeed is rejected by that.
 
     Once the group is decided a first verdict changes nothing. CONFLICT: the member has not ended, or was accepted.
     """
-    return _judge(context, request, REJECTED)
+    return _apply_verdict(context, request, REJECTED)
 
 
-def _judge(context: Context, request: JudgeMember, verdict: str) -> GroupView:
+def _apply_verdict(context: Context, request: VerdictRequest, verdict: str) -> GroupView:
     group = groups.catch_up(context, groups.find(context, request.group_id))
     member = group_members.find(context, group.id, request.task_id)
     if member is None:
-        raise Refused(NOT_FOUND, f"task {request.task_id!r} is no member of group {group.id}")
-    ended = notifications.end_of(context, group, member)
-    group, member = groups.again(context, member)
+        raise ApiError(NOT_FOUND, f"task {request.task_id!r} is no member of group {group.id}")
+    ended = notifications.final_state(context, group, member)
+    group, member = groups.reload(context, member)
     if not ended:
-        raise Refused(CONFLICT, f"task {request.task_id} has not ended: there is nothing to judge yet")
+        raise ApiError(CONFLICT, f"task {request.task_id} has not ended: there is nothing to judge yet")
     given = member.verdict or (REJECTED if ended != SUCCEEDED else "")
     if given not in ("", verdict):
         why = "was judged before and is" if ended == SUCCEEDED else f"is {ended}, and so"
         text = f"task {request.task_id} {why} {given} in group {group.id}"
-        raise Refused(CONFLICT, text, verdict=given, taskState=ended)
+        raise ApiError(CONFLICT, text, verdict=given, taskState=ended)
     if not given and group.state != FINALIZED:
-        group = groups.judge(context, group, member, verdict)
+        group = groups.record_verdict(context, group, member, verdict)
     return group_view(context, group)

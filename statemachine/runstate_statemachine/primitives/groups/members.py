@@ -12,7 +12,7 @@ from itertools import islice
 
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.schema.types import Record
-from runstate_statemachine.store.tables import Ordered, Table, Tally
+from runstate_statemachine.store.tables import Ordered, Sum, Table
 
 ACCEPTED = "ACCEPTED"
 REJECTED = "REJECTED"
@@ -47,9 +47,9 @@ def counts(view: View, group_id: str) -> Counts:
     rows = view.rows(MEMBERS)
     return Counts(
         members=rows.count(IN_GROUP, group_id),
-        accepted=rows.tally(VERDICTS, (group_id, ACCEPTED)),
-        rejected=rows.tally(VERDICTS, (group_id, REJECTED)),
-        ended=rows.tally(ENDED, group_id),
+        accepted=rows.total(VERDICTS, (group_id, ACCEPTED)),
+        rejected=rows.total(VERDICTS, (group_id, REJECTED)),
+        ended=rows.total(ENDED, group_id),
     )
 
 
@@ -78,8 +78,8 @@ IN_GROUP: Ordered[Member] = Ordered(group=lambda m: m.group_id, order=lambda m: 
 AWAITING: Ordered[Member] = Ordered(
     group=lambda m: None if m.ended or m.unheard else m.task_id, order=lambda m: m.group_id
 )
-VERDICTS: Tally[Member] = Tally(group=lambda m: (m.group_id, m.verdict) if m.verdict else None)
-ENDED: Tally[Member] = Tally(group=lambda m: m.group_id if m.ended else None)
+VERDICTS: Sum[Member] = Sum(group=lambda m: (m.group_id, m.verdict) if m.verdict else None)
+ENDED: Sum[Member] = Sum(group=lambda m: m.group_id if m.ended else None)
 
 MEMBERS = Table(
     "group_members",

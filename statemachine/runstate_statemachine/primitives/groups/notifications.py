@@ -11,14 +11,14 @@ from runstate_statemachine.primitives.groups import state as groups
 from runstate_statemachine.primitives.groups.members import MEMBERS, Member
 from runstate_statemachine.primitives.groups.state import FINALIZED, Group
 from runstate_statemachine.primitives.queues import lifecycle
-from runstate_statemachine.primitives.queues.records import TASK_ENDS, Message, seen
+from runstate_statemachine.primitives.queues.records import TASK_FINAL_STATES, Message, effective_status
 from runstate_statemachine.schema.types import Record
 from runstate_statemachine.store.tables import Due, Table
 
 CHANGES_MAX = 8_192  # of records, in an entry in which groups are told of ends at once
 
 
-class Telling(Record, frozen=True):
+class PendingNotification(Record, frozen=True):
     """A task has ended that groups behind `after` have yet to be told of. at_ms: lease time."""
 
     task_id: str
@@ -32,20 +32,20 @@ def _task_ended(context: Context, task: Message) -> None:
     after = ""
     for member in list(group_members.awaiting(context, task.task_id)):
         if len(context.store.changes) > CHANGES_MAX:
-            telling = Telling(task.task_id, task.space, task.state, after, context.lease_now_ms)
-            context.rows(TELLINGS).put(telling)
+            telling = PendingNotification(task.task_id, task.space, task.state, after, context.lease_now_ms)
+            context.rows(NOTIFICATIONS).put(telling)
             return
-        groups.note_end(context, member, task.state)
+        groups.record_task_end(context, member, task.state)
         after = member.group_id
 
 
-def _tell(context: Context, telling: Telling) -> None:
+def _notify(context: Context, telling: PendingNotification) -> None:
     for member in list(group_members.awaiting(context, telling.task_id, after=telling.after)):
-        groups.note_end(context, member, telling.state)
-    context.rows(TELLINGS).delete(telling.task_id)
+        groups.record_task_end(context, member, telling.state)
+    context.rows(NOTIFICATIONS).delete(telling.task_id)
 
 
-def end_of(context: Context, group: Group, member: Member) -> str:
+def final_state(context: Context, group: Group, member: Member) -> str:
     """The state in which a member has ended by now, "" while it has not; an undecided group knows it from here on.
 
     Raises NOT_FOUND when the task is known no more, and the group never learnt how it ended.
@@ -54,22 +54,22 @@ def end_of(context: Context, group: Group, member: Member) -> str:
         return member.ended
     task = lifecycle.find_task(context, member.task_id)
     if group.state == FINALIZED:
-        state = seen(context, task).state
-        return state if state in TASK_ENDS else ""
+        state = effective_status(context, task).state
+        return state if state in TASK_FINAL_STATES else ""
     task = lifecycle.catch_up(context, task)
-    if task.state not in TASK_ENDS:
+    if task.state not in TASK_FINAL_STATES:
         return ""
-    groups.note_end(context, context.rows(MEMBERS)[group.id, member.task_id], task.state)
+    groups.record_task_end(context, context.rows(MEMBERS)[group.id, member.task_id], task.state)
     return task.state
 
 
-TELLINGS = Table(
+NOTIFICATIONS = Table(
     "group_tellings",
-    Telling,
+    PendingNotification,
     key=lambda t: t.task_id,
     space=lambda t: t.space,
-    due=(Due("groups.tell", "lease", at=lambda t: t.at_ms, run=_tell),),
+    due=(Due("groups.tell", "lease", at=lambda t: t.at_ms, run=_notify),),
 )
 
 
-lifecycle.when_task_ended("groups", _task_ended)
+lifecycle.on_task_ended("groups", _task_ended)

@@ -27,14 +27,14 @@ from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import event_types
 from runstate_statemachine.primitives.groups import members as group_members
 from runstate_statemachine.primitives.groups.members import MEMBERS, REJECTED, Counts, Member
-from runstate_statemachine.primitives.queues.records import SUCCEEDED, TASK_ENDS, Message
-from runstate_statemachine.primitives.queues.state import Mailbox
+from runstate_statemachine.primitives.queues.records import SUCCEEDED, TASK_FINAL_STATES, Message
+from runstate_statemachine.primitives.queues.state import Queue
 from runstate_statemachine.runs import state as runs
-from runstate_statemachine.runs.state import ACTIVE, COMPLETED, SCOPES, Scope
-from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, Refused
+from runstate_statemachine.runs.state import ACTIVE, COMPLETED, RUNS, Run
+from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, ApiError
 from runstate_statemachine.schema.types import Record
 from runstate_statemachine.store.tables import Due, Ordered, Table, Topic, Unique
-from runstate_statemachine.tenancy.spaces import kept_ms
+from runstate_statemachine.tenancy.spaces import effective_retention_ms
 
 OPEN = "OPEN"
 SEALED = "SEALED"
@@ -85,12 +85,12 @@ class Group(Record, frozen=True):
     forget_at_ms: int | None = None
 
     @property
-    def home(self) -> str:
+    def owning_run_id(self) -> str:
         """The run that it is kept with."""
         return self.scope_id if self.parent_id is None else self.parent_id
 
 
-class Standing(Record, frozen=True):
+class GroupStatus(Record, frozen=True):
     """How a group stands by now."""
 
     state: str
@@ -98,16 +98,16 @@ class Standing(Record, frozen=True):
     reason: str = ""
 
 
-def seen(view: View, group: Group) -> Standing:
+def effective_status(view: View, group: Group) -> GroupStatus:
     """How the group stands by now: the end of its gate decides it, whether or not the sweep came by."""
     if group.state == FINALIZED:
-        return Standing(group.state, group.outcome, group.reason)
-    gate = view.rows(SCOPES)[group.scope_id]
+        return GroupStatus(group.state, group.outcome, group.reason)
+    gate = view.rows(RUNS)[group.scope_id]
     first = runs.first_end(view, gate)
     if first is None:
-        return Standing(group.state)
+        return GroupStatus(group.state)
     by_deadline = first.id == gate.id and runs.ended_at_ms(view, gate) == group.deadline_ms
-    return Standing(FINALIZED, FAILED, DEADLINE if by_deadline else SCOPE_CANCELLED)
+    return GroupStatus(FINALIZED, FAILED, DEADLINE if by_deadline else SCOPE_CANCELLED)
 
 
 def decision(group: Group, there: Counts) -> tuple[str, str] | None:
@@ -130,8 +130,8 @@ STEP_RECORDS = 256  # members that one step of bookkeeping removes
 
 def create(
     context: Context,
-    parent: Scope | None,
-    mailbox: Mailbox,
+    parent: Run | None,
+    mailbox: Queue,
     condition: str,
     *,
     threshold: int | None,
@@ -165,28 +165,28 @@ def add(context: Context, group: Group, task: Message) -> Group:
 
     Raises CONFLICT for a task that is in too many groups, or a group that has too many tasks.
     """
-    assert seen(context, group).state == OPEN, group
+    assert effective_status(context, group).state == OPEN, group
     assert group_members.find(context, group.id, task.task_id) is None, (group, task)
     there = group_members.counts(context, group.id).members
     if there >= MEMBERS_MAX:
-        raise Refused(CONFLICT, f"group {group.id} has its maximum of {MEMBERS_MAX} members")
+        raise ApiError(CONFLICT, f"group {group.id} has its maximum of {MEMBERS_MAX} members")
     if context.rows(MEMBERS).count(group_members.AWAITING, task.task_id) >= GROUPS_MAX:
-        _part_with_decided(context, task.task_id)
+        _detach_finalized_groups(context, task.task_id)
         if context.rows(MEMBERS).count(group_members.AWAITING, task.task_id) >= GROUPS_MAX:
-            raise Refused(CONFLICT, f"task {task.task_id} is in {GROUPS_MAX} undecided groups, which is the most")
+            raise ApiError(CONFLICT, f"task {task.task_id} is in {GROUPS_MAX} undecided groups, which is the most")
     member = context.rows(MEMBERS).put(Member(group.id, task.task_id, group.space))
     _emit(context, "group.joined", group, taskId=task.task_id, taskKey=task.key)
-    if task.state in TASK_ENDS:
-        group = note_end(context, member, task.state)
+    if task.state in TASK_FINAL_STATES:
+        group = record_task_end(context, member, task.state)
     if group.state == OPEN and there + 1 == group.expected:
         group = seal(context, group)
     return group
 
 
-def _part_with_decided(context: Context, task_id: str) -> None:
+def _detach_finalized_groups(context: Context, task_id: str) -> None:
     """Groups that were decided need not learn of the end of a task that is still going on."""
     for member in list(group_members.awaiting(context, task_id)):
-        if seen(context, context.rows(GROUPS)[member.group_id]).state == FINALIZED:
+        if effective_status(context, context.rows(GROUPS)[member.group_id]).state == FINALIZED:
             context.rows(MEMBERS).put(msgspec.structs.replace(member, unheard=True))
 
 
@@ -198,7 +198,7 @@ def seal(context: Context, group: Group) -> Group:
     return _evaluate(context, sealed)
 
 
-def judge(context: Context, group: Group, member: Member, verdict: str) -> Group:
+def record_verdict(context: Context, group: Group, member: Member, verdict: str) -> Group:
     """Accept or reject the result of a member that succeeded, of an undecided group, for the first time."""
     assert group.state != FINALIZED, group
     assert (member.ended, member.verdict) == (SUCCEEDED, ""), member
@@ -212,7 +212,7 @@ def judge(context: Context, group: Group, member: Member, verdict: str) -> Group
 
 def catch_up(context: Context, group: Group) -> Group:
     """The group as it is by now, also as a record: what time and its runs have decided is written down."""
-    standing = seen(context, group)
+    standing = effective_status(context, group)
     if standing.state == group.state:
         return group
     return _decide(context, group, standing.outcome, standing.reason)
@@ -233,36 +233,36 @@ def _decide(context: Context, group: Group, outcome: str, reason: str) -> Group:
     assert outcome in (SUCCEEDED, FAILED), outcome
     decided = context.rows(GROUPS).put(
         msgspec.structs.replace(
-            group, state=FINALIZED, outcome=outcome, reason=reason, forget_at_ms=_kept_until(context, group)
+            group, state=FINALIZED, outcome=outcome, reason=reason, forget_at_ms=_retained_until_ms(context, group)
         )
     )
     there = group_members.counts(context, group.id)
     told = {"members": there.members, "accepted": there.accepted, "rejected": there.rejected}
     _emit(context, "group.finalized", decided, outcome=outcome, reason=reason, **told)
-    gate = context.rows(SCOPES)[group.scope_id]
+    gate = context.rows(RUNS)[group.scope_id]
     if reason != SCOPE_CANCELLED and gate.state == ACTIVE:
         gate = runs.end(context, gate, COMPLETED, CANCELS_AS)
     if decided.forget_at_ms is not None:  # the results of its tasks are kept as long
-        runs.keep(context, gate, decided.forget_at_ms)
+        runs.retain_until(context, gate, decided.forget_at_ms)
     return decided
 
 
-def _kept_until(context: Context, group: Group) -> int | None:
+def _retained_until_ms(context: Context, group: Group) -> int | None:
     """Wall time until which a group that is decided now is known; None for as long as its run.
 
     In a run that never ends as long as the space keeps results.
     """
-    parent = None if group.parent_id is None else context.rows(SCOPES)[group.parent_id]
+    parent = None if group.parent_id is None else context.rows(RUNS)[group.parent_id]
     if parent is None or any(run.deadline_ms is not None for run in runs.lineage(context, parent)):
         return None
-    return context.wall_now_ms + kept_ms(context)
+    return context.wall_now_ms + effective_retention_ms(context)
 
 
 def _emit(context: Context, type_: str, group: Group, **facts: Any) -> None:
     context.emit(type_, ("group", group.id), group.scope_id, **facts)
 
 
-def note_end(context: Context, member: Member, state: str) -> Group:
+def record_task_end(context: Context, member: Member, state: str) -> Group:
     """Let an undecided group know how the task of a member ended, if it does not; one that is decided forgets it."""
     group = catch_up(context, context.rows(GROUPS)[member.group_id])
     if member.ended or group.state == FINALIZED:
@@ -281,11 +281,11 @@ def find(view: View, group_id: str) -> Group:
     """The group of that id in the request's space. Raises NOT_FOUND."""
     group = view.rows(GROUPS).get(group_id)
     if group is None or group.space != view.space:
-        raise Refused(NOT_FOUND, f"there is no task group {group_id!r} in this space, or it is known no more")
+        raise ApiError(NOT_FOUND, f"there is no task group {group_id!r} in this space, or it is known no more")
     return group
 
 
-def again(view: View, member: Member) -> tuple[Group, Member]:
+def reload(view: View, member: Member) -> tuple[Group, Member]:
     """A member and its group as they are by now as records."""
     return view.rows(GROUPS)[member.group_id], view.rows(MEMBERS)[member.group_id, member.task_id]
 
@@ -300,7 +300,7 @@ def topics(view: View, group_id: str) -> list[Topic]:
 # ---------------------------------------------------------------------- tables and bookkeeping
 
 
-def _over(context: Context, group: Group) -> None:
+def _on_wall_deadline(context: Context, group: Group) -> None:
     """What wall time does to a group: its deadline passes, and once decided it is forgotten, its members first."""
     if group.state != FINALIZED:
         catch_up(context, group)
@@ -311,7 +311,7 @@ def _over(context: Context, group: Group) -> None:
 
 
 BY_GATE: Unique[Group] = Unique(by=lambda g: g.scope_id)
-IN_SCOPE: Ordered[Group] = Ordered(group=lambda g: g.home, order=lambda g: g.id)
+IN_RUN: Ordered[Group] = Ordered(group=lambda g: g.owning_run_id, order=lambda g: g.id)
 
 GROUPS = Table(
     "groups",
@@ -319,13 +319,13 @@ GROUPS = Table(
     key=lambda g: g.id,
     space=lambda g: g.space,
     weight=lambda g: 512,
-    indexes=(BY_GATE, IN_SCOPE),
+    indexes=(BY_GATE, IN_RUN),
     due=(
         Due(
             "groups.over",
             "wall",
             at=lambda g: g.forget_at_ms if g.state == FINALIZED else g.deadline_ms,
-            run=_over,
+            run=_on_wall_deadline,
         ),
     ),
 )
@@ -346,7 +346,7 @@ def _remove(context: Context, scope_id: str, budget: int) -> int:
     group = context.rows(GROUPS).find(BY_GATE, scope_id)
     if group is not None and catch_up(context, group).state != FINALIZED:  # its space is going
         _decide(context, group, FAILED, SCOPE_CANCELLED)
-    while left > 0 and (group := context.rows(GROUPS).first(IN_SCOPE, scope_id)) is not None:
+    while left > 0 and (group := context.rows(GROUPS).first(IN_RUN, scope_id)) is not None:
         left -= _remove_one(context, group, left)
     return budget - left
 
@@ -360,4 +360,4 @@ def _remove_one(context: Context, group: Group, budget: int) -> int:
     return removed + 1
 
 
-cleanup_hooks.of_scope("groups", end=_end, remove=_remove)
+cleanup_hooks.register_run("groups", end=_end, remove=_remove)

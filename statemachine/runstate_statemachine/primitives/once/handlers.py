@@ -32,13 +32,13 @@ from runstate_statemachine.schema.errors import (
 from runstate_statemachine.schema.types import (
     LEASE_SECONDS_DEFAULT,
     NULL,
-    Answer,
     Id,
     Key,
     LeaseSeconds,
     Name,
     Payload,
     Request,
+    Response,
     Token,
     WaitMs,
 )
@@ -100,7 +100,7 @@ class ReleaseOnce(Request, frozen=True):
     token: Token
 
 
-class OnceAcquired(Answer, frozen=True):
+class OnceAcquired(Response, frozen=True):
     """state: ACQUIRED (run it: token, generation, leaseExpiresAt), HELD (leaseExpiresAt), DONE (result), FAILED
     (lastError), MISMATCH (fingerprint: the stored one, which differs from the one sent).
     attempts: the failed tries so far.
@@ -116,7 +116,7 @@ class OnceAcquired(Answer, frozen=True):
     fingerprint: str | UnsetType = UNSET
 
 
-class OnceView(Answer, frozen=True):
+class OnceView(Response, frozen=True):
     """scope_state: how the run ended; absent while it is active."""
 
     state: State
@@ -127,15 +127,15 @@ class OnceView(Answer, frozen=True):
     scope_state: str | UnsetType = UNSET
 
 
-class OnceRenewed(Answer, frozen=True):
+class OnceRenewed(Response, frozen=True):
     lease_expires_at: str
 
 
-class OnceDone(Answer, frozen=True):
+class OnceDone(Response, frozen=True):
     state: Literal["DONE"]
 
 
-class OnceTried(Answer, frozen=True):
+class OnceTried(Response, frozen=True):
     state: Literal["OPEN", "FAILED"]
     attempts: int
 
@@ -156,25 +156,25 @@ def acquire(context: Context, request: AcquireOnce) -> OnceAcquired:
     scope = runs.require_active(context, request.scope_id)
     once = context.rows(ONCE).get((scope.id, request.key))
     if once is not None and once.state == HELD and not leases.live(context, once.lease):
-        once = once_state.lapse(context, once)  # the sweep has not come by yet
+        once = once_state.expire(context, once)  # the sweep has not come by yet
     if once is not None and request.fingerprint is not None and once.fingerprint not in (UNSET, request.fingerprint):
         context.keyed = None
-        once_state.note_use(context, once)  # this record is what sends the caller to its own result, so it must stay
+        once_state.record_use(context, once)  # this record is what sends the caller to its own result, so it must stay
         return OnceAcquired("MISMATCH", once.attempts, fingerprint=once.fingerprint)
     if once is not None and once.state != OPEN:
         context.keyed = None  # a repeat is to learn what became of it since
-        if spaces.full(context) is None:  # a full space must still return its results
-            once = once_state.note_fingerprint(context, once, request.fingerprint)
-        once_state.note_use(context, once)
-        return _acquired(context, once)
+        if spaces.full_error(context) is None:  # a full space must still return its results
+            once = once_state.record_fingerprint(context, once, request.fingerprint)
+        once_state.record_use(context, once)
+        return _not_acquired_response(context, once)
     seconds = request.lease_seconds or LEASE_SECONDS_DEFAULT
     held = once_state.hold(context, scope, request.key, once, request.holder, request.holder_session, seconds)
-    once_state.note_fingerprint(context, held, request.fingerprint)
+    once_state.record_fingerprint(context, held, request.fingerprint)
     lease = held.lease
     return OnceAcquired("ACQUIRED", held.attempts, lease.token, lease.generation, context.lease_text(lease.deadline_ms))
 
 
-def _acquired(context: Context, once: Once) -> OnceAcquired:
+def _not_acquired_response(context: Context, once: Once) -> OnceAcquired:
     view = _view(context, once, UNSET)
     return OnceAcquired(
         state="HELD" if view.state == "OPEN" else view.state,
@@ -276,11 +276,11 @@ def _topics(view: View, request: GetOnce) -> Sequence[Topic]:
     return [(ONCE.name, (request.scope_id, request.key)), *runs.lineage_topics(view, request.scope_id)]
 
 
-def _settled(answer: OnceView) -> bool:
+def _is_ready(answer: OnceView) -> bool:
     return answer.state != HELD or answer.scope_state is not UNSET
 
 
-@query("once.get", "GET /once", errors=(NOT_FOUND,), topics=_topics, settled=_settled)
+@query("once.get", "GET /once", errors=(NOT_FOUND,), topics=_topics, settled=_is_ready)
 def get(view: View, request: GetOnce) -> OnceView:
     """What became of a key: OPEN when nobody runs it. Waits while it is held, until its run ends."""
     scope = runs.find(view, request.scope_id)
@@ -289,7 +289,7 @@ def get(view: View, request: GetOnce) -> OnceView:
     once = view.rows(ONCE).get((scope.id, request.key))
     if once is None:
         return OnceView(state="OPEN", attempts=0, scope_state=ended)
-    return _view(view, once_state.seen(view, once), ended)
+    return _view(view, once_state.effective_record(view, once), ended)
 
 
 def _view(view: View, once: Once, ended: str | UnsetType) -> OnceView:

@@ -25,11 +25,11 @@ from runstate_statemachine.core.declarations import event_types
 from runstate_statemachine.leasing import leases
 from runstate_statemachine.leasing.leases import Lease
 from runstate_statemachine.runs import state as runs
-from runstate_statemachine.runs.state import Scope
+from runstate_statemachine.runs.state import Run
 from runstate_statemachine.schema.types import PAYLOAD_BYTES_MAX, Record
-from runstate_statemachine.store.tables import AtWork, Due, Ordered, Table
+from runstate_statemachine.store.tables import AgentLeases, Due, Ordered, Table
 from runstate_statemachine.tenancy import agent_limit
-from runstate_statemachine.tenancy.spaces import SPACES, USES_NOTED_MS, key_kept_ms
+from runstate_statemachine.tenancy.spaces import SPACES, USES_NOTED_MS, key_retention_ms
 
 OPEN = "OPEN"
 HELD = "HELD"
@@ -75,17 +75,17 @@ class Once(Record, frozen=True):
 # ---------------------------------------------------------------------- changes
 
 
-def hold(context: Context, scope: Scope, key: str, once: Once | None, holder: str, session: str, seconds: int) -> Once:
+def hold(context: Context, scope: Run, key: str, once: Once | None, holder: str, session: str, seconds: int) -> Once:
     """Make the caller the one who runs a key that nobody runs and that has not ended; the only place where it does.
 
     once: the record of the key, if there is one. Raises CONCURRENCY_LIMITED.
     """
-    agent_limit.require_room(context, holder, session)
+    agent_limit.require_capacity(context, holder, session)
     generation = runs.first_generation(scope) if once is None else once.lease.generation + 1
     lease = leases.grant(context, scope.id, generation, holder, session, seconds)
     facts: dict[str, Any] = {}
     if once is None:
-        held = _fresh(context, scope, key, lease)
+        held = _new_record(context, scope, key, lease)
     else:
         assert once.state == OPEN, once
         if not once.handed_back:
@@ -131,37 +131,37 @@ def release(context: Context, once: Once) -> Once:
     return released
 
 
-def note_fingerprint(context: Context, once: Once, fingerprint: str | None) -> Once:
+def record_fingerprint(context: Context, once: Once, fingerprint: str | None) -> Once:
     """Store the caller's fingerprint if the key has none, so that at most one kind of work gets its result."""
     if fingerprint is None or once.fingerprint is not UNSET:
         return once
-    context.notes += 1
+    context.unmetered_changes += 1
     return context.rows(ONCE).put(msgspec.structs.replace(once, fingerprint=fingerprint))
 
 
-def lapse(context: Context, once: Once) -> Once:
+def expire(context: Context, once: Once) -> Once:
     """End a hold whose lease ran out: the key is open again, or has failed after too many in a row."""
     assert once.state == HELD, once
     lapses = once.lapses + 1
-    if lapses < _lapses_max(context):
+    if lapses < _expiries_max(context):
         lapsed = _reopen(context, once, lapses=lapses)
         _emit(context, "once.lapsed", lapsed, lapses=lapses)
         return lapsed
-    reason = lapses_reason(lapses)
+    reason = expiry_error_text(lapses)
     failed = _finish(context, once, FAILED, lapses=lapses, last_error=reason)
     _emit(context, "once.lapsed", failed, lapses=lapses)
     _emit(context, "once.exhausted", failed, attempts=failed.attempts, reason="lapses", error=reason)
     return failed
 
 
-def note_use(context: Context, once: Once) -> None:
+def record_use(context: Context, once: Once) -> None:
     """Note that a result was asked for, at most once an hour, so that it is kept for longer."""
     if once.forget_at_ms is not None and context.wall_now_ms - once.used_ms >= USES_NOTED_MS:
-        context.rows(ONCE).put(_put_off(context, once))
-        context.notes += 1
+        context.rows(ONCE).put(_extend_retention(context, once))
+        context.unmetered_changes += 1
 
 
-def _fresh(context: Context, scope: Scope, key: str, lease: Lease) -> Once:
+def _new_record(context: Context, scope: Run, key: str, lease: Lease) -> Once:
     endless = all(run.deadline_ms is None for run in runs.lineage(context, scope))
     return Once(
         space=context.space,
@@ -176,62 +176,62 @@ def _fresh(context: Context, scope: Scope, key: str, lease: Lease) -> Once:
         result=None,
         last_error=None,
         used_ms=context.wall_now_ms,
-        forget_at_ms=context.wall_now_ms + key_kept_ms(context) if endless else None,
+        forget_at_ms=context.wall_now_ms + key_retention_ms(context) if endless else None,
     )
 
 
 def _finish(context: Context, once: Once, state: str, **changes: Any) -> Once:
     """Put a key into the state in which it stays; the only place where one ends."""
     assert once.state not in (DONE, FAILED), once
-    return context.rows(ONCE).put(_put_off(context, msgspec.structs.replace(once, state=state, **changes)))
+    return context.rows(ONCE).put(_extend_retention(context, msgspec.structs.replace(once, state=state, **changes)))
 
 
 def _reopen(context: Context, once: Once, **changes: Any) -> Once:
-    return context.rows(ONCE).put(_put_off(context, msgspec.structs.replace(once, state=OPEN, **changes)))
+    return context.rows(ONCE).put(_extend_retention(context, msgspec.structs.replace(once, state=OPEN, **changes)))
 
 
-def _put_off(context: Context, once: Once) -> Once:
-    forget_at_ms = None if once.forget_at_ms is None else context.wall_now_ms + key_kept_ms(context)
+def _extend_retention(context: Context, once: Once) -> Once:
+    forget_at_ms = None if once.forget_at_ms is None else context.wall_now_ms + key_retention_ms(context)
     return msgspec.structs.replace(once, used_ms=context.wall_now_ms, forget_at_ms=forget_at_ms)
 
 
-def _lapse(context: Context, once: Once) -> None:
-    lapse(context, once)
+def _on_lease_expired(context: Context, once: Once) -> None:
+    expire(context, once)
 
 
-def _forget(context: Context, once: Once) -> None:
-    keep_until_ms = once.used_ms + key_kept_ms(context)
+def _purge(context: Context, once: Once) -> None:
+    keep_until_ms = once.used_ms + key_retention_ms(context)
     if keep_until_ms > context.wall_now_ms:  # the space keeps results for longer than it did
         context.rows(ONCE).put(msgspec.structs.replace(once, forget_at_ms=keep_until_ms))
         return
-    runs.forget_generation(context, once.scope_id, once.lease.generation)
+    runs.raise_generation_floor(context, once.scope_id, once.lease.generation)
     context.rows(ONCE).delete((once.scope_id, once.key))
 
 
-def _lapses_max(view: View) -> int:
+def _expiries_max(view: View) -> int:
     return view.rows(SPACES)[view.space].settings.max_lapses
 
 
 def _emit(context: Context, type_: str, once: Once, **facts: Any) -> None:
     lease = once.lease
     told = {"key": once.key, "holder": lease.holder, "generation": lease.generation, "state": once.state, **facts}
-    context.tell(type_, ("once", once.key), once.scope_id, told)
+    context.emit_payload(type_, ("once", once.key), once.scope_id, told)
 
 
 # ---------------------------------------------------------------------- looking
 
 
-def seen(view: View, once: Once) -> Once:
+def effective_record(view: View, once: Once) -> Once:
     """The key as it is by now: a hold that has run out is over, whether or not the sweep came by."""
     if once.state != HELD or leases.live(view, once.lease):
         return once
     lapses = once.lapses + 1
-    if lapses < _lapses_max(view):
+    if lapses < _expiries_max(view):
         return msgspec.structs.replace(once, state=OPEN, lapses=lapses)
-    return msgspec.structs.replace(once, state=FAILED, lapses=lapses, last_error=lapses_reason(lapses))
+    return msgspec.structs.replace(once, state=FAILED, lapses=lapses, last_error=expiry_error_text(lapses))
 
 
-def lapses_reason(lapses: int) -> str:
+def expiry_error_text(lapses: int) -> str:
     """The error of a key that failed by lapses alone."""
     return f"held {lapses} times in a row by someone who did not renew and did not hand back a result"
 
@@ -252,14 +252,14 @@ def _key(scope_id: str, key: str) -> tuple[str, str]:
     return scope_id, key
 
 
-IN_SCOPE: Ordered[Once] = Ordered(group=lambda o: o.scope_id, order=lambda o: o.key, fixed=True, key=_key)
-HELD_IN_SCOPE: Ordered[Once] = Ordered(
+IN_RUN: Ordered[Once] = Ordered(group=lambda o: o.scope_id, order=lambda o: o.key, fixed=True, key=_key)
+HELD_IN_RUN: Ordered[Once] = Ordered(
     group=lambda o: o.scope_id, order=lambda o: o.key, states=(HELD,), fixed=True, key=_key
 )
 HELD_IN_SPACE: Ordered[Once] = Ordered(
     group=lambda o: o.space, order=lambda o: (o.lease.acquired_at_ms, o.scope_id, o.key), states=(HELD,)
 )
-HELD_BY: AtWork[Once] = AtWork(by=lambda o: (o.space, o.lease.holder, o.lease.session), states=(HELD,))
+HELD_BY: AgentLeases[Once] = AgentLeases(by=lambda o: (o.space, o.lease.holder, o.lease.session), states=(HELD,))
 
 ONCE = Table(
     "once",
@@ -268,20 +268,20 @@ ONCE = Table(
     space=lambda o: o.space,
     weight=_weight,
     settled=lambda o: o.state in (DONE, FAILED),
-    indexes=(IN_SCOPE, HELD_IN_SCOPE, HELD_IN_SPACE, HELD_BY),
+    indexes=(IN_RUN, HELD_IN_RUN, HELD_IN_SPACE, HELD_BY),
     due=(
-        Due("once.lapse", "lease", at=lambda o: o.lease.deadline_ms, run=_lapse, states=(HELD,), put_off=True),
-        Due("once.forget", "wall", at=lambda o: o.forget_at_ms, run=_forget, states=(OPEN, DONE, FAILED)),
+        Due("once.lapse", "lease", at=lambda o: o.lease.deadline_ms, run=_on_lease_expired, states=(HELD,), lazy=True),
+        Due("once.forget", "wall", at=lambda o: o.forget_at_ms, run=_purge, states=(OPEN, DONE, FAILED)),
     ),
 )
 
 
 def _remove(context: Context, scope_id: str, budget: int) -> int:
     rows = context.rows(ONCE)
-    found = [once.key for once in islice(rows.ordered(IN_SCOPE, scope_id), budget)]
+    found = [once.key for once in islice(rows.ordered(IN_RUN, scope_id), budget)]
     for key in found:
         rows.delete((scope_id, key))
     return len(found)
 
 
-cleanup_hooks.of_scope("once", remove=_remove)
+cleanup_hooks.register_run("once", remove=_remove)

@@ -20,10 +20,10 @@ from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import Wait, operation
 from runstate_statemachine.leasing import leases, wait_queue, waiter_probes
 from runstate_statemachine.leasing.wait_queue import Waiter
-from runstate_statemachine.leasing.wait_timeout import PlaceSeconds, patience_ms
+from runstate_statemachine.leasing.wait_timeout import WaitTtlSeconds, timeout_ms
 from runstate_statemachine.primitives.pools import state as pools
 from runstate_statemachine.primitives.pools.handlers import Units
-from runstate_statemachine.primitives.pools.state import BY_WAITER, GRANTS, LINES, RELEASED, Grant, Pool
+from runstate_statemachine.primitives.pools.state import BY_WAITER, GRANTS, RELEASED, WAIT_QUEUE_KIND, Grant, Pool
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.schema.errors import (
     CAPACITY_UNAVAILABLE,
@@ -34,19 +34,19 @@ from runstate_statemachine.schema.errors import (
     SCOPE_CANCELLED,
     STALE_CLAIM,
     VALIDATION_FAILED,
-    Refused,
+    ApiError,
 )
 from runstate_statemachine.schema.types import (
     LEASE_SECONDS_DEFAULT,
     NULL,
-    Answer,
     Id,
-    InLine,
     LeaseSeconds,
     Name,
     Payload,
     Request,
+    Response,
     Token,
+    WaitingResponse,
     WaitMs,
 )
 from runstate_statemachine.tenancy import agent_limit
@@ -67,7 +67,7 @@ class AcquireUnits(Request, frozen=True):
     lease_seconds: LeaseSeconds | None = None
     waiter_id: Id | None = None
     wait_ms: WaitMs = 0
-    ttl_seconds: PlaceSeconds | None = None
+    ttl_seconds: WaitTtlSeconds | None = None
 
 
 class TakeUnits(Request, frozen=True):
@@ -78,7 +78,7 @@ class TakeUnits(Request, frozen=True):
     leave: bool
 
 
-class UnitsGranted(Answer, frozen=True):
+class UnitsGranted(Response, frozen=True):
     """generation: rises with every grant of the pool."""
 
     grant_id: str
@@ -90,7 +90,7 @@ class UnitsGranted(Answer, frozen=True):
     lease_expires_at: str
 
 
-class UnitsInLine(InLine, frozen=True):
+class UnitsInLine(WaitingResponse, frozen=True):
     waiter_id: str
     permit_id: str
     scope_id: str
@@ -135,25 +135,25 @@ def acquire(context: Context, request: AcquireUnits) -> UnitsGranted | UnitsInLi
     seconds = request.lease_seconds or LEASE_SECONDS_DEFAULT
     holder, session = request.holder, request.holder_session
     if request.waiter_id is not None:
-        waiter = _set_aside(context, request, pool, request.waiter_id)
-        agent_limit.require_room(context, holder, session)
+        waiter = _require_signalled(context, request, pool, request.waiter_id)
+        agent_limit.require_capacity(context, holder, session)
         grant = pools.begin(context, pool, waiter.units, scope.id, holder, session, seconds, waiter)
-        return _granted(context, grant)
+        return _grant_response(context, grant)
     units = request.units or 1
-    pools.require_possible(pool, units)
+    pools.require_within_total(pool, units)
     taken = pools.take(context, pool, units, scope.id, holder, session, seconds)
     if taken is not None:
-        return _granted(context, taken)
+        return _grant_response(context, taken)
     if not request.wait_ms:
-        raise _unavailable(context, pool, units)
+        raise _unavailable_error(context, pool, units)
     waiter = wait_queue.join(
         context,
-        LINES,
+        WAIT_QUEUE_KIND,
         pool.id,
         scope_id=scope.id,
         holder=holder,
         session=session,
-        wait_ms=patience_ms(context, request.wait_ms, request.ttl_seconds),
+        wait_ms=timeout_ms(context, request.wait_ms, request.ttl_seconds),
         units=units,
         lease_seconds=seconds,
     )
@@ -161,24 +161,24 @@ def acquire(context: Context, request: AcquireUnits) -> UnitsGranted | UnitsInLi
     return UnitsInLine(waiter.id, pool.id, scope.id, units)
 
 
-def _set_aside(view: View, request: AcquireUnits, pool: Pool, waiter_id: str) -> Waiter:
+def _require_signalled(view: View, request: AcquireUnits, pool: Pool, waiter_id: str) -> Waiter:
     """The place of the request, if units are set aside for it. Raises CAPACITY_UNAVAILABLE, VALIDATION_FAILED."""
     waiter = wait_queue.find(view, waiter_id)
-    known = waiter is not None and not waiter.lease_seconds and waiter.kind == LINES
+    known = waiter is not None and not waiter.lease_seconds and waiter.kind == WAIT_QUEUE_KIND
     if waiter is None or not known or (waiter.line, waiter.scope_id) != (pool.id, request.scope_id):
         text = (
             f"nothing is set aside for {waiter_id!r}: its time is up, it was used or cancelled, or is of another line"
         )
-        raise Refused(CAPACITY_UNAVAILABLE, text)
+        raise ApiError(CAPACITY_UNAVAILABLE, text)
     if waiter.state != wait_queue.SIGNALED or not _fits(view, pool, waiter):
-        raise Refused(
+        raise ApiError(
             CAPACITY_UNAVAILABLE,
             f"nothing is set aside for {waiter_id!r} yet: it waits in line",
             position=wait_queue.position(view, waiter),
         )
     if request.units not in (None, waiter.units):
         text = f"units: {request.units} are asked for, {waiter.units} are set aside for {waiter_id!r}"
-        raise Refused(VALIDATION_FAILED, text)
+        raise ApiError(VALIDATION_FAILED, text)
     return waiter
 
 
@@ -210,21 +210,21 @@ def take(context: Context, request: TakeUnits) -> UnitsGranted | UnitsInLine:
         context.mark_waiting()
         return UnitsInLine(waiter.id, pool.id, request.scope_id, request.units)
     if waiter is not None:
-        crowded = agent_limit.crowded(context, waiter.holder, waiter.session)
+        crowded = agent_limit.limit_error(context, waiter.holder, waiter.session)
         if crowded is not None:
             return _leave(context, request, pool, waiter, crowded)
         context.keyed = waiter.keyed
         w = waiter
         begun = pools.begin(context, pool, w.units, w.scope_id, w.holder, w.session, w.lease_seconds, w)
-        return _granted(context, begun)
+        return _grant_response(context, begun)
     grant = context.rows(GRANTS).find(BY_WAITER, request.waiter_id)
-    if grant is None or grant.pool_id != pool.id or not pools.held_now(context, grant):
-        raise _unavailable(context, pool, request.units)
-    return _granted(context, grant)
+    if grant is None or grant.pool_id != pool.id or not pools.is_held(context, grant):
+        raise _unavailable_error(context, pool, request.units)
+    return _grant_response(context, grant)
 
 
 def _leave(
-    context: Context, request: TakeUnits, pool: Pool, waiter: Waiter | None, crowded: Refused | None = None
+    context: Context, request: TakeUnits, pool: Pool, waiter: Waiter | None, crowded: ApiError | None = None
 ) -> UnitsInLine:
     """Remove the place in line, and refuse as if nobody had stood there.
 
@@ -232,15 +232,15 @@ def _leave(
     """
     error = runs.ended(context, runs.find(context, request.scope_id))
     if error is not None:
-        raise Refused(error)
+        raise ApiError(error)
     if waiter is None:
-        raise _unavailable(context, pool, request.units)
+        raise _unavailable_error(context, pool, request.units)
     wait_queue.leave(context, waiter)
-    context.refuse(crowded or _unavailable(context, pool, request.units))
+    context.fail_without_undo(crowded or _unavailable_error(context, pool, request.units))
     return UnitsInLine(waiter.id, pool.id, request.scope_id, request.units)
 
 
-def _granted(context: Context, grant: Grant) -> UnitsGranted:
+def _grant_response(context: Context, grant: Grant) -> UnitsGranted:
     context.mark_created()
     lease = grant.lease
     return UnitsGranted(
@@ -254,21 +254,21 @@ def _granted(context: Context, grant: Grant) -> UnitsGranted:
     )
 
 
-def _unavailable(view: View, pool: Pool, units: int) -> Refused:
+def _unavailable_error(view: View, pool: Pool, units: int) -> ApiError:
     """The refusal of one who cannot have units now: what is free, and when the next ones come free at the latest."""
-    waiting, free = pools.in_line(view, pool), pools.available(view, pool, pools.LAPSED_MAX)
-    first = next(pools.held(view, pool), None)
+    waiting, free = pools.waiter_count(view, pool), pools.available(view, pool, pools.EXPIRED_SCAN_MAX)
+    first = next(pools.live_grants(view, pool), None)
     if not waiting and units <= free:
         retry_after_ms = 0
     else:
         retry_after_ms = pools.SIGNAL_MS if first is None else leases.left_ms(view, first.lease)
     line = f", and {waiting} {'stands' if waiting == 1 else 'stand'} in line" if waiting else ""
-    return Refused(
+    return ApiError(
         CAPACITY_UNAVAILABLE,
         f"{pool.name!r} has {free} of {pool.units} units free, {units} {'is' if units == 1 else 'are'} asked for{line}",
         retry_after_ms=retry_after_ms,
         unitsTotal=pool.units,
-        unitsInUse=pools.in_use(view, pool, pools.LAPSED_MAX),
+        unitsInUse=pools.in_use(view, pool, pools.EXPIRED_SCAN_MAX),
         unitsAvailable=free,
         waiting=waiting,
     )
@@ -290,12 +290,12 @@ class ReleaseGrant(Request, frozen=True):
     observation: Payload = NULL
 
 
-class GrantRenewed(Answer, frozen=True):
+class GrantRenewed(Response, frozen=True):
     lease_expires_at: str
     generation: int
 
 
-class GrantReleased(Answer, frozen=True):
+class GrantReleased(Response, frozen=True):
     released: bool
 
 
@@ -308,8 +308,8 @@ class GrantReleased(Answer, frozen=True):
 )
 def renew(context: Context, request: RenewGrant) -> GrantRenewed:
     """Keep holding units. Refused once the run has ended."""
-    grant = _of_token(context, request.grant_id, request.token)
-    if not pools.held_now(context, grant):
+    grant = _find_by_token(context, request.grant_id, request.token)
+    if not pools.is_held(context, grant):
         raise leases.stale()
     runs.require_active(context, grant.scope_id)
     lease = leases.renewed(context, grant.lease, request.lease_seconds)
@@ -327,18 +327,18 @@ def renew(context: Context, request: RenewGrant) -> GrantRenewed:
 )
 def release(context: Context, request: ReleaseGrant) -> GrantReleased:
     """Give units back. The repeat of one's own release is answered the same, for five minutes."""
-    grant = _of_token(context, request.grant_id, request.token)
+    grant = _find_by_token(context, request.grant_id, request.token)
     observation = None if request.observation == NULL else bytes(request.observation)
     said = blake2b(observation or b"", digest_size=16).digest()
     if grant.state == RELEASED and grant.returned == said:
         return GrantReleased(released=True)
-    if not pools.held_now(context, grant):
+    if not pools.is_held(context, grant):
         raise leases.stale()
-    pools.end(context, grant, RELEASED, leases.told(observation), said)
+    pools.end(context, grant, RELEASED, leases.observation_fields(observation), said)
     return GrantReleased(released=True)
 
 
-def _of_token(view: View, grant_id: str, token: str) -> Grant:
+def _find_by_token(view: View, grant_id: str, token: str) -> Grant:
     """The grant, if the token was ever its own; whether it still holds is not yet said. Raises STALE_CLAIM."""
     grant = view.rows(GRANTS).get(grant_id)
     if grant is None or grant.space != view.space or grant.lease.token != token:

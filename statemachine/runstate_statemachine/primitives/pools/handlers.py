@@ -15,8 +15,8 @@ from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import Permission, operation, query
 from runstate_statemachine.primitives.pools import state as pools
 from runstate_statemachine.primitives.pools.state import POOLS, POOLS_IN_SPACE, Grant, Pool
-from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, RESOURCE_EXHAUSTED, Refused
-from runstate_statemachine.schema.types import COUNT_MAX, Answer, Id, Name, Request, time_text
+from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, RESOURCE_EXHAUSTED, ApiError
+from runstate_statemachine.schema.types import COUNT_MAX, Id, Name, Request, Response, time_text
 
 POOLS_MAX = 10_000  # in one space, for the list has no pages
 GRANTS_SHOWN_MAX = 10_000  # in one answer
@@ -52,7 +52,7 @@ class ListPools(Request, frozen=True):
     pass
 
 
-class PoolDeclared(Answer, frozen=True):
+class PoolDeclared(Response, frozen=True):
     """units, unitsTotal: the same number."""
 
     id: str
@@ -61,7 +61,7 @@ class PoolDeclared(Answer, frozen=True):
     units_total: int
 
 
-class GrantView(Answer, frozen=True):
+class GrantView(Response, frozen=True):
     id: str
     scope_id: str
     holder: str
@@ -72,7 +72,7 @@ class GrantView(Answer, frozen=True):
     lease_expires_at: str
 
 
-class PoolView(Answer, frozen=True):
+class PoolView(Response, frozen=True):
     """units_available: neither held nor set aside for somebody whose turn has come. waiting: how many stand in line.
 
     grants: the ones that end first unless they are renewed, at most 10,000 in an answer. grant_count: all of them.
@@ -89,7 +89,7 @@ class PoolView(Answer, frozen=True):
     grants: list[GrantView]
 
 
-class PoolViews(Answer, frozen=True):
+class PoolViews(Response, frozen=True):
     permits: list[PoolView]
 
 
@@ -106,16 +106,16 @@ def create(context: Context, request: CreatePool) -> PoolDeclared:
 
     CONFLICT: there is one with another total.
     """
-    pool = pools.named(context, request.name)
-    return _add(context, request.name, request.units) if pool is None else _checked(pool, request.units)
+    pool = pools.find_by_name(context, request.name)
+    return _add(context, request.name, request.units) if pool is None else _check_settings(pool, request.units)
 
 
-def _declared(view: View, request: DeclarePool) -> PoolDeclared | None:
-    pool = pools.named(view, request.name)
+def _look_up(view: View, request: DeclarePool) -> PoolDeclared | None:
+    pool = pools.find_by_name(view, request.name)
     if pool is not None:
-        return _checked(pool, request.units)
+        return _check_settings(pool, request.units)
     if request.units is None:
-        raise Refused(NOT_FOUND, f"there is no pool {request.name!r} in this space")
+        raise ApiError(NOT_FOUND, f"there is no pool {request.name!r} in this space")
     return None
 
 
@@ -125,7 +125,7 @@ def _declared(view: View, request: DeclarePool) -> PoolDeclared | None:
     permissions=CONFIGURE,
     audited=True,
     repeatable=True,
-    lookup=_declared,
+    lookup=_look_up,
     errors=(NOT_FOUND, CONFLICT),
     events=("permit.created",),
 )
@@ -174,17 +174,17 @@ def get(view: View, request: OnePool) -> PoolView:
 def _add(context: Context, name: str, units: int) -> PoolDeclared:
     rows = context.rows(POOLS)
     if rows.count(POOLS_IN_SPACE, context.space) >= POOLS_MAX:
-        raise Refused(RESOURCE_EXHAUSTED, f"the space has {POOLS_MAX} pools, and may have no more")
+        raise ApiError(RESOURCE_EXHAUSTED, f"the space has {POOLS_MAX} pools, and may have no more")
     pool = rows.put(Pool(id=context.new_id("prm"), space=context.space, name=name, units=units))
     context.emit("permit.created", ("permit", pool.id), name=name, units=units)
     context.mark_created()
     return _summary(pool)
 
 
-def _checked(pool: Pool, units: int | None) -> PoolDeclared:
+def _check_settings(pool: Pool, units: int | None) -> PoolDeclared:
     if units is not None and units != pool.units:
         text = f"pool {pool.name!r} exists with other settings: units is {pool.units}, not {units}"
-        raise Refused(CONFLICT, text, differs=["units"])
+        raise ApiError(CONFLICT, text, differs=["units"])
     return _summary(pool)
 
 
@@ -200,9 +200,9 @@ def _view(view: View, pool: Pool, grants_max: int) -> PoolView:
         units_total=pool.units,
         units_in_use=pools.in_use(view, pool, GRANTS_SHOWN_MAX),
         units_available=pools.available(view, pool, GRANTS_SHOWN_MAX),
-        waiting=pools.in_line(view, pool),
-        grant_count=pools.held_count(view, pool),
-        grants=[_grant_view(view, grant) for grant in islice(pools.held(view, pool), grants_max)],
+        waiting=pools.waiter_count(view, pool),
+        grant_count=pools.live_grant_count(view, pool),
+        grants=[_grant_view(view, grant) for grant in islice(pools.live_grants(view, pool), grants_max)],
     )
 
 

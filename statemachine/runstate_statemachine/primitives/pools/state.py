@@ -35,21 +35,21 @@ from runstate_statemachine.core.declarations import event_types
 from runstate_statemachine.leasing import leases, wait_queue, waiter_probes
 from runstate_statemachine.leasing.leases import Lease
 from runstate_statemachine.leasing.wait_queue import Waiter
-from runstate_statemachine.schema.errors import NOT_FOUND, VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.errors import NOT_FOUND, VALIDATION_FAILED, ApiError
 from runstate_statemachine.schema.types import Record
-from runstate_statemachine.store.tables import AtWork, Due, Ordered, Table, Tally, Topic, Unique
+from runstate_statemachine.store.tables import AgentLeases, Due, Ordered, Sum, Table, Topic, Unique
 from runstate_statemachine.tenancy import agent_limit
 
 HELD = "HELD"
 RELEASED = "RELEASED"
 LAPSED = "LAPSED"
-ENDINGS = {RELEASED: "grant.released", LAPSED: "grant.lapsed"}  # state to event
+END_EVENTS = {RELEASED: "grant.released", LAPSED: "grant.lapsed"}  # state to event
 ACQUIRED = "ACQUIRED"  # how a place in line ended that got its units
 
-LINES = "permits"  # the kind of the lines; each has the id of its pool
+WAIT_QUEUE_KIND = "permits"  # the kind of the lines; each has the id of its pool
 SIGNAL_MS = 10_000  # lease time in which units that were set aside must be taken
-KEPT_MS = 5 * 60_000  # lease time for which a grant that ended is known
-UNDONE_MAX = 64  # waiters cancelled at once
+RETENTION_MS = 5 * 60_000  # lease time for which a grant that ended is known
+CANCEL_BATCH_MAX = 64  # waiters cancelled at once
 CHANGES_MAX = 512  # of records, after which the line is left to due work
 
 event_types(
@@ -116,7 +116,7 @@ def begin(
         wait_queue.serve(context, waiter, ACQUIRED, id_)
         facts = {"waiterId": waiter.id}
     grants = context.rows(GRANTS)
-    assert grants.tally(IN_USE, pool.id) + units <= pool.units, (pool, units)
+    assert grants.total(IN_USE, pool.id) + units <= pool.units, (pool, units)
     lease = leases.grant(context, id_, context.rows(POOLS)[pool.id].generation + 1, holder, session, seconds)
     context.rows(POOLS).put(msgspec.structs.replace(context.rows(POOLS)[pool.id], generation=lease.generation))
     grant = grants.put(
@@ -141,21 +141,23 @@ def end(context: Context, grant: Grant, state: str, facts: dict[str, Any], retur
     state: how it ends. facts: what the event says besides. returned: digest of what was said at its release.
     """
     assert grant.state == HELD, grant
-    ended = msgspec.structs.replace(grant, state=state, returned=returned, forget_at_ms=context.lease_now_ms + KEPT_MS)
+    ended = msgspec.structs.replace(
+        grant, state=state, returned=returned, forget_at_ms=context.lease_now_ms + RETENTION_MS
+    )
     context.rows(GRANTS).put(ended)
-    _emit(context, ENDINGS[state], ended, facts)
-    pass_on(context, grant.pool_id)
+    _emit(context, END_EVENTS[state], ended, facts)
+    signal_waiters(context, grant.pool_id)
 
 
 def resize(context: Context, pool: Pool, units: int) -> Pool:
     """Change the total. Who holds units keeps them; who waits for more than that is cancelled."""
     resized = context.rows(POOLS).put(msgspec.structs.replace(pool, units=units))
     context.emit("permit.resized", ("permit", pool.id), name=pool.name, units=units, previousUnits=pool.units)
-    pass_on(context, pool.id)
+    signal_waiters(context, pool.id)
     return resized
 
 
-def pass_on(context: Context, pool_id: str) -> None:
+def signal_waiters(context: Context, pool_id: str) -> None:
     """Set free units aside for those whose turn it is; the only place where anybody's turn comes.
 
     First what a lower total forbids is undone: units are not set aside any more for the last of those for whom they do
@@ -165,13 +167,16 @@ def pass_on(context: Context, pool_id: str) -> None:
     changes = context.store.changes
     begun = len(changes)
     while len(changes) - begun < CHANGES_MAX:
-        if wait_queue.give_up_above(context, LINES, pool_id, pool.units, UNDONE_MAX) == UNDONE_MAX:
+        if (
+            wait_queue.give_up_above(context, WAIT_QUEUE_KIND, pool_id, pool.units, CANCEL_BATCH_MAX)
+            == CANCEL_BATCH_MAX
+        ):
             continue
-        left = spare(context, pool)
-        if left < 0 and wait_queue.set_aside(context, LINES, pool_id):
-            wait_queue.withdraw(context, LINES, pool_id)
+        left = spare_units(context, pool)
+        if left < 0 and wait_queue.reserved_units(context, WAIT_QUEUE_KIND, pool_id):
+            wait_queue.withdraw(context, WAIT_QUEUE_KIND, pool_id)
             continue
-        turn = wait_queue.call_up(context, LINES, pool_id, unsignalled=True) if left > 0 else None
+        turn = wait_queue.select_next(context, WAIT_QUEUE_KIND, pool_id, unsignalled=True) if left > 0 else None
         if turn is None or turn.units > left:
             return
         wait_queue.signal(context, turn, SIGNAL_MS)
@@ -180,9 +185,13 @@ def pass_on(context: Context, pool_id: str) -> None:
     context.rows(POOLS).put(msgspec.structs.replace(pool, turn_at_ms=context.lease_now_ms + 1))
 
 
-def spare(view: View, pool: Pool) -> int:
+def spare_units(view: View, pool: Pool) -> int:
     """Units that are neither held nor set aside, as far as the sweep came; below 0 if the total was lowered."""
-    return pool.units - view.rows(GRANTS).tally(IN_USE, pool.id) - wait_queue.set_aside(view, LINES, pool.id)
+    return (
+        pool.units
+        - view.rows(GRANTS).total(IN_USE, pool.id)
+        - wait_queue.reserved_units(view, WAIT_QUEUE_KIND, pool.id)
+    )
 
 
 def topics(pool_id: str) -> tuple[Topic, ...]:
@@ -205,12 +214,12 @@ def _emit(context: Context, type_: str, grant: Grant, facts: dict[str, Any]) -> 
     )
 
 
-def _turn(context: Context, pool: Pool) -> None:
+def _resume_signalling(context: Context, pool: Pool) -> None:
     context.rows(POOLS).put(msgspec.structs.replace(pool, turn_at_ms=None))
-    pass_on(context, pool.id)
+    signal_waiters(context, pool.id)
 
 
-def _run_out(context: Context, grant: Grant) -> None:
+def _expire_or_purge(context: Context, grant: Grant) -> None:
     """What time does to a grant: its lease lapses, and once ended it is forgotten."""
     if grant.state == HELD:
         end(context, grant, LAPSED, {})
@@ -230,7 +239,7 @@ POOLS = Table(
     space=lambda p: p.space,
     weight=lambda p: 512 + len(p.name),
     indexes=(BY_NAME, POOLS_IN_SPACE),
-    due=(Due("permits.turn", "lease", at=lambda p: p.turn_at_ms, run=_turn),),
+    due=(Due("permits.turn", "lease", at=lambda p: p.turn_at_ms, run=_resume_signalling),),
 )
 
 
@@ -238,12 +247,12 @@ def _pool_of_held(grant: Grant) -> str | None:
     return grant.pool_id if grant.state == HELD else None
 
 
-IN_USE: Tally[Grant] = Tally(group=_pool_of_held, amount=lambda g: g.units)
+IN_USE: Sum[Grant] = Sum(group=_pool_of_held, amount=lambda g: g.units)
 BY_DEADLINE: Ordered[Grant] = Ordered(group=_pool_of_held, order=lambda g: (g.lease.deadline_ms, g.id))
 BY_WAITER: Unique[Grant] = Unique(by=lambda g: g.waiter or None)
-GRANTS_IN_SCOPE: Ordered[Grant] = Ordered(group=lambda g: g.scope_id, order=lambda g: g.id, fixed=True)
-HELD_IN_SCOPE: Ordered[Grant] = Ordered(group=lambda g: g.scope_id, order=lambda g: g.id, states=(HELD,), fixed=True)
-HELD_BY: AtWork[Grant] = AtWork(by=lambda g: (g.space, g.lease.holder, g.lease.session), states=(HELD,))
+GRANTS_IN_RUN: Ordered[Grant] = Ordered(group=lambda g: g.scope_id, order=lambda g: g.id, fixed=True)
+HELD_IN_RUN: Ordered[Grant] = Ordered(group=lambda g: g.scope_id, order=lambda g: g.id, states=(HELD,), fixed=True)
+HELD_BY: AgentLeases[Grant] = AgentLeases(by=lambda g: (g.space, g.lease.holder, g.lease.session), states=(HELD,))
 
 GRANTS = Table(
     "grants",
@@ -252,14 +261,14 @@ GRANTS = Table(
     space=lambda g: g.space,
     weight=lambda g: 768,
     also=lambda g: (g.pool_id,),
-    indexes=(IN_USE, BY_DEADLINE, BY_WAITER, GRANTS_IN_SCOPE, HELD_IN_SCOPE, HELD_BY),
+    indexes=(IN_USE, BY_DEADLINE, BY_WAITER, GRANTS_IN_RUN, HELD_IN_RUN, HELD_BY),
     due=(
         Due(
             "grants.run-out",
             "lease",
             at=lambda g: g.lease.deadline_ms if g.state == HELD else g.forget_at_ms,
-            run=_run_out,
-            put_off=True,
+            run=_expire_or_purge,
+            lazy=True,
         ),
     ),
 )
@@ -268,7 +277,7 @@ GRANTS = Table(
 def _remove(context: Context, scope_id: str, budget: int) -> int:
     """Delete the grants of a run that is forgotten. Wall time may have brought that before its leases ran out."""
     rows, begun = context.rows(GRANTS), len(context.store.changes)
-    found = list(islice(rows.ordered(GRANTS_IN_SCOPE, scope_id), budget))
+    found = list(islice(rows.ordered(GRANTS_IN_RUN, scope_id), budget))
     for grant in found:
         if len(context.store.changes) - begun > CHANGES_MAX:
             return budget
@@ -279,17 +288,17 @@ def _remove(context: Context, scope_id: str, budget: int) -> int:
 
 
 wait_queue.declare(
-    LINES,
-    moved=pass_on,
+    WAIT_QUEUE_KIND,
+    moved=signal_waiters,
     kept=True,
     check=waiter_probes.check,
     told=lambda view, line: {"permitId": line, "name": view.rows(POOLS)[line].name},
 )
-cleanup_hooks.of_scope("grants", remove=_remove)
-cleanup_hooks.of_space("permits", cleanup_hooks.deleting(POOLS, POOLS_IN_SPACE))
+cleanup_hooks.register_run("grants", remove=_remove)
+cleanup_hooks.register_space("permits", cleanup_hooks.delete_step(POOLS, POOLS_IN_SPACE))
 
 
-LAPSED_MAX = 256  # grants that lapsed and are not swept yet, of which one change takes notice
+EXPIRED_SCAN_MAX = 256  # grants that lapsed and are not swept yet, of which one change takes notice
 
 # ---------------------------------------------------------------------- holding units
 
@@ -301,18 +310,18 @@ def take(
 
     Raises CONCURRENCY_LIMITED.
     """
-    if awaited(context, pool):
+    if has_waiters(context, pool):
         return None
-    catch_up(context, pool, units)
-    if spare(context, pool) < units:
+    sweep_expired(context, pool, units)
+    if spare_units(context, pool) < units:
         return None
-    agent_limit.require_room(context, holder, session)
+    agent_limit.require_capacity(context, holder, session)
     return begin(context, pool, units, scope_id, holder, session, seconds)
 
 
-def free(view: View, pool: Pool) -> int:
+def free_units(view: View, pool: Pool) -> int:
     """Units that `take` would give now: none while somebody waits for some."""
-    return 0 if awaited(view, pool) else available(view, pool, LAPSED_MAX)
+    return 0 if has_waiters(view, pool) else available(view, pool, EXPIRED_SCAN_MAX)
 
 
 def renew(context: Context, grant: Grant, lease: Lease) -> Grant:
@@ -322,24 +331,24 @@ def renew(context: Context, grant: Grant, lease: Lease) -> Grant:
     return context.rows(GRANTS).put(msgspec.structs.replace(grant, lease=lease))
 
 
-def extended(view: View, grant: Grant, seconds: int) -> Lease:
+def extend_lease(view: View, grant: Grant, seconds: int) -> Lease:
     """The grant's lease with `seconds` from now on, for `renew`."""
     return leases.extended(view, grant.lease, seconds)
 
 
-def give_back(context: Context, grant_id: str) -> None:
+def release(context: Context, grant_id: str) -> None:
     """Give units back, if the grant still holds them."""
     grant = context.rows(GRANTS).get(grant_id)
     if grant is not None and grant.state == HELD:
-        end(context, grant, RELEASED if held_now(context, grant) else LAPSED, {})
+        end(context, grant, RELEASED if is_held(context, grant) else LAPSED, {})
 
 
-def catch_up(context: Context, pool: Pool, units: int) -> None:
+def sweep_expired(context: Context, pool: Pool, units: int) -> None:
     """Do what the sweep has yet to do, as far as it is in the way of one who wants units and has nobody before it."""
-    wait_queue.call_up(context, LINES, pool.id)
-    missing = units - spare(context, pool)
+    wait_queue.select_next(context, WAIT_QUEUE_KIND, pool.id)
+    missing = units - spare_units(context, pool)
     lapsed = []
-    for grant in _lapsed(context, pool, LAPSED_MAX):
+    for grant in _expired_grants(context, pool, EXPIRED_SCAN_MAX):
         if missing <= 0:
             break
         lapsed.append(grant)
@@ -355,60 +364,68 @@ def find(view: View, pool_id: str) -> Pool:
     """The pool of that id in the request's space. Raises NOT_FOUND."""
     pool = view.rows(POOLS).get(pool_id)
     if pool is None or pool.space != view.space:
-        raise Refused(NOT_FOUND, f"there is no pool {pool_id!r} in this space")
+        raise ApiError(NOT_FOUND, f"there is no pool {pool_id!r} in this space")
     return pool
 
 
-def named(view: View, name: str) -> Pool | None:
+def find_by_name(view: View, name: str) -> Pool | None:
     """The pool of that name in the request's space."""
     return view.rows(POOLS).find(BY_NAME, (view.space, name))
 
 
-def require_possible(pool: Pool, units: int) -> None:
+def require_within_total(pool: Pool, units: int) -> None:
     """Raises VALIDATION_FAILED for more units than the pool has in all."""
     if units > pool.units:
-        raise Refused(
+        raise ApiError(
             VALIDATION_FAILED, f"units: {units} are asked for, the pool {pool.name!r} has {pool.units} in all"
         )
 
 
-def awaited(view: View, pool: Pool) -> bool:
+def has_waiters(view: View, pool: Pool) -> bool:
     """Whether somebody waits for units, beside those for whom they are set aside."""
-    return wait_queue.head(view, LINES, pool.id, unsignalled=True) is not None
+    return wait_queue.head(view, WAIT_QUEUE_KIND, pool.id, unsignalled=True) is not None
 
 
-def in_line(view: View, pool: Pool) -> int:
+def waiter_count(view: View, pool: Pool) -> int:
     """How many stand in line, also those for whom units are set aside."""
-    return 0 if wait_queue.head(view, LINES, pool.id) is None else wait_queue.length(view, LINES, pool.id)
+    return (
+        0
+        if wait_queue.head(view, WAIT_QUEUE_KIND, pool.id) is None
+        else wait_queue.length(view, WAIT_QUEUE_KIND, pool.id)
+    )
 
 
 def available(view: View, pool: Pool, lapsed_max: int) -> int:
     """Units that are neither held nor set aside by now. lapsed_max: as in `in_use`."""
-    aside = 0 if wait_queue.head(view, LINES, pool.id) is None else wait_queue.set_aside(view, LINES, pool.id)
+    aside = (
+        0
+        if wait_queue.head(view, WAIT_QUEUE_KIND, pool.id) is None
+        else wait_queue.reserved_units(view, WAIT_QUEUE_KIND, pool.id)
+    )
     return max(0, pool.units - in_use(view, pool, lapsed_max) - aside)
 
 
 def in_use(view: View, pool: Pool, lapsed_max: int) -> int:
     """Units that live grants hold. lapsed_max: of how many that lapsed and are not swept yet notice is taken."""
-    lapsed = sum(grant.units for grant in _lapsed(view, pool, lapsed_max))
-    return view.rows(GRANTS).tally(IN_USE, pool.id) - lapsed
+    lapsed = sum(grant.units for grant in _expired_grants(view, pool, lapsed_max))
+    return view.rows(GRANTS).total(IN_USE, pool.id) - lapsed
 
 
-def held(view: View, pool: Pool) -> Iterator[Grant]:
+def live_grants(view: View, pool: Pool) -> Iterator[Grant]:
     """The live grants, the one that ends first at the head."""
     return view.rows(GRANTS).ordered(BY_DEADLINE, pool.id, after=(view.lease_now_ms + 1,))
 
 
-def held_count(view: View, pool: Pool) -> int:
+def live_grant_count(view: View, pool: Pool) -> int:
     """How many live grants there are."""
     return view.rows(GRANTS).count(BY_DEADLINE, pool.id, after=(view.lease_now_ms + 1,))
 
 
-def held_now(view: View, grant: Grant) -> bool:
+def is_held(view: View, grant: Grant) -> bool:
     """Whether the grant still holds its units."""
     return grant.state == HELD and leases.live(view, grant.lease)
 
 
-def _lapsed(view: View, pool: Pool, count_max: int) -> Iterator[Grant]:
+def _expired_grants(view: View, pool: Pool, count_max: int) -> Iterator[Grant]:
     grants = view.rows(GRANTS).ordered(BY_DEADLINE, pool.id)
     return islice(takewhile(lambda grant: not leases.live(view, grant.lease), grants), count_max)

@@ -16,20 +16,20 @@ from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import operation, query
 from runstate_statemachine.leasing import wait_queue, waiter_probes
 from runstate_statemachine.leasing.wait_queue import WAITERS, WAITING, Waiter
-from runstate_statemachine.leasing.waiter_outcomes import CANCELLED, Ended
+from runstate_statemachine.leasing.waiter_outcomes import CANCELLED, WaiterOutcome
 from runstate_statemachine.primitives.pools import state as pools
 from runstate_statemachine.primitives.pools.handlers import Units
-from runstate_statemachine.primitives.pools.state import LINES
+from runstate_statemachine.primitives.pools.state import WAIT_QUEUE_KIND
 from runstate_statemachine.runs import state as runs
-from runstate_statemachine.schema.errors import DEADLINE_EXCEEDED, NOT_FOUND, SCOPE_CANCELLED, Refused
-from runstate_statemachine.schema.types import Answer, Id, Name, Request, WaitMs, time_text
+from runstate_statemachine.schema.errors import DEADLINE_EXCEEDED, NOT_FOUND, SCOPE_CANCELLED, ApiError
+from runstate_statemachine.schema.types import Id, Name, Request, Response, WaitMs, time_text
 from runstate_statemachine.store.tables import Topic
 
 TTL_SECONDS_DEFAULT = 3600
 State: TypeAlias = Literal["WAITING", "SIGNALED", "ACQUIRED", "EXPIRED", "CANCELLED"]
 
 
-class JoinLine(Request, frozen=True):
+class JoinWaitQueue(Request, frozen=True):
     """ttl_seconds: how long to wait for the turn to come."""
 
     permit_id: Id
@@ -54,7 +54,7 @@ class ConfirmWaiter(Request, frozen=True):
     waiter_id: Id
 
 
-class PermitWaiterView(Answer, frozen=True):
+class PermitWaiterView(Response, frozen=True):
     """position: 1 for the first in line, 0 for one that no longer stands there. grant_id: of an ACQUIRED one.
 
     expires_at: when it is EXPIRED if nothing happens before; absent once it has ended.
@@ -78,16 +78,16 @@ class PermitWaiterView(Answer, frozen=True):
     errors=(NOT_FOUND, SCOPE_CANCELLED, DEADLINE_EXCEEDED),
     events=("waiter.joined", "permit.waiter-signaled", "grant.lapsed"),
 )
-def wait(context: Context, request: JoinLine) -> PermitWaiterView:
+def wait(context: Context, request: JoinWaitQueue) -> PermitWaiterView:
     """Stand in a pool's line. SIGNALED at once when nobody is before and the units are free."""
     scope = runs.require_active(context, request.scope_id)
     pool = pools.find(context, request.permit_id)
-    pools.require_possible(pool, request.units)
-    if not pools.awaited(context, pool):
-        pools.catch_up(context, pool, request.units)
+    pools.require_within_total(pool, request.units)
+    if not pools.has_waiters(context, pool):
+        pools.sweep_expired(context, pool, request.units)
     joined = wait_queue.join(
         context,
-        LINES,
+        WAIT_QUEUE_KIND,
         pool.id,
         scope_id=scope.id,
         holder=request.holder,
@@ -95,9 +95,9 @@ def wait(context: Context, request: JoinLine) -> PermitWaiterView:
         wait_ms=request.ttl_seconds * 1000,
         units=request.units,
     )
-    pools.pass_on(context, pool.id)
+    pools.signal_waiters(context, pool.id)
     context.mark_created()
-    return _standing(context, context.rows(WAITERS)[joined.id])
+    return _waiting_view(context, context.rows(WAITERS)[joined.id])
 
 
 def _topics(view: View, request: GetWaiter) -> Sequence[Topic]:
@@ -115,7 +115,7 @@ def _topics(view: View, request: GetWaiter) -> Sequence[Topic]:
 )
 def get(view: View, request: GetWaiter) -> PermitWaiterView:
     """What became of a place in line. Waits while it is WAITING."""
-    return _found(view, request.waiter_id)
+    return _find(view, request.waiter_id)
 
 
 @operation(
@@ -129,9 +129,9 @@ def get(view: View, request: GetWaiter) -> PermitWaiterView:
 def cancel(context: Context, request: CancelWaiter) -> PermitWaiterView:
     """Give up a place in line, and what is set aside for it. One that has ended stays as it is."""
     waiter = wait_queue.find(context, request.waiter_id)
-    if waiter is not None and _is_ours(waiter):
+    if waiter is not None and _is_standalone(waiter):
         wait_queue.leave(context, waiter, CANCELLED)
-    return _found(context, request.waiter_id)
+    return _find(context, request.waiter_id)
 
 
 @operation(
@@ -143,26 +143,26 @@ def cancel(context: Context, request: CancelWaiter) -> PermitWaiterView:
 )
 def confirm(context: Context, request: ConfirmWaiter) -> PermitWaiterView:
     """Record that a client still polls this waiter. A node proposes it only for a probed or absent waiter."""
-    waiter_probes.confirm(context, _found(context, request.waiter_id).waiter_id)
-    return _found(context, request.waiter_id)
+    waiter_probes.confirm(context, _find(context, request.waiter_id).waiter_id)
+    return _find(context, request.waiter_id)
 
 
-def _is_ours(waiter: Waiter) -> bool:
+def _is_standalone(waiter: Waiter) -> bool:
     """Whether it is a place in a pool's line, and not that of an `acquire` that is still open."""
-    return waiter.kind == LINES and not waiter.lease_seconds
+    return waiter.kind == WAIT_QUEUE_KIND and not waiter.lease_seconds
 
 
-def _found(view: View, waiter_id: str) -> PermitWaiterView:
+def _find(view: View, waiter_id: str) -> PermitWaiterView:
     waiter = wait_queue.find(view, waiter_id)
-    if waiter is not None and _is_ours(waiter):
-        return _standing(view, waiter)
+    if waiter is not None and _is_standalone(waiter):
+        return _waiting_view(view, waiter)
     ended = wait_queue.ended(view, waiter_id)
-    if ended is None or ended.kind != LINES:
-        raise Refused(NOT_FOUND, f"there is no permit waiter {waiter_id!r} in this space")
-    return _ended(ended)
+    if ended is None or ended.kind != WAIT_QUEUE_KIND:
+        raise ApiError(NOT_FOUND, f"there is no permit waiter {waiter_id!r} in this space")
+    return _outcome_view(ended)
 
 
-def _standing(view: View, waiter: Waiter) -> PermitWaiterView:
+def _waiting_view(view: View, waiter: Waiter) -> PermitWaiterView:
     return PermitWaiterView(
         waiter_id=waiter.id,
         permit_id=waiter.line,
@@ -176,7 +176,7 @@ def _standing(view: View, waiter: Waiter) -> PermitWaiterView:
     )
 
 
-def _ended(ended: Ended) -> PermitWaiterView:
+def _outcome_view(ended: WaiterOutcome) -> PermitWaiterView:
     return PermitWaiterView(
         waiter_id=ended.id,
         permit_id=ended.line,

@@ -15,12 +15,12 @@ from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.schema.types import Record
 from runstate_statemachine.store.tables import Ordered, Table
 
-NOTE_MS = 1_000  # wall time
-LENGTHS_MAX = 31  # attempts that are remembered
-LENGTHS_MIN = 3  # below that nothing is usual
+UPDATE_INTERVAL_MS = 1_000  # wall time
+SAMPLES_MAX = 31  # attempts that are remembered
+SAMPLES_MIN = 3  # below that nothing is usual
 
 
-class Pace(Record, frozen=True):
+class QueueActivity(Record, frozen=True):
     """Times are wall time. moved_at_ms: when something was last handed out or came back. lengths: of the last attempts
     that succeeded, in milliseconds, the newest last; one in NOTE_MS at most. measured_at_ms: when the newest was added.
     """
@@ -32,35 +32,35 @@ class Pace(Record, frozen=True):
     measured_at_ms: int = 0
 
 
-def note(context: Context, mailbox_id: str, length_ms: int | None = None) -> None:
+def record_activity(context: Context, mailbox_id: str, length_ms: int | None = None) -> None:
     """Something in the mailbox was handed out, or came back. length_ms: of an attempt that succeeded."""
-    rows, now_ms = context.rows(PACES), context.wall_now_ms
+    rows, now_ms = context.rows(ACTIVITY), context.wall_now_ms
     known = rows.get(mailbox_id)
     if known is None:
-        known = rows.put(Pace(mailbox_id, context.space, now_ms))
-    if length_ms is not None and now_ms - known.measured_at_ms >= NOTE_MS:
-        lengths = (*known.lengths, length_ms)[-LENGTHS_MAX:]
-        rows.put(Pace(mailbox_id, known.space, now_ms, lengths, now_ms))
-    elif now_ms - known.moved_at_ms >= NOTE_MS:
-        rows.put(Pace(mailbox_id, known.space, now_ms, known.lengths, known.measured_at_ms))
+        known = rows.put(QueueActivity(mailbox_id, context.space, now_ms))
+    if length_ms is not None and now_ms - known.measured_at_ms >= UPDATE_INTERVAL_MS:
+        lengths = (*known.lengths, length_ms)[-SAMPLES_MAX:]
+        rows.put(QueueActivity(mailbox_id, known.space, now_ms, lengths, now_ms))
+    elif now_ms - known.moved_at_ms >= UPDATE_INTERVAL_MS:
+        rows.put(QueueActivity(mailbox_id, known.space, now_ms, known.lengths, known.measured_at_ms))
 
 
-def moved_at(view: View, mailbox_id: str) -> int:
+def last_activity_ms(view: View, mailbox_id: str) -> int:
     """Wall time at which something last changed hands, to within NOTE_MS; 0 for never."""
-    known = view.rows(PACES).get(mailbox_id)
+    known = view.rows(ACTIVITY).get(mailbox_id)
     return 0 if known is None else known.moved_at_ms
 
 
-def usual_ms(view: View, mailbox_id: str) -> int | None:
+def median_duration_ms(view: View, mailbox_id: str) -> int | None:
     """The median length of the last attempts that succeeded; None while there are too few."""
-    known = view.rows(PACES).get(mailbox_id)
-    if known is None or len(known.lengths) < LENGTHS_MIN:
+    known = view.rows(ACTIVITY).get(mailbox_id)
+    if known is None or len(known.lengths) < SAMPLES_MIN:
         return None
     return sorted(known.lengths)[len(known.lengths) // 2]
 
 
-IN_SPACE: Ordered[Pace] = Ordered(group=lambda p: p.space, order=lambda p: p.mailbox_id, fixed=True)
+IN_SPACE: Ordered[QueueActivity] = Ordered(group=lambda p: p.space, order=lambda p: p.mailbox_id, fixed=True)
 
-PACES = Table("paces", Pace, key=lambda p: p.mailbox_id, indexes=(IN_SPACE,))
+ACTIVITY = Table("paces", QueueActivity, key=lambda p: p.mailbox_id, indexes=(IN_SPACE,))
 
-cleanup_hooks.of_space("paces", remove=cleanup_hooks.deleting(PACES, IN_SPACE))
+cleanup_hooks.register_space("paces", remove=cleanup_hooks.delete_step(ACTIVITY, IN_SPACE))

@@ -12,18 +12,18 @@ from dataclasses import dataclass
 from runstate_statemachine.core.context import View
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import (
-    COUNTED,
-    DEAD_IN_MAILBOX,
+    DEAD_IN_QUEUE,
     DELAYED,
-    IN_STATE,
     LEASED,
     READY,
-    UNSETTLED_IN_MAILBOX,
+    RUN_COUNTS,
+    STATE_COUNTS,
+    UNSETTLED_IN_QUEUE,
     Message,
 )
-from runstate_statemachine.primitives.queues.state import Mailbox
+from runstate_statemachine.primitives.queues.state import Queue
 from runstate_statemachine.runs import state as runs
-from runstate_statemachine.runs.state import SCOPES
+from runstate_statemachine.runs.state import RUNS
 from runstate_statemachine.schema.types import COUNT_MAX
 
 RUNS_MAX = 1_000  # with something unsettled in one mailbox, that one look judges
@@ -39,11 +39,11 @@ class Counts:
     dead: int
 
 
-def first_of_runs(view: View, mailbox: Mailbox) -> list[Message]:
+def first_per_run(view: View, mailbox: Queue) -> list[Message]:
     """Of each run that has something unsettled in the mailbox one that is; of RUNS_MAX at most."""
     rows, found, after = view.rows(MESSAGES), list[Message](), None
     while len(found) < RUNS_MAX:
-        message = next(rows.ordered(UNSETTLED_IN_MAILBOX, mailbox.id, after=after), None)
+        message = next(rows.ordered(UNSETTLED_IN_QUEUE, mailbox.id, after=after), None)
         if message is None:
             break
         found.append(message)
@@ -51,18 +51,18 @@ def first_of_runs(view: View, mailbox: Mailbox) -> list[Message]:
     return found
 
 
-def counts(view: View, mailbox: Mailbox, firsts: list[Message] | None = None) -> Counts:
+def counts(view: View, mailbox: Queue, firsts: list[Message] | None = None) -> Counts:
     """What lies in the mailbox by now. firsts: what `first_of_runs` said, if it was asked already."""
     rows, ended = view.rows(MESSAGES), {READY: 0, DELAYED: 0}
-    for message in first_of_runs(view, mailbox) if firsts is None else firsts:
+    for message in first_per_run(view, mailbox) if firsts is None else firsts:
         scope_id = message.scope_id
-        scope = view.rows(SCOPES).get(scope_id)
+        scope = view.rows(RUNS).get(scope_id)
         if scope is None or runs.effective(view, scope) != runs.ACTIVE:
             for state in ended:
-                ended[state] += rows.tally(COUNTED, (mailbox.id, scope_id, state))
+                ended[state] += rows.total(RUN_COUNTS, (mailbox.id, scope_id, state))
     return Counts(
-        rows.tally(IN_STATE, (mailbox.id, READY)) - ended[READY],
-        rows.tally(IN_STATE, (mailbox.id, DELAYED)) - ended[DELAYED],
-        rows.tally(IN_STATE, (mailbox.id, LEASED)),
-        rows.count(DEAD_IN_MAILBOX, mailbox.id),
+        rows.total(STATE_COUNTS, (mailbox.id, READY)) - ended[READY],
+        rows.total(STATE_COUNTS, (mailbox.id, DELAYED)) - ended[DELAYED],
+        rows.total(STATE_COUNTS, (mailbox.id, LEASED)),
+        rows.count(DEAD_IN_QUEUE, mailbox.id),
     )

@@ -20,17 +20,17 @@ from runstate_statemachine.core.declarations import operation, query
 from runstate_statemachine.primitives.queues import backlog, lifecycle
 from runstate_statemachine.primitives.queues import state as queues
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
-from runstate_statemachine.primitives.queues.message_handlers import told
+from runstate_statemachine.primitives.queues.message_handlers import public_state
 from runstate_statemachine.primitives.queues.records import (
     DEAD,
-    DEAD_IN_MAILBOX,
+    DEAD_IN_QUEUE,
     DISCARDED,
-    Ending,
     Message,
-    pending_reason,
+    MessageStatus,
+    cancellation_reason,
 )
-from runstate_statemachine.schema.errors import BACKLOG_FULL, CONFLICT, NOT_FOUND, Refused
-from runstate_statemachine.schema.types import LIST_LIMIT_DEFAULT, Answer, Cursor, Id, Limit, Request, time_text
+from runstate_statemachine.schema.errors import BACKLOG_FULL, CONFLICT, NOT_FOUND, ApiError
+from runstate_statemachine.schema.types import LIST_LIMIT_DEFAULT, Cursor, Id, Limit, Request, Response, time_text
 from runstate_statemachine.store.pagination import EXAMINED_MAX, encode_cursor, page
 
 # Why a message is dead: an error that was handed in, with what is said before it, is the longest.
@@ -39,11 +39,11 @@ Reason: TypeAlias = Annotated[str, Meta(max_length=4_200)]
 PAGE_BYTES_MAX = 4 * 1024 * 1024  # of the payloads on one page; at least one message is on it
 
 
-class OneDead(Request, frozen=True):
+class DeadLetterRequest(Request, frozen=True):
     message_id: Id
 
 
-class ListDead(Request, frozen=True):
+class ListDeadLetters(Request, frozen=True):
     """reason: only messages that died of exactly that."""
 
     mailbox_id: Id
@@ -52,12 +52,12 @@ class ListDead(Request, frozen=True):
     cursor: Cursor | None = None
 
 
-class DeadMessageState(Answer, frozen=True):
+class DeadMessageState(Response, frozen=True):
     message_id: str
     state: str
 
 
-class DeadMessage(Answer, frozen=True):
+class DeadMessage(Response, frozen=True):
     """attempt: how often it was delivered. reason: why it is dead. error: what was said at the last failed attempt."""
 
     id: str
@@ -73,18 +73,18 @@ class DeadMessage(Answer, frozen=True):
     work_key: str | UnsetType = UNSET
 
 
-class DeadMessages(Answer, frozen=True):
+class DeadMessages(Response, frozen=True):
     messages: list[DeadMessage]
     next_cursor: str | None
 
 
 @query("messages.list-dead", "GET /mailboxes/{mailboxId}/dead", errors=(NOT_FOUND,))
-def list_dead(view: View, request: ListDead) -> DeadMessages:
+def list_dead(view: View, request: ListDeadLetters) -> DeadMessages:
     """The dead messages of a mailbox, oldest first. A page has fewer than `limit` of them if they are large."""
     mailbox = queues.find(view, request.mailbox_id)
     found, cursor = page(
         view.rows(MESSAGES),
-        DEAD_IN_MAILBOX,
+        DEAD_IN_QUEUE,
         mailbox.id,
         request.limit,
         request.cursor,
@@ -94,9 +94,9 @@ def list_dead(view: View, request: ListDead) -> DeadMessages:
     for number, message in enumerate(found):
         size += len(message.payload)
         if size > PAGE_BYTES_MAX and number:
-            found, cursor = found[:number], encode_cursor(DEAD_IN_MAILBOX.order(found[number - 1]))
+            found, cursor = found[:number], encode_cursor(DEAD_IN_QUEUE.order(found[number - 1]))
             break
-    return DeadMessages([_dead(message) for message in found], cursor)
+    return DeadMessages([_dead_letter_view(message) for message in found], cursor)
 
 
 @operation(
@@ -106,17 +106,17 @@ def list_dead(view: View, request: ListDead) -> DeadMessages:
     errors=(NOT_FOUND, CONFLICT, BACKLOG_FULL),
     events=("message.lapsed", "message.dead", "message.requeued", *backlog.SWEPT_EVENTS),
 )
-def requeue(context: Context, request: OneDead) -> DeadMessageState:
+def requeue(context: Context, request: DeadLetterRequest) -> DeadMessageState:
     """Let a dead message go through its mailbox again, at the end of the line, with all its attempts anew.
 
     CONFLICT: it is not dead, its run has ended, or its deadline has passed.
     """
     message = _find_dead(context, request.message_id)
-    if pending_reason(context, message) is not None:
-        raise Refused(CONFLICT, f"message {message.id} cannot be requeued: its run has ended")
+    if cancellation_reason(context, message) is not None:
+        raise ApiError(CONFLICT, f"message {message.id} cannot be requeued: its run has ended")
     if message.deadline_ms is not None and message.deadline_ms <= context.wall_now_ms:
-        raise Refused(CONFLICT, f"message {message.id} cannot be requeued: its deadline has passed")
-    backlog.require_room(context, queues.find(context, message.mailbox_id), 0)
+        raise ApiError(CONFLICT, f"message {message.id} cannot be requeued: its deadline has passed")
+    backlog.require_capacity(context, queues.find(context, message.mailbox_id), 0)
     return DeadMessageState(message.id, lifecycle.requeue(context, message).state)
 
 
@@ -129,7 +129,7 @@ def requeue(context: Context, request: OneDead) -> DeadMessageState:
     errors=(NOT_FOUND, CONFLICT),
     events=("message.lapsed", "message.dead", "message.discarded"),
 )
-def discard(context: Context, request: OneDead) -> DeadMessageState:
+def discard(context: Context, request: DeadLetterRequest) -> DeadMessageState:
     """Drop a dead message. One that was dropped before is answered as it is."""
     message = lifecycle.find(context, request.message_id)
     if message.state != DISCARDED:
@@ -141,11 +141,13 @@ def _find_dead(context: Context, message_id: str) -> Message:
     """The message, which is dead by now and as a record. Raises NOT_FOUND or CONFLICT."""
     message = lifecycle.catch_up(context, lifecycle.find(context, message_id))
     if message.state != DEAD:
-        raise Refused(CONFLICT, f"message {message_id} is {told(message, Ending(message.state))}, not dead")
+        raise ApiError(
+            CONFLICT, f"message {message_id} is {public_state(message, MessageStatus(message.state))}, not dead"
+        )
     return message
 
 
-def _dead(message: Message) -> DeadMessage:
+def _dead_letter_view(message: Message) -> DeadMessage:
     assert message.ended_at_ms is not None, message
     return DeadMessage(
         id=message.id,
@@ -162,24 +164,24 @@ def _dead(message: Message) -> DeadMessage:
     )
 
 
-STEP_MAX = 100
+BATCH_MAX = 100
 CAUSES_MAX = 100  # that are told
 
 
-class OneMailboxOfDead(Request, frozen=True):
+class ListCauses(Request, frozen=True):
     mailbox_id: Id
 
 
-class ManyDead(Request, frozen=True):
+class DeadLetterBatch(Request, frozen=True):
     """reason: only messages that died of exactly that; without it all. limit: messages that are changed at most."""
 
     mailbox_id: Id
     reason: Reason | None = None
-    limit: Annotated[int, Meta(ge=1, le=STEP_MAX)] = STEP_MAX
+    limit: Annotated[int, Meta(ge=1, le=BATCH_MAX)] = BATCH_MAX
     cursor: Cursor | None = None
 
 
-class Cause(Answer, frozen=True):
+class Cause(Response, frozen=True):
     """example: the id of the newest such message."""
 
     reason: str
@@ -189,14 +191,14 @@ class Cause(Answer, frozen=True):
     example: str
 
 
-class Causes(Answer, frozen=True):
+class Causes(Response, frozen=True):
     """partial: there are more dead messages, or causes, than one answer looks at."""
 
     causes: list[Cause]
     partial: bool
 
 
-class ManyChanged(Answer, frozen=True):
+class ManyChanged(Response, frozen=True):
     """skipped: how many stay dead. next_cursor: where the next step goes on; null after the last."""
 
     changed: int
@@ -205,15 +207,15 @@ class ManyChanged(Answer, frozen=True):
 
 
 @query("messages.dead-causes", "GET /mailboxes/{mailboxId}/dead/causes", errors=(NOT_FOUND,))
-def causes(view: View, request: OneMailboxOfDead) -> Causes:
+def causes(view: View, request: ListCauses) -> Causes:
     """What the dead messages of a mailbox died of, the most frequent first."""
     mailbox = queues.find(view, request.mailbox_id)
     found: dict[str, list[Message]] = {}
-    dead = view.rows(MESSAGES).ordered(DEAD_IN_MAILBOX, mailbox.id)
+    dead = view.rows(MESSAGES).ordered(DEAD_IN_QUEUE, mailbox.id)
     for message in islice(dead, EXAMINED_MAX):
         found.setdefault(message.reason, []).append(message)
     told = sorted((_cause(reason, dead) for reason, dead in found.items()), key=lambda one: (-one.count, one.reason))
-    partial = len(told) > CAUSES_MAX or view.rows(MESSAGES).count(DEAD_IN_MAILBOX, mailbox.id) > EXAMINED_MAX
+    partial = len(told) > CAUSES_MAX or view.rows(MESSAGES).count(DEAD_IN_QUEUE, mailbox.id) > EXAMINED_MAX
     return Causes(told[:CAUSES_MAX], partial)
 
 
@@ -229,7 +231,7 @@ def _cause(reason: str, dead: list[Message]) -> Cause:
     errors=(NOT_FOUND, BACKLOG_FULL),
     events=("message.requeued", *backlog.SWEPT_EVENTS),
 )
-def requeue_many(context: Context, request: ManyDead) -> ManyChanged:
+def requeue_many(context: Context, request: DeadLetterBatch) -> ManyChanged:
     """Let dead messages of a cause go through their mailbox again, at the end of the line, with all attempts anew.
 
     One step of at most 100; repeat it with `nextCursor`. It ends early where the mailbox is full; BACKLOG_FULL if not
@@ -239,13 +241,13 @@ def requeue_many(context: Context, request: ManyDead) -> ManyChanged:
 
     def again(message: Message) -> bool:
         over = message.deadline_ms is not None and message.deadline_ms <= context.wall_now_ms
-        if over or pending_reason(context, message) is not None:
+        if over or cancellation_reason(context, message) is not None:
             return False
-        backlog.require_room(context, mailbox, 0)
+        backlog.require_capacity(context, mailbox, 0)
         lifecycle.requeue(context, message)
         return True
 
-    return _step(context, request, again)
+    return _apply_batch(context, request, again)
 
 
 @operation(
@@ -256,18 +258,18 @@ def requeue_many(context: Context, request: ManyDead) -> ManyChanged:
     errors=(NOT_FOUND,),
     events=("message.discarded",),
 )
-def discard_many(context: Context, request: ManyDead) -> ManyChanged:
+def discard_many(context: Context, request: DeadLetterBatch) -> ManyChanged:
     """Drop dead messages of a cause. One step of at most 100; repeat it with `nextCursor`."""
     queues.find(context, request.mailbox_id)
-    return _step(context, request, lambda message: lifecycle.discard(context, message).state == DISCARDED)
+    return _apply_batch(context, request, lambda message: lifecycle.discard(context, message).state == DISCARDED)
 
 
-def _step(context: Context, request: ManyDead, change: Callable[[Message], bool]) -> ManyChanged:
+def _apply_batch(context: Context, request: DeadLetterBatch, change: Callable[[Message], bool]) -> ManyChanged:
     """Change the next ones of the cause. change: whether it could be done; where it is refused, the step ends."""
     reason = request.reason
     found, cursor = page(
         context.rows(MESSAGES),
-        DEAD_IN_MAILBOX,
+        DEAD_IN_QUEUE,
         request.mailbox_id,
         request.limit,
         request.cursor,
@@ -277,10 +279,10 @@ def _step(context: Context, request: ManyDead, change: Callable[[Message], bool]
     for place, message in enumerate(found):
         try:
             done = change(message)
-        except Refused:
+        except ApiError:
             if not changed:
                 raise
-            cursor = encode_cursor(DEAD_IN_MAILBOX.order(found[place - 1]))
+            cursor = encode_cursor(DEAD_IN_QUEUE.order(found[place - 1]))
             break
         changed += done
         skipped += not done

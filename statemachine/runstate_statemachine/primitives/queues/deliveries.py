@@ -28,27 +28,34 @@ from runstate_statemachine.primitives.queues.records import (
     SUCCEEDED,
     UNDELIVERED,
     Message,
+    cancellation_reason,
     emit,
-    pending_reason,
 )
-from runstate_statemachine.primitives.queues.resources import Taken
-from runstate_statemachine.primitives.queues.state import MAILBOXES, Mailbox
+from runstate_statemachine.primitives.queues.resources import AcquiredResources
+from runstate_statemachine.primitives.queues.state import QUEUES, Queue
 from runstate_statemachine.primitives.work_limits import state as work_limits
 from runstate_statemachine.tenancy import agent_limit
 
 RETRY_MS_MAX = 3_600_000  # of a delay that grew with each attempt
 
 
-def hand_out(
-    context: Context, message: Message, *, through: str, holder: str, session: str, seconds: int, taken: Taken
+def deliver(
+    context: Context,
+    message: Message,
+    *,
+    through: str,
+    holder: str,
+    session: str,
+    seconds: int,
+    taken: AcquiredResources,
 ) -> Message:
     """Lease a ready message to somebody; the only place where a delivery begins.
 
     through: the run that was named. taken: what comes with it. Raises CONCURRENCY_LIMITED.
     """
     assert message.state == READY, message
-    agent_limit.require_room(context, holder, session)
-    before = _before(message)
+    agent_limit.require_capacity(context, holder, session)
+    before = _previous_attempt(message)
     generation = 1 if message.lease is None else message.lease.generation + 1
     lease = leases.grant(context, message.id, generation, holder, session, seconds)
     leased = context.rows(MESSAGES).put(
@@ -65,18 +72,18 @@ def hand_out(
     )
     context.delivered_id = message.id
     emit(context, DELIVERED, leased, **before)
-    queue_activity.note(context, message.mailbox_id)
+    queue_activity.record_activity(context, message.mailbox_id)
     return leased
 
 
-def _before(message: Message) -> dict[str, Any]:
+def _previous_attempt(message: Message) -> dict[str, Any]:
     """Who worked on it before, and how that ended, as the event of the next delivery tells it."""
     if not message.attempt or message.lease is None or message.returned == UNDELIVERED:
         return {}
     return {"previousHolder": message.lease.holder, "previousEnd": "RETURNED" if message.returned else "LAPSED"}
 
 
-def give_slot(context: Context, message: Message) -> Message:
+def take_slot(context: Context, message: Message) -> Message:
     """Count a task that is being admitted at its work limit, until it ends."""
     limit = context.rows(work_limits.LIMITS)[message.limit_id]
     work_limits.take(context, limit, message.task_id, message.scope_id)
@@ -106,9 +113,9 @@ def fail(
     """End a delivery that came to nothing. retry: whether another attempt is wanted, after delay_seconds."""
     assert message.state == LEASED, message
     said = f"handler_error: {error}" if error else ""
-    if (pending := pending_reason(context, message)) is not None:
+    if (pending := cancellation_reason(context, message)) is not None:
         return lifecycle.finish(context, message, CANCELLED, pending, error=error, returned=returned)
-    mailbox = context.rows(MAILBOXES)[message.mailbox_id]
+    mailbox = context.rows(QUEUES)[message.mailbox_id]
     if not retry or message.attempt >= mailbox.max_attempts:
         return lifecycle.give_up(
             context, message, said or (ATTEMPTS if retry else REJECTED), error=error, returned=returned
@@ -120,8 +127,8 @@ def fail(
     return message
 
 
-def _retry_delay_ms(context: Context, mailbox: Mailbox, message: Message) -> int:
+def _retry_delay_ms(context: Context, mailbox: Queue, message: Message) -> int:
     """Doubled with each attempt, and then between half of that and all of it, so that not all come back at once."""
     base_ms = mailbox.retry_delay_seconds * 1000
     grown_ms = min(base_ms << min(message.attempt - 1, 20), max(RETRY_MS_MAX, base_ms))
-    return grown_ms - context.dice(grown_ms // 2 + 1) if grown_ms else 0
+    return grown_ms - context.random_below(grown_ms // 2 + 1) if grown_ms else 0

@@ -19,11 +19,11 @@ from runstate_statemachine.primitives.queues import requirements
 from runstate_statemachine.primitives.queues import state as queues
 from runstate_statemachine.primitives.queues.counts import counts
 from runstate_statemachine.primitives.queues.requirements import LATER_FIELDS, Requirements, RequirementsView
-from runstate_statemachine.primitives.queues.resources import NOTHING
-from runstate_statemachine.primitives.queues.state import INBOX, MAILBOXES, WORK, Mailbox, Settings
-from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, VALIDATION_FAILED, Refused
-from runstate_statemachine.schema.types import COUNT_MAX, Answer, Id, Name, Request, time_text
-from runstate_statemachine.tenancy.authorization import identify
+from runstate_statemachine.primitives.queues.resources import NO_REQUIREMENTS
+from runstate_statemachine.primitives.queues.state import INBOX, QUEUES, WORK, Queue, Settings
+from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, VALIDATION_FAILED, ApiError
+from runstate_statemachine.schema.types import COUNT_MAX, Id, Name, Request, Response, time_text
+from runstate_statemachine.tenancy.authorization import authenticate
 
 CONFIGURE = frozenset({Permission.RESOURCE_CONFIG})
 
@@ -41,7 +41,7 @@ SETTINGS = {  # attribute to name on the wire, in the order in which they are to
 }
 
 
-class CreateMailbox(Request, frozen=True):
+class CreateQueue(Request, frozen=True):
     """mode: WORK (competing consumers) for a new one when absent, or INBOX (strictly one after the other in each run).
     backlog_limit: how many unsettled messages and tasks it takes. max_attempts: deliveries of each, 5 by default.
     retry_delay_seconds: from a failed first attempt to the next, doubled with each; 0 by default. dead_letter: whether
@@ -57,7 +57,7 @@ class CreateMailbox(Request, frozen=True):
     requirements: Requirements | None = None
 
 
-class DeclareMailbox(Request, frozen=True):
+class DeclareQueue(Request, frozen=True):
     """What is absent is not declared. mode: of a new one; of one that exists it is not looked at."""
 
     name: Name
@@ -69,7 +69,7 @@ class DeclareMailbox(Request, frozen=True):
     requirements: Requirements | None = None
 
 
-class ChangeMailbox(Request, frozen=True):
+class ChangeQueue(Request, frozen=True):
     """What is absent stays. requirements: without any, tasks that bring none need nothing."""
 
     mailbox_id: Id
@@ -80,15 +80,15 @@ class ChangeMailbox(Request, frozen=True):
     requirements: Requirements | None = None
 
 
-class OneMailbox(Request, frozen=True):
+class GetQueue(Request, frozen=True):
     mailbox_id: Id
 
 
-class ListMailboxes(Request, frozen=True):
+class ListQueues(Request, frozen=True):
     pass
 
 
-class MailboxSettings(Answer, frozen=True):
+class MailboxSettings(Response, frozen=True):
     """backlog_limit: null for none. requirements: null if nothing is required of tasks that bring none."""
 
     id: str
@@ -113,7 +113,7 @@ class MailboxView(MailboxSettings, frozen=True):
     dead: int
 
 
-class MailboxList(Answer, frozen=True):
+class MailboxList(Response, frozen=True):
     mailboxes: list[MailboxSettings]
 
 
@@ -129,16 +129,16 @@ class MailboxList(Answer, frozen=True):
     events=("mailbox.created",),
     later_fields=LATER_FIELDS,
 )
-def create(context: Context, request: CreateMailbox) -> MailboxSettings:
+def create(context: Context, request: CreateQueue) -> MailboxSettings:
     """Create a mailbox. One that has the name already is answered if the settings given are its own, else CONFLICT.
 
     NOT_FOUND: `requirements` names what the space does not have.
     """
-    mode, wanted = _mode(request.mode), _wanted(context, request)
-    found = queues.named(context, request.name)
+    mode, wanted = _mode(request.mode), _requested_settings(context, request)
+    found = queues.find_by_name(context, request.name)
     if found is None:
-        return _made(context, request.name, mode, wanted)
-    differing = _differing(found, wanted)
+        return _create_queue(context, request.name, mode, wanted)
+    differing = _differences(found, wanted)
     if request.mode is not None and mode != found.mode:
         differing = {"mode": (found.mode, mode), **differing}
     _require_same(found, differing)
@@ -146,18 +146,18 @@ def create(context: Context, request: CreateMailbox) -> MailboxSettings:
 
 
 def _may_configure(view: View) -> bool:
-    key = identify(view, OPERATIONS["mailboxes.declare"])
+    key = authenticate(view, OPERATIONS["mailboxes.declare"])
     return key is None or not CONFIGURE.isdisjoint(key.permissions)
 
 
-def _declared(view: View, request: DeclareMailbox) -> MailboxSettings | None:
+def _lookup_declared(view: View, request: DeclareQueue) -> MailboxSettings | None:
     _mode(request.mode)
-    found = queues.named(view, request.name)
+    found = queues.find_by_name(view, request.name)
     if found is None:
         return None
-    wanted = _wanted(view, request)
+    wanted = _requested_settings(view, request)
     undeclared = [name for name in wanted if getattr(found.settings, name) is None]
-    _require_same(found, _differing(found, {name: wanted[name] for name in wanted if name not in undeclared}))
+    _require_same(found, _differences(found, {name: wanted[name] for name in wanted if name not in undeclared}))
     # Exact amounts replace their rounded form. A key that may not configure keeps working with the rounded one.
     refined = "needs" in wanted and wanted["needs"].refines(found.needs) and _may_configure(view)
     return None if undeclared or refined else _settings(view, found)
@@ -169,20 +169,20 @@ def _declared(view: View, request: DeclareMailbox) -> MailboxSettings | None:
     permissions=CONFIGURE,
     audited=True,
     repeatable=True,
-    lookup=_declared,
+    lookup=_lookup_declared,
     errors=(CONFLICT, NOT_FOUND),
     events=("mailbox.created", "mailbox.changed"),
     later_fields=LATER_FIELDS,
 )
-def declare(context: Context, request: DeclareMailbox) -> MailboxSettings:
+def declare(context: Context, request: DeclareQueue) -> MailboxSettings:
     """Find a mailbox by its name and check the settings given, or create it, also without any.
 
     A setting that nobody has declared yet is declared by this. CONFLICT: it was declared otherwise.
     """
-    wanted = _wanted(context, request)
-    found = queues.named(context, request.name)
+    wanted = _requested_settings(context, request)
+    found = queues.find_by_name(context, request.name)
     if found is None:
-        return _made(context, request.name, _mode(request.mode), wanted)
+        return _create_queue(context, request.name, _mode(request.mode), wanted)
     if "needs" in wanted and found.needs.refines(wanted["needs"]):
         del wanted["needs"]
     return _settings(context, queues.change(context, found, msgspec.structs.replace(found.settings, **wanted)))
@@ -197,10 +197,10 @@ def declare(context: Context, request: DeclareMailbox) -> MailboxSettings:
     events=("mailbox.changed",),
     later_fields=LATER_FIELDS,
 )
-def change(context: Context, request: ChangeMailbox) -> MailboxSettings:
+def change(context: Context, request: ChangeQueue) -> MailboxSettings:
     """Change settings of a mailbox on purpose. What lies in it already goes by them from now on."""
     mailbox = queues.find(context, request.mailbox_id)
-    settings = msgspec.structs.replace(mailbox.settings, **_wanted(context, request))
+    settings = msgspec.structs.replace(mailbox.settings, **_requested_settings(context, request))
     return _settings(context, mailbox if settings == mailbox.settings else queues.change(context, mailbox, settings))
 
 
@@ -209,11 +209,11 @@ def _mode(given: str | None) -> str:
     # As bytes, for only those are of ASCII in every release of the tables.
     mode = WORK if given is None else given.encode("ascii", "replace").upper().decode("ascii")
     if mode not in (WORK, INBOX):
-        raise Refused(VALIDATION_FAILED, f"mode: must be {WORK} or {INBOX}")
+        raise ApiError(VALIDATION_FAILED, f"mode: must be {WORK} or {INBOX}")
     return mode
 
 
-def _wanted(view: View, request: CreateMailbox | DeclareMailbox | ChangeMailbox) -> dict[str, Any]:
+def _requested_settings(view: View, request: CreateQueue | DeclareQueue | ChangeQueue) -> dict[str, Any]:
     """The settings that are given, as a mailbox keeps them. Raises NOT_FOUND or VALIDATION_FAILED."""
     wanted = {
         "backlog_limit": request.backlog_limit,
@@ -225,13 +225,13 @@ def _wanted(view: View, request: CreateMailbox | DeclareMailbox | ChangeMailbox)
     return {name: value for name, value in wanted.items() if value is not None}
 
 
-def _differing(mailbox: Mailbox, wanted: dict[str, Any]) -> dict[str, tuple[Any, Any]]:
+def _differences(mailbox: Queue, wanted: dict[str, Any]) -> dict[str, tuple[Any, Any]]:
     """What is otherwise than wanted: name on the wire to how it is and how it is wanted."""
     has = {
         "backlog_limit": mailbox.settings.backlog_limit,
         "max_attempts": mailbox.max_attempts,
         "retry_delay_seconds": mailbox.retry_delay_seconds,
-        "dead_letter": mailbox.keeps_dead,
+        "dead_letter": mailbox.keeps_dead_letters,
         "needs": mailbox.needs,
     }
     if "needs" in wanted and (wanted["needs"].refines(mailbox.needs) or mailbox.needs.refines(wanted["needs"])):
@@ -241,21 +241,23 @@ def _differing(mailbox: Mailbox, wanted: dict[str, Any]) -> dict[str, tuple[Any,
     }
 
 
-def _require_same(mailbox: Mailbox, differing: dict[str, tuple[Any, Any]]) -> None:
+def _require_same(mailbox: Queue, differing: dict[str, tuple[Any, Any]]) -> None:
     if differing:
         said = ", ".join(
-            "requirements are others" if name == "requirements" else f"{name} is {_word(has)}, not {_word(wanted)}"
+            "requirements are others"
+            if name == "requirements"
+            else f"{name} is {_format_value(has)}, not {_format_value(wanted)}"
             for name, (has, wanted) in differing.items()
         )
         text = f"mailbox {mailbox.name!r} exists with other settings: {said}"
-        raise Refused(CONFLICT, text, differs=list(differing))
+        raise ApiError(CONFLICT, text, differs=list(differing))
 
 
-def _word(value: Any) -> str:
+def _format_value(value: Any) -> str:
     return value if isinstance(value, str) else msgspec.json.encode(value).decode()
 
 
-def _made(context: Context, name: str, mode: str, wanted: dict[str, Any]) -> MailboxSettings:
+def _create_queue(context: Context, name: str, mode: str, wanted: dict[str, Any]) -> MailboxSettings:
     made = queues.create(context, name, mode, Settings(**wanted))
     context.mark_created()
     return _settings(context, made)
@@ -265,13 +267,13 @@ def _made(context: Context, name: str, mode: str, wanted: dict[str, Any]) -> Mai
 
 
 @query("mailboxes.list", "GET /mailboxes")
-def list_all(view: View, request: ListMailboxes) -> MailboxList:
+def list_all(view: View, request: ListQueues) -> MailboxList:
     """All mailboxes, oldest first; there are at most 10,000."""
-    return MailboxList([_settings(view, one) for one in view.rows(MAILBOXES).ordered(queues.IN_SPACE, view.space)])
+    return MailboxList([_settings(view, one) for one in view.rows(QUEUES).ordered(queues.IN_SPACE, view.space)])
 
 
 @query("mailboxes.get", "GET /mailboxes/{mailboxId}", errors=(NOT_FOUND,))
-def get(view: View, request: OneMailbox) -> MailboxView:
+def get(view: View, request: GetQueue) -> MailboxView:
     """One mailbox, with what lies in it."""
     mailbox = queues.find(view, request.mailbox_id)
     now = counts(view, mailbox)
@@ -279,7 +281,7 @@ def get(view: View, request: OneMailbox) -> MailboxView:
     return MailboxView(**settings, ready=now.ready, delayed=now.delayed, leased=now.leased, dead=now.dead)
 
 
-def _settings(view: View, mailbox: Mailbox) -> MailboxSettings:
+def _settings(view: View, mailbox: Queue) -> MailboxSettings:
     return MailboxSettings(
         id=mailbox.id,
         name=mailbox.name,
@@ -287,7 +289,7 @@ def _settings(view: View, mailbox: Mailbox) -> MailboxSettings:
         backlog_limit=mailbox.settings.backlog_limit,
         max_attempts=mailbox.max_attempts,
         retry_delay_seconds=mailbox.retry_delay_seconds,
-        dead_letter=mailbox.keeps_dead,
-        requirements=None if mailbox.needs == NOTHING else requirements.told(view, mailbox.needs),
+        dead_letter=mailbox.keeps_dead_letters,
+        requirements=None if mailbox.needs == NO_REQUIREMENTS else requirements.requirements_view(view, mailbox.needs),
         created_at=time_text(mailbox.created_at_ms),
     )

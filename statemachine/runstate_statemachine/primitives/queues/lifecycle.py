@@ -35,66 +35,69 @@ from runstate_statemachine.primitives.queues.records import (
     DISCARDED,
     EXPIRED,
     FAILED,
-    IN_SCOPE,
+    IN_RUN,
     INDEXES,
-    LAPSED,
+    LEASE_EXPIRED,
     LEASED,
-    MESSAGE_ENDS,
-    PENDING_IN_SCOPE,
+    MESSAGE_FINAL_STATES,
+    PENDING_IN_RUN,
     READY,
     REQUEUED,
     SENT,
     SUCCEEDED,
-    TASK_ENDS,
+    TASK_FINAL_STATES,
     UNSETTLED,
     Message,
-    below,
+    cancellation_reason,
+    dispatch_topics,
+    effective_status,
     emit,
     id_of,
     message_id_of,
-    pending_reason,
-    seen,
-    touches,
+    subtree_partition,
     weight,
 )
-from runstate_statemachine.primitives.queues.resources import Needs
-from runstate_statemachine.primitives.queues.state import INBOX, MAILBOXES, Mailbox
+from runstate_statemachine.primitives.queues.resources import ResourceRequirements
+from runstate_statemachine.primitives.queues.state import INBOX, QUEUES, Queue
 from runstate_statemachine.primitives.work_limits import state as work_limits
 from runstate_statemachine.runs import state as runs
-from runstate_statemachine.runs.state import SCOPES, Scope
-from runstate_statemachine.schema.errors import NOT_FOUND, Refused
+from runstate_statemachine.runs.state import RUNS, Run
+from runstate_statemachine.schema.errors import NOT_FOUND, ApiError
 from runstate_statemachine.store.tables import Due, Table, Topic
-from runstate_statemachine.tenancy.spaces import USES_NOTED_MS, key_kept_ms
+from runstate_statemachine.tenancy.spaces import USES_NOTED_MS, key_retention_ms
 
-KEPT_MS = 5 * 60_000  # wall time for which a plain message without a key is known after its end
-TOGETHER_MS = 10_000  # what ends within it is forgotten at one time, and so stands in one slot of what is due
+RETENTION_MS = 5 * 60_000  # wall time for which a plain message without a key is known after its end
+PURGE_GRANULARITY_MS = 10_000  # what ends within it is forgotten at one time, and so stands in one slot of what is due
 
-DECIDED = ("group.finalized", "scope.completed")  # what a decision tells
-TOLD_OF_END = ("group.rejected", *DECIDED)  # what the end of a task may bring about in its groups
+GROUP_FINALIZED_EVENTS = ("group.finalized", "scope.completed")  # what a decision tells
+TASK_END_GROUP_EVENTS = (
+    "group.rejected",
+    *GROUP_FINALIZED_EVENTS,
+)  # what the end of a task may bring about in its groups
 
-Ended = Callable[[Context, Message], None]
+TaskEndedHook = Callable[[Context, Message], None]
 # Replicas must agree on this order: the hook of groups branches on how many records the entry has changed so far.
 TASK_ENDED_ORDER = ("subscriptions", "groups")
-_WHEN_TASK_ENDED: dict[str, Ended] = {}
+_TASK_ENDED_HOOKS: dict[str, TaskEndedHook] = {}
 
 
-def when_task_ended(name: str, hook: Ended) -> None:
+def on_task_ended(name: str, hook: TaskEndedHook) -> None:
     """Register a hook that runs in the operation that ends a task. name: its position in TASK_ENDED_ORDER."""
     assert name in TASK_ENDED_ORDER, name
-    assert name not in _WHEN_TASK_ENDED, name
-    _WHEN_TASK_ENDED[name] = hook
+    assert name not in _TASK_ENDED_HOOKS, name
+    _TASK_ENDED_HOOKS[name] = hook
 
 
 # ---------------------------------------------------------------------- what becomes of a delivery that ends
 
 
-def _lapse(context: Context, message: Message) -> None:
+def _expire_lease(context: Context, message: Message) -> None:
     """A delivery was not renewed in time: the next attempt may begin, if there is one."""
     assert message.state == LEASED, message
-    emit(context, LAPSED, message)
-    if (pending := pending_reason(context, message)) is not None:
+    emit(context, LEASE_EXPIRED, message)
+    if (pending := cancellation_reason(context, message)) is not None:
         finish(context, message, CANCELLED, pending)
-    elif message.attempt >= context.rows(MAILBOXES)[message.mailbox_id].max_attempts:
+    elif message.attempt >= context.rows(QUEUES)[message.mailbox_id].max_attempts:
         give_up(context, message, ATTEMPTS)
     else:
         put_back(context, message, 0)
@@ -102,7 +105,7 @@ def _lapse(context: Context, message: Message) -> None:
 
 def put_back(context: Context, message: Message, delay_ms: int, **changes: Any) -> Message:
     """Put it back into its old place, from which it can be handed out after the delay."""
-    _let_go(context, message)
+    _end_delivery(context, message)
     state, due_ms = (DELAYED, context.lease_now_ms + delay_ms) if delay_ms else (READY, 0)
     return context.rows(MESSAGES).put(
         msgspec.structs.replace(message, state=state, due_ms=due_ms, grants=(), reservations=(), **changes)
@@ -113,9 +116,9 @@ def give_up(context: Context, message: Message, reason: str, **changes: Any) -> 
     """There is no further attempt: a task has failed, a plain message is dead, or dropped where nobody wants those."""
     if message.task:
         return finish(context, message, FAILED, reason, **changes)
-    if not context.rows(MAILBOXES)[message.mailbox_id].keeps_dead:
+    if not context.rows(QUEUES)[message.mailbox_id].keeps_dead_letters:
         return finish(context, message, DISCARDED, reason, **changes)
-    _let_go(context, message)
+    _end_delivery(context, message)
     dead = context.rows(MESSAGES).put(
         msgspec.structs.replace(
             message,
@@ -124,7 +127,7 @@ def give_up(context: Context, message: Message, reason: str, **changes: Any) -> 
             grants=(),
             reservations=(),
             ended_at_ms=context.wall_now_ms,
-            forget_at_ms=_kept_until(context, message, dead=True),
+            forget_at_ms=_retained_until_ms(context, message, dead=True),
             **changes,
         )
     )
@@ -153,27 +156,27 @@ def discard(context: Context, message: Message) -> Message:
 
 def catch_up(context: Context, message: Message) -> Message:
     """The message as it is by now, also as a record: what time and its run have done to it is done."""
-    ending = seen(context, message)
+    ending = effective_status(context, message)
     if ending.state == message.state:
         return message
     if ending.state == EXPIRED:
         return expire(context, message)
     if message.state == LEASED:
-        _lapse(context, message)
+        _expire_lease(context, message)
         return context.rows(MESSAGES)[message.id]
     if ending.state == CANCELLED:
         return cancel(context, message, ending.reason)
     assert ending.state == READY, (message, ending)
-    return _awake(context, message)
+    return _make_ready(context, message)
 
 
 def finish(context: Context, message: Message, state: str, reason: str, **changes: Any) -> Message:
     """Move a message into the state in which it stays; the only place where one ends."""
     assert message.state in UNSETTLED or message.state == DEAD, message
-    assert state in (TASK_ENDS if message.task else MESSAGE_ENDS), state
+    assert state in (TASK_FINAL_STATES if message.task else MESSAGE_FINAL_STATES), state
     if state in (CANCELLED, EXPIRED):
         changes.setdefault("returned", b"")  # a hand-back that it ends otherwise than is not to be repeated any more
-    _let_go(context, message, succeeded=state in (COMPLETED, SUCCEEDED))
+    _end_delivery(context, message, succeeded=state in (COMPLETED, SUCCEEDED))
     if message.slot:
         work_limits.free(context, message.task_id)
     ended = context.rows(MESSAGES).put(
@@ -187,59 +190,59 @@ def finish(context: Context, message: Message, state: str, reason: str, **change
             reservations=(),
             slot=False,
             ended_at_ms=context.wall_now_ms,
-            forget_at_ms=_kept_until(context, message),
+            forget_at_ms=_retained_until_ms(context, message),
             **changes,
         )
     )
     emit(context, state, ended, held=message.state == LEASED, **({"reason": reason} if reason else {}))
     if ended.task:
         for name in TASK_ENDED_ORDER:
-            _WHEN_TASK_ENDED[name](context, ended)
+            _TASK_ENDED_HOOKS[name](context, ended)
     return ended
 
 
-def _let_go(context: Context, message: Message, *, succeeded: bool = False) -> None:
+def _end_delivery(context: Context, message: Message, *, succeeded: bool = False) -> None:
     """A delivery, if there is one, is over: what came with it is free, and how long it took is noted."""
-    queue_resources.let_go(context, message.grants, message.reservations)
+    queue_resources.release(context, message.grants, message.reservations)
     if message.state == LEASED and message.lease is not None:
         length_ms = context.lease_now_ms - message.lease.acquired_at_ms if succeeded else None
-        queue_activity.note(context, message.mailbox_id, length_ms)
+        queue_activity.record_activity(context, message.mailbox_id, length_ms)
 
 
-def _kept_until(context: Context, message: Message, dead: bool = False) -> int | None:
+def _retained_until_ms(context: Context, message: Message, dead: bool = False) -> int | None:
     """Wall time until which a message that ends now is known; None for as long as its run.
 
     What has a key is known as long as its run, for the key is taken that long, and so is what is dead, for somebody is
     to look at it; in a run that never ends, as long as the space keeps results.
     """
     if not message.key and not dead:
-        return context.wall_now_ms + KEPT_MS
-    rows = context.rows(SCOPES)
+        return context.wall_now_ms + RETENTION_MS
+    rows = context.rows(RUNS)
     if any(scope is not None and scope.deadline_ms is not None for scope in map(rows.get, message.path)):
         return None
-    return -(-(context.wall_now_ms + key_kept_ms(context)) // TOGETHER_MS) * TOGETHER_MS
+    return -(-(context.wall_now_ms + key_retention_ms(context)) // PURGE_GRANULARITY_MS) * PURGE_GRANULARITY_MS
 
 
-def note_use(context: Context, message: Message) -> None:
+def extend_retention(context: Context, message: Message) -> None:
     """Note that the key of a message that ended was asked for, at most once an hour, so that it is kept for longer."""
     if message.key and message.forget_at_ms is not None:
-        forget_at_ms = _kept_until(context, message)
+        forget_at_ms = _retained_until_ms(context, message)
         if forget_at_ms is None or forget_at_ms - message.forget_at_ms >= USES_NOTED_MS:
             context.rows(MESSAGES).put(msgspec.structs.replace(message, forget_at_ms=forget_at_ms))
-            context.notes += 1
+            context.unmetered_changes += 1
 
 
-def _turn(context: Context, message: Message) -> None:
+def _on_lease_deadline(context: Context, message: Message) -> None:
     """What lease time does to a message: it is ready, or its delivery lapses; unless it has ended before."""
     catch_up(context, message)
 
 
-def _awake(context: Context, message: Message) -> Message:
+def _make_ready(context: Context, message: Message) -> Message:
     assert message.state == DELAYED, message
     return context.rows(MESSAGES).put(msgspec.structs.replace(message, state=READY, due_ms=0))
 
 
-def _over(context: Context, message: Message) -> None:
+def _on_wall_deadline(context: Context, message: Message) -> None:
     """What wall time does to a message: its deadline passes, and once ended it is forgotten."""
     if message.state in UNSETTLED:
         catch_up(context, message)
@@ -254,7 +257,7 @@ def find(view: View, message_id: str) -> Message:
     """The message of that id in the request's space, also one that is a task. Raises NOT_FOUND."""
     message = view.rows(MESSAGES).get(message_id)
     if message is None or message.space != view.space:
-        raise Refused(NOT_FOUND, f"there is no message {message_id!r} in this space, or it is known no more")
+        raise ApiError(NOT_FOUND, f"there is no message {message_id!r} in this space, or it is known no more")
     return message
 
 
@@ -262,7 +265,7 @@ def find_task(view: View, task_id: str) -> Message:
     """The task of that id in the request's space. Raises NOT_FOUND."""
     message = view.rows(MESSAGES).get(message_id_of(task_id))
     if message is None or message.space != view.space or not message.task:
-        raise Refused(NOT_FOUND, f"there is no task {task_id!r} in this space, or it is known no more")
+        raise ApiError(NOT_FOUND, f"there is no task {task_id!r} in this space, or it is known no more")
     return message
 
 
@@ -271,9 +274,9 @@ def topic(message_id: str) -> Topic:
     return (MESSAGES.name, message_id)
 
 
-def topic_below(mailbox_id: str, scope_id: str) -> Topic:
+def subtree_topic(mailbox_id: str, scope_id: str) -> Topic:
     """What is touched when something in the mailbox may be handed out that could not be before, in the run or below."""
-    return (MESSAGES.name, below(mailbox_id, scope_id))
+    return (MESSAGES.name, subtree_partition(mailbox_id, scope_id))
 
 
 # ---------------------------------------------------------------------- the table
@@ -291,23 +294,23 @@ MESSAGES = Table(
     key=lambda m: m.id,
     space=lambda m: m.space,
     weight=weight,
-    also=touches,
+    also=dispatch_topics,
     settled=lambda m: m.ended_at_ms is not None and m.state != DEAD,
     indexes=INDEXES,
     due=(
-        Due("messages.turn", "lease", at=_lease_due, run=_turn, states=(LEASED, DELAYED), put_off=True),
+        Due("messages.turn", "lease", at=_lease_due, run=_on_lease_deadline, states=(LEASED, DELAYED), lazy=True),
         Due(
             "messages.over",
             "wall",
             at=lambda m: m.deadline_ms if m.state in UNSETTLED else m.forget_at_ms,
-            run=_over,
+            run=_on_wall_deadline,
         ),
     ),
 )
 
 
 def _cancel_pending(context: Context, scope_id: str, budget: int) -> int:
-    found = list(islice(context.rows(MESSAGES).ordered(PENDING_IN_SCOPE, scope_id), budget))
+    found = list(islice(context.rows(MESSAGES).ordered(PENDING_IN_RUN, scope_id), budget))
     for message in found:
         catch_up(context, message)
     return len(found)
@@ -316,7 +319,7 @@ def _cancel_pending(context: Context, scope_id: str, budget: int) -> int:
 def _remove(context: Context, scope_id: str, budget: int) -> int:
     """Delete what is in a run that is forgotten. What somebody still works on there ends first."""
     rows = context.rows(MESSAGES)
-    found = list(islice(rows.ordered(IN_SCOPE, scope_id), budget))
+    found = list(islice(rows.ordered(IN_RUN, scope_id), budget))
     for message in found:
         if message.state in UNSETTLED:
             message = cancel(context, message, runs.ENDED_REASON)
@@ -324,13 +327,13 @@ def _remove(context: Context, scope_id: str, budget: int) -> int:
     return len(found)
 
 
-cleanup_hooks.of_scope("messages", end=_cancel_pending, remove=_remove)
+cleanup_hooks.register_run("messages", end=_cancel_pending, remove=_remove)
 
 
 def add(
     context: Context,
-    mailbox: Mailbox,
-    scope: Scope,
+    mailbox: Queue,
+    scope: Run,
     *,
     task: bool,
     key: str,
@@ -338,7 +341,7 @@ def add(
     priority: int = 0,
     delay_seconds: int = 0,
     deadline_ms: int | None = None,
-    wanted: Needs | None = None,
+    wanted: ResourceRequirements | None = None,
     limit_id: str = "",
 ) -> Message:
     """Put a message or a task into a mailbox. key: "" for none, else one that the run has not yet."""

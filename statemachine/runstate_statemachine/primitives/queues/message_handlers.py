@@ -21,19 +21,19 @@ from runstate_statemachine.core.declarations import operation, query
 from runstate_statemachine.leasing import leases
 from runstate_statemachine.primitives.queues import backlog, deliveries, lifecycle
 from runstate_statemachine.primitives.queues import state as queues
-from runstate_statemachine.primitives.queues.lifecycle import MESSAGES, TOLD_OF_END
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES, TASK_END_GROUP_EVENTS
 from runstate_statemachine.primitives.queues.records import (
     BY_KEY,
     CANCELLED,
     DEAD,
     EXPIRED,
     LEASED,
-    SHOWN,
+    TASK_STATE_NAMES,
     UNSETTLED,
-    Ending,
     Message,
-    pending_reason,
-    seen,
+    MessageStatus,
+    cancellation_reason,
+    effective_status,
 )
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.schema.errors import (
@@ -43,10 +43,9 @@ from runstate_statemachine.schema.errors import (
     NOT_FOUND,
     SCOPE_CANCELLED,
     STALE_CLAIM,
-    Refused,
+    ApiError,
 )
 from runstate_statemachine.schema.types import (
-    Answer,
     DelaySeconds,
     Id,
     Key,
@@ -54,6 +53,7 @@ from runstate_statemachine.schema.types import (
     Payload,
     Priority,
     Request,
+    Response,
     Time,
     Token,
     time_ms,
@@ -61,11 +61,11 @@ from runstate_statemachine.schema.types import (
 )
 
 
-class OneMessage(Request, frozen=True):
+class GetMessage(Request, frozen=True):
     message_id: Id
 
 
-class MessageView(Answer, frozen=True):
+class MessageView(Response, frozen=True):
     """attempt: of the present or the last delivery. payload: until it ended. reason: why it ended. error: what was said
     at the last failed attempt.
     """
@@ -90,25 +90,25 @@ class MessageView(Answer, frozen=True):
 
 
 @query("messages.get", "GET /messages/{messageId}", errors=(NOT_FOUND,))
-def get(view: View, request: OneMessage) -> MessageView:
+def get(view: View, request: GetMessage) -> MessageView:
     """One message, also one that is a task; a while after its end it is known no more."""
-    return shown(view, lifecycle.find(view, request.message_id))
+    return message_view(view, lifecycle.find(view, request.message_id))
 
 
-def told(message: Message, now: Ending) -> str:
+def public_state(message: Message, now: MessageStatus) -> str:
     """The state that callers are told of a message or task that stands so."""
-    return SHOWN.get(now.state, now.state) if message.task else now.state
+    return TASK_STATE_NAMES.get(now.state, now.state) if message.task else now.state
 
 
-def shown(view: View, message: Message) -> MessageView:
+def message_view(view: View, message: Message) -> MessageView:
     """A message as readers see it."""
-    now, lease = seen(view, message), message.lease
+    now, lease = effective_status(view, message), message.lease
     held = now.state == LEASED and lease is not None
     return MessageView(
         id=message.id,
         mailbox_id=message.mailbox_id,
         scope_id=message.scope_id,
-        state=told(message, now),
+        state=public_state(message, now),
         attempt=message.attempt,
         priority=message.priority,
         created_at=time_text(message.created_at_ms),
@@ -128,7 +128,7 @@ def shown(view: View, message: Message) -> MessageView:
 ERROR_LENGTH_MAX = 4_096  # characters; what is longer is cut
 
 # What the end of a delivery may bring about beside its own event: what came with it is free.
-FREED = ("grant.released", "grant.lapsed", "permit.waiter-signaled")
+RELEASE_EVENTS = ("grant.released", "grant.lapsed", "permit.waiter-signaled")
 
 
 class SendMessage(Request, frozen=True):
@@ -179,7 +179,7 @@ class RenewMessage(Request, frozen=True):
     lease_seconds: LeaseSeconds | None = None
 
 
-class MessageSent(Answer, frozen=True):
+class MessageSent(Response, frozen=True):
     """created: false for one that was there."""
 
     message_id: str
@@ -187,7 +187,7 @@ class MessageSent(Answer, frozen=True):
     created: bool
 
 
-class MessageSettled(Answer, frozen=True):
+class MessageSettled(Response, frozen=True):
     """task_id, state: of a task."""
 
     message_id: str
@@ -195,7 +195,7 @@ class MessageSettled(Answer, frozen=True):
     state: str | UnsetType = UNSET
 
 
-class MessageRenewed(Answer, frozen=True):
+class MessageRenewed(Response, frozen=True):
     lease_expires_at: str
     generation: int
 
@@ -220,9 +220,9 @@ def send(context: Context, request: SendMessage) -> MessageSent:
         context.keyed = None  # the work key does for a repeat what an idempotency record would
         found = context.rows(MESSAGES).find(BY_KEY, (scope.id, mailbox.id, request.work_key))
         if found is not None:
-            lifecycle.note_use(context, found)
-            return MessageSent(found.id, seen(context, found).state, created=False)
-    backlog.make_room(context, mailbox, scope, request.priority)
+            lifecycle.extend_retention(context, found)
+            return MessageSent(found.id, effective_status(context, found).state, created=False)
+    backlog.require_capacity_in_run(context, mailbox, scope, request.priority)
     message = lifecycle.add(
         context,
         mailbox,
@@ -235,7 +235,7 @@ def send(context: Context, request: SendMessage) -> MessageSent:
         deadline_ms=None if request.deadline is None else time_ms(request.deadline),
     )
     context.mark_created()
-    return MessageSent(message.id, seen(context, message).state, created=True)
+    return MessageSent(message.id, effective_status(context, message).state, created=True)
 
 
 # ---------------------------------------------------------------------- deliveries
@@ -247,16 +247,18 @@ def send(context: Context, request: SendMessage) -> MessageSent:
     repeatable=True,
     urgent=True,
     errors=(STALE_CLAIM,),
-    events=("message.completed", "task.succeeded", *FREED, *TOLD_OF_END),
+    events=("message.completed", "task.succeeded", *RELEASE_EVENTS, *TASK_END_GROUP_EVENTS),
 )
 def complete(context: Context, request: CompleteMessage) -> MessageSettled:
     """Hand a message or task back as done. A task's outcome is `result.payload`."""
     outcome = None if request.result is None else bytes(request.result.payload)
     said = _digest("complete", outcome)
-    message = _of_token(context, request)
-    if not _handed_back(context, message, said):
-        message = deliveries.complete(context, _held(context, message), outcome if message.task else None, said)
-    return _settled(message)
+    message = _find_by_token(context, request)
+    if not _is_retry(context, message, said):
+        message = deliveries.complete(
+            context, _require_leased(context, message), outcome if message.task else None, said
+        )
+    return _settled_response(message)
 
 
 @operation(
@@ -273,8 +275,8 @@ def complete(context: Context, request: CompleteMessage) -> MessageSettled:
         "task.retried",
         "task.failed",
         "task.cancelled",
-        *FREED,
-        *TOLD_OF_END,
+        *RELEASE_EVENTS,
+        *TASK_END_GROUP_EVENTS,
     ),
 )
 def nack(context: Context, request: NackMessage) -> MessageSettled:
@@ -284,17 +286,17 @@ def nack(context: Context, request: NackMessage) -> MessageSettled:
     """
     error = None if request.error is None else request.error[:ERROR_LENGTH_MAX]
     said = _digest("nack", request.retry, error, request.delay_seconds)
-    message = _of_token(context, request)
-    if not _handed_back(context, message, said):
+    message = _find_by_token(context, request)
+    if not _is_retry(context, message, said):
         message = deliveries.fail(
             context,
-            _held(context, message),
+            _require_leased(context, message),
             retry=request.retry,
             error=error,
             delay_seconds=request.delay_seconds,
             returned=said,
         )
-    return _settled(message)
+    return _settled_response(message)
 
 
 @operation(
@@ -310,17 +312,17 @@ def renew(context: Context, request: RenewMessage) -> MessageRenewed:
     Refused with SCOPE_CANCELLED or DEADLINE_EXCEEDED once the run that it was taken through has ended, with STALE_CLAIM
     if only the message's own has; it can still be handed back then.
     """
-    message = _held(context, _of_token(context, request))
+    message = _require_leased(context, _find_by_token(context, request))
     runs.require_active(context, message.through)
-    if pending_reason(context, message) is not None:
+    if cancellation_reason(context, message) is not None:
         text = "the message's own run has ended: its delivery is not renewed, and can be handed back until it lapses"
-        raise Refused(STALE_CLAIM, text)
+        raise ApiError(STALE_CLAIM, text)
     lease = deliveries.renew(context, message, request.lease_seconds).lease
     assert lease is not None
     return MessageRenewed(context.lease_text(lease.deadline_ms), lease.generation)
 
 
-def _of_token(view: View, request: CompleteMessage | NackMessage | RenewMessage) -> Message:
+def _find_by_token(view: View, request: CompleteMessage | NackMessage | RenewMessage) -> Message:
     """The message, if the token is that of its last delivery; whether it still holds is not yet said."""
     message = view.rows(MESSAGES).get(request.message_id)
     if message is None or message.space != view.space or message.lease is None or message.lease.token != request.token:
@@ -328,25 +330,28 @@ def _of_token(view: View, request: CompleteMessage | NackMessage | RenewMessage)
     return message
 
 
-def _held(view: View, message: Message) -> Message:
+def _require_leased(view: View, message: Message) -> Message:
     """The message, if its last delivery is still held. Raises STALE_CLAIM."""
-    if seen(view, message).state != LEASED:
+    if effective_status(view, message).state != LEASED:
         raise leases.stale()
     return message
 
 
-def _handed_back(view: View, message: Message, said: bytes) -> bool:
+def _is_retry(view: View, message: Message, said: bytes) -> bool:
     """Whether the call was made before, and nothing has become of the message since but what it brought about."""
     if message.returned != said:
         return False
-    return message.state == seen(view, message).state or seen(view, message).state not in (CANCELLED, EXPIRED)
+    return message.state == effective_status(view, message).state or effective_status(view, message).state not in (
+        CANCELLED,
+        EXPIRED,
+    )
 
 
 def _digest(*said: object) -> bytes:
     return blake2b(msgspec.msgpack.encode(said), digest_size=16).digest()
 
 
-def _settled(message: Message) -> MessageSettled:
+def _settled_response(message: Message) -> MessageSettled:
     if not message.task:
         return MessageSettled(message.id)
-    return MessageSettled(message.id, message.task_id, told(message, Ending(message.state)))
+    return MessageSettled(message.id, message.task_id, public_state(message, MessageStatus(message.state)))

@@ -31,27 +31,27 @@ from runstate_statemachine.primitives.budgets import reservations
 from runstate_statemachine.primitives.budgets.reservations import ACTIVE
 from runstate_statemachine.primitives.queues import deliveries, dispatch, lifecycle
 from runstate_statemachine.primitives.queues import state as queues
-from runstate_statemachine.primitives.queues.lifecycle import MESSAGES, TOLD_OF_END
-from runstate_statemachine.primitives.queues.message_handlers import FREED
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES, TASK_END_GROUP_EVENTS
+from runstate_statemachine.primitives.queues.message_handlers import RELEASE_EVENTS
 from runstate_statemachine.primitives.queues.records import (
     CANCELLED,
     LEASED,
     RETRIED,
     UNDELIVERED,
     Message,
+    cancellation_reason,
+    effective_status,
     emit,
-    pending_reason,
-    seen,
 )
-from runstate_statemachine.primitives.queues.resources import Taken
+from runstate_statemachine.primitives.queues.resources import AcquiredResources
 from runstate_statemachine.schema.errors import CONCURRENCY_LIMITED, NOT_FOUND, SCOPE_CANCELLED, STALE_CLAIM
 from runstate_statemachine.schema.types import (
     LEASE_SECONDS_DEFAULT,
-    Answer,
     Id,
     LeaseSeconds,
     Name,
     Request,
+    Response,
     Token,
     WaitMs,
     time_text,
@@ -59,12 +59,12 @@ from runstate_statemachine.schema.types import (
 from runstate_statemachine.tenancy import agent_limit, spaces
 
 
-class TakeBack(Request, frozen=True):
+class RollBackDelivery(Request, frozen=True):
     message_id: Id
     token: Token
 
 
-class TakenBack(Answer, frozen=True):
+class TakenBack(Response, frozen=True):
     message_id: str
 
 
@@ -74,34 +74,34 @@ class Withdraw(Request, frozen=True):
     idempotency_key: Annotated[str, Meta(min_length=1, max_length=255)]
 
 
-class Named(msgspec.Struct, frozen=True):
+class _MessageRef(msgspec.Struct, frozen=True):
     id: str
 
 
-class HandedOut(msgspec.Struct, frozen=True, rename="camel"):
+class _StoredDelivery(msgspec.Struct, frozen=True, rename="camel"):
     """What is read of the kept answer of a call that handed something out. Never the payload, which is text that need
     not be a value here: a number in it may be beyond every range.
     """
 
     token: str
-    message: Named | None = None
+    message: _MessageRef | None = None
     message_id: str | None = None
 
 
-class Withdrawn(Answer, frozen=True):
+class Withdrawn(Response, frozen=True):
     """message_id: of what is back in its place; null when nothing was handed out."""
 
     message_id: str | None
 
 
-GIVEN_BACK = (
+ROLLBACK_EVENTS = (
     "message.retried",
     "message.cancelled",
     "task.retried",
     "task.cancelled",
     "budget.released",
-    *FREED,
-    *TOLD_OF_END,
+    *RELEASE_EVENTS,
+    *TASK_END_GROUP_EVENTS,
 )
 
 
@@ -111,58 +111,58 @@ GIVEN_BACK = (
     repeatable=True,
     urgent=True,
     errors=(STALE_CLAIM,),
-    events=GIVEN_BACK,
+    events=ROLLBACK_EVENTS,
 )
-def take_back(context: Context, request: TakeBack) -> TakenBack:
+def roll_back(context: Context, request: RollBackDelivery) -> TakenBack:
     """Undo a delivery whose worker ends before its work does: no attempt is counted, and another one may have it.
 
     What came with it is free again. If the work itself went wrong, hand it back with `nack`.
     """
-    if not _undo(context, request.message_id, request.token):
+    if not _roll_back_delivery(context, request.message_id, request.token):
         raise leases.stale()
     return TakenBack(request.message_id)
 
 
-@operation("messages.withdraw", "POST /messages/withdraw", repeatable=True, urgent=True, events=GIVEN_BACK)
+@operation("messages.withdraw", "POST /messages/withdraw", repeatable=True, urgent=True, events=ROLLBACK_EVENTS)
 def withdraw(context: Context, request: Withdraw) -> Withdrawn:
     """Withdraw a call that received or admitted, of which nobody will read the answer any more.
 
     What it was handed is back in its place as if it had never been delivered: no attempt is counted. If the call itself
     comes later than this one, it is refused with IDEMPOTENCY_CONFLICT. Other calls cannot be withdrawn.
     """
-    answered = context.rows(idempotency.ANSWERS).get((context.space, request.idempotency_key))
-    delivery = None if answered is None or not answered.body else _delivery(answered.body)
+    answered = context.rows(idempotency.RESPONSES).get((context.space, request.idempotency_key))
+    delivery = None if answered is None or not answered.body else _parse_delivery(answered.body)
     if answered is not None and delivery is None:
         return Withdrawn(None)
     idempotency.drop(context, request.idempotency_key)
-    if spaces.full(context) is None:  # a hand-back is never refused, and so must not fill what is full
-        idempotency.bar(context, request.idempotency_key)
-    undone = delivery is not None and _undo(context, *delivery)
+    if spaces.full_error(context) is None:  # a hand-back is never refused, and so must not fill what is full
+        idempotency.block_key(context, request.idempotency_key)
+    undone = delivery is not None and _roll_back_delivery(context, *delivery)
     return Withdrawn(delivery[0] if delivery is not None and undone else None)
 
 
-def _delivery(body: bytes) -> tuple[str, str] | None:
+def _parse_delivery(body: bytes) -> tuple[str, str] | None:
     """Message and token in the answer of a call that handed one out."""
     try:
-        answer = msgspec.json.decode(body, type=HandedOut)
+        answer = msgspec.json.decode(body, type=_StoredDelivery)
     except msgspec.ValidationError:
         return None
     message_id = answer.message_id if answer.message is None else answer.message.id
     return None if message_id is None else (message_id, answer.token)
 
 
-def _undo(context: Context, message_id: str, token: str) -> bool:
+def _roll_back_delivery(context: Context, message_id: str, token: str) -> bool:
     """Whether there was a delivery to undo."""
     message = context.rows(MESSAGES).get(message_id)
     if message is None or message.space != context.space or message.lease is None:
         return False
-    if message.lease.token != token or seen(context, message).state != LEASED:
+    if message.lease.token != token or effective_status(context, message).state != LEASED:
         return False
     for reservation_id in message.reservations:
         reservation = context.rows(reservations.RESERVATIONS).get(reservation_id)
         if reservation is not None and reservations.state(context, reservation) == ACTIVE:
             reservations.release(context, reservation)
-    if (pending := pending_reason(context, message)) is not None:
+    if (pending := cancellation_reason(context, message)) is not None:
         lifecycle.finish(context, message, CANCELLED, pending)
     else:
         emit(context, RETRIED, message, delayMs=0, undelivered=True)
@@ -182,7 +182,7 @@ class Receive(Request, frozen=True):
     include_descendants: bool = False
 
 
-class ReceivedMessage(Answer, frozen=True):
+class ReceivedMessage(Response, frozen=True):
     """attempt: how often it was delivered, this time included. task_id, task_key: of a task."""
 
     id: str
@@ -195,7 +195,7 @@ class ReceivedMessage(Answer, frozen=True):
     work_key: str | UnsetType = UNSET
 
 
-class Received(Answer, frozen=True):
+class Received(Response, frozen=True):
     """generation: rises with every delivery of the message."""
 
     message: ReceivedMessage
@@ -209,16 +209,16 @@ def _offer(view: View, request: Receive) -> Offer:
     mailbox = queues.find(view, request.mailbox_id)
     offer = dispatch.offer(view, mailbox, scope.id, descendants=request.include_descendants, admission=False)
     if offer.count:
-        agent_limit.require_room(view, request.holder, request.holder_session)
+        agent_limit.require_capacity(view, request.holder, request.holder_session)
     return offer
 
 
-def _crowd(request: Receive) -> Hashable:
+def _waiter_group_key(request: Receive) -> Hashable:
     return request.mailbox_id, request.scope_id, request.include_descendants
 
 
-def _rollback_request(received: Received) -> TakeBack:
-    return TakeBack(message_id=received.message.id, token=received.token)
+def _rollback_request(received: Received) -> RollBackDelivery:
+    return RollBackDelivery(message_id=received.message.id, token=received.token)
 
 
 @operation(
@@ -226,7 +226,7 @@ def _rollback_request(received: Received) -> TakeBack:
     "POST /mailboxes/{mailboxId}/recv",
     errors=(NOT_FOUND, SCOPE_CANCELLED, CONCURRENCY_LIMITED),
     events=("message.delivered", "task.started"),
-    park=Park(offer=_offer, crowd=_crowd, take_back="messages.take-back", undo=_rollback_request),
+    park=Park(offer=_offer, group=_waiter_group_key, rollback="messages.take-back", undo=_rollback_request),
 )
 def receive(context: Context, request: Receive) -> Received | None:
     """Get the next message or task of a run to work on, or 204 when there is none.
@@ -236,22 +236,22 @@ def receive(context: Context, request: Receive) -> Received | None:
     scope = dispatch.require_run(context, request.scope_id)
     mailbox = queues.find(context, request.mailbox_id)
     descendants = request.include_descendants
-    message = dispatch.next_up(context, mailbox, scope.id, descendants=descendants, admission=False)
+    message = dispatch.next_message(context, mailbox, scope.id, descendants=descendants, admission=False)
     if message is None:
         return None
-    leased = deliveries.hand_out(
+    leased = deliveries.deliver(
         context,
         message,
         through=scope.id,
         holder=request.holder,
         session=request.holder_session,
         seconds=request.lease_seconds or LEASE_SECONDS_DEFAULT,
-        taken=Taken(),
+        taken=AcquiredResources(),
     )
-    return _received(context, leased)
+    return _receive_response(context, leased)
 
 
-def _received(view: View, message: Message) -> Received:
+def _receive_response(view: View, message: Message) -> Received:
     lease = message.lease
     assert lease is not None
     return Received(

@@ -16,12 +16,12 @@ from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import event_types
 from runstate_statemachine.leasing import leases
 from runstate_statemachine.leasing.leases import Lease
-from runstate_statemachine.primitives.queues.resources import Needs
+from runstate_statemachine.primitives.queues.resources import ResourceRequirements
 from runstate_statemachine.runs import state as runs
-from runstate_statemachine.runs.state import SCOPES
+from runstate_statemachine.runs.state import RUNS
 from runstate_statemachine.schema.types import PAYLOAD_BYTES_MAX, Record
-from runstate_statemachine.store.dispatch_index import Spot
-from runstate_statemachine.store.tables import AtWork, Ordered, Shelved, Tallies, Tally, Unique
+from runstate_statemachine.store.dispatch_index import Placement
+from runstate_statemachine.store.tables import AgentLeases, Counts, Dispatch, Ordered, Sum, Unique
 
 READY = "READY"  # may be handed out
 DELAYED = "DELAYED"  # will be ready by itself
@@ -35,12 +35,12 @@ SUCCEEDED = "SUCCEEDED"  # the ends of a task
 FAILED = "FAILED"
 CANCELLED = "CANCELLED"
 EXPIRED = "EXPIRED"
-TASK_ENDS = frozenset({SUCCEEDED, FAILED, CANCELLED, EXPIRED})
-MESSAGE_ENDS = frozenset({COMPLETED, DISCARDED, CANCELLED, EXPIRED})
+TASK_FINAL_STATES = frozenset({SUCCEEDED, FAILED, CANCELLED, EXPIRED})
+MESSAGE_FINAL_STATES = frozenset({COMPLETED, DISCARDED, CANCELLED, EXPIRED})
 
 PENDING = "PENDING"
 RUNNING = "RUNNING"
-SHOWN = {READY: PENDING, DELAYED: PENDING, LEASED: RUNNING}  # other states are shown as they are
+TASK_STATE_NAMES = {READY: PENDING, DELAYED: PENDING, LEASED: RUNNING}  # other states are shown as they are
 
 RESULT_BYTES = 4_096  # that every unsettled task counts for beside its own, since a result may come
 
@@ -81,7 +81,7 @@ class Message(Record, frozen=True):
     payload: bytes
     created_at_ms: int
     deadline_ms: int | None = None
-    needs: Needs | None = None
+    needs: ResourceRequirements | None = None
     limit_id: str = ""
     slot: bool = False
     attempt: int = 0
@@ -126,17 +126,17 @@ def message_id_of(task_id: str) -> str:
 # ---------------------------------------------------------------------- indexes
 
 
-def below(mailbox_id: str, scope_id: str) -> tuple[str, str]:
+def subtree_partition(mailbox_id: str, scope_id: str) -> tuple[str, str]:
     """The place of what is ready in a mailbox, in a run and below it."""
     return mailbox_id, scope_id
 
 
-def within(mailbox_id: str, scope_id: str) -> tuple[str, str, None]:
+def run_partition(mailbox_id: str, scope_id: str) -> tuple[str, str, None]:
     """The place of what is ready in a mailbox, in exactly that run."""
     return mailbox_id, scope_id, None
 
 
-def kinds_in(mailbox_id: str, root_id: str) -> tuple[str, str]:
+def tree_partition(mailbox_id: str, root_id: str) -> tuple[str, str]:
     """Where the different needs of a mailbox's tasks are counted: in a whole tree of runs."""
     return mailbox_id, root_id
 
@@ -145,12 +145,12 @@ def _key(_: str, number: int) -> str:
     return id_of(number)
 
 
-def _line(message: Message) -> tuple[object, ...] | None:
+def _lane(message: Message) -> tuple[object, ...] | None:
     if message.inbox:
         return message.mailbox_id, message.path[-1]
     if message.state != READY:
         return None
-    return message.mailbox_id, message.path[-1], wants(message)
+    return message.mailbox_id, message.path[-1], bucket_key(message)
 
 
 def _order(message: Message) -> tuple[int, int, int]:
@@ -159,18 +159,18 @@ def _order(message: Message) -> tuple[int, int, int]:
     return (0, 0, number) if message.inbox else (-message.priority, message.ready_ms, number)
 
 
-def _spot(message: Message) -> Spot | None:
+def _bucket(message: Message) -> Placement | None:
     if message.state != READY:
         return None
     mailbox_id, path = message.mailbox_id, message.path
-    places = (within(mailbox_id, path[-1]), *[below(mailbox_id, scope_id) for scope_id in path])
-    return places, wants(message)
+    places = (run_partition(mailbox_id, path[-1]), *[subtree_partition(mailbox_id, scope_id) for scope_id in path])
+    return places, bucket_key(message)
 
 
-def _kind(message: Message) -> Spot | None:
+def _counted_bucket(message: Message) -> Placement | None:
     if not message.task:
         return None
-    return (kinds_in(message.mailbox_id, message.path[0]),), wants(message)
+    return (tree_partition(message.mailbox_id, message.path[0]),), bucket_key(message)
 
 
 def _runs_and_state(message: Message) -> tuple[tuple[str, str], ...]:
@@ -178,7 +178,7 @@ def _runs_and_state(message: Message) -> tuple[tuple[str, str], ...]:
     return tuple([(run, state) for run in message.path]) if message.task else ()
 
 
-def wants(message: Message) -> str | tuple[Needs | None, str]:
+def bucket_key(message: Message) -> str | tuple[ResourceRequirements | None, str]:
     """What must be there to admit it: PLAIN, or needs (None for those of the mailbox) and the id of a work limit."""
     if not message.task:
         return PLAIN
@@ -186,7 +186,9 @@ def wants(message: Message) -> str | tuple[Needs | None, str]:
 
 
 ready_order = _order
-SHELVES: Shelved[Message] = Shelved(line=_line, order=_order, spot=_spot, kind=_kind, states=UNSETTLED)
+DISPATCH: Dispatch[Message] = Dispatch(
+    lane=_lane, order=_order, placement=_bucket, kind=_counted_bucket, states=UNSETTLED
+)
 
 BY_KEY: Unique[Message] = Unique(
     # Of tasks in their run, of messages in their run and mailbox.
@@ -194,59 +196,59 @@ BY_KEY: Unique[Message] = Unique(
     fixed=True,
     many=True,
 )
-IN_SCOPE: Ordered[Message] = Ordered(group=lambda m: m.path[-1], order=lambda m: m.number, fixed=True, key=_key)
-PENDING_IN_SCOPE: Ordered[Message] = Ordered(
+IN_RUN: Ordered[Message] = Ordered(group=lambda m: m.path[-1], order=lambda m: m.number, fixed=True, key=_key)
+PENDING_IN_RUN: Ordered[Message] = Ordered(
     group=lambda m: m.path[-1], order=lambda m: m.number, states=(READY, DELAYED), fixed=True, key=_key
 )
 # By run, so that whoever counts goes from one run to the next.
-UNSETTLED_IN_MAILBOX: Ordered[Message] = Ordered(
+UNSETTLED_IN_QUEUE: Ordered[Message] = Ordered(
     group=lambda m: m.mailbox_id, order=lambda m: (m.path[-1], m.number), states=UNSETTLED, fixed=True
 )
-DEAD_IN_MAILBOX: Ordered[Message] = Ordered(
+DEAD_IN_QUEUE: Ordered[Message] = Ordered(
     group=lambda m: m.mailbox_id, order=lambda m: m.number, states=(DEAD,), fixed=True, key=_key
 )
-TASKS_IN_SCOPE: Ordered[Message] = Ordered(
+TASKS_IN_RUN: Ordered[Message] = Ordered(
     group=lambda m: m.path[-1] if m.task else None, order=lambda m: m.number, fixed=True, key=_key
 )
-TASKS_IN_MAILBOX: Ordered[Message] = Ordered(
+TASKS_IN_QUEUE: Ordered[Message] = Ordered(
     group=lambda m: m.mailbox_id if m.task else None, order=lambda m: m.number, rising=True, fixed=True, key=_key
 )
 TASKS_IN_SPACE: Ordered[Message] = Ordered(
     group=lambda m: m.space if m.task else None, order=lambda m: m.number, rising=True, fixed=True, key=_key
 )
-HELD_IN_SCOPE: Ordered[Message] = Ordered(
+HELD_IN_RUN: Ordered[Message] = Ordered(
     group=lambda m: m.path[-1], order=lambda m: m.number, states=(LEASED,), fixed=True, key=_key
 )
 # What is worked on: the longest attempt of a mailbox first; and how much somebody works on.
-LEASED_IN_MAILBOX: Ordered[Message] = Ordered(
+LEASED_IN_QUEUE: Ordered[Message] = Ordered(
     group=lambda m: m.mailbox_id,
     order=lambda m: (0 if m.lease is None else m.lease.acquired_at_ms, m.number),
     states=(LEASED,),
 )
-HELD_BY: AtWork[Message] = AtWork(
+HELD_BY: AgentLeases[Message] = AgentLeases(
     by=lambda m: None if m.lease is None else (m.space, m.lease.holder, m.lease.session), states=(LEASED,)
 )
 # What has not ended by mailbox, run and state, and by mailbox and state; tasks by each of their runs and state.
-COUNTED: Tally[Message] = Tally(group=lambda m: (m.mailbox_id, m.path[-1], m.state), states=UNSETTLED)
-IN_STATE: Tally[Message] = Tally(group=lambda m: (m.mailbox_id, m.state), states=UNSETTLED)
-TASKS_COUNTED: Tallies[Message] = Tallies(groups=_runs_and_state)
+RUN_COUNTS: Sum[Message] = Sum(group=lambda m: (m.mailbox_id, m.path[-1], m.state), states=UNSETTLED)
+STATE_COUNTS: Sum[Message] = Sum(group=lambda m: (m.mailbox_id, m.state), states=UNSETTLED)
+TASK_COUNTS: Counts[Message] = Counts(groups=_runs_and_state)
 
 INDEXES = (
-    SHELVES,
+    DISPATCH,
     BY_KEY,
-    IN_SCOPE,
-    PENDING_IN_SCOPE,
-    UNSETTLED_IN_MAILBOX,
-    DEAD_IN_MAILBOX,
-    TASKS_IN_SCOPE,
-    TASKS_IN_MAILBOX,
+    IN_RUN,
+    PENDING_IN_RUN,
+    UNSETTLED_IN_QUEUE,
+    DEAD_IN_QUEUE,
+    TASKS_IN_RUN,
+    TASKS_IN_QUEUE,
     TASKS_IN_SPACE,
-    HELD_IN_SCOPE,
-    LEASED_IN_MAILBOX,
+    HELD_IN_RUN,
+    LEASED_IN_QUEUE,
     HELD_BY,
-    COUNTED,
-    IN_STATE,
-    TASKS_COUNTED,
+    RUN_COUNTS,
+    STATE_COUNTS,
+    TASK_COUNTS,
 )
 
 
@@ -257,10 +259,10 @@ def weight(message: Message) -> int:
     return size + (RESULT_BYTES if message.task and message.state in UNSETTLED else 0)
 
 
-def touches(message: Message) -> list[tuple[str, str]]:
+def dispatch_topics(message: Message) -> list[tuple[str, str]]:
     """Its mailbox with each of its runs, if something there may be handed out now that could not be before."""
     if message.state in (READY, CANCELLED, EXPIRED) or message.inbox:
-        return [below(message.mailbox_id, scope_id) for scope_id in message.path]
+        return [subtree_partition(message.mailbox_id, scope_id) for scope_id in message.path]
     return []
 
 
@@ -295,12 +297,12 @@ event_types(
 )
 
 
-SENT, DELIVERED, RETRIED, LAPSED, REQUEUED = "sent", "delivered", "retried", "lapsed", "requeued"
+SENT, DELIVERED, RETRIED, LEASE_EXPIRED, REQUEUED = "sent", "delivered", "retried", "lapsed", "requeued"
 MESSAGE_EVENTS = {
     SENT: "message.sent",
     DELIVERED: "message.delivered",
     RETRIED: "message.retried",
-    LAPSED: "message.lapsed",
+    LEASE_EXPIRED: "message.lapsed",
     COMPLETED: "message.completed",
     DEAD: "message.dead",
     REQUEUED: "message.requeued",
@@ -312,7 +314,7 @@ TASK_EVENTS = {
     SENT: "task.submitted",
     DELIVERED: "task.started",
     RETRIED: "task.retried",
-    LAPSED: "task.lapsed",
+    LEASE_EXPIRED: "task.lapsed",
     SUCCEEDED: "task.succeeded",
     FAILED: "task.failed",
     CANCELLED: "task.cancelled",
@@ -320,14 +322,14 @@ TASK_EVENTS = {
 }
 
 
-class Ending(Record, frozen=True):
+class MessageStatus(Record, frozen=True):
     """How a message stands by now. reason: why it ended, "" for nothing to say."""
 
     state: str
     reason: str = ""
 
 
-def seen(view: View, message: Message) -> Ending:
+def effective_status(view: View, message: Message) -> MessageStatus:
     """How the message stands by now, whether or not the sweep came by.
 
     What ended it first is how it stands for good: of a pending one its deadline, or the end of its run before that.
@@ -335,30 +337,30 @@ def seen(view: View, message: Message) -> Ending:
     mailbox, which may change before, so nobody is told of an end that may not be its own.
     """
     if message.state not in UNSETTLED:
-        return Ending(message.state, message.reason)
+        return MessageStatus(message.state, message.reason)
     deadline_ms = message.deadline_ms
     expired = deadline_ms is not None and deadline_ms <= view.wall_now_ms
     if message.state == LEASED:
         assert message.lease is not None
         if expired:
-            return Ending(EXPIRED, DEADLINE)
-        return Ending(LEASED if leases.live(view, message.lease) else READY)
+            return MessageStatus(EXPIRED, DEADLINE)
+        return MessageStatus(LEASED if leases.live(view, message.lease) else READY)
     pending, ended_at_ms = _end_of_run(view, message)
     if expired and deadline_ms is not None and (pending is None or deadline_ms <= ended_at_ms):
-        return Ending(EXPIRED, DEADLINE)
+        return MessageStatus(EXPIRED, DEADLINE)
     if pending is not None:
-        return Ending(CANCELLED, pending)
-    return Ending(DELAYED if message.state == DELAYED and message.due_ms > view.lease_now_ms else READY)
+        return MessageStatus(CANCELLED, pending)
+    return MessageStatus(DELAYED if message.state == DELAYED and message.due_ms > view.lease_now_ms else READY)
 
 
-def pending_reason(view: View, message: Message) -> str | None:
+def cancellation_reason(view: View, message: Message) -> str | None:
     """Why the message is cancelled if nobody works on it; None while its run is active."""
     return _end_of_run(view, message)[0]
 
 
 def _end_of_run(view: View, message: Message) -> tuple[str | None, int]:
     """Why the message is cancelled if nobody works on it, and since which wall time; None while its run is active."""
-    scope = view.rows(SCOPES).get(message.scope_id)
+    scope = view.rows(RUNS).get(message.scope_id)
     if scope is None:
         return runs.ENDED_REASON, 0
     end = runs.first_end(view, scope)
@@ -383,4 +385,4 @@ def emit(context: Context, what: str, message: Message, *, held: bool = True, **
         if message.key:
             told["workKey"] = message.key
     told.update(facts)
-    context.tell(type_, aggregate, message.path[-1], told)
+    context.emit_payload(type_, aggregate, message.path[-1], told)

@@ -13,10 +13,10 @@ from runstate_statemachine.core.context import View
 from runstate_statemachine.primitives.budgets import amounts
 from runstate_statemachine.primitives.budgets import state as budgets
 from runstate_statemachine.primitives.pools import state as pool_state
-from runstate_statemachine.primitives.queues.resources import Needs
+from runstate_statemachine.primitives.queues.resources import ResourceRequirements
 from runstate_statemachine.primitives.quotas import state as quota_state
-from runstate_statemachine.schema.errors import NOT_FOUND, VALIDATION_FAILED, Refused
-from runstate_statemachine.schema.types import COUNT_MAX, Answer, Exact, Minor, Name, Request, minor
+from runstate_statemachine.schema.errors import NOT_FOUND, VALIDATION_FAILED, ApiError
+from runstate_statemachine.schema.types import COUNT_MAX, Exact, Minor, Name, Request, Response, minor
 
 Units: TypeAlias = Annotated[int, Meta(ge=1, le=COUNT_MAX)]
 
@@ -53,36 +53,36 @@ class Requirements(Request, frozen=True):
     budgets: Annotated[tuple[NeededMoney, ...], Meta(max_length=2)] = ()
 
 
-def resolve(view: View, requirements: Requirements) -> Needs:
+def resolve(view: View, requirements: Requirements) -> ResourceRequirements:
     """What is meant. Raises NOT_FOUND for an unknown name, VALIDATION_FAILED for what can never be there."""
     pools: dict[str, int] = {}
     quotas: dict[str, int] = {}
     money: dict[str, int] = {}
     exact: dict[str, int] = {}
     for needed in requirements.pools:
-        pool = pool_state.named(view, needed.name)
+        pool = pool_state.find_by_name(view, needed.name)
         if pool is None:
-            raise _unknown("pools", "pool", needed.name)
+            raise _not_found_error("pools", "pool", needed.name)
         if needed.units > pool.units:
-            raise _above("pools", needed, pool.units, "units in all")
-        _once("pools", needed.name, pool.id, pools)
+            raise _too_large_error("pools", needed, pool.units, "units in all")
+        _reject_duplicate("pools", needed.name, pool.id, pools)
         pools[pool.id] = needed.units
     for needed in requirements.quotas:
-        allowance = quota_state.named(view, needed.name)
+        allowance = quota_state.find_by_name(view, needed.name)
         if allowance is None:
-            raise _unknown("quotas", "quota", needed.name)
+            raise _not_found_error("quotas", "quota", needed.name)
         if needed.units > allowance.rate.limit:
-            raise _above("quotas", needed, allowance.rate.limit, "units a window")
-        _once("quotas", needed.name, allowance.id, quotas)
+            raise _too_large_error("quotas", needed, allowance.rate.limit, "units a window")
+        _reject_duplicate("quotas", needed.name, allowance.id, quotas)
         quotas[allowance.id] = needed.units
     for reserved in requirements.budgets:
-        budget = budgets.named(view, reserved.name)
+        budget = budgets.find_by_name(view, reserved.name)
         if budget is None:
-            raise _unknown("budgets", "budget", reserved.name)
-        _once("budgets", reserved.name, budget.id, money)
+            raise _not_found_error("budgets", "budget", reserved.name)
+        _reject_duplicate("budgets", reserved.name, budget.id, money)
         money[budget.id], exact[budget.id] = _amounts(reserved, budget.scale)
     pairs = tuple(divmod(exact[id_], amounts.MINOR_UNIT) for id_ in sorted(exact))
-    return Needs(
+    return ResourceRequirements(
         tuple(sorted(pools.items())),
         tuple(sorted(quotas.items())),
         tuple(sorted(money.items())),
@@ -101,30 +101,30 @@ def _amounts(needed: NeededMoney, scale: int) -> tuple[int, int]:
     if rounded is None:
         return amounts.round_up(amount), amount
     if not amounts.round_down(amount) <= rounded <= amounts.round_up(amount):
-        raise Refused(VALIDATION_FAILED, f"{field}Minor: {rounded} does not match reserve {needed.reserve}; omit one")
+        raise ApiError(VALIDATION_FAILED, f"{field}Minor: {rounded} does not match reserve {needed.reserve}; omit one")
     return rounded, amount
 
 
-def _unknown(field: str, kind: str, name: str) -> Refused:
-    return Refused(NOT_FOUND, f"requirements.{field}: there is no {kind} {name!r} in this space")
+def _not_found_error(field: str, kind: str, name: str) -> ApiError:
+    return ApiError(NOT_FOUND, f"requirements.{field}: there is no {kind} {name!r} in this space")
 
 
-def _above(field: str, needed: NeededUnits, most: int, what: str) -> Refused:
+def _too_large_error(field: str, needed: NeededUnits, most: int, what: str) -> ApiError:
     text = f"requirements.{field}: {needed.units} units of {needed.name!r} are asked for, it has {most} {what}"
-    return Refused(VALIDATION_FAILED, text)
+    return ApiError(VALIDATION_FAILED, text)
 
 
-def _once(field: str, name: str, id_: str, named: dict[str, int]) -> None:
+def _reject_duplicate(field: str, name: str, id_: str, named: dict[str, int]) -> None:
     if id_ in named:
-        raise Refused(VALIDATION_FAILED, f"requirements.{field}: {name!r} is named twice")
+        raise ApiError(VALIDATION_FAILED, f"requirements.{field}: {name!r} is named twice")
 
 
-class UnitsNeeded(Answer, frozen=True):
+class UnitsNeeded(Response, frozen=True):
     name: str
     units: int
 
 
-class MoneyNeeded(Answer, frozen=True):
+class MoneyNeeded(Response, frozen=True):
     """reserve: the exact amount in major units, present if `reserveMinor` is rounded."""
 
     name: str
@@ -132,7 +132,7 @@ class MoneyNeeded(Answer, frozen=True):
     reserve: str | UnsetType = UNSET
 
 
-class RequirementsView(Answer, frozen=True):
+class RequirementsView(Response, frozen=True):
     """pools, quotas: units. budgets: minor units that are reserved."""
 
     pools: list[UnitsNeeded]
@@ -140,11 +140,11 @@ class RequirementsView(Answer, frozen=True):
     budgets: list[MoneyNeeded]
 
 
-def told(view: View, needs: Needs) -> RequirementsView:
+def requirements_view(view: View, needs: ResourceRequirements) -> RequirementsView:
     """The needs by the names of what is needed."""
     return RequirementsView(
         pools=[UnitsNeeded(view.rows(pool_state.POOLS)[id_].name, units) for id_, units in needs.pools],
-        quotas=[UnitsNeeded(view.rows(quota_state.ALLOWANCES)[id_].name, units) for id_, units in needs.quotas],
+        quotas=[UnitsNeeded(view.rows(quota_state.QUOTAS)[id_].name, units) for id_, units in needs.quotas],
         budgets=[_money(view, id_, dict(needs.budgets)[id_], amount) for id_, amount in needs.money()],
     )
 

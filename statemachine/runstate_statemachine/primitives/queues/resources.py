@@ -29,7 +29,7 @@ from runstate_statemachine.store.tables import Topic
 RESERVED_AFTER_MS = 3_600_000  # wall time for which money stays reserved once the delivery it came with has ended
 
 
-class Needs(Record, frozen=True):
+class ResourceRequirements(Record, frozen=True):
     """Each in the order of the ids, and every id once. pools, quotas: units. budgets: minor units to reserve.
 
     exact: minor units and fraction for each of `budgets`, set if any has a fraction. `budgets` then holds the rounded
@@ -47,16 +47,16 @@ class Needs(Record, frozen=True):
             return [(id_, amounts.join(minor)) for id_, minor in self.budgets]
         return [(id_, amounts.join(pair)) for (id_, _), pair in zip(self.budgets, self.exact, strict=True)]
 
-    def refines(self, other: Needs) -> bool:
+    def refines(self, other: ResourceRequirements) -> bool:
         """Return whether `other` is the rounded form of these requirements."""
-        return self.exact is not UNSET and other == Needs(self.pools, self.quotas, self.budgets)
+        return self.exact is not UNSET and other == ResourceRequirements(self.pools, self.quotas, self.budgets)
 
 
-NOTHING = Needs()
+NO_REQUIREMENTS = ResourceRequirements()
 
 
 @dataclass(frozen=True, slots=True)
-class Taken:
+class AcquiredResources:
     """What was taken with a delivery: ids of grants, of consumptions and of reservations."""
 
     grants: tuple[str, ...] = ()
@@ -81,19 +81,23 @@ class Shortage:
     again_at_ms: int | None = None
 
 
-Known: TypeAlias = dict[tuple[str, int], Shortage | None]  # by id and how much of it
-Judge: TypeAlias = Callable[[View, str, int], Shortage | None]
+ShortageCache: TypeAlias = dict[tuple[str, int], Shortage | None]  # by id and how much of it
+ShortageCheck: TypeAlias = Callable[[View, str, int], Shortage | None]
 
 
-def shortage(view: View, needs: Needs, limit_id: str, known: Known | None = None) -> Shortage | None:
+def shortage(
+    view: View, needs: ResourceRequirements, limit_id: str, known: ShortageCache | None = None
+) -> Shortage | None:
     """The first thing that is short. limit_id: of the work limit that a slot is needed of, "" for none."""
     return next(shortages(view, needs, limit_id, known), None)
 
 
-def shortages(view: View, needs: Needs, limit_id: str, known: Known | None = None) -> Iterator[Shortage]:
+def shortages(
+    view: View, needs: ResourceRequirements, limit_id: str, known: ShortageCache | None = None
+) -> Iterator[Shortage]:
     """Everything that is short. known: what was found out so far by one look, during which nothing changes."""
     known = {} if known is None else known
-    for judge, id_, amount in _parts(needs, limit_id):
+    for judge, id_, amount in _checks(needs, limit_id):
         if (id_, amount) not in known:
             known[id_, amount] = judge(view, id_, amount)
         found = known[id_, amount]
@@ -101,18 +105,18 @@ def shortages(view: View, needs: Needs, limit_id: str, known: Known | None = Non
             yield found
 
 
-def _parts(needs: Needs, limit_id: str) -> Iterator[tuple[Judge, str, int]]:
+def _checks(needs: ResourceRequirements, limit_id: str) -> Iterator[tuple[ShortageCheck, str, int]]:
     if limit_id:
-        yield _of_limit, limit_id, 1
+        yield _check_work_limit, limit_id, 1
     for pool_id, units in needs.pools:
-        yield _of_pool, pool_id, units
+        yield _check_pool, pool_id, units
     for allowance_id, units in needs.quotas:
-        yield _of_quota, allowance_id, units
+        yield _check_quota, allowance_id, units
     for budget_id, amount in needs.money():
-        yield _of_budget, budget_id, amount
+        yield _check_budget, budget_id, amount
 
 
-def _of_limit(view: View, limit_id: str, slots: int) -> Shortage | None:
+def _check_work_limit(view: View, limit_id: str, slots: int) -> Shortage | None:
     limit = view.rows(work_limits.LIMITS).get(limit_id)
     if limit is None:  # it went with its run, and then the task's run has ended as well
         return Shortage("work-limit", limit_id, "", "the work limit is gone with its run", ())
@@ -124,27 +128,27 @@ def _of_limit(view: View, limit_id: str, slots: int) -> Shortage | None:
     return Shortage("work-limit", limit_id, limit.name, text, topics)
 
 
-def _of_pool(view: View, pool_id: str, units: int) -> Shortage | None:
+def _check_pool(view: View, pool_id: str, units: int) -> Shortage | None:
     pool = view.rows(pools.POOLS)[pool_id]
-    free = pools.free(view, pool)
+    free = pools.free_units(view, pool)
     if units <= free:
         return None
     text = f"the pool {pool.name!r} has {free} of {pool.units} units free, {units} needed"
     if units > pool.units:
         text = f"the pool {pool.name!r} has {pool.units} units in all, {units} needed"
-    elif pools.awaited(view, pool):
+    elif pools.has_waiters(view, pool):
         text = f"others wait in line for the pool {pool.name!r}"
-    topics = (*pools.topics(pool_id), *_of_head(view, pools.LINES, pool_id, unsignalled=True))
+    topics = (*pools.topics(pool_id), *_head_waiter_topics(view, pools.WAIT_QUEUE_KIND, pool_id, unsignalled=True))
     return Shortage("permit", pool_id, pool.name, text, topics)
 
 
-def _of_quota(view: View, allowance_id: str, units: int) -> Shortage | None:
-    allowance = view.rows(quotas.ALLOWANCES)[allowance_id]
+def _check_quota(view: View, allowance_id: str, units: int) -> Shortage | None:
+    allowance = view.rows(quotas.QUOTAS)[allowance_id]
     refused = quotas.shortage(view, allowance, units)
     if refused is None:
         return None
     text, again_at_ms = refused.message, None
-    topics = (*quotas.topics(allowance_id), *_of_head(view, quotas.LINES, allowance_id))
+    topics = (*quotas.topics(allowance_id), *_head_waiter_topics(view, quotas.WAIT_QUEUE_KIND, allowance_id))
     if units > allowance.rate.limit:
         text = f"the quota {allowance.name!r} has a unitsLimit of {allowance.rate.limit}, {units} needed"
     else:
@@ -152,7 +156,7 @@ def _of_quota(view: View, allowance_id: str, units: int) -> Shortage | None:
     return Shortage("allowance", allowance_id, allowance.name, text, topics, again_at_ms)
 
 
-def _of_budget(view: View, budget_id: str, amount: int) -> Shortage | None:
+def _check_budget(view: View, budget_id: str, amount: int) -> Shortage | None:
     budget = view.rows(budgets.BUDGETS)[budget_id]
     refused = reservations.shortage(view, budget, amount)
     if refused is None:
@@ -161,22 +165,22 @@ def _of_budget(view: View, budget_id: str, amount: int) -> Shortage | None:
     return Shortage("budget", budget_id, budget.name, refused.message, reservations.topics(budget_id))
 
 
-def _of_head(view: View, kind: str, line: str, *, unsignalled: bool = False) -> list[Topic]:
+def _head_waiter_topics(view: View, kind: str, line: str, *, unsignalled: bool = False) -> list[Topic]:
     """What is touched when the run of the first in line ends, which stands there no longer from that entry on."""
     head = wait_queue.head(view, kind, line, unsignalled=unsignalled)
     return [] if head is None else runs.lineage_topics(view, head.scope_id)
 
 
-def times(view: View, needs: Needs, limit_id: str) -> dict[Topic, int]:
+def admission_capacity(view: View, needs: ResourceRequirements, limit_id: str) -> dict[Topic, int]:
     """How often each thing is there now that is needed, by a topic that stands for it, when nothing is short."""
     found: dict[Topic, int] = {}
     if limit_id:
         limit = view.rows(work_limits.LIMITS)[limit_id]
         found[work_limits.topic(limit_id)] = limit.max_outstanding - work_limits.outstanding(view, limit)
     for pool_id, units in needs.pools:
-        found[pools.topics(pool_id)[0]] = pools.free(view, view.rows(pools.POOLS)[pool_id]) // units
+        found[pools.topics(pool_id)[0]] = pools.free_units(view, view.rows(pools.POOLS)[pool_id]) // units
     for allowance_id, units in needs.quotas:
-        allowance = view.rows(quotas.ALLOWANCES)[allowance_id]
+        allowance = view.rows(quotas.QUOTAS)[allowance_id]
         left = algorithms.left(allowance.rate, allowance.meter, view.wall_now_ms)
         found[quotas.topics(allowance_id)[0]] = left // units
     for budget_id, amount in needs.money():
@@ -186,7 +190,9 @@ def times(view: View, needs: Needs, limit_id: str) -> dict[Topic, int]:
     return found
 
 
-def take(context: Context, needs: Needs, *, scope_id: str, holder: str, session: str, seconds: int) -> Taken:
+def take(
+    context: Context, needs: ResourceRequirements, *, scope_id: str, holder: str, session: str, seconds: int
+) -> AcquiredResources:
     """Take all of it but the slot, for a caller to whom `shortage` had nothing to say.
 
     scope_id: the run that grants and reservations belong to. seconds: how long the units are held.
@@ -198,26 +204,26 @@ def take(context: Context, needs: Needs, *, scope_id: str, holder: str, session:
         assert grant is not None, (needs, pool)
         grants.append(grant.id)
     for allowance_id, units in needs.quotas:
-        allowance = context.rows(quotas.ALLOWANCES)[allowance_id]
+        allowance = context.rows(quotas.QUOTAS)[allowance_id]
         consumptions.append(quotas.take(context, allowance, units, scope_id, holder))
     for budget_id, amount in needs.money():
         budget = context.rows(budgets.BUDGETS)[budget_id]
         reserved.append(reservations.reserve(context, budget, scope_id, holder, amount).id)
-    return Taken(tuple(grants), tuple(consumptions), tuple(reserved))
+    return AcquiredResources(tuple(grants), tuple(consumptions), tuple(reserved))
 
 
 def renew(context: Context, grants: tuple[str, ...], seconds: int) -> None:
     """Hold the units that came with a delivery for as long as it is held now."""
     for grant_id in grants:
         grant = context.rows(pools.GRANTS).get(grant_id)
-        if grant is not None and pools.held_now(context, grant):
-            pools.renew(context, grant, pools.extended(context, grant, seconds))
+        if grant is not None and pools.is_held(context, grant):
+            pools.renew(context, grant, pools.extend_lease(context, grant, seconds))
 
 
-def let_go(context: Context, grants: tuple[str, ...], reserved: tuple[str, ...]) -> None:
+def release(context: Context, grants: tuple[str, ...], reserved: tuple[str, ...]) -> None:
     """A delivery has ended: its units are free, and its money will be if nobody settles it within an hour."""
     for grant_id in grants:
-        pools.give_back(context, grant_id)
+        pools.release(context, grant_id)
     for reservation_id in reserved:
         reservation = context.rows(reservations.RESERVATIONS).get(reservation_id)
         if reservation is not None and reservations.state(context, reservation) == ACTIVE:

@@ -10,7 +10,7 @@ from msgspec import UNSET
 
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.idempotency import state as idempotency
-from runstate_statemachine.idempotency.state import Answered
+from runstate_statemachine.idempotency.state import StoredResponse
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 
 INLINE_BYTES_MAX = 1_024  # smaller payloads cost little more than the record itself
@@ -31,7 +31,7 @@ def keep(context: Context, key: str, fingerprint: bytes, status: int, body: byte
     idempotency.keep(context, key, fingerprint, status, body)
 
 
-def recall(view: View, key: str, fingerprint: bytes) -> Answered | None:
+def recall(view: View, key: str, fingerprint: bytes) -> StoredResponse | None:
     """Return a stored response as `idempotency.recall` does, with its payload restored."""
     answered = idempotency.recall(view, key, fingerprint)
     if answered is None or answered.message_id is UNSET:

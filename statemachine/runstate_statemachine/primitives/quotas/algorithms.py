@@ -93,7 +93,7 @@ def fits_at(rate: Rate, meter: Meter, units: int, from_ms: int) -> int:
     return free_ms + whole * rate.window_ms
 
 
-def changed(old: Rate, new: Rate, meter: Meter, at_ms: int) -> Meter:
+def convert(old: Rate, new: Rate, meter: Meter, at_ms: int) -> Meter:
     """The meter for other settings: what counts goes on counting, as taken now where the way of counting changed.
 
     A bucket that becomes smaller than what it lacks is empty.
@@ -122,7 +122,7 @@ def _add(rate: Rate, meter: Meter, units: int, at_ms: int) -> Meter:
     if rate.mode == SLIDING:
         log = [*_live(rate, meter, at_ms), (at_ms, units)]
         if len(log) > LOG_MAX:
-            log = _sliced(rate, log)
+            log = _merge_slices(rate, log)
         return Meter(log=tuple(log))
     whole, part = divmod(_missing(rate, meter, at_ms) + units * rate.window_ms, rate.window_ms)
     return Meter(at_ms=at_ms, used=whole, part=part)
@@ -132,7 +132,7 @@ def _live(rate: Rate, meter: Meter, at_ms: int) -> list[tuple[int, int]]:
     return [entry for entry in meter.log if entry[0] + rate.window_ms > at_ms]
 
 
-def _sliced(rate: Rate, log: list[tuple[int, int]]) -> list[tuple[int, int]]:
+def _merge_slices(rate: Rate, log: list[tuple[int, int]]) -> list[tuple[int, int]]:
     """The log with what falls into one slice added up, at the time of its last entry."""
     slice_ms = rate.window_ms // SLICES
     summed: dict[int, tuple[int, int]] = {}
@@ -154,7 +154,7 @@ __all__ = [
     "TOKEN_BUCKET",
     "Meter",
     "Rate",
-    "changed",
+    "convert",
     "fits_at",
     "left",
     "take",

@@ -16,7 +16,7 @@ from runstate_statemachine.leasing import wait_queue
 from runstate_statemachine.primitives.quotas import algorithms
 from runstate_statemachine.primitives.quotas import state as quotas
 from runstate_statemachine.primitives.quotas.algorithms import FIXED, Rate
-from runstate_statemachine.primitives.quotas.state import ALLOWANCES, IN_SPACE, LINES, ROWS_MAX, Allowance
+from runstate_statemachine.primitives.quotas.state import IN_SPACE, QUOTAS, QUOTAS_MAX, WAIT_QUEUE_KIND, Quota
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.schema.errors import (
     ALLOWANCE_COOLDOWN,
@@ -27,9 +27,9 @@ from runstate_statemachine.schema.errors import (
     RESOURCE_EXHAUSTED,
     SCOPE_CANCELLED,
     VALIDATION_FAILED,
-    Refused,
+    ApiError,
 )
-from runstate_statemachine.schema.types import COUNT_MAX, Answer, Id, Name, Request, Text, time_text
+from runstate_statemachine.schema.types import COUNT_MAX, Id, Name, Request, Response, Text, time_text
 
 CONFIGURE = frozenset({Permission.RESOURCE_CONFIG})
 
@@ -89,7 +89,7 @@ class CoolDownAllowance(Request, frozen=True):
     reason: Text | None = None
 
 
-class AllowanceSettings(Answer, frozen=True):
+class AllowanceSettings(Response, frozen=True):
     id: str
     name: str
     units_limit: int
@@ -110,11 +110,11 @@ class AllowanceView(AllowanceSettings, frozen=True):
     created_at: str
 
 
-class Allowances(Answer, frozen=True):
+class Allowances(Response, frozen=True):
     allowances: list[AllowanceView]
 
 
-class AllowanceConsumed(Answer, frozen=True):
+class AllowanceConsumed(Response, frozen=True):
     """consumption_id: absent from a dry run. remaining: after it."""
 
     units: int
@@ -123,7 +123,7 @@ class AllowanceConsumed(Answer, frozen=True):
     consumption_id: str | UnsetType = UNSET
 
 
-class AllowanceCooledDown(Answer, frozen=True):
+class AllowanceCooledDown(Response, frozen=True):
     cooldown_until: str
 
 
@@ -140,18 +140,18 @@ class AllowanceCooledDown(Answer, frozen=True):
 )
 def create(context: Context, request: CreateAllowance) -> AllowanceSettings:
     """Make a quota. One that has the name already is answered if the settings given are its own, else CONFLICT."""
-    found = quotas.named(context, request.name)
+    found = quotas.find_by_name(context, request.name)
     if found is not None:
-        return _checked(found, request)
-    return _made(context, request.name, request.units_limit, request.window_seconds, request.mode)
+        return _check_settings(found, request)
+    return _add(context, request.name, request.units_limit, request.window_seconds, request.mode)
 
 
-def _found(view: View, request: DeclareAllowance) -> AllowanceSettings | None:
-    found = quotas.named(view, request.name)
+def _look_up(view: View, request: DeclareAllowance) -> AllowanceSettings | None:
+    found = quotas.find_by_name(view, request.name)
     if found is not None:
-        return _checked(found, request)
+        return _check_settings(found, request)
     if request.units_limit is None and request.window_seconds is None and request.mode is None:
-        raise Refused(NOT_FOUND, f"there is no allowance named {request.name!r} in this space")
+        raise ApiError(NOT_FOUND, f"there is no allowance named {request.name!r} in this space")
     return None
 
 
@@ -161,7 +161,7 @@ def _found(view: View, request: DeclareAllowance) -> AllowanceSettings | None:
     permissions=CONFIGURE,
     repeatable=True,
     audited=True,
-    lookup=_found,
+    lookup=_look_up,
     errors=(NOT_FOUND, CONFLICT, RESOURCE_EXHAUSTED),
     events=("allowance.created",),
 )
@@ -172,8 +172,8 @@ def declare(context: Context, request: DeclareAllowance) -> AllowanceSettings:
     """
     if request.units_limit is None or request.window_seconds is None:
         missing = "unitsLimit" if request.units_limit is None else "windowSeconds"
-        raise Refused(VALIDATION_FAILED, f"{missing}: is needed to make the allowance {request.name!r}, which is new")
-    return _made(context, request.name, request.units_limit, request.window_seconds, request.mode)
+        raise ApiError(VALIDATION_FAILED, f"{missing}: is needed to make the allowance {request.name!r}, which is new")
+    return _add(context, request.name, request.units_limit, request.window_seconds, request.mode)
 
 
 @operation(
@@ -204,24 +204,24 @@ def change(context: Context, request: ChangeAllowance) -> AllowanceSettings:
     return _settings(new)
 
 
-def _made(context: Context, name: str, units_limit: int, window_seconds: int, mode: Mode | None) -> AllowanceSettings:
-    rows = context.rows(ALLOWANCES)
-    if rows.count(IN_SPACE, context.space) >= ROWS_MAX:
-        raise Refused(RESOURCE_EXHAUSTED, f"the space has its maximum of {ROWS_MAX} allowances")
+def _add(context: Context, name: str, units_limit: int, window_seconds: int, mode: Mode | None) -> AllowanceSettings:
+    rows = context.rows(QUOTAS)
+    if rows.count(IN_SPACE, context.space) >= QUOTAS_MAX:
+        raise ApiError(RESOURCE_EXHAUSTED, f"the space has its maximum of {QUOTAS_MAX} allowances")
     rate = Rate(mode or FIXED, units_limit, window_seconds * 1000)
-    made = rows.put(Allowance(context.new_id("alw"), context.space, name, rate, context.wall_now_ms))
+    made = rows.put(Quota(context.new_id("alw"), context.space, name, rate, context.wall_now_ms))
     context.emit("allowance.created", ("allowance", made.id), name=name, **_facts(rate))
     context.mark_created()
     return _settings(made)
 
 
-def _checked(found: Allowance, request: CreateAllowance | DeclareAllowance) -> AllowanceSettings:
+def _check_settings(found: Quota, request: CreateAllowance | DeclareAllowance) -> AllowanceSettings:
     has = _facts(found.rate)
     wants = {"unitsLimit": request.units_limit, "windowSeconds": request.window_seconds, "mode": request.mode}
     differs = [field for field, value in wants.items() if value not in (None, has[field])]
     if differs:
         pairs = ", ".join(f"{field} is {has[field]}, not {wants[field]}" for field in differs)
-        raise Refused(CONFLICT, f"allowance {found.name!r} exists with other settings: {pairs}", differs=differs)
+        raise ApiError(CONFLICT, f"allowance {found.name!r} exists with other settings: {pairs}", differs=differs)
     return _settings(found)
 
 
@@ -229,7 +229,7 @@ def _facts(rate: Rate) -> dict[str, Any]:
     return {"unitsLimit": rate.limit, "windowSeconds": rate.window_ms // 1000, "mode": rate.mode}
 
 
-def _settings(allowance: Allowance) -> AllowanceSettings:
+def _settings(allowance: Quota) -> AllowanceSettings:
     rate = allowance.rate
     return AllowanceSettings(
         allowance.id,
@@ -296,11 +296,11 @@ def get(view: View, request: OneAllowance) -> AllowanceView:
 @query("allowances.list", "GET /allowances")
 def list_all(view: View, request: ListAllowances) -> Allowances:
     """All quotas of the space, oldest first; there are at most 10,000."""
-    rows = view.rows(ALLOWANCES).ordered(IN_SPACE, view.space)
+    rows = view.rows(QUOTAS).ordered(IN_SPACE, view.space)
     return Allowances([_view(view, allowance) for allowance in rows])
 
 
-def _view(view: View, allowance: Allowance) -> AllowanceView:
+def _view(view: View, allowance: Quota) -> AllowanceView:
     rate, meter, now_ms = allowance.rate, allowance.meter, view.wall_now_ms
     cooling = allowance.cooldown_until_ms > now_ms
     return AllowanceView(
@@ -313,6 +313,6 @@ def _view(view: View, allowance: Allowance) -> AllowanceView:
         consumed=algorithms.used(rate, meter, now_ms),
         remaining=algorithms.left(rate, meter, now_ms),
         cooldown_until=time_text(allowance.cooldown_until_ms) if cooling else None,
-        waiting=wait_queue.length(view, LINES, allowance.id),
+        waiting=wait_queue.length(view, WAIT_QUEUE_KIND, allowance.id),
         created_at=time_text(allowance.created_at_ms),
     )

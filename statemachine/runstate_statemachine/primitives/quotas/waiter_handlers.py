@@ -16,13 +16,13 @@ from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import Permission, Wait, operation, query
 from runstate_statemachine.leasing import wait_queue
 from runstate_statemachine.leasing.wait_queue import Waiter
-from runstate_statemachine.leasing.waiter_outcomes import CANCELLED, Ended
+from runstate_statemachine.leasing.waiter_outcomes import CANCELLED, WaiterOutcome
 from runstate_statemachine.primitives.quotas import state as quotas
 from runstate_statemachine.primitives.quotas.handlers import CONFIGURE, Units
-from runstate_statemachine.primitives.quotas.state import LINES
+from runstate_statemachine.primitives.quotas.state import WAIT_QUEUE_KIND
 from runstate_statemachine.runs import state as runs
-from runstate_statemachine.schema.errors import DEADLINE_EXCEEDED, NOT_FOUND, SCOPE_CANCELLED, Refused
-from runstate_statemachine.schema.types import Answer, Id, InLine, Name, Request, WaitMs
+from runstate_statemachine.schema.errors import DEADLINE_EXCEEDED, NOT_FOUND, SCOPE_CANCELLED, ApiError
+from runstate_statemachine.schema.types import Id, Name, Request, Response, WaitingResponse, WaitMs
 from runstate_statemachine.store.tables import Topic
 
 
@@ -53,7 +53,7 @@ class CancelAllowanceWaiter(Request, frozen=True):
     waiter_id: Id
 
 
-class AllowanceWaiterView(Answer, frozen=True):
+class AllowanceWaiterView(Response, frozen=True):
     """consumption_id: of what was granted. position: 1 for the first in line, 0 for one that waits no more.
 
     expires_at: when it is out of time; absent once it waits no more.
@@ -68,7 +68,7 @@ class AllowanceWaiterView(Answer, frozen=True):
     expires_at: str | UnsetType = UNSET
 
 
-class AllowanceInLine(InLine, frozen=True):
+class AllowanceInLine(WaitingResponse, frozen=True):
     waiter_id: str
 
 
@@ -97,12 +97,12 @@ def wait(context: Context, request: WaitForAllowance) -> AllowanceWaiterView | A
     allowance = quotas.find(context, request.allowance_id)
     quotas.require_units(allowance, request.units)
     if quotas.shortage(context, allowance, request.units) is None:
-        ended = quotas.pass_through(context, allowance, request.units, request.scope_id, request.holder)
+        ended = quotas.grant_without_waiting(context, allowance, request.units, request.scope_id, request.holder)
         context.mark_created()
-        return _of_ended(ended)
+        return _outcome_view(ended)
     waiter = wait_queue.join(
         context,
-        LINES,
+        WAIT_QUEUE_KIND,
         allowance.id,
         scope_id=request.scope_id,
         holder=request.holder,
@@ -110,20 +110,20 @@ def wait(context: Context, request: WaitForAllowance) -> AllowanceWaiterView | A
         wait_ms=request.ttl_seconds * 1000,
         units=request.units,
     )
-    quotas.appoint(context, allowance)
+    quotas.reschedule(context, allowance)
     if request.wait_ms:
         context.mark_waiting()
         return AllowanceInLine(waiter.id)
     context.mark_created()
-    return _of_waiter(context, waiter)
+    return _waiting_view(context, waiter)
 
 
-def _awaited(view: View, request: AwaitAllowance) -> AllowanceWaiterView | None:
+def _look_up(view: View, request: AwaitAllowance) -> AllowanceWaiterView | None:
     found = _find(view, request.waiter_id)
     return None if found.state == wait_queue.WAITING and not request.leave else found
 
 
-@operation("allowances.await", repeatable=True, urgent=True, lookup=_awaited, errors=(NOT_FOUND,))
+@operation("allowances.await", repeatable=True, urgent=True, lookup=_look_up, errors=(NOT_FOUND,))
 def await_turn(context: Context, request: AwaitAllowance) -> AllowanceWaiterView | AllowanceInLine:
     """Tell a request that stands in line that it still does; `lookup` has the answer once there is one.
 
@@ -156,7 +156,7 @@ def _topics(view: View, request: GetAllowanceWaiter) -> Sequence[Topic]:
     return [wait_queue.topic(request.waiter_id), *of_run]
 
 
-def _settled(answer: AllowanceWaiterView) -> bool:
+def _is_ready(answer: AllowanceWaiterView) -> bool:
     return answer.state != wait_queue.WAITING
 
 
@@ -165,7 +165,7 @@ def _settled(answer: AllowanceWaiterView) -> bool:
     "GET /allowance-waiters/{waiterId}",
     errors=(NOT_FOUND,),
     topics=_topics,
-    settled=_settled,
+    settled=_is_ready,
 )
 def get(view: View, request: GetAllowanceWaiter) -> AllowanceWaiterView:
     """What became of a place in line; known for an hour after it ended."""
@@ -177,15 +177,15 @@ def get(view: View, request: GetAllowanceWaiter) -> AllowanceWaiterView:
 
 def _find(view: View, waiter_id: str) -> AllowanceWaiterView:
     waiter = wait_queue.find(view, waiter_id)
-    if waiter is not None and waiter.kind == LINES:
-        return _of_waiter(view, waiter)
+    if waiter is not None and waiter.kind == WAIT_QUEUE_KIND:
+        return _waiting_view(view, waiter)
     ended = wait_queue.ended(view, waiter_id)
-    if ended is None or ended.kind != LINES:
-        raise Refused(NOT_FOUND, f"there is no allowance waiter {waiter_id!r} in this space, or it ended long ago")
-    return _of_ended(ended)
+    if ended is None or ended.kind != WAIT_QUEUE_KIND:
+        raise ApiError(NOT_FOUND, f"there is no allowance waiter {waiter_id!r} in this space, or it ended long ago")
+    return _outcome_view(ended)
 
 
-def _of_waiter(view: View, waiter: Waiter) -> AllowanceWaiterView:
+def _waiting_view(view: View, waiter: Waiter) -> AllowanceWaiterView:
     return AllowanceWaiterView(
         waiter.id,
         waiter.line,
@@ -196,7 +196,7 @@ def _of_waiter(view: View, waiter: Waiter) -> AllowanceWaiterView:
     )
 
 
-def _of_ended(ended: Ended) -> AllowanceWaiterView:
+def _outcome_view(ended: WaiterOutcome) -> AllowanceWaiterView:
     return AllowanceWaiterView(
         ended.id,
         ended.line,

@@ -16,15 +16,15 @@ from runstate_statemachine.core.declarations import Offer, Park, operation
 from runstate_statemachine.primitives.queues import deliveries, dispatch
 from runstate_statemachine.primitives.queues import resources as queue_resources
 from runstate_statemachine.primitives.queues import state as queues
-from runstate_statemachine.primitives.queues.receive_handlers import TakeBack
+from runstate_statemachine.primitives.queues.receive_handlers import RollBackDelivery
 from runstate_statemachine.schema.errors import CONCURRENCY_LIMITED, NOT_FOUND, SCOPE_CANCELLED
 from runstate_statemachine.schema.types import (
     LEASE_SECONDS_DEFAULT,
-    Answer,
     Id,
     LeaseSeconds,
     Name,
     Request,
+    Response,
     WaitMs,
     time_text,
 )
@@ -43,7 +43,7 @@ class AdmitTask(Request, frozen=True):
     include_descendants: bool = False
 
 
-class TaskAdmitted(Answer, frozen=True):
+class TaskAdmitted(Response, frozen=True):
     """scope_id, deadline: of the task. grants, consumptions, reservations: ids of what came with it."""
 
     task_id: str
@@ -65,16 +65,16 @@ def _offer(view: View, request: AdmitTask) -> Offer:
     mailbox = queues.find(view, request.mailbox_id)
     offer = dispatch.offer(view, mailbox, scope.id, descendants=request.include_descendants, admission=True)
     if offer.count:
-        agent_limit.require_room(view, request.holder, request.holder_session)
+        agent_limit.require_capacity(view, request.holder, request.holder_session)
     return offer
 
 
-def _crowd(request: AdmitTask) -> Hashable:
+def _waiter_group_key(request: AdmitTask) -> Hashable:
     return request.scope_id, request.mailbox_id, request.include_descendants
 
 
-def _undo(admitted: TaskAdmitted) -> TakeBack:
-    return TakeBack(message_id=admitted.message_id, token=admitted.token)
+def _rollback_request(admitted: TaskAdmitted) -> RollBackDelivery:
+    return RollBackDelivery(message_id=admitted.message_id, token=admitted.token)
 
 
 @operation(
@@ -91,7 +91,7 @@ def _undo(admitted: TaskAdmitted) -> TakeBack:
         "budget.released",
         "budget.reset",
     ),
-    park=Park(offer=_offer, crowd=_crowd, take_back="messages.take-back", undo=_undo),
+    park=Park(offer=_offer, group=_waiter_group_key, rollback="messages.take-back", undo=_rollback_request),
 )
 def admit(context: Context, request: AdmitTask) -> TaskAdmitted | None:
     """Get the first task in order that can start now, with all that it needs; nothing if there is none.
@@ -100,16 +100,16 @@ def admit(context: Context, request: AdmitTask) -> TaskAdmitted | None:
     """
     scope = dispatch.require_run(context, request.scope_id)
     mailbox = queues.find(context, request.mailbox_id)
-    task = dispatch.next_up(context, mailbox, scope.id, descendants=request.include_descendants, admission=True)
+    task = dispatch.next_message(context, mailbox, scope.id, descendants=request.include_descendants, admission=True)
     if task is None:
         return None
     seconds = request.lease_seconds or LEASE_SECONDS_DEFAULT
-    wanted, _ = dispatch.wanted(mailbox, (task.needs, task.limit_id))
+    wanted, _ = dispatch.bucket_requirements(mailbox, (task.needs, task.limit_id))
     holder, session = request.holder, request.holder_session
     taken = queue_resources.take(context, wanted, scope_id=scope.id, holder=holder, session=session, seconds=seconds)
     if task.limit_id and not task.slot:
-        task = deliveries.give_slot(context, task)
-    task = deliveries.hand_out(
+        task = deliveries.take_slot(context, task)
+    task = deliveries.deliver(
         context, task, through=scope.id, holder=holder, session=session, seconds=seconds, taken=taken
     )
     assert task.lease is not None

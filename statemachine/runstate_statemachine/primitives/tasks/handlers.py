@@ -13,9 +13,9 @@ from runstate_statemachine.primitives.queues import state as queues
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import (
     RUNNING,
-    TASK_ENDS,
-    TASKS_IN_MAILBOX,
-    TASKS_IN_SCOPE,
+    TASK_FINAL_STATES,
+    TASKS_IN_QUEUE,
+    TASKS_IN_RUN,
     TASKS_IN_SPACE,
     UNSETTLED,
     Message,
@@ -34,12 +34,11 @@ from runstate_statemachine.schema.errors import (
     RESOURCE_EXHAUSTED,
     SCOPE_CANCELLED,
     VALIDATION_FAILED,
-    Refused,
+    ApiError,
 )
 from runstate_statemachine.schema.types import (
     LIST_LIMIT_DEFAULT,
     NULL,
-    Answer,
     Cursor,
     DelaySeconds,
     Id,
@@ -49,6 +48,7 @@ from runstate_statemachine.schema.types import (
     Payload,
     Priority,
     Request,
+    Response,
     Text,
     Time,
     WaitMs,
@@ -114,7 +114,7 @@ class DetachTask(Request, frozen=True):
     subscriber_id: Key
 
 
-class TaskSubmitted(Answer, frozen=True):
+class TaskSubmitted(Response, frozen=True):
     """created: false for a key that the run had already. state: as it is by now."""
 
     task_id: str
@@ -122,7 +122,7 @@ class TaskSubmitted(Answer, frozen=True):
     created: bool
 
 
-class Tasks(Answer, frozen=True):
+class Tasks(Response, frozen=True):
     tasks: list[TaskView]
     next_cursor: str | None
 
@@ -145,7 +145,7 @@ def submit(context: Context, request: SubmitTask) -> TaskSubmitted:
     """
     scope = runs.require_active(context, request.scope_id)
     mailbox = queues.find(context, request.mailbox_id)
-    task = task_submission.joined(context, scope, mailbox, request.task_key)
+    task = task_submission.find_existing(context, scope, mailbox, request.task_key)
     created = task is None
     if task is None:
         task = task_submission.submit(
@@ -180,7 +180,7 @@ def submit(context: Context, request: SubmitTask) -> TaskSubmitted:
 def cancel(context: Context, request: CancelTask) -> TaskView:
     """Cancel a task, at once also while somebody works on it. One that has ended stays as it is."""
     if request.reason in RESERVED_REASONS:
-        raise Refused(VALIDATION_FAILED, f"reason: {request.reason!r} is reserved for what the cluster cancels itself")
+        raise ApiError(VALIDATION_FAILED, f"reason: {request.reason!r} is reserved for what the cluster cancels itself")
     task = lifecycle.catch_up(context, lifecycle.find_task(context, request.task_id))
     if task.state in UNSETTLED:
         task = lifecycle.cancel(context, task, request.reason or CANCELLED_BY_CALLER)
@@ -198,7 +198,7 @@ def join(context: Context, request: JoinTask) -> TaskView:
     """Subscribe to a task, whatever became of it. A subscriber counts once, and may be of any run of the space."""
     scope = runs.require_active(context, request.scope_id)
     task = lifecycle.find_task(context, request.task_id)
-    lifecycle.note_use(context, task)
+    lifecycle.extend_retention(context, task)
     subscriptions.subscribe(context, task, request.subscriber_id, scope)
     return task_view(context, task)
 
@@ -238,22 +238,22 @@ def get(view: View, request: GetTask) -> TaskView:
     """A task as it is by now. Waits until it has ended, or has started if that is asked for."""
     task = lifecycle.find_task(view, request.task_id)
     state = state_of(view, task)
-    over = state in TASK_ENDS or (request.started and state == RUNNING)
+    over = state in TASK_FINAL_STATES or (request.started and state == RUNNING)
     return task_view(view, task, TaskView if over else TaskAwaited)
 
 
 @query("tasks.list", "GET /tasks", errors=(NOT_FOUND,))
-def list_some(view: View, request: ListTasks) -> Tasks:
+def list_tasks(view: View, request: ListTasks) -> Tasks:
     """Tasks, oldest first: of the space, of one run, of one mailbox, or of one run in one mailbox."""
     mailbox_id = request.mailbox_id
     if mailbox_id is not None:
         queues.find(view, mailbox_id)
     index, group = TASKS_IN_SPACE, view.space
     if request.scope_id is not None:
-        index, group = TASKS_IN_SCOPE, runs.find(view, request.scope_id).id
+        index, group = TASKS_IN_RUN, runs.find(view, request.scope_id).id
     elif mailbox_id is not None:
-        index, group = TASKS_IN_MAILBOX, mailbox_id
-    stands_so = _judge(view, request.state)
+        index, group = TASKS_IN_QUEUE, mailbox_id
+    stands_so = _state_filter(view, request.state)
 
     def matches(task: Message) -> bool:
         return mailbox_id in (None, task.mailbox_id) and stands_so(task)
@@ -262,7 +262,7 @@ def list_some(view: View, request: ListTasks) -> Tasks:
     return Tasks([task_view(view, task) for task in found], cursor)
 
 
-def _judge(view: View, state: State | None) -> Callable[[Message], bool]:
+def _state_filter(view: View, state: State | None) -> Callable[[Message], bool]:
     """Whether a task stands so by now; a state of which the record shows that it cannot be costs no more look."""
     if state is None:
         return lambda _: True

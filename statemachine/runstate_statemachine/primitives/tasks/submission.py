@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from runstate_statemachine.core.context import Context
 from runstate_statemachine.primitives.queues import backlog, dispatch, lifecycle, requirements
-from runstate_statemachine.primitives.queues.lifecycle import MESSAGES, TOLD_OF_END
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES, TASK_END_GROUP_EVENTS
 from runstate_statemachine.primitives.queues.records import BY_KEY, Message
 from runstate_statemachine.primitives.queues.requirements import Requirements
-from runstate_statemachine.primitives.queues.state import Mailbox
+from runstate_statemachine.primitives.queues.state import Queue
 from runstate_statemachine.primitives.work_limits import state as work_limits
-from runstate_statemachine.runs.state import Scope
-from runstate_statemachine.schema.errors import CONFLICT, Refused
+from runstate_statemachine.runs.state import Run
+from runstate_statemachine.schema.errors import CONFLICT, ApiError
 
 ENDED_EVENTS = (  # of what may come with the end of a task by its caller's will
     "task.cancelled",
@@ -24,25 +24,25 @@ ENDED_EVENTS = (  # of what may come with the end of a task by its caller's will
     "grant.released",
     "grant.lapsed",
     "permit.waiter-signaled",
-    *TOLD_OF_END,
+    *TASK_END_GROUP_EVENTS,
 )
 
 
-def joined(context: Context, scope: Scope, mailbox: Mailbox, key: str) -> Message | None:
+def find_existing(context: Context, scope: Run, mailbox: Queue, key: str) -> Message | None:
     """The task that the run has of that key. Raises CONFLICT for one in another mailbox."""
     found = context.rows(MESSAGES).find(BY_KEY, (scope.id, key))
     if found is None:
         return None
     if found.mailbox_id != mailbox.id:
-        raise Refused(CONFLICT, f"taskKey {key!r} is a task of another mailbox in this run", taskId=found.task_id)
-    lifecycle.note_use(context, found)
+        raise ApiError(CONFLICT, f"taskKey {key!r} is a task of another mailbox in this run", taskId=found.task_id)
+    lifecycle.extend_retention(context, found)
     return found
 
 
 def submit(
     context: Context,
-    scope: Scope,
-    mailbox: Mailbox,
+    scope: Run,
+    mailbox: Queue,
     key: str,
     payload: bytes,
     *,
@@ -57,8 +57,8 @@ def submit(
     Raises NOT_FOUND, VALIDATION_FAILED, BACKLOG_FULL or RESOURCE_EXHAUSTED, and as `make_room`.
     """
     needs = None if wanted is None else requirements.resolve(context, wanted)
-    limit_id = "" if work_limit is None else work_limits.upward(context, scope, work_limit).id
-    backlog.make_room(context, mailbox, scope, priority)
+    limit_id = "" if work_limit is None else work_limits.find_nearest(context, scope, work_limit).id
+    backlog.require_capacity_in_run(context, mailbox, scope, priority)
     task = lifecycle.add(
         context,
         mailbox,
@@ -72,5 +72,5 @@ def submit(
         wanted=needs,
         limit_id=limit_id,
     )
-    dispatch.require_shelf(context, mailbox, task.path[0])
+    dispatch.check_bucket_limit(context, mailbox, task.path[0])
     return task

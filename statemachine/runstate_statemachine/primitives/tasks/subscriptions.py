@@ -18,8 +18,8 @@ from runstate_statemachine.core.declarations import event_types
 from runstate_statemachine.primitives.queues import lifecycle
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import UNSETTLED, Message
-from runstate_statemachine.runs.state import Scope
-from runstate_statemachine.schema.errors import RESOURCE_EXHAUSTED, Refused
+from runstate_statemachine.runs.state import Run
+from runstate_statemachine.schema.errors import RESOURCE_EXHAUSTED, ApiError
 from runstate_statemachine.schema.types import Record
 from runstate_statemachine.store.tables import Due, Ordered, Table
 
@@ -43,7 +43,7 @@ class Subscription(Record, frozen=True):
     task_scope_id: str
 
 
-class Clearing(Record, frozen=True):
+class SubscriptionCleanup(Record, frozen=True):
     """The subscriptions of a task go when the task does. scope_id: its run. at_ms: wall time of the next look."""
 
     message_id: str
@@ -55,7 +55,7 @@ class Clearing(Record, frozen=True):
 # ---------------------------------------------------------------------- changes
 
 
-def subscribe(context: Context, task: Message, subscriber_id: str, scope: Scope, *, submitted: bool = False) -> None:
+def subscribe(context: Context, task: Message, subscriber_id: str, scope: Run, *, submitted: bool = False) -> None:
     """Note the subscriber of a task, or that it comes through another run now. Raises RESOURCE_EXHAUSTED.
 
     submitted: by the same call, whose event tells of both.
@@ -66,12 +66,12 @@ def subscribe(context: Context, task: Message, subscriber_id: str, scope: Scope,
     if old == wanted:
         return
     if old is None and count(context, task) >= SUBSCRIBERS_MAX:
-        raise Refused(RESOURCE_EXHAUSTED, f"task {task.task_id} has its maximum of {SUBSCRIBERS_MAX} subscribers")
+        raise ApiError(RESOURCE_EXHAUSTED, f"task {task.task_id} has its maximum of {SUBSCRIBERS_MAX} subscribers")
     rows.put(wanted)
     if not submitted:
         _emit(context, "task.subscribed", task, subscriber_id)
     if task.state not in UNSETTLED:
-        _appoint(context, task)
+        _schedule_cleanup(context, task)
 
 
 def unsubscribe(context: Context, task: Message, subscriber_id: str) -> None:
@@ -86,15 +86,15 @@ def _emit(context: Context, type_: str, task: Message, subscriber_id: str) -> No
     context.emit(type_, ("task", task.task_id), task.scope_id, **facts)
 
 
-def _appoint(context: Context, task: Message) -> None:
+def _schedule_cleanup(context: Context, task: Message) -> None:
     """Have what is left of the subscriptions removed when a task that ended is forgotten earlier than its run."""
     if task.forget_at_ms is not None and count(context, task):
-        context.rows(CLEARINGS).put(Clearing(task.id, task.space, task.scope_id, task.forget_at_ms))
+        context.rows(CLEANUPS).put(SubscriptionCleanup(task.id, task.space, task.scope_id, task.forget_at_ms))
 
 
-def _clear(context: Context, clearing: Clearing) -> None:
+def _run_cleanup(context: Context, clearing: SubscriptionCleanup) -> None:
     """Delete subscriptions of a task that is gone, a bounded number; look again later while it is still known."""
-    rows, now_ms = context.rows(CLEARINGS), context.wall_now_ms
+    rows, now_ms = context.rows(CLEANUPS), context.wall_now_ms
     task = context.rows(MESSAGES).get(clearing.message_id)
     at_ms = None
     if task is not None:
@@ -118,12 +118,14 @@ def count(view: View, task: Message) -> int:
 # ---------------------------------------------------------------------- tables
 
 OF_TASK: Ordered[Subscription] = Ordered(group=lambda s: s.message_id, order=lambda s: s.subscriber_id, fixed=True)
-IN_SCOPE: Ordered[Subscription] = Ordered(group=lambda s: s.scope_id, order=lambda s: (s.message_id, s.subscriber_id))
-IN_TASK_SCOPE: Ordered[Subscription] = Ordered(
+IN_RUN: Ordered[Subscription] = Ordered(group=lambda s: s.scope_id, order=lambda s: (s.message_id, s.subscriber_id))
+IN_TASK_RUN: Ordered[Subscription] = Ordered(
     group=lambda s: s.task_scope_id, order=lambda s: (s.message_id, s.subscriber_id)
 )
 
-CLEARINGS_IN_SCOPE: Ordered[Clearing] = Ordered(group=lambda c: c.scope_id, order=lambda c: c.message_id, fixed=True)
+CLEANUPS_IN_RUN: Ordered[SubscriptionCleanup] = Ordered(
+    group=lambda c: c.scope_id, order=lambda c: c.message_id, fixed=True
+)
 
 SUBSCRIPTIONS = Table(
     "subscriptions",
@@ -131,16 +133,16 @@ SUBSCRIPTIONS = Table(
     key=lambda s: (s.message_id, s.subscriber_id),
     space=lambda s: s.space,
     weight=lambda s: 384 + len(s.subscriber_id),
-    indexes=(OF_TASK, IN_SCOPE, IN_TASK_SCOPE),
+    indexes=(OF_TASK, IN_RUN, IN_TASK_RUN),
 )
 
-CLEARINGS = Table(
+CLEANUPS = Table(
     "subscription_clearings",
-    Clearing,
+    SubscriptionCleanup,
     key=lambda c: c.message_id,
     space=lambda c: c.space,
-    indexes=(CLEARINGS_IN_SCOPE,),
-    due=(Due("subscriptions.clear", "wall", at=lambda c: c.at_ms, run=_clear),),
+    indexes=(CLEANUPS_IN_RUN,),
+    due=(Due("subscriptions.clear", "wall", at=lambda c: c.at_ms, run=_run_cleanup),),
 )
 
 
@@ -152,7 +154,7 @@ def _delete(context: Context, message_id: str, budget: int) -> int:
     return len(found)
 
 
-lifecycle.when_task_ended("subscriptions", _appoint)
-cleanup_hooks.of_scope("subscriptions", remove=cleanup_hooks.deleting(SUBSCRIPTIONS, IN_SCOPE))
-cleanup_hooks.of_scope("subscription-clearings", remove=cleanup_hooks.deleting(CLEARINGS, CLEARINGS_IN_SCOPE))
-cleanup_hooks.of_scope("subscriptions-of-tasks", remove=cleanup_hooks.deleting(SUBSCRIPTIONS, IN_TASK_SCOPE))
+lifecycle.on_task_ended("subscriptions", _schedule_cleanup)
+cleanup_hooks.register_run("subscriptions", remove=cleanup_hooks.delete_step(SUBSCRIPTIONS, IN_RUN))
+cleanup_hooks.register_run("subscription-clearings", remove=cleanup_hooks.delete_step(CLEANUPS, CLEANUPS_IN_RUN))
+cleanup_hooks.register_run("subscriptions-of-tasks", remove=cleanup_hooks.delete_step(SUBSCRIPTIONS, IN_TASK_RUN))

@@ -11,22 +11,22 @@ from runstate_statemachine.primitives.queues import requirements
 from runstate_statemachine.primitives.queues.records import (
     DELAYED,
     LEASED,
-    SHOWN,
     SUCCEEDED,
-    TASK_ENDS,
-    Ending,
+    TASK_FINAL_STATES,
+    TASK_STATE_NAMES,
     Message,
-    seen,
+    MessageStatus,
+    effective_status,
 )
 from runstate_statemachine.primitives.queues.requirements import RequirementsView
 from runstate_statemachine.primitives.tasks import subscriptions
 from runstate_statemachine.primitives.work_limits import state as work_limits
-from runstate_statemachine.schema.types import NULL, Answer, time_text
+from runstate_statemachine.schema.types import NULL, Response, time_text
 
 State: TypeAlias = Literal["PENDING", "RUNNING", "SUCCEEDED", "FAILED", "CANCELLED", "EXPIRED"]
 
 
-class TaskView(Answer, frozen=True):
+class TaskView(Response, frozen=True):
     """attempt: of the present or the last delivery; 0 before the first. holder, lease_expires_at: while it is RUNNING.
 
     outcome: of one that SUCCEEDED, what its worker handed back, null for nothing. outcome_reason: why it ended in any
@@ -63,20 +63,20 @@ class TaskAwaited(TaskView, frozen=True):
 
 def state_of(view: View, task: Message) -> State:
     """The state of a task as it is shown."""
-    return shown(seen(view, task))
+    return public_state(effective_status(view, task))
 
 
-def shown(ending: Ending) -> State:
+def public_state(ending: MessageStatus) -> State:
     """The state that is shown of a task that stands so."""
-    return SHOWN.get(ending.state, ending.state)  # type: ignore[return-value]
+    return TASK_STATE_NAMES.get(ending.state, ending.state)  # type: ignore[return-value]
 
 
 def task_view(view: View, task: Message, into: type[TaskView] = TaskView) -> TaskView:
     """A task by now."""
-    ending = seen(view, task)
+    ending = effective_status(view, task)
     running = task.lease if ending.state == LEASED else None
     limit = view.rows(work_limits.LIMITS).get(task.limit_id)
-    ended = ending.state in TASK_ENDS
+    ended = ending.state in TASK_FINAL_STATES
     succeeded = NULL if task.outcome is None else Raw(task.outcome)
     return into(
         id=task.task_id,
@@ -84,7 +84,7 @@ def task_view(view: View, task: Message, into: type[TaskView] = TaskView) -> Tas
         scope_id=task.scope_id,
         mailbox_id=task.mailbox_id,
         message_id=task.id,
-        state=shown(ending),
+        state=public_state(ending),
         attempt=task.attempt,
         priority=task.priority,
         subscribers=subscriptions.count(view, task),
@@ -94,7 +94,7 @@ def task_view(view: View, task: Message, into: type[TaskView] = TaskView) -> Tas
         lease_expires_at=UNSET if running is None else view.lease_text(running.deadline_ms),
         delayed_until=view.lease_text(task.due_ms) if ending.state == DELAYED else UNSET,
         work_limit=UNSET if limit is None else limit.name,
-        requirements=UNSET if task.needs is None else requirements.told(view, task.needs),
+        requirements=UNSET if task.needs is None else requirements.requirements_view(view, task.needs),
         outcome=succeeded if ending.state == SUCCEEDED else UNSET,
         outcome_reason=ending.reason if ended and ending.reason else UNSET,
         last_error=UNSET if task.error is None else task.error,

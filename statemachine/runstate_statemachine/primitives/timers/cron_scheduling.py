@@ -15,9 +15,9 @@ from runstate_statemachine.core.context import Context
 from runstate_statemachine.core.declarations import Access, operation
 from runstate_statemachine.primitives.timers import state as timers
 from runstate_statemachine.primitives.timers.recurrence import WallMs
-from runstate_statemachine.primitives.timers.state import ASKING, TIMERS, Timer
+from runstate_statemachine.primitives.timers.state import AWAITING_SCHEDULE, TIMERS, Timer
 from runstate_statemachine.schema.log_entry import SYSTEM, encode_operation
-from runstate_statemachine.schema.types import Answer, Id, Request
+from runstate_statemachine.schema.types import Id, Request, Response
 from runstate_statemachine.store.tables import Store
 
 
@@ -29,7 +29,7 @@ class ScheduleTimer(Request, frozen=True):
     fire_at_ms: WallMs | None = None
 
 
-class Scheduled(Answer, frozen=True):
+class Scheduled(Response, frozen=True):
     """state: of the timer now. None for one that is gone."""
 
     timer_id: str
@@ -51,9 +51,9 @@ def schedule(context: Context, request: ScheduleTimer) -> Scheduled:
     return Scheduled(timer.id, timer.state)
 
 
-def asking(store: Store) -> Iterator[Timer]:
+def awaiting_schedule(store: Store) -> Iterator[Timer]:
     """The timers whose next time the leader has to tell, those that need it for longest first."""
-    return store.rows(TIMERS).ordered(ASKING, "")
+    return store.rows(TIMERS).ordered(AWAITING_SCHEDULE, "")
 
 
 def schedule_operation(timer: Timer, fire_at_ms: int | None) -> bytes:

@@ -31,7 +31,7 @@ from runstate_statemachine.primitives.timers.recurrence import (
     WallMs,
     facts,
 )
-from runstate_statemachine.primitives.timers.state import ARMED, FIRED, FIRINGS, TIMERS, Firing, Timer, turns_at
+from runstate_statemachine.primitives.timers.state import ARMED, FIRED, FIRINGS, TIMERS, Firing, Timer, next_fire_ms
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.schema.errors import (
     CONFLICT,
@@ -39,15 +39,15 @@ from runstate_statemachine.schema.errors import (
     NOT_FOUND,
     SCOPE_CANCELLED,
     VALIDATION_FAILED,
-    Refused,
+    ApiError,
 )
-from runstate_statemachine.schema.types import Answer, Id, Name, Request, Time, Token, WaitMs, time_ms, time_text
+from runstate_statemachine.schema.types import Id, Name, Request, Response, Time, Token, WaitMs, time_ms, time_text
 from runstate_statemachine.store.tables import Topic
 
 State: TypeAlias = Literal["ARMED", "FIRED", "ACKED", "CANCELLED", "EXPIRED"]
 
 
-class TimerView(Answer, frozen=True):
+class TimerView(Response, frozen=True):
     """fire_at: the time that it waits for; of one that has fired, the time that this was for. now: the cluster's wall
     time. token: of what has fired and nobody has acked, the oldest. fired_at: absent before it fired.
 
@@ -70,7 +70,7 @@ class TimerView(Answer, frozen=True):
     next_fire_at: str | UnsetType = UNSET
 
 
-class FiredTimer(Answer, frozen=True):
+class FiredTimer(Response, frozen=True):
     id: str
     token: str
     fired_at: str
@@ -78,7 +78,7 @@ class FiredTimer(Answer, frozen=True):
     name: str | UnsetType = UNSET
 
 
-class FiredTimers(Answer, frozen=True):
+class FiredTimers(Response, frozen=True):
     """scope_state: how the run ended; absent while it is active."""
 
     timers: list[FiredTimer]
@@ -87,17 +87,17 @@ class FiredTimers(Answer, frozen=True):
 
 def timer_view(view: View, timer: Timer) -> TimerView:
     """A timer by now."""
-    state = timers.seen(view, timer)
-    firing = next(timers.waiting(view, timer), None) if state == FIRED else None
-    next_ms = None if firing is None or timers.run_has_ended(view, timer) else turns_at(timer)
+    state = timers.effective_state(view, timer)
+    firing = next(timers.unacked_firings(view, timer), None) if state == FIRED else None
+    next_ms = None if firing is None or timers.run_has_ended(view, timer) else next_fire_ms(timer)
     told = facts(timer.recurrence)
     fired_at_ms = timer.fired_at_ms if firing is None else firing.fired_at_ms
     return TimerView(
         id=timer.id,
         scope_id=timer.scope_id,
         state=state,  # type: ignore[arg-type]
-        fire_at=time_text(_awaited_ms(timer) if firing is None else firing.fire_at_ms),
-        now=time_text(view.told_now_ms),
+        fire_at=time_text(_displayed_fire_ms(timer) if firing is None else firing.fire_at_ms),
+        now=time_text(view.read_now_ms),
         name=UNSET if timer.name is None else timer.name,
         token=UNSET if firing is None else firing.token,
         fired_at=UNSET if fired_at_ms is None else time_text(fired_at_ms),
@@ -109,7 +109,7 @@ def timer_view(view: View, timer: Timer) -> TimerView:
     )
 
 
-def _awaited_ms(timer: Timer) -> int:
+def _displayed_fire_ms(timer: Timer) -> int:
     """The time that a reader should wait for; while the leader works it out, one that lets it look again soon."""
     return timer.fire_at_ms if timer.after_ms is None else timer.after_ms
 
@@ -168,17 +168,17 @@ def create(context: Context, request: CreateTimer) -> TimerView:
     that nobody was there for. With SKIP, the default, one firing waits for its ack, and the next time is the first one
     after that. With CATCH_UP each time fires, however late, and up to 100 firings wait.
     """
-    return _armed(context, request, None)
+    return _arm(context, request, None)
 
 
-def _found(view: View, request: DeclareTimer) -> TimerView | None:
+def _look_up(view: View, request: DeclareTimer) -> TimerView | None:
     scope = runs.find(view, request.scope_id)
-    timer = timers.named(view, scope.id, request.name)
+    timer = timers.find_by_name(view, scope.id, request.name)
     named = (request.after_seconds, request.at, request.every_seconds, request.cron, request.time_zone, request.missed)
     names_a_time = any(time is not None for time in named)
     if timer is None:
         if not names_a_time:
-            raise Refused(NOT_FOUND, f"there is no timer named {request.name!r} in scope {scope.id}")
+            raise ApiError(NOT_FOUND, f"there is no timer named {request.name!r} in scope {scope.id}")
         return None
     if names_a_time:
         _require_same(timer, _recurrence(request))
@@ -192,14 +192,14 @@ def _require_same(timer: Timer, asked: Recurrence | None) -> None:
     if differs:
         what = ", ".join(f"{field} is {repr(told[field]) if field in told else 'not set'}" for field in differs)
         message = f"timer {timer.name!r} exists with other settings: {what}"
-        raise Refused(CONFLICT, message, differs=differs)
+        raise ApiError(CONFLICT, message, differs=differs)
 
 
 @operation(
     "timers.declare",
     "PUT /timers/by-name/{name}",
     repeatable=True,
-    lookup=_found,
+    lookup=_look_up,
     errors=(*ERRORS, CONFLICT),
     events=EVENTS,
     front_fields=("first_ms",),
@@ -209,10 +209,10 @@ def declare(context: Context, request: DeclareTimer) -> TimerView:
 
     Without a time one that does not exist is NOT_FOUND. CONFLICT: it exists, and recurs in another way.
     """
-    return _armed(context, request, request.name)
+    return _arm(context, request, request.name)
 
 
-def _armed(context: Context, request: CreateTimer, name: str | None) -> TimerView:
+def _arm(context: Context, request: CreateTimer, name: str | None) -> TimerView:
     scope = runs.require_active(context, request.scope_id)
     asked = _recurrence(request)
     timer = timers.arm(context, scope, name, _fire_at(context, request, asked), asked)
@@ -221,7 +221,7 @@ def _armed(context: Context, request: CreateTimer, name: str | None) -> TimerVie
 
 
 def _recurrence(request: CreateTimer) -> Recurrence | None:
-    return recurrence.asked_for(request.every_seconds, request.cron, request.time_zone, request.missed)
+    return recurrence.from_request(request.every_seconds, request.cron, request.time_zone, request.missed)
 
 
 def _fire_at(view: View, request: CreateTimer, asked: Recurrence | None) -> int:
@@ -229,17 +229,17 @@ def _fire_at(view: View, request: CreateTimer, asked: Recurrence | None) -> int:
     if request.cron is not None:
         for field, given in (("afterSeconds", request.after_seconds), ("at", request.at)):
             if given is not None:
-                raise Refused(VALIDATION_FAILED, f"{field}: not together with cron")
+                raise ApiError(VALIDATION_FAILED, f"{field}: not together with cron")
         if not request.first_ms:
-            raise Refused(VALIDATION_FAILED, "firstMs: filled in by the node, above 0")
+            raise ApiError(VALIDATION_FAILED, "firstMs: filled in by the node, above 0")
         return request.first_ms
     if request.at is not None:
         if request.after_seconds is not None:
-            raise Refused(VALIDATION_FAILED, "at: not together with afterSeconds")
+            raise ApiError(VALIDATION_FAILED, "at: not together with afterSeconds")
         return time_ms(request.at)
     seconds = request.every_seconds if request.after_seconds is None else request.after_seconds
     if seconds is None:
-        raise Refused(VALIDATION_FAILED, "afterSeconds: it, `at`, `everySeconds` or `cron` is needed")
+        raise ApiError(VALIDATION_FAILED, "afterSeconds: it, `at`, `everySeconds` or `cron` is needed")
     return view.wall_now_ms + seconds * 1000
 
 
@@ -287,14 +287,14 @@ def ack(context: Context, request: AckTimer) -> TimerView:
     CONFLICT: the token is another one, or there is nothing to take.
     """
     timer = timers.find(context, request.timer_id)
-    state = timers.seen(context, timer)
+    state = timers.effective_state(context, timer)
     if request.token in timer.acked_tokens:
         return timer_view(context, timer)
     if state != FIRED:
-        raise Refused(CONFLICT, f"timer {timer.id} is {state}: there is nothing to ack", state=state)
-    firing = next((one for one in timers.waiting(context, timer) if one.token == request.token), None)
+        raise ApiError(CONFLICT, f"timer {timer.id} is {state}: there is nothing to ack", state=state)
+    firing = next((one for one in timers.unacked_firings(context, timer) if one.token == request.token), None)
     if firing is None:
-        raise Refused(CONFLICT, f"token: not the one with which timer {timer.id} fired", state=state)
+        raise ApiError(CONFLICT, f"token: not the one with which timer {timer.id} fired", state=state)
     return timer_view(context, timers.ack(context, timer, firing))
 
 
@@ -312,7 +312,7 @@ def cancel(context: Context, request: CancelTimer) -> TimerView:
     One that recurs fires no more, and nothing that it fired can be acked.
     """
     timer = timers.find(context, request.timer_id)
-    if timers.seen(context, timer) in (ARMED, FIRED):
+    if timers.effective_state(context, timer) in (ARMED, FIRED):
         timer = timers.cancel(context, timer)
     return timer_view(context, timer)
 
@@ -357,6 +357,6 @@ def poll(view: View, request: PollTimers) -> FiredTimers:
     scope = runs.find(view, request.scope_id)
     state = runs.effective(view, scope)
     rows = view.rows(TIMERS)
-    oldest = islice(timers.fired_in(view, scope.id), request.limit)
+    oldest = islice(timers.unacked_in_run(view, scope.id), request.limit)
     found = [fired_timer(rows[firing.timer_id], firing) for firing in oldest]
     return FiredTimers(found, UNSET if state == runs.ACTIVE else state)

@@ -16,7 +16,7 @@ from typing import Annotated, Any, Literal, TypeAlias
 
 from msgspec import Meta
 
-from runstate_statemachine.schema.errors import VALIDATION_FAILED, Refused
+from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
 from runstate_statemachine.schema.types import TIME_MS_MAX, Record
 
 SKIP = "SKIP"
@@ -42,12 +42,12 @@ class Recurrence(Record, frozen=True):
     missed: str
 
     @property
-    def waiting_max(self) -> int:
+    def unacked_max(self) -> int:
         """How many firings may wait for their acks at once."""
         return CATCH_UP_MAX if self.missed == CATCH_UP else 1
 
 
-def asked_for(
+def from_request(
     every_seconds: int | None, cron: str | None, time_zone: str | None, missed: str | None
 ) -> Recurrence | None:
     """The recurrence that a request names, None when it names none. Raises VALIDATION_FAILED for what does not fit
@@ -57,14 +57,14 @@ def asked_for(
         for field, given in (("timeZone", time_zone), ("missed", missed)):
             if given is not None:
                 needs = "cron" if field == "timeZone" else "everySeconds or cron"
-                raise Refused(VALIDATION_FAILED, f"{field}: only together with {needs}")
+                raise ApiError(VALIDATION_FAILED, f"{field}: only together with {needs}")
         return None
     if cron is None:
         if time_zone is not None:
-            raise Refused(VALIDATION_FAILED, "timeZone: only together with cron")
+            raise ApiError(VALIDATION_FAILED, "timeZone: only together with cron")
         return Recurrence(every_seconds, None, None, missed or SKIP)
     if every_seconds is not None:
-        raise Refused(VALIDATION_FAILED, "cron: not together with everySeconds")
+        raise ApiError(VALIDATION_FAILED, "cron: not together with everySeconds")
     return Recurrence(None, cron, time_zone or ZONE_DEFAULT, missed or SKIP)
 
 
@@ -81,7 +81,7 @@ def facts(recurrence: Recurrence | None) -> dict[str, Any]:
     return {name: fact for name, fact in told.items() if fact is not None}
 
 
-def following(every_seconds: int, at_ms: int, after_ms: int) -> int:
+def next_occurrence(every_seconds: int, at_ms: int, after_ms: int) -> int:
     """The first time of a series behind after_ms; at_ms is one of its times, and no later one."""
     assert at_ms <= after_ms, (at_ms, after_ms)
     every_ms = every_seconds * 1000

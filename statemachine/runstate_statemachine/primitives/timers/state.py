@@ -27,10 +27,10 @@ import msgspec
 from runstate_statemachine.core import cleanup_hooks
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import event_types
-from runstate_statemachine.primitives.timers.recurrence import CATCH_UP, Recurrence, facts, following
+from runstate_statemachine.primitives.timers.recurrence import CATCH_UP, Recurrence, facts, next_occurrence
 from runstate_statemachine.runs import state as runs
-from runstate_statemachine.runs.state import Scope
-from runstate_statemachine.schema.errors import NOT_FOUND, Refused
+from runstate_statemachine.runs.state import Run
+from runstate_statemachine.schema.errors import NOT_FOUND, ApiError
 from runstate_statemachine.schema.types import Record, time_text
 from runstate_statemachine.store.tables import Due, Ordered, Table, Unique
 from runstate_statemachine.tenancy import spaces
@@ -78,7 +78,7 @@ class Firing(Record, frozen=True):
     fired_at_ms: int
 
 
-def turns_at(timer: Timer) -> int | None:
+def next_fire_ms(timer: Timer) -> int | None:
     """The wall time at which it fires, None when that is not known, or never again."""
     return timer.fire_at_ms if timer.state == ARMED and not timer.spent else None
 
@@ -92,20 +92,20 @@ def weight(timer: Timer) -> int:
 # ---------------------------------------------------------------------- indexes
 
 BY_NAME: Unique[Timer] = Unique(by=lambda t: None if t.name is None else (t.scope_id, t.name))
-IN_SCOPE: Ordered[Timer] = Ordered(group=lambda t: t.scope_id, order=lambda t: t.id)
-ARMED_IN_SCOPE: Ordered[Timer] = Ordered(group=lambda t: t.scope_id if t.state == ARMED else None, order=lambda t: t.id)
-ASKING: Ordered[Timer] = Ordered(
+IN_RUN: Ordered[Timer] = Ordered(group=lambda t: t.scope_id, order=lambda t: t.id)
+ARMED_IN_RUN: Ordered[Timer] = Ordered(group=lambda t: t.scope_id if t.state == ARMED else None, order=lambda t: t.id)
+AWAITING_SCHEDULE: Ordered[Timer] = Ordered(
     group=lambda t: "" if t.state == ARMED and t.after_ms is not None else None, order=lambda t: (t.after_ms, t.id)
 )
-FIRED_IN_SCOPE: Ordered[Firing] = Ordered(
+FIRED_IN_RUN: Ordered[Firing] = Ordered(
     group=lambda f: f.scope_id, order=lambda f: (f.fired_at_ms, f.timer_id, f.number)
 )
 OF_TIMER: Ordered[Firing] = Ordered(group=lambda f: f.timer_id, order=lambda f: (f.fired_at_ms, f.number))
 
 
-ENDINGS = {ACKED: "timer.acked", CANCELLED: "timer.cancelled", EXPIRED: "timer.expired"}  # state to event
-FIRED_MS = 7 * 86_400_000  # for which a firing waits for its ack
-KEPT_MS = 7 * 86_400_000  # for which one without a name is kept after its end
+END_EVENTS = {ACKED: "timer.acked", CANCELLED: "timer.cancelled", EXPIRED: "timer.expired"}  # state to event
+ACK_TIMEOUT_MS = 7 * 86_400_000  # for which a firing waits for its ack
+RETENTION_MS = 7 * 86_400_000  # for which one without a name is kept after its end
 ACKS_KEPT = 16  # of the latest acks of one timer, so that their repeats are known
 
 event_types(
@@ -120,9 +120,7 @@ event_types(
 # ---------------------------------------------------------------------- changes
 
 
-def arm(
-    context: Context, scope: Scope, name: str | None, fire_at_ms: int, recurrence: Recurrence | None = None
-) -> Timer:
+def arm(context: Context, scope: Run, name: str | None, fire_at_ms: int, recurrence: Recurrence | None = None) -> Timer:
     """A new timer of a run that takes new work. One whose time has come fires at once."""
     timer = Timer(
         id=context.new_id("tmr"),
@@ -146,7 +144,7 @@ def set_next(context: Context, timer: Timer, fire_at_ms: int | None) -> Timer:
         return _stop(context, timer)
     assert fire_at_ms > timer.after_ms, (timer, fire_at_ms)
     known = context.rows(TIMERS).put(msgspec.structs.replace(timer, fire_at_ms=fire_at_ms, spent=False, after_ms=None))
-    return _turn(context, known) if fire_at_ms <= context.wall_now_ms else known
+    return _fire_or_stop(context, known) if fire_at_ms <= context.wall_now_ms else known
 
 
 def _fire(context: Context, timer: Timer) -> Timer:
@@ -159,26 +157,26 @@ def _fire(context: Context, timer: Timer) -> Timer:
     fired = msgspec.structs.replace(timer, fired_at_ms=now_ms, firings=number)
     if timer.recurrence is None:
         fired = msgspec.structs.replace(fired, state=FIRED)
-    elif not _has_room(context, fired, timer.recurrence):
+    elif not _can_fire_again(context, fired, timer.recurrence):
         fired = msgspec.structs.replace(fired, spent=True)
     else:
-        fired = _asking(fired, timer.recurrence, at_ms if timer.recurrence.missed == CATCH_UP else now_ms)
+        fired = _schedule_next(fired, timer.recurrence, at_ms if timer.recurrence.missed == CATCH_UP else now_ms)
     context.rows(TIMERS).put(fired)
     _emit(context, "timer.fired", fired, at_ms)
     return fired
 
 
-def _has_room(context: Context, timer: Timer, recurrence: Recurrence) -> bool:
+def _can_fire_again(context: Context, timer: Timer, recurrence: Recurrence) -> bool:
     """Whether another firing may come to those that wait. In a full space one timer has one."""
     waiting = context.rows(FIRINGS).count(OF_TIMER, timer.id)
-    return waiting < recurrence.waiting_max and (not waiting or spaces.full(context) is None)
+    return waiting < recurrence.unacked_max and (not waiting or spaces.full_error(context) is None)
 
 
-def _asking(timer: Timer, recurrence: Recurrence, after_ms: int) -> Timer:
+def _schedule_next(timer: Timer, recurrence: Recurrence, after_ms: int) -> Timer:
     """The timer with its first time behind after_ms, or with the question for it."""
     if recurrence.every_seconds is None:
         return msgspec.structs.replace(timer, spent=True, after_ms=after_ms)
-    next_ms = following(recurrence.every_seconds, timer.fire_at_ms, after_ms)
+    next_ms = next_occurrence(recurrence.every_seconds, timer.fire_at_ms, after_ms)
     return msgspec.structs.replace(timer, fire_at_ms=next_ms, spent=False, after_ms=None)
 
 
@@ -197,8 +195,8 @@ def _resume(context: Context, timer: Timer) -> Timer:
     """One firing fewer waits: what was held goes on with the first time from now on."""
     assert timer.recurrence is not None, timer
     held = timer.state == ARMED and timer.spent and timer.after_ms is None
-    if held and not run_has_ended(context, timer) and _has_room(context, timer, timer.recurrence):
-        timer = _asking(timer, timer.recurrence, context.wall_now_ms)
+    if held and not run_has_ended(context, timer) and _can_fire_again(context, timer, timer.recurrence):
+        timer = _schedule_next(timer, timer.recurrence, context.wall_now_ms)
     return context.rows(TIMERS).put(timer)
 
 
@@ -219,20 +217,22 @@ def _stop(context: Context, timer: Timer) -> Timer:
 def _end(context: Context, timer: Timer, state: str) -> Timer:
     """Put a timer into the state in which it stays; the only place where one ends."""
     assert timer.state in (ARMED, FIRED), timer
-    forget_at_ms = context.wall_now_ms + spaces.kept_ms(context, KEPT_MS) if timer.name is None else None
+    forget_at_ms = (
+        context.wall_now_ms + spaces.effective_retention_ms(context, RETENTION_MS) if timer.name is None else None
+    )
     ended = msgspec.structs.replace(timer, state=state, forget_at_ms=forget_at_ms, after_ms=None)
     context.rows(TIMERS).put(ended)
-    _emit(context, ENDINGS[state], ended, ended.fire_at_ms)
+    _emit(context, END_EVENTS[state], ended, ended.fire_at_ms)
     return ended
 
 
-def _turn(context: Context, timer: Timer) -> Timer:
+def _fire_or_stop(context: Context, timer: Timer) -> Timer:
     """A timer's time has come. In a run that has ended meanwhile nothing fires any more."""
     return _stop(context, timer) if run_has_ended(context, timer) else _fire(context, timer)
 
 
-def _due(context: Context, timer: Timer) -> None:
-    _turn(context, timer)
+def _on_due(context: Context, timer: Timer) -> None:
+    _fire_or_stop(context, timer)
 
 
 def _expire(context: Context, firing: Firing) -> None:
@@ -245,12 +245,12 @@ def _expire(context: Context, firing: Firing) -> None:
         _resume(context, timer)
 
 
-def _forget(context: Context, timer: Timer) -> None:
+def _purge(context: Context, timer: Timer) -> None:
     last = next(context.rows(FIRINGS).backwards(OF_TIMER, timer.id), None)
     if last is None:
         context.rows(TIMERS).delete(timer.id)
     else:  # a plan that forgets early leaves what has fired to whoever takes it
-        forget_at_ms = last.fired_at_ms + FIRED_MS + 1
+        forget_at_ms = last.fired_at_ms + ACK_TIMEOUT_MS + 1
         context.rows(TIMERS).put(msgspec.structs.replace(timer, forget_at_ms=forget_at_ms))
 
 
@@ -266,11 +266,11 @@ def find(view: View, timer_id: str) -> Timer:
     """The timer of that id in the request's space. Raises NOT_FOUND."""
     timer = view.rows(TIMERS).get(timer_id)
     if timer is None or timer.space != view.space:
-        raise Refused(NOT_FOUND, f"there is no timer {timer_id!r} in this space")
+        raise ApiError(NOT_FOUND, f"there is no timer {timer_id!r} in this space")
     return timer
 
 
-def named(view: View, scope_id: str, name: str) -> Timer | None:
+def find_by_name(view: View, scope_id: str, name: str) -> Timer | None:
     """The timer of that name in the run."""
     return view.rows(TIMERS).find(BY_NAME, (scope_id, name))
 
@@ -280,13 +280,13 @@ def run_has_ended(view: View, timer: Timer) -> bool:
     return runs.ended(view, runs.find(view, timer.scope_id)) is not None
 
 
-def seen(view: View, timer: Timer) -> str:
+def effective_state(view: View, timer: Timer) -> str:
     """The state by now, whether or not bookkeeping came by: of a run that has ended, of a firing that nobody took.
 
     One whose time has come and that has not fired is still armed: there is no token before the firing. One that recurs
     is FIRED while a firing waits.
     """
-    waits = next(waiting(view, timer), None) is not None
+    waits = next(unacked_firings(view, timer), None) is not None
     if waits and (timer.state == FIRED or timer.recurrence is not None):
         return FIRED
     if timer.state == ARMED and run_has_ended(view, timer):
@@ -294,19 +294,19 @@ def seen(view: View, timer: Timer) -> str:
     return EXPIRED if timer.state == FIRED else timer.state
 
 
-def waiting(view: View, timer: Timer) -> Iterator[Firing]:
+def unacked_firings(view: View, timer: Timer) -> Iterator[Firing]:
     """The firings of a timer that somebody may take, the oldest first."""
-    return view.rows(FIRINGS).ordered(OF_TIMER, timer.id, after=_expired(view))
+    return view.rows(FIRINGS).ordered(OF_TIMER, timer.id, after=_expiry_cutoff(view))
 
 
-def fired_in(view: View, scope_id: str) -> Iterator[Firing]:
+def unacked_in_run(view: View, scope_id: str) -> Iterator[Firing]:
     """The firings of a run that somebody may take, the oldest first."""
-    return view.rows(FIRINGS).ordered(FIRED_IN_SCOPE, scope_id, after=_expired(view))
+    return view.rows(FIRINGS).ordered(FIRED_IN_RUN, scope_id, after=_expiry_cutoff(view))
 
 
-def _expired(view: View) -> tuple[int]:
+def _expiry_cutoff(view: View) -> tuple[int]:
     """Firings in the order of their times: those behind it have not expired by now."""
-    return (view.wall_now_ms - FIRED_MS + 1,)
+    return (view.wall_now_ms - ACK_TIMEOUT_MS + 1,)
 
 
 # ---------------------------------------------------------------------- tables
@@ -317,10 +317,10 @@ TIMERS = Table(
     key=lambda t: t.id,
     space=lambda t: t.space,
     weight=weight,
-    indexes=(BY_NAME, IN_SCOPE, ARMED_IN_SCOPE, ASKING),
+    indexes=(BY_NAME, IN_RUN, ARMED_IN_RUN, AWAITING_SCHEDULE),
     due=(
-        Due("timers.fire", "wall", at=turns_at, run=_due),
-        Due("timers.forget", "wall", at=lambda t: t.forget_at_ms, run=_forget),
+        Due("timers.fire", "wall", at=next_fire_ms, run=_on_due),
+        Due("timers.forget", "wall", at=lambda t: t.forget_at_ms, run=_purge),
     ),
 )
 
@@ -330,13 +330,13 @@ FIRINGS = Table(
     key=lambda f: (f.timer_id, f.number),
     space=lambda f: f.space,
     topic=lambda f: f.scope_id,
-    indexes=(FIRED_IN_SCOPE, OF_TIMER),
-    due=(Due("timers.expire", "wall", at=lambda f: f.fired_at_ms + FIRED_MS, run=_expire),),
+    indexes=(FIRED_IN_RUN, OF_TIMER),
+    due=(Due("timers.expire", "wall", at=lambda f: f.fired_at_ms + ACK_TIMEOUT_MS, run=_expire),),
 )
 
 
-def _end_scope(context: Context, scope_id: str, budget: int) -> int:
-    found = list(islice(context.rows(TIMERS).ordered(ARMED_IN_SCOPE, scope_id), budget))
+def _end_run(context: Context, scope_id: str, budget: int) -> int:
+    found = list(islice(context.rows(TIMERS).ordered(ARMED_IN_RUN, scope_id), budget))
     for timer in found:
         _stop(context, timer)
     return len(found)
@@ -344,7 +344,7 @@ def _end_scope(context: Context, scope_id: str, budget: int) -> int:
 
 def _remove(context: Context, scope_id: str, budget: int) -> int:
     firings, left = context.rows(FIRINGS), budget
-    while left > 0 and (timer := context.rows(TIMERS).first(IN_SCOPE, scope_id)) is not None:
+    while left > 0 and (timer := context.rows(TIMERS).first(IN_RUN, scope_id)) is not None:
         of_timer = list(islice(firings.ordered(OF_TIMER, timer.id), left))
         for firing in of_timer:
             firings.delete((firing.timer_id, firing.number))
@@ -355,4 +355,4 @@ def _remove(context: Context, scope_id: str, budget: int) -> int:
     return budget - left
 
 
-cleanup_hooks.of_scope("timers", end=_end_scope, remove=_remove)
+cleanup_hooks.register_run("timers", end=_end_run, remove=_remove)

@@ -21,9 +21,9 @@ from runstate_statemachine.schema.errors import (
     NOT_FOUND,
     RESOURCE_EXHAUSTED,
     SCOPE_CANCELLED,
-    Refused,
+    ApiError,
 )
-from runstate_statemachine.schema.types import COUNT_MAX, Answer, Id, Name, Request
+from runstate_statemachine.schema.types import COUNT_MAX, Id, Name, Request, Response
 
 CONFIGURE = frozenset({Permission.RESOURCE_CONFIG})
 
@@ -51,7 +51,7 @@ class ListWorkLimits(Request, frozen=True):
     pass
 
 
-class WorkLimitView(Answer, frozen=True):
+class WorkLimitView(Response, frozen=True):
     """outstanding: tasks that were admitted and have not ended; more than max_outstanding after it was lowered."""
 
     id: str
@@ -61,7 +61,7 @@ class WorkLimitView(Answer, frozen=True):
     outstanding: int
 
 
-class WorkLimits(Answer, frozen=True):
+class WorkLimits(Response, frozen=True):
     work_limits: list[WorkLimitView]
 
 
@@ -79,13 +79,13 @@ def create(context: Context, request: CreateWorkLimit) -> WorkLimitView:
     CONFLICT: the run has one with another number.
     """
     scope = runs.require_active(context, request.scope_id)
-    found = work_limits.of_run(context, scope, request.name)
+    found = work_limits.find_in_run(context, scope, request.name)
     if found is None:
         made = work_limits.create(context, scope, request.name, request.max_outstanding)
         context.mark_created()
         return _view(context, made)
     if found.max_outstanding != request.max_outstanding:
-        raise Refused(
+        raise ApiError(
             CONFLICT,
             f"work limit {found.name!r} exists with other settings: "
             f"maxOutstanding is {found.max_outstanding}, not {request.max_outstanding}",
@@ -119,7 +119,7 @@ def get(view: View, request: OneWorkLimit) -> WorkLimitView:
 @query("work-limits.list", "GET /work-limits")
 def list_all(view: View, request: ListWorkLimits) -> WorkLimits:
     """All work limits of the active runs of the space, oldest first; there are at most 10,000."""
-    return WorkLimits([_view(view, limit) for limit in work_limits.of_space(view)])
+    return WorkLimits([_view(view, limit) for limit in work_limits.list_in_space(view)])
 
 
 def _view(view: View, limit: WorkLimit) -> WorkLimitView:

@@ -21,10 +21,10 @@ from runstate_statemachine.core import cleanup_hooks
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import event_types
 from runstate_statemachine.runs import state as runs
-from runstate_statemachine.runs.state import ACTIVE, SCOPES, Scope
-from runstate_statemachine.schema.errors import NOT_FOUND, RESOURCE_EXHAUSTED, Refused
+from runstate_statemachine.runs.state import ACTIVE, RUNS, Run
+from runstate_statemachine.schema.errors import NOT_FOUND, RESOURCE_EXHAUSTED, ApiError
 from runstate_statemachine.schema.types import Record
-from runstate_statemachine.store.tables import Ordered, Table, Tally, Topic, Unique
+from runstate_statemachine.store.tables import Ordered, Sum, Table, Topic, Unique
 
 LIMITS_MAX = 10_000  # in one space, for the list has no pages
 ENDED_MAX = 256  # of an ended run and not swept yet: so many of the oldest give way to a new one
@@ -60,7 +60,7 @@ class Slot(Record, frozen=True):
 # ---------------------------------------------------------------------- slots of tasks
 
 
-def has_room(view: View, limit: WorkLimit, task_id: str) -> bool:
+def has_capacity(view: View, limit: WorkLimit, task_id: str) -> bool:
     """Whether the task may be admitted: a slot is free, or it has had one since an earlier delivery."""
     slot = view.rows(SLOTS).get(task_id)
     return (slot is not None and slot.limit_id == limit.id) or outstanding(view, limit) < limit.max_outstanding
@@ -68,7 +68,7 @@ def has_room(view: View, limit: WorkLimit, task_id: str) -> bool:
 
 def take(context: Context, limit: WorkLimit, task_id: str, scope_id: str) -> None:
     """Give a slot to a task of that run, to which `has_room` said yes. It keeps the one that it has."""
-    assert has_room(context, limit, task_id), limit
+    assert has_capacity(context, limit, task_id), limit
     slot = context.rows(SLOTS).get(task_id)
     if slot is None:
         context.rows(SLOTS).put(Slot(task_id, limit.space, limit.id, scope_id))
@@ -84,7 +84,7 @@ def free(context: Context, task_id: str) -> None:
 
 def outstanding(view: View, limit: WorkLimit) -> int:
     """How many slots are taken."""
-    return view.rows(SLOTS).tally(TAKEN, limit.id)
+    return view.rows(SLOTS).total(TAKEN, limit.id)
 
 
 def topic(limit_id: str) -> Topic:
@@ -95,9 +95,9 @@ def topic(limit_id: str) -> Topic:
 # ---------------------------------------------------------------------- limits
 
 
-def create(context: Context, scope: Scope, name: str, max_outstanding: int) -> WorkLimit:
+def create(context: Context, scope: Run, name: str, max_outstanding: int) -> WorkLimit:
     """Add a limit to a run that has none of that name. Raises RESOURCE_EXHAUSTED."""
-    _require_place(context)
+    _ensure_capacity(context)
     limit = context.rows(LIMITS).put(
         WorkLimit(context.new_id("wlm"), context.space, scope.id, name, max_outstanding, context.wall_now_ms)
     )
@@ -120,7 +120,7 @@ def change(context: Context, limit: WorkLimit, max_outstanding: int) -> WorkLimi
     return changed
 
 
-def _require_place(context: Context) -> None:
+def _ensure_capacity(context: Context) -> None:
     rows = context.rows(LIMITS)
     if rows.count(IN_SPACE, context.space) < LIMITS_MAX:
         return
@@ -128,7 +128,7 @@ def _require_place(context: Context) -> None:
     live = {limit.id for limit in _live(context, oldest)}
     gone = [limit.id for limit in oldest if limit.id not in live]
     if not gone:
-        raise Refused(RESOURCE_EXHAUSTED, f"the space has its maximum of {LIMITS_MAX} work limits in active runs")
+        raise ApiError(RESOURCE_EXHAUSTED, f"the space has its maximum of {LIMITS_MAX} work limits in active runs")
     for limit_id in gone:
         rows.delete(limit_id)
 
@@ -140,25 +140,25 @@ def find(view: View, limit_id: str) -> WorkLimit:
     """The limit of that id in the request's space. Raises NOT_FOUND, also when its run has ended."""
     limit = view.rows(LIMITS).get(limit_id)
     if limit is None or limit.space != view.space or not list(_live(view, [limit])):
-        raise Refused(NOT_FOUND, f"there is no work limit {limit_id!r} in an active run of this space")
+        raise ApiError(NOT_FOUND, f"there is no work limit {limit_id!r} in an active run of this space")
     return limit
 
 
-def of_run(view: View, scope: Scope, name: str) -> WorkLimit | None:
+def find_in_run(view: View, scope: Run, name: str) -> WorkLimit | None:
     """The limit of that name of exactly that run."""
     return view.rows(LIMITS).find(BY_NAME, (scope.id, name))
 
 
-def upward(view: View, scope: Scope, name: str) -> WorkLimit:
+def find_nearest(view: View, scope: Run, name: str) -> WorkLimit:
     """The limit that a task of that run means by a name: the nearest, from the run upward. Raises NOT_FOUND."""
     for run in runs.lineage(view, scope):
-        limit = of_run(view, run, name)
+        limit = find_in_run(view, run, name)
         if limit is not None:
             return limit
-    raise Refused(NOT_FOUND, f"workLimit: neither scope {scope.id} nor one above it has a work limit {name!r}")
+    raise ApiError(NOT_FOUND, f"workLimit: neither scope {scope.id} nor one above it has a work limit {name!r}")
 
 
-def of_space(view: View) -> Iterator[WorkLimit]:
+def list_in_space(view: View) -> Iterator[WorkLimit]:
     """All limits of runs that take new work, oldest first."""
     return _live(view, view.rows(LIMITS).ordered(IN_SPACE, view.space))
 
@@ -169,7 +169,7 @@ def _live(view: View, limits: Iterator[WorkLimit] | list[WorkLimit]) -> Iterator
     for limit in limits:
         known = takes_work.get(limit.scope_id)
         if known is None:
-            scope = view.rows(SCOPES).get(limit.scope_id)
+            scope = view.rows(RUNS).get(limit.scope_id)
             known = scope is not None and runs.effective(view, scope) == ACTIVE
             takes_work[limit.scope_id] = known
         if known:
@@ -180,7 +180,7 @@ def _live(view: View, limits: Iterator[WorkLimit] | list[WorkLimit]) -> Iterator
 
 BY_NAME: Unique[WorkLimit] = Unique(by=lambda w: (w.scope_id, w.name))
 IN_SPACE: Ordered[WorkLimit] = Ordered(group=lambda w: w.space, order=lambda w: w.id)
-IN_SCOPE: Ordered[WorkLimit] = Ordered(group=lambda w: w.scope_id, order=lambda w: w.id)
+IN_RUN: Ordered[WorkLimit] = Ordered(group=lambda w: w.scope_id, order=lambda w: w.id)
 
 LIMITS = Table(
     "work_limits",
@@ -188,11 +188,11 @@ LIMITS = Table(
     key=lambda w: w.id,
     space=lambda w: w.space,
     weight=lambda w: 384 + len(w.name),
-    indexes=(BY_NAME, IN_SPACE, IN_SCOPE),
+    indexes=(BY_NAME, IN_SPACE, IN_RUN),
 )
 
-TAKEN: Tally[Slot] = Tally(group=lambda s: s.limit_id)
-SLOTS_IN_SCOPE: Ordered[Slot] = Ordered(group=lambda s: s.scope_id, order=lambda s: s.task_id)
+TAKEN: Sum[Slot] = Sum(group=lambda s: s.limit_id)
+SLOTS_IN_RUN: Ordered[Slot] = Ordered(group=lambda s: s.scope_id, order=lambda s: s.task_id)
 
 SLOTS = Table(
     "work_slots",
@@ -200,9 +200,9 @@ SLOTS = Table(
     key=lambda s: s.task_id,
     space=lambda s: s.space,
     topic=lambda s: s.limit_id,
-    indexes=(TAKEN, SLOTS_IN_SCOPE),
+    indexes=(TAKEN, SLOTS_IN_RUN),
 )
 
-_delete_limits = cleanup_hooks.deleting(LIMITS, IN_SCOPE)
-cleanup_hooks.of_scope("work-limits", end=_delete_limits, remove=_delete_limits)
-cleanup_hooks.of_scope("work-slots", remove=cleanup_hooks.deleting(SLOTS, SLOTS_IN_SCOPE))
+_delete_limits = cleanup_hooks.delete_step(LIMITS, IN_RUN)
+cleanup_hooks.register_run("work-limits", end=_delete_limits, remove=_delete_limits)
+cleanup_hooks.register_run("work-slots", remove=cleanup_hooks.delete_step(SLOTS, SLOTS_IN_RUN))

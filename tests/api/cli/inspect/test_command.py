@@ -14,40 +14,40 @@ from chaos.harness.builds import tree_environ
 from runstate_api.cli import main
 from runstate_api.cli.core.errors import EXIT_FAILED, EXIT_USAGE
 from runstate_cluster.storage import snapshot_copy
-from runstate_cluster.storage.snapshot import Image
-from runstate_cluster.storage.snapshot_directory import DiskImages
-from runstate_cluster.wal.records import ENTRY_COMMAND, JournalIdentity, JournalState
-from runstate_cluster.wal.store import JournalStore
+from runstate_cluster.storage.snapshot import Snapshot
+from runstate_cluster.storage.snapshot_directory import SnapshotDirectory
+from runstate_cluster.wal.records import ENTRY_COMMAND, WalIdentity, WalState
+from runstate_cluster.wal.store import WalStore
 from runstate_statemachine.machine import Machine
 from runstate_statemachine.schema.log_entry import SYSTEM, encode_entry, encode_operation
-from runstate_statemachine.store.snapshot import Frozen
+from runstate_statemachine.store.snapshot import FrozenState
 
-OWNER = JournalIdentity("cls_test", "n1", 7)
+OWNER = WalIdentity("cls_test", "n1", 7)
 
 
 def append(wal, index, name="claims.acquire", term=1, first_index=1, arguments=b"{}"):
     entry = encode_entry(0, 0, bytes(16), [encode_operation(name, "", SYSTEM, 0, None, arguments)], [("n1", 1, index)])
-    state = JournalState(term, None, min(index, 7), first_index, index, term)
+    state = WalState(term, None, min(index, 7), first_index, index, term)
     wal.commit(state, [(ENTRY_COMMAND + entry, index, term)], identity=None if wal.identity else OWNER)
 
 
 @pytest.fixture
 def wal(tmp_path):
     """An open, locked WAL with one sector per entry: 1 to 7 in the first segment, 8 to 10 in the second."""
-    with closing(JournalStore(str(tmp_path / "journal"), create=True, segment_bytes=4096)) as store:
+    with closing(WalStore(str(tmp_path / "journal"), create=True, segment_bytes=4096)) as store:
         for index in range(1, 11):
             append(store, index, "claims.acquire" if index % 2 else "vaults.open")
         yield store
 
 
 def put(image, table, id_):
-    image.write(Frozen(Machine().values, {(table, "secret-key"): {"id": id_}}), image.index + 1, 1)
+    image.write(FrozenState(Machine().values, {(table, "secret-key"): {"id": id_}}), image.index + 1, 1)
 
 
 @pytest.fixture
 def image(tmp_path):
-    folder = DiskImages(tmp_path / "image")
-    with closing(Image("image-1", folder.open("image-1"), OWNER)) as opened:
+    folder = SnapshotDirectory(tmp_path / "image")
+    with closing(Snapshot("image-1", folder.open("image-1"), OWNER)) as opened:
         folder.switch("image-1")
         put(opened, "vaults", "vlt_1")
         put(opened, "claims", "clm_1")
@@ -119,7 +119,7 @@ def test_wal_damage_is_reported_after_the_readable_entries(wal, inspect, tmp_pat
 
 
 def test_an_entry_of_an_unknown_format_fails_after_the_others(wal, inspect):
-    wal.commit(JournalState(1, None, 7, 1, 12, 1), [(ENTRY_COMMAND + b"later", 11, 1), (b"\x01", 12, 1)])
+    wal.commit(WalState(1, None, 7, 1, 12, 1), [(ENTRY_COMMAND + b"later", 11, 1), (b"\x01", 12, 1)])
     lines, err = inspect("wal", "--from", "10", status=EXIT_FAILED)
     assert [line["type"] for line in lines] == ["normal", "unknown", "no-op"]
     assert "entry 11" in err

@@ -8,7 +8,7 @@ import pytest
 from chaos.harness.builds import tree_environ
 from chaos.harness.cli import run
 from runstate_api.http.tls import HttpsCertificate
-from runstate_cluster.tls.contexts import CertificateError, peer_contexts, prove
+from runstate_cluster.tls.contexts import CertificateError, peer_contexts, verify_own_certificate
 
 pytestmark = pytest.mark.slow
 
@@ -27,7 +27,7 @@ def test_one_call_makes_all_that_three_nodes_need(tmp_path: Path) -> None:
     ]
     server, _ = peer_contexts(folder / "ca.pem", folder / "n2.pem", folder / "n2.key")
     _, client = peer_contexts(folder / "ca.pem", folder / "n3.pem", folder / "n3.key")
-    assert prove(server, client).names == {"n2"}
+    assert verify_own_certificate(server, client).names == {"n2"}
 
 
 def test_a_second_call_signs_another_node_and_overwrites_nothing(tmp_path: Path) -> None:
@@ -76,7 +76,7 @@ def test_certificates_that_clients_see(tmp_path: Path) -> None:
     HttpsCertificate(folder / "n2-https.pem", folder / "n2-https.key", "::1")
     # Whatever a machine is called: what clients see makes nobody a member.
     with pytest.raises(CertificateError):
-        prove(*peer_contexts(folder / "ca.pem", folder / "n1-https.pem", folder / "n1-https.key"))
+        verify_own_certificate(*peer_contexts(folder / "ca.pem", folder / "n1-https.pem", folder / "n1-https.key"))
 
 
 @pytest.mark.parametrize(

@@ -29,7 +29,7 @@ def arrive(driver: Driver, barrier: str, *keys: str) -> list[Result]:
 
 def asked(driver: Driver, barrier: str, **more: Any) -> BarrierView:
     """What a node gets to see of a query, and from which it tells whether to wait."""
-    answer = driver.first.answer("barriers.get", GetBarrier(barrier_id=barrier, **more), driver.space, driver.actor)
+    answer = driver.first.query("barriers.get", GetBarrier(barrier_id=barrier, **more), driver.space, driver.actor)
     assert isinstance(answer, BarrierView)
     return answer
 

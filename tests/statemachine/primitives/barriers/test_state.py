@@ -6,7 +6,7 @@ import pytest
 
 from runstate_statemachine.core.context import Context
 from runstate_statemachine.primitives.barriers import state as barriers
-from runstate_statemachine.primitives.barriers.state import ARRIVALS, BARRIERS, CLEARINGS, STEP_RECORDS, Barrier
+from runstate_statemachine.primitives.barriers.state import ARRIVALS, BARRIERS, CLEANUP_JOBS, STEP_RECORDS, Barrier
 from runstate_statemachine.schema.log_entry import SYSTEM
 from tests.statemachine.support.driver import Driver, Result
 
@@ -76,7 +76,7 @@ def test_the_arrivals_of_a_past_epoch_go_in_bounded_steps(many: Driver) -> None:
     meeting.reset()
     assert meeting.look()["arrived"] == 0, "they count no more from the entry of the reset on"
     sizes = [meeting.arrivals()]
-    while len(many.first.store.rows(CLEARINGS)):
+    while len(many.first.store.rows(CLEANUP_JOBS)):
         many.apply(advance_ms=1)
         sizes.append(meeting.arrivals())
     assert sizes == [2 * STEP_RECORDS + 10, STEP_RECORDS + 10, 10, 0]
@@ -113,7 +113,7 @@ def test_resets_as_fast_as_can_be_leave_a_bounded_rest(many: Driver) -> None:
         many.apply(advance_ms=1)
         assert meeting.arrivals() <= 500
     many.apply(advance_ms=1)
-    assert (meeting.arrivals(), len(many.first.store.rows(CLEARINGS))) == (0, 0)
+    assert (meeting.arrivals(), len(many.first.store.rows(CLEANUP_JOBS))) == (0, 0)
     assert meeting.look()["epoch"] == 20 * 250 + 1
 
 
@@ -150,7 +150,7 @@ def test_an_ended_run_cancels_and_forgets_in_bounded_steps(many: Driver) -> None
         before = meeting.arrivals() + len(stored)
         many.apply(advance_ms=1)
         assert before - STEP_RECORDS <= meeting.arrivals() + len(stored) <= before
-    assert not len(many.first.store.rows(CLEARINGS))
+    assert not len(many.first.store.rows(CLEANUP_JOBS))
 
 
 def test_a_run_that_is_forgotten_takes_what_is_left_of_past_epochs(many: Driver) -> None:
@@ -159,11 +159,11 @@ def test_a_run_that_is_forgotten_takes_what_is_left_of_past_epochs(many: Driver)
     many.do("scopes.cancel", scope_id=meeting.run)
     many.settle_due()
     # As if the clearing of a reset had not come far: it is found gone with its barrier, and not looked for any more.
-    many.write(CLEARINGS, barriers.Clearing(meeting.id, many.space, many.lease_ms + 30 * DAY_MS))
+    many.write(CLEANUP_JOBS, barriers.CleanupJob(meeting.id, many.space, many.lease_ms + 30 * DAY_MS))
     many.advance(7 * DAY_MS)
     for _ in range(10):
         many.apply(advance_ms=1)
-    assert (meeting.arrivals(), len(many.first.store.rows(CLEARINGS))) == (0, 0)
+    assert (meeting.arrivals(), len(many.first.store.rows(CLEANUP_JOBS))) == (0, 0)
 
 
 def test_a_deleted_space_keeps_nothing_of_its_barriers(many: Driver) -> None:
@@ -173,7 +173,7 @@ def test_a_deleted_space_keeps_nothing_of_its_barriers(many: Driver) -> None:
     many.do("spaces.delete", space_id=many.space)
     for _ in range(20):
         many.apply(advance_ms=1)
-    rows = [many.first.store.rows(table) for table in (BARRIERS, ARRIVALS, CLEARINGS)]
+    rows = [many.first.store.rows(table) for table in (BARRIERS, ARRIVALS, CLEANUP_JOBS)]
     assert [len(one) for one in rows] == [0, 0, 0]
     assert many.space not in many.first.store.usage
 

@@ -12,10 +12,10 @@ from runstate_statemachine.core.context import Context
 from runstate_statemachine.machine import Machine
 from runstate_statemachine.primitives.budgets import amounts, reservations
 from runstate_statemachine.primitives.budgets import state as budgets
-from runstate_statemachine.primitives.budgets.reservations import ANSWERS, ENDED, RESERVATIONS, RESERVED
+from runstate_statemachine.primitives.budgets.reservations import ENDED, RESERVATIONS, RESERVED, RESPONSES
 from runstate_statemachine.primitives.budgets.state import BUDGETS, Terms
-from runstate_statemachine.runs.state import KEPT_MS
-from runstate_statemachine.schema.errors import Refused
+from runstate_statemachine.runs.state import RETENTION_MS
+from runstate_statemachine.schema.errors import ApiError
 from runstate_statemachine.schema.log_entry import SYSTEM
 from runstate_statemachine.schema.types import MINOR_MAX, time_text
 from runstate_statemachine.store.tables import Store
@@ -68,7 +68,7 @@ def test_dimes_add_up_to_the_cent() -> None:
         loaded.load(machine.store.dump())
         (budget,) = loaded.rows(BUDGETS).all()
         held = sum(one.left_minor for one in loaded.rows(RESERVATIONS).all())
-        assert amounts.join(held) == loaded.rows(RESERVATIONS).tally(RESERVED, budget.id)
+        assert amounts.join(held) == loaded.rows(RESERVATIONS).total(RESERVED, budget.id)
         seen.append((budget.spent_minor, held))
 
     dimes.run(20_000, look)
@@ -257,7 +257,7 @@ def test_a_settlement_may_be_hurried(driver: Driver, money: Money) -> None:
         context = Context(replica.store, driver.space, SYSTEM, 5, 0, driver.wall_ms, position=0, entropy=bytes(16))
         for held in (plain, early):
             reservations.settle_within(context, replica.store.rows(RESERVATIONS)[held], 3_600_000)
-        replica.store.settle()
+        replica.store.commit()
     driver.apply(advance_ms=10_000)
     assert money.sums() == (0, 10, 90)
     driver.apply(advance_ms=3_590_000)
@@ -277,7 +277,7 @@ def test_ended_ones_over_the_bound_of_the_space_go_oldest_first(
         money.settle(one, 1)
     rows = driver.first.store.rows(RESERVATIONS)
     assert [one.id for one in rows.ordered(ENDED, driver.space)] == held[2:]
-    assert len(driver.first.store.rows(ANSWERS)) == 3
+    assert len(driver.first.store.rows(RESPONSES)) == 3
     assert money.sums() == (5, 0, 95)
     assert money.settle(held[0], 1).code == "NOT_FOUND"
 
@@ -289,7 +289,7 @@ def test_one_of_many_parts_is_evicted_in_steps(driver: Driver, money: Money, mon
         money.settle(long, 1, f"part {part}")
     for _ in range(3):
         money.settle(money.held(1), 1)
-    rows, answers = driver.first.store.rows(RESERVATIONS), driver.first.store.rows(ANSWERS)
+    rows, answers = driver.first.store.rows(RESERVATIONS), driver.first.store.rows(RESPONSES)
     assert long not in rows
     assert not [one for one in answers.all() if one.reservation_id == long]
 
@@ -299,14 +299,14 @@ def test_one_of_many_parts_is_forgotten_in_steps(driver: Driver, money: Money, m
     long = money.held(10)
     for part in range(10):
         money.settle(long, 1, f"part {part}")
-    driver.wall_ms += reservations.ENDED_KEPT_MS
+    driver.wall_ms += reservations.ENDED_RETENTION_MS
     driver.apply()
-    assert len(driver.first.store.rows(ANSWERS)) == 6
+    assert len(driver.first.store.rows(RESPONSES)) == 6
     driver.wall_ms += 1
     driver.apply()
     driver.wall_ms += 1
     driver.apply()
-    assert (len(driver.first.store.rows(ANSWERS)), len(driver.first.store.rows(RESERVATIONS))) == (0, 0)
+    assert (len(driver.first.store.rows(RESPONSES)), len(driver.first.store.rows(RESERVATIONS))) == (0, 0)
     assert money.sums() == (10, 0, 90)
 
 
@@ -326,10 +326,10 @@ def test_a_forgotten_run_frees_what_it_holds_in_steps(driver: Driver, money: Mon
     held = [money.held(10) for _ in range(3)]
     money.settle(held[0], 10)
     context = context_of(driver)
-    assert [reservations._release_in_scope(context, money.run, 1) for _ in range(3)] == [1, 1, 0]
+    assert [reservations._release_in_run(context, money.run, 1) for _ in range(3)] == [1, 1, 0]
     driver.first.store.undo(0, 0)
     driver.do("scopes.complete", scope_id=money.run)
-    driver.advance(KEPT_MS)
+    driver.advance(RETENTION_MS)
     driver.settle_due()
     assert money.sums() == (10, 0, 90)
     view = {one["id"]: one["state"] for one in money.view()["reservations"]}
@@ -347,7 +347,7 @@ def test_a_space_goes_with_all_its_money(driver: Driver) -> None:
     driver.do("spaces.delete", space_id=gone)
     driver.settle_due()
     store = driver.first.store
-    assert [len(store.rows(table)) for table in (BUDGETS, RESERVATIONS, ANSWERS)] == [0, 0, 0]
+    assert [len(store.rows(table)) for table in (BUDGETS, RESERVATIONS, RESPONSES)] == [0, 0, 0]
     assert gone not in store.usage
 
 
@@ -355,11 +355,11 @@ def test_an_answer_is_kept_once(driver: Driver, money: Money) -> None:
     held = money.held(10)
     money.settle(held, 4)
     context = context_of(driver)
-    answered = reservations.recall(context, held, "settle", "k")
+    answered = reservations.find_response(context, held, "settle", "k")
     assert answered is not None
     with pytest.raises(AssertionError):
-        reservations.keep(context, answered)
-    assert reservations.recall(context, held, "void", "k") is None
+        reservations.store_response(context, answered)
+    assert reservations.find_response(context, held, "void", "k") is None
 
 
 # ---------------------------------------------------------------------- who waits
@@ -383,7 +383,7 @@ def test_shortage_says_what_there_is(driver: Driver, money: Money) -> None:
     budget = driver.first.store.rows(BUDGETS)[money.budget]
     assert reservations.shortage(view, budget, budget.limit) is None
     refused = reservations.shortage(view, budget, budget.limit + 1)
-    assert isinstance(refused, Refused)
+    assert isinstance(refused, ApiError)
     assert (refused.error.code, refused.details) == (
         "INSUFFICIENT_BUDGET",
         {"availableMinor": "100", "available": "1.00"},

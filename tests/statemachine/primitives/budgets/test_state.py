@@ -311,7 +311,7 @@ def test_a_released_one_is_shown_for_a_day_to_the_millisecond(driver: Driver) ->
     money.held(1, settle_by=time_text(driver.wall_ms + 5))
     driver.advance(5)
     money.held(1)  # makes the release
-    driver.apply(advance_ms=reservations.RELEASED_KEPT_MS - 1)
+    driver.apply(advance_ms=reservations.RELEASED_RETENTION_MS - 1)
     assert [one["state"] for one in money.view()["reservations"]] == ["ACTIVE", "RELEASED"]
     driver.apply(advance_ms=1)
     assert [one["state"] for one in money.view()["reservations"]] == ["ACTIVE"]

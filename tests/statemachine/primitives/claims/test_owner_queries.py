@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from runstate_statemachine.leasing.leases import OBSERVATION_TOLD_BYTES_MAX
+from runstate_statemachine.leasing.leases import OBSERVATION_EVENT_BYTES_MAX
 from runstate_statemachine.primitives.claims.handlers import ListClaims
 from tests.statemachine.support.driver import Driver, Result
 
@@ -139,20 +139,20 @@ def test_numbers_of_an_observation_keep_their_spelling(driver: Driver, run: str)
     raw = b'{"key":"%b","token":"%b","observation":{"n":1.50,"big":123456789012345678901234567890}}'
     driver.do("claims.release", raw=raw % (KEY.encode(), token.encode()))
     kept = (
-        driver.first.answer("claims.list", ListClaims(scope_id=run, key=KEY), driver.space, driver.actor)
+        driver.first.query("claims.list", ListClaims(scope_id=run, key=KEY), driver.space, driver.actor)
         .claims[0]
         .observation
     )
     assert bytes(kept) == b'{"n":1.50,"big":123456789012345678901234567890}'
 
 
-@pytest.mark.parametrize("length", [OBSERVATION_TOLD_BYTES_MAX - 2, OBSERVATION_TOLD_BYTES_MAX - 1])
+@pytest.mark.parametrize("length", [OBSERVATION_EVENT_BYTES_MAX - 2, OBSERVATION_EVENT_BYTES_MAX - 1])
 def test_a_long_observation_is_kept_and_its_size_told(driver: Driver, run: str, length: int) -> None:
     text = "x" * length
     driver.do("claims.release", key=KEY, token=acquire(driver, run)["token"], observation=text)
     assert row(driver, run)["observation"] == text
     (payload,) = told(driver, "claim.released")
-    if length + 2 <= OBSERVATION_TOLD_BYTES_MAX:
+    if length + 2 <= OBSERVATION_EVENT_BYTES_MAX:
         assert payload["observation"] == text
     else:
         assert payload["observationBytes"] == length + 2

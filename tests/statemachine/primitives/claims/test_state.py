@@ -13,8 +13,8 @@ from runstate_statemachine.core.context import Context
 from runstate_statemachine.leasing import wait_queue
 from runstate_statemachine.leasing.wait_queue import WAITERS
 from runstate_statemachine.primitives.claims import state as claims
-from runstate_statemachine.primitives.claims.state import CLAIMS, FORGOTTEN_MS, TAKE_MS
-from runstate_statemachine.runs.state import SCOPES
+from runstate_statemachine.primitives.claims.state import CLAIMS, RETENTION_MS, TAKE_TIMEOUT_MS
+from runstate_statemachine.runs.state import RUNS
 from tests.statemachine.support.driver import Driver, Result
 
 KEY = "company:acme/ü %"
@@ -94,8 +94,8 @@ def test_a_key_that_nobody_fetches_goes_down_the_line(driver: Driver, run: str) 
     first = acquire(driver, run, "ann", lease_seconds=30)
     waits = [acquire(driver, run, holder, wait_ms=30_000) for holder in ("bob", "cem", "dan")]
     driver.do("claims.release", key=KEY, token=first["token"])
-    driver.apply(advance_ms=TAKE_MS)
-    driver.apply(advance_ms=TAKE_MS)
+    driver.apply(advance_ms=TAKE_TIMEOUT_MS)
+    driver.apply(advance_ms=TAKE_TIMEOUT_MS)
     assert driver.resume(waits[0]).code == "CLAIM_HELD"
     assert driver.resume(waits[2])["generation"] == 4
     owners = [event["holder"] for event in events(driver) if event["type"] == "claim.acquired"]
@@ -121,11 +121,11 @@ def test_a_key_that_nobody_owns_is_forgotten_and_its_generation_is_not(driver: D
         token = acquire(driver, run, holder)["token"]
         driver.do("claims.release", key=KEY, token=token)
     assert acquire(driver, run, "dan", key="other")["generation"] == 1
-    driver.apply(advance_ms=FORGOTTEN_MS - 1)
+    driver.apply(advance_ms=RETENTION_MS - 1)
     assert (run, KEY) in driver.first.store.rows(CLAIMS)
     driver.apply(advance_ms=1)
     assert (run, KEY) not in driver.first.store.rows(CLAIMS)
-    assert driver.first.store.rows(SCOPES)[run].generation_floor == 3
+    assert driver.first.store.rows(RUNS)[run].generation_floor == 3
     assert driver.do("claims.release", key=KEY, token=token).code == "STALE_CLAIM"
     assert acquire(driver, run, "eve")["generation"] == 4
     assert acquire(driver, run, "eve", key="never seen")["generation"] == 4
@@ -136,9 +136,9 @@ def test_the_floor_only_rises(driver: Driver, run: str) -> None:
         for _ in range(owners):
             driver.do("claims.release", key=key, token=acquire(driver, run, "ann", key=key)["token"])
         driver.advance(1)
-    driver.apply(advance_ms=FORGOTTEN_MS + 1)
+    driver.apply(advance_ms=RETENTION_MS + 1)
     assert len(driver.first.store.rows(CLAIMS)) == 0
-    assert driver.first.store.rows(SCOPES)[run].generation_floor == 5
+    assert driver.first.store.rows(RUNS)[run].generation_floor == 5
 
 
 def test_what_a_run_held_goes_with_it(driver: Driver, run: str) -> None:
@@ -150,7 +150,7 @@ def test_what_a_run_held_goes_with_it(driver: Driver, run: str) -> None:
     context = Context(
         store, driver.space, driver.actor, 99, driver.lease_ms, driver.wall_ms, position=0, entropy=bytes(16)
     )
-    assert [cleanup_hooks.remove_of_scope(context, run, 2) for _ in range(4)] == [2, 2, 1, 0]
+    assert [cleanup_hooks.purge_run(context, run, 2) for _ in range(4)] == [2, 2, 1, 0]
     assert len(store.rows(CLAIMS)) == 0
     store.undo(0, 0)
 
@@ -248,8 +248,8 @@ def test_an_owner_whose_time_ran_out_fetches_nothing_before_the_sweep(
 
 
 def test_lines_are_of_one_key(driver: Driver) -> None:
-    assert claims.line_of("scp_1", "a/b").partition("/")[0] == "scp_1"
-    assert claims.line_of("scp_1", "a/b") != claims.line_of("scp_1", "a")
+    assert claims.wait_queue_id("scp_1", "a/b").partition("/")[0] == "scp_1"
+    assert claims.wait_queue_id("scp_1", "a/b") != claims.wait_queue_id("scp_1", "a")
 
 
 def test_a_claim_of_another_space_is_not_found_by_its_token(driver: Driver, run: str) -> None:

@@ -13,7 +13,7 @@ from runstate_statemachine.machine import SWEPT_MAX
 from runstate_statemachine.primitives.groups import notifications
 from runstate_statemachine.primitives.groups import state as groups
 from runstate_statemachine.primitives.groups.members import MEMBERS, Counts
-from runstate_statemachine.primitives.groups.notifications import TELLINGS
+from runstate_statemachine.primitives.groups.notifications import NOTIFICATIONS
 from runstate_statemachine.primitives.groups.state import (
     CANCELS_AS,
     FAILED,
@@ -27,7 +27,7 @@ from runstate_statemachine.primitives.groups.state import (
 )
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import SUCCEEDED, UNSETTLED
-from runstate_statemachine.runs.state import SCOPES
+from runstate_statemachine.runs.state import RUNS
 from runstate_statemachine.schema.log_entry import SYSTEM
 from runstate_statemachine.schema.types import time_text
 from tests.statemachine.runs.test_space_deletion import remains
@@ -109,16 +109,16 @@ def changes(driver: Driver) -> int:
     """How many records, events apart, the next empty entry changes."""
     store = driver.first.store
     counted = 0
-    settle = store.settle
+    settle = store.commit
 
     def counting() -> Any:
         nonlocal counted
         counted = sum(rows.table is not EVENTS for rows, *_ in store.changes)
         return settle()
 
-    store.settle = counting  # type: ignore[method-assign]
+    store.commit = counting  # type: ignore[method-assign]
     driver.apply(advance_ms=1)
-    store.settle = settle  # type: ignore[method-assign]
+    store.commit = settle  # type: ignore[method-assign]
     return counted
 
 
@@ -271,9 +271,9 @@ def test_a_gate_that_its_deadline_ended_before_the_group_was_swept_is_no_defect(
     """Such as after a defect, which puts the group's own due item aside until the sweep is over."""
     driver = work.driver
     made = work.group(ms=1_000)
-    gate = driver.first.store.rows(SCOPES)[made["scopeId"]]
+    gate = driver.first.store.rows(RUNS)[made["scopeId"]]
     ended = {"state": "COMPLETED", "cancels_as": CANCELS_AS, "ended_at_ms": gate.deadline_ms}
-    driver.write(SCOPES, msgspec.structs.replace(gate, **ended))
+    driver.write(RUNS, msgspec.structs.replace(gate, **ended))
     assert work.told(made) == (FINALIZED, FAILED, "deadline")
     driver.apply(advance_ms=1_000)
     assert work.stored(made) == FINALIZED
@@ -352,12 +352,12 @@ def test_the_end_of_a_task_decides_its_groups_at_once_unless_an_entry_changes_to
     decided = [many.stored(group) for group in made].count(FINALIZED)
     if changes_max == 30:
         assert 0 < decided < GROUPS_MAX
-        assert len(driver.first.store.rows(TELLINGS)) == 1
+        assert len(driver.first.store.rows(NOTIFICATIONS)) == 1
     else:
         assert decided == GROUPS_MAX
     assert changes(driver) <= ENTRY_CHANGES_MAX
     assert {many.told(group) for group in made} == {(FINALIZED, SUCCEEDED, "all_terminal")}
-    assert not len(driver.first.store.rows(TELLINGS))
+    assert not len(driver.first.store.rows(NOTIFICATIONS))
     assert driver.do("groups.join", group_id=many.group()["groupId"], task_id=task_id).status == 200, "it has ended"
 
 
@@ -443,7 +443,7 @@ def test_a_forgotten_group_takes_its_members_with_it_in_bounded_steps(many: Work
         driver.apply(advance_ms=1)
         assert len(members) + len(driver.first.store.rows(MESSAGES)) < before
     assert many.look(made).code == "NOT_FOUND"
-    assert made["scopeId"] not in driver.first.store.rows(SCOPES)
+    assert made["scopeId"] not in driver.first.store.rows(RUNS)
 
 
 def test_nothing_is_left_of_groups_when_their_run_is_forgotten(work: Work) -> None:
@@ -456,7 +456,7 @@ def test_nothing_is_left_of_groups_when_their_run_is_forgotten(work: Work) -> No
     work.driver.settle_due()
     store = work.driver.first.store
     assert (len(store.rows(GROUPS)), len(store.rows(MEMBERS))) == (0, 0)
-    assert (len(store.rows(TELLINGS)), len(store.rows(MESSAGES))) == (0, 0)
+    assert (len(store.rows(NOTIFICATIONS)), len(store.rows(MESSAGES))) == (0, 0)
 
 
 def test_nothing_is_left_of_groups_when_their_space_is_deleted(driver: Driver) -> None:

@@ -77,7 +77,7 @@ def test_numbers_of_a_result_keep_their_spelling(driver: Driver, run: str) -> No
     result = b'{"n":1.50,"e":1E2,"big":123456789012345678901234567890}'
     raw = b'{"scopeId":"%b","key":"%b","token":"%b","result":%b}' % (run.encode(), KEY.encode(), token.encode(), result)
     assert driver.do("once.complete", raw=raw).status == 200
-    view = driver.first.answer("once.get", GetOnce(scope_id=run, key=KEY), driver.space, driver.actor)
+    view = driver.first.query("once.get", GetOnce(scope_id=run, key=KEY), driver.space, driver.actor)
     assert bytes(view.result) == result
     assert result in msgspec.json.encode(view)
 

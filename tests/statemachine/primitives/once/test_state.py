@@ -12,7 +12,7 @@ from runstate_statemachine.core import cleanup_hooks
 from runstate_statemachine.core.context import Context
 from runstate_statemachine.primitives.once import state as once_state
 from runstate_statemachine.primitives.once.state import ONCE
-from runstate_statemachine.runs.state import SCOPES
+from runstate_statemachine.runs.state import RUNS
 from runstate_statemachine.schema.types import PAYLOAD_BYTES_MAX, time_text
 from tests.statemachine.support.driver import Driver, Result
 
@@ -78,7 +78,7 @@ def test_as_many_lapses_in_a_row_as_the_space_allows_are_the_end(driver: Driver,
         assert driver.ask("once.get", key=KEY, scope_id=run)["state"] == "OPEN"
         lapse(driver, run, f"w{number}")
     view = driver.ask("once.get", key=KEY, scope_id=run)
-    assert view.body == {"state": "FAILED", "attempts": 0, "lastError": once_state.lapses_reason(MAX_LAPSES)}
+    assert view.body == {"state": "FAILED", "attempts": 0, "lastError": once_state.expiry_error_text(MAX_LAPSES)}
     assert str(MAX_LAPSES) in view["lastError"]
     assert acquire(driver, run).body == view.body
     exhausted = [event for event in events(driver) if event["type"] == "once.exhausted"]
@@ -166,7 +166,7 @@ def test_a_key_ends_once_by_the_one_function(driver: Driver, run: str) -> None:
     store = driver.first.store
     context = Context(store, driver.space, driver.actor, 99, 0, driver.wall_ms, position=0, entropy=bytes(16))
     once = store.rows(ONCE)[(run, KEY)]
-    for end in (once_state.complete, once_state.fail, once_state.lapse):
+    for end in (once_state.complete, once_state.fail, once_state.expire):
         with pytest.raises(AssertionError):
             end(context, once, *{once_state.complete: (b"1",), once_state.fail: ("x", 1)}.get(end, ()))
     with pytest.raises(AssertionError):
@@ -216,7 +216,7 @@ def test_a_result_of_an_endless_run_is_forgotten_a_while_after_its_last_use(driv
     driver.wall_ms += 1
     driver.apply()
     assert (run, KEY) not in driver.first.store.rows(ONCE)
-    assert driver.first.store.rows(SCOPES)[run].generation_floor == 1
+    assert driver.first.store.rows(RUNS)[run].generation_floor == 1
     assert acquire(driver, run)["generation"] == 2
 
 
@@ -296,5 +296,5 @@ def test_what_a_run_held_goes_with_it_in_steps(driver: Driver, run: str) -> None
         acquire(driver, run, key=f"k{number}")
     store = driver.first.store
     context = Context(store, driver.space, driver.actor, 99, 0, driver.wall_ms, position=0, entropy=bytes(16))
-    assert [cleanup_hooks.remove_of_scope(context, run, 2) for _ in range(4)] == [2, 2, 1, 0]
+    assert [cleanup_hooks.purge_run(context, run, 2) for _ in range(4)] == [2, 2, 1, 0]
     store.undo(0, 0)

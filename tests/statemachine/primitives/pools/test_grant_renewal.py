@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from chaos.harness.events import all_events
-from runstate_statemachine.leasing.leases import OBSERVATION_TOLD_BYTES_MAX
+from runstate_statemachine.leasing.leases import OBSERVATION_EVENT_BYTES_MAX
 from tests.statemachine.support.driver import Driver, Result
 
 
@@ -66,7 +66,7 @@ def test_a_repeated_release_changes_nothing_and_wakes_nobody(driver: Driver, run
 @pytest.mark.parametrize("over", [False, True])
 def test_the_event_tells_the_observation_or_its_size(driver: Driver, run: str, over: bool) -> None:
     grant = acquire(driver, run)
-    text = "x" * (OBSERVATION_TOLD_BYTES_MAX - 2 + over)
+    text = "x" * (OBSERVATION_EVENT_BYTES_MAX - 2 + over)
     call(driver, "release", grant, observation=text)
     (released,) = [event for event in all_events(driver.first.store) if event.type == "grant.released"]
     assert (text in released.payload.decode()) is not over

@@ -276,7 +276,7 @@ class Inside:
 
     def take(self, units: int, now_ms: int = 0) -> Grant | None:
         context = self.context(now_ms)
-        expected = pools.free(context, self.pool) >= units
+        expected = pools.free_units(context, self.pool) >= units
         grant = pools.take(context, self.pool, units, self.run, "ann", "s1", 30)
         assert (grant is not None) == expected, "what is said to be free is given, and nothing else"
         return grant
@@ -295,19 +295,19 @@ def test_another_primitive_holds_units_and_gives_them_back(inside: Inside) -> No
     assert second is None
     assert pools.in_use(inside.context(), inside.pool, 0) == 2
     pools.renew(inside.context(20_000), first, leases.extended(inside.context(20_000), first.lease, 40))
-    assert pools.free(inside.context(59_999), inside.pool) == 1
-    assert pools.free(inside.context(60_000), inside.pool) == 3
-    pools.give_back(inside.context(50_000), first.id)
-    pools.give_back(inside.context(50_000), first.id)  # again does nothing
-    pools.give_back(inside.context(50_000), "grt_unheard")
+    assert pools.free_units(inside.context(59_999), inside.pool) == 1
+    assert pools.free_units(inside.context(60_000), inside.pool) == 3
+    pools.release(inside.context(50_000), first.id)
+    pools.release(inside.context(50_000), first.id)  # again does nothing
+    pools.release(inside.context(50_000), "grt_unheard")
     assert inside.store.rows(GRANTS)[first.id].state == RELEASED
-    assert pools.free(inside.context(50_000), inside.pool) == 3
+    assert pools.free_units(inside.context(50_000), inside.pool) == 3
 
 
 def test_what_ran_out_is_lapsed_when_it_is_given_back(inside: Inside) -> None:
     grant = inside.take(1)
     assert grant is not None
-    pools.give_back(inside.context(30_000), grant.id)
+    pools.release(inside.context(30_000), grant.id)
     assert inside.store.rows(GRANTS)[grant.id].state == LAPSED
 
 
@@ -316,8 +316,8 @@ def test_another_primitive_does_not_overtake_the_line(inside: Inside) -> None:
     assert held is not None
     context = inside.context()
     place = {"scope_id": inside.run, "holder": "bob", "session": "", "wait_ms": 60_000}
-    waiter = wait_queue.join(context, pools.LINES, inside.pool_id, units=2, **place)
-    pools.give_back(inside.context(), held.id)
+    waiter = wait_queue.join(context, pools.WAIT_QUEUE_KIND, inside.pool_id, units=2, **place)
+    pools.release(inside.context(), held.id)
     assert inside.take(2) is None
     assert inside.take(1) is not None  # beside what is set aside for the one whose turn has come
     wait_queue.leave(inside.context(), inside.store.rows(wait_queue.WAITERS)[waiter.id])
@@ -326,8 +326,8 @@ def test_another_primitive_does_not_overtake_the_line(inside: Inside) -> None:
 
 def test_units_set_aside_in_vain_are_taken_over_unswept(inside: Inside) -> None:
     place = {"scope_id": inside.run, "holder": "bob", "session": "", "wait_ms": 60_000}
-    wait_queue.join(inside.context(), pools.LINES, inside.pool_id, units=3, **place)
-    pools.pass_on(inside.context(), inside.pool_id)
+    wait_queue.join(inside.context(), pools.WAIT_QUEUE_KIND, inside.pool_id, units=3, **place)
+    pools.signal_waiters(inside.context(), inside.pool_id)
     assert inside.take(1, SIGNAL_MS - 1) is None
     assert inside.take(3, SIGNAL_MS) is not None
 

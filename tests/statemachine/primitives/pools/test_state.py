@@ -6,7 +6,7 @@ import pytest
 
 from runstate_statemachine.core.events import events_after
 from runstate_statemachine.machine import SWEPT_MAX
-from runstate_statemachine.primitives.pools.state import GRANTS, KEPT_MS, POOLS
+from runstate_statemachine.primitives.pools.state import GRANTS, POOLS, RETENTION_MS
 from tests.statemachine.support.driver import Driver
 
 GRANTED = 20_000
@@ -73,7 +73,7 @@ def test_ended_grants_are_forgotten_and_their_units_are_not_lost() -> None:
     driver.apply([acquire(driver, pool, run, 5)] * 3)
     driver.apply(advance_ms=5_000)
     assert len(driver.first.store.rows(GRANTS)) == 3
-    driver.apply(advance_ms=KEPT_MS - 1)
+    driver.apply(advance_ms=RETENTION_MS - 1)
     assert len(driver.first.store.rows(GRANTS)) == 3
     driver.apply(advance_ms=1)
     assert len(driver.first.store.rows(GRANTS)) == 0

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from runstate_statemachine.core.declarations import QUERIES
-from runstate_statemachine.leasing.waiter_outcomes import KEPT_MS
+from runstate_statemachine.leasing.waiter_outcomes import RETENTION_MS
 from tests.statemachine.support.driver import Driver, Result
 
 
@@ -56,7 +56,7 @@ def test_a_repeat_with_its_key_is_the_same_place(driver: Driver, run: str, pool:
 def test_how_a_place_ended_is_told_for_an_hour(driver: Driver, run: str, pool: str) -> None:
     waiter = wait(driver, pool, run)
     driver.do("permit-waiters.cancel", waiter_id=waiter["waiterId"])
-    driver.apply(advance_ms=KEPT_MS - 1)
+    driver.apply(advance_ms=RETENTION_MS - 1)
     assert seen(driver, waiter)["state"] == "CANCELLED"
     driver.apply(advance_ms=1)
     assert seen(driver, waiter).code == "NOT_FOUND"
@@ -98,5 +98,5 @@ def test_a_poll_waits_while_it_waits(driver: Driver, run: str, pool: str) -> Non
     request = declared.request(waiter_id=waiter["waiterId"], wait_ms=30_000)  # type: ignore[call-arg]
     assert declared.topics is not None
     assert declared.settled is not None
-    assert not declared.settled(declared.answer_from(view, request))
+    assert not declared.settled(declared.handle(view, request))
     assert set(declared.topics(view, request)) == {("waiters", waiter["waiterId"]), ("scopes", run)}

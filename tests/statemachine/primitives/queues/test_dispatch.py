@@ -13,15 +13,15 @@ from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import Offer
 from runstate_statemachine.primitives.queues import dispatch
 from runstate_statemachine.primitives.queues import records as queue_records
-from runstate_statemachine.primitives.queues.dispatch import OFFERED_MAX, PASSED_MAX, SHELVES_MAX
+from runstate_statemachine.primitives.queues.dispatch import BUCKETS_MAX, OFFERED_MAX, SKIPPED_MAX
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
-from runstate_statemachine.primitives.queues.records import READY, SHELVES, Message
-from runstate_statemachine.primitives.queues.resources import NOTHING, Needs
-from runstate_statemachine.primitives.queues.state import MAILBOXES, Mailbox
+from runstate_statemachine.primitives.queues.records import DISPATCH, READY, Message
+from runstate_statemachine.primitives.queues.resources import NO_REQUIREMENTS, ResourceRequirements
+from runstate_statemachine.primitives.queues.state import QUEUES, Queue
 from runstate_statemachine.primitives.tasks import admission
 from runstate_statemachine.primitives.tasks.admission import AdmitTask, TaskAdmitted
-from runstate_statemachine.runs.state import SCOPES
-from runstate_statemachine.store.dispatch_index import ShelfIndex
+from runstate_statemachine.runs.state import RUNS
+from runstate_statemachine.store.dispatch_index import DispatchIndex
 from runstate_statemachine.store.tables import Rows, Table
 from runstate_statemachine.tenancy.organizations import DEFAULT, ORGANIZATIONS
 from tests.statemachine.support.driver import Driver
@@ -40,9 +40,9 @@ class Yard:
         self.pool = str(self.driver.do("permits.create", name="gpu", units=2)["id"])
         lease = {"holder": "ann", "holder_session": "s1", "lease_seconds": 3600}
         self.driver.do("permits.acquire", permit_id=self.pool, scope_id=self.root, units=2, **lease)
-        self.blocked = Needs(pools=((self.pool, 1),))
+        self.blocked = ResourceRequirements(pools=((self.pool, 1),))
         rate = self.driver.do("allowances.create", name="rate", units_limit=9, window_seconds=60)
-        self.free = Needs(quotas=((str(rate["id"]), 1),))
+        self.free = ResourceRequirements(quotas=((str(rate["id"]), 1),))
         self._number = 0
         self._scopes: dict[str, tuple[str, ...]] = {self.root: (self.root,)}
 
@@ -50,22 +50,22 @@ class Yard:
         return str(self.driver.do("scopes.create", **given)["id"])
 
     @property
-    def mailbox(self) -> Mailbox:
-        return self.driver.first.store.rows(MAILBOXES)[self.box]
+    def mailbox(self) -> Queue:
+        return self.driver.first.store.rows(QUEUES)[self.box]
 
     def gate(self, **changes: Any) -> str:
         """A run below the root, written past the log."""
         self._number += 1
-        root, id_ = self.driver.first.store.rows(SCOPES)[self.root], f"scp_{self._number:020x}"
-        self._write(SCOPES, msgspec.structs.replace(root, id=id_, parent_id=root.id, depth=2, **changes))
+        root, id_ = self.driver.first.store.rows(RUNS)[self.root], f"scp_{self._number:020x}"
+        self._write(RUNS, msgspec.structs.replace(root, id=id_, parent_id=root.id, depth=2, **changes))
         self._scopes[id_] = (self.root, id_)
         return id_
 
     def cancel(self, gate: str) -> None:
         """End a run, and leave what is in it to the sweep."""
-        self._write(SCOPES, msgspec.structs.replace(self.driver.first.store.rows(SCOPES)[gate], state="CANCELLED"))
+        self._write(RUNS, msgspec.structs.replace(self.driver.first.store.rows(RUNS)[gate], state="CANCELLED"))
 
-    def put(self, needs: Needs | None = None, run: str = "", **changes: Any) -> Message:
+    def put(self, needs: ResourceRequirements | None = None, run: str = "", **changes: Any) -> Message:
         """A task that is ready, written past the log."""
         self._number += 1
         path = self._scopes[run or self.root]
@@ -103,7 +103,7 @@ class Yard:
 
     def next_up(self, run: str = "", *, descendants: bool = True, admission: bool = True) -> Message | None:
         given = {"descendants": descendants, "admission": admission}
-        return dispatch.next_up(self.view(), self.mailbox, run or self.root, **given)
+        return dispatch.next_message(self.view(), self.mailbox, run or self.root, **given)
 
     def offer(self, *, descendants: bool = True, admission: bool = True) -> Offer:
         given = {"descendants": descendants, "admission": admission}
@@ -116,7 +116,7 @@ class Yard:
         context.organization = context.rows(ORGANIZATIONS)[DEFAULT]
         given = {"scope_id": self.root, "mailbox_id": self.box, "holder": "bob", "holder_session": "s1"}
         answer = admission.admit(context, AdmitTask(include_descendants=True, **given))
-        machine.store.settle()
+        machine.store.commit()
         return answer
 
 
@@ -156,8 +156,8 @@ def looks(yard: Yard, monkeypatch: pytest.MonkeyPatch) -> Iterator[Looks]:
         for name in ("__getitem__", "find", "first", "count", "tally"):
             patch.setattr(Rows, name, one(getattr(Rows, name)))
         patch.setattr(Rows, "ordered", many(Rows.ordered))
-        patch.setattr(ShelfIndex, "shelves", many(ShelfIndex.shelves))
-        patch.setattr(ShelfIndex, "firsts", many(ShelfIndex.firsts))
+        patch.setattr(DispatchIndex, "buckets", many(DispatchIndex.buckets))
+        patch.setattr(DispatchIndex, "heads", many(DispatchIndex.heads))
         for rows in yard.driver.first.store._rows.values():
             patch.setattr(rows, "get", one(rows.get))
         yield seen
@@ -189,7 +189,7 @@ def test_very_many_that_cannot_start_cost_as_much_as_one(spread: str, monkeypatc
         assert costs[0] > 0
 
     # Behind all of them is one that can start, and it is found by as many looks.
-    wanted = [yard.put(NOTHING) for yard in (few, many)]
+    wanted = [yard.put(NO_REQUIREMENTS) for yard in (few, many)]
     costs = [looked_at(yard, monkeypatch, yard.offer) for yard in (few, many)]
     assert costs[0] == costs[1]
     assert [yard.offer().count for yard in (few, many)] == [1, 1]
@@ -214,8 +214,8 @@ def test_needs_of_an_inbox_that_cannot_start_cost_as_much_as_one(monkeypatch: py
 def test_what_an_ended_run_has_is_passed_by_at_once(yard: Yard, monkeypatch: pytest.MonkeyPatch) -> None:
     """A line a run, so that an ended run with very many costs one look."""
     gate = yard.gate()
-    yard.fill(2_000, needs=NOTHING, run=gate, priority=1)
-    behind = yard.put(NOTHING)
+    yard.fill(2_000, needs=NO_REQUIREMENTS, run=gate, priority=1)
+    behind = yard.put(NO_REQUIREMENTS)
     yard.cancel(gate)
     assert yard.next_up() == behind
     assert yard.next_up(admission=False) == behind
@@ -225,8 +225,8 @@ def test_what_an_ended_run_has_is_passed_by_at_once(yard: Yard, monkeypatch: pyt
 
 def test_who_stands_behind_what_is_passed_keeps_its_place(yard: Yard) -> None:
     """The first ones of both shelves have ended, and the next ones stand the other way round."""
-    yard.put(NOTHING, run=yard.gate(state="CANCELLED"), priority=9)
-    after = yard.put(NOTHING, priority=3)
+    yard.put(NO_REQUIREMENTS, run=yard.gate(state="CANCELLED"), priority=9)
+    after = yard.put(NO_REQUIREMENTS, priority=3)
     yard.put(None, run=yard.gate(state="CANCELLED"), priority=8)
     before = yard.put(None, priority=5)
     yard.put(yard.free, run=yard.gate(state="CANCELLED"), priority=7)
@@ -237,29 +237,29 @@ def test_who_stands_behind_what_is_passed_keeps_its_place(yard: Yard) -> None:
 
 
 def test_a_bounded_number_is_passed_in_one_look(yard: Yard, monkeypatch: pytest.MonkeyPatch) -> None:
-    for _ in range(PASSED_MAX):
-        yard.put(NOTHING, run=yard.gate(state="CANCELLED"))
-    behind = yard.put(NOTHING)
+    for _ in range(SKIPPED_MAX):
+        yard.put(NO_REQUIREMENTS, run=yard.gate(state="CANCELLED"))
+    behind = yard.put(NO_REQUIREMENTS)
     assert yard.next_up() == behind
-    last = yard.put(NOTHING, run=yard.gate(state="CANCELLED"), priority=1)
+    last = yard.put(NO_REQUIREMENTS, run=yard.gate(state="CANCELLED"), priority=1)
     assert yard.next_up() is None
     offer = yard.offer()
     assert offer.count == 0
-    touched = {(MESSAGES.name, beside) for beside in queue_records.touches(last)}
+    touched = {(MESSAGES.name, beside) for beside in queue_records.dispatch_topics(last)}
     assert touched.intersection(offer.topics), "the sweep will touch it"
     # The bound is on the whole look, with one more for each shelf.
     for number in range(3, 50):
-        for _ in range(PASSED_MAX // 8):
-            yard.put(Needs(quotas=(("alw_x", number),)), run=yard.gate(state="CANCELLED"))
-    monkeypatch.setattr(dispatch, "short", lambda *_: None)
+        for _ in range(SKIPPED_MAX // 8):
+            yard.put(ResourceRequirements(quotas=(("alw_x", number),)), run=yard.gate(state="CANCELLED"))
+    monkeypatch.setattr(dispatch, "bucket_shortage", lambda *_: None)
     with looks(yard, monkeypatch) as seen:
         assert yard.next_up() is None
-    assert seen.count < 10 * PASSED_MAX
+    assert seen.count < 10 * SKIPPED_MAX
 
 
 def test_what_is_out_of_time_keeps_its_line_back_until_it_is_swept(yard: Yard) -> None:
-    yard.put(NOTHING, deadline_ms=yard.driver.wall_ms)
-    yard.put(NOTHING)
+    yard.put(NO_REQUIREMENTS, deadline_ms=yard.driver.wall_ms)
+    yard.put(NO_REQUIREMENTS)
     assert yard.next_up() is None
     assert yard.offer().count == 0
     yard.driver.apply()
@@ -316,27 +316,27 @@ def test_different_needs_are_bounded_in_a_tree_of_runs(yard: Yard, given: dict[s
         )
 
     below = yard.new_run(parent_id=yard.root)
-    for start in range(0, SHELVES_MAX, 250):
+    for start in range(0, BUCKETS_MAX, 250):
         results = driver.apply([submit(minor, yard.root) for minor in range(start, start + 250)])
         assert {result.status for result in results} == {201}
     refused, same, other = driver.apply(
-        [submit(SHELVES_MAX, below), submit(3, below), submit(SHELVES_MAX, yard.new_run())]
+        [submit(BUCKETS_MAX, below), submit(3, below), submit(BUCKETS_MAX, yard.new_run())]
     )
     assert refused.code == "RESOURCE_EXHAUSTED"
-    assert f"have {SHELVES_MAX} different requirements" in refused.message
+    assert f"have {BUCKETS_MAX} different requirements" in refused.message
     assert (same.status, other.status) == (201, 201)
     # One that ends makes room.
     (task,) = driver.ask("tasks.list", scope_id=yard.root, limit=1)["tasks"]
     driver.do("tasks.cancel", task_id=task["id"])
-    (result,) = driver.apply([submit(SHELVES_MAX, below)])
+    (result,) = driver.apply([submit(BUCKETS_MAX, below)])
     assert result.status == 201
 
 
 def test_the_order_is_by_priority_then_by_who_was_ready_first(yard: Yard) -> None:
-    late, urgent, first = yard.put(), yard.put(yard.blocked, priority=9), yard.put(NOTHING, priority=5)
+    late, urgent, first = yard.put(), yard.put(yard.blocked, priority=9), yard.put(NO_REQUIREMENTS, priority=5)
     assert yard.next_up() == first
     assert yard.next_up(admission=False) == urgent
     yard.cancel_task(first)
     assert yard.next_up() == late
     rows = yard.driver.first.store.rows(MESSAGES)
-    assert rows.shelves(SHELVES).count(queue_records.below(yard.box, yard.root), (None, "")) == 1
+    assert rows.dispatch_index(DISPATCH).count(queue_records.subtree_partition(yard.box, yard.root), (None, "")) == 1

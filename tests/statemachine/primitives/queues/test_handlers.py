@@ -14,12 +14,12 @@ def test_a_look_up_is_no_entry_and_needs_little(driver: Driver) -> None:
     machine = driver.first
     for actor in (driver.key("worker", "work"), driver.key("reader", "read")):
         for given in ({}, {"max_attempts": 3}, {"mode": "INBOX"}):
-            request = queue_handlers.DeclareMailbox(name="jobs", **given)  # type: ignore[arg-type]
+            request = queue_handlers.DeclareQueue(name="jobs", **given)  # type: ignore[arg-type]
             found = machine.look_up("mailboxes.declare", request, driver.space, actor)
             assert found is not None
             assert found.id == made["id"]  # type: ignore[attr-defined]
     for given in ({"backlog_limit": 5}, {"name": "other"}):
-        request = queue_handlers.DeclareMailbox(**{"name": "jobs", **given})  # type: ignore[arg-type]
+        request = queue_handlers.DeclareQueue(**{"name": "jobs", **given})  # type: ignore[arg-type]
         assert machine.look_up("mailboxes.declare", request, driver.space, driver.actor) is None
 
 
@@ -35,7 +35,7 @@ def test_what_changes_nothing_leaves_no_audit_row(driver: Driver) -> None:
 
 
 def test_a_space_has_so_many_mailboxes_and_no_more(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(queues, "MAILBOXES_MAX", 2)
+    monkeypatch.setattr(queues, "QUEUES_MAX", 2)
     for name in ("one", "two"):
         driver.do("mailboxes.create", name=name)
     assert driver.do("mailboxes.create", name="three").code == "RESOURCE_EXHAUSTED"

@@ -8,7 +8,7 @@ import pytest
 
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import Message
-from runstate_statemachine.primitives.queues.resources import Needs
+from runstate_statemachine.primitives.queues.resources import ResourceRequirements
 from runstate_statemachine.schema.types import MINOR_MAX
 from tests.statemachine.support.driver import Driver
 
@@ -32,7 +32,7 @@ class Space:
         given = {"scope_id": self.run, "mailbox_id": self.box, "task_key": key, "requirements": requirements}
         return self.driver.do("tasks.submit", **given)
 
-    def needs(self, requirements: Any, key: str = "k") -> Needs | None:
+    def needs(self, requirements: Any, key: str = "k") -> ResourceRequirements | None:
         assert self.submit(requirements, key).status == 201
         records: Any = self.driver.first.store.rows(MESSAGES).all()
         (found,) = [message for message in records if message.key == key]
@@ -55,7 +55,7 @@ def test_the_order_in_which_things_are_named_means_nothing(space: Space) -> None
     found = space.needs(one)
     assert found == space.needs(other, "other")
     ids = space.ids
-    assert found == Needs(
+    assert found == ResourceRequirements(
         pools=((ids["pool b"], 1), (ids["pool a"], 2)),
         quotas=((ids["quota b"], 3), (ids["quota a"], 1)),
         budgets=((ids["budget b"], 0), (ids["budget a"], 7)),
@@ -63,7 +63,7 @@ def test_the_order_in_which_things_are_named_means_nothing(space: Space) -> None
 
 
 def test_nothing_and_what_the_mailbox_says_are_different_things(space: Space) -> None:
-    assert space.needs({}) == Needs()
+    assert space.needs({}) == ResourceRequirements()
     assert space.needs(None, "other") is None
 
 
@@ -115,4 +115,4 @@ def test_what_can_never_be_there_is_refused_by_name(space: Space, requirements: 
 
 def test_more_money_than_the_budget_has_now_may_be_there_one_day(space: Space) -> None:
     wanted = {"budgets": [{"name": "a", "reserveMinor": "101"}]}
-    assert space.needs(wanted) == Needs(budgets=((space.ids["budget a"], 101),))
+    assert space.needs(wanted) == ResourceRequirements(budgets=((space.ids["budget a"], 101),))

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from runstate_statemachine.primitives.queues import resources as queue_resources
-from runstate_statemachine.primitives.queues.resources import Needs, Shortage
+from runstate_statemachine.primitives.queues.resources import ResourceRequirements, Shortage
 from runstate_statemachine.store.tables import Topic
 from tests.statemachine.support.driver import Driver
 
@@ -31,22 +31,22 @@ class Resources:
     def new_run(self, **given: Any) -> str:
         return str(self.driver.do("scopes.create", **given)["id"])
 
-    def needs(self, units: int = 0, quota: int = 0, minor: int | None = None) -> Needs:
+    def needs(self, units: int = 0, quota: int = 0, minor: int | None = None) -> ResourceRequirements:
         pools = ((self.pool, units),) if units else ()
         quotas = ((self.quota, quota),) if quota else ()
-        return Needs(pools, quotas, () if minor is None else ((self.budget, minor),))
+        return ResourceRequirements(pools, quotas, () if minor is None else ((self.budget, minor),))
 
     def view(self) -> Any:
         return self.driver.first.view(self.driver.space, self.driver.actor)
 
-    def short(self, wanted: Needs, limit: str = "") -> list[Shortage]:
+    def short(self, wanted: ResourceRequirements, limit: str = "") -> list[Shortage]:
         return list(queue_resources.shortages(self.view(), wanted, limit))
 
-    def times(self, wanted: Needs, limit: str = "", most: int = 1_000) -> int:
+    def times(self, wanted: ResourceRequirements, limit: str = "", most: int = 1_000) -> int:
         """How often all of it is there, counted up to `most`."""
         if self.short(wanted, limit):
             return 0
-        return min((most, *queue_resources.times(self.view(), wanted, limit).values()))
+        return min((most, *queue_resources.admission_capacity(self.view(), wanted, limit).values()))
 
     def touched(self) -> set[Topic]:
         return set(self.driver.applied.touched)
@@ -69,8 +69,8 @@ def kinds(found: Iterable[Shortage]) -> list[str]:
 
 
 def test_who_needs_nothing_lacks_nothing(resources: Resources) -> None:
-    assert resources.short(queue_resources.NOTHING) == []
-    assert resources.times(queue_resources.NOTHING, most=7) == 7
+    assert resources.short(queue_resources.NO_REQUIREMENTS) == []
+    assert resources.times(queue_resources.NO_REQUIREMENTS, most=7) == 7
 
 
 def test_everything_that_is_short_is_told(resources: Resources) -> None:
@@ -140,7 +140,7 @@ def test_a_cooldown_is_over_at_the_time_that_is_named(resources: Resources) -> N
 # ---------------------------------------------------------------------- whatever makes it there is told
 
 
-def wakes(resources: Resources, wanted: Needs, limit: str, what: str, **given: Any) -> None:
+def wakes(resources: Resources, wanted: ResourceRequirements, limit: str, what: str, **given: Any) -> None:
     """The call makes something be there that is short, and touches what one waits on who heard of the shortage."""
     shortage = queue_resources.shortage(resources.view(), wanted, limit)
     assert shortage is not None
@@ -244,11 +244,11 @@ def test_a_slot_that_comes_free_and_a_limit_that_is_raised(resources: Resources)
     admitted = driver.do("tasks.admit", scope_id=run, mailbox_id=box, **LEASE)
     settle = {"message_id": admitted["messageId"], "token": admitted["token"]}
     raise_limit = {"work_limit_id": resources.limit, "max_outstanding": 2}
-    wakes(resources, queue_resources.NOTHING, resources.limit, "work-limits.change", **raise_limit)
+    wakes(resources, queue_resources.NO_REQUIREMENTS, resources.limit, "work-limits.change", **raise_limit)
     driver.do("work-limits.change", work_limit_id=resources.limit, max_outstanding=1)
-    wakes(resources, queue_resources.NOTHING, resources.limit, "messages.complete", **settle)
+    wakes(resources, queue_resources.NO_REQUIREMENTS, resources.limit, "messages.complete", **settle)
 
 
 def test_a_work_limit_that_is_gone_with_its_run(resources: Resources) -> None:
-    (shortage,) = resources.short(queue_resources.NOTHING, "wlm_unheard")
+    (shortage,) = resources.short(queue_resources.NO_REQUIREMENTS, "wlm_unheard")
     assert (shortage.kind, shortage.topics, shortage.again_at_ms) == ("work-limit", (), None)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from runstate_statemachine.idempotency.state import ANSWERS
+from runstate_statemachine.idempotency.state import RESPONSES
 from tests.statemachine.support.driver import Driver
 
 
@@ -24,4 +24,4 @@ def test_withdrawing_does_not_fill_a_space_beyond_its_bound(driver: Driver) -> N
     for number in range(60):
         assert driver.do("messages.withdraw", idempotency_key=f"k{number}").status == 200
     assert driver.first.store.usage[space].records == 30
-    assert 0 < len(driver.first.store.rows(ANSWERS)._records) < 30
+    assert 0 < len(driver.first.store.rows(RESPONSES)._records) < 30

@@ -104,11 +104,11 @@ class Walk:
         """What is told by now of all that has ended, or had before."""
         view = self.driver.first.view(self.driver.space, self.driver.actor)
         for message in view.rows(lifecycle.MESSAGES).all():
-            now = queue_records.seen(view, message)
+            now = queue_records.effective_status(view, message)
             if now.state not in UNSETTLED or message.id in self.told:
                 yield message.id, (now.state, now.reason)
         for group in view.rows(groups.GROUPS).all():
-            standing = groups.seen(view, group)
+            standing = groups.effective_status(view, group)
             if standing.state == FINALIZED or group.id in self.told:
                 yield group.id, (standing.outcome, standing.reason)
 

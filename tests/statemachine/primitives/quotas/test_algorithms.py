@@ -17,7 +17,7 @@ from runstate_statemachine.primitives.quotas.algorithms import (
     TOKEN_BUCKET,
     Meter,
     Rate,
-    changed,
+    convert,
     fits_at,
     left,
     take,
@@ -165,12 +165,12 @@ def test_the_largest_numbers_are_kept_and_counted(mode: str) -> None:
 def test_what_was_taken_counts_on_under_other_settings(old: str, new: str) -> None:
     before, after = Rate(old, 10, 60_000), Rate(new, 8, 10_000)
     meter = take(before, Meter(), 6, START_MS + 5_000)
-    meter = changed(before, after, meter, START_MS + 5_000)
+    meter = convert(before, after, meter, START_MS + 5_000)
     assert used(after, meter, START_MS + 5_000) == 6
     assert left(after, meter, START_MS + 5_000) == 2
     assert left(after, meter, START_MS + 15_000) == 8
     lower = Rate(new, 3, 10_000)
-    meter = changed(after, lower, meter, START_MS + 5_000)
+    meter = convert(after, lower, meter, START_MS + 5_000)
     assert left(lower, meter, START_MS + 5_000) == 0
     later_ms = fits_at(lower, meter, 3, START_MS + 5_000)
     assert left(lower, meter, later_ms) == 3
@@ -178,13 +178,13 @@ def test_what_was_taken_counts_on_under_other_settings(old: str, new: str) -> No
 
 @pytest.mark.parametrize("mode", MODES)
 def test_other_settings_of_an_unused_quota_change_nothing(mode: str) -> None:
-    assert changed(Rate(FIXED, 10, 60_000), Rate(mode, 8, 10_000), Meter(), START_MS) == Meter()
+    assert convert(Rate(FIXED, 10, 60_000), Rate(mode, 8, 10_000), Meter(), START_MS) == Meter()
 
 
 def test_a_bucket_of_another_size_is_filled_at_the_old_pace_until_then() -> None:
     before, after = Rate(TOKEN_BUCKET, 10, 10_000), Rate(TOKEN_BUCKET, 20, 10_000)
     meter = take(before, Meter(), 10, START_MS)
-    meter = changed(before, after, meter, START_MS + 4_500)  # 4.5 came back
+    meter = convert(before, after, meter, START_MS + 4_500)  # 4.5 came back
     assert [left(after, meter, START_MS + ms) for ms in (4_500, 4_749, 4_750, 7_249, 7_250)] == [14, 14, 15, 19, 20]
 
 
@@ -197,6 +197,6 @@ def test_windows_begin_where_they_are_counted_from() -> None:
 @pytest.mark.parametrize("old", MODES)
 def test_a_bucket_that_becomes_smaller_than_what_it_lacks_is_empty(old: str) -> None:
     before, after = Rate(old, COUNT_MAX, 60_000), Rate(TOKEN_BUCKET, 2, 60_000)
-    meter = changed(before, after, take(before, Meter(), COUNT_MAX, START_MS), START_MS)
+    meter = convert(before, after, take(before, Meter(), COUNT_MAX, START_MS), START_MS)
     assert [left(after, meter, START_MS + ms) for ms in (0, 29_999, 30_000, 60_000)] == [0, 0, 1, 2]
     assert fits_at(after, meter, 2, START_MS) == START_MS + 60_000

@@ -10,10 +10,10 @@ from runstate_statemachine.core.context import Context
 from runstate_statemachine.core.events import events_after
 from runstate_statemachine.leasing import wait_queue
 from runstate_statemachine.leasing.wait_queue import PASSED_MAX, WAITERS
-from runstate_statemachine.leasing.waiter_outcomes import ENDED
+from runstate_statemachine.leasing.waiter_outcomes import OUTCOMES
 from runstate_statemachine.primitives.quotas import handlers as quota_handlers
 from runstate_statemachine.primitives.quotas import state as quotas
-from runstate_statemachine.primitives.quotas.state import ALLOWANCES, LINES, SERVED_AT_ONCE, Allowance
+from runstate_statemachine.primitives.quotas.state import QUOTAS, SERVE_BATCH_MAX, WAIT_QUEUE_KIND, Quota
 from runstate_statemachine.schema.errors import ALLOWANCE_COOLDOWN, ALLOWANCE_EXHAUSTED
 from runstate_statemachine.schema.types import COUNT_MAX, time_text
 from tests.statemachine.support.driver import WALL_START_MS, Driver, Result
@@ -22,7 +22,7 @@ HOUR_MS = 3_600_000
 MODES = ("FIXED", "SLIDING", "TOKEN_BUCKET")
 
 
-class Quota:
+class QuotaClient:
     """One quota of a driver's space, and a run."""
 
     def __init__(self, driver: Driver, limit: int = 3, window_seconds: int = 60, mode: str = "FIXED") -> None:
@@ -52,8 +52,8 @@ class Quota:
     def look(self) -> Result:
         return self.driver.ask("allowances.get", allowance_id=self.id)
 
-    def record(self) -> Allowance:
-        return self.driver.first.store.rows(ALLOWANCES)[self.id]
+    def record(self) -> Quota:
+        return self.driver.first.store.rows(QUOTAS)[self.id]
 
     def consumed(self) -> list[int]:
         """Times of all consumptions."""
@@ -65,7 +65,7 @@ class Quota:
 
 
 def test_the_entry_that_opens_the_window_serves_the_first_in_line(driver: Driver) -> None:
-    quota = Quota(driver)
+    quota = QuotaClient(driver)
     quota.consume(3)
     waiters = [quota.wait(units) for units in (2, 1, 1)]
     assert driver.first.due_wall_ms == WALL_START_MS + 60_000
@@ -77,7 +77,7 @@ def test_the_entry_that_opens_the_window_serves_the_first_in_line(driver: Driver
 
 
 def test_who_comes_in_the_entry_that_opens_the_window_does_not_overtake(driver: Driver) -> None:
-    quota = Quota(driver, limit=2)
+    quota = QuotaClient(driver, limit=2)
     quota.consume(2)
     first = quota.wait(2)
     driver.advance(60_000)
@@ -87,7 +87,7 @@ def test_who_comes_in_the_entry_that_opens_the_window_does_not_overtake(driver: 
 
 @pytest.mark.parametrize("mode", MODES)
 def test_a_quota_that_nobody_uses_is_seen_to_be_full_again(driver: Driver, mode: str) -> None:
-    quota = Quota(driver, mode=mode)
+    quota = QuotaClient(driver, mode=mode)
     quota.consume(2)
     assert (quota.look()["consumed"], quota.look()["remaining"]) == (2, 1)
     assert driver.first.due_wall_ms is not None
@@ -100,7 +100,7 @@ def test_a_quota_that_nobody_uses_is_seen_to_be_full_again(driver: Driver, mode:
 @pytest.mark.parametrize("mode", MODES)
 def test_waiting_writes_nothing_however_many_wait(driver: Driver, mode: str) -> None:
     driver.checked = driver.first.checked = False
-    quota = Quota(driver, limit=1, window_seconds=600, mode=mode)
+    quota = QuotaClient(driver, limit=1, window_seconds=600, mode=mode)
     quota.consume()
     driver.apply([quota.waiting() for _ in range(1_000)])
     before = driver.first.index
@@ -117,7 +117,7 @@ def test_waiting_writes_nothing_however_many_wait(driver: Driver, mode: str) -> 
 def test_a_window_with_thousands_of_grants_is_served_in_bounded_entries(driver: Driver) -> None:
     driver.checked = driver.first.checked = False
     driver.reload_every = 5
-    quota = Quota(driver, limit=5_000)
+    quota = QuotaClient(driver, limit=5_000)
     quota.consume(5_000)
     for _ in range(4):
         results = driver.apply([quota.waiting() for _ in range(750)])
@@ -128,16 +128,16 @@ def test_a_window_with_thousands_of_grants_is_served_in_bounded_entries(driver: 
         before = len(driver.first.store.rows(WAITERS))
         driver.apply(advance_ms=1)
         entries += 1
-        assert 0 < before - len(driver.first.store.rows(WAITERS)) <= SERVED_AT_ONCE
+        assert 0 < before - len(driver.first.store.rows(WAITERS)) <= SERVE_BATCH_MAX
         assert quota.consume().code == ("ALLOWANCE_EXHAUSTED" if quota.state(last) == "WAITING" else "")
-    assert entries == -(-3_000 // SERVED_AT_ONCE)
+    assert entries == -(-3_000 // SERVE_BATCH_MAX)
     assert quota.look()["consumed"] == 3_001
-    assert all(ended.state == "GRANTED" for ended in driver.first.store.rows(ENDED).all())
+    assert all(ended.state == "GRANTED" for ended in driver.first.store.rows(OUTCOMES).all())
 
 
 def test_many_who_have_gone_at_once_hold_nobody_up_for_ever(driver: Driver) -> None:
     driver.checked = driver.first.checked = False
-    quota = Quota(driver, limit=1)
+    quota = QuotaClient(driver, limit=1)
     quota.consume()
     driver.apply([quota.waiting(ttl_seconds=60) for _ in range(3 * PASSED_MAX)])
     here = quota.wait()
@@ -150,7 +150,7 @@ def test_many_who_have_gone_at_once_hold_nobody_up_for_ever(driver: Driver) -> N
 @pytest.mark.parametrize("hours", [1, -1])
 @pytest.mark.parametrize("mode", MODES)
 def test_wall_time_that_jumps_breaks_no_bound(driver: Driver, mode: str, hours: int) -> None:
-    quota = Quota(driver, limit=2, mode=mode)
+    quota = QuotaClient(driver, limit=2, mode=mode)
     quota.consume(2)
     waiters = [quota.wait(2) for _ in range(2)]
     driver.apply(wall_ms=driver.wall_ms + hours * HOUR_MS)
@@ -167,7 +167,7 @@ def test_wall_time_that_jumps_breaks_no_bound(driver: Driver, mode: str, hours: 
 
 
 def test_patience_is_lease_time_and_windows_are_wall_time(driver: Driver) -> None:
-    quota = Quota(driver, limit=1)
+    quota = QuotaClient(driver, limit=1)
     quota.consume()
     waiter = quota.wait(ttl_seconds=5)
     driver.apply(wall_ms=driver.wall_ms + 59_000)
@@ -182,12 +182,12 @@ def test_patience_is_lease_time_and_windows_are_wall_time(driver: Driver) -> Non
 
 def test_a_lower_limit_cancels_any_number_of_those_it_can_never_serve(driver: Driver) -> None:
     driver.checked = driver.first.checked = False
-    quota = Quota(driver, limit=5)
+    quota = QuotaClient(driver, limit=5)
     quota.consume(5)
     small = [quota.wait(1) for _ in range(2)]
-    large = [str(result["waiterId"]) for result in driver.apply([quota.waiting(4) for _ in range(SERVED_AT_ONCE * 3)])]
+    large = [str(result["waiterId"]) for result in driver.apply([quota.waiting(4) for _ in range(SERVE_BATCH_MAX * 3)])]
     driver.do("allowances.change", allowance_id=quota.id, units_limit=3)
-    assert quota.states(large).count("CANCELLED") == SERVED_AT_ONCE
+    assert quota.states(large).count("CANCELLED") == SERVE_BATCH_MAX
     for _ in range(3):
         driver.advance(1)
         driver.settle_due()
@@ -201,12 +201,12 @@ def test_a_lower_limit_cancels_any_number_of_those_it_can_never_serve(driver: Dr
 def test_whatever_happens_before_all_are_cancelled_a_quota_goes_on_at_once(driver: Driver, mode: str) -> None:
     """Reckoned by the units of somebody who can never be served, its next moment would come in the year 10^15."""
     driver.checked = driver.first.checked = False
-    quota = Quota(driver, limit=COUNT_MAX, window_seconds=86_400, mode=mode)
+    quota = QuotaClient(driver, limit=COUNT_MAX, window_seconds=86_400, mode=mode)
     quota.consume(COUNT_MAX)
-    line = [quota.waiting(COUNT_MAX) for _ in range(SERVED_AT_ONCE * 2)]
+    line = [quota.waiting(COUNT_MAX) for _ in range(SERVE_BATCH_MAX * 2)]
     waiters = [str(result["waiterId"]) for result in driver.apply(line)]
     change = driver.operation("allowances.change", allowance_id=quota.id, units_limit=1)
-    leave = driver.operation("allowances.cancel-waiter", waiter_id=waiters[SERVED_AT_ONCE])
+    leave = driver.operation("allowances.cancel-waiter", waiter_id=waiters[SERVE_BATCH_MAX])
     pause = driver.operation("allowances.cool-down", allowance_id=quota.id, seconds=3600)
     driver.apply([change, leave, pause])
     assert quota.record().turn_at_ms == driver.wall_ms + 1
@@ -225,24 +225,24 @@ def test_the_largest_settings_and_units_make_no_defect(driver: Driver) -> None:
             waiting = driver.do("allowances.wait", units=COUNT_MAX, ttl_seconds=3600, **call)
             assert waiting["state"] == "WAITING"
         refused = driver.do("allowances.consume", units=COUNT_MAX, **call)
-        assert refused.retry_after_ms == quotas.HINT_MS_MAX
+        assert refused.retry_after_ms == quotas.RETRY_AFTER_MS_MAX
         driver.do("allowances.change", allowance_id=allowance, units_limit=1)
         assert driver.do("allowances.consume", **call).code == "ALLOWANCE_EXHAUSTED"
 
 
 def test_a_hint_too_far_away_to_be_written_is_cut(driver: Driver) -> None:
-    quota = Quota(driver, limit=1, window_seconds=86_400)
+    quota = QuotaClient(driver, limit=1, window_seconds=86_400)
     quota.consume()
     driver.do("allowances.change", allowance_id=quota.id, units_limit=COUNT_MAX)
     driver.do("allowances.cool-down", allowance_id=quota.id, seconds=3600)
     for _ in range(3):
         quota.wait(COUNT_MAX)
     refused = quota.consume(COUNT_MAX)
-    assert (refused.code, refused.retry_after_ms) == ("ALLOWANCE_COOLDOWN", quotas.HINT_MS_MAX)
+    assert (refused.code, refused.retry_after_ms) == ("ALLOWANCE_COOLDOWN", quotas.RETRY_AFTER_MS_MAX)
 
 
 def test_a_space_has_so_many_quotas(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(quota_handlers, "ROWS_MAX", 3)
+    monkeypatch.setattr(quota_handlers, "QUOTAS_MAX", 3)
     settings = {"units_limit": 1, "window_seconds": 1}
     made = [driver.do("allowances.declare", name=f"q{number}", **settings) for number in range(4)]
     assert [result.code for result in made] == ["", "", "", "RESOURCE_EXHAUSTED"]
@@ -253,7 +253,7 @@ def test_a_space_has_so_many_quotas(driver: Driver, monkeypatch: pytest.MonkeyPa
 
 
 def test_quotas_of_another_space_are_not_found(driver: Driver) -> None:
-    quota = Quota(driver, limit=1)
+    quota = QuotaClient(driver, limit=1)
     quota.consume()
     waiter = quota.wait()
     driver.space = driver.new_space("other")
@@ -291,7 +291,7 @@ def test_a_deleted_space_leaves_nothing_behind(driver: Driver) -> None:
     assert [driver.do("allowances.wait", **call)["state"] for _ in range(2)] == ["GRANTED", "WAITING"]
     driver.do("spaces.delete", space_id=other)
     driver.settle_due()
-    for table in (ALLOWANCES, WAITERS, ENDED):
+    for table in (QUOTAS, WAITERS, OUTCOMES):
         assert len(driver.first.store.rows(table)) == 0
 
 
@@ -306,9 +306,9 @@ def _context(driver: Driver) -> Context:
 
 
 def test_others_take_units_only_where_a_newcomer_could(driver: Driver) -> None:
-    quota = Quota(driver)
+    quota = QuotaClient(driver)
     context = _context(driver)
-    found = quotas.named(context, "q")
+    found = quotas.find_by_name(context, "q")
     assert found is not None
     assert quotas.shortage(context, found, 3) is None
     consumption = quotas.take(context, found, 2, quota.run, "h")
@@ -335,17 +335,17 @@ def test_others_take_units_only_where_a_newcomer_could(driver: Driver) -> None:
 
 
 def test_who_waits_in_vain_makes_room_for_a_newcomer(driver: Driver) -> None:
-    quota = Quota(driver)
+    quota = QuotaClient(driver)
     quota.consume(2)
     waiter = quota.wait(3)
     assert quota.consume().code == "ALLOWANCE_EXHAUSTED"
     driver.do("allowances.cancel-waiter", waiter_id=waiter)
     assert quota.consume()["remaining"] == 0
-    assert wait_queue.length(_context(driver), LINES, quota.id) == 0
+    assert wait_queue.length(_context(driver), WAIT_QUEUE_KIND, quota.id) == 0
 
 
 def test_a_dry_run_takes_nothing_and_is_not_remembered(driver: Driver) -> None:
-    quota = Quota(driver)
+    quota = QuotaClient(driver)
     before = quota.record()
     keyed = {"idempotency": ("i", b"f" * 16)}
     assert quota.consume(3, dry_run=True, **keyed)["remaining"] == 0

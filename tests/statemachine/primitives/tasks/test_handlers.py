@@ -44,7 +44,7 @@ class Desk:
         assert query.settled is not None
         machine = self.driver.first
         request = GetTask(task_id=self.task, started=started)
-        answer = machine.answer("tasks.get", request, self.driver.space, self.driver.actor)
+        answer = machine.query("tasks.get", request, self.driver.space, self.driver.actor)
         return bool(query.settled(answer))
 
 
@@ -90,7 +90,7 @@ def test_who_asks_for_tasks_stands_with_those_who_ask_for_the_same(desk: Desk) -
 
     def crowd(**given: Any) -> Any:
         asked = {"scope_id": desk.run, "mailbox_id": desk.box, "holder": "h", "holder_session": "s", **given}
-        return park.crowd(AdmitTask(**asked))
+        return park.group(AdmitTask(**asked))
 
     assert crowd() == crowd(holder="other", lease_seconds=7, wait_ms=5)
     assert len({crowd(), crowd(scope_id=desk.root), crowd(mailbox_id="mbx_x"), crowd(include_descendants=True)}) == 4

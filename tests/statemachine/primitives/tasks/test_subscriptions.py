@@ -8,8 +8,8 @@ import pytest
 
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.tasks import subscriptions
-from runstate_statemachine.primitives.tasks.subscriptions import CLEARINGS, STEP_RECORDS, SUBSCRIPTIONS
-from runstate_statemachine.runs.state import KEPT_MS
+from runstate_statemachine.primitives.tasks.subscriptions import CLEANUPS, STEP_RECORDS, SUBSCRIPTIONS
+from runstate_statemachine.runs.state import RETENTION_MS
 from tests.statemachine.support.driver import Driver
 
 DAY_MS = 86_400_000
@@ -43,7 +43,7 @@ class Desk:
     def kept(self) -> tuple[int, int]:
         """Subscriptions and clearings that there are."""
         store = self.driver.first.store
-        return len(store.rows(SUBSCRIPTIONS)), len(store.rows(CLEARINGS))
+        return len(store.rows(SUBSCRIPTIONS)), len(store.rows(CLEANUPS))
 
     def end(self) -> None:
         self.driver.do("tasks.cancel", task_id=self.task)
@@ -76,10 +76,10 @@ def test_the_last_run_of_a_subscriber_counts(desk: Desk) -> None:
     desk.join(1, first)
     desk.join(1, last)
     desk.driver.do("scopes.cancel", scope_id=first)
-    desk.pass_time(KEPT_MS)
+    desk.pass_time(RETENTION_MS)
     assert desk.count() == 1
     desk.driver.do("scopes.cancel", scope_id=last)
-    desk.pass_time(KEPT_MS)
+    desk.pass_time(RETENTION_MS)
     assert desk.count() == 0
 
 
@@ -87,7 +87,7 @@ def test_very_many_go_with_the_run_of_the_task_in_bounded_steps(desk: Desk) -> N
     other = desk.new_run()
     desk.join(2 * STEP_RECORDS, other)
     desk.driver.do("scopes.cancel", scope_id=desk.run)
-    desk.pass_time(KEPT_MS)
+    desk.pass_time(RETENTION_MS)
     assert desk.kept() == (0, 0)
     assert desk.driver.ask("tasks.get", task_id=desk.task).code == "NOT_FOUND"
 

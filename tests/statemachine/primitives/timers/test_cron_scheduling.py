@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from runstate_statemachine.primitives.timers import cron_scheduling
-from runstate_statemachine.primitives.timers.state import FIRINGS, TIMERS, Timer, turns_at
+from runstate_statemachine.primitives.timers.state import FIRINGS, TIMERS, Timer, next_fire_ms
 from runstate_statemachine.schema.log_entry import decode_operation
 from tests.statemachine.support.driver import WALL_START_MS, Driver, Result
 
@@ -31,7 +31,7 @@ def record(driver: Driver, timer: str) -> Timer:
 
 
 def asked(driver: Driver) -> list[tuple[str, int | None]]:
-    return [(timer.id, timer.after_ms) for timer in cron_scheduling.asking(driver.first.store)]
+    return [(timer.id, timer.after_ms) for timer in cron_scheduling.awaiting_schedule(driver.first.store)]
 
 
 def tell(driver: Driver, timer: str, after_ms: int, fire_at_ms: int | None) -> Result:
@@ -115,7 +115,7 @@ def test_catch_up_asks_until_as_many_wait_as_may(driver: Driver, run: str) -> No
     assert asked(driver) == []
     rows = driver.ask("timers.poll", scope_id=run)["timers"]
     assert len(rows) == 100
-    assert turns_at(record(driver, timer)) is None
+    assert next_fire_ms(record(driver, timer)) is None
     driver.do("timers.ack", timer_id=timer, token=rows[7]["token"])
     assert asked(driver) == [(timer, driver.wall_ms)], "what was missed over that is not caught up"
 

@@ -25,7 +25,7 @@ def waits(driver: Driver, name: str, request: GetTimer | PollTimers) -> set[Any]
     declared = QUERIES[name]
     assert declared.settled is not None
     assert declared.topics is not None
-    if declared.settled(driver.first.answer(name, request, driver.space, driver.actor)):
+    if declared.settled(driver.first.query(name, request, driver.space, driver.actor)):
         return None
     return set(declared.topics(driver.first.view(driver.space, driver.actor), request))
 
@@ -122,18 +122,18 @@ def test_a_reader_is_told_the_time_that_the_node_knows(driver: Driver, run: str)
     """The last entry may be long ago; who sleeps until `fireAt` counts from `now`."""
     made = declare(driver, run, after_seconds=60)
     machine = driver.first
-    machine.told_wall_ms = lambda: WALL_START_MS + 59_500
+    machine.read_wall_ms = lambda: WALL_START_MS + 59_500
     for answer in (
-        machine.answer("timers.get", GetTimer(timer_id=made["id"]), driver.space, driver.actor),
+        machine.query("timers.get", GetTimer(timer_id=made["id"]), driver.space, driver.actor),
         machine.look_up("timers.declare", DeclareTimer(name="nap", scope_id=run), driver.space, driver.actor),
     ):
         assert (answer.state, answer.now) == ("ARMED", "2026-01-01T00:00:59.500Z")
     # It is told, and nothing is judged by it: what has not been fired in the log has not fired.
-    machine.told_wall_ms = lambda: WALL_START_MS + 60_500
-    answer = machine.answer("timers.get", GetTimer(timer_id=made["id"]), driver.space, driver.actor)
+    machine.read_wall_ms = lambda: WALL_START_MS + 60_500
+    answer = machine.query("timers.get", GetTimer(timer_id=made["id"]), driver.space, driver.actor)
     assert (answer.state, answer.now) == ("ARMED", "2026-01-01T00:01:00.500Z")
-    machine.told_wall_ms = lambda: 0
-    answer = machine.answer("timers.get", GetTimer(timer_id=made["id"]), driver.space, driver.actor)
+    machine.read_wall_ms = lambda: 0
+    answer = machine.query("timers.get", GetTimer(timer_id=made["id"]), driver.space, driver.actor)
     assert answer.now == "2026-01-01T00:00:00.000Z", "never behind the log"
 
 

@@ -4,8 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from runstate_statemachine.primitives.timers.recurrence import CATCH_UP, SKIP, Recurrence, asked_for, facts, following
-from runstate_statemachine.schema.errors import Refused
+from runstate_statemachine.primitives.timers.recurrence import (
+    CATCH_UP,
+    SKIP,
+    Recurrence,
+    facts,
+    from_request,
+    next_occurrence,
+)
+from runstate_statemachine.schema.errors import ApiError
 
 DAY_MS = 86_400_000
 
@@ -24,20 +31,22 @@ DAY_MS = 86_400_000
     ],
 )
 def test_the_next_time_is_the_first_of_the_series_behind(at_ms: int, after_ms: int, expected_ms: int) -> None:
-    assert following(10, at_ms, after_ms) == expected_ms
+    assert next_occurrence(10, at_ms, after_ms) == expected_ms
 
 
 def test_the_next_time_is_never_asked_for_before_the_last() -> None:
     with pytest.raises(AssertionError):
-        following(10, 1, 0)
+        next_occurrence(10, 1, 0)
 
 
 def test_what_a_request_names() -> None:
-    assert asked_for(None, None, None, None) is None
-    assert asked_for(5, None, None, None) == Recurrence(5, None, None, SKIP)
-    assert asked_for(5, None, None, CATCH_UP) == Recurrence(5, None, None, CATCH_UP)
-    assert asked_for(None, "* * * * *", None, None) == Recurrence(None, "* * * * *", "UTC", SKIP)
-    assert asked_for(None, "* * * * *", "Asia/Tokyo", CATCH_UP) == Recurrence(None, "* * * * *", "Asia/Tokyo", CATCH_UP)
+    assert from_request(None, None, None, None) is None
+    assert from_request(5, None, None, None) == Recurrence(5, None, None, SKIP)
+    assert from_request(5, None, None, CATCH_UP) == Recurrence(5, None, None, CATCH_UP)
+    assert from_request(None, "* * * * *", None, None) == Recurrence(None, "* * * * *", "UTC", SKIP)
+    assert from_request(None, "* * * * *", "Asia/Tokyo", CATCH_UP) == Recurrence(
+        None, "* * * * *", "Asia/Tokyo", CATCH_UP
+    )
 
 
 @pytest.mark.parametrize(
@@ -52,8 +61,8 @@ def test_what_a_request_names() -> None:
 def test_what_does_not_fit_together_is_refused_by_name(
     given: tuple[int | None, str | None, str | None, str | None], field: str
 ) -> None:
-    with pytest.raises(Refused) as caught:
-        asked_for(*given)
+    with pytest.raises(ApiError) as caught:
+        from_request(*given)
     assert (caught.value.error.code, caught.value.message.partition(":")[0]) == ("VALIDATION_FAILED", field)
 
 
@@ -68,5 +77,5 @@ def test_what_is_told_is_what_was_named() -> None:
 
 
 def test_how_many_firings_wait() -> None:
-    assert Recurrence(5, None, None, SKIP).waiting_max == 1
-    assert Recurrence(5, None, None, CATCH_UP).waiting_max == 100
+    assert Recurrence(5, None, None, SKIP).unacked_max == 1
+    assert Recurrence(5, None, None, CATCH_UP).unacked_max == 100

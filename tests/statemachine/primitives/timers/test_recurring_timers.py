@@ -9,7 +9,14 @@ import pytest
 
 from runstate_statemachine.core.events import events_after
 from runstate_statemachine.machine import SWEPT_MAX
-from runstate_statemachine.primitives.timers.state import ACKS_KEPT, FIRED_MS, FIRINGS, TIMERS, Timer, turns_at
+from runstate_statemachine.primitives.timers.state import (
+    ACK_TIMEOUT_MS,
+    ACKS_KEPT,
+    FIRINGS,
+    TIMERS,
+    Timer,
+    next_fire_ms,
+)
 from tests.statemachine.support.driver import WALL_START_MS, Driver
 
 DAY_MS = 86_400_000
@@ -63,14 +70,14 @@ def test_a_years_absence_of_everybody_is_a_hundred_firings_and_no_more_work(driv
     driver.advance(360 * DAY_MS)
     driver.settle_due(3)
     assert fired(driver) == [timer] * 100
-    assert turns_at(record(driver, timer)) is None, "the timer rests"
+    assert next_fire_ms(record(driver, timer)) is None, "the timer rests"
     rows = polled(driver, run)
     driver.do("timers.ack", timer_id=timer, token=rows[50]["token"])
     assert record(driver, timer).fire_at_ms == driver.wall_ms + 1_000
     driver.advance(1_000)
     driver.settle_due()
     assert fired(driver) == [timer] * 101
-    assert turns_at(record(driver, timer)) is None
+    assert next_fire_ms(record(driver, timer)) is None
 
 
 def test_a_leaders_clock_that_goes_back_or_far_ahead_doubles_nothing(driver: Driver, run: str) -> None:
@@ -163,7 +170,7 @@ def test_one_whose_time_is_up_before_that_of_what_it_fired_stays_as_long(driver:
     driver.apply(advance_ms=1)
     assert driver.ask("timers.get", timer_id=timer)["state"] == "FIRED"
     (firing,) = driver.first.store.rows(FIRINGS).all()
-    assert record(driver, timer).forget_at_ms == firing.fired_at_ms + FIRED_MS + 1
+    assert record(driver, timer).forget_at_ms == firing.fired_at_ms + ACK_TIMEOUT_MS + 1
 
 
 def test_the_latest_acks_can_be_repeated_in_any_order(driver: Driver, run: str) -> None:

@@ -11,8 +11,8 @@ import pytest
 from runstate_statemachine.core.context import Context
 from runstate_statemachine.primitives.work_limits import state as work_limits
 from runstate_statemachine.primitives.work_limits.state import LIMITS, SLOTS, WorkLimit
-from runstate_statemachine.runs.state import KEPT_MS, SCOPES, TEARDOWNS
-from runstate_statemachine.schema.errors import Refused
+from runstate_statemachine.runs.state import RETENTION_MS, RUNS, TEARDOWNS
+from runstate_statemachine.schema.errors import ApiError
 from runstate_statemachine.schema.log_entry import SYSTEM
 from tests.statemachine.support.driver import Driver
 
@@ -37,7 +37,7 @@ class Work:
         return self.driver.first.view(self.driver.space, self.driver.actor)
 
     def has_room(self, task: str) -> bool:
-        return work_limits.has_room(self.view(), self.limit, task)
+        return work_limits.has_capacity(self.view(), self.limit, task)
 
     def change(self, what: Callable[[Context], object]) -> list[Any]:
         """Let the same happen in both replicas, as an operation would; the topics that the first touched."""
@@ -46,7 +46,7 @@ class Work:
             space, wall_ms = self.driver.space, self.driver.wall_ms
             context = Context(replica.store, space, SYSTEM, 5, 0, wall_ms, position=0, entropy=bytes(16))
             what(context)
-            touched = replica.store.settle()
+            touched = replica.store.commit()
         return touched
 
     def take(self, *tasks: str) -> list[Any]:
@@ -150,14 +150,14 @@ def test_a_name_means_the_nearest_limit_upward(work: Work) -> None:
     child = driver.do("scopes.create", parent_id=work.run)["id"]
     grandchild = driver.do("scopes.create", parent_id=child)["id"]
     beside = driver.do("scopes.create")["id"]
-    rows = driver.first.store.rows(SCOPES)
-    assert work_limits.upward(work.view(), rows[grandchild], "pipeline").id == work.id
+    rows = driver.first.store.rows(RUNS)
+    assert work_limits.find_nearest(work.view(), rows[grandchild], "pipeline").id == work.id
     nearer = work.make(9, child)
-    assert work_limits.upward(work.view(), rows[grandchild], "pipeline").id == nearer
-    assert work_limits.upward(work.view(), rows[work.run], "pipeline").id == work.id
+    assert work_limits.find_nearest(work.view(), rows[grandchild], "pipeline").id == nearer
+    assert work_limits.find_nearest(work.view(), rows[work.run], "pipeline").id == work.id
     for scope, name in ((beside, "pipeline"), (grandchild, "other")):
-        with pytest.raises(Refused, match="workLimit: ") as refused:
-            work_limits.upward(work.view(), rows[scope], name)
+        with pytest.raises(ApiError, match="workLimit: ") as refused:
+            work_limits.find_nearest(work.view(), rows[scope], name)
         assert refused.value.error.code == "NOT_FOUND"
 
 
@@ -180,10 +180,10 @@ def test_the_end_of_a_run_takes_its_limits_and_leaves_slots_to_their_tasks(work:
 def test_a_forgotten_run_leaves_nothing(work: Work) -> None:
     work.take("tsk_1", "tsk_2")
     work.driver.do("scopes.complete", scope_id=work.run)
-    work.driver.wall_ms += KEPT_MS
+    work.driver.wall_ms += RETENTION_MS
     work.driver.settle_due()
     store = work.driver.first.store
-    assert work.run not in store.rows(SCOPES)
+    assert work.run not in store.rows(RUNS)
     assert (len(store.rows(LIMITS)), len(store.rows(SLOTS))) == (0, 0)
 
 
