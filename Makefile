@@ -1,5 +1,5 @@
-# `make up` and `make test` are all that a fresh Linux machine needs: Python 3.11 or newer and make, no compiler.
-# Every step can be repeated; stamps in the environment make a finished one free.
+# These targets need Linux, make and Python 3.11 or newer, but no compiler.
+# Stamp files in the virtual environment skip the installation steps that are already done.
 
 PYTHON ?= python3
 VENV ?= .venv
@@ -12,7 +12,7 @@ UP ?=
 TESTS ?=
 # Arguments of the benchmarks, for example: make bench BENCH="--parts claims,tasks"
 BENCH ?=
-# The simulated cluster: how many seeds, and from which on.
+# Number of simulation seeds, and the first seed.
 SEEDS ?= 100
 SEED_FROM ?= 1
 # Arguments of the chaos suite, for example: make chaos CHAOS="--seed 7 --runs 1"
@@ -20,12 +20,12 @@ CHAOS ?=
 # Duration of the soak test.
 MINUTES ?= 20
 
-# Containers like to set this, and every process would then compile all that it imports: a second and more for a node.
+# Containers often set this. Every node would then spend over a second compiling its imports.
 unexport PYTHONDONTWRITEBYTECODE
 
 BIN := $(VENV)/bin
-# Wheels alone: a machine without a compiler then fails with a name and not in the middle of a build. The one package
-# that comes as source is pure Python.
+# Install only wheels, so that a missing one fails with the package's name instead of a compiler error. PySyncObj has no
+# wheel, but is pure Python.
 PIP := PYTHONWARNINGS=ignore $(BIN)/python -m pip --disable-pip-version-check --quiet install --only-binary=:all: --no-binary=pysyncobj
 # One worker runs all tests of a file, so that they share its cluster, browser or wheel.
 PYTEST = $(BIN)/python -m pytest --dist loadfile
@@ -36,23 +36,23 @@ PYTEST = $(BIN)/python -m pytest --dist loadfile
 help:
 	@echo "make demo      run workers on a temporary cluster, kill a worker and the leader, and check the outcome"
 	@echo "make up        start a cluster of three nodes on this machine (flags: UP=\"--nodes 1\")"
-	@echo "make install   make the environment alone, with the command .venv/bin/runstate"
+	@echo "make install   create the virtual environment, with the command .venv/bin/runstate"
 	@echo "make test      make check, then the fast tests (some: TESTS=tests/cluster)"
 	@echo "make test-slow the other tests: faults, released clients, browser, packaging, upgrades (CONTRIBUTING.md)"
 	@echo "make check     format, lint, types, import contracts, generated files"
-	@echo "make simulate  clusters in trouble under virtual time, a seed each (SEEDS=1000 SEED_FROM=1 JOBS=2)"
-	@echo "make chaos     real nodes and clients on this machine, broken for some minutes and judged (CHAOS=\"--seed 7\")"
+	@echo "make simulate  inject faults into simulated clusters under virtual time (SEEDS=1000 SEED_FROM=1 JOBS=2)"
+	@echo "make chaos     inject faults into real nodes and clients, and check the guarantees (CHAOS=\"--seed 7\")"
 	@echo "make chaos-long  the same for an hour"
 	@echo "make soak      20 minutes of SDK traffic on three nodes: no stall, no 429, exact totals (MINUTES=2)"
-	@echo "make format    put the code into the house format, and mend what lint can"
+	@echo "make format    format the code and apply ruff's automatic fixes"
 	@echo "make generate  regenerate the reference pages, benchmark tables and dashboards"
 	@echo "make docs      build the documentation site in build/docs; warnings are errors"
 	@echo "make docs-links  check the site's external links"
-	@echo "make bench     measure a cluster on this machine, in some eight minutes (a part of it: BENCH=\"--parts claims\")"
+	@echo "make bench     benchmark a local cluster, in about eight minutes (one part: BENCH=\"--parts claims\")"
 	@echo "make bench-peers  also measure etcd, PostgreSQL and Redis, and update the figures in the documentation"
-	@echo "make pins      renew the versions and hashes of what an installation has"
-	@echo "make release   wheels, sources, constraints and chart of this version in dist (ops/RELEASING.md)"
-	@echo "make clean     remove the environment and what builds leave; never data"
+	@echo "make pins      update the pinned dependency versions and hashes"
+	@echo "make release   build wheels, sdists, constraints and the Helm chart in dist (ops/RELEASING.md)"
+	@echo "make clean     remove the virtual environment and build output, but no cluster data"
 
 install: $(VENV)/.installed
 
@@ -80,7 +80,7 @@ check: $(VENV)/.installed-dev
 simulate: $(VENV)/.installed-dev
 	@$(BIN)/python -m tests.simulation --seeds $(SEEDS) --seed-from $(SEED_FROM) --jobs $(JOBS)
 
-# Whatever CHAOS says comes last, and so counts.
+# CHAOS comes last, so it overrides these defaults.
 chaos: $(VENV)/.installed-dev
 	@$(BIN)/python -m chaos --runs 2 --seconds 75 $(CHAOS)
 
@@ -114,7 +114,7 @@ bench-peers: $(VENV)/.installed-dev $(VENV)/.installed-bench
 	@$(BIN)/python -m ops.bench --peers etcd,postgres,redis --json ops/docs/figures.json $(BENCH)
 	@$(BIN)/python -m ops.generate
 
-# Every release and every hash that an installation or the image may have, for all platforms.
+# Pin the versions and hashes that `make install` and the container image use, for all platforms.
 UV_PINS := $(BIN)/uv pip compile --quiet --universal --generate-hashes --python-version 3.11 --custom-compile-command "make pins"
 
 pins: $(VENV)/.installed-release
@@ -131,15 +131,15 @@ $(VENV)/.made:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || { \
 		echo "$(PYTHON) is $$($(PYTHON) --version 2>/dev/null || echo missing), and Python 3.11 or newer is needed."; \
 		found=$$(for p in python3.13 python3.12 python3.11; do command -v $$p; done | tr '\n' ' '); \
-		echo "Name one, for example: make $(MAKECMDGOALS) PYTHON=python3.12 (found here: $${found:-none})"; \
+		echo "Choose an interpreter, for example: make $(MAKECMDGOALS) PYTHON=python3.12 (found here: $${found:-none})"; \
 		exit 1; }
 	@$(BIN)/python -m pip --version >/dev/null 2>&1 || $(PYTHON) -m venv $(VENV) || { \
-		echo "$(PYTHON) cannot make an environment. On Debian and Ubuntu: apt-get install python3-venv"; \
+		echo "$(PYTHON) cannot create a virtual environment. On Debian and Ubuntu: apt-get install python3-venv"; \
 		exit 1; }
 	@touch $@
 
 $(VENV)/.installed: $(VENV)/.made pyproject.toml sdk/runstate/version.py ops/pinned.txt
-	@echo "installing what runs"
+	@echo "installing the server and its dependencies"
 	@$(PIP) --no-deps --require-hashes -r ops/pinned.txt
 	@$(PIP) --editable .
 	@touch $@
