@@ -89,15 +89,17 @@ class Workers:
             self._crowd.kill(self._random.choice(self.busy))
 
     def put_to_sleep(self) -> ClientProgram:
-        """One that works, and stays spared."""
+        """Pause a worker in the middle of a job, and exempt it from later kills."""
         while True:
             sleeper = self.busy[0]
             try:
                 sleeper.program.pause()
             except ChildProcessError:  # its job has just ended it
                 continue
-            self.spared.append(sleeper)
-            return sleeper
+            if len(said([sleeper], "began")) > len(said([sleeper], "ended")):
+                self.spared.append(sleeper)
+                return sleeper
+            sleeper.program.resume()  # it finished its job before the pause, so no lease of it would expire
 
     @property
     def ready(self) -> bool:
