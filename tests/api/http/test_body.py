@@ -72,8 +72,8 @@ async def test_a_body_that_does_not_come_is_not_waited_for(api: Api, monkeypatch
 @served
 async def test_large_bodies_of_all_requests_together_have_a_bound(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     """Else whoever reaches the port, with a key or without, has a node keep a mebibyte for every connection."""
-    front = api.server.handler
-    monkeypatch.setattr(front, "held", BodyBudget(2 * BODY_BYTES))
+    handler = api.server.handler
+    monkeypatch.setattr(handler, "body_budget", BodyBudget(2 * BODY_BYTES))
     head = f"POST /v1/spaces/{api.space}/scopes HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {api.key}\r\n"
     padded = b'{"name":"x"' + b" " * (BODY_BYTES - 12) + b"}"
     slow = []
@@ -82,7 +82,7 @@ async def test_large_bodies_of_all_requests_together_have_a_bound(api: Api, monk
         writer.write(f"{head}Content-Length: {BODY_BYTES}\r\n\r\n".encode() + padded[:-1])
         slow.append((reader, writer))
     async with asyncio.timeout(10):
-        while front.body_budget.bytes < 2 * BODY_BYTES - 2:
+        while handler.body_budget.bytes < 2 * BODY_BYTES - 2:
             await asyncio.sleep(0)
     reply = await api.call("POST", "/scopes", padded)
     assert (reply.status, reply.code) == (429, "SERVICE_RATE_LIMITED")
@@ -92,8 +92,8 @@ async def test_large_bodies_of_all_requests_together_have_a_bound(api: Api, monk
     assert (await slow[0][0].readuntil(b"\r\n\r\n")).startswith(b"HTTP/1.1 201 ")
     slow[1][1].transport.abort()  # who goes away gives back as well
     async with asyncio.timeout(10):
-        while front.body_budget.bytes:
+        while handler.body_budget.bytes:
             await asyncio.sleep(0)
     assert (await api.call("POST", "/scopes", padded)).status == 201
-    assert front.body_budget.bytes == 0
+    assert handler.body_budget.bytes == 0
     slow[0][1].close()

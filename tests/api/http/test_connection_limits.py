@@ -28,7 +28,7 @@ def test_the_oldest_stranger_makes_room_and_who_is_known_stays() -> None:
     room = ConnectionLimiter(most=3)
     old, worker, young = connection(), connection(), connection()
     assert [room.add(one) for one in (old, worker, young)] == [None] * 3
-    worker.known = True
+    worker.authenticated = True
     new = connection()
     assert room.add(new) is None
     assert (old.dropped, worker.dropped, young.dropped, new.dropped) == (True, False, False, False)

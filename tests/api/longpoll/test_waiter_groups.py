@@ -137,7 +137,7 @@ class Scene:
         self.parking = ParkedRequests(self.shop, self.registry, self.counters)  # type: ignore[arg-type]
         self.waiting: dict[asyncio.Task[Outcome], tuple[str, Link]] = {}
         self.ended = Counter[Any]()
-        self.declared: Any = SimpleNamespace(name="recv", park=SimpleNamespace(crowd=lambda kind: kind))
+        self.declared: Any = SimpleNamespace(name="recv", park=SimpleNamespace(group=lambda kind: kind))
 
     def ask(self, kind: str, wait_ms: int) -> asyncio.Task[Outcome]:
         link = Link()
