@@ -7,9 +7,9 @@ import sys
 def test_full_collections_end_and_young_ones_go_on() -> None:
     program = """
 import gc
-from runstate_cluster.runtime.gc_tuning import calm_collector
+from runstate_cluster.runtime.gc_tuning import tune_gc
 kept = [[number] for number in range(100_000)]
-calm_collector()
+tune_gc()
 assert gc.get_freeze_count() > 100_000
 before = [generation["collections"] for generation in gc.get_stats()]
 for _ in range(2_000_000):
