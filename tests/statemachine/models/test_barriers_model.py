@@ -1,9 +1,8 @@
-"""Barriers against a naive model, written apart from the code: every arrival ever made is kept in a list and counted.
+"""Check barriers against an independent reference model that keeps every arrival in a list and predicts each response.
 
-The model says what each call has to answer. What the point of a barrier is, is checked once more over all that
-happened: whoever saw a release was told so because as many different keys had arrived in that very epoch, and nobody
-was released twice. The driver compares two replicas after every entry, one of them loaded anew from its dump, and the
-state around every refusal.
+The full history is also checked: every observed release had `target` distinct keys in that epoch, and no epoch was
+released twice. The driver compares two replicas after every entry, one of them reloaded from a snapshot, and checks
+that rejected operations change no state.
 """
 
 from __future__ import annotations

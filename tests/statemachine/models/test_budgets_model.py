@@ -1,7 +1,7 @@
-"""Budgets against a naive ledger written apart from the code: a list of charges and of who holds what, added up anew.
+"""Check budgets against an independent reference ledger of charges and reservations.
 
-The ledger keeps no sums: whatever it is asked (spent, reserved, available), it walks over all that was charged and is
-held. The driver compares two replicas after every entry, and the state around every refusal.
+The ledger keeps no totals: it recomputes the spent, reserved and available amounts from the full history. The driver
+compares two replicas after every entry, and checks that rejected operations change no state.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Claims against a naive model, written apart from the code: what was promised, step by step, with two clocks.
+"""Check claims against an independent reference model that predicts every response, using both clocks.
 
-The driver compares two replicas after every entry, one of them loaded anew from its dump, and compares the state around
-every refusal. The model says what each call has to answer.
+The driver also compares two replicas after every entry, one of them reloaded from a snapshot, and checks that rejected
+operations change no state.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Keys that are run once, against a naive model written apart from the code: one result, whatever happens to holders.
+"""Check `once` against an independent reference model: a key gets one result, whatever happens to its holders.
 
-The driver compares two replicas after every entry, one of them loaded anew from its dump, and compares the state around
-every refusal. The model says what each call has to answer.
+The model predicts every response. The driver also compares two replicas after every entry, one of them reloaded from a
+snapshot, and checks that rejected operations change no state.
 """
 
 from __future__ import annotations

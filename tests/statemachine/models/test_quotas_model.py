@@ -1,8 +1,8 @@
-"""Quotas against a naive model, written apart from the code: every take is kept in a list and counted anew each time.
+"""Check quotas against an independent reference model that keeps every take in a list and recounts it each time.
 
-The model says what each call has to answer and who is served in which entry, by two clocks that jump. What was promised
-of each mode is checked once more over all takes: no window, interval or bucket ever gave more than it may. The driver
-compares two replicas after every entry, one of them loaded anew from its dump, and the state around every refusal.
+The model predicts every response and the entry in which each waiter is served, while both clocks jump. The full history
+is also checked against each mode's guarantee: no window, interval or bucket exceeds its limit. The driver compares two
+replicas after every entry, one of them reloaded from a snapshot, and checks that rejected operations change no state.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""Timers that recur against a naive model, written apart from the code: each time is found by counting up from the one
-before, and the leader is played with its repeats and its late words.
+"""Check recurring timers against an independent reference model that computes each time from the previous one.
 
-What a recurring timer is for is checked once more over all events: no time fires twice, none before it has come, none
-in a run that has ended, with CATCH_UP none is left out while there is room, and each firing is acked at most once.
+The test acts as the leader, and sends duplicate and delayed proposals. The event history is also checked: no time fires
+twice, early or in an ended run; CATCH_UP skips no time while it has capacity; and each firing is acked at most once.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""Timers against a naive model, written apart from the code: a list of alarms, all looked through in every entry.
+"""Check timers against an independent reference model that scans a list of all timers in every entry.
 
-The model says what each call has to answer and which alarms go off in which entry, by a wall clock that jumps. What a
-timer is for is checked once more over all events: each fires at most once, never before its time, never in a run that
-has ended, and is acked at most once. The driver compares two replicas after every entry, one of them loaded anew from
-its dump, and the state around every refusal.
+The model predicts every response and the entry in which each timer fires, while the wall clock jumps. The event history
+is also checked: each timer fires at most once, never early or in an ended run, and is acked at most once. The driver
+compares two replicas after every entry, one of them reloaded from a snapshot, and checks that rejected operations
+change no state.
 """
 
 from __future__ import annotations

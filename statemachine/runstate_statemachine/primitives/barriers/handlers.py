@@ -1,7 +1,7 @@
-"""The calls of the API on barriers: make, look up by name, arrive, reset, wait. The rules are in `barriers`.
+"""Operations and queries on barriers: create, declare by name, arrive, reset and get.
 
-A name is unique in its run and finds the barrier as long as the run is kept. An arrival or a reset may say which epoch
-it is for, so that a late repeat does nothing to the next one.
+A name is unique within its run, and identifies the barrier until the run is purged. An arrival or a reset can specify
+its epoch, so that a delayed retry does not affect the next epoch.
 """
 
 from __future__ import annotations
@@ -35,14 +35,14 @@ State: TypeAlias = Literal["OPEN", "RELEASED", "CANCELLED"]
 
 
 class CreateBarrier(Request, frozen=True):
-    """target: how many arrivals release it."""
+    """Create a barrier that is released after `target` arrivals."""
 
     scope_id: Id
     target: Target
 
 
 class DeclareBarrier(Request, frozen=True):
-    """Without a target it only looks up."""
+    """Declare a barrier. Without `target`, only look it up."""
 
     name: Name
     scope_id: Id
@@ -50,7 +50,7 @@ class DeclareBarrier(Request, frozen=True):
 
 
 class ArriveAtBarrier(Request, frozen=True):
-    """epoch: the one to arrive in; the present one when absent."""
+    """Arrive in `epoch`, by default the current one."""
 
     barrier_id: Id
     arrival_key: Key
@@ -58,14 +58,14 @@ class ArriveAtBarrier(Request, frozen=True):
 
 
 class ResetBarrier(Request, frozen=True):
-    """epoch: the one to end; the present one when absent."""
+    """End `epoch`, by default the current one."""
 
     barrier_id: Id
     epoch: Epoch | None = None
 
 
 class GetBarrier(Request, frozen=True):
-    """wait_ms: how long to wait for the release. epoch: of that epoch; of the present one when absent."""
+    """Read a barrier, waiting up to `wait_ms` for the release of `epoch`, by default the current one."""
 
     barrier_id: Id
     wait_ms: WaitMs = 0
@@ -73,7 +73,7 @@ class GetBarrier(Request, frozen=True):
 
 
 class BarrierView(Response, frozen=True):
-    """name: absent from one that has none. arrived: in the present epoch."""
+    """A barrier. `arrived` counts the arrivals in the current epoch. `name` is absent if the barrier has none."""
 
     id: str
     scope_id: str
@@ -85,7 +85,7 @@ class BarrierView(Response, frozen=True):
 
 
 class BarrierAwaited(BarrierView, frozen=True):
-    """The same, of a barrier that has yet to do what the reader waits for."""
+    """A BarrierView whose requested epoch has not been released yet. A long poll keeps waiting on this type."""
 
 
 def _view(view: View, barrier: Barrier, into: type[BarrierView] = BarrierView) -> BarrierView:
@@ -100,7 +100,7 @@ def _view(view: View, barrier: Barrier, into: type[BarrierView] = BarrierView) -
     )
 
 
-# ---------------------------------------------------------------------- making
+# ---------------------------------------------------------------------- creation
 
 
 @operation(
@@ -110,23 +110,24 @@ def _view(view: View, barrier: Barrier, into: type[BarrierView] = BarrierView) -
     events=("barrier.created",),
 )
 def create(context: Context, request: CreateBarrier) -> BarrierView:
-    """Make a barrier without a name in a run."""
-    scope = runs.require_active(context, request.scope_id)
+    """Create an unnamed barrier in a run."""
+    run = runs.require_active(context, request.scope_id)
     context.mark_created()
-    return _view(context, barriers.create(context, scope, None, request.target))
+    return _view(context, barriers.create(context, run, None, request.target))
 
 
 def _look_up(view: View, request: DeclareBarrier) -> BarrierView | None:
-    scope = runs.find(view, request.scope_id)
-    barrier = barriers.find_by_name(view, scope.id, request.name)
+    run = runs.find(view, request.scope_id)
+    barrier = barriers.find_by_name(view, run.id, request.name)
     if barrier is None:
         if request.target is None:
-            raise ApiError(NOT_FOUND, f"there is no barrier named {request.name!r} in scope {scope.id}")
+            raise ApiError(NOT_FOUND, f"there is no barrier named {request.name!r} in run {run.id}")
         return None
     if request.target not in (None, barrier.target):
         raise ApiError(
             CONFLICT,
-            f"barrier {request.name!r} exists with other settings: target is {barrier.target}, not {request.target}",
+            f"barrier {request.name!r} already exists with different settings: "
+            f"target is {barrier.target}, not {request.target}; use the existing target or another name",
             differs=["target"],
         )
     return _view(view, barrier)
@@ -141,17 +142,18 @@ def _look_up(view: View, request: DeclareBarrier) -> BarrierView | None:
     events=("barrier.created",),
 )
 def declare(context: Context, request: DeclareBarrier) -> BarrierView:
-    """Look a barrier of a run up by its name, check the target given against its own, or make it.
+    """Get a barrier of a run by name, or create it.
 
-    Without a target one that does not exist is NOT_FOUND.
+    Fails with NOT_FOUND if the barrier does not exist and `target` is omitted, and with CONFLICT if it exists with a
+    different target.
     """
-    scope = runs.require_active(context, request.scope_id)
+    run = runs.require_active(context, request.scope_id)
     assert request.target is not None, request
     context.mark_created()
-    return _view(context, barriers.create(context, scope, request.name, request.target))
+    return _view(context, barriers.create(context, run, request.name, request.target))
 
 
-# ---------------------------------------------------------------------- arriving, and the next epoch
+# ---------------------------------------------------------------------- arrival and reset
 
 
 @operation(
@@ -161,9 +163,11 @@ def declare(context: Context, request: DeclareBarrier) -> BarrierView:
     events=("barrier.arrived", "barrier.released"),
 )
 def arrive(context: Context, request: ArriveAtBarrier) -> BarrierView:
-    """Arrive at a barrier. A key that has arrived in this epoch already counts no second time, whatever the state.
+    """Arrive at a barrier.
 
-    BARRIER_RELEASED: the others have gone on without it. BARRIER_CANCELLED: the run has ended.
+    If `arrivalKey` has already arrived in this epoch, the request succeeds in any state and is not counted again. Fails
+    with BARRIER_RELEASED if the epoch was released without this participant, and with BARRIER_CANCELLED if the run has
+    ended.
     """
     barrier = barriers.find(context, request.barrier_id)
     epoch = barrier.epoch if request.epoch is None else request.epoch
@@ -174,7 +178,9 @@ def arrive(context: Context, request: ArriveAtBarrier) -> BarrierView:
     if epoch > barrier.epoch:
         raise _future_epoch_error(barrier, epoch)
     if epoch < barrier.epoch or barrier.state == RELEASED:
-        raise ApiError(BARRIER_RELEASED, f"epoch {epoch} of barrier {barrier.id} was released", epoch=barrier.epoch)
+        raise ApiError(
+            BARRIER_RELEASED, f"epoch {epoch} of barrier {barrier.id} was already released", epoch=barrier.epoch
+        )
     return _view(context, barriers.arrive(context, barrier, request.arrival_key))
 
 
@@ -185,9 +191,9 @@ def arrive(context: Context, request: ArriveAtBarrier) -> BarrierView:
     events=("barrier.reset",),
 )
 def reset(context: Context, request: ResetBarrier) -> BarrierView:
-    """Begin the next epoch of a released barrier; CONFLICT while it is open.
+    """Start the next epoch of a released barrier.
 
-    With the `epoch` that it is to end a repeat changes nothing.
+    Fails with CONFLICT while the barrier is open. Pass the `epoch` to end to make the request idempotent.
     """
     barrier = barriers.find(context, request.barrier_id)
     if request.epoch is not None and request.epoch < barrier.epoch:
@@ -197,12 +203,13 @@ def reset(context: Context, request: ResetBarrier) -> BarrierView:
     if request.epoch is not None and request.epoch > barrier.epoch:
         raise _future_epoch_error(barrier, request.epoch)
     if barrier.state == OPEN:
-        there = barriers.arrival_count(context, barrier)
+        count = barriers.arrival_count(context, barrier)
         raise ApiError(
             CONFLICT,
-            f"barrier {barrier.id} is not released: {there} of {barrier.target} have arrived in epoch {barrier.epoch}",
+            f"failed to reset barrier {barrier.id}: only {count} of {barrier.target} participants have arrived "
+            f"in epoch {barrier.epoch}; wait until it is released",
             epoch=barrier.epoch,
-            arrived=there,
+            arrived=count,
         )
     return _view(context, barriers.reset(context, barrier))
 
@@ -212,11 +219,11 @@ def _cancelled_error(barrier: Barrier) -> ApiError:
 
 
 def _future_epoch_error(barrier: Barrier, epoch: int) -> ApiError:
-    message = f"barrier {barrier.id} is in epoch {barrier.epoch}, and not yet in epoch {epoch}"
+    message = f"epoch {epoch} of barrier {barrier.id} has not started; the current epoch is {barrier.epoch}"
     return ApiError(CONFLICT, message, epoch=barrier.epoch)
 
 
-# ---------------------------------------------------------------------- looking
+# ---------------------------------------------------------------------- queries
 
 
 def _topics(view: View, request: GetBarrier) -> Sequence[Topic]:
@@ -225,9 +232,9 @@ def _topics(view: View, request: GetBarrier) -> Sequence[Topic]:
     return [(BARRIERS.name, request.barrier_id), *lineage]
 
 
-def _pin_epoch(request: GetBarrier, answer: BarrierView) -> GetBarrier:
-    """Who waits for the present epoch waits for that one, also when the next one begins meanwhile."""
-    return request if request.epoch is not None else msgspec.structs.replace(request, epoch=answer.epoch)
+def _pin_epoch(request: GetBarrier, response: BarrierView) -> GetBarrier:
+    """Bind a long poll to the epoch in which it started, so that a reset does not make it miss the release."""
+    return request if request.epoch is not None else msgspec.structs.replace(request, epoch=response.epoch)
 
 
 @query(
@@ -235,11 +242,11 @@ def _pin_epoch(request: GetBarrier, answer: BarrierView) -> GetBarrier:
     "GET /barriers/{barrierId}",
     errors=(NOT_FOUND,),
     topics=_topics,
-    settled=lambda answer: not isinstance(answer, BarrierAwaited),
+    settled=lambda response: not isinstance(response, BarrierAwaited),
     again=_pin_epoch,
 )
 def get(view: View, request: GetBarrier) -> BarrierView:
-    """A barrier as it is. Waits until it is released, or that epoch is over, or its run has ended."""
+    """Get a barrier. With `waitMs`, waits until the epoch is released or the run has ended."""
     barrier = barriers.find(view, request.barrier_id)
     epoch = barrier.epoch if request.epoch is None else request.epoch
     over = epoch < barrier.epoch or (epoch == barrier.epoch and barrier.state == RELEASED)

@@ -1,13 +1,13 @@
-"""Barriers: everybody who arrived goes on together, once as many have arrived as the barrier is for. The rules; the
-calls are in `barrier_calls`.
+"""Barrier records and transitions. A barrier releases all participants once `target` of them have arrived.
 
-A barrier belongs to a run. Each arrival has a key and counts once an epoch; the one that makes them `target` releases
-the barrier in that same entry. A released barrier can be reset, which begins its next epoch with nobody there.
-A barrier whose run ends while it is open is cancelled: that is so at once for every reader (`seen`), and written down
-in bounded steps. A released one stays released.
+A barrier belongs to a run. Each arrival has a key and counts once per epoch. The arrival that reaches the target
+releases the barrier in the same log entry. Resetting a released barrier starts the next epoch with no arrivals.
 
-How many have arrived is counted by an index and not kept in the barrier: else every arrival would wake all who wait
-for the release. Arrivals of past epochs mean nothing any more; they are removed in bounded steps.
+When a run ends, its open barriers are cancelled. Readers see this immediately (`effective_state`), and the records are
+updated in bounded steps. A released barrier stays released.
+
+The arrival count comes from an index. If it were stored in the barrier's record, every arrival would wake all clients
+that wait for the release. Arrivals of past epochs are deleted in bounded steps.
 """
 
 from __future__ import annotations
@@ -31,21 +31,25 @@ OPEN = "OPEN"
 RELEASED = "RELEASED"
 CANCELLED = "CANCELLED"
 
-TARGET_MAX = 100_000  # of a barrier, and so of the arrivals of an epoch
-STEP_RECORDS = 256  # arrivals that one step of bookkeeping removes
+TARGET_MAX = 100_000  # also bounds the arrivals per epoch
+STEP_RECORDS = 256  # arrivals that one cleanup step deletes
 
 event_types(
-    barrier_created="a barrier was made",
-    barrier_arrived="somebody arrived at a barrier; `arrived` of `target` are there now",
-    barrier_released="as many arrived as a barrier is for, and all of them go on",
-    barrier_reset="a released barrier began its next epoch, with nobody there",
+    barrier_created="a barrier was created",
+    barrier_arrived="a participant arrived at a barrier; `arrived` of `target` participants have now arrived",
+    barrier_released="a barrier reached its target and released all participants",
+    barrier_reset="a released barrier was reset and started its next epoch with no arrivals",
     barrier_cancelled="a barrier's run ended before the barrier was released",
 )
 
 
 class Barrier(Record, frozen=True):
-    """epoch: 1 for the first. forget_at_ms: wall time at which a released one without a name goes, for nobody who does
-    not know its id can find it; None for every other one, which stays as long as its run.
+    """A barrier in a run.
+
+    Attributes:
+        epoch: Starts at 1 and increases with each reset.
+        forget_at_ms: Wall time at which a released, unnamed barrier is purged, since it can be found only by its ID.
+            None for all other barriers, which live as long as their run.
     """
 
     id: str
@@ -60,7 +64,7 @@ class Barrier(Record, frozen=True):
 
 
 class Arrival(Record, frozen=True):
-    """Somebody who arrived in that epoch. key: the caller's own. at_ms: wall time."""
+    """One participant's arrival in an epoch. The client chooses `key`. `at_ms` is wall time."""
 
     space: str
     scope_id: str
@@ -71,23 +75,23 @@ class Arrival(Record, frozen=True):
 
 
 class CleanupJob(Record, frozen=True):
-    """There are arrivals of past epochs to remove. at_ms: lease time of the next step."""
+    """A job that deletes a barrier's arrivals of past epochs. `at_ms` is the lease time of its next step."""
 
     barrier_id: str
     space: str
     at_ms: int
 
 
-# ---------------------------------------------------------------------- changes
+# ---------------------------------------------------------------------- transitions
 
 
-def create(context: Context, scope: Run, name: str | None, target: int) -> Barrier:
-    """A new barrier of a run that takes new work."""
+def create(context: Context, run: Run, name: str | None, target: int) -> Barrier:
+    """Create a barrier in an active run."""
     assert 1 <= target <= TARGET_MAX, target
     barrier = Barrier(
         id=context.new_id("bar"),
         space=context.space,
-        scope_id=scope.id,
+        scope_id=run.id,
         name=name,
         target=target,
         epoch=1,
@@ -100,20 +104,20 @@ def create(context: Context, scope: Run, name: str | None, target: int) -> Barri
 
 
 def arrive(context: Context, barrier: Barrier, key: str) -> Barrier:
-    """Count a key that has not arrived in this epoch, and release the barrier if it is the last one."""
+    """Record the first arrival of `key` in this epoch, and release the barrier if that reaches the target."""
     assert effective_state(context, barrier) == OPEN, barrier
     assert not has_arrived(context, barrier, key), (barrier, key)
     context.rows(ARRIVALS).put(
         Arrival(context.space, barrier.scope_id, barrier.id, barrier.epoch, key, context.wall_now_ms)
     )
-    there = arrival_count(context, barrier)
-    assert there <= barrier.target, (barrier, there)
-    _emit(context, "barrier.arrived", barrier, arrivalKey=key, arrived=there)
-    return _release(context, barrier) if there == barrier.target else barrier
+    count = arrival_count(context, barrier)
+    assert count <= barrier.target, (barrier, count)
+    _emit(context, "barrier.arrived", barrier, arrivalKey=key, arrived=count)
+    return _release(context, barrier) if count == barrier.target else barrier
 
 
 def _release(context: Context, barrier: Barrier) -> Barrier:
-    """Let all go on; the only place where a barrier is released."""
+    """Release an open barrier. Every release goes through here."""
     assert barrier.state == OPEN, barrier
     forget_at_ms = None
     if barrier.name is None:
@@ -125,17 +129,17 @@ def _release(context: Context, barrier: Barrier) -> Barrier:
 
 
 def reset(context: Context, barrier: Barrier) -> Barrier:
-    """Begin the next epoch of a released barrier; the only place where an epoch begins."""
+    """Start the next epoch of a released barrier. No other function changes the epoch."""
     assert barrier.state == RELEASED, barrier
-    begun = msgspec.structs.replace(barrier, state=OPEN, epoch=barrier.epoch + 1, forget_at_ms=None)
-    context.rows(BARRIERS).put(begun)
-    context.rows(CLEANUP_JOBS).put(CleanupJob(begun.id, begun.space, context.lease_now_ms))
-    _emit(context, "barrier.reset", begun)
-    return begun
+    reopened = msgspec.structs.replace(barrier, state=OPEN, epoch=barrier.epoch + 1, forget_at_ms=None)
+    context.rows(BARRIERS).put(reopened)
+    context.rows(CLEANUP_JOBS).put(CleanupJob(reopened.id, reopened.space, context.lease_now_ms))
+    _emit(context, "barrier.reset", reopened)
+    return reopened
 
 
 def _cancel(context: Context, barrier: Barrier) -> None:
-    """Write down that an open barrier's run has ended; the only place where a barrier is cancelled."""
+    """Cancel an open barrier whose run has ended. Every cancellation goes through here."""
     assert barrier.state == OPEN, barrier
     cancelled = msgspec.structs.replace(barrier, state=CANCELLED)
     context.rows(BARRIERS).put(cancelled)
@@ -154,20 +158,20 @@ def _emit(context: Context, type_: str, barrier: Barrier, **facts: Any) -> None:
     )
 
 
-# ---------------------------------------------------------------------- bookkeeping
+# ---------------------------------------------------------------------- cleanup
 
 
-def _run_cleanup_step(context: Context, clearing: CleanupJob) -> None:
-    """Remove some of the arrivals of past epochs; go on from there with the next entry."""
-    barrier = context.rows(BARRIERS)[clearing.barrier_id]
+def _run_cleanup_step(context: Context, job: CleanupJob) -> None:
+    """Delete a batch of arrivals of past epochs, and schedule the next step if more may remain."""
+    barrier = context.rows(BARRIERS)[job.barrier_id]
     if _remove_arrivals(context.rows(ARRIVALS), barrier.id, barrier.epoch, STEP_RECORDS) == STEP_RECORDS:
-        context.rows(CLEANUP_JOBS).put(msgspec.structs.replace(clearing, at_ms=context.lease_now_ms + 1))
+        context.rows(CLEANUP_JOBS).put(msgspec.structs.replace(job, at_ms=context.lease_now_ms + 1))
     else:
-        context.rows(CLEANUP_JOBS).delete(clearing.barrier_id)
+        context.rows(CLEANUP_JOBS).delete(job.barrier_id)
 
 
 def _purge(context: Context, barrier: Barrier) -> None:
-    """Remove a barrier that nobody can be expected to use again, its arrivals first."""
+    """Delete a barrier whose retention period has passed, arrivals first, in bounded steps."""
     if _remove_arrivals(context.rows(ARRIVALS), barrier.id, barrier.epoch + 1, STEP_RECORDS) == STEP_RECORDS:
         context.rows(BARRIERS).put(msgspec.structs.replace(barrier, forget_at_ms=context.wall_now_ms + 1))
     else:
@@ -175,7 +179,7 @@ def _purge(context: Context, barrier: Barrier) -> None:
 
 
 def _remove_arrivals(rows: Rows[Arrival], barrier_id: str, below: int, budget: int) -> int:
-    """Remove arrivals of epochs below the given one. Returns how many, at most budget; fewer: none is left."""
+    """Delete up to `budget` arrivals of epochs before `below`. Return the count; less than `budget` means done."""
     oldest = list(islice(rows.ordered(AT_BARRIER, barrier_id), budget))
     past = [arrival for arrival in oldest if arrival.epoch < below]
     for arrival in past:
@@ -189,11 +193,11 @@ def _delete(context: Context, barrier: Barrier) -> None:
     context.rows(BARRIERS).delete(barrier.id)
 
 
-# ---------------------------------------------------------------------- looking
+# ---------------------------------------------------------------------- lookups
 
 
 def find(view: View, barrier_id: str) -> Barrier:
-    """The barrier of that id in the request's space. Raises NOT_FOUND."""
+    """Return the barrier with this ID in the request's space. Raises NOT_FOUND."""
     barrier = view.rows(BARRIERS).get(barrier_id)
     if barrier is None or barrier.space != view.space:
         raise ApiError(NOT_FOUND, f"there is no barrier {barrier_id!r} in this space")
@@ -201,32 +205,32 @@ def find(view: View, barrier_id: str) -> Barrier:
 
 
 def find_by_name(view: View, scope_id: str, name: str) -> Barrier | None:
-    """The barrier of that name in the run."""
+    """Return the barrier with this name in the run, or None."""
     return view.rows(BARRIERS).find(BY_NAME, (scope_id, name))
 
 
 def run_has_ended(view: View, barrier: Barrier) -> bool:
-    """Whether the barrier's run takes no new work by now."""
+    """Return whether the barrier's run has ended, even if the sweep has not processed that yet."""
     return runs.ended(view, runs.find(view, barrier.scope_id)) is not None
 
 
 def effective_state(view: View, barrier: Barrier) -> str:
-    """The state by now: an open barrier of a run that has ended is cancelled, whether or not the step came by."""
+    """Return the barrier's state. An open barrier of an ended run is CANCELLED, even before its record says so."""
     return CANCELLED if barrier.state == OPEN and run_has_ended(view, barrier) else barrier.state
 
 
 def has_arrived(view: View, barrier: Barrier, key: str) -> bool:
-    """Whether the key has arrived in the present epoch."""
+    """Return whether the key has arrived in the current epoch."""
     return (barrier.id, barrier.epoch, key) in view.rows(ARRIVALS)
 
 
 def arrival_count(view: View, barrier: Barrier) -> int:
-    """How many have arrived in the present epoch."""
+    """Return the number of arrivals in the current epoch."""
     return view.rows(ARRIVALS).count(AT_BARRIER, barrier.id, after=(barrier.epoch,))
 
 
 def last_arrival(view: View, barrier: Barrier) -> Arrival | None:
-    """The newest arrival of the present epoch."""
+    """Return the latest arrival of the current epoch, or None."""
     return next(view.rows(ARRIVALS).backwards(NEWEST, (barrier.id, barrier.epoch)), None)
 
 

@@ -1,9 +1,7 @@
-"""The calls of the API that make and change budgets. Looking is in `budget_views`, money in `reservation_calls`.
+"""Operations and queries on budgets: create, declare by name, change, get and list.
 
-A budget's name is its identity in the space, its currency and scale are for good. Making one that exists checks it: the
-settings that are given must be those that it has. Changing the others on purpose is a call of its own.
-
-The calls of the API that look at budgets: one with its reservations, or all of a space.
+Names are unique within a space. Creating or declaring an existing budget checks the given settings; only `PATCH`
+changes them. The currency and scale can never change.
 """
 
 from __future__ import annotations
@@ -30,8 +28,11 @@ ResetEvery: TypeAlias = Literal["NEVER", "DAY", "WEEK", "MONTH"]
 
 
 class CreateBudget(Request, frozen=True):
-    """soft_limit_minor: tells when so much is spent, and stops nobody; "0" is none. reset_every: NEVER for a new one
-    when absent.
+    """Create a budget.
+
+    Attributes:
+        soft_limit_minor: Spending at which an event is emitted. It blocks nothing. "0" means none.
+        reset_every: Defaults to NEVER for a new budget.
     """
 
     name: Name
@@ -43,7 +44,7 @@ class CreateBudget(Request, frozen=True):
 
 
 class DeclareBudget(Request, frozen=True):
-    """Without settings it only looks up."""
+    """Declare a budget. Without settings, only look it up."""
 
     name: Name
     currency: Currency | None = None
@@ -54,7 +55,7 @@ class DeclareBudget(Request, frozen=True):
 
 
 class ChangeBudget(Request, frozen=True):
-    """What is absent stays. soft_limit_minor: "0" takes it away."""
+    """Change a budget. Omitted settings are unchanged. A `soft_limit_minor` of "0" removes the soft limit."""
 
     budget_id: Id
     limit_minor: Minor | None = None
@@ -63,7 +64,11 @@ class ChangeBudget(Request, frozen=True):
 
 
 class BudgetSettings(Response, frozen=True):
-    """Amounts are minor units: 250 at scale 2 is 2.50. resets_at: when what was spent becomes 0, null for never."""
+    """The settings of a budget.
+
+    Amounts are in minor units: 250 at scale 2 is 2.50. `resetsAt` is when spending resets to 0, or null if it never
+    does.
+    """
 
     id: str
     name: str
@@ -87,18 +92,22 @@ class BudgetSettings(Response, frozen=True):
     events=("budget.created",),
 )
 def create(context: Context, request: CreateBudget) -> BudgetSettings:
-    """Create a budget. One that has the name already is answered if the settings given are its own, else CONFLICT."""
-    wanted = _requested_settings(request)
+    """Create a budget.
+
+    If a budget with this name and the given settings exists, it is returned. Fails with CONFLICT if its settings
+    differ.
+    """
+    requested = _requested_settings(request)
     found = budgets.find_by_name(context, request.name)
-    return _add(context, request, wanted) if found is None else _check_settings(context, found, wanted)
+    return _add(context, request, requested) if found is None else _check_settings(context, found, requested)
 
 
 def _look_up(view: View, request: DeclareBudget) -> BudgetSettings | None:
-    wanted = _requested_settings(request)
+    requested = _requested_settings(request)
     found = budgets.find_by_name(view, request.name)
     if found is not None:
-        return _check_settings(view, found, wanted)
-    if not wanted:
+        return _check_settings(view, found, requested)
+    if not requested:
         raise ApiError(NOT_FOUND, f"there is no budget {request.name!r} in this space")
     return None
 
@@ -114,15 +123,18 @@ def _look_up(view: View, request: DeclareBudget) -> BudgetSettings | None:
     events=("budget.created",),
 )
 def declare(context: Context, request: DeclareBudget) -> BudgetSettings:
-    """Find a budget by its name, check the settings given against its own, or create it.
+    """Get a budget by name, or create it.
 
-    Without settings one that does not exist is NOT_FOUND. Creating one needs `currency`, `scale` and `limitMinor`.
+    Creating a budget requires `currency`, `scale` and `limitMinor`. Fails with NOT_FOUND if the budget does not exist
+    and no settings are given, and with CONFLICT if it exists with different settings.
     """
-    wanted = _requested_settings(request)
+    requested = _requested_settings(request)
     for field in ("currency", "scale", "limitMinor"):
-        if field not in wanted:
-            raise ApiError(VALIDATION_FAILED, f"{field}: is needed to create the budget {request.name!r}, which is new")
-    return _add(context, request, wanted)
+        if field not in requested:
+            raise ApiError(
+                VALIDATION_FAILED, f"{field}: is required to create budget {request.name!r}, which does not exist yet"
+            )
+    return _add(context, request, requested)
 
 
 @operation(
@@ -134,13 +146,13 @@ def declare(context: Context, request: DeclareBudget) -> BudgetSettings:
     events=("budget.changed", "budget.soft-limit-reached", "budget.reset", "budget.released"),
 )
 def change(context: Context, request: ChangeBudget) -> BudgetSettings:
-    """Change the limit, the soft limit or the period of a budget on purpose.
+    """Change the limit, soft limit or reset period of a budget.
 
-    CONFLICT: more is spent and reserved than the new limit allows.
+    Fails with CONFLICT if the limit is lowered below the amount that is spent and reserved.
     """
-    wanted = _requested_settings(request)
+    requested = _requested_settings(request)
     budget = budgets.find(context, request.budget_id)
-    terms = _terms(wanted, budget.terms)
+    terms = _terms(requested, budget.terms)
     if terms == budget.terms:
         return settings(context, budget)
     if terms.limit_minor < budget.terms.limit_minor:
@@ -149,44 +161,49 @@ def change(context: Context, request: ChangeBudget) -> BudgetSettings:
         if amounts.join(terms.limit_minor) < spent + reserved:
             raise ApiError(
                 CONFLICT,
-                f"limitMinor: must be at least {amounts.round_up(spent + reserved)}, which is spent or reserved",
+                f"limitMinor: must be at least {amounts.round_up(spent + reserved)}, the amount spent or reserved",
                 **amounts.facts(context, budget.scale, spent=spent, reserved=reserved),
             )
     return settings(context, budgets.change(context, budget, terms))
 
 
 def _requested_settings(request: CreateBudget | DeclareBudget | ChangeBudget) -> dict[str, Any]:
-    """The settings that are given, by their names on the wire, as a budget keeps them."""
-    wanted: dict[str, Any] = {}
+    """Return the settings that the request specifies, normalized and keyed by their JSON names."""
+    requested: dict[str, Any] = {}
     if not isinstance(request, ChangeBudget):
-        # As bytes, for only those are of ASCII in every release of the tables.
+        # Uppercase as bytes: `str.upper` depends on Unicode tables, which differ between Python versions.
         currency = None if request.currency is None else request.currency.encode().upper().decode()
-        wanted = {"currency": currency, "scale": request.scale}
+        requested = {"currency": currency, "scale": request.scale}
     for field, digits in (("limitMinor", request.limit_minor), ("softLimitMinor", request.soft_limit_minor)):
-        wanted[field] = None if digits is None else minor(field, digits)
-    wanted["resetEvery"] = request.reset_every
-    return {field: value for field, value in wanted.items() if value is not None}
+        requested[field] = None if digits is None else minor(field, digits)
+    requested["resetEvery"] = request.reset_every
+    return {field: value for field, value in requested.items() if value is not None}
 
 
-def _terms(wanted: dict[str, Any], old: Terms) -> Terms:
-    """The old terms with those changed that are given. Raises VALIDATION_FAILED for a soft limit above the limit."""
-    soft_minor = wanted.get("softLimitMinor", old.soft_limit_minor) or None
-    terms = Terms(wanted.get("limitMinor", old.limit_minor), soft_minor, wanted.get("resetEvery", old.reset_every))
+def _terms(requested: dict[str, Any], old: Terms) -> Terms:
+    """Apply the requested settings to `old`. Raises VALIDATION_FAILED if the soft limit exceeds the limit."""
+    soft_minor = requested.get("softLimitMinor", old.soft_limit_minor) or None
+    terms = Terms(
+        requested.get("limitMinor", old.limit_minor), soft_minor, requested.get("resetEvery", old.reset_every)
+    )
     if soft_minor is not None and soft_minor > terms.limit_minor:
-        raise ApiError(VALIDATION_FAILED, f"softLimitMinor: must be at most {terms.limit_minor}, the limitMinor")
+        raise ApiError(VALIDATION_FAILED, f"softLimitMinor: must be at most limitMinor ({terms.limit_minor})")
     return terms
 
 
-def _add(context: Context, request: CreateBudget | DeclareBudget, wanted: dict[str, Any]) -> BudgetSettings:
-    terms = _terms(wanted, Terms(0))
+def _add(context: Context, request: CreateBudget | DeclareBudget, requested: dict[str, Any]) -> BudgetSettings:
+    terms = _terms(requested, Terms(0))
     if context.rows(BUDGETS).count(IN_SPACE, context.space) >= BUDGETS_MAX:
-        raise ApiError(RESOURCE_EXHAUSTED, f"the space has its maximum of {BUDGETS_MAX} budgets")
-    made = budgets.create(context, request.name, wanted["currency"], wanted["scale"], terms)
+        raise ApiError(
+            RESOURCE_EXHAUSTED,
+            f"failed to create budget {request.name!r}: the space has its maximum of {BUDGETS_MAX} budgets",
+        )
+    created = budgets.create(context, request.name, requested["currency"], requested["scale"], terms)
     context.mark_created()
-    return settings(context, made)
+    return settings(context, created)
 
 
-def _check_settings(view: View, found: Budget, wanted: dict[str, Any]) -> BudgetSettings:
+def _check_settings(view: View, found: Budget, requested: dict[str, Any]) -> BudgetSettings:
     has: dict[str, Any] = {
         "currency": found.currency,
         "scale": found.scale,
@@ -194,15 +211,20 @@ def _check_settings(view: View, found: Budget, wanted: dict[str, Any]) -> Budget
         "softLimitMinor": found.terms.soft_limit_minor or 0,
         "resetEvery": found.terms.reset_every,
     }
-    differs = [field for field, value in wanted.items() if value != has[field]]
+    differs = [field for field, value in requested.items() if value != has[field]]
     if differs:
-        pairs = ", ".join(f"{field} is {has[field]}, not {wanted[field]}" for field in differs)
-        raise ApiError(CONFLICT, f"budget {found.name!r} exists with other settings: {pairs}", differs=differs)
+        pairs = ", ".join(f"{field} is {has[field]}, not {requested[field]}" for field in differs)
+        raise ApiError(
+            CONFLICT,
+            f"budget {found.name!r} already exists with different settings: {pairs}; use the existing settings, "
+            f"or change the limits or reset period with PATCH /budgets/{found.id}",
+            differs=differs,
+        )
     return settings(view, found)
 
 
 def settings(view: View, budget: Budget) -> BudgetSettings:
-    """The settings of a budget, as they are answered."""
+    """Build the response that describes a budget's settings."""
     terms, resets_at_ms = budget.terms, budgets.resets_at(view, budget)
     return BudgetSettings(
         budget.id,
@@ -216,9 +238,9 @@ def settings(view: View, budget: Budget) -> BudgetSettings:
     )
 
 
-OPEN_SHOWN_MAX = 10_000  # reservations in one answer: active ones and those released in the last day
-ENDED_SHOWN_MAX = 1_000  # those that ended otherwise
-STALE_MS = 3_600_000  # wall time after which an active reservation without `settleBy` is told to be stale
+OPEN_SHOWN_MAX = 10_000  # per response: active reservations and those released in the last day
+ENDED_SHOWN_MAX = 1_000  # per response: settled and voided reservations
+STALE_MS = 3_600_000  # wall time after which an active reservation without `settleBy` is reported as stale
 
 State: TypeAlias = Literal["ACTIVE", "SETTLED", "VOIDED", "RELEASED"]
 
@@ -232,8 +254,12 @@ class ListBudgets(Request, frozen=True):
 
 
 class ReservationView(Response, frozen=True):
-    """amount: as it was reserved; reserved: what of it is held still; spent: what was charged. stale: held for more
-    than an hour without `settleBy`. The amounts are exact, in major units; their `*Minor` forms are rounded up.
+    """A reservation of a budget. Amounts are exact, in major units; their `*Minor` forms are rounded up.
+
+    - `amount`: The amount originally reserved.
+    - `reserved`: The amount still held.
+    - `spent`: The amount charged.
+    - `stale`: The reservation has no `settleBy` and has been active for an hour or more.
     """
 
     id: str
@@ -253,11 +279,13 @@ class ReservationView(Response, frozen=True):
 
 
 class BudgetView(BudgetSettings, frozen=True):
-    """spent: in the present period. reservations: absent in a list; the newest 10,000 that are active or were released
-    in the last 24 hours, then the newest 1,000 that ended otherwise.
+    """A budget and its balance in the current period.
 
     `limit`, `spent`, `reserved` and `available` are exact, in major units. `spentMinor` (rounded up), `reservedMinor`
     and `availableMinor` (rounded down) add up to `limitMinor`, so only `spent` shows an overdraft.
+
+    `reservations` contains the newest 10,000 that are active or were released in the last 24 hours, followed by the
+    newest 1,000 that were settled or voided. It is absent when budgets are listed.
     """
 
     spent_minor: str
@@ -277,14 +305,14 @@ class Budgets(Response, frozen=True):
 
 @query("budgets.get", "GET /budgets/{budgetId}", errors=(NOT_FOUND,))
 def get(view: View, request: OneBudget) -> BudgetView:
-    """A budget: what of it is spent, reserved and available now, and its reservations."""
+    """Get a budget's spent, reserved and available amounts, and its reservations."""
     budget = budgets.find(view, request.budget_id)
     return msgspec.structs.replace(_view(view, budget), reservations=_reservations(view, budget))
 
 
 @query("budgets.list", "GET /budgets")
 def list_all(view: View, request: ListBudgets) -> Budgets:
-    """All budgets of the space, oldest first; there are at most 10,000."""
+    """List the budgets of the space, oldest first. A space has at most 10,000."""
     return Budgets([_view(view, budget) for budget in view.rows(BUDGETS).ordered(IN_SPACE, view.space)])
 
 

@@ -1,7 +1,7 @@
-"""The calls of the API that move money of a budget: reserve, settle, void. The rules are in `reservations`.
+"""Operations on reservations: reserve, settle and void.
 
-Settling and voiding are hand-backs, and repeatable by their work key: of one reservation the same key of the same
-action gets the first answer, also after the end; for another amount it is IDEMPOTENCY_CONFLICT.
+Settling and voiding are idempotent by work key. A retry with the same reservation, action and work key returns the
+first response, even after the reservation has ended. A retry with a different amount fails with IDEMPOTENCY_CONFLICT.
 """
 
 from __future__ import annotations
@@ -53,8 +53,11 @@ State: TypeAlias = Literal["ACTIVE", "SETTLED", "VOIDED", "RELEASED"]
 
 
 class Reserve(Request, frozen=True):
-    """settle_by: when what is not settled by then is free again; without it the reservation stays.
-    amount: exact, in major units; give either this or `amountMinor`.
+    """Reserve an amount.
+
+    Attributes:
+        settle_by: When the unsettled remainder is released. Without it, the reservation has no deadline.
+        amount: Exact, in major units. Give either this or `amount_minor`.
     """
 
     budget_id: Id
@@ -69,9 +72,13 @@ class Reserve(Request, frozen=True):
 
 
 class Settle(Request, frozen=True, kw_only=True):
-    """allow_overrun: charge more than is reserved, as far as the budget covers it.
-    amount: exact, in major units; give either this or `amountMinor`. final: the amount is the cost of finished work.
-    It is charged in full, even above the limit or after the reservation was voided or released, and the rest is freed.
+    """Charge a reservation.
+
+    Attributes:
+        allow_overrun: Charge more than is reserved, as far as the budget covers it.
+        amount: Exact, in major units. Give either this or `amount_minor`.
+        final: The amount is the cost of finished work. It is charged in full, even above the limit or after the
+            reservation was voided or released, and the remainder is freed.
     """
 
     budget_id: Id
@@ -100,7 +107,11 @@ class Reserved(Response, frozen=True):
 
 
 class Settled(Response, frozen=True):
-    """charged, uncharged: of the amount. remaining: what is reserved still. `*Minor` is rounded up."""
+    """The outcome of a settlement.
+
+    `charged` and `uncharged` add up to the requested amount. `remaining` is what is still reserved. The `*Minor` forms
+    are rounded up.
+    """
 
     reservation_id: str
     state: State
@@ -127,7 +138,10 @@ class Voided(Response, frozen=True):
     later_fields={"amount": 2},
 )
 def reserve(context: Context, request: Reserve) -> Reserved:
-    """Hold money of a budget before it is spent. INSUFFICIENT_BUDGET: so much is not available."""
+    """Reserve an amount of a budget before spending it.
+
+    Fails with INSUFFICIENT_BUDGET if the amount is not available.
+    """
     settle_by_ms = None if request.settle_by is None else time_ms(request.settle_by)
     if settle_by_ms is not None and settle_by_ms <= context.wall_now_ms:
         raise ApiError(VALIDATION_FAILED, f"settleBy: must be later than now, {time_text(context.wall_now_ms)}")
@@ -136,10 +150,10 @@ def reserve(context: Context, request: Reserve) -> Reserved:
     shortage = reservations.shortage(context, budget, amount)
     if shortage is not None:
         raise shortage
-    made = reservations.reserve(context, budget, request.scope_id, request.holder, amount, settle_by_ms)
+    created = reservations.reserve(context, budget, request.scope_id, request.holder, amount, settle_by_ms)
     context.mark_created()
     return Reserved(
-        made.id, str(amounts.round_up(amount)), "ACTIVE", **amounts.exact(context, budget.scale, reserved=amount)
+        created.id, str(amounts.round_up(amount)), "ACTIVE", **amounts.exact(context, budget.scale, reserved=amount)
     )
 
 
@@ -153,27 +167,29 @@ def reserve(context: Context, request: Reserve) -> Reserved:
     later_fields={"amount": 2, "final": 2},
 )
 def settle(context: Context, request: Settle) -> Settled:
-    """Charge a reservation. A part leaves the rest reserved; the whole, or an overrun, ends it.
+    """Charge a reservation.
 
-    CONFLICT: it has ended, or the amount is more than is left of it and `allowOverrun` is not given.
-    With `final`, only if it is already settled.
+    A partial charge leaves the remainder reserved. Charging all of it, or more, ends the reservation. Fails with
+    CONFLICT if the reservation has ended, or if the amount exceeds the remainder and `allowOverrun` is not set. With
+    `final`, the amount is charged in full, even above the budget's limit, and the remainder is freed; this fails with
+    CONFLICT only if the reservation is already settled.
     """
     budget, amount = _budget_and_amount(context, request)
     reservation = reservations.find(context, budget, request.reservation_id)
-    answered = reservations.find_response(context, reservation.id, SETTLE, request.work_key)
-    if answered is None:
+    stored = reservations.find_response(context, reservation.id, SETTLE, request.work_key)
+    if stored is None:
         if not request.final or reservation.state == SETTLED:
             _require_active(context, reservation)
             _require_covered(context, budget, reservation, amount, request.allow_overrun)
-        answered = reservations.settle(context, reservation, amount, request.work_key, final=request.final)
-    elif answered.amount != amount:
-        first, now = amounts.text(answered.amount, budget.scale), amounts.text(amount, budget.scale)
+        stored = reservations.settle(context, reservation, amount, request.work_key, final=request.final)
+    elif stored.amount != amount:
+        first, now = amounts.text(stored.amount, budget.scale), amounts.text(amount, budget.scale)
         raise ApiError(
             IDEMPOTENCY_CONFLICT,
-            f"workKey {request.work_key!r} settled {first} {budget.currency}, not {now}; use a new one",
-            **amounts.facts(context, budget.scale, amount=answered.amount),
+            f"workKey {request.work_key!r} already settled {first} {budget.currency}, not {now}; use a new workKey",
+            **amounts.facts(context, budget.scale, amount=stored.amount),
         )
-    return _settle_response(context, budget, answered)
+    return _settle_response(context, budget, stored)
 
 
 @operation(
@@ -185,15 +201,15 @@ def settle(context: Context, request: Settle) -> Settled:
     events=("budget.voided", "budget.released", "budget.reset"),
 )
 def void(context: Context, request: Void) -> Voided:
-    """Give back what is left of a reservation. CONFLICT: it has ended."""
+    """Void a reservation and free its uncharged amount. Fails with CONFLICT if the reservation has ended."""
     budget = budgets.find(context, request.budget_id)
     reservation = reservations.find(context, budget, request.reservation_id)
-    answered = reservations.find_response(context, reservation.id, VOID, request.work_key)
-    if answered is None:
+    stored = reservations.find_response(context, reservation.id, VOID, request.work_key)
+    if stored is None:
         _require_active(context, reservation)
-        answered = reservations.void(context, reservation, request.work_key)
-    exact = amounts.exact(context, budget.scale, released=answered.released)
-    return Voided(answered.reservation_id, "VOIDED", str(amounts.round_up(answered.released)), **exact)
+        stored = reservations.void(context, reservation, request.work_key)
+    exact = amounts.exact(context, budget.scale, released=stored.released)
+    return Voided(stored.reservation_id, "VOIDED", str(amounts.round_up(stored.released)), **exact)
 
 
 def _budget_and_amount(context: Context, request: Reserve | Settle) -> tuple[Budget, int]:
@@ -218,18 +234,21 @@ def _require_covered(context: Context, budget: Budget, reservation: Reservation,
         left = amounts.text(reservation.left, budget.scale)
         raise ApiError(
             CONFLICT,
-            f"only {left} {budget.currency} of the reservation is left; `allowOverrun` charges more",
+            f"only {left} {budget.currency} of the reservation is left; set `allowOverrun` to charge more",
             **amounts.facts(context, budget.scale, remaining=reservation.left),
         )
     if amount < reservation.left and reservation.parts >= PARTS_MAX:
-        raise ApiError(CONFLICT, f"settled in {PARTS_MAX} parts, and may be in no more; settle all of it, or void it")
+        raise ApiError(
+            CONFLICT,
+            f"the reservation has its maximum of {PARTS_MAX} partial settlements; settle the remainder or void it",
+        )
 
 
-def _settle_response(context: Context, budget: Budget, answered: StoredResponse) -> Settled:
-    charged, uncharged, remaining = answered.charged, answered.amount - answered.charged, answered.remaining
+def _settle_response(context: Context, budget: Budget, stored: StoredResponse) -> Settled:
+    charged, uncharged, remaining = stored.charged, stored.amount - stored.charged, stored.remaining
     return Settled(
-        answered.reservation_id,
-        answered.state,  # type: ignore[arg-type]
+        stored.reservation_id,
+        stored.state,  # type: ignore[arg-type]
         str(amounts.round_up(charged)),
         str(amounts.round_up(uncharged)),
         str(amounts.round_up(remaining)),

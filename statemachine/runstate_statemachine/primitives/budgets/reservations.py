@@ -1,22 +1,16 @@
-"""Reservations: money of a budget that somebody holds before it is spent. The calls are in `reservation_calls`.
+"""Reservations, which hold part of a budget before it is spent, and the stored responses that make them idempotent.
 
-A reservation is ACTIVE until it ends in exactly one way, in `_end`: SETTLED (charged), VOIDED (given back), or RELEASED
-(its `settleBy` passed, or its run was forgotten). It may be charged in parts. What it holds is the tally RESERVED over
-the active ones, so money is reserved as long as its record says so, and not a moment longer or shorter. A final
-settlement also charges a reservation that was voided or released, which then becomes SETTLED.
+A reservation is ACTIVE until `_end` makes it SETTLED (charged), VOIDED (cancelled by the client) or RELEASED (its
+`settleBy` passed, or its run was purged). It can be charged in parts. A final settlement also charges a voided or
+released reservation, which then becomes SETTLED. A budget's reserved amount is the sum index RESERVED over its
+reservations, so it always agrees with the records.
 
-An ended run takes no new reservation; those in it are settled and voided as before. What ended is kept for a while, so
-that a repeat of its settlement gets the first answer (`settlements`); nothing of the money depends on it any more.
+After a run ends, it accepts no new reservations, but existing ones can still be settled or voided.
 
-Whoever reserves together with other things asks `shortage`, then calls `reserve`, in one operation.
+The response to each settle or void request is stored under its work key for as long as the reservation is kept, so that
+a retry gets the same response. Ended reservations and stored responses do not affect the balance.
 
-Reservations of budgets: the record, and by what it is found.
-
-The rules are in `reservations`.
-
-What settlements and voidings of reservations were answered, by their work key, so that a repeat gets it again.
-
-They are kept as long as their reservation. Nothing of the money depends on them.
+To reserve atomically with other resources, call `shortage` and then `reserve` in one operation.
 """
 
 from __future__ import annotations
@@ -44,10 +38,15 @@ RELEASED = "RELEASED"
 
 
 class Reservation(Record, frozen=True):
-    """amount: as reserved. left: of it, not charged yet; 0 of an ended one. charged: of it or, by an overrun, above it.
+    """An amount held against a budget. All times are wall time.
 
-    number: rises with every reservation. settle_by_ms to forget_at_ms: wall time; the last two of an ended one.
-    parts: how often it was charged.
+    Attributes:
+        number: Increases with every reservation.
+        amount_minor: The amount originally reserved.
+        left_minor: The amount still held, or 0 once the reservation has ended.
+        charged_minor: The total charged. An overrun can take it above the amount.
+        parts: The number of settlements.
+        forget_at_ms: When an ended reservation is purged.
     """
 
     id: str
@@ -80,7 +79,7 @@ class Reservation(Record, frozen=True):
 
 
 def next_deadline_ms(reservation: Reservation) -> int | None:
-    """The wall time at which time does something to it: it is released, or forgotten."""
+    """Return the wall time at which the reservation is released or, if it has ended, purged."""
     return reservation.settle_by_ms if reservation.state == ACTIVE else reservation.forget_at_ms
 
 
@@ -91,7 +90,7 @@ BY_SETTLE_BY: Ordered[Reservation] = Ordered(
     group=lambda r: r.budget_id if r.state == ACTIVE and r.settle_by_ms is not None else None,
     order=lambda r: (r.settle_by_ms, r.number),
 )
-# Of a budget, newest first: those that are of interest to whoever works with it, and what came to a good end.
+# Newest first, in two groups per budget: active or released, and settled or voided.
 NEWEST: Ordered[Reservation] = Ordered(
     group=lambda r: (r.budget_id, r.state in (ACTIVE, RELEASED)), order=lambda r: -r.number
 )
@@ -108,7 +107,7 @@ VOID = "void"
 
 
 class StoredResponse(Record, frozen=True):
-    """What a settlement or a voiding was answered, by its work key. amount: that was to be charged."""
+    """The outcome of a settle or void request, by work key. `amount` is what the client asked to charge."""
 
     reservation_id: str
     action: str
@@ -137,28 +136,28 @@ class StoredResponse(Record, frozen=True):
         return amounts.join(self.released_minor)
 
 
-def store_response(context: Context, answered: StoredResponse) -> StoredResponse:
-    """Remember an answer, once a reservation, action and work key."""
-    assert _key(answered) not in context.rows(RESPONSES), answered
-    return context.rows(RESPONSES).put(answered)
+def store_response(context: Context, stored: StoredResponse) -> StoredResponse:
+    """Store a response. There is at most one per reservation, action and work key."""
+    assert _key(stored) not in context.rows(RESPONSES), stored
+    return context.rows(RESPONSES).put(stored)
 
 
 def find_response(view: View, reservation_id: str, action: str, work_key: str) -> StoredResponse | None:
-    """What the first call with that work key was answered."""
+    """Return the response to the first request with this work key, or None."""
     return view.rows(RESPONSES).get((reservation_id, action, work_key))
 
 
 def _delete_responses(context: Context, reservation_id: str, budget: int) -> int:
-    """Delete answers of a reservation. budget: at most. Returns how many; below budget: all."""
+    """Delete up to `budget` stored responses of a reservation. Return the count; less than `budget` means done."""
     rows = context.rows(RESPONSES)
-    found = [_key(answered) for answered in islice(rows.ordered(OF_RESERVATION, reservation_id), budget)]
+    found = [_key(stored) for stored in islice(rows.ordered(OF_RESERVATION, reservation_id), budget)]
     for key in found:
         rows.delete(key)
     return len(found)
 
 
-def _key(answered: StoredResponse) -> tuple[str, str, str]:
-    return answered.reservation_id, answered.action, answered.work_key
+def _key(stored: StoredResponse) -> tuple[str, str, str]:
+    return stored.reservation_id, stored.action, stored.work_key
 
 
 OF_RESERVATION: Ordered[StoredResponse] = Ordered(
@@ -176,33 +175,33 @@ RESPONSES = Table(
 
 
 RELEASED_RETENTION_MS = 86_400_000  # wall time
-ENDED_RETENTION_MS = 7 * 86_400_000  # wall time, of the other endings
-ENDED_MAX = 250_000  # ended ones in one space; the oldest go first
-PARTS_MAX = 10_000  # of one reservation
-OVERDUE_MAX = 256  # past their settleBy and not swept yet: of so many of a budget one operation takes notice
-STEP_RECORDS = 256  # that one step of forgetting deletes
-EVICT_BATCH_MAX = 8  # records, as one reservation ends
+ENDED_RETENTION_MS = 7 * 86_400_000  # wall time, for settled and voided reservations
+ENDED_MAX = 250_000  # ended reservations per space; the oldest are evicted first
+PARTS_MAX = 10_000  # partial settlements per reservation
+OVERDUE_MAX = 256  # overdue but unswept reservations of a budget that one operation examines
+STEP_RECORDS = 256  # records that one purge step deletes
+EVICT_BATCH_MAX = 8  # records evicted each time a reservation ends above ENDED_MAX
 
 event_types(
-    budget_reserved="money of a budget was reserved",
-    budget_settled="a reservation was charged, in part or as a whole",
-    budget_voided="a reservation was given back unspent, or what was left of it",
-    budget_released="a reservation was not settled in time, or its run was forgotten; what was left is free again",
+    budget_reserved="an amount was reserved from a budget",
+    budget_settled="a reservation was charged, in part or in full",
+    budget_voided="a client voided a reservation, which freed its uncharged amount",
+    budget_released="a reservation was not settled in time, or its run was purged; its uncharged amount was freed",
 )
 
 
-# ---------------------------------------------------------------------- changes
+# ---------------------------------------------------------------------- transitions
 
 
 def reserve(
     context: Context, budget: Budget, scope_id: str, holder: str, amount: int, settle_by_ms: int | None = None
 ) -> Reservation:
-    """Set money aside for a caller to whom `shortage` had nothing to say."""
+    """Reserve an amount. `shortage` must have returned None."""
     budget = current(context, budget)
     assert amount >= 0, amount
     assert amount <= _require_covered(context, budget), (budget, amount)
     number = context.number()
-    made = Reservation(
+    created = Reservation(
         f"rsv_{number:020x}",
         number,
         context.space,
@@ -213,9 +212,9 @@ def reserve(
         settle_by_ms=settle_by_ms,
         **amounts.stored(amount=amount, left=amount),
     )
-    context.rows(RESERVATIONS).put(made)
-    _emit(context, "budget.reserved", budget, made, amount=amount, available=_require_covered(context, budget))
-    return made
+    context.rows(RESERVATIONS).put(created)
+    _emit(context, "budget.reserved", budget, created, amount=amount, available=_require_covered(context, budget))
+    return created
 
 
 def settle(
@@ -223,18 +222,18 @@ def settle(
 ) -> StoredResponse:
     """Charge a reservation, and any excess that the budget covers. Charging all that is left, or more, ends it.
 
-    final: charge the whole amount regardless of the limit, and end the reservation in any case.
+    With `final`, charge the whole amount regardless of the limit, and always end the reservation.
     """
     assert reservation.state == ACTIVE or final, reservation
     assert 0 <= amount <= amounts.AMOUNT_MAX, amount
     budget = budgets.find(context, reservation.budget_id)
     if final:  # not `current`, which could release or evict this very reservation
         budget = budgets.current(context, budget)
-        room = budgets.ceiling(context, budget) - budget.spent - held(context, budget)
+        headroom = budgets.ceiling(context, budget) - budget.spent - held(context, budget)
     else:
         budget = current(context, budget)
-        room = _require_covered(context, budget)
-    charged = min(amount, reservation.left + room)
+        headroom = _require_covered(context, budget)
+    charged = min(amount, reservation.left + headroom)
     changes = {"parts": reservation.parts + 1, **amounts.stored(charged=reservation.charged + charged)}
     if amount < reservation.left and not final:
         changes |= amounts.stored(left=reservation.left - charged)
@@ -249,20 +248,20 @@ def settle(
 
 
 def void(context: Context, reservation: Reservation, work_key: str) -> StoredResponse:
-    """Give back what is left of an active reservation."""
+    """Free the remainder of an active reservation at the client's request."""
     budget = current(context, budgets.find(context, reservation.budget_id))
     released = reservation.left
     reservation = _end(context, reservation, VOIDED)
     _require_covered(context, budget)
     _emit(context, "budget.voided", budget, reservation, work_key, released=released)
-    answered = StoredResponse(
+    stored = StoredResponse(
         reservation.id, VOID, work_key, reservation.space, reservation.state, **amounts.stored(released=released)
     )
-    return store_response(context, answered)
+    return store_response(context, stored)
 
 
 def release(context: Context, reservation: Reservation) -> None:
-    """Take back what is left of an active reservation that nobody settled."""
+    """Free the remainder of an active reservation that was not settled in time."""
     released = reservation.left
     ended = _end(context, reservation, RELEASED)
     budget = context.rows(budgets.BUDGETS)[reservation.budget_id]
@@ -271,7 +270,7 @@ def release(context: Context, reservation: Reservation) -> None:
 
 
 def settle_within(context: Context, reservation: Reservation, ms: int) -> Reservation:
-    """From now on an active reservation is released after so many milliseconds of wall time, if not earlier."""
+    """Release an active reservation after `ms` of wall time, unless its deadline is already earlier."""
     assert reservation.state == ACTIVE, reservation
     by_ms = context.wall_now_ms + ms
     if reservation.settle_by_ms is not None:
@@ -280,14 +279,14 @@ def settle_within(context: Context, reservation: Reservation, ms: int) -> Reserv
 
 
 def current(context: Context, budget: Budget) -> Budget:
-    """The budget as it is by now, also when the sweep has not come by yet: its period, and who is out of time."""
+    """Return the budget after applying a due reset and releasing up to OVERDUE_MAX overdue reservations."""
     for reservation in _overdue(context, budget):
         release(context, reservation)
     return budgets.current(context, context.rows(budgets.BUDGETS)[budget.id])
 
 
 def _end(context: Context, reservation: Reservation, state: str, **changes: Any) -> Reservation:
-    """End a reservation, or settle one late; the only place where one ends."""
+    """End a reservation, or settle a voided or released one. Every reservation ends here."""
     assert reservation.state == ACTIVE or reservation.state != state == SETTLED, reservation
     assert state in (SETTLED, VOIDED, RELEASED), state
     rows, now_ms = context.rows(RESERVATIONS), context.wall_now_ms
@@ -306,7 +305,7 @@ def _end(context: Context, reservation: Reservation, state: str, **changes: Any)
 
 
 def _require_covered(view: View, budget: Budget) -> int:
-    """What must always hold of a budget. Returns what is free of it."""
+    """Assert that `spent + reserved` is within the budget's ceiling, and return the available amount."""
     committed = budget.spent + held(view, budget)
     assert 0 <= committed <= budgets.ceiling(view, budget), (budget, committed)
     return max(budget.limit - committed, 0)
@@ -329,7 +328,7 @@ def _emit(
 
 
 def _release_or_purge(context: Context, reservation: Reservation) -> None:
-    """What time does to a reservation: it is released, and forgotten, in bounded steps."""
+    """Handle a reservation's deadline: release it, or purge it in bounded steps if it has ended."""
     if reservation.state == ACTIVE:
         release(context, reservation)
     elif _delete(context, reservation, STEP_RECORDS) == STEP_RECORDS and reservation.id in context.rows(RESERVATIONS):
@@ -338,28 +337,28 @@ def _release_or_purge(context: Context, reservation: Reservation) -> None:
 
 
 def _delete(context: Context, reservation: Reservation, budget: int) -> int:
-    """Delete the answers of an ended reservation, then itself. budget: records at most. Returns how many were."""
+    """Delete an ended reservation, stored responses first. Delete up to `budget` records and return the count."""
     assert reservation.state != ACTIVE, reservation
-    answers = _delete_responses(context, reservation.id, budget)
-    if answers == budget:
+    deleted = _delete_responses(context, reservation.id, budget)
+    if deleted == budget:
         return budget
     context.rows(RESERVATIONS).delete(reservation.id)
-    return answers + 1
+    return deleted + 1
 
 
-# ---------------------------------------------------------------------- looking
+# ---------------------------------------------------------------------- lookups
 
 
 def find(view: View, budget: Budget, reservation_id: str) -> Reservation:
-    """The reservation of that id of the budget. Raises NOT_FOUND."""
+    """Return the budget's reservation with this ID. Raises NOT_FOUND."""
     reservation = view.rows(RESERVATIONS).get(reservation_id)
     if reservation is None or reservation.budget_id != budget.id:
-        raise ApiError(NOT_FOUND, f"budget {budget.id} has no reservation {reservation_id!r}, or has it no more")
+        raise ApiError(NOT_FOUND, f"budget {budget.id} has no reservation {reservation_id!r}, or it has been purged")
     return reservation
 
 
 def state(view: View, reservation: Reservation) -> str:
-    """Its state by now: one that is out of time is released, whether or not the sweep came by."""
+    """Return the effective state: an overdue reservation is RELEASED, even before the sweep processes it."""
     by_ms = reservation.settle_by_ms
     if reservation.state == ACTIVE and by_ms is not None and by_ms <= view.wall_now_ms:
         return RELEASED
@@ -367,26 +366,26 @@ def state(view: View, reservation: Reservation) -> str:
 
 
 def reserved(view: View, budget: Budget) -> int:
-    """The amount that active reservations hold by now."""
+    """Return the amount held by reservations, excluding up to OVERDUE_MAX overdue ones."""
     overdue = sum(reservation.left for reservation in _overdue(view, budget))
     return held(view, budget) - overdue
 
 
 def held(view: View, budget: Budget) -> int:
-    """The amount that reservations hold by their records: what a change must cover, once it has called `current`.
+    """Return the reserved amount according to the records. A change must cover this amount after calling `current`.
 
-    It is more than `reserved` while more of them are out of time than one operation releases.
+    It can exceed `reserved` when more reservations are overdue than one operation releases.
     """
     return view.rows(RESERVATIONS).total(RESERVED, budget.id)
 
 
 def available(view: View, budget: Budget) -> int:
-    """The amount that is neither spent nor reserved."""
+    """Return the amount that is neither spent nor reserved."""
     return max(budget.limit - budgets.spent(view, budget) - reserved(view, budget), 0)
 
 
 def shortage(view: View, budget: Budget, amount: int) -> ApiError | None:
-    """Why so much cannot be reserved now, as the refusal that says it; None if it can."""
+    """Return the error that reserving `amount` would raise now, or None if the amount is available."""
     free = available(view, budget)
     if amount <= free:
         return None
@@ -408,11 +407,11 @@ def _overdue(view: View, budget: Budget) -> list[Reservation]:
 
 
 def topics(budget_id: str) -> tuple[Topic, ...]:
-    """What is touched when money of a budget may have come free."""
+    """Return the topics that are notified when more of the budget may have become available."""
     return (RESERVATIONS.name, budget_id), (budgets.BUDGETS.name, budget_id)
 
 
-# ---------------------------------------------------------------------- the table
+# ---------------------------------------------------------------------- table
 
 
 RESERVATIONS = Table(
@@ -428,7 +427,7 @@ RESERVATIONS = Table(
 
 
 def _release_in_run(context: Context, scope_id: str, budget: int) -> int:
-    """The run is forgotten: what was never settled in it is free again."""
+    """Release the active reservations of a purged run."""
     found = list(islice(context.rows(RESERVATIONS).ordered(IN_RUN, scope_id), budget))
     for reservation in found:
         release(context, reservation)
@@ -436,7 +435,7 @@ def _release_in_run(context: Context, scope_id: str, budget: int) -> int:
 
 
 def _remove_in_space(context: Context, space: str, budget: int) -> int:
-    """Delete what ended; the runs of the space are gone, so nothing is active any more."""
+    """Delete a space's reservations. Its runs have already been purged, so none is active."""
     left = budget
     while left > 0 and (oldest := context.rows(RESERVATIONS).first(ENDED, space)) is not None:
         left -= _delete(context, oldest, left)

@@ -1,11 +1,11 @@
-"""Budgets: a spending limit in one currency. `reservations` holds money against it.
+"""Budget records: a spending limit in one currency. `reservations` holds money against it.
 
 Limits are whole minor units; spending is exact (`amounts`). Only a final settlement, which records a cost that was
 already incurred, can take `spent + reserved` above the limit. Nothing is available while a budget is overdrawn.
 
-A budget may start afresh every day, week or month of UTC: at the boundary what was spent becomes 0, and what is
-reserved stays reserved and is charged to the period in which it is settled. While nothing is spent nothing is due, so
-that a budget nobody uses writes nothing. A soft limit stops nobody; each time the sum spent reaches it, an event tells.
+A budget can reset every UTC day, week or month. At the boundary, `spent` becomes 0. Reservations remain, and are
+charged to the period in which they are settled. No reset is scheduled while nothing is spent, so an idle budget causes
+no writes. A soft limit blocks nothing: it emits an event each time spending reaches it.
 """
 
 from __future__ import annotations
@@ -23,19 +23,19 @@ from runstate_statemachine.schema.errors import NOT_FOUND, ApiError
 from runstate_statemachine.schema.types import MINOR_MAX, Record, time_text
 from runstate_statemachine.store.tables import Due, Ordered, Table, Unique
 
-NEVER = "NEVER"  # reset_every of a budget that does not start afresh
-BUDGETS_MAX = 10_000  # in one space, for the list has no pages
+NEVER = "NEVER"  # `reset_every` of a budget that never resets
+BUDGETS_MAX = 10_000  # per space, because the list is not paginated
 
 event_types(
     budget_created="a budget was created",
-    budget_changed="settings of a budget were changed on purpose",
-    budget_reset="a budget's period ended: what was spent, `spentMinor`, counts no more",
-    budget_soft_limit_reached="what is spent of a budget reached its soft limit",
+    budget_changed="the settings of a budget were changed",
+    budget_reset="a budget's period ended and its spending was reset to zero; `spentMinor` is the period's total",
+    budget_soft_limit_reached="a budget's spending reached its soft limit",
 )
 
 
 class Terms(Record, frozen=True):
-    """What may be changed of a budget. soft_limit_minor: None for none. reset_every: NEVER, DAY, WEEK or MONTH."""
+    """The settings of a budget that can be changed. `reset_every` is NEVER, DAY, WEEK or MONTH."""
 
     limit_minor: int
     soft_limit_minor: int | None = None
@@ -43,9 +43,13 @@ class Terms(Record, frozen=True):
 
 
 class Budget(Record, frozen=True):
-    """scale: decimal digits of a major unit that the minor unit stands for. currency: three capital letters.
+    """A spending limit in a space.
 
-    spent_minor: in the present period. resets_at_ms: wall time at which that becomes 0; None while it is, or never.
+    Attributes:
+        currency: Three capital letters.
+        scale: The number of decimal places of the minor unit, such as 2 for cents.
+        spent_minor: The amount spent in the current period.
+        resets_at_ms: Wall time at which `spent_minor` becomes 0. None if it is 0, or if the budget never resets.
     """
 
     id: str
@@ -67,19 +71,18 @@ class Budget(Record, frozen=True):
         return amounts.join(self.terms.limit_minor)
 
 
-# ---------------------------------------------------------------------- changes
+# ---------------------------------------------------------------------- transitions
 
 
 def create(context: Context, name: str, currency: str, scale: int, terms: Terms) -> Budget:
-    """Add a budget of which nothing is spent."""
-    made = Budget(context.new_id("bdg"), context.space, name, currency, scale, terms, context.wall_now_ms)
-    _put(context, made)
-    context.emit("budget.created", ("budget", made.id), name=name, currency=currency, scale=scale, **facts(terms))
-    return made
+    created = Budget(context.new_id("bdg"), context.space, name, currency, scale, terms, context.wall_now_ms)
+    _put(context, created)
+    context.emit("budget.created", ("budget", created.id), name=name, currency=currency, scale=scale, **facts(terms))
+    return created
 
 
 def charge(context: Context, budget: Budget, amount: int) -> Budget:
-    """Count an amount as spent; the only place where money is spent. The caller has looked that it is there."""
+    """Add an amount to `spent`. All spending goes through here. The caller has checked that the amount is covered."""
     budget = current(context, budget)
     assert amount >= 0, amount
     if not amount:
@@ -95,7 +98,7 @@ def charge(context: Context, budget: Budget, amount: int) -> Budget:
 
 
 def change(context: Context, budget: Budget, terms: Terms) -> Budget:
-    """Go on under other terms. The caller has looked that what is spent and reserved fits under the new limit."""
+    """Replace the budget's terms. The caller has checked that a lowered limit covers `spent + reserved`."""
     before = budget = current(context, budget)
     resets_at_ms = budget.resets_at_ms
     if terms.reset_every != budget.terms.reset_every:
@@ -110,7 +113,7 @@ def change(context: Context, budget: Budget, terms: Terms) -> Budget:
 
 
 def current(context: Context, budget: Budget) -> Budget:
-    """The budget in its present period, also when the sweep has not come by yet."""
+    """Return the budget in its current period, applying a reset that the sweep has not processed yet."""
     if budget.resets_at_ms is None or budget.resets_at_ms > context.wall_now_ms:
         return budget
     _reset(context, budget)
@@ -139,7 +142,7 @@ def _put(context: Context, budget: Budget) -> None:
 
 
 def _emit_soft_limit(context: Context, before: Budget, after: Budget) -> None:
-    """An event for each time that the sum spent comes to the soft limit, or the soft limit down to the sum."""
+    """Emit an event when spending rises to the soft limit, or the soft limit is lowered to the amount spent."""
     if _soft_limit_reached(before) or not _soft_limit_reached(after):
         return
     soft_limit = amounts.join(after.terms.soft_limit_minor or 0)
@@ -155,11 +158,11 @@ def _soft_limit_reached(budget: Budget) -> bool:
     return budget.terms.soft_limit_minor is not None and budget.spent >= amounts.join(budget.terms.soft_limit_minor)
 
 
-# ---------------------------------------------------------------------- looking
+# ---------------------------------------------------------------------- lookups
 
 
 def find(view: View, budget_id: str) -> Budget:
-    """The budget of that id in the request's space. Raises NOT_FOUND."""
+    """Return the budget with this ID in the request's space. Raises NOT_FOUND."""
     budget = view.rows(BUDGETS).get(budget_id)
     if budget is None or budget.space != view.space:
         raise ApiError(NOT_FOUND, f"there is no budget {budget_id!r} in this space")
@@ -167,12 +170,12 @@ def find(view: View, budget_id: str) -> Budget:
 
 
 def find_by_name(view: View, name: str) -> Budget | None:
-    """The budget of that name in the request's space."""
+    """Return the budget with this name in the request's space, or None."""
     return view.rows(BUDGETS).find(BY_NAME, (view.space, name))
 
 
 def spent(view: View, budget: Budget) -> int:
-    """The amount spent in the present period."""
+    """Return the amount spent in the current period."""
     over = budget.resets_at_ms is not None and budget.resets_at_ms <= view.wall_now_ms
     return 0 if over else budget.spent
 
@@ -183,14 +186,14 @@ def ceiling(view: View, budget: Budget) -> int:
 
 
 def resets_at(view: View, budget: Budget) -> int | None:
-    """The wall time at which the present period ends; None for a budget that does not start afresh."""
+    """Return the wall time at which the current period ends, or None if the budget never resets."""
     if budget.terms.reset_every == NEVER:
         return None
     return periods.next_start(budget.terms.reset_every, view.wall_now_ms)
 
 
 def facts(terms: Terms) -> dict[str, Any]:
-    """The terms as they are written in answers and events."""
+    """Return the terms as JSON fields for events."""
     soft_minor = terms.soft_limit_minor
     return {
         "limitMinor": str(terms.limit_minor),
@@ -199,7 +202,7 @@ def facts(terms: Terms) -> dict[str, Any]:
     }
 
 
-# ---------------------------------------------------------------------- the table
+# ---------------------------------------------------------------------- table
 
 BY_NAME: Unique[Budget] = Unique(by=lambda b: (b.space, b.name))
 IN_SPACE: Ordered[Budget] = Ordered(group=lambda b: b.space, order=lambda b: b.id)

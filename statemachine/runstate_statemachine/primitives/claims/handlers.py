@@ -1,13 +1,8 @@
-"""Acquiring a claim: exclusive, leased ownership of a key in a run, at once or through the key's line.
+"""Operations and queries on claims: acquire, renew, release, revoke, verify and list.
 
-Who asks with `waitMs` joins the line; otherwise, and when the time is up, the answer is CLAIM_HELD and says whose the
-key is. Nobody overtakes the line, and a claim is not re-entrant. The answer to the one who acquired is the only way by
-which a token leaves. The rules of ownership are in `ownership`, the other calls in `owners`.
-
-The calls of the API on claims that have an owner: renew, release, revoke, verify, list. Acquiring is in `claims`.
-
-A lost token is STALE_CLAIM everywhere but in `verify`, which says so. No token is ever in an answer here. An ended run
-refuses renewals; what is held there can still be released.
+A claim is not re-entrant, and a new request never overtakes the wait queue. Only the response to a successful acquire
+contains the token. A stale token fails with STALE_CLAIM everywhere except in `verify`, which reports it as invalid.
+After a run ends, its claims can be released but not renewed.
 """
 
 from __future__ import annotations
@@ -71,8 +66,12 @@ from runstate_statemachine.tenancy import agent_limit
 
 
 class AcquireClaim(Request, frozen=True):
-    """wait_ms: how long to stand in the key's line when somebody owns it, at most 30,000; ttl_seconds: or for so
-    long, over several requests with the same idempotency key."""
+    """Acquire a claim.
+
+    Attributes:
+        wait_ms: How long to wait if the key is held, at most 30,000.
+        ttl_seconds: How long to keep the queue position across requests with the same idempotency key.
+    """
 
     key: Key
     scope_id: Id
@@ -108,12 +107,12 @@ class ClaimInLine(WaitingResponse, frozen=True):
 # ---------------------------------------------------------------------- acquiring
 
 
-def _topic(answer: Any) -> Any:
-    return wait_queue.topic(answer["waiterId"])
+def _topic(response: Any) -> Any:
+    return wait_queue.topic(response["waiterId"])
 
 
-def _resume(answer: Any, leave: bool) -> TakeClaim:
-    return TakeClaim(waiter_id=answer["waiterId"], scope_id=answer["scopeId"], key=answer["key"], leave=leave)
+def _resume(response: Any, leave: bool) -> TakeClaim:
+    return TakeClaim(waiter_id=response["waiterId"], scope_id=response["scopeId"], key=response["key"], leave=leave)
 
 
 ACQUIRE_ERRORS = (NOT_FOUND, SCOPE_CANCELLED, DEADLINE_EXCEEDED, CLAIM_HELD, CONCURRENCY_LIMITED)
@@ -128,15 +127,16 @@ ACQUIRE_EVENTS = ("claim.acquired", "claim.lapsed", "waiter.joined")
     wait=Wait(take="claims.take", topic=_topic, resume=_resume),
 )
 def acquire(context: Context, request: AcquireClaim) -> ClaimGranted | ClaimInLine:
-    """Become the owner of a key of a run, or join its line if `waitMs` is given.
+    """Acquire a claim on a key in a run.
 
-    CLAIM_HELD: somebody owns it, also when it is the same holder and session; `details` say who and until when.
+    With `waitMs`, the request joins the key's FIFO wait queue if the key is held. Fails with CLAIM_HELD if the key has
+    an owner, even one with the same holder and session. The error's `details` name the owner and its lease expiry.
     """
-    scope = runs.require_active(context, request.scope_id)
-    claim = context.rows(CLAIMS).get((scope.id, request.key))
+    run = runs.require_active(context, request.scope_id)
+    claim = context.rows(CLAIMS).get((run.id, request.key))
     seconds = request.lease_seconds or LEASE_SECONDS_DEFAULT
     if claim is None:
-        generation = runs.first_generation(scope)
+        generation = runs.first_generation(run)
     elif _is_free(context, claim):
         claim = claims.expire_if_held(context, claim)
         generation = claim.lease.generation + 1
@@ -145,12 +145,12 @@ def acquire(context: Context, request: AcquireClaim) -> ClaimGranted | ClaimInLi
     else:
         raise _held_error(context, claim)
     agent_limit.require_capacity(context, request.holder, request.holder_session)
-    lease = leases.grant(context, scope.id, generation, request.holder, request.holder_session, seconds)
-    return _grant_response(context, claims.begin(context, scope.id, request.key, lease, claim))
+    lease = leases.grant(context, run.id, generation, request.holder, request.holder_session, seconds)
+    return _grant_response(context, claims.begin(context, run.id, request.key, lease, claim))
 
 
 def _is_free(context: Context, claim: Claim) -> bool:
-    """Whether a newcomer may have the key: nobody owns it, and nobody is about to."""
+    """Return whether a new request can acquire the key: it has no owner and no waiters."""
     if claim.state == HELD and leases.live(context, claim.lease):
         return False
     return wait_queue.head(context, WAIT_QUEUE_KIND, claims.wait_queue_id(claim.scope_id, claim.key)) is None
@@ -179,9 +179,9 @@ def _join(context: Context, request: AcquireClaim, seconds: int) -> ClaimInLine:
     events=(*ACQUIRE_EVENTS, "claim.released", "waiter.returned"),
 )
 def take(context: Context, request: TakeClaim) -> ClaimGranted | ClaimInLine:
-    """Fetch the token for a request that stands in line, or give up its place.
+    """Fetch the token for a waiting acquire request, or remove the request from the wait queue.
 
-    A repeat gets the same answer as long as that owner owns the key.
+    A retry returns the same response as long as that waiter owns the key.
     """
     if not request.leave:
         waiter_probes.confirm(context, request.waiter_id)
@@ -196,9 +196,9 @@ def take(context: Context, request: TakeClaim) -> ClaimGranted | ClaimInLine:
     if claim is None or claim.waiter != request.waiter_id or not claims.is_owned(context, claim):
         raise _held_error(context, claim)
     if waiter is not None:
-        crowded = agent_limit.limit_error(context, waiter.holder, waiter.session)
-        if crowded is not None:
-            return _leave(context, request, claim, waiter, crowded)
+        limit_error = agent_limit.limit_error(context, waiter.holder, waiter.session)
+        if limit_error is not None:
+            return _leave(context, request, claim, waiter, limit_error)
         context.keyed = waiter.keyed
         wait_queue.serve(context, waiter)
         lease = leases.extended(context, claim.lease, claim.lease.seconds)
@@ -208,11 +208,15 @@ def take(context: Context, request: TakeClaim) -> ClaimGranted | ClaimInLine:
 
 
 def _leave(
-    context: Context, request: TakeClaim, claim: Claim | None, waiter: Waiter | None, crowded: ApiError | None = None
+    context: Context,
+    request: TakeClaim,
+    claim: Claim | None,
+    waiter: Waiter | None,
+    limit_error: ApiError | None = None,
 ) -> ClaimInLine:
-    """Remove the place in line, and refuse as if nobody had stood there.
+    """Remove the waiter, and fail with the error that the request would have received without waiting.
 
-    crowded: why the caller may not take its turn, if that is why.
+    `limit_error` replaces that error if the plan's agent limit prevents the waiter from taking the claim.
     """
     error = runs.ended(context, runs.find(context, request.scope_id))
     if error is not None:
@@ -224,7 +228,7 @@ def _leave(
     else:
         assert claim is not None, request
         claim = claims.end(context, claim, RELEASED, {})
-    context.fail_without_undo(crowded or _held_error(context, claim))
+    context.fail_without_undo(limit_error or _held_error(context, claim))
     return ClaimInLine(waiter_id=waiter.id, scope_id=request.scope_id, key=request.key)
 
 
@@ -237,7 +241,7 @@ def _grant_response(context: Context, claim: Claim) -> ClaimGranted:
 
 
 def _held_error(context: Context, claim: Claim | None) -> ApiError:
-    """The refusal of one who cannot have the key now: whose it is, or is about to be."""
+    """Build the CLAIM_HELD error, which names the current or next owner."""
     if claim is not None and claims.is_owned(context, claim):
         lease = claim.lease
         return ApiError(
@@ -254,10 +258,10 @@ def _held_error(context: Context, claim: Claim | None) -> ApiError:
         else wait_queue.head(context, WAIT_QUEUE_KIND, claims.wait_queue_id(claim.scope_id, claim.key))
     )
     if claim is None or head is None:
-        return ApiError(CLAIM_HELD, "the place in line came to nothing; ask again", retry_after_ms=0)
+        return ApiError(CLAIM_HELD, "the wait ended without acquiring the claim; retry the request", retry_after_ms=0)
     return ApiError(
         CLAIM_HELD,
-        f"{claim.key!r} is about to be held by {head.holder!r}, who is first in line",
+        f"{claim.key!r} is about to be held by {head.holder!r}, the first waiter",
         retry_after_ms=TAKE_TIMEOUT_MS,
         holder=head.holder,
         generation=leases.unused_generation(context, claim.lease.generation + 1),
@@ -266,7 +270,7 @@ def _held_error(context: Context, claim: Claim | None) -> ApiError:
 
 
 class RenewClaim(Request, frozen=True):
-    """lease_seconds: from now on; as many as were last asked for when absent."""
+    """Renew a claim for `lease_seconds` from now, by default for the last requested duration."""
 
     key: Key
     token: Token
@@ -274,7 +278,7 @@ class RenewClaim(Request, frozen=True):
 
 
 class ReleaseClaim(Request, frozen=True):
-    """observation: what the owner leaves for those who come after it; events and reads show it."""
+    """Release a claim. `observation` is a note for later owners, shown in events and queries."""
 
     key: Key
     token: Token
@@ -282,7 +286,7 @@ class ReleaseClaim(Request, frozen=True):
 
 
 class RevokeClaim(Request, frozen=True):
-    """generation: only that owner."""
+    """Revoke a claim. If `generation` is given, only the owner with that generation is revoked."""
 
     key: Key
     scope_id: Id
@@ -322,10 +326,11 @@ class ClaimVerified(Response, frozen=True):
 
 
 class ClaimView(Response, frozen=True):
-    """state: HELD, or how the last ownership ended: RELEASED, LAPSED, REVOKED.
+    """A claim and its current or last owner.
 
-    holder to lease_expires_at: of the present owner, or the last one. observation: what the last release left, absent
-    before the first. waiting: how many stand in line.
+    - `state`: HELD, or how the last ownership ended: RELEASED, LAPSED (the lease expired) or REVOKED.
+    - `observation`: The value passed with the last release, if any.
+    - `waiting`: The number of waiters.
     """
 
     claim_id: str
@@ -354,7 +359,7 @@ class Claims(Response, frozen=True):
     errors=(STALE_CLAIM, SCOPE_CANCELLED, DEADLINE_EXCEEDED, LEASE_RENEWALS_EXHAUSTED),
 )
 def renew(context: Context, request: RenewClaim) -> ClaimRenewed:
-    """Keep owning a key. Refused once the run has ended."""
+    """Renew the lease of a claim. Fails once the run has ended."""
     claim = claims.find_by_token(context, request.key, request.token)
     if claim is None:
         raise leases.stale()
@@ -374,7 +379,7 @@ def renew(context: Context, request: RenewClaim) -> ClaimRenewed:
     events=("claim.released", "claim.acquired"),
 )
 def release(context: Context, request: ReleaseClaim) -> ClaimReleased:
-    """Hand a key back. A repeat of one's own release is answered the same for five minutes, or until the next owner."""
+    """Release a claim. A retry succeeds for five minutes, or until the key has a new owner."""
     claim = claims.find_by_token(context, request.key, request.token)
     observation = None if request.observation == NULL else bytes(request.observation)
     if claim is None:
@@ -401,14 +406,14 @@ def _require_current(context: Context, claim: Claim, token: str) -> None:
     events=("claim.revoked", "claim.acquired"),
 )
 def revoke(context: Context, request: RevokeClaim) -> ClaimRevoked:
-    """End an ownership by force: its token is stale from here on, and the next in line owns the key.
+    """Revoke a claim. The owner's token becomes stale, and the next waiter becomes the owner.
 
-    CONFLICT: nobody owns the key, or the owner is not of the generation that was named.
+    Fails with CONFLICT if the key has no owner, or if the owner's generation differs from `generation`.
     """
-    scope = runs.find(context, request.scope_id)
-    claim = context.rows(CLAIMS).get((scope.id, request.key))
+    run = runs.find(context, request.scope_id)
+    claim = context.rows(CLAIMS).get((run.id, request.key))
     if claim is None or not claims.is_owned(context, claim):
-        raise ApiError(CONFLICT, f"nobody owns {request.key!r}")
+        raise ApiError(CONFLICT, f"failed to revoke claim {request.key!r}: it has no owner")
     generation = claim.lease.generation
     if request.generation not in (None, generation):
         raise ApiError(
@@ -421,12 +426,16 @@ def revoke(context: Context, request: RevokeClaim) -> ClaimRevoked:
     return ClaimRevoked(revoked=True)
 
 
-# ---------------------------------------------------------------------- looking
+# ---------------------------------------------------------------------- queries
 
 
 @query("claims.verify", "POST /claims/{key}/verify")
 def verify(view: View, request: VerifyClaim) -> ClaimVerified:
-    """Whether a token is the current one of a key, for an outside system that is handed one. A lost one is no error."""
+    """Check whether a token is the current one for a key.
+
+    An external system can use this to check a token that it receives. A stale token returns `valid: false`, not an
+    error.
+    """
     claim = claims.find_by_token(view, request.key, request.token)
     if claim is None or not claims.is_owned(view, claim) or claim.lease.token != request.token:
         return ClaimVerified(valid=False)
@@ -435,16 +444,19 @@ def verify(view: View, request: VerifyClaim) -> ClaimVerified:
 
 @query("claims.list", "GET /claims", errors=(NOT_FOUND,))
 def list_claims(view: View, request: ListClaims) -> Claims:
-    """Who owns which keys of a run. With `key`: that one, also when its last owner has gone, as long as it is known."""
-    scope = runs.find(view, request.scope_id)
+    """List the held claims of a run.
+
+    With `key`, returns only that claim, even if it is no longer held, until its record is purged.
+    """
+    run = runs.find(view, request.scope_id)
     rows = view.rows(CLAIMS)
     if request.key is not None:
-        claim = rows.get((scope.id, request.key))
+        claim = rows.get((run.id, request.key))
         return Claims(claims=[] if claim is None else [_view(view, claim)], next_cursor=None)
     found, cursor = page(
         rows,
         HELD_IN_RUN,
-        scope.id,
+        run.id,
         request.limit,
         request.cursor,
         matches=lambda claim: leases.live(view, claim.lease),
@@ -454,7 +466,7 @@ def list_claims(view: View, request: ListClaims) -> Claims:
 
 def _view(view: View, claim: Claim) -> ClaimView:
     lease, owned = claim.lease, claims.is_owned(view, claim)
-    in_line = wait_queue.length(view, WAIT_QUEUE_KIND, claims.wait_queue_id(claim.scope_id, claim.key))
+    waiter_count = wait_queue.length(view, WAIT_QUEUE_KIND, claims.wait_queue_id(claim.scope_id, claim.key))
     return ClaimView(
         claim_id=claim.id,
         key=claim.key,
@@ -465,7 +477,7 @@ def _view(view: View, claim: Claim) -> ClaimView:
         generation=lease.generation,
         acquired_at=time_text(lease.since_ms),
         lease_expires_at=view.lease_text(lease.deadline_ms) if owned else None,
-        waiting=in_line
-        - (claim.waiter in view.rows(wait_queue.WAITERS)),  # the owner has its place until it takes over
+        waiting=waiter_count
+        - (claim.waiter in view.rows(wait_queue.WAITERS)),  # the owner stays in the wait queue until it takes its token
         observation=UNSET if claim.observation is None else Raw(claim.observation),
     )

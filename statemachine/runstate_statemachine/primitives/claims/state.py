@@ -1,14 +1,14 @@
-"""Who owns a key of a run: how ownership begins, ends and passes on. The calls are in `claims` and `owners`.
+"""Claim records, and the transitions that start, end and transfer ownership of a key in a run.
 
-At most one live lease a key. The generation is the fencing number that an outside system compares: it rises by one with
-every owner of the key for the life of the run and is never used again. A key that nobody has owned for FORGOTTEN_MS is
-forgotten; its generation goes into the run's floor (`scopes.forget_generation`), above which the next owner starts. So
-the first owner of a key has generation 1 in a run that has forgotten none, and a higher one than any forgotten one
-otherwise.
+A key has at most one live lease. Its generation is a fencing number for external systems: it increases with every owner
+and is never reused within the run.
 
-Who waits for a key stands in its line. When the key comes free, by release, lapse or force, the first in line owns it
-in that same entry, without anybody asking. Its token then has to be fetched within TAKE_MS (`claims.take`), else the
-key passes on. `line_probes` finds the other dead waiters meanwhile, so that they add no further delay.
+A key that has had no owner for RETENTION_MS is purged, and its generation raises the run's generation floor. The first
+owner of a key starts above that floor, so it has generation 1 only in a run that has purged no key.
+
+Each key has a FIFO wait queue. When a claim is released, expires or is revoked, the first waiter becomes the owner in
+the same log entry. It must fetch its token (`claims.take`) within TAKE_TIMEOUT_MS, or the key passes to the next
+waiter. Meanwhile `leasing.waiter_probes` detects the other dead waiters, so that they add no further delay.
 """
 
 from __future__ import annotations
@@ -30,27 +30,30 @@ HELD = "HELD"
 RELEASED = "RELEASED"
 LAPSED = "LAPSED"
 REVOKED = "REVOKED"
-END_EVENTS = {RELEASED: "claim.released", LAPSED: "claim.lapsed", REVOKED: "claim.revoked"}  # state to event
+END_EVENTS = {RELEASED: "claim.released", LAPSED: "claim.lapsed", REVOKED: "claim.revoked"}  # event type by final state
 
-WAIT_QUEUE_KIND = "claims"  # the kind of the lines
-TAKE_TIMEOUT_MS = 5_000  # lease time in which the next in line must fetch its token
-RETENTION_MS = 5 * 60_000  # lease time after which a key that nobody owns is forgotten
+WAIT_QUEUE_KIND = "claims"  # stored in waiter records
+TAKE_TIMEOUT_MS = 5_000  # lease time that a waiter has to fetch its token
+RETENTION_MS = 5 * 60_000  # lease time after which a key without an owner is purged
 
 event_types(
-    claim_acquired="a key got an owner; previousHolder and previousEnd: whose it was before, and how that ended; "
-    "waiterId: through which place in line, if any",
-    claim_released="an owner handed its key back",
-    claim_lapsed="an owner did not renew in time and lost its key",
-    claim_revoked="an owner lost its key by force",
+    claim_acquired="a client acquired a claim; `previousHolder` is the previous owner, `previousEnd` is how that "
+    "ownership ended, and `waiterId` is set if the client waited",
+    claim_released="the owner released its claim",
+    claim_lapsed="a claim's lease expired because the owner did not renew it in time",
+    claim_revoked="an administrator revoked a claim",
 )
 
 
 class Claim(Record, frozen=True):
-    """A key that has, or lately had, an owner.
+    """A key that has an owner, or recently had one.
 
-    state: HELD, or how the last ownership ended. lease: of the present or the last owner. observation: JSON that the
-    last release left, None for null. waiter: the place in line through which the owner came, "" for none.
-    forget_at_ms: lease time, of one that nobody owns.
+    Attributes:
+        state: HELD, or how the last ownership ended (LAPSED means that the lease expired).
+        lease: The lease of the current or last owner.
+        observation: JSON passed with the last release, or None for null.
+        waiter: ID of the waiter that became the owner, or "" if the owner did not wait.
+        forget_at_ms: Lease time at which a key without an owner is purged.
     """
 
     space: str
@@ -64,15 +67,15 @@ class Claim(Record, frozen=True):
     forget_at_ms: int = 0
 
 
-# ---------------------------------------------------------------------- changes
+# ---------------------------------------------------------------------- transitions
 
 
 def begin(
     context: Context, scope_id: str, key: str, lease: Lease, previous: Claim | None, waiter: Waiter | None = None
 ) -> Claim:
-    """Make the lease's holder the owner of a key that nobody owns; the only place where an ownership begins.
+    """Make the lease's holder the owner of a free key. Every ownership starts here.
 
-    previous: the record of the key, if there is one. waiter: the place in line through which the owner comes.
+    `previous` is the key's existing record, if any. `waiter` is given if the new owner comes from the wait queue.
     """
     facts: dict[str, Any] = {}
     if previous is not None:
@@ -97,10 +100,15 @@ def begin(
 
 
 def end(context: Context, claim: Claim, state: str, facts: dict[str, Any], observation: bytes | None = None) -> Claim:
-    """End the present ownership and pass the key on; the only place where an ownership ends.
+    """End the current ownership and grant the key to the next waiter. Every ownership ends here.
 
-    state: how it ends. facts: what the event says besides. observation: of a release. Returns the claim as it is now,
-    which the next in line may own.
+    Args:
+        state: RELEASED, LAPSED or REVOKED.
+        facts: Additional event data.
+        observation: JSON passed with a release.
+
+    Returns:
+        The updated claim, which the next waiter may already own.
     """
     assert claim.state == HELD, claim
     unfetched = context.rows(wait_queue.WAITERS).get(claim.waiter) if claim.waiter else None
@@ -123,12 +131,12 @@ def end(context: Context, claim: Claim, state: str, facts: dict[str, Any], obser
 
 
 def expire_if_held(context: Context, claim: Claim) -> Claim:
-    """End the ownership of a lease that has run out before the sweep came by, if it is one."""
+    """End an ownership that the sweep has not expired yet. The caller has checked that the lease is not live."""
     return end(context, claim, LAPSED, {}) if claim.state == HELD else claim
 
 
 def _grant_to_next_waiter(context: Context, scope_id: str, key: str, claim: Claim | None) -> Claim | None:
-    """Give an unowned key to the next waiter; return None if there is none. claim: the key's record, if it has one."""
+    """Grant a free key to the next waiter, or return None if there is none. `claim` is the key's record, if any."""
     waiter = wait_queue.select_next(context, WAIT_QUEUE_KIND, wait_queue_id(scope_id, key))
     if waiter is None:
         return None
@@ -146,7 +154,7 @@ def _grant_to_next_waiter(context: Context, scope_id: str, key: str, claim: Clai
 
 
 def _expire_or_purge(context: Context, claim: Claim) -> None:
-    """What time does to a claim: a lease lapses, a key that nobody owns is forgotten."""
+    """Handle a claim's deadline: expire its lease, or purge the key if it has no owner."""
     if claim.state == HELD:
         end(context, claim, LAPSED, {})
     else:
@@ -154,8 +162,8 @@ def _expire_or_purge(context: Context, claim: Claim) -> None:
         context.rows(CLAIMS).delete((claim.scope_id, claim.key))
 
 
-def _on_head_changed(context: Context, line: str) -> None:
-    scope_id, _, key = line.partition("/")
+def _on_head_changed(context: Context, queue_id: str) -> None:
+    scope_id, _, key = queue_id.partition("/")
     claim = context.rows(CLAIMS).get((scope_id, key))
     # From level 2, an absent waiter can return after the key's record was purged.
     free = context.feature_level >= 2 if claim is None else claim.state != HELD
@@ -165,37 +173,37 @@ def _on_head_changed(context: Context, line: str) -> None:
 
 def _emit(context: Context, type_: str, claim: Claim, facts: dict[str, Any]) -> None:
     lease = claim.lease
-    told = {"claimId": claim.id, "key": claim.key, "holder": lease.holder, "generation": lease.generation, **facts}
-    context.emit_payload(type_, ("claim", claim.key), claim.scope_id, told)
+    fields = {"claimId": claim.id, "key": claim.key, "holder": lease.holder, "generation": lease.generation, **facts}
+    context.emit_payload(type_, ("claim", claim.key), claim.scope_id, fields)
 
 
-# ---------------------------------------------------------------------- looking
+# ---------------------------------------------------------------------- lookups
 
 
 def wait_queue_id(scope_id: str, key: str) -> str:
-    """The line of those who wait for the key. No id of a scope has a slash in it."""
+    """Return the ID of a key's wait queue. It is unambiguous because run IDs contain no slash."""
     return f"{scope_id}/{key}"
 
 
-def key_of(line: str) -> str:
-    """The key that those in the line wait for."""
-    return line.partition("/")[2]
+def key_of(queue_id: str) -> str:
+    """Return the key that a wait queue belongs to."""
+    return queue_id.partition("/")[2]
 
 
 def is_owned(view: View, claim: Claim) -> bool:
-    """Whether the key has an owner by now."""
+    """Return whether the key is held under a live lease."""
     return claim.state == HELD and leases.live(view, claim.lease)
 
 
 def find_by_token(view: View, key: str, token: str) -> Claim | None:
-    """The claim that a token is for, if it is for this key; whether it is the current token is not yet said."""
+    """Return the claim on `key` in the run that the token names. Does not check that the token is current."""
     claim = view.rows(CLAIMS).get((leases.resource_of(token), key))
     return None if claim is None or claim.space != view.space else claim
 
 
-# ---------------------------------------------------------------------- the table
+# ---------------------------------------------------------------------- table
 
-# By id, so that what is new goes to the end.
+# Ordered by ID, so that new claims are appended.
 IN_RUN: Ordered[Claim] = Ordered(group=lambda c: c.scope_id, order=lambda c: c.id, fixed=True)
 HELD_IN_RUN: Ordered[Claim] = Ordered(group=lambda c: c.scope_id, order=lambda c: c.id, states=(HELD,), fixed=True)
 HELD_BY: AgentLeases[Claim] = AgentLeases(by=lambda c: (c.space, c.lease.holder, c.lease.session), states=(HELD,))
@@ -230,7 +238,7 @@ def _remove(context: Context, scope_id: str, budget: int) -> int:
 wait_queue.declare(
     WAIT_QUEUE_KIND,
     moved=_on_head_changed,
-    told=lambda _, line: {"key": key_of(line)},
+    told=lambda _, queue_id: {"key": key_of(queue_id)},
     leased=True,
     check=waiter_probes.check,
 )

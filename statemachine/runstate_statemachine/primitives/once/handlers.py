@@ -1,10 +1,10 @@
-"""The calls of the API on keys that are run once per run, their result shared. The rules are in `results`.
+"""Operations and queries on `once` keys: acquire, renew, complete, fail, release and get.
 
-Whoever acquires an open key runs it and hands back a result or an error; everybody else learns that it is held, or its
-outcome. A hand-back that is repeated with the same token and content gets the first answer as long as the key has had
-no other holder; every other call with a token that is not the current one is STALE_CLAIM.
+The client that acquires an open key runs the work and reports a result or an error. Other clients see that the key is
+held, or get its outcome. A retried complete, fail or release with the same token and content returns the first
+response, until the key has a new holder. Any other request with a stale token fails with STALE_CLAIM.
 
-An ended run refuses to acquire and to renew; what is held there can still be handed back, and is still read.
+After a run ends, its keys cannot be acquired or renewed. They can still be completed, failed, released and read.
 """
 
 from __future__ import annotations
@@ -45,12 +45,12 @@ from runstate_statemachine.schema.types import (
 from runstate_statemachine.store.tables import Topic
 from runstate_statemachine.tenancy import spaces
 
-ERROR_LENGTH_MAX = 4_096  # characters; what is longer is cut
+ERROR_LENGTH_MAX = 4_096  # characters; longer errors are truncated
 State: TypeAlias = Literal["OPEN", "HELD", "DONE", "FAILED"]
 
 
 class AcquireOnce(Request, frozen=True):
-    """fingerprint: opaque text that identifies the work. A key keeps the first one that it is sent."""
+    """Acquire a key. `fingerprint` is opaque text that identifies the work; a key keeps the first one it receives."""
 
     scope_id: Id
     key: Key
@@ -61,7 +61,7 @@ class AcquireOnce(Request, frozen=True):
 
 
 class GetOnce(Request, frozen=True):
-    """wait_ms: how long to wait while somebody runs it."""
+    """Read a key, waiting up to `wait_ms` while it is held."""
 
     scope_id: Id
     key: Key
@@ -69,7 +69,7 @@ class GetOnce(Request, frozen=True):
 
 
 class RenewOnce(Request, frozen=True):
-    """lease_seconds: from now on; as many as were last asked for when absent."""
+    """Renew a hold for `lease_seconds` from now, by default for the last requested duration."""
 
     scope_id: Id
     key: Key
@@ -85,7 +85,12 @@ class CompleteOnce(Request, frozen=True):
 
 
 class FailOnce(Request, frozen=True):
-    """error: cut at 4,096 characters. max_attempts: this was the last try when there are as many failed ones."""
+    """Report a failed attempt.
+
+    Attributes:
+        error: Truncated to 4,096 characters.
+        max_attempts: The number of failed attempts at which the key fails permanently.
+    """
 
     scope_id: Id
     key: Key
@@ -101,9 +106,13 @@ class ReleaseOnce(Request, frozen=True):
 
 
 class OnceAcquired(Response, frozen=True):
-    """state: ACQUIRED (run it: token, generation, leaseExpiresAt), HELD (leaseExpiresAt), DONE (result), FAILED
-    (lastError), MISMATCH (fingerprint: the stored one, which differs from the one sent).
-    attempts: the failed tries so far.
+    """The outcome of acquiring a `once` key. `attempts` counts the failed attempts so far. `state` is one of:
+
+    - ACQUIRED: The caller must run the work. Includes `token`, `generation` and `leaseExpiresAt`.
+    - HELD: A worker is already running it. Includes `leaseExpiresAt`.
+    - DONE: Includes `result`.
+    - FAILED: Includes `lastError`.
+    - MISMATCH: The stored `fingerprint` differs from the one sent.
     """
 
     state: Literal["ACQUIRED", "HELD", "DONE", "FAILED", "MISMATCH"]
@@ -117,7 +126,7 @@ class OnceAcquired(Response, frozen=True):
 
 
 class OnceView(Response, frozen=True):
-    """scope_state: how the run ended; absent while it is active."""
+    """The state of a `once` key. `scopeState` is the run's final state, and is absent while the run is active."""
 
     state: State
     attempts: int
@@ -148,27 +157,27 @@ class OnceTried(Response, frozen=True):
     later_fields={"fingerprint": 2},
 )
 def acquire(context: Context, request: AcquireOnce) -> OnceAcquired:
-    """Become the one who runs a key, or learn that somebody runs it, or what became of it.
+    """Acquire a `once` key, or get its state or result.
 
-    Not re-entrant: the holder who asks again is told HELD. After MISMATCH, use another key, or send the stored
-    fingerprint to share this one. A request without a fingerprint matches any.
+    The key is not re-entrant: if the holder acquires it again, the state is HELD. After MISMATCH, use another key, or
+    send the stored fingerprint to share this one. A request without a fingerprint matches any.
     """
-    scope = runs.require_active(context, request.scope_id)
-    once = context.rows(ONCE).get((scope.id, request.key))
+    run = runs.require_active(context, request.scope_id)
+    once = context.rows(ONCE).get((run.id, request.key))
     if once is not None and once.state == HELD and not leases.live(context, once.lease):
-        once = once_state.expire(context, once)  # the sweep has not come by yet
+        once = once_state.expire(context, once)  # the sweep has not processed the expiry yet
     if once is not None and request.fingerprint is not None and once.fingerprint not in (UNSET, request.fingerprint):
         context.keyed = None
-        once_state.record_use(context, once)  # this record is what sends the caller to its own result, so it must stay
+        once_state.record_use(context, once)  # this record redirects the caller to its own result, so keep it
         return OnceAcquired("MISMATCH", once.attempts, fingerprint=once.fingerprint)
     if once is not None and once.state != OPEN:
-        context.keyed = None  # a repeat is to learn what became of it since
+        context.keyed = None  # store no idempotency record: a retry must see the latest state
         if spaces.full_error(context) is None:  # a full space must still return its results
             once = once_state.record_fingerprint(context, once, request.fingerprint)
         once_state.record_use(context, once)
         return _not_acquired_response(context, once)
     seconds = request.lease_seconds or LEASE_SECONDS_DEFAULT
-    held = once_state.hold(context, scope, request.key, once, request.holder, request.holder_session, seconds)
+    held = once_state.hold(context, run, request.key, once, request.holder, request.holder_session, seconds)
     once_state.record_fingerprint(context, held, request.fingerprint)
     lease = held.lease
     return OnceAcquired("ACQUIRED", held.attempts, lease.token, lease.generation, context.lease_text(lease.deadline_ms))
@@ -193,7 +202,7 @@ def _not_acquired_response(context: Context, once: Once) -> OnceAcquired:
     errors=(STALE_CLAIM, SCOPE_CANCELLED, DEADLINE_EXCEEDED, LEASE_RENEWALS_EXHAUSTED),
 )
 def renew(context: Context, request: RenewOnce) -> OnceRenewed:
-    """Keep holding a key. Refused once the run has ended."""
+    """Renew the lease on a `once` key. Fails once the run has ended."""
     once = _find(context, request)
     _require_current(context, once, request.token)
     runs.require_active(context, once.scope_id)
@@ -211,7 +220,7 @@ def renew(context: Context, request: RenewOnce) -> OnceRenewed:
     events=("once.completed",),
 )
 def complete(context: Context, request: CompleteOnce) -> OnceDone:
-    """Hand back the result of a key. It stands from here on."""
+    """Store the result of a `once` key. The result cannot be changed afterwards."""
     once = _find(context, request)
     result = bytes(request.result)
     if once.state == DONE and once.lease.token == request.token and once.result == result:
@@ -230,7 +239,10 @@ def complete(context: Context, request: CompleteOnce) -> OnceDone:
     events=("once.failed", "once.exhausted"),
 )
 def fail(context: Context, request: FailOnce) -> OnceTried:
-    """Hand back a key whose try failed: it is open again, or has failed for good after `maxAttempts` tries."""
+    """Report a failed attempt at a `once` key.
+
+    The key reopens, or fails permanently after `maxAttempts` failed attempts.
+    """
     once = _find(context, request)
     error = request.error[:ERROR_LENGTH_MAX]
     repeated = once.handed_back and once.state != DONE and once.lease.token == request.token
@@ -250,7 +262,7 @@ def fail(context: Context, request: FailOnce) -> OnceTried:
     events=("once.released",),
 )
 def release(context: Context, request: ReleaseOnce) -> OnceTried:
-    """Give back a key whose work never started. It is open immediately, and no attempt is counted."""
+    """Release a `once` key whose work never started. It reopens immediately, and no attempt is counted."""
     once = _find(context, request)
     released = once.state == OPEN and once.handed_back and once.max_attempts == 0
     if not (released and once.lease.token == request.token):
@@ -276,17 +288,21 @@ def _topics(view: View, request: GetOnce) -> Sequence[Topic]:
     return [(ONCE.name, (request.scope_id, request.key)), *runs.lineage_topics(view, request.scope_id)]
 
 
-def _is_ready(answer: OnceView) -> bool:
-    return answer.state != HELD or answer.scope_state is not UNSET
+def _is_ready(response: OnceView) -> bool:
+    return response.state != HELD or response.scope_state is not UNSET
 
 
 @query("once.get", "GET /once", errors=(NOT_FOUND,), topics=_topics, settled=_is_ready)
 def get(view: View, request: GetOnce) -> OnceView:
-    """What became of a key: OPEN when nobody runs it. Waits while it is held, until its run ends."""
-    scope = runs.find(view, request.scope_id)
-    state = runs.effective(view, scope)
+    """Get the state or result of a `once` key.
+
+    The state is OPEN if the key has no holder and no outcome. With `waitMs`, waits while the key is held and its run is
+    active.
+    """
+    run = runs.find(view, request.scope_id)
+    state = runs.effective(view, run)
     ended = UNSET if state == runs.ACTIVE else state
-    once = view.rows(ONCE).get((scope.id, request.key))
+    once = view.rows(ONCE).get((run.id, request.key))
     if once is None:
         return OnceView(state="OPEN", attempts=0, scope_state=ended)
     return _view(view, once_state.effective_record(view, once), ended)

@@ -1,14 +1,16 @@
-"""Keys that are run once: the record, and how a key gets its one result. The calls of the API are in `once`.
+"""Records and transitions of `once` keys, each of which gets at most one result per run.
 
-A key is OPEN until somebody holds it, HELD while somebody runs it, and ends DONE (a result) or FAILED (an error):
-exactly one of them, once, in `_finish`, which refuses a second. A failed try makes it OPEN again, or FAILED when the
-one who failed allows no more. A lapsed hold makes it OPEN again and is no failed try; but so many lapses in a row as
-the space allows make it FAILED, for a call that kills whoever runs it must not loop for ever. A release makes
-it OPEN again and counts as neither.
+A key is OPEN until a worker acquires it, and HELD while the worker runs it. It ends as DONE (with a result) or FAILED
+(with an error), exactly once, in `_finish`. A hold can also end without a result:
 
-Records live as long as their run. In a run that never ends, that is one without a deadline in or above it, a key that
-nobody holds is forgotten when it was not used for the space's `resultDays`; its generation goes into the run's floor.
-The room for a result is reserved while a key is held, so that handing it back never fails for lack of room.
+- A failed attempt reopens the key, or fails it once the worker's `max_attempts` is reached.
+- An expired lease reopens the key and does not count as an attempt. The space's `maxLapses` consecutive expiries fail
+  the key, so that work which crashes every worker is not retried forever.
+- A release reopens the key and counts as neither.
+
+Records live as long as their run. If neither the run nor an ancestor has a deadline, a key that is not held is purged
+once it has been unused for the space's `resultDays`, and its generation raises the run's generation floor. Storage for
+a result is reserved while the key is held, so that completing it never fails because the space is full.
 """
 
 from __future__ import annotations
@@ -37,23 +39,29 @@ DONE = "DONE"
 FAILED = "FAILED"
 
 event_types(
-    once_acquired="somebody began to run a key; previousHolder: whose hold of it lapsed before",
-    once_lapsed="a hold of a key was not renewed in time",
-    once_failed="a try to run a key failed",
-    once_released="the holder gave a key back without starting the work",
-    once_completed="a key got its result",
-    once_exhausted="a key failed for good; reason: attempts or lapses",
+    once_acquired="a worker acquired a `once` key; `previousHolder` is set if the previous holder's lease expired",
+    once_lapsed="the lease on a `once` key expired because the holder did not renew it in time",
+    once_failed="an attempt to run a `once` key failed",
+    once_released="the holder released a `once` key without starting the work",
+    once_completed="the result of a `once` key was stored",
+    once_exhausted="a `once` key failed permanently; `reason` is `attempts` (failures) or `lapses` (expired leases)",
 )
 
 
 class Once(Record, frozen=True):
-    """One key of a run.
+    """One `once` key of a run.
 
-    attempts: failed tries. lapses: holds that lapsed since the last one that was handed back. lease: of the present or
-    the last hold. handed_back: the last hold ended by a call with its token, which a repeat must equal: completed with
-    `result`, else failed with `last_error` and `max_attempts`. result: JSON. used_ms, forget_at_ms: wall time; the
-    latter is None in a run that has an end. fingerprint: the first one that a caller sent. After a release,
-    `handed_back` is set and `max_attempts` is 0.
+    Attributes:
+        lease: The lease of the current or last holder.
+        attempts: Number of failed attempts.
+        lapses: Number of lease expiries since the last completed or failed attempt.
+        handed_back: The last holder ended its hold by completing, failing or releasing the key. A retry of that request
+            must match `result`, or `last_error` and `max_attempts`.
+        max_attempts: The value sent with the last failure, or 0 after a release.
+        result: The result as JSON.
+        used_ms: Wall time of the last recorded use.
+        forget_at_ms: Wall time at which the key is purged, or None if the run or an ancestor has a deadline.
+        fingerprint: The first fingerprint that a caller sent.
     """
 
     space: str
@@ -72,20 +80,20 @@ class Once(Record, frozen=True):
     fingerprint: str | UnsetType = UNSET
 
 
-# ---------------------------------------------------------------------- changes
+# ---------------------------------------------------------------------- transitions
 
 
-def hold(context: Context, scope: Run, key: str, once: Once | None, holder: str, session: str, seconds: int) -> Once:
-    """Make the caller the one who runs a key that nobody runs and that has not ended; the only place where it does.
+def hold(context: Context, run: Run, key: str, once: Once | None, holder: str, session: str, seconds: int) -> Once:
+    """Make the caller the holder of an open key. Every hold starts here.
 
-    once: the record of the key, if there is one. Raises CONCURRENCY_LIMITED.
+    `once` is the key's existing record, if any. Raises CONCURRENCY_LIMITED.
     """
     agent_limit.require_capacity(context, holder, session)
-    generation = runs.first_generation(scope) if once is None else once.lease.generation + 1
-    lease = leases.grant(context, scope.id, generation, holder, session, seconds)
+    generation = runs.first_generation(run) if once is None else once.lease.generation + 1
+    lease = leases.grant(context, run.id, generation, holder, session, seconds)
     facts: dict[str, Any] = {}
     if once is None:
-        held = _new_record(context, scope, key, lease)
+        held = _new_record(context, run, key, lease)
     else:
         assert once.state == OPEN, once
         if not once.handed_back:
@@ -97,7 +105,7 @@ def hold(context: Context, scope: Run, key: str, once: Once | None, holder: str,
 
 
 def complete(context: Context, once: Once, result: bytes) -> Once:
-    """End a held key with its result. result: JSON."""
+    """Finish a held key with its JSON result."""
     assert once.state == HELD, once
     done = _finish(context, once, DONE, lapses=0, handed_back=True, result=result)
     _emit(context, "once.completed", done, attempts=done.attempts)
@@ -105,7 +113,7 @@ def complete(context: Context, once: Once, result: bytes) -> Once:
 
 
 def fail(context: Context, once: Once, error: str, max_attempts: int) -> Once:
-    """Note a failed try of a held key; it is the last one when there are max_attempts."""
+    """Record a failed attempt. The key fails permanently after `max_attempts` of them, and reopens otherwise."""
     assert once.state == HELD, once
     attempts = once.attempts + 1
     changes = {
@@ -132,7 +140,7 @@ def release(context: Context, once: Once) -> Once:
 
 
 def record_fingerprint(context: Context, once: Once, fingerprint: str | None) -> Once:
-    """Store the caller's fingerprint if the key has none, so that at most one kind of work gets its result."""
+    """Store the caller's fingerprint if the key has none, so that different work cannot share its result."""
     if fingerprint is None or once.fingerprint is not UNSET:
         return once
     context.unmetered_changes += 1
@@ -140,13 +148,13 @@ def record_fingerprint(context: Context, once: Once, fingerprint: str | None) ->
 
 
 def expire(context: Context, once: Once) -> Once:
-    """End a hold whose lease ran out: the key is open again, or has failed after too many in a row."""
+    """End a hold whose lease expired. The key reopens, or fails after too many consecutive expiries."""
     assert once.state == HELD, once
     lapses = once.lapses + 1
     if lapses < _expiries_max(context):
-        lapsed = _reopen(context, once, lapses=lapses)
-        _emit(context, "once.lapsed", lapsed, lapses=lapses)
-        return lapsed
+        expired = _reopen(context, once, lapses=lapses)
+        _emit(context, "once.lapsed", expired, lapses=lapses)
+        return expired
     reason = expiry_error_text(lapses)
     failed = _finish(context, once, FAILED, lapses=lapses, last_error=reason)
     _emit(context, "once.lapsed", failed, lapses=lapses)
@@ -155,17 +163,17 @@ def expire(context: Context, once: Once) -> Once:
 
 
 def record_use(context: Context, once: Once) -> None:
-    """Note that a result was asked for, at most once an hour, so that it is kept for longer."""
+    """Extend the retention of a key that was requested. Writes at most once an hour."""
     if once.forget_at_ms is not None and context.wall_now_ms - once.used_ms >= USES_NOTED_MS:
         context.rows(ONCE).put(_extend_retention(context, once))
         context.unmetered_changes += 1
 
 
-def _new_record(context: Context, scope: Run, key: str, lease: Lease) -> Once:
-    endless = all(run.deadline_ms is None for run in runs.lineage(context, scope))
+def _new_record(context: Context, run: Run, key: str, lease: Lease) -> Once:
+    no_deadline = all(ancestor.deadline_ms is None for ancestor in runs.lineage(context, run))
     return Once(
         space=context.space,
-        scope_id=scope.id,
+        scope_id=run.id,
         key=key,
         state=HELD,
         lease=lease,
@@ -176,12 +184,12 @@ def _new_record(context: Context, scope: Run, key: str, lease: Lease) -> Once:
         result=None,
         last_error=None,
         used_ms=context.wall_now_ms,
-        forget_at_ms=context.wall_now_ms + key_retention_ms(context) if endless else None,
+        forget_at_ms=context.wall_now_ms + key_retention_ms(context) if no_deadline else None,
     )
 
 
 def _finish(context: Context, once: Once, state: str, **changes: Any) -> Once:
-    """Put a key into the state in which it stays; the only place where one ends."""
+    """Move a key to DONE or FAILED. This is the only transition to a final state."""
     assert once.state not in (DONE, FAILED), once
     return context.rows(ONCE).put(_extend_retention(context, msgspec.structs.replace(once, state=state, **changes)))
 
@@ -201,7 +209,7 @@ def _on_lease_expired(context: Context, once: Once) -> None:
 
 def _purge(context: Context, once: Once) -> None:
     keep_until_ms = once.used_ms + key_retention_ms(context)
-    if keep_until_ms > context.wall_now_ms:  # the space keeps results for longer than it did
+    if keep_until_ms > context.wall_now_ms:  # the space's retention period has been extended
         context.rows(ONCE).put(msgspec.structs.replace(once, forget_at_ms=keep_until_ms))
         return
     runs.raise_generation_floor(context, once.scope_id, once.lease.generation)
@@ -214,15 +222,15 @@ def _expiries_max(view: View) -> int:
 
 def _emit(context: Context, type_: str, once: Once, **facts: Any) -> None:
     lease = once.lease
-    told = {"key": once.key, "holder": lease.holder, "generation": lease.generation, "state": once.state, **facts}
-    context.emit_payload(type_, ("once", once.key), once.scope_id, told)
+    fields = {"key": once.key, "holder": lease.holder, "generation": lease.generation, "state": once.state, **facts}
+    context.emit_payload(type_, ("once", once.key), once.scope_id, fields)
 
 
-# ---------------------------------------------------------------------- looking
+# ---------------------------------------------------------------------- lookups
 
 
 def effective_record(view: View, once: Once) -> Once:
-    """The key as it is by now: a hold that has run out is over, whether or not the sweep came by."""
+    """Return the record with an expired lease applied, even if the sweep has not processed it yet."""
     if once.state != HELD or leases.live(view, once.lease):
         return once
     lapses = once.lapses + 1
@@ -232,11 +240,11 @@ def effective_record(view: View, once: Once) -> Once:
 
 
 def expiry_error_text(lapses: int) -> str:
-    """The error of a key that failed by lapses alone."""
+    """Return the error of a key that failed by lease expiries. The text is stored, so it must not change."""
     return f"held {lapses} times in a row by someone who did not renew and did not hand back a result"
 
 
-# ---------------------------------------------------------------------- the table
+# ---------------------------------------------------------------------- table
 
 
 def _weight(once: Once) -> int:

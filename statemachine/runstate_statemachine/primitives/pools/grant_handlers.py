@@ -1,14 +1,11 @@
-"""Acquiring units of a pool, at once or through its line. The rules are in `pools`, the other calls in `grants`.
+"""Operations on grants: acquire, renew and release units of a pool.
 
-Units that are not free, or that others wait for, are CAPACITY_UNAVAILABLE. With `waitMs` the caller stands in the
-pool's line for that time. With `waiterId` it takes what was set aside for a place that `permit_waiters` gave it; any
-such place for which nothing is set aside is CAPACITY_UNAVAILABLE, for that is what clients go on after.
+Acquiring fails with CAPACITY_UNAVAILABLE if too few units are free or the pool has waiters. With `waitMs`, the request
+joins the wait queue instead. With `waiterId`, it takes the units reserved for a waiter that `waiter_handlers` created.
+Any waiter without reserved units gets CAPACITY_UNAVAILABLE, because that is the code that clients recover from.
 
-The answer to the one who acquired is the only way by which a token leaves.
-
-The calls of the API on units that are held: renew them, give them back. The rules are in `pools`.
-
-A lost token is STALE_CLAIM. An ended run refuses renewals; what is held there can still be given back.
+Only the response to a successful acquire contains the token. A stale token fails with STALE_CLAIM. After a run ends,
+its grants can be released but not renewed.
 """
 
 from __future__ import annotations
@@ -53,10 +50,13 @@ from runstate_statemachine.tenancy import agent_limit
 
 
 class AcquireUnits(Request, frozen=True):
-    """units: 1 when absent, or as many as were set aside. waiter_id: the place for which they were.
+    """Acquire units of a pool.
 
-    wait_ms: how long to stand in the pool's line when they are not free, at most 30,000; not with waiter_id.
-    ttl_seconds: or for so long, over several requests with the same idempotency key.
+    Attributes:
+        units: Defaults to 1, or to the units reserved for `waiter_id`.
+        waiter_id: A signalled waiter whose reserved units to take.
+        wait_ms: How long to wait for free units, at most 30,000. Ignored with `waiter_id`.
+        ttl_seconds: How long to keep the queue position across requests with the same idempotency key.
     """
 
     permit_id: Id
@@ -79,7 +79,7 @@ class TakeUnits(Request, frozen=True):
 
 
 class UnitsGranted(Response, frozen=True):
-    """generation: rises with every grant of the pool."""
+    """A grant of units. `generation` increases with every grant from the pool."""
 
     grant_id: str
     permit_id: str
@@ -100,16 +100,16 @@ class UnitsInLine(WaitingResponse, frozen=True):
 # ---------------------------------------------------------------------- acquiring
 
 
-def _topic(answer: Any) -> Any:
-    return wait_queue.topic(answer["waiterId"])
+def _topic(response: Any) -> Any:
+    return wait_queue.topic(response["waiterId"])
 
 
-def _resume(answer: Any, leave: bool) -> TakeUnits:
+def _resume(response: Any, leave: bool) -> TakeUnits:
     return TakeUnits(
-        waiter_id=answer["waiterId"],
-        permit_id=answer["permitId"],
-        scope_id=answer["scopeId"],
-        units=answer["units"],
+        waiter_id=response["waiterId"],
+        permit_id=response["permitId"],
+        scope_id=response["scopeId"],
+        units=response["units"],
         leave=leave,
     )
 
@@ -126,22 +126,24 @@ ACQUIRE_EVENTS = ("grant.acquired", "grant.lapsed", "waiter.joined")
     wait=Wait(take="permits.take", topic=_topic, resume=_resume),
 )
 def acquire(context: Context, request: AcquireUnits) -> UnitsGranted | UnitsInLine:
-    """Hold units of a pool, or stand in its line if `waitMs` is given, or take what was set aside for `waiterId`.
+    """Acquire units of a pool.
 
-    CAPACITY_UNAVAILABLE: as many are not free, others wait in line, or nothing is set aside for that place.
+    With `waitMs`, the request joins the pool's FIFO wait queue if it cannot be granted immediately. With `waiterId`, it
+    takes the units reserved for that waiter. Fails with CAPACITY_UNAVAILABLE if too few units are free, other clients
+    are waiting, or no units are reserved for the waiter.
     """
-    scope = runs.require_active(context, request.scope_id)
+    run = runs.require_active(context, request.scope_id)
     pool = pools.find(context, request.permit_id)
     seconds = request.lease_seconds or LEASE_SECONDS_DEFAULT
     holder, session = request.holder, request.holder_session
     if request.waiter_id is not None:
         waiter = _require_signalled(context, request, pool, request.waiter_id)
         agent_limit.require_capacity(context, holder, session)
-        grant = pools.begin(context, pool, waiter.units, scope.id, holder, session, seconds, waiter)
+        grant = pools.begin(context, pool, waiter.units, run.id, holder, session, seconds, waiter)
         return _grant_response(context, grant)
     units = request.units or 1
     pools.require_within_total(pool, units)
-    taken = pools.take(context, pool, units, scope.id, holder, session, seconds)
+    taken = pools.take(context, pool, units, run.id, holder, session, seconds)
     if taken is not None:
         return _grant_response(context, taken)
     if not request.wait_ms:
@@ -150,7 +152,7 @@ def acquire(context: Context, request: AcquireUnits) -> UnitsGranted | UnitsInLi
         context,
         WAIT_QUEUE_KIND,
         pool.id,
-        scope_id=scope.id,
+        scope_id=run.id,
         holder=holder,
         session=session,
         wait_ms=timeout_ms(context, request.wait_ms, request.ttl_seconds),
@@ -158,32 +160,33 @@ def acquire(context: Context, request: AcquireUnits) -> UnitsGranted | UnitsInLi
         lease_seconds=seconds,
     )
     context.mark_waiting()
-    return UnitsInLine(waiter.id, pool.id, scope.id, units)
+    return UnitsInLine(waiter.id, pool.id, run.id, units)
 
 
 def _require_signalled(view: View, request: AcquireUnits, pool: Pool, waiter_id: str) -> Waiter:
-    """The place of the request, if units are set aside for it. Raises CAPACITY_UNAVAILABLE, VALIDATION_FAILED."""
+    """Return the request's waiter if units are reserved for it. Raises CAPACITY_UNAVAILABLE or VALIDATION_FAILED."""
     waiter = wait_queue.find(view, waiter_id)
     known = waiter is not None and not waiter.lease_seconds and waiter.kind == WAIT_QUEUE_KIND
     if waiter is None or not known or (waiter.line, waiter.scope_id) != (pool.id, request.scope_id):
         text = (
-            f"nothing is set aside for {waiter_id!r}: its time is up, it was used or cancelled, or is of another line"
+            f"no units are reserved for waiter {waiter_id!r}: it expired, was used or cancelled, "
+            "or belongs to another pool or run; join the wait queue again"
         )
         raise ApiError(CAPACITY_UNAVAILABLE, text)
     if waiter.state != wait_queue.SIGNALED or not _fits(view, pool, waiter):
         raise ApiError(
             CAPACITY_UNAVAILABLE,
-            f"nothing is set aside for {waiter_id!r} yet: it waits in line",
+            f"no units are reserved for waiter {waiter_id!r} yet; retry when its state is SIGNALED",
             position=wait_queue.position(view, waiter),
         )
     if request.units not in (None, waiter.units):
-        text = f"units: {request.units} are asked for, {waiter.units} are set aside for {waiter_id!r}"
+        text = f"units: must be {waiter.units}, the number reserved for waiter {waiter_id!r}, not {request.units}"
         raise ApiError(VALIDATION_FAILED, text)
     return waiter
 
 
 def _fits(view: View, pool: Pool, waiter: Waiter) -> bool:
-    """Whether what was set aside is still there: a lower total may have yet to be worked off."""
+    """Return whether the waiter's reserved units still fit. A lowered total may not have been fully applied yet."""
     return pools.in_use(view, pool, 0) + waiter.units <= pool.units
 
 
@@ -195,9 +198,9 @@ def _fits(view: View, pool: Pool, waiter: Waiter) -> bool:
     events=("grant.acquired", "permit.waiter-signaled", "waiter.returned"),
 )
 def take(context: Context, request: TakeUnits) -> UnitsGranted | UnitsInLine:
-    """Fetch the units for a request that stands in line, or give up its place.
+    """Fetch the grant for a waiting acquire request, or remove the request from the wait queue.
 
-    A repeat gets the same answer as long as the units are held.
+    A retry returns the same response as long as the units are held.
     """
     pool = pools.find(context, request.permit_id)
     if not request.leave:
@@ -210,13 +213,13 @@ def take(context: Context, request: TakeUnits) -> UnitsGranted | UnitsInLine:
         context.mark_waiting()
         return UnitsInLine(waiter.id, pool.id, request.scope_id, request.units)
     if waiter is not None:
-        crowded = agent_limit.limit_error(context, waiter.holder, waiter.session)
-        if crowded is not None:
-            return _leave(context, request, pool, waiter, crowded)
+        limit_error = agent_limit.limit_error(context, waiter.holder, waiter.session)
+        if limit_error is not None:
+            return _leave(context, request, pool, waiter, limit_error)
         context.keyed = waiter.keyed
         w = waiter
-        begun = pools.begin(context, pool, w.units, w.scope_id, w.holder, w.session, w.lease_seconds, w)
-        return _grant_response(context, begun)
+        granted = pools.begin(context, pool, w.units, w.scope_id, w.holder, w.session, w.lease_seconds, w)
+        return _grant_response(context, granted)
     grant = context.rows(GRANTS).find(BY_WAITER, request.waiter_id)
     if grant is None or grant.pool_id != pool.id or not pools.is_held(context, grant):
         raise _unavailable_error(context, pool, request.units)
@@ -224,11 +227,11 @@ def take(context: Context, request: TakeUnits) -> UnitsGranted | UnitsInLine:
 
 
 def _leave(
-    context: Context, request: TakeUnits, pool: Pool, waiter: Waiter | None, crowded: ApiError | None = None
+    context: Context, request: TakeUnits, pool: Pool, waiter: Waiter | None, limit_error: ApiError | None = None
 ) -> UnitsInLine:
-    """Remove the place in line, and refuse as if nobody had stood there.
+    """Remove the waiter, and fail with the error that the request would have received without waiting.
 
-    crowded: why the caller may not take its turn, if that is why.
+    `limit_error` replaces that error if the plan's agent limit prevents the waiter from taking its units.
     """
     error = runs.ended(context, runs.find(context, request.scope_id))
     if error is not None:
@@ -236,7 +239,7 @@ def _leave(
     if waiter is None:
         raise _unavailable_error(context, pool, request.units)
     wait_queue.leave(context, waiter)
-    context.fail_without_undo(crowded or _unavailable_error(context, pool, request.units))
+    context.fail_without_undo(limit_error or _unavailable_error(context, pool, request.units))
     return UnitsInLine(waiter.id, pool.id, request.scope_id, request.units)
 
 
@@ -255,17 +258,17 @@ def _grant_response(context: Context, grant: Grant) -> UnitsGranted:
 
 
 def _unavailable_error(view: View, pool: Pool, units: int) -> ApiError:
-    """The refusal of one who cannot have units now: what is free, and when the next ones come free at the latest."""
+    """Build the CAPACITY_UNAVAILABLE error, with the pool's usage and a retry hint based on the next lease expiry."""
     waiting, free = pools.waiter_count(view, pool), pools.available(view, pool, pools.EXPIRED_SCAN_MAX)
     first = next(pools.live_grants(view, pool), None)
     if not waiting and units <= free:
         retry_after_ms = 0
     else:
         retry_after_ms = pools.SIGNAL_MS if first is None else leases.left_ms(view, first.lease)
-    line = f", and {waiting} {'stands' if waiting == 1 else 'stand'} in line" if waiting else ""
+    suffix = f", {waiting} in the wait queue" if waiting else ""
     return ApiError(
         CAPACITY_UNAVAILABLE,
-        f"{pool.name!r} has {free} of {pool.units} units free, {units} {'is' if units == 1 else 'are'} asked for{line}",
+        f"pool {pool.name!r} has {free} of {pool.units} units free, {units} needed{suffix}",
         retry_after_ms=retry_after_ms,
         unitsTotal=pool.units,
         unitsInUse=pools.in_use(view, pool, pools.EXPIRED_SCAN_MAX),
@@ -275,7 +278,7 @@ def _unavailable_error(view: View, pool: Pool, units: int) -> ApiError:
 
 
 class RenewGrant(Request, frozen=True):
-    """lease_seconds: from now on; as many as were last asked for when absent."""
+    """Renew a grant for `lease_seconds` from now, by default for the last requested duration."""
 
     grant_id: Id
     token: Token
@@ -283,7 +286,7 @@ class RenewGrant(Request, frozen=True):
 
 
 class ReleaseGrant(Request, frozen=True):
-    """observation: told with the event of the release."""
+    """Release a grant. `observation` is included in the `grant.released` event."""
 
     grant_id: Id
     token: Token
@@ -307,7 +310,7 @@ class GrantReleased(Response, frozen=True):
     errors=(STALE_CLAIM, SCOPE_CANCELLED, DEADLINE_EXCEEDED, LEASE_RENEWALS_EXHAUSTED),
 )
 def renew(context: Context, request: RenewGrant) -> GrantRenewed:
-    """Keep holding units. Refused once the run has ended."""
+    """Renew the lease of a grant. Fails once the run has ended."""
     grant = _find_by_token(context, request.grant_id, request.token)
     if not pools.is_held(context, grant):
         raise leases.stale()
@@ -326,20 +329,20 @@ def renew(context: Context, request: RenewGrant) -> GrantRenewed:
     events=("grant.released", "permit.waiter-signaled"),
 )
 def release(context: Context, request: ReleaseGrant) -> GrantReleased:
-    """Give units back. The repeat of one's own release is answered the same, for five minutes."""
+    """Release the units of a grant. A retry succeeds for five minutes."""
     grant = _find_by_token(context, request.grant_id, request.token)
     observation = None if request.observation == NULL else bytes(request.observation)
-    said = blake2b(observation or b"", digest_size=16).digest()
-    if grant.state == RELEASED and grant.returned == said:
+    digest = blake2b(observation or b"", digest_size=16).digest()
+    if grant.state == RELEASED and grant.returned == digest:
         return GrantReleased(released=True)
     if not pools.is_held(context, grant):
         raise leases.stale()
-    pools.end(context, grant, RELEASED, leases.observation_fields(observation), said)
+    pools.end(context, grant, RELEASED, leases.observation_fields(observation), digest)
     return GrantReleased(released=True)
 
 
 def _find_by_token(view: View, grant_id: str, token: str) -> Grant:
-    """The grant, if the token was ever its own; whether it still holds is not yet said. Raises STALE_CLAIM."""
+    """Return the grant if the token belongs to it, even if the grant has ended. Raises STALE_CLAIM."""
     grant = view.rows(GRANTS).get(grant_id)
     if grant is None or grant.space != view.space or grant.lease.token != token:
         raise leases.stale()

@@ -1,7 +1,7 @@
-"""The calls of the API on pools themselves: create, declare by name, resize, and look who holds what.
+"""Operations and queries on pools: create, declare by name, resize, get and list.
 
-A name is of one pool in its space. Who creates or declares one that is there learns that it is as asked, or what
-differs; nothing but `PATCH` changes a total. No token is ever in an answer here.
+Names are unique within a space. Creating or declaring an existing pool checks its total; only `PATCH` changes it. No
+response in this module contains a token.
 """
 
 from __future__ import annotations
@@ -18,22 +18,22 @@ from runstate_statemachine.primitives.pools.state import POOLS, POOLS_IN_SPACE, 
 from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, RESOURCE_EXHAUSTED, ApiError
 from runstate_statemachine.schema.types import COUNT_MAX, Id, Name, Request, Response, time_text
 
-POOLS_MAX = 10_000  # in one space, for the list has no pages
-GRANTS_SHOWN_MAX = 10_000  # in one answer
+POOLS_MAX = 10_000  # per space, because the list is not paginated
+GRANTS_SHOWN_MAX = 10_000  # per response
 
 Units: TypeAlias = Annotated[int, Meta(ge=1, le=COUNT_MAX)]
 CONFIGURE = frozenset({Permission.RESOURCE_CONFIG})
 
 
 class CreatePool(Request, frozen=True):
-    """units: how many there are in all."""
+    """Create a pool with a total of `units`."""
 
     name: Name
     units: Units
 
 
 class DeclarePool(Request, frozen=True):
-    """units: how many there are to be in all; absent in a look-up."""
+    """Declare a pool with a total of `units`. Without `units`, only look it up."""
 
     name: Name
     units: Units | None = None
@@ -53,7 +53,7 @@ class ListPools(Request, frozen=True):
 
 
 class PoolDeclared(Response, frozen=True):
-    """units, unitsTotal: the same number."""
+    """The settings of a pool. `units` and `unitsTotal` are the same number."""
 
     id: str
     name: str
@@ -73,9 +73,12 @@ class GrantView(Response, frozen=True):
 
 
 class PoolView(Response, frozen=True):
-    """units_available: neither held nor set aside for somebody whose turn has come. waiting: how many stand in line.
+    """A pool and its current usage.
 
-    grants: the ones that end first unless they are renewed, at most 10,000 in an answer. grant_count: all of them.
+    - `unitsAvailable`: Units that are neither held nor reserved for a waiter.
+    - `waiting`: The number of waiters.
+    - `grantCount`: The number of live grants.
+    - `grants`: The live grants, earliest expiry first. A response contains at most 10,000.
     """
 
     id: str
@@ -102,9 +105,9 @@ class PoolViews(Response, frozen=True):
     events=("permit.created",),
 )
 def create(context: Context, request: CreatePool) -> PoolDeclared:
-    """Create a pool of units. One of that name and with as many units is answered as it is.
+    """Create a pool.
 
-    CONFLICT: there is one with another total.
+    If a pool with this name and total exists, it is returned. Fails with CONFLICT if its total differs.
     """
     pool = pools.find_by_name(context, request.name)
     return _add(context, request.name, request.units) if pool is None else _check_settings(pool, request.units)
@@ -130,11 +133,12 @@ def _look_up(view: View, request: DeclarePool) -> PoolDeclared | None:
     events=("permit.created",),
 )
 def declare(context: Context, request: DeclarePool) -> PoolDeclared:
-    """Find a pool by its name, check its total if `units` is given, and create it if there is none.
+    """Get a pool by name, or create it.
 
-    NOT_FOUND: there is none, and `units` is not given. CONFLICT: there is one with another total.
+    Fails with NOT_FOUND if the pool does not exist and `units` is omitted, and with CONFLICT if it exists with a
+    different total.
     """
-    assert request.units is not None  # else the look-up has answered
+    assert request.units is not None  # otherwise the lookup has already responded
     return _add(context, request.name, request.units)
 
 
@@ -147,9 +151,10 @@ def declare(context: Context, request: DeclarePool) -> PoolDeclared:
     events=("permit.resized", "permit.waiter-signaled"),
 )
 def resize(context: Context, request: ResizePool) -> PoolDeclared:
-    """Change how many units there are in all.
+    """Change the total number of units in a pool.
 
-    Fewer than are held: nobody gets more until it fits. Who waits for more than there are is cancelled.
+    If more units are held than the new total, holders keep them, and nothing is granted until usage fits. Waiters that
+    need more than the new total are cancelled.
     """
     pool = pools.find(context, request.permit_id)
     return _summary(pool if pool.units == request.units else pools.resize(context, pool, request.units))
@@ -157,7 +162,7 @@ def resize(context: Context, request: ResizePool) -> PoolDeclared:
 
 @query("permits.list", "GET /permits")
 def list_all(view: View, request: ListPools) -> PoolViews:
-    """All pools, oldest first, with who holds their units."""
+    """List all pools and their holders, oldest pool first."""
     left, found = GRANTS_SHOWN_MAX, []
     for pool in view.rows(POOLS).ordered(POOLS_IN_SPACE, view.space):
         found.append(_view(view, pool, left))
@@ -167,14 +172,16 @@ def list_all(view: View, request: ListPools) -> PoolViews:
 
 @query("permits.get", "GET /permits/{permitId}", errors=(NOT_FOUND,))
 def get(view: View, request: OnePool) -> PoolView:
-    """One pool, with who holds its units."""
+    """Get a pool and its holders."""
     return _view(view, pools.find(view, request.permit_id), GRANTS_SHOWN_MAX)
 
 
 def _add(context: Context, name: str, units: int) -> PoolDeclared:
     rows = context.rows(POOLS)
     if rows.count(POOLS_IN_SPACE, context.space) >= POOLS_MAX:
-        raise ApiError(RESOURCE_EXHAUSTED, f"the space has {POOLS_MAX} pools, and may have no more")
+        raise ApiError(
+            RESOURCE_EXHAUSTED, f"failed to create pool {name!r}: the space has its maximum of {POOLS_MAX} pools"
+        )
     pool = rows.put(Pool(id=context.new_id("prm"), space=context.space, name=name, units=units))
     context.emit("permit.created", ("permit", pool.id), name=name, units=units)
     context.mark_created()
@@ -183,7 +190,10 @@ def _add(context: Context, name: str, units: int) -> PoolDeclared:
 
 def _check_settings(pool: Pool, units: int | None) -> PoolDeclared:
     if units is not None and units != pool.units:
-        text = f"pool {pool.name!r} exists with other settings: units is {pool.units}, not {units}"
+        text = (
+            f"pool {pool.name!r} already exists with different settings: units is {pool.units}, not {units}; "
+            f"use the existing settings, or change them with PATCH /permits/{pool.id}"
+        )
         raise ApiError(CONFLICT, text, differs=["units"])
     return _summary(pool)
 

@@ -1,24 +1,18 @@
-"""Pools of units, which the API calls permits: how units are held and given back, and who is next.
+"""Pools (`permits` in the API) and grants: records, transitions, and the functions that other primitives call.
 
-Units are in use exactly as long as a live grant holds them; the sum is derived from the grants. Together with those set
-aside for the ones who are signalled they never exceed the pool's total, but after the total was lowered: then nobody
-gets more until it fits.
+Units are in use exactly as long as a live grant holds them; the sum is derived from the grants. Units in use plus units
+reserved for signalled waiters never exceed the pool's total, unless the total was lowered. In that case nothing is
+granted until usage fits again.
 
-Whoever wants units that are not free stands in the pool's line, and nobody overtakes those who wait: what comes free,
-by release, lapse or a higher total, is set aside in that same entry for the first of them, then for the next one, as
-long as it suffices for the one whose turn it is. So one who waits for many is not starved by those who want few. Who
-does not take what was set aside within SIGNAL_MS loses place and units, and they pass on. `line_probes` finds the
-other dead waiters meanwhile.
+Each pool has a FIFO wait queue, which new requests never overtake. Units freed by a release, an expiry or a higher
+total are reserved for waiters in the same log entry, in order, until the next waiter's request does not fit. Small
+requests therefore cannot starve a large one. A waiter that does not take its units within SIGNAL_MS loses them and its
+position. Meanwhile `leasing.waiter_probes` detects the other dead waiters.
 
-Who may have units is asked in `permits`.
+An expired grant holds no units, even before the sweep ends it. One operation examines a bounded number of such grants
+and counts the rest as held, so the pool never grants too much.
 
-Who may have units of a pool, and who has: what the calls and other primitives ask.
-
-A lease that has run out holds nothing any more, whether or not the sweep came by. How many such grants one call looks
-at is bounded; those behind them count as held for the moment until they are swept, so that never too much is given.
-
-Other primitives hold units by `take`, `renew` and `give_back`. The rules are in `pools`, the calls of the API in
-`pool_settings`, `permit_acquisitions`, `grants` and `permit_waiters`.
+Other primitives hold units through `take`, `renew` and `release`.
 """
 
 from __future__ import annotations
@@ -43,27 +37,33 @@ from runstate_statemachine.tenancy import agent_limit
 HELD = "HELD"
 RELEASED = "RELEASED"
 LAPSED = "LAPSED"
-END_EVENTS = {RELEASED: "grant.released", LAPSED: "grant.lapsed"}  # state to event
-ACQUIRED = "ACQUIRED"  # how a place in line ended that got its units
+END_EVENTS = {RELEASED: "grant.released", LAPSED: "grant.lapsed"}  # event type by final state
+ACQUIRED = "ACQUIRED"  # outcome of a waiter that received its units
 
-WAIT_QUEUE_KIND = "permits"  # the kind of the lines; each has the id of its pool
-SIGNAL_MS = 10_000  # lease time in which units that were set aside must be taken
-RETENTION_MS = 5 * 60_000  # lease time for which a grant that ended is known
-CANCEL_BATCH_MAX = 64  # waiters cancelled at once
-CHANGES_MAX = 512  # of records, after which the line is left to due work
+WAIT_QUEUE_KIND = "permits"  # stored in waiter records; each wait queue has the ID of its pool
+SIGNAL_MS = 10_000  # lease time that a signalled waiter has to take its units
+RETENTION_MS = 5 * 60_000  # lease time for which an ended grant is kept
+CANCEL_BATCH_MAX = 64  # waiters cancelled per batch
+CHANGES_MAX = 512  # record changes per step; a scheduled action does the rest
 
 event_types(
     permit_created="a pool was created",
-    permit_resized="the total of a pool was changed; previousUnits: what it was",
-    permit_waiter_signaled="units were set aside for the one whose turn it was",
-    grant_acquired="a holder got units; waiterId: through which place in line, if any",
-    grant_released="a holder gave its units back",
-    grant_lapsed="a holder did not renew in time and lost its units",
+    permit_resized="a pool was resized; `previousUnits` is its previous total",
+    permit_waiter_signaled="units of a pool were reserved for the next waiter",
+    grant_acquired="a client acquired units of a pool; `waiterId` is set if it waited",
+    grant_released="a holder released its units of a pool",
+    grant_lapsed="a lease on units of a pool expired because the holder did not renew it in time",
 )
 
 
 class Pool(Record, frozen=True):
-    """generation: of the last grant. turn_at_ms: lease time at which the line goes on; None while it need not."""
+    """A counting semaphore in a space.
+
+    Attributes:
+        units: The total number of units.
+        generation: The generation of the latest grant.
+        turn_at_ms: Lease time at which `signal_waiters` resumes unfinished work, or None.
+    """
 
     id: str
     space: str
@@ -74,10 +74,13 @@ class Pool(Record, frozen=True):
 
 
 class Grant(Record, frozen=True):
-    """Units that somebody holds, or lately held.
+    """Units that a client holds, or recently held.
 
-    state: HELD, or how it ended. waiter: the place in line through which it came, "" for none. returned: digest of what
-    was said at its release. forget_at_ms: lease time, of one that ended.
+    Attributes:
+        state: HELD, or how the grant ended (LAPSED means that the lease expired).
+        waiter: ID of the waiter that received the grant, or "" if the holder did not wait.
+        returned: Digest of the observation passed with the release, used to recognize a retry.
+        forget_at_ms: Lease time at which an ended grant is purged.
     """
 
     id: str
@@ -92,7 +95,7 @@ class Grant(Record, frozen=True):
     forget_at_ms: int = 0
 
 
-# ---------------------------------------------------------------------- changes
+# ---------------------------------------------------------------------- transitions
 
 
 def begin(
@@ -105,10 +108,7 @@ def begin(
     seconds: int,
     waiter: Waiter | None = None,
 ) -> Grant:
-    """Make somebody the holder of units; the only place where a grant begins.
-
-    waiter: the place in line through which it comes, for which the units were set aside.
-    """
+    """Grant units to a holder. Every grant starts here. `waiter` is the signalled waiter that takes them, if any."""
     id_ = context.new_id("grt")
     facts: dict[str, Any] = {}
     if waiter is not None:
@@ -136,9 +136,12 @@ def begin(
 
 
 def end(context: Context, grant: Grant, state: str, facts: dict[str, Any], returned: bytes = b"") -> None:
-    """End a grant and pass its units on; the only place where one ends.
+    """End a grant and offer its units to the waiters. Every grant ends here.
 
-    state: how it ends. facts: what the event says besides. returned: digest of what was said at its release.
+    Args:
+        state: RELEASED or LAPSED.
+        facts: Additional event data.
+        returned: Digest of the observation passed with a release.
     """
     assert grant.state == HELD, grant
     ended = msgspec.structs.replace(
@@ -150,7 +153,7 @@ def end(context: Context, grant: Grant, state: str, facts: dict[str, Any], retur
 
 
 def resize(context: Context, pool: Pool, units: int) -> Pool:
-    """Change the total. Who holds units keeps them; who waits for more than that is cancelled."""
+    """Change the pool's total. Holders keep their units. Waiters that need more than the new total are cancelled."""
     resized = context.rows(POOLS).put(msgspec.structs.replace(pool, units=units))
     context.emit("permit.resized", ("permit", pool.id), name=pool.name, units=units, previousUnits=pool.units)
     signal_waiters(context, pool.id)
@@ -158,15 +161,16 @@ def resize(context: Context, pool: Pool, units: int) -> Pool:
 
 
 def signal_waiters(context: Context, pool_id: str) -> None:
-    """Set free units aside for those whose turn it is; the only place where anybody's turn comes.
+    """Reserve free units for waiters in FIFO order. No other function signals a pool's waiters.
 
-    First what a lower total forbids is undone: units are not set aside any more for the last of those for whom they do
-    not suffice, and who waits for more than all of them is cancelled. What takes many changes goes on as due work.
+    A lowered total is applied first: waiters that need more than the total are cancelled, and reservations that no
+    longer fit are withdrawn, last waiter first. After CHANGES_MAX record changes, a scheduled action continues the
+    work.
     """
     pool = context.rows(POOLS)[pool_id]
     changes = context.store.changes
-    begun = len(changes)
-    while len(changes) - begun < CHANGES_MAX:
+    initial = len(changes)
+    while len(changes) - initial < CHANGES_MAX:
         if (
             wait_queue.give_up_above(context, WAIT_QUEUE_KIND, pool_id, pool.units, CANCEL_BATCH_MAX)
             == CANCEL_BATCH_MAX
@@ -176,17 +180,20 @@ def signal_waiters(context: Context, pool_id: str) -> None:
         if left < 0 and wait_queue.reserved_units(context, WAIT_QUEUE_KIND, pool_id):
             wait_queue.withdraw(context, WAIT_QUEUE_KIND, pool_id)
             continue
-        turn = wait_queue.select_next(context, WAIT_QUEUE_KIND, pool_id, unsignalled=True) if left > 0 else None
-        if turn is None or turn.units > left:
+        waiter = wait_queue.select_next(context, WAIT_QUEUE_KIND, pool_id, unsignalled=True) if left > 0 else None
+        if waiter is None or waiter.units > left:
             return
-        wait_queue.signal(context, turn, SIGNAL_MS)
-        facts = {"name": pool.name, "waiterId": turn.id, "units": turn.units, "holder": turn.holder}
-        context.emit("permit.waiter-signaled", ("permit", pool_id), turn.scope_id, **facts)
+        wait_queue.signal(context, waiter, SIGNAL_MS)
+        facts = {"name": pool.name, "waiterId": waiter.id, "units": waiter.units, "holder": waiter.holder}
+        context.emit("permit.waiter-signaled", ("permit", pool_id), waiter.scope_id, **facts)
     context.rows(POOLS).put(msgspec.structs.replace(pool, turn_at_ms=context.lease_now_ms + 1))
 
 
 def spare_units(view: View, pool: Pool) -> int:
-    """Units that are neither held nor set aside, as far as the sweep came; below 0 if the total was lowered."""
+    """Return the units that are neither held nor reserved. Negative if the total was lowered below usage.
+
+    Expired grants count as held until they are swept.
+    """
     return (
         pool.units
         - view.rows(GRANTS).total(IN_USE, pool.id)
@@ -195,7 +202,7 @@ def spare_units(view: View, pool: Pool) -> int:
 
 
 def topics(pool_id: str) -> tuple[Topic, ...]:
-    """What is touched when units may have come free, or nobody waits for them any more."""
+    """Return the topics that are notified when units may have been freed or the wait queue has changed."""
     return (POOLS.name, pool_id), (GRANTS.name, pool_id), (wait_queue.WAITERS.name, pool_id)
 
 
@@ -220,7 +227,7 @@ def _resume_signalling(context: Context, pool: Pool) -> None:
 
 
 def _expire_or_purge(context: Context, grant: Grant) -> None:
-    """What time does to a grant: its lease lapses, and once ended it is forgotten."""
+    """Handle a grant's deadline: expire its lease, or purge the grant if it has ended."""
     if grant.state == HELD:
         end(context, grant, LAPSED, {})
     else:
@@ -275,11 +282,11 @@ GRANTS = Table(
 
 
 def _remove(context: Context, scope_id: str, budget: int) -> int:
-    """Delete the grants of a run that is forgotten. Wall time may have brought that before its leases ran out."""
-    rows, begun = context.rows(GRANTS), len(context.store.changes)
+    """Delete the grants of a purged run. Runs are purged by wall time, so some leases may still be live."""
+    rows, initial = context.rows(GRANTS), len(context.store.changes)
     found = list(islice(rows.ordered(GRANTS_IN_RUN, scope_id), budget))
     for grant in found:
-        if len(context.store.changes) - begun > CHANGES_MAX:
+        if len(context.store.changes) - initial > CHANGES_MAX:
             return budget
         if grant.state == HELD:
             end(context, grant, LAPSED, {})
@@ -292,13 +299,13 @@ wait_queue.declare(
     moved=signal_waiters,
     kept=True,
     check=waiter_probes.check,
-    told=lambda view, line: {"permitId": line, "name": view.rows(POOLS)[line].name},
+    told=lambda view, queue_id: {"permitId": queue_id, "name": view.rows(POOLS)[queue_id].name},
 )
 cleanup_hooks.register_run("grants", remove=_remove)
 cleanup_hooks.register_space("permits", cleanup_hooks.delete_step(POOLS, POOLS_IN_SPACE))
 
 
-EXPIRED_SCAN_MAX = 256  # grants that lapsed and are not swept yet, of which one change takes notice
+EXPIRED_SCAN_MAX = 256  # expired but unswept grants that one operation examines
 
 # ---------------------------------------------------------------------- holding units
 
@@ -306,7 +313,7 @@ EXPIRED_SCAN_MAX = 256  # grants that lapsed and are not swept yet, of which one
 def take(
     context: Context, pool: Pool, units: int, scope_id: str, holder: str, session: str, seconds: int
 ) -> Grant | None:
-    """Hold units for `seconds` from now on. None when they are not free, or somebody waits for some.
+    """Grant units for `seconds`, or return None if too few are free or the pool has waiters.
 
     Raises CONCURRENCY_LIMITED.
     """
@@ -320,48 +327,51 @@ def take(
 
 
 def free_units(view: View, pool: Pool) -> int:
-    """Units that `take` would give now: none while somebody waits for some."""
+    """Return how many units `take` could grant now, which is 0 while the pool has waiters."""
     return 0 if has_waiters(view, pool) else available(view, pool, EXPIRED_SCAN_MAX)
 
 
 def renew(context: Context, grant: Grant, lease: Lease) -> Grant:
-    """Hold units by another lease of the same token, as `leases.renewed` or `leases.extended` made it."""
+    """Replace a grant's lease with a renewed or extended lease that has the same token."""
     assert grant.state == HELD, grant
     assert grant.lease.token == lease.token, grant
     return context.rows(GRANTS).put(msgspec.structs.replace(grant, lease=lease))
 
 
 def extend_lease(view: View, grant: Grant, seconds: int) -> Lease:
-    """The grant's lease with `seconds` from now on, for `renew`."""
+    """Return the grant's lease extended to `seconds` from now, to be passed to `renew`."""
     return leases.extended(view, grant.lease, seconds)
 
 
 def release(context: Context, grant_id: str) -> None:
-    """Give units back, if the grant still holds them."""
+    """Release a grant, unless it has already ended."""
     grant = context.rows(GRANTS).get(grant_id)
     if grant is not None and grant.state == HELD:
         end(context, grant, RELEASED if is_held(context, grant) else LAPSED, {})
 
 
 def sweep_expired(context: Context, pool: Pool, units: int) -> None:
-    """Do what the sweep has yet to do, as far as it is in the way of one who wants units and has nobody before it."""
+    """Remove ended waiters from the head of the wait queue, and end expired grants until `units` are free.
+
+    This does ahead of the sweep what a request with no waiter before it needs.
+    """
     wait_queue.select_next(context, WAIT_QUEUE_KIND, pool.id)
     missing = units - spare_units(context, pool)
-    lapsed = []
+    expired = []
     for grant in _expired_grants(context, pool, EXPIRED_SCAN_MAX):
         if missing <= 0:
             break
-        lapsed.append(grant)
+        expired.append(grant)
         missing -= grant.units
-    for grant in lapsed:
+    for grant in expired:
         end(context, grant, LAPSED, {})
 
 
-# ---------------------------------------------------------------------- looking
+# ---------------------------------------------------------------------- lookups
 
 
 def find(view: View, pool_id: str) -> Pool:
-    """The pool of that id in the request's space. Raises NOT_FOUND."""
+    """Return the pool with this ID in the request's space. Raises NOT_FOUND."""
     pool = view.rows(POOLS).get(pool_id)
     if pool is None or pool.space != view.space:
         raise ApiError(NOT_FOUND, f"there is no pool {pool_id!r} in this space")
@@ -369,25 +379,25 @@ def find(view: View, pool_id: str) -> Pool:
 
 
 def find_by_name(view: View, name: str) -> Pool | None:
-    """The pool of that name in the request's space."""
+    """Return the pool with this name in the request's space, or None."""
     return view.rows(POOLS).find(BY_NAME, (view.space, name))
 
 
 def require_within_total(pool: Pool, units: int) -> None:
-    """Raises VALIDATION_FAILED for more units than the pool has in all."""
+    """Raise VALIDATION_FAILED if `units` exceeds the pool's total."""
     if units > pool.units:
         raise ApiError(
-            VALIDATION_FAILED, f"units: {units} are asked for, the pool {pool.name!r} has {pool.units} in all"
+            VALIDATION_FAILED, f"units: must be at most {pool.units}, the size of pool {pool.name!r}, not {units}"
         )
 
 
 def has_waiters(view: View, pool: Pool) -> bool:
-    """Whether somebody waits for units, beside those for whom they are set aside."""
+    """Return whether the pool has a waiter that has not been signalled yet."""
     return wait_queue.head(view, WAIT_QUEUE_KIND, pool.id, unsignalled=True) is not None
 
 
 def waiter_count(view: View, pool: Pool) -> int:
-    """How many stand in line, also those for whom units are set aside."""
+    """Return the number of waiters, including signalled ones."""
     return (
         0
         if wait_queue.head(view, WAIT_QUEUE_KIND, pool.id) is None
@@ -395,34 +405,33 @@ def waiter_count(view: View, pool: Pool) -> int:
     )
 
 
-def available(view: View, pool: Pool, lapsed_max: int) -> int:
-    """Units that are neither held nor set aside by now. lapsed_max: as in `in_use`."""
-    aside = (
+def available(view: View, pool: Pool, expired_max: int) -> int:
+    """Return the units that are neither held by live grants nor reserved. See `in_use` for `expired_max`."""
+    reserved = (
         0
         if wait_queue.head(view, WAIT_QUEUE_KIND, pool.id) is None
         else wait_queue.reserved_units(view, WAIT_QUEUE_KIND, pool.id)
     )
-    return max(0, pool.units - in_use(view, pool, lapsed_max) - aside)
+    return max(0, pool.units - in_use(view, pool, expired_max) - reserved)
 
 
-def in_use(view: View, pool: Pool, lapsed_max: int) -> int:
-    """Units that live grants hold. lapsed_max: of how many that lapsed and are not swept yet notice is taken."""
-    lapsed = sum(grant.units for grant in _expired_grants(view, pool, lapsed_max))
-    return view.rows(GRANTS).total(IN_USE, pool.id) - lapsed
+def in_use(view: View, pool: Pool, expired_max: int) -> int:
+    """Return the units held by live grants. Expired grants beyond the first `expired_max` count as live."""
+    expired = sum(grant.units for grant in _expired_grants(view, pool, expired_max))
+    return view.rows(GRANTS).total(IN_USE, pool.id) - expired
 
 
 def live_grants(view: View, pool: Pool) -> Iterator[Grant]:
-    """The live grants, the one that ends first at the head."""
+    """Iterate over the live grants, earliest expiry first."""
     return view.rows(GRANTS).ordered(BY_DEADLINE, pool.id, after=(view.lease_now_ms + 1,))
 
 
 def live_grant_count(view: View, pool: Pool) -> int:
-    """How many live grants there are."""
     return view.rows(GRANTS).count(BY_DEADLINE, pool.id, after=(view.lease_now_ms + 1,))
 
 
 def is_held(view: View, grant: Grant) -> bool:
-    """Whether the grant still holds its units."""
+    """Return whether the grant is held under a live lease."""
     return grant.state == HELD and leases.live(view, grant.lease)
 
 

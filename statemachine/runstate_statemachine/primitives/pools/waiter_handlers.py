@@ -1,8 +1,8 @@
-"""The calls of the API on places in a pool's line: join, look, give up. The rules are in `pools`.
+"""Operations and queries on standalone pool waiters: join the wait queue, get, cancel and confirm.
 
-A place outlives its request: units are set aside for it when its turn has come (SIGNALED), and whoever has its id takes
-them with `acquire` within ten seconds; else it is EXPIRED, as it is when its time is up before. How a place ended is
-told for an hour.
+Such a waiter outlives the request that created it. It becomes SIGNALED when units are reserved for it, and a client
+that knows its ID must then acquire them within ten seconds. It becomes EXPIRED if that does not happen, or if its TTL
+passes first. Its outcome can be read for an hour.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ State: TypeAlias = Literal["WAITING", "SIGNALED", "ACQUIRED", "EXPIRED", "CANCEL
 
 
 class JoinWaitQueue(Request, frozen=True):
-    """ttl_seconds: how long to wait for the turn to come."""
+    """Join a pool's wait queue for up to `ttl_seconds`."""
 
     permit_id: Id
     scope_id: Id
@@ -40,7 +40,7 @@ class JoinWaitQueue(Request, frozen=True):
 
 
 class GetWaiter(Request, frozen=True):
-    """wait_ms: how long to wait while it is WAITING."""
+    """Read a waiter, waiting up to `wait_ms` while it is WAITING."""
 
     waiter_id: Id
     wait_ms: WaitMs = 0
@@ -55,9 +55,11 @@ class ConfirmWaiter(Request, frozen=True):
 
 
 class PermitWaiterView(Response, frozen=True):
-    """position: 1 for the first in line, 0 for one that no longer stands there. grant_id: of an ACQUIRED one.
+    """A waiter in a pool's wait queue.
 
-    expires_at: when it is EXPIRED if nothing happens before; absent once it has ended.
+    - `position`: 1 for the first waiter, 0 once the waiter has left the queue.
+    - `expiresAt`: When the waiter expires unless its state changes first. Absent once it has ended.
+    - `grantId`: The grant that an ACQUIRED waiter received.
     """
 
     waiter_id: str
@@ -79,8 +81,11 @@ class PermitWaiterView(Response, frozen=True):
     events=("waiter.joined", "permit.waiter-signaled", "grant.lapsed"),
 )
 def wait(context: Context, request: JoinWaitQueue) -> PermitWaiterView:
-    """Stand in a pool's line. SIGNALED at once when nobody is before and the units are free."""
-    scope = runs.require_active(context, request.scope_id)
+    """Join a pool's wait queue.
+
+    The waiter is SIGNALED immediately if the units are free and no other waiter is ahead of it.
+    """
+    run = runs.require_active(context, request.scope_id)
     pool = pools.find(context, request.permit_id)
     pools.require_within_total(pool, request.units)
     if not pools.has_waiters(context, pool):
@@ -89,7 +94,7 @@ def wait(context: Context, request: JoinWaitQueue) -> PermitWaiterView:
         context,
         WAIT_QUEUE_KIND,
         pool.id,
-        scope_id=scope.id,
+        scope_id=run.id,
         holder=request.holder,
         session="",
         wait_ms=request.ttl_seconds * 1000,
@@ -111,10 +116,10 @@ def _topics(view: View, request: GetWaiter) -> Sequence[Topic]:
     "GET /permit-waiters/{waiterId}",
     errors=(NOT_FOUND,),
     topics=_topics,
-    settled=lambda answer: answer.state != WAITING,
+    settled=lambda response: response.state != WAITING,
 )
 def get(view: View, request: GetWaiter) -> PermitWaiterView:
-    """What became of a place in line. Waits while it is WAITING."""
+    """Get the state of a pool waiter. With `waitMs`, waits while it is WAITING."""
     return _find(view, request.waiter_id)
 
 
@@ -127,7 +132,7 @@ def get(view: View, request: GetWaiter) -> PermitWaiterView:
     events=("permit.waiter-signaled",),
 )
 def cancel(context: Context, request: CancelWaiter) -> PermitWaiterView:
-    """Give up a place in line, and what is set aside for it. One that has ended stays as it is."""
+    """Cancel a pool waiter and free any units reserved for it. A waiter that has ended is unchanged."""
     waiter = wait_queue.find(context, request.waiter_id)
     if waiter is not None and _is_standalone(waiter):
         wait_queue.leave(context, waiter, CANCELLED)
@@ -148,7 +153,7 @@ def confirm(context: Context, request: ConfirmWaiter) -> PermitWaiterView:
 
 
 def _is_standalone(waiter: Waiter) -> bool:
-    """Whether it is a place in a pool's line, and not that of an `acquire` that is still open."""
+    """Return whether the waiter was created by `permits.wait`, rather than by a waiting acquire request."""
     return waiter.kind == WAIT_QUEUE_KIND and not waiter.lease_seconds
 
 
@@ -158,7 +163,7 @@ def _find(view: View, waiter_id: str) -> PermitWaiterView:
         return _waiting_view(view, waiter)
     ended = wait_queue.ended(view, waiter_id)
     if ended is None or ended.kind != WAIT_QUEUE_KIND:
-        raise ApiError(NOT_FOUND, f"there is no permit waiter {waiter_id!r} in this space")
+        raise ApiError(NOT_FOUND, f"there is no pool waiter {waiter_id!r} in this space")
     return _outcome_view(ended)
 
 

@@ -1,18 +1,20 @@
-"""How a quota counts: what of it is left at a moment, and from when on so many units fit. Integers and times, no state.
+"""Rate-limiting algorithms, as pure functions of integers: how many units are left, and when a request fits.
 
-Three modes, each with `limit` units a `window` (milliseconds):
+Each mode allows `limit` units per `window` milliseconds.
 
-FIXED: windows are aligned to floor(now / window); at most `limit` units in each. Across the edge of two windows twice
-as many can come close together.
-SLIDING: at most `limit` units in any interval [t, t + window), whatever t is. Every take is remembered with its time
-while there are at most LOG_MAX of them in a window, so that the count is exact. When there are more, those of one of
-the SLICES equal parts of the window are added up and count from the last one's time on: counting a take longer than it
-lasts can only let less through, so the bound still holds, and a unit comes back at most a part (2 % of the window)
-late. The memory is bounded by LOG_MAX entries, since a window touches at most SLICES + 1 parts.
-TOKEN_BUCKET: it holds at most `limit` units and is filled with `limit` units a window, evenly, to a part of 1/window of
-a unit. So at most `limit` + `limit` · d / window units go in any time d.
+FIXED: Windows are aligned to floor(now / window), and each allows `limit` units. Twice the limit can pass around a
+window boundary.
 
-Times passed in never go back. A lowered limit leaves a window with more used than there is: nothing is left then.
+SLIDING: Any interval [t, t + window) allows `limit` units. Each take is logged with its time, so the count is exact for
+up to LOG_MAX takes per window. Beyond that, the window is divided into SLICES equal slices, and the takes in each slice
+are merged at the time of the last one. Counting a take for longer can only admit less, so the limit still holds; a unit
+is freed at most one slice (2% of the window) late. The log never exceeds LOG_MAX entries, because a window overlaps at
+most SLICES + 1 slices.
+
+TOKEN_BUCKET: The bucket holds `limit` units and refills evenly at `limit` units per window, with a resolution of
+1/window of a unit. At most `limit + limit * d / window` units pass in any interval of length d.
+
+The times passed in never decrease. After a limit is lowered, usage can exceed it; no units are left then.
 """
 
 from __future__ import annotations
@@ -23,15 +25,17 @@ FIXED = "FIXED"
 SLIDING = "SLIDING"
 TOKEN_BUCKET = "TOKEN_BUCKET"
 LOG_MAX = 64
-SLICES = 50  # parts of a sliding window; a second's are 20 ms each, so they are whole milliseconds in every window
+SLICES = 50  # per sliding window; 20 ms each for one second, so always whole milliseconds
 
 
 class Meter(Record, frozen=True):
-    """What has been used. The default is that of a quota that nobody has used.
+    """The usage of a quota. The default value is an unused quota.
 
-    at_ms: wall time; of FIXED the begin of the window that `used` is about, of TOKEN_BUCKET when it was counted.
-    used: FIXED: units of that window; TOKEN_BUCKET: whole units that were missing. part: TOKEN_BUCKET: what was missing
-    besides, in 1/window of a unit. log: SLIDING: times and units, oldest first.
+    Attributes:
+        at_ms: Wall time. FIXED: start of the window that `used` counts. TOKEN_BUCKET: time of the last update.
+        used: FIXED: units used in that window. TOKEN_BUCKET: whole units missing from the bucket at `at_ms`.
+        part: TOKEN_BUCKET: the additional missing fraction, in 1/window of a unit.
+        log: SLIDING: (time, units) pairs, oldest first.
     """
 
     at_ms: int = 0
@@ -41,7 +45,7 @@ class Meter(Record, frozen=True):
 
 
 class Rate(Record, frozen=True):
-    """The settings that a meter counts by. window_ms: a multiple of 1,000."""
+    """The settings of a quota. `window_ms` is a multiple of 1,000."""
 
     mode: str
     limit: int
@@ -49,7 +53,7 @@ class Rate(Record, frozen=True):
 
 
 def used(rate: Rate, meter: Meter, at_ms: int) -> int:
-    """Units that count at that moment, not before the meter's last take; may be above a limit that was lowered."""
+    """Return the usage at `at_ms`, which must not precede the last take. It can exceed a lowered limit."""
     if rate.mode == FIXED:
         return meter.used if meter.at_ms == window_start(rate, at_ms) else 0
     if rate.mode == SLIDING:
@@ -58,26 +62,27 @@ def used(rate: Rate, meter: Meter, at_ms: int) -> int:
 
 
 def left(rate: Rate, meter: Meter, at_ms: int) -> int:
-    """Units that can be taken at that moment."""
+    """Return the units that can be taken at `at_ms`."""
     return max(0, rate.limit - used(rate, meter, at_ms))
 
 
 def take(rate: Rate, meter: Meter, units: int, at_ms: int) -> Meter:
-    """The meter after so many units were taken, of those that are left."""
+    """Return the meter after taking `units`, which must be available."""
     assert 0 < units <= left(rate, meter, at_ms), (rate, meter, units, at_ms)
     return _add(rate, meter, units, at_ms)
 
 
 def fits_at(rate: Rate, meter: Meter, units: int, from_ms: int) -> int:
-    """The first moment, not before from_ms, at which so many units are left if nobody takes any meanwhile.
+    """Return the earliest time from `from_ms` on at which `units` are available, assuming no other takes.
 
-    units: of more than the limit the last ones, when whatever is left is taken at once by those before.
+    If `units` exceeds the limit, the result is the time at which the last of them is available, assuming that the
+    earlier ones are taken as soon as possible.
     """
     if rate.mode == TOKEN_BUCKET:
         short = _missing(rate, meter, from_ms) - (rate.limit - units) * rate.window_ms
         return from_ms + max(0, -(-short // rate.limit))
     whole, rest = divmod(units - 1, rate.limit)
-    rest += 1  # 1 to limit: the units of the last window that is needed
+    rest += 1  # 1 to limit: the units needed from the last window
     taken = used(rate, meter, from_ms)
     if rate.mode == FIXED:
         if taken + units <= rate.limit:
@@ -94,9 +99,10 @@ def fits_at(rate: Rate, meter: Meter, units: int, from_ms: int) -> int:
 
 
 def convert(old: Rate, new: Rate, meter: Meter, at_ms: int) -> Meter:
-    """The meter for other settings: what counts goes on counting, as taken now where the way of counting changed.
+    """Convert a meter to new settings, preserving its usage.
 
-    A bucket that becomes smaller than what it lacks is empty.
+    If the mode or window changes, the usage counts as taken at `at_ms`. A bucket that shrinks below its deficit is
+    empty.
     """
     same = (old.mode, old.window_ms) == (new.mode, new.window_ms)
     if new.mode == TOKEN_BUCKET:
@@ -110,7 +116,7 @@ def convert(old: Rate, new: Rate, meter: Meter, at_ms: int) -> Meter:
 
 
 def window_start(rate: Rate, at_ms: int) -> int:
-    """Since when what counts at that moment is counted."""
+    """Return the start of the period whose usage counts at `at_ms`."""
     if rate.mode == FIXED:
         return at_ms - at_ms % rate.window_ms
     return max(0, at_ms - rate.window_ms)
@@ -133,7 +139,7 @@ def _live(rate: Rate, meter: Meter, at_ms: int) -> list[tuple[int, int]]:
 
 
 def _merge_slices(rate: Rate, log: list[tuple[int, int]]) -> list[tuple[int, int]]:
-    """The log with what falls into one slice added up, at the time of its last entry."""
+    """Merge the log entries of each slice into one, at the time of the slice's last entry."""
     slice_ms = rate.window_ms // SLICES
     summed: dict[int, tuple[int, int]] = {}
     for at_ms, units in log:
@@ -143,7 +149,7 @@ def _merge_slices(rate: Rate, log: list[tuple[int, int]]) -> list[tuple[int, int
 
 
 def _missing(rate: Rate, meter: Meter, at_ms: int) -> int:
-    """What the bucket lacks, in 1/window of a unit."""
+    """Return the bucket's deficit, in 1/window of a unit."""
     lacked = meter.used * rate.window_ms + meter.part
     return max(0, lacked - (at_ms - meter.at_ms) * rate.limit)
 

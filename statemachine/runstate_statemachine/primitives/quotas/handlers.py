@@ -1,7 +1,7 @@
-"""The calls of the API on quotas: make, look up, change, list, consume, cool down. Waiting is in `allowance_waiters`.
+"""Operations and queries on quotas: create, declare by name, change, consume, cool down, get and list.
 
-A quota's name is its identity in the space. Making one that exists checks it: the settings that are given must be those
-that it has. Changing them on purpose is a call of its own.
+Names are unique within a space. Creating or declaring an existing quota checks the given settings; only `PATCH` changes
+them.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ Mode: TypeAlias = Literal["FIXED", "SLIDING", "TOKEN_BUCKET"]
 
 
 class CreateAllowance(Request, frozen=True):
-    """mode: FIXED for a new one when absent."""
+    """Create a quota. The `mode` of a new quota defaults to FIXED."""
 
     name: Name
     units_limit: Units
@@ -48,7 +48,7 @@ class CreateAllowance(Request, frozen=True):
 
 
 class DeclareAllowance(Request, frozen=True):
-    """Without settings it only looks up."""
+    """Declare a quota. Without settings, only look it up."""
 
     name: Name
     units_limit: Units | None = None
@@ -57,7 +57,7 @@ class DeclareAllowance(Request, frozen=True):
 
 
 class ChangeAllowance(Request, frozen=True):
-    """What is absent stays."""
+    """Change a quota. Omitted settings are unchanged."""
 
     allowance_id: Id
     units_limit: Units | None = None
@@ -74,7 +74,7 @@ class OneAllowance(Request, frozen=True):
 
 
 class ConsumeAllowance(Request, frozen=True):
-    """dry_run: tell what would happen, and take nothing."""
+    """Consume units. With `dry_run`, report the outcome without consuming any."""
 
     allowance_id: Id
     scope_id: Id
@@ -98,8 +98,11 @@ class AllowanceSettings(Response, frozen=True):
 
 
 class AllowanceView(AllowanceSettings, frozen=True):
-    """window_start: since when `consumed` is counted. cooldown_until: null when it does not cool down. waiting: how
-    many stand in line.
+    """A quota and its current usage.
+
+    - `windowStart`: The start of the period that `consumed` covers.
+    - `cooldownUntil`: The end of the current cooldown, or null.
+    - `waiting`: The number of waiters.
     """
 
     window_start: str
@@ -115,7 +118,7 @@ class Allowances(Response, frozen=True):
 
 
 class AllowanceConsumed(Response, frozen=True):
-    """consumption_id: absent from a dry run. remaining: after it."""
+    """A consumption of units. `remaining` is what is left afterwards. `consumptionId` is absent in a dry run."""
 
     units: int
     window_start: str
@@ -139,7 +142,10 @@ class AllowanceCooledDown(Response, frozen=True):
     events=("allowance.created",),
 )
 def create(context: Context, request: CreateAllowance) -> AllowanceSettings:
-    """Make a quota. One that has the name already is answered if the settings given are its own, else CONFLICT."""
+    """Create a quota.
+
+    If a quota with this name and the given settings exists, it is returned. Fails with CONFLICT if its settings differ.
+    """
     found = quotas.find_by_name(context, request.name)
     if found is not None:
         return _check_settings(found, request)
@@ -151,7 +157,7 @@ def _look_up(view: View, request: DeclareAllowance) -> AllowanceSettings | None:
     if found is not None:
         return _check_settings(found, request)
     if request.units_limit is None and request.window_seconds is None and request.mode is None:
-        raise ApiError(NOT_FOUND, f"there is no allowance named {request.name!r} in this space")
+        raise ApiError(NOT_FOUND, f"there is no quota named {request.name!r} in this space")
     return None
 
 
@@ -166,13 +172,16 @@ def _look_up(view: View, request: DeclareAllowance) -> AllowanceSettings | None:
     events=("allowance.created",),
 )
 def declare(context: Context, request: DeclareAllowance) -> AllowanceSettings:
-    """Look a quota up by its name, check the settings given against its own, or make it.
+    """Get a quota by name, or create it.
 
-    Without settings one that does not exist is NOT_FOUND. Making one needs `unitsLimit` and `windowSeconds`.
+    Creating a quota requires `unitsLimit` and `windowSeconds`. Fails with NOT_FOUND if the quota does not exist and no
+    settings are given, and with CONFLICT if it exists with different settings.
     """
     if request.units_limit is None or request.window_seconds is None:
         missing = "unitsLimit" if request.units_limit is None else "windowSeconds"
-        raise ApiError(VALIDATION_FAILED, f"{missing}: is needed to make the allowance {request.name!r}, which is new")
+        raise ApiError(
+            VALIDATION_FAILED, f"{missing}: is required to create quota {request.name!r}, which does not exist yet"
+        )
     return _add(context, request.name, request.units_limit, request.window_seconds, request.mode)
 
 
@@ -186,10 +195,10 @@ def declare(context: Context, request: DeclareAllowance) -> AllowanceSettings:
     events=("allowance.changed",),
 )
 def change(context: Context, request: ChangeAllowance) -> AllowanceSettings:
-    """Change settings of a quota on purpose. What was consumed goes on counting.
+    """Change the settings of a quota. Units already consumed still count.
 
-    A token bucket lacks at most its size: made small and then big again, it has all but the small one's units at once.
-    Whoever waits for more units than the new limit is cancelled.
+    Waiters that need more than the new limit are cancelled. A token bucket's deficit is capped at its size, so
+    shrinking a bucket and then enlarging it discards any usage above the smaller size.
     """
     old = quotas.find(context, request.allowance_id)
     rate = Rate(
@@ -207,12 +216,14 @@ def change(context: Context, request: ChangeAllowance) -> AllowanceSettings:
 def _add(context: Context, name: str, units_limit: int, window_seconds: int, mode: Mode | None) -> AllowanceSettings:
     rows = context.rows(QUOTAS)
     if rows.count(IN_SPACE, context.space) >= QUOTAS_MAX:
-        raise ApiError(RESOURCE_EXHAUSTED, f"the space has its maximum of {QUOTAS_MAX} allowances")
+        raise ApiError(
+            RESOURCE_EXHAUSTED, f"failed to create quota {name!r}: the space has its maximum of {QUOTAS_MAX} quotas"
+        )
     rate = Rate(mode or FIXED, units_limit, window_seconds * 1000)
-    made = rows.put(Quota(context.new_id("alw"), context.space, name, rate, context.wall_now_ms))
-    context.emit("allowance.created", ("allowance", made.id), name=name, **_facts(rate))
+    created = rows.put(Quota(context.new_id("alw"), context.space, name, rate, context.wall_now_ms))
+    context.emit("allowance.created", ("allowance", created.id), name=name, **_facts(rate))
     context.mark_created()
-    return _settings(made)
+    return _settings(created)
 
 
 def _check_settings(found: Quota, request: CreateAllowance | DeclareAllowance) -> AllowanceSettings:
@@ -221,7 +232,12 @@ def _check_settings(found: Quota, request: CreateAllowance | DeclareAllowance) -
     differs = [field for field, value in wants.items() if value not in (None, has[field])]
     if differs:
         pairs = ", ".join(f"{field} is {has[field]}, not {wants[field]}" for field in differs)
-        raise ApiError(CONFLICT, f"allowance {found.name!r} exists with other settings: {pairs}", differs=differs)
+        raise ApiError(
+            CONFLICT,
+            f"quota {found.name!r} already exists with different settings: {pairs}; "
+            f"use the existing settings, or change them with PATCH /allowances/{found.id}",
+            differs=differs,
+        )
     return _settings(found)
 
 
@@ -229,18 +245,18 @@ def _facts(rate: Rate) -> dict[str, Any]:
     return {"unitsLimit": rate.limit, "windowSeconds": rate.window_ms // 1000, "mode": rate.mode}
 
 
-def _settings(allowance: Quota) -> AllowanceSettings:
-    rate = allowance.rate
+def _settings(quota: Quota) -> AllowanceSettings:
+    rate = quota.rate
     return AllowanceSettings(
-        allowance.id,
-        allowance.name,
+        quota.id,
+        quota.name,
         rate.limit,
         rate.window_ms // 1000,
         rate.mode,  # type: ignore[arg-type]
     )
 
 
-# ---------------------------------------------------------------------- taking units, and none
+# ---------------------------------------------------------------------- consumption and cooldown
 
 
 @operation(
@@ -251,19 +267,23 @@ def _settings(allowance: Quota) -> AllowanceSettings:
     events=("allowance.consumed",),
 )
 def consume(context: Context, request: ConsumeAllowance) -> AllowanceConsumed:
-    """Spend units at once. ALLOWANCE_EXHAUSTED: they are not there, or others wait in line for them."""
+    """Consume units of a quota without waiting.
+
+    Fails with ALLOWANCE_EXHAUSTED if too few units are left or other clients are waiting, and with ALLOWANCE_COOLDOWN
+    during a cooldown.
+    """
     runs.require_active(context, request.scope_id)
-    allowance = quotas.find(context, request.allowance_id)
-    quotas.require_units(allowance, request.units)
-    shortage = quotas.shortage(context, allowance, request.units)
+    quota = quotas.find(context, request.allowance_id)
+    quotas.require_units(quota, request.units)
+    shortage = quotas.shortage(context, quota, request.units)
     if shortage is not None:
         raise shortage
-    rate, now_ms = allowance.rate, context.wall_now_ms
-    remaining = algorithms.left(rate, allowance.meter, now_ms) - request.units
+    rate, now_ms = quota.rate, context.wall_now_ms
+    remaining = algorithms.left(rate, quota.meter, now_ms) - request.units
     window_start = time_text(algorithms.window_start(rate, now_ms))
     if request.dry_run:
         return AllowanceConsumed(request.units, window_start, remaining)
-    consumption = quotas.take(context, allowance, request.units, request.scope_id, request.holder)
+    consumption = quotas.take(context, quota, request.units, request.scope_id, request.holder)
     context.mark_created()
     return AllowanceConsumed(request.units, window_start, remaining, consumption)
 
@@ -276,43 +296,43 @@ def consume(context: Context, request: ConsumeAllowance) -> AllowanceConsumed:
     events=("allowance.paused",),
 )
 def cool_down(context: Context, request: CoolDownAllowance) -> AllowanceCooledDown:
-    """Give nobody any units for so many seconds; one that lasts longer already is not shortened."""
-    allowance = quotas.find(context, request.allowance_id)
+    """Start a cooldown. The quota grants no units for `seconds`. A longer existing cooldown is not shortened."""
+    quota = quotas.find(context, request.allowance_id)
     facts = {} if request.reason is None else {"reason": request.reason}
     until_ms = context.wall_now_ms + request.seconds * 1000
-    allowance = quotas.cool_down(context, allowance, until_ms, facts)
-    return AllowanceCooledDown(time_text(allowance.cooldown_until_ms))
+    quota = quotas.cool_down(context, quota, until_ms, facts)
+    return AllowanceCooledDown(time_text(quota.cooldown_until_ms))
 
 
-# ---------------------------------------------------------------------- looking
+# ---------------------------------------------------------------------- queries
 
 
 @query("allowances.get", "GET /allowances/{allowanceId}", errors=(NOT_FOUND,))
 def get(view: View, request: OneAllowance) -> AllowanceView:
-    """A quota: its settings, what of it is left now, and how many wait."""
+    """Get a quota's settings, remaining units and number of waiters."""
     return _view(view, quotas.find(view, request.allowance_id))
 
 
 @query("allowances.list", "GET /allowances")
 def list_all(view: View, request: ListAllowances) -> Allowances:
-    """All quotas of the space, oldest first; there are at most 10,000."""
+    """List the quotas of the space, oldest first. A space has at most 10,000."""
     rows = view.rows(QUOTAS).ordered(IN_SPACE, view.space)
-    return Allowances([_view(view, allowance) for allowance in rows])
+    return Allowances([_view(view, quota) for quota in rows])
 
 
-def _view(view: View, allowance: Quota) -> AllowanceView:
-    rate, meter, now_ms = allowance.rate, allowance.meter, view.wall_now_ms
-    cooling = allowance.cooldown_until_ms > now_ms
+def _view(view: View, quota: Quota) -> AllowanceView:
+    rate, meter, now_ms = quota.rate, quota.meter, view.wall_now_ms
+    cooling = quota.cooldown_until_ms > now_ms
     return AllowanceView(
-        allowance.id,
-        allowance.name,
+        quota.id,
+        quota.name,
         rate.limit,
         rate.window_ms // 1000,
         rate.mode,  # type: ignore[arg-type]
         window_start=time_text(algorithms.window_start(rate, now_ms)),
         consumed=algorithms.used(rate, meter, now_ms),
         remaining=algorithms.left(rate, meter, now_ms),
-        cooldown_until=time_text(allowance.cooldown_until_ms) if cooling else None,
-        waiting=wait_queue.length(view, WAIT_QUEUE_KIND, allowance.id),
-        created_at=time_text(allowance.created_at_ms),
+        cooldown_until=time_text(quota.cooldown_until_ms) if cooling else None,
+        waiting=wait_queue.length(view, WAIT_QUEUE_KIND, quota.id),
+        created_at=time_text(quota.created_at_ms),
     )

@@ -1,17 +1,16 @@
-"""Quotas, which the API calls allowances: units that may be spent at a rate. The rules; the calls are in
-`allowance_calls` and `allowance_waiters`, how each mode counts in `allowance_meters`.
+"""Quota records (`allowances` in the API), and the transitions that consume units and serve waiters.
 
-Units are spent for good; nothing is handed back. Strict order: while anyone waits for a quota, nobody overtakes,
-however few units it wants. During a cooldown nobody is given anything. Windows and cooldowns are wall time, the
-patience of waiters is lease time.
+Consumed units are never refunded. Waiters are served in strict FIFO order: while a quota has a waiter, no new request
+is granted, however small. Nothing is granted during a cooldown. Windows and cooldowns use wall time, and wait timeouts
+use lease time.
 
-A quota with a line has a moment, `turn_at_ms`, at which the first in line can be served; the entry that reaches it
-serves it and as many behind as there are units for, with no client asking. Whatever moves that moment (a take, a
-cooldown, other settings, somebody who leaves in front) sets it anew; while nothing changes, nothing is written. Without
-a line it is the moment from which on nothing counts any more, so that whoever looks at a quota nobody uses sees that it
-is full again. Whoever was served, cancelled or ran out of time is remembered for a while (`endings`).
+Each quota has one deadline, `turn_at_ms`. With waiters, it is the time at which the first waiter can be served. The log
+entry that reaches it serves as many waiters as there are units for, without any client request. Without waiters, it is
+the time at which the quota is fully replenished, so that readers of an idle quota see it as full again. Every change
+that can move the deadline calls `reschedule`; nothing is written in between. `leasing.waiter_outcomes` keeps the
+outcomes of finished waiters.
 
-Who takes units together with other things asks `shortage`, then calls `take`, in one operation.
+To take units atomically with other resources, call `shortage` and then `take` in one operation.
 """
 
 from __future__ import annotations
@@ -38,25 +37,27 @@ from runstate_statemachine.schema.errors import (
 from runstate_statemachine.schema.types import Record, time_text
 from runstate_statemachine.store.tables import Due, Ordered, Table, Topic, Unique
 
-WAIT_QUEUE_KIND = "allowances"  # the kind of the lines
+WAIT_QUEUE_KIND = "allowances"  # stored in waiter records
 GRANTED = "GRANTED"
-QUOTAS_MAX = 10_000  # of one space, for they are listed as a whole
+QUOTAS_MAX = 10_000  # per space, because the list is not paginated
 SERVE_BATCH_MAX = 128  # waiters that one step serves or cancels
-RETRY_AFTER_MS_MAX = 86_400_000  # of a hint when to ask again
+RETRY_AFTER_MS_MAX = 86_400_000  # upper bound of the retry hint
 
 event_types(
-    allowance_created="a quota was made",
+    allowance_created="a quota was created",
     allowance_changed="the settings of a quota were changed",
-    allowance_consumed="units of a quota were taken; waiterId: through which place in its line, absent without",
-    allowance_paused="a quota cools down: nobody is given anything until `cooldownUntil`",
+    allowance_consumed="a client consumed units of a quota; `waiterId` is set if it waited",
+    allowance_paused="a cooldown was started or extended; the quota grants no units until `cooldownUntil`",
 )
 
 
 class Quota(Record, frozen=True):
-    """One quota of a space. Times are wall time.
+    """A rate limit in a space. All times are wall time.
 
-    cooldown_until_ms: 0 before the first one. turn_at_ms: when time does something to it: the first in line can be
-    served, or all that was taken counts no more; None while nothing counts and nobody waits.
+    Attributes:
+        cooldown_until_ms: End of the latest cooldown, or 0 if there has been none.
+        turn_at_ms: When the first waiter can be served or, without waiters, when the quota is fully replenished. None
+            if the quota is full and has no waiters.
     """
 
     id: str
@@ -72,21 +73,21 @@ class Quota(Record, frozen=True):
 # ---------------------------------------------------------------------- taking
 
 
-def take(context: Context, allowance: Quota, units: int, scope_id: str, holder: str) -> str:
-    """Spend units for a caller to whom `shortage` had nothing to say. Returns the id of the consumption."""
-    assert shortage(context, allowance, units) is None, allowance
-    allowance, consumption = _spend(context, allowance, units, scope_id, holder)
-    reschedule(context, allowance)
+def take(context: Context, quota: Quota, units: int, scope_id: str, holder: str) -> str:
+    """Consume units and return the consumption ID. `shortage` must have returned None."""
+    assert shortage(context, quota, units) is None, quota
+    quota, consumption = _spend(context, quota, units, scope_id, holder)
+    reschedule(context, quota)
     return consumption
 
 
-def grant_without_waiting(context: Context, allowance: Quota, units: int, scope_id: str, holder: str) -> WaiterOutcome:
-    """As `take`, for one who would have waited: the place in line that it passed through is remembered as granted."""
-    consumption = take(context, allowance, units, scope_id, holder)
+def grant_without_waiting(context: Context, quota: Quota, units: int, scope_id: str, holder: str) -> WaiterOutcome:
+    """Consume units for a wait request that can be served immediately, and record it as a GRANTED waiter."""
+    consumption = take(context, quota, units, scope_id, holder)
     return wait_queue.pass_through(
         context,
         WAIT_QUEUE_KIND,
-        allowance.id,
+        quota.id,
         scope_id=scope_id,
         holder=holder,
         units=units,
@@ -96,173 +97,173 @@ def grant_without_waiting(context: Context, allowance: Quota, units: int, scope_
 
 
 def _spend(
-    context: Context, allowance: Quota, units: int, scope_id: str, holder: str, waiter: Waiter | None = None
+    context: Context, quota: Quota, units: int, scope_id: str, holder: str, waiter: Waiter | None = None
 ) -> tuple[Quota, str]:
-    """Count the units and tell about it; the only place where units go."""
+    """Count the units and emit the event. All consumption goes through here."""
     now_ms = context.wall_now_ms
-    assert allowance.cooldown_until_ms <= now_ms, allowance
-    meter = algorithms.take(allowance.rate, allowance.meter, units, now_ms)
-    allowance = context.rows(QUOTAS).put(msgspec.structs.replace(allowance, meter=meter))
+    assert quota.cooldown_until_ms <= now_ms, quota
+    meter = algorithms.take(quota.rate, quota.meter, units, now_ms)
+    quota = context.rows(QUOTAS).put(msgspec.structs.replace(quota, meter=meter))
     consumption = context.new_id("con")
     context.emit(
         "allowance.consumed",
-        ("allowance", allowance.id),
+        ("allowance", quota.id),
         scope_id,
         consumptionId=consumption,
-        name=allowance.name,
+        name=quota.name,
         units=units,
         holder=holder,
-        remaining=algorithms.left(allowance.rate, meter, now_ms),
+        remaining=algorithms.left(quota.rate, meter, now_ms),
         **({} if waiter is None else {"waiterId": waiter.id}),
     )
-    return allowance, consumption
+    return quota, consumption
 
 
-def shortage(view: View, allowance: Quota, units: int) -> ApiError | None:
-    """Why a newcomer cannot have so many units now, as the refusal that says it; None if it can.
+def shortage(view: View, quota: Quota, units: int) -> ApiError | None:
+    """Return the error that a new request for `units` would get now, or None if it can be granted.
 
-    It says when a next attempt may succeed: once the cooldown is over, the units are there, and all who stand in line
-    before have theirs.
+    The error says when a retry may succeed: after the cooldown, once there are enough units for all waiters and for
+    this request.
     """
     now_ms = view.wall_now_ms
-    cooling = allowance.cooldown_until_ms > now_ms
-    remaining = algorithms.left(allowance.rate, allowance.meter, now_ms)
-    waiting = wait_queue.head(view, WAIT_QUEUE_KIND, allowance.id) is not None
+    cooling = quota.cooldown_until_ms > now_ms
+    remaining = algorithms.left(quota.rate, quota.meter, now_ms)
+    waiting = wait_queue.head(view, WAIT_QUEUE_KIND, quota.id) is not None
     if not cooling and not waiting and remaining >= units:
         return None
-    available_ms = available_at(view, allowance, units)
-    facts: dict[str, Any] = {"remaining": remaining, "waiting": wait_queue.length(view, WAIT_QUEUE_KIND, allowance.id)}
-    error, message = ALLOWANCE_EXHAUSTED, f"{allowance.name!r} has {remaining} of {allowance.rate.limit} units left"
+    available_ms = available_at(view, quota, units)
+    facts: dict[str, Any] = {"remaining": remaining, "waiting": wait_queue.length(view, WAIT_QUEUE_KIND, quota.id)}
+    error, message = ALLOWANCE_EXHAUSTED, f"{quota.name!r} has {remaining} of {quota.rate.limit} units left"
     if cooling:
-        until = time_text(allowance.cooldown_until_ms)
-        error, message, facts = ALLOWANCE_COOLDOWN, f"{allowance.name!r} cools down until {until}", {}
+        until = time_text(quota.cooldown_until_ms)
+        error, message, facts = ALLOWANCE_COOLDOWN, f"{quota.name!r} is in cooldown until {until}", {}
         facts["cooldownUntil"] = until
     elif waiting:
-        message = f"others wait in line for {allowance.name!r}"
+        message = f"other clients are already waiting for {quota.name!r}"
     hint_ms = min(available_ms - now_ms, RETRY_AFTER_MS_MAX)
     return ApiError(error, message, retry_after_ms=hint_ms, availableAt=time_text(available_ms), **facts)
 
 
-def available_at(view: View, allowance: Quota, units: int) -> int:
-    """The wall time in milliseconds at which a newcomer may have so many units, as far as can be known now.
+def available_at(view: View, quota: Quota, units: int) -> int:
+    """Estimate the wall time at which a new request for `units` can be granted.
 
-    What is asked for in line counts as taken before. Who waits for a quota outside its line looks again then.
+    Units requested by waiters count as taken first. Callers that wait outside the wait queue retry at that time.
     """
-    from_ms = max(view.wall_now_ms, allowance.cooldown_until_ms)
-    asked = wait_queue.requested_units(view, WAIT_QUEUE_KIND, allowance.id)
-    return algorithms.fits_at(allowance.rate, allowance.meter, asked + units, from_ms)
+    from_ms = max(view.wall_now_ms, quota.cooldown_until_ms)
+    requested = wait_queue.requested_units(view, WAIT_QUEUE_KIND, quota.id)
+    return algorithms.fits_at(quota.rate, quota.meter, requested + units, from_ms)
 
 
-def require_units(allowance: Quota, units: int) -> None:
-    """Raises VALIDATION_FAILED for more units than there can ever be at once."""
-    if units > allowance.rate.limit:
+def require_units(quota: Quota, units: int) -> None:
+    """Raise VALIDATION_FAILED if `units` exceeds the quota's limit."""
+    if units > quota.rate.limit:
         raise ApiError(
-            VALIDATION_FAILED, f"units: must be at most {allowance.rate.limit}, the unitsLimit of {allowance.name!r}"
+            VALIDATION_FAILED, f"units: must be at most {quota.rate.limit}, the unitsLimit of {quota.name!r}"
         )
 
 
 # ---------------------------------------------------------------------- changing a quota
 
 
-def cool_down(context: Context, allowance: Quota, until_ms: int, facts: dict[str, Any]) -> Quota:
-    """Give nobody anything until that wall time, or the later one that is set already. facts: for the event."""
-    if until_ms <= allowance.cooldown_until_ms:
-        return allowance
-    allowance = context.rows(QUOTAS).put(msgspec.structs.replace(allowance, cooldown_until_ms=until_ms))
+def cool_down(context: Context, quota: Quota, until_ms: int, facts: dict[str, Any]) -> Quota:
+    """Grant nothing until wall time `until_ms`. Never shortens a cooldown. `facts` is additional event data."""
+    if until_ms <= quota.cooldown_until_ms:
+        return quota
+    quota = context.rows(QUOTAS).put(msgspec.structs.replace(quota, cooldown_until_ms=until_ms))
     context.emit(
         "allowance.paused",
-        ("allowance", allowance.id),
-        name=allowance.name,
+        ("allowance", quota.id),
+        name=quota.name,
         cooldownUntil=time_text(until_ms),
         **facts,
     )
-    return reschedule(context, allowance)
+    return reschedule(context, quota)
 
 
-def set_rate(context: Context, allowance: Quota, rate: Rate) -> Quota:
-    """Go on with other settings. Whoever waits for more units than there can be from now on is cancelled."""
-    meter = algorithms.convert(allowance.rate, rate, allowance.meter, context.wall_now_ms)
-    allowance = context.rows(QUOTAS).put(msgspec.structs.replace(allowance, rate=rate, meter=meter))
-    wait_queue.give_up_above(context, WAIT_QUEUE_KIND, allowance.id, rate.limit, SERVE_BATCH_MAX)
-    return reschedule(context, allowance)
+def set_rate(context: Context, quota: Quota, rate: Rate) -> Quota:
+    """Change the quota's settings. Waiters that need more than the new limit are cancelled."""
+    meter = algorithms.convert(quota.rate, rate, quota.meter, context.wall_now_ms)
+    quota = context.rows(QUOTAS).put(msgspec.structs.replace(quota, rate=rate, meter=meter))
+    wait_queue.give_up_above(context, WAIT_QUEUE_KIND, quota.id, rate.limit, SERVE_BATCH_MAX)
+    return reschedule(context, quota)
 
 
-def reschedule(context: Context, allowance: Quota) -> Quota:
-    """Set the moment at which time does something to a quota, after anything that it depends on."""
-    rate, meter, now_ms = allowance.rate, allowance.meter, context.wall_now_ms
-    first = wait_queue.head(context, WAIT_QUEUE_KIND, allowance.id)
+def reschedule(context: Context, quota: Quota) -> Quota:
+    """Recompute `turn_at_ms`. Call this after any change that the deadline depends on."""
+    rate, meter, now_ms = quota.rate, quota.meter, context.wall_now_ms
+    first = wait_queue.head(context, WAIT_QUEUE_KIND, quota.id)
     turn_at_ms: int | None = None
     if first is not None:
-        turn_at_ms = _servable_at(context, allowance, first)
+        turn_at_ms = _servable_at(context, quota, first)
     elif algorithms.used(rate, meter, now_ms) > 0:
         turn_at_ms = algorithms.fits_at(rate, meter, rate.limit, now_ms)
     else:
         meter = Meter()
-    if (turn_at_ms, meter) == (allowance.turn_at_ms, allowance.meter):
-        return allowance
-    return context.rows(QUOTAS).put(msgspec.structs.replace(allowance, turn_at_ms=turn_at_ms, meter=meter))
+    if (turn_at_ms, meter) == (quota.turn_at_ms, quota.meter):
+        return quota
+    return context.rows(QUOTAS).put(msgspec.structs.replace(quota, turn_at_ms=turn_at_ms, meter=meter))
 
 
-def _servable_at(view: View, allowance: Quota, first: Waiter) -> int:
-    """When the first in line can be served; at once if there is anybody in line whom a lowered limit never lets be."""
-    if wait_queue.any_above(view, WAIT_QUEUE_KIND, allowance.id, allowance.rate.limit):
+def _servable_at(view: View, quota: Quota, first: Waiter) -> int:
+    """Return when the first waiter can be served, or the next millisecond if oversized waiters must be cancelled."""
+    if wait_queue.any_above(view, WAIT_QUEUE_KIND, quota.id, quota.rate.limit):
         return view.wall_now_ms + 1
-    from_ms = max(view.wall_now_ms, allowance.cooldown_until_ms)
-    return algorithms.fits_at(allowance.rate, allowance.meter, first.units, from_ms)
+    from_ms = max(view.wall_now_ms, quota.cooldown_until_ms)
+    return algorithms.fits_at(quota.rate, quota.meter, first.units, from_ms)
 
 
-def _continue_later(context: Context, allowance: Quota) -> Quota:
-    """There is more to do than one step does: go on with the next entry."""
+def _continue_later(context: Context, quota: Quota) -> Quota:
+    """Schedule the remaining work for the next millisecond."""
     at_ms = context.wall_now_ms + 1
-    return context.rows(QUOTAS).put(msgspec.structs.replace(allowance, turn_at_ms=at_ms))
+    return context.rows(QUOTAS).put(msgspec.structs.replace(quota, turn_at_ms=at_ms))
 
 
-def _serve_waiters(context: Context, allowance: Quota) -> None:
-    """Serve those whose turn it is, in order, a bounded number of them."""
-    begun = wait_queue.length(context, WAIT_QUEUE_KIND, allowance.id)
-    wait_queue.give_up_above(context, WAIT_QUEUE_KIND, allowance.id, allowance.rate.limit, SERVE_BATCH_MAX)
-    if wait_queue.any_above(context, WAIT_QUEUE_KIND, allowance.id, allowance.rate.limit):
-        _continue_later(context, allowance)
+def _serve_waiters(context: Context, quota: Quota) -> None:
+    """Serve waiters in FIFO order, in a batch of bounded size."""
+    initial = wait_queue.length(context, WAIT_QUEUE_KIND, quota.id)
+    wait_queue.give_up_above(context, WAIT_QUEUE_KIND, quota.id, quota.rate.limit, SERVE_BATCH_MAX)
+    if wait_queue.any_above(context, WAIT_QUEUE_KIND, quota.id, quota.rate.limit):
+        _continue_later(context, quota)
         return
-    while begun - wait_queue.length(context, WAIT_QUEUE_KIND, allowance.id) < SERVE_BATCH_MAX:
-        first = wait_queue.select_next(context, WAIT_QUEUE_KIND, allowance.id)
-        if first is None or _servable_at(context, allowance, first) > context.wall_now_ms:
+    while initial - wait_queue.length(context, WAIT_QUEUE_KIND, quota.id) < SERVE_BATCH_MAX:
+        first = wait_queue.select_next(context, WAIT_QUEUE_KIND, quota.id)
+        if first is None or _servable_at(context, quota, first) > context.wall_now_ms:
             break
-        allowance, consumption = _spend(context, allowance, first.units, first.scope_id, first.holder, first)
+        quota, consumption = _spend(context, quota, first.units, first.scope_id, first.holder, first)
         wait_queue.serve(context, first, GRANTED, consumption)
-    allowance = reschedule(context, allowance)
-    if allowance.turn_at_ms is not None and allowance.turn_at_ms <= context.wall_now_ms:
-        _continue_later(context, allowance)
+    quota = reschedule(context, quota)
+    if quota.turn_at_ms is not None and quota.turn_at_ms <= context.wall_now_ms:
+        _continue_later(context, quota)
 
 
-def _on_head_changed(context: Context, line: str) -> None:
-    allowance = context.rows(QUOTAS).get(line)
-    if allowance is not None:
-        reschedule(context, allowance)
+def _on_head_changed(context: Context, queue_id: str) -> None:
+    quota = context.rows(QUOTAS).get(queue_id)
+    if quota is not None:
+        reschedule(context, quota)
 
 
-# ---------------------------------------------------------------------- looking
+# ---------------------------------------------------------------------- lookups
 
 
 def find(view: View, allowance_id: str) -> Quota:
-    """The quota of that id in the request's space. Raises NOT_FOUND."""
-    allowance = view.rows(QUOTAS).get(allowance_id)
-    if allowance is None or allowance.space != view.space:
-        raise ApiError(NOT_FOUND, f"there is no allowance {allowance_id!r} in this space")
-    return allowance
+    """Return the quota with this ID in the request's space. Raises NOT_FOUND."""
+    quota = view.rows(QUOTAS).get(allowance_id)
+    if quota is None or quota.space != view.space:
+        raise ApiError(NOT_FOUND, f"there is no quota {allowance_id!r} in this space")
+    return quota
 
 
 def find_by_name(view: View, name: str) -> Quota | None:
-    """The quota of that name in the request's space."""
+    """Return the quota with this name in the request's space, or None."""
     return view.rows(QUOTAS).find(BY_NAME, (view.space, name))
 
 
 def topics(allowance_id: str) -> tuple[Topic, ...]:
-    """What is touched when units may be there, or nobody waits for them any more; time alone touches nothing."""
+    """Return the topics that are notified when the quota or its wait queue changes. Time alone notifies neither."""
     return (QUOTAS.name, allowance_id), (wait_queue.WAITERS.name, allowance_id)
 
 
-# ---------------------------------------------------------------------- the table
+# ---------------------------------------------------------------------- table
 
 BY_NAME: Unique[Quota] = Unique(by=lambda a: (a.space, a.name))
 IN_SPACE: Ordered[Quota] = Ordered(group=lambda a: a.space, order=lambda a: a.id)
@@ -281,6 +282,6 @@ wait_queue.declare(
     WAIT_QUEUE_KIND,
     moved=_on_head_changed,
     kept=True,
-    told=lambda view, line: {"allowanceId": line, "name": view.rows(QUOTAS)[line].name},
+    told=lambda view, queue_id: {"allowanceId": queue_id, "name": view.rows(QUOTAS)[queue_id].name},
 )
 cleanup_hooks.register_space("allowances", remove=cleanup_hooks.delete_step(QUOTAS, IN_SPACE))

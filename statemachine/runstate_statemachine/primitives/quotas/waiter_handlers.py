@@ -1,8 +1,8 @@
-"""Waiting for units of a quota: join its line, ask what became of a place in it, give it up.
+"""Operations and queries on quota waiters: join the wait queue, get and cancel.
 
-A place is served by the cluster in the entry that makes its units available, whether or not its client asks at that
-moment; it ends GRANTED, EXPIRED when its time was up before, or CANCELLED: by its client, with its run, or because a
-lowered limit can never give it what it wants. Waiting writes nothing.
+The cluster serves a waiter in the log entry in which its units become available, whether or not its client is
+connected. A waiter ends as GRANTED, as EXPIRED if its TTL passes first, or as CANCELLED. It is cancelled by its client,
+by the end of its run, or by a lowered limit that it can never fit. Nothing is written while it waits.
 """
 
 from __future__ import annotations
@@ -27,7 +27,12 @@ from runstate_statemachine.store.tables import Topic
 
 
 class WaitForAllowance(Request, frozen=True):
-    """ttl_seconds: how long to stand in line. wait_ms: how long the answer may take while there is nothing to tell."""
+    """Wait for units of a quota.
+
+    Attributes:
+        ttl_seconds: How long the waiter stays in the wait queue.
+        wait_ms: How long this request waits for an outcome before it responds.
+    """
 
     allowance_id: Id
     scope_id: Id
@@ -43,7 +48,7 @@ class AwaitAllowance(Request, frozen=True):
 
 
 class GetAllowanceWaiter(Request, frozen=True):
-    """wait_ms: how long to wait while it waits."""
+    """Read a waiter, waiting up to `wait_ms` while it is WAITING."""
 
     waiter_id: Id
     wait_ms: WaitMs = 0
@@ -54,9 +59,11 @@ class CancelAllowanceWaiter(Request, frozen=True):
 
 
 class AllowanceWaiterView(Response, frozen=True):
-    """consumption_id: of what was granted. position: 1 for the first in line, 0 for one that waits no more.
+    """A waiter in a quota's wait queue.
 
-    expires_at: when it is out of time; absent once it waits no more.
+    - `position`: 1 for the first waiter, 0 once the waiter has ended.
+    - `consumptionId`: The consumption that a GRANTED waiter received.
+    - `expiresAt`: When the waiter expires. Absent once it has ended.
     """
 
     waiter_id: str
@@ -72,12 +79,12 @@ class AllowanceInLine(WaitingResponse, frozen=True):
     waiter_id: str
 
 
-def _topic(answer: Any) -> Topic:
-    return wait_queue.topic(answer["waiterId"])
+def _topic(response: Any) -> Topic:
+    return wait_queue.topic(response["waiterId"])
 
 
-def _resume(answer: Any, leave: bool) -> AwaitAllowance:
-    return AwaitAllowance(waiter_id=answer["waiterId"], leave=leave)
+def _resume(response: Any, leave: bool) -> AwaitAllowance:
+    return AwaitAllowance(waiter_id=response["waiterId"], leave=leave)
 
 
 @operation(
@@ -89,28 +96,29 @@ def _resume(answer: Any, leave: bool) -> AwaitAllowance:
     wait=Wait(take="allowances.await", topic=_topic, resume=_resume),
 )
 def wait(context: Context, request: WaitForAllowance) -> AllowanceWaiterView | AllowanceInLine:
-    """Take units, at once when nobody is before and they are there, else when the turn comes.
+    """Consume units of a quota, waiting in FIFO order if necessary.
 
-    A place in line lasts for `ttlSeconds`, also when the answer came before.
+    The units are granted immediately if they are available and no other client is waiting. Otherwise the waiter stays
+    in the wait queue for `ttlSeconds`, even after this request has returned.
     """
     runs.require_active(context, request.scope_id)
-    allowance = quotas.find(context, request.allowance_id)
-    quotas.require_units(allowance, request.units)
-    if quotas.shortage(context, allowance, request.units) is None:
-        ended = quotas.grant_without_waiting(context, allowance, request.units, request.scope_id, request.holder)
+    quota = quotas.find(context, request.allowance_id)
+    quotas.require_units(quota, request.units)
+    if quotas.shortage(context, quota, request.units) is None:
+        ended = quotas.grant_without_waiting(context, quota, request.units, request.scope_id, request.holder)
         context.mark_created()
         return _outcome_view(ended)
     waiter = wait_queue.join(
         context,
         WAIT_QUEUE_KIND,
-        allowance.id,
+        quota.id,
         scope_id=request.scope_id,
         holder=request.holder,
         session="",
         wait_ms=request.ttl_seconds * 1000,
         units=request.units,
     )
-    quotas.reschedule(context, allowance)
+    quotas.reschedule(context, quota)
     if request.wait_ms:
         context.mark_waiting()
         return AllowanceInLine(waiter.id)
@@ -125,9 +133,9 @@ def _look_up(view: View, request: AwaitAllowance) -> AllowanceWaiterView | None:
 
 @operation("allowances.await", repeatable=True, urgent=True, lookup=_look_up, errors=(NOT_FOUND,))
 def await_turn(context: Context, request: AwaitAllowance) -> AllowanceWaiterView | AllowanceInLine:
-    """Tell a request that stands in line that it still does; `lookup` has the answer once there is one.
+    """Report that a waiter is still waiting. Once it has an outcome, the lookup responds instead.
 
-    A request whose time is up, or whose client has gone, leaves its place as it is, for that lasts for its own time.
+    A request that times out or disconnects leaves its waiter in the queue, because the waiter has its own TTL.
     """
     context.mark_waiting()
     return AllowanceInLine(request.waiter_id)
@@ -142,7 +150,7 @@ def await_turn(context: Context, request: AwaitAllowance) -> AllowanceWaiterView
     errors=(NOT_FOUND,),
 )
 def cancel(context: Context, request: CancelAllowanceWaiter) -> AllowanceWaiterView:
-    """Give up a place in line. One that has ended stays as it ended; what was granted stands."""
+    """Cancel a quota waiter. A waiter that has ended is unchanged, and granted units are not refunded."""
     found = _find(context, request.waiter_id)
     if found.state != wait_queue.WAITING:
         return found
@@ -156,8 +164,8 @@ def _topics(view: View, request: GetAllowanceWaiter) -> Sequence[Topic]:
     return [wait_queue.topic(request.waiter_id), *of_run]
 
 
-def _is_ready(answer: AllowanceWaiterView) -> bool:
-    return answer.state != wait_queue.WAITING
+def _is_ready(response: AllowanceWaiterView) -> bool:
+    return response.state != wait_queue.WAITING
 
 
 @query(
@@ -168,11 +176,11 @@ def _is_ready(answer: AllowanceWaiterView) -> bool:
     settled=_is_ready,
 )
 def get(view: View, request: GetAllowanceWaiter) -> AllowanceWaiterView:
-    """What became of a place in line; known for an hour after it ended."""
+    """Get the state of a quota waiter. Its outcome is kept for an hour. With `waitMs`, waits while it is WAITING."""
     return _find(view, request.waiter_id)
 
 
-# ---------------------------------------------------------------------- looking
+# ---------------------------------------------------------------------- lookups
 
 
 def _find(view: View, waiter_id: str) -> AllowanceWaiterView:
@@ -181,7 +189,7 @@ def _find(view: View, waiter_id: str) -> AllowanceWaiterView:
         return _waiting_view(view, waiter)
     ended = wait_queue.ended(view, waiter_id)
     if ended is None or ended.kind != WAIT_QUEUE_KIND:
-        raise ApiError(NOT_FOUND, f"there is no allowance waiter {waiter_id!r} in this space, or it ended long ago")
+        raise ApiError(NOT_FOUND, f"there is no quota waiter {waiter_id!r} in this space, or it has been purged")
     return _outcome_view(ended)
 
 

@@ -1,8 +1,8 @@
-"""The next times of timers with a cron line: which the leader has to tell, and how it does.
+"""The operation by which the leader supplies the next time of a cron timer.
 
-A timer that needs one is in an index by the time behind which the next one lies. The leader works the next one out and
-says both. So what it says twice, or what a leader before it said too, changes nothing the second time, and what a
-leader has not said the next one finds there.
+A timer that needs its next time is indexed by `after_ms`. The leader computes the first time after that, and proposes
+both values. A duplicate proposal, including one from a previous leader, therefore changes nothing. A new leader finds
+the unscheduled timers in the index.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from runstate_statemachine.store.tables import Store
 
 
 class ScheduleTimer(Request, frozen=True):
-    """fire_at_ms: the first time behind after_ms; None when there is none. Wall time."""
+    """Set `fire_at_ms` as the first wall time after `after_ms`, or None if the schedule has no further times."""
 
     timer_id: Id
     after_ms: WallMs
@@ -30,7 +30,7 @@ class ScheduleTimer(Request, frozen=True):
 
 
 class Scheduled(Response, frozen=True):
-    """state: of the timer now. None for one that is gone."""
+    """The resulting state of the timer, or None if the timer no longer exists."""
 
     timer_id: str
     state: str | None
@@ -38,9 +38,10 @@ class Scheduled(Response, frozen=True):
 
 @operation("timers.schedule", access=Access.SYSTEM, repeatable=True, events=("timer.fired", "timer.cancelled"))
 def schedule(context: Context, request: ScheduleTimer) -> Scheduled:
-    """The next time of a timer; one that has come already fires at once, and none ends the timer.
+    """Set the next time of a cron timer. A past time fires immediately, and no time ends the timer.
 
-    Only ever proposed by a leader (`runstate_cluster.replica.cron_scheduler`). What the timer did not ask for, or no more, changes nothing.
+    Only the leader proposes this (`runstate_cluster.replica.cron_scheduler`). It has no effect unless `after_ms`
+    matches the timer's.
     """
     timer = context.rows(TIMERS).get(request.timer_id)
     if timer is None or timer.space != context.space:
@@ -52,11 +53,11 @@ def schedule(context: Context, request: ScheduleTimer) -> Scheduled:
 
 
 def awaiting_schedule(store: Store) -> Iterator[Timer]:
-    """The timers whose next time the leader has to tell, those that need it for longest first."""
+    """Iterate over the timers whose next time the leader must compute, longest waiting first."""
     return store.rows(TIMERS).ordered(AWAITING_SCHEDULE, "")
 
 
 def schedule_operation(timer: Timer, fire_at_ms: int | None) -> bytes:
-    """The operation by which a leader tells a timer's next time, None for none."""
+    """Encode the operation that sets a timer's next time. None means that there is no further time."""
     request = ScheduleTimer(timer_id=timer.id, after_ms=timer.after_ms or 0, fire_at_ms=fire_at_ms)
     return encode_operation("timers.schedule", timer.space, SYSTEM, 0, None, msgspec.json.encode(request))

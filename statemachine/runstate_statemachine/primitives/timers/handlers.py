@@ -1,13 +1,9 @@
-"""The calls of the API that arm a timer, once or recurring, and look one up by its name. The rules are in `timers`.
+"""Operations and queries on timers: create, declare by name, ack, cancel, get and poll.
 
-A name is unique in its run: the first who asks for it arms the timer, everybody later gets that one with the time that
-it was given first. The first time of a cron line is told by the node that takes the request, see `recurrence`.
+A name is unique within its run. The first declaration arms the timer, and later ones return it with its original time.
+The node that receives the request computes the first time of a cron expression; see `recurrence`.
 
-The calls of the API on timers that are armed: poll, ack, cancel, wait. The rules are in `timers`.
-
-Timers as they are shown. The rules are in `timers`.
-
-Reads show the token of what has fired; they are the one exception to tokens never being shown.
+Queries return the token of a firing. Timers are the only primitive whose tokens can be read.
 """
 
 from __future__ import annotations
@@ -48,11 +44,14 @@ State: TypeAlias = Literal["ARMED", "FIRED", "ACKED", "CANCELLED", "EXPIRED"]
 
 
 class TimerView(Response, frozen=True):
-    """fire_at: the time that it waits for; of one that has fired, the time that this was for. now: the cluster's wall
-    time. token: of what has fired and nobody has acked, the oldest. fired_at: absent before it fired.
+    """A timer.
 
-    Of a timer that recurs alone: every_seconds to missed as it was armed with; next_fire_at while something that has
-    fired waits and the next time is known.
+    - `fireAt`: The next scheduled time or, if the timer has fired, the scheduled time of that firing.
+    - `now`: The cluster's wall time.
+    - `token`: The token of the oldest unacknowledged firing.
+    - `firedAt`: Absent until the timer has fired.
+    - `everySeconds`, `cron`, `timeZone`, `missed`: The schedule of a recurring timer.
+    - `nextFireAt`: The next time of a recurring timer, if it is known and a firing is unacknowledged.
     """
 
     id: str
@@ -79,18 +78,18 @@ class FiredTimer(Response, frozen=True):
 
 
 class FiredTimers(Response, frozen=True):
-    """scope_state: how the run ended; absent while it is active."""
+    """Unacknowledged firings. `scopeState` is the run's final state, and is absent while the run is active."""
 
     timers: list[FiredTimer]
     scope_state: str | UnsetType = UNSET
 
 
 def timer_view(view: View, timer: Timer) -> TimerView:
-    """A timer by now."""
+    """Build the response that describes a timer's effective state."""
     state = timers.effective_state(view, timer)
     firing = next(timers.unacked_firings(view, timer), None) if state == FIRED else None
     next_ms = None if firing is None or timers.run_has_ended(view, timer) else next_fire_ms(timer)
-    told = facts(timer.recurrence)
+    fields = facts(timer.recurrence)
     fired_at_ms = timer.fired_at_ms if firing is None else firing.fired_at_ms
     return TimerView(
         id=timer.id,
@@ -101,21 +100,21 @@ def timer_view(view: View, timer: Timer) -> TimerView:
         name=UNSET if timer.name is None else timer.name,
         token=UNSET if firing is None else firing.token,
         fired_at=UNSET if fired_at_ms is None else time_text(fired_at_ms),
-        every_seconds=told.get("everySeconds", UNSET),
-        cron=told.get("cron", UNSET),
-        time_zone=told.get("timeZone", UNSET),
-        missed=told.get("missed", UNSET),
+        every_seconds=fields.get("everySeconds", UNSET),
+        cron=fields.get("cron", UNSET),
+        time_zone=fields.get("timeZone", UNSET),
+        missed=fields.get("missed", UNSET),
         next_fire_at=UNSET if next_ms is None else time_text(next_ms),
     )
 
 
 def _displayed_fire_ms(timer: Timer) -> int:
-    """The time that a reader should wait for; while the leader works it out, one that lets it look again soon."""
+    """Return the time that a client should wait for. While it is unknown, a past time makes the client poll again."""
     return timer.fire_at_ms if timer.after_ms is None else timer.after_ms
 
 
 def fired_timer(timer: Timer, firing: Firing) -> FiredTimer:
-    """One firing, as a poll shows it."""
+    """Build the poll result for one firing."""
     return FiredTimer(
         id=timer.id,
         token=firing.token,
@@ -131,11 +130,16 @@ AfterSeconds: TypeAlias = Annotated[int, Meta(ge=0, le=AFTER_SECONDS_MAX)]
 
 
 class CreateTimer(Request, frozen=True):
-    """after_seconds: from now on. at: a time that has passed fires at once.
+    """Create a timer.
 
-    every_seconds: again and again, for the first time at the time given, or so many seconds from now on. cron: at the
-    times of a cron line of five fields, in time_zone (of the IANA database, UTC by default). missed: what happens to
-    times that nobody was there for, SKIP (default) or CATCH_UP. first_ms: of the cron line, filled in by the node.
+    Attributes:
+        after_seconds: Delay from now.
+        at: Absolute time. A past time fires immediately.
+        every_seconds: Interval. The first firing is at `at` or `after_seconds`, by default after one interval.
+        cron: A five-field cron expression.
+        time_zone: IANA time zone of `cron`, by default UTC.
+        missed: SKIP (default) or CATCH_UP; see `recurrence`.
+        first_ms: The first time of `cron`, filled in by the node.
     """
 
     scope_id: Id
@@ -149,7 +153,7 @@ class CreateTimer(Request, frozen=True):
 
 
 class DeclareTimer(CreateTimer, frozen=True, kw_only=True):
-    """As CreateTimer. Without a time it only looks up."""
+    """Declare a named timer. Without a time or schedule, only look it up."""
 
     name: Name
 
@@ -160,25 +164,25 @@ EVENTS = ("timer.created", "timer.fired")
 
 @operation("timers.create", "POST /timers", errors=ERRORS, events=EVENTS, front_fields=("first_ms",))
 def create(context: Context, request: CreateTimer) -> TimerView:
-    """Arm a timer without a name in a run, for one time or for many.
+    """Create an unnamed timer in a run.
 
-    `afterSeconds` or `at` is one time. `everySeconds` recurs, for the first time at the time given beside it or so many
-    seconds from now on; `cron` does at the times of a line of five fields in `timeZone`, a name of the IANA database
-    and UTC by default. Each firing has a token of its own and is acked by itself. `missed` says what becomes of times
-    that nobody was there for. With SKIP, the default, one firing waits for its ack, and the next time is the first one
-    after that. With CATCH_UP each time fires, however late, and up to 100 firings wait.
+    `afterSeconds` or `at` alone creates a one-shot timer. `everySeconds` repeats at an interval, starting at that time
+    or, by default, after one interval. `cron` repeats on a five-field cron expression in `timeZone`, an IANA name that
+    defaults to UTC. Each firing has its own token and is acknowledged separately. `missed` decides what happens to
+    missed times. With SKIP, the default, the timer pauses until its firing is acknowledged, and resumes at the first
+    time after that. With CATCH_UP, every time fires, however late, until 100 firings are unacknowledged.
     """
     return _arm(context, request, None)
 
 
 def _look_up(view: View, request: DeclareTimer) -> TimerView | None:
-    scope = runs.find(view, request.scope_id)
-    timer = timers.find_by_name(view, scope.id, request.name)
+    run = runs.find(view, request.scope_id)
+    timer = timers.find_by_name(view, run.id, request.name)
     named = (request.after_seconds, request.at, request.every_seconds, request.cron, request.time_zone, request.missed)
     names_a_time = any(time is not None for time in named)
     if timer is None:
         if not names_a_time:
-            raise ApiError(NOT_FOUND, f"there is no timer named {request.name!r} in scope {scope.id}")
+            raise ApiError(NOT_FOUND, f"there is no timer named {request.name!r} in run {run.id}")
         return None
     if names_a_time:
         _require_same(timer, _recurrence(request))
@@ -186,12 +190,12 @@ def _look_up(view: View, request: DeclareTimer) -> TimerView | None:
 
 
 def _require_same(timer: Timer, asked: Recurrence | None) -> None:
-    """Raises CONFLICT when the timer recurs in another way. The first time that was asked for is not compared."""
-    told, wanted = recurrence.facts(timer.recurrence), recurrence.facts(asked)
-    differs = sorted(field for field in {**told, **wanted} if told.get(field) != wanted.get(field))
+    """Raise CONFLICT if the timer has a different recurrence. The first firing time is not compared."""
+    fields, requested = recurrence.facts(timer.recurrence), recurrence.facts(asked)
+    differs = sorted(field for field in {**fields, **requested} if fields.get(field) != requested.get(field))
     if differs:
-        what = ", ".join(f"{field} is {repr(told[field]) if field in told else 'not set'}" for field in differs)
-        message = f"timer {timer.name!r} exists with other settings: {what}"
+        what = ", ".join(f"{field} is {repr(fields[field]) if field in fields else 'not set'}" for field in differs)
+        message = f"timer {timer.name!r} already exists with different settings: {what}; use those or another name"
         raise ApiError(CONFLICT, message, differs=differs)
 
 
@@ -205,17 +209,18 @@ def _require_same(timer: Timer, asked: Recurrence | None) -> None:
     front_fields=("first_ms",),
 )
 def declare(context: Context, request: DeclareTimer) -> TimerView:
-    """Look a timer of a run up by its name, or arm it. One that exists keeps its time, whatever is asked for.
+    """Get a timer of a run by name, or create it.
 
-    Without a time one that does not exist is NOT_FOUND. CONFLICT: it exists, and recurs in another way.
+    An existing timer keeps its original time, whatever time the request gives. Fails with NOT_FOUND if the timer does
+    not exist and no time is given, and with CONFLICT if it exists with a different recurrence.
     """
     return _arm(context, request, request.name)
 
 
 def _arm(context: Context, request: CreateTimer, name: str | None) -> TimerView:
-    scope = runs.require_active(context, request.scope_id)
-    asked = _recurrence(request)
-    timer = timers.arm(context, scope, name, _fire_at(context, request, asked), asked)
+    run = runs.require_active(context, request.scope_id)
+    requested = _recurrence(request)
+    timer = timers.arm(context, run, name, _fire_at(context, request, requested), requested)
     context.mark_created()
     return timer_view(context, timer)
 
@@ -224,22 +229,22 @@ def _recurrence(request: CreateTimer) -> Recurrence | None:
     return recurrence.from_request(request.every_seconds, request.cron, request.time_zone, request.missed)
 
 
-def _fire_at(view: View, request: CreateTimer, asked: Recurrence | None) -> int:
-    """The first time."""
+def _fire_at(view: View, request: CreateTimer, requested: Recurrence | None) -> int:
+    """Return the wall time of the first firing."""
     if request.cron is not None:
         for field, given in (("afterSeconds", request.after_seconds), ("at", request.at)):
             if given is not None:
-                raise ApiError(VALIDATION_FAILED, f"{field}: not together with cron")
+                raise ApiError(VALIDATION_FAILED, f"{field}: cannot be combined with cron")
         if not request.first_ms:
-            raise ApiError(VALIDATION_FAILED, "firstMs: filled in by the node, above 0")
+            raise ApiError(VALIDATION_FAILED, "firstMs: the node must set it to a value above 0")
         return request.first_ms
     if request.at is not None:
         if request.after_seconds is not None:
-            raise ApiError(VALIDATION_FAILED, "at: not together with afterSeconds")
+            raise ApiError(VALIDATION_FAILED, "at: cannot be combined with afterSeconds")
         return time_ms(request.at)
     seconds = request.every_seconds if request.after_seconds is None else request.after_seconds
     if seconds is None:
-        raise ApiError(VALIDATION_FAILED, "afterSeconds: it, `at`, `everySeconds` or `cron` is needed")
+        raise ApiError(VALIDATION_FAILED, "afterSeconds: is required unless at, everySeconds or cron is given")
     return view.wall_now_ms + seconds * 1000
 
 
@@ -247,7 +252,7 @@ POLLED_MAX = 10_000
 
 
 class PollTimers(Request, frozen=True):
-    """wait_ms: how long to wait for a firing when there is none. limit: rows at most."""
+    """Read up to `limit` firings, waiting up to `wait_ms` if there are none."""
 
     scope_id: Id
     wait_ms: WaitMs = 0
@@ -264,13 +269,13 @@ class CancelTimer(Request, frozen=True):
 
 
 class GetTimer(Request, frozen=True):
-    """wait_ms: how long to wait while it is armed."""
+    """Read a timer, waiting up to `wait_ms` while it is ARMED."""
 
     timer_id: Id
     wait_ms: WaitMs = 0
 
 
-# ---------------------------------------------------------------------- what has fired
+# ---------------------------------------------------------------------- ack and cancel
 
 
 @operation(
@@ -282,9 +287,10 @@ class GetTimer(Request, frozen=True):
     events=("timer.acked",),
 )
 def ack(context: Context, request: AckTimer) -> TimerView:
-    """Take what has fired, so that nobody is shown it any more; a repeat with the same token changes nothing.
+    """Acknowledge a firing, so that polls no longer return it.
 
-    CONFLICT: the token is another one, or there is nothing to take.
+    A retry with the same token changes nothing. Fails with CONFLICT if the token does not match or the timer has no
+    firing to acknowledge.
     """
     timer = timers.find(context, request.timer_id)
     state = timers.effective_state(context, timer)
@@ -294,7 +300,7 @@ def ack(context: Context, request: AckTimer) -> TimerView:
         raise ApiError(CONFLICT, f"timer {timer.id} is {state}: there is nothing to ack", state=state)
     firing = next((one for one in timers.unacked_firings(context, timer) if one.token == request.token), None)
     if firing is None:
-        raise ApiError(CONFLICT, f"token: not the one with which timer {timer.id} fired", state=state)
+        raise ApiError(CONFLICT, f"token: does not match an unacknowledged firing of timer {timer.id}", state=state)
     return timer_view(context, timers.ack(context, timer, firing))
 
 
@@ -307,17 +313,14 @@ def ack(context: Context, request: AckTimer) -> TimerView:
     events=("timer.cancelled",),
 )
 def cancel(context: Context, request: CancelTimer) -> TimerView:
-    """Cancel a timer that is armed, or has fired and was not acked. One that has ended stays as it is.
-
-    One that recurs fires no more, and nothing that it fired can be acked.
-    """
+    """Cancel a timer and discard its unacknowledged firings. A timer that has ended is unchanged."""
     timer = timers.find(context, request.timer_id)
     if timers.effective_state(context, timer) in (ARMED, FIRED):
         timer = timers.cancel(context, timer)
     return timer_view(context, timer)
 
 
-# ---------------------------------------------------------------------- looking
+# ---------------------------------------------------------------------- queries
 
 
 def _topics(view: View, request: GetTimer) -> Sequence[Topic]:
@@ -331,10 +334,10 @@ def _topics(view: View, request: GetTimer) -> Sequence[Topic]:
     "GET /timers/{timerId}",
     errors=(NOT_FOUND,),
     topics=_topics,
-    settled=lambda answer: answer.state != ARMED,
+    settled=lambda response: response.state != ARMED,
 )
 def get(view: View, request: GetTimer) -> TimerView:
-    """A timer as it is. Waits until it fires, or its run ends."""
+    """Get a timer. With `waitMs`, waits until the timer fires or is cancelled, or its run ends."""
     return timer_view(view, timers.find(view, request.timer_id))
 
 
@@ -347,16 +350,17 @@ def _poll_topics(view: View, request: PollTimers) -> Sequence[Topic]:
     "POST /timers/poll",
     errors=(NOT_FOUND,),
     topics=_poll_topics,
-    settled=lambda answer: bool(answer.timers) or answer.scope_state is not UNSET,
+    settled=lambda response: bool(response.timers) or response.scope_state is not UNSET,
 )
 def poll(view: View, request: PollTimers) -> FiredTimers:
-    """What has fired in exactly that run and nobody has acked, the oldest first, at most 10,000; to every caller.
+    """List the unacknowledged firings of a run, oldest first.
 
-    Waits while there is nothing, until the run ends.
+    Returns at most 10,000, and excludes child runs. Every caller sees the same firings. With `waitMs`, waits until
+    there is a firing or the run ends.
     """
-    scope = runs.find(view, request.scope_id)
-    state = runs.effective(view, scope)
+    run = runs.find(view, request.scope_id)
+    state = runs.effective(view, run)
     rows = view.rows(TIMERS)
-    oldest = islice(timers.unacked_in_run(view, scope.id), request.limit)
+    oldest = islice(timers.unacked_in_run(view, run.id), request.limit)
     found = [fired_timer(rows[firing.timer_id], firing) for firing in oldest]
     return FiredTimers(found, UNSET if state == runs.ACTIVE else state)

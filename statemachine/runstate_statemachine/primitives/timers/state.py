@@ -1,19 +1,15 @@
-"""Timers: durable wake-ups at a wall time, once or again and again. The rules; the calls are in `timer_arming` and
-`timer_calls`.
+"""Timer and firing records, and their transitions. A timer is a durable wake-up at a wall time.
 
-A timer belongs to a run. When its time has come it fires, by due work in the log and with no client asking, once for
-each of its times. A firing has a token, made at that moment, which never lapses and which every reader of the run is
-shown until somebody hands it back (an ack). A timer is no lease: all who saw the firing may act on it, and an ack that
-is repeated with its token is answered the same, whoever repeats it.
+A timer belongs to a run. It fires once per scheduled time, as a scheduled action in the log, without any client
+request. Each firing gets a token, which every reader of the run sees until a client acks it. A firing is not a lease:
+every client that saw it may act on it, and a repeated ack with the same token succeeds for any client.
 
-A timer that has not fired when its run ends is cancelled: that is so at once for every reader (`seen`), and written
-down in bounded steps. What has fired can still be acked, for FIRED_MS. A named timer stays as long as its run, so that
-its name never fires twice; one without a name is forgotten KEPT_MS after its end.
+When a run ends, its armed timers are cancelled. Readers see this immediately (`effective_state`), and the records are
+updated in bounded steps. A firing can be acked for ACK_TIMEOUT_MS, even after the run has ended. A named timer lives as
+long as its run, so that the name cannot be armed twice. An unnamed timer is purged RETENTION_MS after it ends.
 
-One that recurs stays ARMED until it is cancelled or its run ends. When it fires next is said in `recurrence`; it is
-either known, or asked of the leader (`after_ms`), or held until a firing has been acked.
-
-Timers: the records, and by what they are found. The rules are in `timers`.
+A recurring timer stays ARMED until it is cancelled or its run ends. Its next time (see `recurrence`) is either known,
+or awaiting computation by the leader (`after_ms`), or paused until a firing is acked.
 """
 
 from __future__ import annotations
@@ -43,11 +39,16 @@ EXPIRED = "EXPIRED"
 
 
 class Timer(Record, frozen=True):
-    """Times are wall time. fire_at_ms: the next time, or the last one once that has fired. fired_at_ms: the last time
-    that it fired. acked_tokens: the latest ones. forget_at_ms: None for what stays.
+    """A one-shot or recurring timer. All times are wall time.
 
-    Of one that recurs, spent: fire_at_ms has fired, so it is not the next time. after_ms: the leader is to tell the
-    first time after this one; when neither is known the timer is held. firings: how often it has fired.
+    Attributes:
+        fire_at_ms: The next scheduled time, or the last one if it has fired.
+        fired_at_ms: When the timer last fired.
+        acked_tokens: The tokens of the latest acked firings.
+        forget_at_ms: When the timer is purged, or None to keep it.
+        firings: How many times the timer has fired.
+        spent: A recurring timer has fired for `fire_at_ms`, and its next time is not known yet.
+        after_ms: The leader must supply the first cron time after this one. A spent timer without it is paused.
     """
 
     id: str
@@ -67,7 +68,7 @@ class Timer(Record, frozen=True):
 
 
 class Firing(Record, frozen=True):
-    """A firing that nobody has acked yet. number: counts a timer's firings from 1. fire_at_ms: the time it was for."""
+    """An unacked firing. `number` counts a timer's firings from 1. `fire_at_ms` is its scheduled time."""
 
     space: str
     scope_id: str
@@ -79,12 +80,12 @@ class Firing(Record, frozen=True):
 
 
 def next_fire_ms(timer: Timer) -> int | None:
-    """The wall time at which it fires, None when that is not known, or never again."""
+    """Return the wall time at which the timer fires next, or None if that is unknown or it never fires again."""
     return timer.fire_at_ms if timer.state == ARMED and not timer.spent else None
 
 
 def weight(timer: Timer) -> int:
-    """The size of its record in bytes."""
+    """Return the size in bytes that the timer is charged to its space."""
     cron = None if timer.recurrence is None else timer.recurrence.cron
     return 512 + len(timer.name or "") + sum(map(len, timer.acked_tokens)) + len(cron or "")
 
@@ -103,29 +104,29 @@ FIRED_IN_RUN: Ordered[Firing] = Ordered(
 OF_TIMER: Ordered[Firing] = Ordered(group=lambda f: f.timer_id, order=lambda f: (f.fired_at_ms, f.number))
 
 
-END_EVENTS = {ACKED: "timer.acked", CANCELLED: "timer.cancelled", EXPIRED: "timer.expired"}  # state to event
-ACK_TIMEOUT_MS = 7 * 86_400_000  # for which a firing waits for its ack
-RETENTION_MS = 7 * 86_400_000  # for which one without a name is kept after its end
-ACKS_KEPT = 16  # of the latest acks of one timer, so that their repeats are known
+END_EVENTS = {ACKED: "timer.acked", CANCELLED: "timer.cancelled", EXPIRED: "timer.expired"}  # event type by final state
+ACK_TIMEOUT_MS = 7 * 86_400_000  # how long a firing can be acked
+RETENTION_MS = 7 * 86_400_000  # how long an unnamed timer is kept after it ends
+ACKS_KEPT = 16  # latest acked tokens kept per timer, to recognize retries
 
 event_types(
-    timer_created="a timer was armed",
-    timer_fired="a timer's time came",
-    timer_acked="a firing of a timer was acked, and is shown no more",
-    timer_cancelled="a timer was cancelled, or its run ended before it fired, or it has no further time",
-    timer_expired="nobody took a firing of a timer in time",
+    timer_created="a timer was created",
+    timer_fired="a timer fired",
+    timer_acked="a client acknowledged a timer's firing, so polls no longer return it",
+    timer_cancelled="a timer was cancelled by a client or by the end of its run, or its schedule has no further times",
+    timer_expired="a timer's firing was not acknowledged within seven days",
 )
 
 
-# ---------------------------------------------------------------------- changes
+# ---------------------------------------------------------------------- transitions
 
 
-def arm(context: Context, scope: Run, name: str | None, fire_at_ms: int, recurrence: Recurrence | None = None) -> Timer:
-    """A new timer of a run that takes new work. One whose time has come fires at once."""
+def arm(context: Context, run: Run, name: str | None, fire_at_ms: int, recurrence: Recurrence | None = None) -> Timer:
+    """Create a timer in an active run. It fires immediately if its time has passed."""
     timer = Timer(
         id=context.new_id("tmr"),
         space=context.space,
-        scope_id=scope.id,
+        scope_id=run.id,
         name=name,
         state=ARMED,
         fire_at_ms=fire_at_ms,
@@ -138,7 +139,7 @@ def arm(context: Context, scope: Run, name: str | None, fire_at_ms: int, recurre
 
 
 def set_next(context: Context, timer: Timer, fire_at_ms: int | None) -> Timer:
-    """The time that the leader was asked for, None for no further one. One that has come already fires at once."""
+    """Set the next time that the leader computed. A past time fires immediately, and None ends the timer."""
     assert timer.after_ms is not None, timer
     if fire_at_ms is None:
         return _stop(context, timer)
@@ -148,7 +149,7 @@ def set_next(context: Context, timer: Timer, fire_at_ms: int | None) -> Timer:
 
 
 def _fire(context: Context, timer: Timer) -> Timer:
-    """Fire; the only place where a timer does, and where a token is made."""
+    """Fire the timer. Every firing and its token are created here."""
     assert (timer.state, timer.spent) == (ARMED, False), timer
     now_ms, at_ms, number = context.wall_now_ms, timer.fire_at_ms, timer.firings + 1
     assert at_ms <= now_ms, (timer, now_ms)
@@ -167,13 +168,13 @@ def _fire(context: Context, timer: Timer) -> Timer:
 
 
 def _can_fire_again(context: Context, timer: Timer, recurrence: Recurrence) -> bool:
-    """Whether another firing may come to those that wait. In a full space one timer has one."""
+    """Return whether the timer may have another unacked firing. In a full space, each timer is limited to one."""
     waiting = context.rows(FIRINGS).count(OF_TIMER, timer.id)
     return waiting < recurrence.unacked_max and (not waiting or spaces.full_error(context) is None)
 
 
 def _schedule_next(timer: Timer, recurrence: Recurrence, after_ms: int) -> Timer:
-    """The timer with its first time behind after_ms, or with the question for it."""
+    """Return the timer with its first time after `after_ms`, or marked for the leader to compute a cron time."""
     if recurrence.every_seconds is None:
         return msgspec.structs.replace(timer, spent=True, after_ms=after_ms)
     next_ms = next_occurrence(recurrence.every_seconds, timer.fire_at_ms, after_ms)
@@ -181,7 +182,7 @@ def _schedule_next(timer: Timer, recurrence: Recurrence, after_ms: int) -> Timer
 
 
 def ack(context: Context, timer: Timer, firing: Firing) -> Timer:
-    """Take a firing."""
+    """Acknowledge a firing."""
     assert (timer.id, timer.state == FIRED) == (firing.timer_id, timer.recurrence is None), (timer, firing)
     context.rows(FIRINGS).delete((firing.timer_id, firing.number))
     taken = msgspec.structs.replace(timer, acked_tokens=(*timer.acked_tokens, firing.token)[-ACKS_KEPT:])
@@ -192,7 +193,7 @@ def ack(context: Context, timer: Timer, firing: Firing) -> Timer:
 
 
 def _resume(context: Context, timer: Timer) -> Timer:
-    """One firing fewer waits: what was held goes on with the first time from now on."""
+    """Store a timer after one of its firings is removed. A paused timer resumes at its first time after now."""
     assert timer.recurrence is not None, timer
     held = timer.state == ARMED and timer.spent and timer.after_ms is None
     if held and not run_has_ended(context, timer) and _can_fire_again(context, timer, timer.recurrence):
@@ -201,7 +202,7 @@ def _resume(context: Context, timer: Timer) -> Timer:
 
 
 def cancel(context: Context, timer: Timer) -> Timer:
-    """Let a timer fire no more, and nobody take what has fired."""
+    """Cancel a timer and discard its unacked firings."""
     firings = context.rows(FIRINGS)
     for firing in list(firings.ordered(OF_TIMER, timer.id)):
         firings.delete((firing.timer_id, firing.number))
@@ -209,13 +210,13 @@ def cancel(context: Context, timer: Timer) -> Timer:
 
 
 def _stop(context: Context, timer: Timer) -> Timer:
-    """Let an armed timer fire no more. What has fired can still be taken."""
+    """Cancel an armed timer but keep its firings, which can still be acked."""
     assert timer.state == ARMED, timer
     return _end(context, timer, CANCELLED)
 
 
 def _end(context: Context, timer: Timer, state: str) -> Timer:
-    """Put a timer into the state in which it stays; the only place where one ends."""
+    """Move a timer to a final state. Every timer ends here."""
     assert timer.state in (ARMED, FIRED), timer
     forget_at_ms = (
         context.wall_now_ms + spaces.effective_retention_ms(context, RETENTION_MS) if timer.name is None else None
@@ -227,7 +228,7 @@ def _end(context: Context, timer: Timer, state: str) -> Timer:
 
 
 def _fire_or_stop(context: Context, timer: Timer) -> Timer:
-    """A timer's time has come. In a run that has ended meanwhile nothing fires any more."""
+    """Fire a timer that is due, or cancel it if its run has ended."""
     return _stop(context, timer) if run_has_ended(context, timer) else _fire(context, timer)
 
 
@@ -249,7 +250,7 @@ def _purge(context: Context, timer: Timer) -> None:
     last = next(context.rows(FIRINGS).backwards(OF_TIMER, timer.id), None)
     if last is None:
         context.rows(TIMERS).delete(timer.id)
-    else:  # a plan that forgets early leaves what has fired to whoever takes it
+    else:  # a plan's short retention period must not purge a firing that can still be acked
         forget_at_ms = last.fired_at_ms + ACK_TIMEOUT_MS + 1
         context.rows(TIMERS).put(msgspec.structs.replace(timer, forget_at_ms=forget_at_ms))
 
@@ -259,11 +260,11 @@ def _emit(context: Context, type_: str, timer: Timer, fire_at_ms: int, **more: A
     context.emit(type_, aggregate, timer.scope_id, name=timer.name, fireAt=time_text(fire_at_ms), **more)
 
 
-# ---------------------------------------------------------------------- looking
+# ---------------------------------------------------------------------- lookups
 
 
 def find(view: View, timer_id: str) -> Timer:
-    """The timer of that id in the request's space. Raises NOT_FOUND."""
+    """Return the timer with this ID in the request's space. Raises NOT_FOUND."""
     timer = view.rows(TIMERS).get(timer_id)
     if timer is None or timer.space != view.space:
         raise ApiError(NOT_FOUND, f"there is no timer {timer_id!r} in this space")
@@ -271,20 +272,20 @@ def find(view: View, timer_id: str) -> Timer:
 
 
 def find_by_name(view: View, scope_id: str, name: str) -> Timer | None:
-    """The timer of that name in the run."""
+    """Return the timer with this name in the run, or None."""
     return view.rows(TIMERS).find(BY_NAME, (scope_id, name))
 
 
 def run_has_ended(view: View, timer: Timer) -> bool:
-    """Whether the timer's run takes no new work by now."""
+    """Return whether the timer's run has ended, even if the sweep has not processed that yet."""
     return runs.ended(view, runs.find(view, timer.scope_id)) is not None
 
 
 def effective_state(view: View, timer: Timer) -> str:
-    """The state by now, whether or not bookkeeping came by: of a run that has ended, of a firing that nobody took.
+    """Return the timer's state, including a run end or firing expiry that the sweep has not processed yet.
 
-    One whose time has come and that has not fired is still armed: there is no token before the firing. One that recurs
-    is FIRED while a firing waits.
+    A timer that is due but has not fired is still ARMED, because it has no token yet. A recurring timer is FIRED while
+    it has an unacked firing.
     """
     waits = next(unacked_firings(view, timer), None) is not None
     if waits and (timer.state == FIRED or timer.recurrence is not None):
@@ -295,17 +296,17 @@ def effective_state(view: View, timer: Timer) -> str:
 
 
 def unacked_firings(view: View, timer: Timer) -> Iterator[Firing]:
-    """The firings of a timer that somebody may take, the oldest first."""
+    """Iterate over the timer's firings that can be acked, oldest first."""
     return view.rows(FIRINGS).ordered(OF_TIMER, timer.id, after=_expiry_cutoff(view))
 
 
 def unacked_in_run(view: View, scope_id: str) -> Iterator[Firing]:
-    """The firings of a run that somebody may take, the oldest first."""
+    """Iterate over the run's firings that can be acked, oldest first."""
     return view.rows(FIRINGS).ordered(FIRED_IN_RUN, scope_id, after=_expiry_cutoff(view))
 
 
 def _expiry_cutoff(view: View) -> tuple[int]:
-    """Firings in the order of their times: those behind it have not expired by now."""
+    """Return the index position after which firings have not expired."""
     return (view.wall_now_ms - ACK_TIMEOUT_MS + 1,)
 
 

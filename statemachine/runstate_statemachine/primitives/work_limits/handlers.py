@@ -1,7 +1,7 @@
-"""The calls of the API on work limits: create one in a run, change it, look. The rules are in `work_limits`.
+"""Operations and queries on work limits: create, change, get and list.
 
-A name is of one limit in its run. Creating one that exists checks it; nothing but `PATCH` changes how many tasks it
-lets be outstanding. Those of ended runs are gone.
+Names are unique within a run. Creating an existing limit checks its value; only `PATCH` changes it. Limits of ended
+runs are not found.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ MaxOutstanding: TypeAlias = Annotated[int, Meta(ge=1, le=COUNT_MAX)]
 
 
 class CreateWorkLimit(Request, frozen=True):
-    """scope_id: the run whose tasks it counts, with those of all runs below it that name it."""
+    """Create a limit in the run `scope_id`. It counts the tasks that name it in that run and its descendants."""
 
     name: Name
     scope_id: Id
@@ -52,7 +52,10 @@ class ListWorkLimits(Request, frozen=True):
 
 
 class WorkLimitView(Response, frozen=True):
-    """outstanding: tasks that were admitted and have not ended; more than max_outstanding after it was lowered."""
+    """A work limit and its usage.
+
+    `outstanding` counts admitted tasks that have not ended. It can exceed `maxOutstanding` after the limit is lowered.
+    """
 
     id: str
     name: str
@@ -74,21 +77,23 @@ class WorkLimits(Response, frozen=True):
     events=("work-limit.created",),
 )
 def create(context: Context, request: CreateWorkLimit) -> WorkLimitView:
-    """Create a work limit in a run. One of that name with the same number is answered as it is.
+    """Create a work limit in a run.
 
-    CONFLICT: the run has one with another number.
+    If the run has a limit with this name and `maxOutstanding`, it is returned. Fails with CONFLICT if its
+    `maxOutstanding` differs.
     """
-    scope = runs.require_active(context, request.scope_id)
-    found = work_limits.find_in_run(context, scope, request.name)
+    run = runs.require_active(context, request.scope_id)
+    found = work_limits.find_in_run(context, run, request.name)
     if found is None:
-        made = work_limits.create(context, scope, request.name, request.max_outstanding)
+        created = work_limits.create(context, run, request.name, request.max_outstanding)
         context.mark_created()
-        return _view(context, made)
+        return _view(context, created)
     if found.max_outstanding != request.max_outstanding:
         raise ApiError(
             CONFLICT,
-            f"work limit {found.name!r} exists with other settings: "
-            f"maxOutstanding is {found.max_outstanding}, not {request.max_outstanding}",
+            f"work limit {found.name!r} already exists with different settings: "
+            f"maxOutstanding is {found.max_outstanding}, not {request.max_outstanding}; "
+            f"use the existing settings, or change them with PATCH /work-limits/{found.id}",
             differs=["maxOutstanding"],
         )
     return _view(context, found)
@@ -103,7 +108,10 @@ def create(context: Context, request: CreateWorkLimit) -> WorkLimitView:
     events=("work-limit.changed",),
 )
 def change(context: Context, request: ChangeWorkLimit) -> WorkLimitView:
-    """Change how many tasks may be outstanding. If more are, none is admitted until enough have ended."""
+    """Change the maximum number of outstanding tasks.
+
+    If more tasks are already outstanding, no new task is admitted until enough of them have ended.
+    """
     limit = work_limits.find(context, request.work_limit_id)
     if limit.max_outstanding != request.max_outstanding:
         limit = work_limits.change(context, limit, request.max_outstanding)
@@ -112,13 +120,13 @@ def change(context: Context, request: ChangeWorkLimit) -> WorkLimitView:
 
 @query("work-limits.get", "GET /work-limits/{workLimitId}", errors=(NOT_FOUND,))
 def get(view: View, request: OneWorkLimit) -> WorkLimitView:
-    """One work limit of an active run."""
+    """Get a work limit of an active run."""
     return _view(view, work_limits.find(view, request.work_limit_id))
 
 
 @query("work-limits.list", "GET /work-limits")
 def list_all(view: View, request: ListWorkLimits) -> WorkLimits:
-    """All work limits of the active runs of the space, oldest first; there are at most 10,000."""
+    """List the work limits of the space's active runs, oldest first. A space has at most 10,000."""
     return WorkLimits([_view(view, limit) for limit in work_limits.list_in_space(view)])
 
 

@@ -1,13 +1,13 @@
-"""Work limits: how many admitted tasks that name one may be unfinished at once. The calls are in `work_limit_calls`.
+"""Work limits, which bound the number of admitted but unfinished tasks, and the slots that count those tasks.
 
-A limit belongs to a run and has a name there; a task finds it by its name from its own run upward. Each admitted task
-has one slot of its limit, from its first admission until it ends, over all redeliveries. How many are outstanding is
-the number of slots, so that it is never counted wrong: taking a slot again and freeing one that is gone change nothing.
+A limit has a name within its run. A task looks the name up in its own run and then in the ancestors. An admitted task
+holds one slot from its first admission until it ends, across redeliveries. The outstanding count is derived from the
+slot records, so it cannot drift: taking or freeing a slot twice changes nothing.
 
-A limit goes with the end of its run, for all who could use it are in that run or below. Slots outlive it until their
+A limit is deleted when its run ends, because only that run and its descendants can use it. Its slots remain until their
 tasks end.
 
-Who admits a task together with other things asks `has_room`, then calls `take`, in one operation.
+To admit a task atomically with other resources, call `has_capacity` and then `take` in one operation.
 """
 
 from __future__ import annotations
@@ -26,19 +26,19 @@ from runstate_statemachine.schema.errors import NOT_FOUND, RESOURCE_EXHAUSTED, A
 from runstate_statemachine.schema.types import Record
 from runstate_statemachine.store.tables import Ordered, Sum, Table, Topic, Unique
 
-LIMITS_MAX = 10_000  # in one space, for the list has no pages
-ENDED_MAX = 256  # of an ended run and not swept yet: so many of the oldest give way to a new one
+LIMITS_MAX = 10_000  # per space, because the list is not paginated
+ENDED_MAX = 256  # oldest limits that a full space checks for an ended run, to evict them
 
 event_types(
     **{
         "work-limit_created": "a work limit was created in a run",
-        "work-limit_changed": "a work limit was changed on purpose; previousMaxOutstanding: what it was",
+        "work-limit_changed": "a work limit was changed; `previousMaxOutstanding` is its previous value",
     }
 )
 
 
 class WorkLimit(Record, frozen=True):
-    """max_outstanding: how many slots there are. If it was lowered, more may be taken until tasks end."""
+    """A limit of `max_outstanding` slots. After it is lowered, more slots may be in use until tasks end."""
 
     id: str
     space: str
@@ -49,7 +49,7 @@ class WorkLimit(Record, frozen=True):
 
 
 class Slot(Record, frozen=True):
-    """One admitted, unfinished task that counts. scope_id: of the task."""
+    """An admitted, unfinished task that counts against a limit. `scope_id` is the task's run."""
 
     task_id: str
     space: str
@@ -61,13 +61,13 @@ class Slot(Record, frozen=True):
 
 
 def has_capacity(view: View, limit: WorkLimit, task_id: str) -> bool:
-    """Whether the task may be admitted: a slot is free, or it has had one since an earlier delivery."""
+    """Return whether the task can be admitted: a slot is free, or the task has one from an earlier delivery."""
     slot = view.rows(SLOTS).get(task_id)
     return (slot is not None and slot.limit_id == limit.id) or outstanding(view, limit) < limit.max_outstanding
 
 
 def take(context: Context, limit: WorkLimit, task_id: str, scope_id: str) -> None:
-    """Give a slot to a task of that run, to which `has_room` said yes. It keeps the one that it has."""
+    """Give the task a slot, unless it already has one. `has_capacity` must have returned True."""
     assert has_capacity(context, limit, task_id), limit
     slot = context.rows(SLOTS).get(task_id)
     if slot is None:
@@ -77,37 +77,37 @@ def take(context: Context, limit: WorkLimit, task_id: str, scope_id: str) -> Non
 
 
 def free(context: Context, task_id: str) -> None:
-    """The task has ended, or is forgotten: its slot is free, if it has one."""
+    """Free the slot of a task that has ended or been purged, if it has one."""
     if task_id in context.rows(SLOTS):
         context.rows(SLOTS).delete(task_id)
 
 
 def outstanding(view: View, limit: WorkLimit) -> int:
-    """How many slots are taken."""
+    """Return the number of slots in use."""
     return view.rows(SLOTS).total(TAKEN, limit.id)
 
 
 def topic(limit_id: str) -> Topic:
-    """What is touched when a slot is taken or comes free."""
+    """Return the topic that is notified when a slot is taken or freed."""
     return (SLOTS.name, limit_id)
 
 
 # ---------------------------------------------------------------------- limits
 
 
-def create(context: Context, scope: Run, name: str, max_outstanding: int) -> WorkLimit:
-    """Add a limit to a run that has none of that name. Raises RESOURCE_EXHAUSTED."""
+def create(context: Context, run: Run, name: str, max_outstanding: int) -> WorkLimit:
+    """Create a limit whose name is not yet used in the run. Raises RESOURCE_EXHAUSTED."""
     _ensure_capacity(context)
     limit = context.rows(LIMITS).put(
-        WorkLimit(context.new_id("wlm"), context.space, scope.id, name, max_outstanding, context.wall_now_ms)
+        WorkLimit(context.new_id("wlm"), context.space, run.id, name, max_outstanding, context.wall_now_ms)
     )
     facts = {"name": name, "maxOutstanding": max_outstanding}
-    context.emit("work-limit.created", ("work-limit", limit.id), scope.id, **facts)
+    context.emit("work-limit.created", ("work-limit", limit.id), run.id, **facts)
     return limit
 
 
 def change(context: Context, limit: WorkLimit, max_outstanding: int) -> WorkLimit:
-    """Go on with another number of slots. Tasks that have one keep it."""
+    """Change the number of slots. Tasks keep the slots that they hold."""
     changed = context.rows(LIMITS).put(msgspec.structs.replace(limit, max_outstanding=max_outstanding))
     context.emit(
         "work-limit.changed",
@@ -128,55 +128,59 @@ def _ensure_capacity(context: Context) -> None:
     live = {limit.id for limit in _live(context, oldest)}
     gone = [limit.id for limit in oldest if limit.id not in live]
     if not gone:
-        raise ApiError(RESOURCE_EXHAUSTED, f"the space has its maximum of {LIMITS_MAX} work limits in active runs")
+        raise ApiError(
+            RESOURCE_EXHAUSTED,
+            f"failed to create the work limit: the space has its maximum of {LIMITS_MAX} work limits in active runs; "
+            "end runs that are no longer needed",
+        )
     for limit_id in gone:
         rows.delete(limit_id)
 
 
-# ---------------------------------------------------------------------- looking
+# ---------------------------------------------------------------------- lookups
 
 
 def find(view: View, limit_id: str) -> WorkLimit:
-    """The limit of that id in the request's space. Raises NOT_FOUND, also when its run has ended."""
+    """Return the limit with this ID in the request's space. Raises NOT_FOUND, also if its run has ended."""
     limit = view.rows(LIMITS).get(limit_id)
     if limit is None or limit.space != view.space or not list(_live(view, [limit])):
         raise ApiError(NOT_FOUND, f"there is no work limit {limit_id!r} in an active run of this space")
     return limit
 
 
-def find_in_run(view: View, scope: Run, name: str) -> WorkLimit | None:
-    """The limit of that name of exactly that run."""
-    return view.rows(LIMITS).find(BY_NAME, (scope.id, name))
+def find_in_run(view: View, run: Run, name: str) -> WorkLimit | None:
+    """Return the limit with this name in exactly this run, or None."""
+    return view.rows(LIMITS).find(BY_NAME, (run.id, name))
 
 
-def find_nearest(view: View, scope: Run, name: str) -> WorkLimit:
-    """The limit that a task of that run means by a name: the nearest, from the run upward. Raises NOT_FOUND."""
-    for run in runs.lineage(view, scope):
-        limit = find_in_run(view, run, name)
+def find_nearest(view: View, run: Run, name: str) -> WorkLimit:
+    """Return the limit with this name in the run or in its nearest ancestor that has one. Raises NOT_FOUND."""
+    for ancestor in runs.lineage(view, run):
+        limit = find_in_run(view, ancestor, name)
         if limit is not None:
             return limit
-    raise ApiError(NOT_FOUND, f"workLimit: neither scope {scope.id} nor one above it has a work limit {name!r}")
+    raise ApiError(NOT_FOUND, f"workLimit: there is no work limit {name!r} in run {run.id} or its ancestors")
 
 
 def list_in_space(view: View) -> Iterator[WorkLimit]:
-    """All limits of runs that take new work, oldest first."""
+    """Iterate over the limits of the space's active runs, oldest first."""
     return _live(view, view.rows(LIMITS).ordered(IN_SPACE, view.space))
 
 
 def _live(view: View, limits: Iterator[WorkLimit] | list[WorkLimit]) -> Iterator[WorkLimit]:
-    """Those of them whose run takes new work by now, whether or not the sweep came by."""
+    """Yield the limits whose run is active, excluding runs whose end the sweep has not processed yet."""
     takes_work: dict[str, bool] = {}
     for limit in limits:
         known = takes_work.get(limit.scope_id)
         if known is None:
-            scope = view.rows(RUNS).get(limit.scope_id)
-            known = scope is not None and runs.effective(view, scope) == ACTIVE
+            run = view.rows(RUNS).get(limit.scope_id)
+            known = run is not None and runs.effective(view, run) == ACTIVE
             takes_work[limit.scope_id] = known
         if known:
             yield limit
 
 
-# ---------------------------------------------------------------------- the tables
+# ---------------------------------------------------------------------- tables
 
 BY_NAME: Unique[WorkLimit] = Unique(by=lambda w: (w.scope_id, w.name))
 IN_SPACE: Ordered[WorkLimit] = Ordered(group=lambda w: w.space, order=lambda w: w.id)

@@ -1,4 +1,4 @@
-"""The calls on barriers: what they answer, what a repeat gets, and for what a long poll waits."""
+"""Operations on barriers: responses, retries and long polls."""
 
 from __future__ import annotations
 

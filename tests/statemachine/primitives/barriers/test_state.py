@@ -1,4 +1,4 @@
-"""Barriers: what is counted, who is woken, and the bookkeeping of past epochs and ended runs in bounded steps."""
+"""Barriers: arrival counting, wake-ups, and bounded cleanup of past epochs and ended runs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Exact amounts across feature levels, and as requirements. The budgets model covers the arithmetic."""
+"""Exact amounts across feature levels and in task requirements. The budgets model covers the arithmetic."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""Budgets under attack by callers who want to spend more than there is, or leave the books unbalanced."""
+"""Adversarial request sequences that try to overspend a budget or corrupt its balance."""
 
 from __future__ import annotations
 

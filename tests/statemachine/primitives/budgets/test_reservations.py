@@ -1,4 +1,4 @@
-"""How money is reserved, charged and freed: none is lost and none is made, whenever the sweep comes by."""
+"""Reserving, charging and freeing money: the balance is conserved regardless of when the sweep runs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Budgets themselves: names, terms, periods and soft limits, and what the calls on them answer and refuse."""
+"""Budget names, terms, periods and soft limits, and the responses and errors of their operations."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Acquiring a claim: at once, in line, in vain."""
+"""Acquiring a claim: immediately, through the wait queue, and unsuccessfully."""
 
 from __future__ import annotations
 

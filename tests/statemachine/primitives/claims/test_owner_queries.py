@@ -1,4 +1,4 @@
-"""What an owner may do with its key: renew, release, lose it by force; who may look."""
+"""Renewing, releasing, revoking, verifying and listing claims."""
 
 from __future__ import annotations
 

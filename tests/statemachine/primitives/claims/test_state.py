@@ -1,4 +1,4 @@
-"""How ownership of a key begins, ends, passes on and is forgotten; also when the sweep has not come by yet."""
+"""How claims are granted, ended, transferred and purged, including before the sweep processes an expiry."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The calls on keys that are run once: who runs it, what the others learn, what a repeat gets."""
+"""Operations on `once` keys: the responses to the holder, to other callers and to retries."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How a key that is run once gets its one result; how long it is remembered."""
+"""Transitions of `once` keys to a single outcome, and their retention."""
 
 from __future__ import annotations
 

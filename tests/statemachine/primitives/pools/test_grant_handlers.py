@@ -1,4 +1,4 @@
-"""Acquiring units: repeats, places of other lines, and callers that stand in line with their request open."""
+"""Acquiring units: retries, waiters of other wait queues, and acquire requests that wait."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Renewing and giving back units: whose token it is, in which run, and what is told of it."""
+"""Renewing and releasing grants: token checks, ended runs and events."""
 
 from __future__ import annotations
 

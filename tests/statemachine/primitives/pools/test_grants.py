@@ -1,4 +1,4 @@
-"""Units of pools: the ceiling, whose turn it is, and what other primitives hold through `permits`."""
+"""Grants: the pool's limit, FIFO order, and the functions through which other primitives hold units."""
 
 from __future__ import annotations
 

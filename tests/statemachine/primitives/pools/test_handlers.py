@@ -1,4 +1,4 @@
-"""Pools by name: created, declared, looked up, and how many there may be and how much is shown."""
+"""Creating, declaring and looking up pools, and the limits on their number and on response size."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Very many grants that end at once; a space that goes with its pools; what is forgotten, and when."""
+"""Mass expiry of grants, deletion of a space with pools, and retention."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Places in a pool's line: how long they stand, and what is told of them."""
+"""Standalone pool waiters: their timeouts and reported states."""
 
 from __future__ import annotations
 

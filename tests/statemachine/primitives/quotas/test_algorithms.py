@@ -1,4 +1,4 @@
-"""How quotas count, against naive counting in fractions and lists of takes."""
+"""Rate-limiting algorithms, compared with reference implementations that use fractions and lists of takes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Quotas: what is taken when, who is served in which order, in bounded steps, and what nobody writes."""
+"""Quotas: consumption, FIFO order, serving waiters in bounded steps, and the absence of writes while idle."""
 
 from __future__ import annotations
 

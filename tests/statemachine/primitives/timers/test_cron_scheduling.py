@@ -1,4 +1,4 @@
-"""Next times told by a leader: what of it counts, what is too late, and who is asked first."""
+"""Cron times proposed by the leader: valid and stale proposals, and the order of unscheduled timers."""
 
 from __future__ import annotations
 

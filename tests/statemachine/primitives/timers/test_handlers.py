@@ -1,4 +1,4 @@
-"""The calls on timers: what they answer, for what long polls wait, and which time readers are told."""
+"""Operations on timers: responses, long polls and reported times."""
 
 from __future__ import annotations
 

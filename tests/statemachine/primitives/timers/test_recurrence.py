@@ -1,4 +1,4 @@
-"""When a timer is due again, counted in seconds; and what a request may name."""
+"""Computing the next time of an interval timer, and validating recurrence fields."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Timers that recur: bounded however long nobody was there, and what is left of them when."""
+"""Recurring timers: bounded work after any absence of clients, and retention."""
 
 from __future__ import annotations
 

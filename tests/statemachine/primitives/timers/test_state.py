@@ -1,4 +1,4 @@
-"""Timers: fired once and by time alone, in bounded steps however many are due, and what is left of them when."""
+"""One-shot timers: firing exactly once without a request, bounded steps when many are due, and retention."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the calls on work limits answer beside the golden scripts: what is audited, replayed and looked up."""
+"""Auditing, retries and lookups of work limit operations, beyond what the golden scripts cover."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Work limits: who has a slot, who is let in, and what is left of a limit whose run has ended."""
+"""Work limits: slot accounting, admission, and cleanup after the run ends."""
 
 from __future__ import annotations
 
