@@ -18,7 +18,7 @@ from runstate_cluster.config.node_config import NodeConfig
 from runstate_cluster.raft.leadership_transfer import TransferRejected
 from runstate_cluster.raft.proposer import DiskExhausted, OutcomeUnknown, Unavailable
 from runstate_cluster.replica import status
-from runstate_cluster.replica.loop import RaftLoop
+from runstate_cluster.replica.loop import Dependencies, RaftLoop
 from runstate_cluster.replica.status import MemberStatus, NodeStatus
 from runstate_cluster.resources import open_resources
 from runstate_cluster.runtime.failpoints import Failpoints
@@ -109,26 +109,27 @@ class Replica:
         image = await recover(ground.wal, ground.snapshots, self.machine)
         if self.config.journal_archive is not None:
             self._archive = Archive(self.config.journal_archive, self.node_id)
-        self._raft = core = RaftLoop(
-            self.config,
-            ground.wal,
-            ground.transport,
-            self.machine,
-            self.metrics,
+        dependencies = Dependencies(
+            config=self.config,
+            machine=self.machine,
+            metrics=self.metrics,
+            wal=ground.wal,
+            syncer=ground.syncer,
             disk=ground.disk,
+            transport=ground.transport,
+            snapshot_resources=ground.snapshots,
+            snapshot=image,
             incarnation=ground.incarnation,
             session=self._rng.getrandbits(63),
-            syncs=ground.syncer,
             clocks=self._clocks,
             rng=self._rng,
             entropy=self._entropy,
-            end=self._fatal,
+            fatal=self._fatal,
             subscribers=self._subscribers,
-            images=ground.snapshots,
-            image=image,
-            jumped=self._snapshot_subscribers,
+            snapshot_subscribers=self._snapshot_subscribers,
             archive=self._archive,
         )
+        self._raft = core = RaftLoop(dependencies)
         self.machine.read_wall_ms = lambda: core.wall_clock.now_ms(self._clocks.monotonic())
         core.start()
         await ground.transport.start()

@@ -74,13 +74,21 @@ class Proposer:
     """session: random number of this process. kick: takes a turn soon."""
 
     def __init__(
-        self, engine: RaftState, outbox: Outbox, metrics: Metrics, *, session: int, kick: Callable[[], None]
+        self,
+        engine: RaftState,
+        outbox: Outbox,
+        metrics: Metrics,
+        *,
+        session: int,
+        kick: Callable[[], None],
+        local_queue: Callable[[], ProposalQueue],
     ) -> None:
         self._state = engine
         self._outbox = outbox
         self._metrics = metrics
         self._session = session
         self._schedule = kick
+        self._local_queue = local_queue
         self._held_capacity = Capacity(MAX_HELD_OPERATIONS, MAX_HELD_BYTES)
         self._pending_capacity = Capacity(MAX_PENDING_OPERATIONS, MAX_PENDING_BYTES)  # what is pending
         self._urgent: deque[_Proposal] = deque()  # these two wait, not tagged: definitely in no log
@@ -93,7 +101,6 @@ class Proposer:
         self._paused = False  # the leader had no room; wait for the next tick
         self._earliest_deadline = float("inf")
         self._closed = False
-        self.queue: ProposalQueue  # of this node, for when it leads; set once both are made
 
     # ------------------------------------------------------------------ callers
 
@@ -167,12 +174,13 @@ class Proposer:
         return proposal
 
     def _offer(self) -> None:
-        if (reason := self.queue.exhausted) is not None:
+        queue = self._local_queue()
+        if (reason := queue.exhausted) is not None:
             while self._normal:
                 self._fail_exhausted(self._normal.popleft(), reason)
         for line in (self._urgent, self._normal):
             while (proposal := self._peek(line)) is not None:
-                if not self.queue.offer(self._next_sequence, proposal.urgent, proposal.operation):
+                if not queue.offer(self._next_sequence, proposal.urgent, proposal.operation):
                     self._paused = True
                     break
                 self._tag(line)
@@ -271,7 +279,7 @@ class Proposer:
         self._urgent = self._drop_expired(self._urgent, now)
         self._normal = self._drop_expired(self._normal, now)
         expired = [proposal for proposal in self._pending.values() if proposal.deadline <= now]
-        taken_back = self.queue.withdraw({proposal.sequence for proposal in expired})
+        taken_back = self._local_queue().withdraw({proposal.sequence for proposal in expired})
         for proposal in expired:
             self._release(self._untag(proposal.sequence))
             if proposal.sequence in taken_back:

@@ -84,22 +84,23 @@ class Replication:
         stamp: Callable[[], tuple[int, int, tuple[int, bytes] | None]],
         heartbeat_s: float,
         points: failpoints.Failpoints,
+        *,
+        cluster_report: Callable[[str, float], ClusterReport],
+        on_snapshot_needed: Callable[[str, float], None],
     ) -> None:
         self._state = engine
         self._outbox = outbox
         self._quorum = quorum
         self._stamp = stamp
         self._failpoints = points
+        self._cluster_report = cluster_report
+        self.on_snapshot_needed = on_snapshot_needed
         self._heartbeat_due_s = 0.9 * heartbeat_s  # the timer rings at heartbeats, a little early or late
         self.round = 0
         self.committed_at = float("-inf")  # when the commit index rose last
         # When `tell_commit` has something to tell if nothing else is sent before; infinity when all had heard.
         self.commit_notice_at = float("inf")
         self.progress: dict[str, Progress] = {}
-        self.on_snapshot_needed: Callable[[str, float], None] = lambda node_id, now: None  # a follower needs an image
-        self.cluster_report: Callable[[str, float], ClusterReport] = lambda node_id, now: (
-            NO_REPORT
-        )  # what a frame to this node says
 
     # ------------------------------------------------------------------ begin and end
 
@@ -221,7 +222,7 @@ class Replication:
             previous = 0  # it waits for an image: this agrees with any log and says only who leads
         else:
             previous_term = engine.term_at(previous)
-        members, exhausted = NO_REPORT if quiet else self.cluster_report(node_id, now)
+        members, exhausted = NO_REPORT if quiet else self._cluster_report(node_id, now)
         frame = AppendEntries(
             engine.term,
             self.round,

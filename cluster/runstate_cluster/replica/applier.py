@@ -41,6 +41,8 @@ class Applier:
         subscribers: Sequence[Callable[[int, ApplyResult], None]],
         archive: Archive | None,
         points: failpoints.Failpoints,
+        *,
+        on_applied: Callable[[int, int, int, bool], None],
     ) -> None:
         self._state = engine
         self._machine = machine
@@ -52,9 +54,8 @@ class Applier:
         self._subscribers = subscribers
         self._archive = archive
         self._failpoints = points
+        self._on_applied = on_applied
         self._closed = False
-        # Called after each command with its index, term and size, and whether it says "image here".
-        self.on_applied: Callable[[int, int, int, bool], None] = lambda index, term, size, marked: None
 
     def apply_genesis(self) -> None:
         """Genesis, which every cluster's log begins with, when the state comes from no image."""
@@ -84,7 +85,7 @@ class Applier:
             self._proposer.on_applied(term, (), ())
         else:
             raise InvariantViolation(f"entry {index} holds a command of type {kind}, which this build does not know")
-        self.on_applied(index, term, len(command), marked)
+        self._on_applied(index, term, len(command), marked)
 
     def _apply_entry(self, index: int, term: int, command: bytes) -> bool:
         """Returns whether the entry says "image here"."""

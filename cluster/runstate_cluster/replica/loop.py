@@ -9,6 +9,7 @@ Invariant: nothing that promises durability leaves between a change and its sync
 import logging
 import random
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 
 from runstate_cluster.config.node_config import NodeConfig
 from runstate_cluster.raft import messages
@@ -54,128 +55,196 @@ SLOW_ITERATION_S = 0.1
 log = logging.getLogger("cluster.core")
 
 
-class RaftLoop:
-    """session: random number of this process. syncs: make the journal durable.
+@dataclass(frozen=True, kw_only=True)
+class Dependencies:
+    """Everything that the Raft loop needs from outside.
 
-    rng: for timeouts and nonces. entropy: 16 random bytes for an entry. end: ends the node. image: the one of which the
-    machine was made. jumped: called with the index when a later image took the place of the state.
+    Attributes:
+        snapshot: The snapshot from which `machine` was loaded.
+        incarnation: The random ID of the data directory.
+        session: The random ID of this process.
+        rng: The source of timeouts and nonces.
+        entropy: Returns 16 random bytes for a log entry.
+        fatal: Stops the node.
+        subscribers: Called after each applied entry.
+        snapshot_subscribers: Called with the index when a snapshot from the leader replaces the state.
+        archive: If given, receives a copy of every applied command.
     """
 
-    def __init__(
-        self,
-        config: NodeConfig,
-        journal: WalPort,
-        transport: TransportPort,
-        machine: Machine,
-        metrics: Metrics,
-        *,
-        disk: DiskPort,
-        incarnation: int,
-        session: int,
-        syncs: SyncPort,
-        clocks: Clocks,
-        rng: random.Random,
-        entropy: Callable[[], bytes],
-        end: Fatal,
-        subscribers: Sequence[Callable[[int, ApplyResult], None]] = (),
-        images: SnapshotResources,
-        image: Snapshot,
-        jumped: Sequence[Callable[[int], None]] = (),
-        archive: Archive | None = None,
-    ) -> None:
-        self._machine = machine
-        self._metrics = metrics
-        self._clocks = clocks
-        self._failpoints = images.points
-        shortest_s, longest_s = (ms / 1000 for ms in config.election_timeout_ms)
-        self._heartbeat_s = config.heartbeat_ms / 1000
-        self._snapshot_subscribers = jumped
-        self._joined_at_index: int | None = None  # what was committed when this node first heard a leader
-        self._ticker = Ticker(
-            clocks,
-            end,
+    config: NodeConfig
+    machine: Machine
+    metrics: Metrics
+    wal: WalPort
+    syncer: SyncPort
+    disk: DiskPort
+    transport: TransportPort
+    snapshot_resources: SnapshotResources
+    snapshot: Snapshot
+    incarnation: int
+    session: int
+    clocks: Clocks
+    rng: random.Random
+    entropy: Callable[[], bytes]
+    fatal: Fatal
+    subscribers: Sequence[Callable[[int, ApplyResult], None]]
+    snapshot_subscribers: Sequence[Callable[[int], None]]
+    archive: Archive | None
+
+
+class RaftLoop:
+    """Owns a node's Raft components, and runs its iterations and ticks.
+
+    The `_build_*` methods run in dependency order. A component that calls one built after it gets a lambda, which
+    looks that component up when it is called.
+    """
+
+    def __init__(self, deps: Dependencies) -> None:
+        self._machine = deps.machine
+        self._metrics = deps.metrics
+        self._clocks = deps.clocks
+        self._failpoints = deps.snapshot_resources.points
+        self._snapshot_subscribers = deps.snapshot_subscribers
+        self._heartbeat_s = deps.config.heartbeat_ms / 1000
+        self._min_timeout_s = deps.config.election_timeout_ms[0] / 1000
+        self._max_timeout_s = deps.config.election_timeout_ms[1] / 1000
+        self._joined_at_index: int | None = None  # the leader's commit index when this node first heard from it
+        self._build_scheduling(deps)
+        self._build_state(deps)
+        self._build_replication(deps)
+        self._build_applier(deps)
+        self._build_members(deps)
+        self._build_roles(deps)
+        self._build_snapshots(deps)
+        self._connect_transport(deps)
+
+    # ------------------------------------------------------------------ construction
+
+    def _build_scheduling(self, deps: Dependencies) -> None:
+        """Build what decides when input is handled, when an iteration runs and how the WAL is synced."""
+        self._ticker: Ticker = Ticker(
+            deps.clocks,
+            deps.fatal,
             self._iterate,
             self._tick,
             self._next_tick_at,
-            lambda: self.replication.commit_notice_at,
-            lambda: self.sync_policy.in_progress,
+            put_off_to=lambda: self.replication.commit_notice_at,
+            busy=lambda: self.sync_policy.in_progress,
         )
-        self.schedule = self._ticker.schedule
+        self.schedule: Callable[[], None] = self._ticker.schedule
         self._inbox = Inbox(
-            clocks,
-            metrics,
-            end,
-            images.points,
+            deps.clocks,
+            deps.metrics,
+            deps.fatal,
+            self._failpoints,
             got_input=self._ticker.on_input,
             connected=lambda node_id: self._dispatcher.on_connected(node_id),
             disconnected=lambda node_id: self._dispatcher.on_disconnected(node_id),
         )
-        self.sync_policy = SyncPolicy(journal, syncs, metrics, self._inbox, self._resume)
-        self.quorum = Quorum(machine.members, config.id, incarnation)
-        self.state = engine = RaftState(self.quorum, list(config.peers), journal, transport, self._inbox, image.index)
-        self.outbox = Outbox(engine)
-        self._final_message = FinalMessage(engine, self.outbox, self.sync_policy, self.close, end)
-        self.lease_clock = LeaseClock(longest_s)
+        self.sync_policy: SyncPolicy = SyncPolicy(deps.wal, deps.syncer, deps.metrics, self._inbox, self._resume)
+
+    def _build_state(self, deps: Dependencies) -> None:
+        """Build the Raft state, the outbox, the cluster's clocks and the divergence check."""
+        self.quorum = Quorum(deps.machine.members, deps.config.id, deps.incarnation)
+        self.state = RaftState(
+            self.quorum, list(deps.config.peers), deps.wal, deps.transport, self._inbox, deps.snapshot.index
+        )
+        self.outbox = Outbox(self.state)
+        self._final_message = FinalMessage(self.state, self.outbox, self.sync_policy, self.close, deps.fatal)
+        self.lease_clock = LeaseClock(self._max_timeout_s)
         self.wall_clock = WallClock(self.quorum)
-        self.divergence_check = DivergenceCheck(self.quorum, metrics, end, self._final_message.report_divergence)
-        self.replication = Replication(engine, self.outbox, self.quorum, self._stamp, self._heartbeat_s, images.points)
-        self.proposer = Proposer(engine, self.outbox, metrics, session=session, kick=self.schedule)
-        self.proposal_queue = self.proposer.queue = ProposalQueue(
-            engine,
+        self.divergence_check = DivergenceCheck(
+            self.quorum, deps.metrics, deps.fatal, self._final_message.report_divergence
+        )
+
+    def _build_replication(self, deps: Dependencies) -> None:
+        """Build the paths of writes and linearizable reads."""
+        self.replication: Replication = Replication(
+            self.state,
             self.outbox,
-            clocks,
+            self.quorum,
+            self._stamp,
+            self._heartbeat_s,
+            self._failpoints,
+            cluster_report=lambda node_id, now: self.member_progress.report_for(node_id, now),
+            on_snapshot_needed=lambda node_id, now: self.snapshots.sender.begin(node_id, now),
+        )
+        self.proposer: Proposer = Proposer(
+            self.state,
+            self.outbox,
+            deps.metrics,
+            session=deps.session,
+            kick=self.schedule,
+            local_queue=lambda: self.proposal_queue,
+        )
+        self.proposal_queue: ProposalQueue = ProposalQueue(
+            self.state,
+            self.outbox,
+            deps.clocks,
             self.lease_clock,
             self.wall_clock,
-            metrics,
-            session=session,
-            entropy=entropy,
+            deps.metrics,
+            session=deps.session,
+            entropy=deps.entropy,
             give_back=self.proposer.on_returned,
             await_applied=self.replication.await_applied,
         )
-        self.leader_reads = LeaderReads(engine, self.replication, metrics)
-        self.reads = ReadQueue(engine, self.outbox, self.leader_reads, metrics, session=session)
+        self.leader_reads = LeaderReads(self.state, self.replication, deps.metrics)
+        self.reads = ReadQueue(self.state, self.outbox, self.leader_reads, deps.metrics, session=deps.session)
+
+    def _build_applier(self, deps: Dependencies) -> None:
+        """Build what drives the state machine."""
         self.deadline_proposer = DeadlineProposer(
-            machine,
+            deps.machine,
             self.proposal_queue,
             self.lease_clock,
             self.wall_clock,
-            metrics,
+            deps.metrics,
             self.is_active_leader,
             self._failpoints,
         )
         self.applier = Applier(
-            engine,
-            machine,
+            self.state,
+            deps.machine,
             self.proposer,
             self.deadline_proposer,
             self.divergence_check,
-            clocks,
-            metrics,
-            subscribers,
-            archive,
-            images.points,
+            deps.clocks,
+            deps.metrics,
+            deps.subscribers,
+            deps.archive,
+            self._failpoints,
+            on_applied=lambda index, term, size, checkpoint: self.snapshots.on_applied(index, term, size, checkpoint),
         )
+
+    def _build_members(self, deps: Dependencies) -> None:
+        """Build what tracks the members' disk space and progress, and promotes learners."""
         self.disk_monitor = DiskMonitor(
-            disk,
-            DiskThresholds.from_config(config),
-            engine,
+            deps.disk,
+            DiskThresholds.from_config(deps.config),
+            self.state,
             self.quorum,
             self.replication,
             self.proposal_queue,
-            images.worker,
-            metrics,
-            end,
-            longest_s,
+            deps.snapshot_resources.worker,
+            deps.metrics,
+            deps.fatal,
+            self._max_timeout_s,
         )
-        self.member_progress = MemberProgress(engine, self.replication, self.disk_monitor, self.wall_clock, clocks)
-        self.replication.cluster_report = self.member_progress.report_for
-        self.member_promotion = MemberPromotion(engine, machine, self.replication, self.proposal_queue)
-        self.transfer = LeadershipTransfer(engine, self.outbox, self.replication, self.proposal_queue, rng, longest_s)
-        self.transfer_requests = TransferRequests(engine, self.outbox, self.transfer)
+        self.member_progress: MemberProgress = MemberProgress(
+            self.state, self.replication, self.disk_monitor, self.wall_clock, deps.clocks
+        )
+        self.member_promotion = MemberPromotion(self.state, deps.machine, self.replication, self.proposal_queue)
+
+    def _build_roles(self, deps: Dependencies) -> None:
+        """Build what changes this node's role: leadership transfer, elections and following a leader."""
+        self.transfer = LeadershipTransfer(
+            self.state, self.outbox, self.replication, self.proposal_queue, deps.rng, self._max_timeout_s
+        )
+        self.transfer_requests = TransferRequests(self.state, self.outbox, self.transfer)
         self.leadership = Leadership(
-            engine,
-            machine,
-            clocks,
+            self.state,
+            deps.machine,
+            deps.clocks,
             self.lease_clock,
             self.wall_clock,
             self.replication,
@@ -183,60 +252,65 @@ class RaftLoop:
             self.leader_reads,
             self.deadline_proposer,
             self.transfer,
-            images.points,
+            self._failpoints,
             self.schedule,
         )
         self.election = Election(
-            engine,
+            self.state,
             self.outbox,
             self.quorum,
-            clocks,
-            rng,
-            metrics,
-            shortest_s=shortest_s,
-            longest_s=longest_s,
-            wall_is_off=lambda now: self.wall_clock.is_skewed(clocks.wall_ms(), now),
+            deps.clocks,
+            deps.rng,
+            deps.metrics,
+            shortest_s=self._min_timeout_s,
+            longest_s=self._max_timeout_s,
+            wall_is_off=lambda now: self.wall_clock.is_skewed(self._clocks.wall_ms(), now),
             answered_since=self.replication.responded_since,
             on_elected=self.leadership.begin,
             on_deposed=self._on_deposed,
             on_clock=self.wall_clock.record_sample,
         )
         self.append_handler = AppendHandler(
-            engine,
+            self.state,
             self.outbox,
             self.quorum,
-            clocks,
+            deps.clocks,
             self.election,
             self.lease_clock,
             self.wall_clock,
             self._on_leader_message,
-            lambda: self.disk_monitor.free_bytes,
+            free_bytes=lambda: self.disk_monitor.free_bytes,
         )
-        self.snapshots = SnapshotCoordinator(
-            engine,
-            machine,
+
+    def _build_snapshots(self, deps: Dependencies) -> None:
+        """Build the snapshot components, and continue the digest chain of the loaded snapshot."""
+        self.snapshots: SnapshotCoordinator = SnapshotCoordinator(
+            self.state,
+            deps.machine,
             self.outbox,
             self.quorum,
             self.replication,
             self.proposal_queue,
             self.append_handler,
-            clocks,
-            metrics,
-            images,
-            image,
-            end,
+            deps.clocks,
+            deps.metrics,
+            deps.snapshot_resources,
+            deps.snapshot,
+            deps.fatal,
             leads=self.is_active_leader,
             installed=self._on_installed,
             behind=self._on_snapshot_offered,
             tell_and_end=self._final_message.send_and_exit,
             kick=self.schedule,
         )
-        self.applier.on_applied = self.snapshots.on_applied
-        if image.meta is not None:
-            self.divergence_check.on_restored(machine.index, machine.chain)
-        self._dispatcher = Dispatcher(self, clocks, transport.boot_history, end)
+        if deps.snapshot.meta is not None:
+            self.divergence_check.on_restored(deps.machine.index, deps.machine.chain)
+
+    def _connect_transport(self, deps: Dependencies) -> None:
+        """Route incoming messages to the components, and check outgoing ones against the durability barrier."""
+        self._dispatcher: Dispatcher = Dispatcher(self, deps.clocks, deps.transport.boot_history, deps.fatal)
         self._inbox.open(self._dispatcher.handlers())
-        transport.before_send = lambda message: check_barrier(engine, message)
+        deps.transport.before_send = lambda message: check_barrier(self.state, message)
 
     # ------------------------------------------------------------------ life
 
