@@ -1,20 +1,23 @@
-"""The Python client of a runstate cluster: coordination for the agents that you run already.
+"""The Python SDK for runstate cluster, a coordination server for AI agent swarms.
 
-    from runstate import AsyncRunstate
-
-    rs = AsyncRunstate()                   # RUNSTATE_API_KEY, RUNSTATE_SPACE_ID, RUNSTATE_ENDPOINTS
-    run = await rs.scopes.create()
-    await run.claim("company:acme").run(research_company)
-
-`Runstate` is the same for blocking code, and has the verbs, which wrap the functions of an agent. The functions of this
-module are those of one `Runstate` with the settings of the environment:
+The functions of this module use a default `Runstate` client, configured by the environment variables RUNSTATE_API_KEY,
+RUNSTATE_SPACE_ID and RUNSTATE_ENDPOINTS:
 
     import runstate
 
     @runstate.once
     def research(company: str) -> dict: ...
 
-Importing it, and making a client, sends nothing.
+Handles give explicit control over each object. `Runstate` has them for synchronous code, and `AsyncRunstate` for async
+code:
+
+    from runstate import AsyncRunstate
+
+    rs = AsyncRunstate()
+    run = await rs.scopes.create()
+    await run.claim("company:acme").run(research_company)
+
+Neither importing the module nor creating a client sends a request.
 """
 
 import logging as _logging
@@ -108,9 +111,9 @@ setup = _default.setup
 asetup = _default.asetup
 configure = _default.configure
 
-BudgetsAdminAPI = BudgetsAPI  # the name that it has in the released client
+BudgetsAdminAPI = BudgetsAPI  # its name in runstate-sdk
 
-# What happens to leases and nodes is logged under "runstate", for those who set logging up.
+# Lease and failover messages go to the "runstate" logger, and appear only if the program configures logging.
 _logging.getLogger("runstate").addHandler(_logging.NullHandler())
 
 __all__ = [

@@ -1,6 +1,7 @@
-"""`Runstate`, the client for blocking code: the handles, and the verbs that wrap the functions of an agent.
+"""`Runstate`, the client that provides the decorators and the synchronous handles.
 
-Verbs work on functions of both colours. What waits by itself has an asynchronous form too, with an `a` before its name.
+Decorators accept both sync and async functions. Their blocking companion methods have async versions with the prefix
+`a`, such as `astop`.
 """
 
 from __future__ import annotations
@@ -28,10 +29,16 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 class Runstate(WatchVerbs, WorkVerbs, CapacityVerbs, BudgetVerbs, TimingVerbs, SetupVerbs, BlockingHandles):
-    """A client for blocking code. Making it sends and checks nothing; its settings are read at the first call.
+    """A client with the decorators and the synchronous handles.
 
-    What is not passed comes from the environment, see `runstate.config`; the options are those of its `Options`.
-    Calls raise ConfigError when there is no key or no space, or an option does not fit.
+    Creating it sends no request. Settings are read and validated on first use, which raises `ConfigError` if one is
+    missing or invalid. The arguments and their environment variables are described in `runstate.config.Options`.
+
+    Example:
+        rs = Runstate(run="nightly", worker="crawler-1")
+
+        @rs.once
+        def research(company: str) -> dict: ...
     """
 
     def __init__(
@@ -71,7 +78,7 @@ class Runstate(WatchVerbs, WorkVerbs, CapacityVerbs, BudgetVerbs, TimingVerbs, S
 
     @classmethod
     def _in(cls, run: Run) -> Runstate:
-        """A client in that run, through connections that others close."""
+        """Return a client for `run` that shares its connections and does not close them."""
         view = cls.__new__(cls)
         view._bind(run.space, owner=False)
         view._run = run
@@ -83,42 +90,68 @@ class Runstate(WatchVerbs, WorkVerbs, CapacityVerbs, BudgetVerbs, TimingVerbs, S
     # ------------------------------------------------------------------ runs
 
     def run(self, name: str, *, deadline: Duration | None = None) -> Runstate:
-        """This client in another run: the one of that name, joined or made at the first use.
+        """Return a client for the run with this name.
 
-        deadline: after which a run that this makes ends by itself. The first one stands.
+        The run is joined, or created, on first use. The new client shares this client's connections.
+
+        Args:
+            name: The name of the run, 1 to 256 characters.
+            deadline: How long after its creation the run ends, in seconds or as a string such as `"2h"`. It has no
+                effect if the run already exists. By default, there is no deadline.
+
+        Raises:
+            ConfigError: The name or deadline is invalid.
         """
         return self._in(Run(self._space, name, deadline))
 
     def child(self, name: str | None = None, *, deadline: Duration | None = None) -> Runstate:
-        """This client in a new run below its run, which ends with it. name: a label, by which nothing is found."""
+        """Return a client for a new child of this client's run.
+
+        The child is created on first use, and ends when its parent ends.
+
+        Args:
+            name: A label for display. Other processes cannot join the child by this name.
+            deadline: How long after its creation the child ends, in seconds or as a string such as `"10m"`. By default,
+                it has no deadline of its own.
+
+        Raises:
+            ConfigError: The name or deadline is invalid.
+        """
         return self._in(Run(self._space, name, deadline, parent=self._run))
 
     def run_id(self) -> str:
-        """The id of the run, joined now if it was not yet."""
+        """Return the ID of the run, joining it first if necessary.
+
+        Raises:
+            StoppedError: This client has seen the run end.
+        """
         return run_sync(self._run.join()).id
 
     async def arun_id(self) -> str:
-        """As `run_id`."""
+        """Async version of `run_id`."""
         return (await run_async(self._run.join())).id
 
     def stop(self) -> None:
-        """Let nothing new start in the run and below it. Work that is under way sees its signal set."""
+        """Cancel the run, so that no new work starts in it or in its descendants.
+
+        Running work is not interrupted, but its `context().signal` is set. Stopping a run again has no effect.
+        """
         run_sync(self._run.end("cancel"))
 
     async def astop(self) -> None:
-        """As `stop`."""
+        """Async version of `stop`."""
         await run_async(self._run.end("cancel"))
 
     def finish(self) -> None:
-        """As `stop`, and say that the run is done."""
+        """End the run as `stop` does, but record it as completed instead of cancelled."""
         run_sync(self._run.end("complete"))
 
     async def afinish(self) -> None:
-        """As `finish`."""
+        """Async version of `finish`."""
         await run_async(self._run.end("complete"))
 
     def context(self) -> RunContext | None:
-        """What the work that calls this runs under: its run, signal, attempt and key. None outside of any."""
+        """Return the run, signal, attempt and key of the calling work, or None outside any such work."""
         return contexts.context()
 
     # ------------------------------------------------------------------ once
@@ -154,17 +187,38 @@ class Runstate(WatchVerbs, WorkVerbs, CapacityVerbs, BudgetVerbs, TimingVerbs, S
         attempts: int | None = None,
         lease: Duration | None = None,
     ) -> Any:
-        """Run a function once a run for the same arguments; everybody who calls it, in any process, gets the result.
+        """Run a function once per run for the same arguments, and share its result with callers in all processes.
 
+        Concurrent callers wait for the one that runs the function. If that process dies, another caller runs the
+        function again, so make its side effects idempotent.
+
+        The result must be JSON-serializable and at most 64 KiB. Every caller receives it after a JSON round trip.
+        Arguments must be JSON values, tuples, dataclasses or pydantic models, unless you pass `key`.
+
+        Args:
+            fn: A sync or async function. Omit it to get a decorator.
+            name: The name of the work. Defaults to the function's name. Different functions share results only under an
+                explicit name.
+            key: A function that takes the same arguments and returns a string of 1 to 255 characters. The string
+                identifies the call in place of the arguments.
+            attempts: The number of failures after which the call fails permanently, 1 to 100. Defaults to 3. A call
+                that an inner `budget`, `limit` or `slots` decorator rejects uses no attempt.
+            lease: How soon another process takes over if this one dies, in seconds or as a string such as `"2m"`.
+                Defaults to 30 seconds, and is clamped to between 5 seconds and 10 minutes.
+
+        Returns:
+            The wrapped function, or a decorator if `fn` is omitted.
+
+        Raises:
+            ConfigError: An option is invalid. In a call: an argument or the result has an unsupported type.
+            OnceFailedError: In a call: all attempts have failed. Earlier failures raise the function's own exception.
+            ResultTooLargeError: In a call: the result exceeds 64 KiB.
+            LeaseLostError: In a call: the lease was lost while the function ran.
+            StoppedError: In a call: the run has ended.
+
+        Example:
             @runstate.once
             def research(company: str) -> dict: ...
-
-        Arguments and result must be JSON; a result has at most 64 KiB.
-        name: of the work, by default the function's. Different functions share results only under an explicit name.
-        key: gives what tells two calls apart, instead of the arguments.
-        attempts: after this many failures, every caller gets OnceFailedError; 3 by default. A call that an inner
-        `budget`, `limit` or `slots` decorator refuses uses no attempt.
-        lease: after which another process takes over when this one dies; 30 s by default.
         """
         if fn is None:
             return lambda function: once(self._run, function, name, key, attempts, lease)

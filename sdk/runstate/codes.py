@@ -1,4 +1,4 @@
-"""The server's codes of errors, and the class that each becomes. A test compares them with the server's own table."""
+"""Map the server's error codes to exception classes. A test compares this table with the server's."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from runstate.errors import (
 
 @dataclass(frozen=True)
 class Code:
-    """One row of the server's table: the status that it comes with, and its class here."""
+    """The HTTP status and exception class of one error code."""
 
     status: int
     kind: type[RunstateError]
@@ -82,7 +82,20 @@ def map_error(
     details: Mapping[str, Any] | None = None,
     retry_after_ms: float | None = None,
 ) -> RunstateError:
-    """The error for what a server answered. status: 0 when it is not known. retry_after: seconds."""
+    """Build the exception for an error response.
+
+    Args:
+        code: The server's error code, such as `NOT_FOUND`.
+        status: The HTTP status, or 0 to use the code's usual status.
+        message: The error message.
+        request_id: The ID of the request.
+        retry_after: The seconds to wait before retrying.
+        details: The response's `details` object.
+        retry_after_ms: The same as `retry_after`, in milliseconds. It takes precedence.
+
+    Returns:
+        An instance of the code's exception class, or of `RunstateError` if the code is unknown.
+    """
     row = CODES.get(code)
     kind: type[RunstateError] = RunstateError if row is None else row.kind
     if kind is ValidationError and _TOO_LARGE.search(message):
@@ -94,7 +107,7 @@ def map_error(
 
 
 def refusal(result: Mapping[str, Any]) -> RunstateError:
-    """The error for what a server answered to one operation of a batch: status, and the envelope as its body."""
+    """Build the exception for a failed operation of a batch response."""
     error = result["body"]["error"]
     return map_error(
         error["code"],

@@ -1,11 +1,13 @@
-"""A client's settings: what code gives, else the environment, else a default. Reading them sends nothing.
+"""Resolve a client's settings from its arguments, the environment and the defaults, in that order.
 
-RUNSTATE_API_KEY     the key of the space
-RUNSTATE_SPACE_ID    the space
-RUNSTATE_ENDPOINTS   the URLs of all nodes, separated by commas; read before
-RUNSTATE_BASE_URL    the URL of one node, or of what stands before them
-RUNSTATE_CA_FILE     the certificate of a private authority that signed what the nodes show, beside those of the system
-RUNSTATE_RUN         the name of the run that this process joins
+    RUNSTATE_API_KEY     the API key
+    RUNSTATE_SPACE_ID    the ID of the space
+    RUNSTATE_ENDPOINTS   comma-separated URLs of all nodes; takes precedence over RUNSTATE_BASE_URL
+    RUNSTATE_BASE_URL    the URL of one node or a load balancer
+    RUNSTATE_CA_FILE     a private CA certificate to trust in addition to the system's
+    RUNSTATE_RUN         the name of the run to join
+
+Resolving settings sends no request.
 """
 
 from __future__ import annotations
@@ -28,17 +30,29 @@ DEFAULT_TIMEOUT_SECONDS = 30.0
 DEFAULT_ATTEMPT_SECONDS = 10.0
 NAME_CHARACTERS = 256
 
+_LOCAL_CLUSTER_HINT = "For a local cluster, start `runstate up` and export the variables that it prints."
+
 
 @dataclass(frozen=True)
 class Options:
-    """What a caller set in code; None where the environment or a default decides.
+    """The options of a client. An option that is None comes from the environment or has its default.
 
-    api_key, space_id: who asks, and where.
-    base_url, endpoints: one node, or all of them (a list, or a text with commas).
-    ca_file: as RUNSTATE_CA_FILE.
-    run: name of the run to join. worker, holder: name of this worker, the same thing under two names.
-    timeout: for one call with all its repeats, default 30 s. request_timeout_ms: for one attempt of it, default 10,000.
-    retries: repeats of one call at most; by default as many as `timeout` has room for.
+    Attributes:
+        api_key: The API key. Defaults to `RUNSTATE_API_KEY`, and is required.
+        space_id: The ID of the space. Defaults to `RUNSTATE_SPACE_ID`, and is required.
+        base_url: The URL of one node or a load balancer. Ignored if `endpoints` is set.
+        endpoints: The URLs of all nodes, as a sequence or a comma-separated string. Without this or `base_url`, the
+            client uses `RUNSTATE_ENDPOINTS`, then `RUNSTATE_BASE_URL`, then `http://127.0.0.1:7070`.
+        ca_file: The path of a PEM CA certificate to trust in addition to the system's. Defaults to `RUNSTATE_CA_FILE`.
+        run: The name of the run to join. Defaults to `RUNSTATE_RUN`, then `default`.
+        worker: The name of this worker, 1 to 256 characters. Defaults to `HOSTNAME-PID`, or to a random name for
+            `AsyncRunstate`.
+        holder: An alias of `worker`.
+        timeout: The timeout of one request including its retries, in seconds or as a string such as `"2m"`. Defaults to
+            30 seconds, or to `request_timeout_ms` if that is longer.
+        request_timeout_ms: The maximum timeout of one attempt, in milliseconds. Defaults to 10,000. The first attempt
+            gets at most 2.5 seconds, and each retry gets twice as long, up to this maximum.
+        retries: The maximum number of retries of one request. By default, only `timeout` limits them.
     """
 
     api_key: str | None = field(default=None, repr=False)
@@ -55,27 +69,37 @@ class Options:
 
     @classmethod
     def given(cls, *, endpoints: str | Iterable[str] | None = None, **values: Any) -> Options:
-        """Of keyword arguments as callers write them."""
+        """Build options from keyword arguments, accepting any iterable for `endpoints`."""
         if endpoints is not None and not isinstance(endpoints, str):
             endpoints = tuple(endpoints)
         return cls(endpoints=endpoints, **values)
 
     def changed(self, **values: Any) -> Options:
-        """With those that are not None replaced. Raises ConfigError for a name that is none."""
+        """Return a copy with the given options replaced, ignoring None. Raises ConfigError for an unknown option."""
         unknown = sorted(set(values) - set(self.__dataclass_fields__))
         if unknown:
-            raise ConfigError(f"{', '.join(unknown)}: no such option; there are {', '.join(self.__dataclass_fields__)}")
+            raise ConfigError(
+                f"{', '.join(unknown)}: unknown option; use one of {', '.join(self.__dataclass_fields__)}"
+            )
         new = Options.given(**{name: value for name, value in values.items() if value is not None})
         return replace(self, **{name: getattr(new, name) for name, value in values.items() if value is not None})
 
 
 @dataclass(frozen=True)
 class Config:
-    """Settings that are complete and checked.
+    """The resolved and validated settings of a client.
 
-    endpoints: URLs without a slash at the end, at least one. timeout: seconds of a call with all its repeats.
-    attempt_seconds: of one attempt at most. retries: repeats of a call at most, None as many as time allows.
-    holder: the name of this worker. default_holder: whether the process chose it, so that a forked one chooses anew.
+    Attributes:
+        api_key: The API key.
+        space_id: The ID of the space.
+        endpoints: One or more URLs, without trailing slashes.
+        run: The name of the run to join.
+        holder: The name of this worker.
+        default_holder: Whether that name was generated. A forked process then generates its own.
+        timeout: The timeout of one request including its retries, in seconds.
+        attempt_seconds: The maximum timeout of one attempt, in seconds.
+        retries: The maximum number of retries of one request, or None if only `timeout` limits them.
+        ca_file: The path of an additional CA certificate, or None.
     """
 
     api_key: str = field(repr=False)
@@ -101,18 +125,25 @@ class Config:
 
 
 def resolve_config(**options: Any) -> Config:
-    """The settings for these options (those of `Options`). Raises ConfigError: what is missing or does not fit."""
+    """Return the settings that a client with these options would use.
+
+    Args:
+        **options: Any attributes of `Options`.
+
+    Raises:
+        ConfigError: An option is unknown or invalid, or the API key or space ID is missing.
+    """
     return resolve(Options().changed(**options))
 
 
 def resolve(options: Options) -> Config:
-    """As `resolve_config`, of options that are kept."""
+    """Like `resolve_config`, for an `Options` object."""
     api_key = _read_credential(options.api_key, "api_key")
     if not api_key:
-        raise ConfigError("no API key: pass api_key, or set RUNSTATE_API_KEY, which `runstate up` prints")
+        raise ConfigError(f"no API key is configured: pass api_key= or set RUNSTATE_API_KEY. {_LOCAL_CLUSTER_HINT}")
     space_id = _read_credential(options.space_id, "space_id")
     if not space_id:
-        raise ConfigError("no space: pass space_id, or set RUNSTATE_SPACE_ID")
+        raise ConfigError(f"no space is configured: pass space_id= or set RUNSTATE_SPACE_ID. {_LOCAL_CLUSTER_HINT}")
     run = options.run if options.run is not None else _environ("RUNSTATE_RUN") or DEFAULT_RUN
     holder = options.worker if options.worker is not None else options.holder
     timeout = DEFAULT_TIMEOUT_SECONDS if options.timeout is None else parse_duration(options.timeout, "timeout")
@@ -128,7 +159,7 @@ def resolve(options: Options) -> Config:
         space_id=space_id,
         endpoints=_endpoints(options),
         run=_name(run, "run"),
-        holder=_name(process_holder() if holder is None else holder, "worker"),
+        holder=_name(process_holder() if holder is None else holder, "holder" if options.worker is None else "worker"),
         default_holder=holder is None,
         timeout=timeout,
         attempt_seconds=min(attempt, timeout),
@@ -138,12 +169,12 @@ def resolve(options: Options) -> Config:
 
 
 def process_holder() -> str:
-    """The name of a worker that was given none: machine and process, so that people find it."""
+    """Return the default worker name, `HOSTNAME-PID`, by which an operator can find the process."""
     return f"{socket.gethostname()}-{os.getpid()}"[-NAME_CHARACTERS:]
 
 
 def random_holder() -> str:
-    """The name of a worker of the asynchronous client that was given none."""
+    """Return a random worker name, the default of `AsyncRunstate`."""
     return f"worker-{secrets.token_hex(3)}"
 
 
@@ -159,7 +190,7 @@ def _endpoints(options: Options) -> tuple[str, ...]:
     texts = given.split(",") if isinstance(given, str) else given
     urls = dict.fromkeys(_url(text.strip(), where) for text in texts if text.strip())
     if not urls:
-        raise ConfigError(f"{where}: names no node; write URLs such as {DEFAULT_ENDPOINT}")
+        raise ConfigError(f"{where}: must contain at least one URL, such as {DEFAULT_ENDPOINT}")
     return tuple(urls)
 
 
@@ -167,11 +198,11 @@ def _url(text: str, where: str) -> str:
     try:
         parts = urlsplit(text)
         whole = parts.scheme in ("http", "https") and parts.hostname and not (parts.query or parts.fragment)
-        _ = parts.port  # complains when it is no number
+        _ = parts.port  # raises ValueError for an invalid port
     except ValueError:
         whole = None
     if not whole or any(character.isspace() for character in text):
-        raise ConfigError(f"{where}: {text!r} is no URL of a node; write one such as {DEFAULT_ENDPOINT}")
+        raise ConfigError(f"{where}: {text!r} is not a valid node URL; use a URL such as {DEFAULT_ENDPOINT}")
     return text.rstrip("/")
 
 
@@ -180,15 +211,17 @@ def _check_ca_file(path: str | None) -> str | None:
         try:
             ssl.create_default_context(cafile=path)
         except OSError as error:
-            raise ConfigError(f"ca_file: {path} is no certificate of an authority that can be read: {error}") from None
+            raise ConfigError(
+                f"failed to load the CA certificate {path}: {error}; set ca_file= or RUNSTATE_CA_FILE to a PEM file"
+            ) from None
     return path
 
 
 def _read_credential(given: str | None, what: str) -> str | None:
-    """As it was given, or is in the environment, without the white space that comes along out of a file."""
+    """Return an option or its environment variable, without the surrounding whitespace that files often add."""
     word = str(given or "").strip() or _environ(f"RUNSTATE_{what.upper()}")
     if word and not (word.isprintable() and " " not in word):
-        raise ConfigError(f"{what}: has white space or control characters in it")
+        raise ConfigError(f"{what}: must not contain whitespace or control characters")
     return word
 
 
@@ -199,6 +232,6 @@ def _name(value: object, what: str) -> str:
 
 
 def _environ(name: str) -> str | None:
-    """What is set and more than white space."""
+    """Return a stripped environment variable, or None if it is unset or blank."""
     value = os.environ.get(name, "").strip()
     return value or None

@@ -1,31 +1,31 @@
-"""Every error that the client raises, in one tree under `RunstateError`.
+"""Every SDK exception derives from `RunstateError`.
 
     RunstateError
-    ├── ConfigError                     a setting or an argument is missing or does not fit; nothing was sent
-    ├── ValidationError                 the server refused a value; the message names the field and the bound
-    │   └── ResultTooLargeError         an input or a result is over 64 KiB: store it elsewhere and pass a reference
-    ├── AuthError, AuthenticationError  the key is unknown, lacks a permission, or the plan does not allow it
-    │   └── OperationsExhaustedError    the plan's operations of this month are used up (also a RateLimitError)
-    ├── NotFoundError                   there is no such thing: create or `ensure` it first
-    ├── ConflictError                   it exists with other settings, is taken, or its state does not allow the call
-    │   └── BudgetExceededError         the budget does not cover the amount: spend less, or raise its limit
-    ├── StoppedError                    the run has ended: wind down, hand back what is held, take nothing new
-    │   ├── ScopeCancelledError         it was cancelled or completed
-    │   ├── DeadlineExceededError       its deadline passed (also a ConflictError)
-    │   └── BarrierCancelledError       it ended while its barrier was open (also a ConflictError)
-    ├── LeaseLostError                  this process no longer owns what it worked on: drop the result, others have it
-    ├── TimeoutError, WaitTimeoutError  a wait ran out; nothing was taken, so asking again is safe
-    ├── RateLimitError                  too much at once: wait `retry_after` seconds, or let the client wait
-    ├── ResourceExhaustedError          the cluster has no room for new work; hand-backs and reads go on
-    ├── CursorExpiredError              the events after this cursor are gone: begin at the present
-    ├── OnceFailedError                 a `once` function failed as often as it was allowed to
-    ├── TaskFailedError                 a job failed, or a `gather` can no longer reach what it needs
-    ├── UnavailableError                no node answered in time; `outcome_unknown` says if it may have been applied
-    ├── UnsupportedError                the server does not know this call: it is older than the client
-    └── InternalError                   a defect of the server; nothing was changed
+    ├── ConfigError                     a setting or argument is missing or invalid
+    ├── ValidationError                 a value in the request is invalid
+    │   └── ResultTooLargeError         an input or result exceeds 64 KiB
+    ├── AuthError, AuthenticationError  the API key is invalid, or the request is not permitted
+    │   └── OperationsExhaustedError    the plan's monthly operations are exhausted (also a RateLimitError)
+    ├── NotFoundError                   the object does not exist
+    ├── ConflictError                   the request conflicts with the object's settings or state
+    │   └── BudgetExceededError         the budget does not cover the amount
+    ├── StoppedError                    the run has ended
+    │   ├── ScopeCancelledError         the run was cancelled or completed
+    │   ├── DeadlineExceededError       the run's deadline passed (also a ConflictError)
+    │   └── BarrierCancelledError       the run ended while its barrier was open (also a ConflictError)
+    ├── LeaseLostError                  the lease was lost, and another worker may have the work
+    ├── TimeoutError, WaitTimeoutError  a wait timed out
+    ├── RateLimitError                  a rate limit or quota was reached
+    ├── ResourceExhaustedError          the cluster has no capacity for new work
+    ├── CursorExpiredError              the events after the cursor are no longer retained
+    ├── OnceFailedError                 a `once` function used all its attempts
+    ├── TaskFailedError                 a job failed, or a `gather` cannot get enough results
+    ├── UnavailableError                no node served the request in time
+    ├── UnsupportedError                the server does not support the request
+    └── InternalError                   the server had an internal error
 
-What the names of two releases have in common is one class; where they sort a code under different names, its class
-is under both. Which code becomes which class is in `codes`.
+The aliases and second base classes keep `except` clauses written for runstate-sdk 0.2 and 0.3 working. `runstate.codes`
+maps each server error code to its class.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ __all__ = [
     "is_runstate_error",
 ]
 
-# OPERATIONS_EXHAUSTED passes by itself too, but only with the month.
+# OPERATIONS_EXHAUSTED is omitted because it clears only at the start of the next month.
 RETRYABLE_CODES = frozenset(
     {
         "CLAIM_HELD",
@@ -82,14 +82,16 @@ _POSITIONS = ("code", "status", "message", "request_id", "retry_after_ms")
 
 
 class RunstateError(Exception):
-    """Base of all errors of the client.
+    """The base class of all SDK exceptions.
 
-    message: one sentence for a person.
-    code: of the server's table, or the client's own, such as CONFIG_ERROR; stable, for programs.
-    status: of HTTP, 0 for what the client found out by itself.
-    request_id: by which the server's log knows the request.
-    retry_after: seconds after which to ask again, when the server said so.
-    details: the server's facts, for example who holds the key and until when.
+    Attributes:
+        message: An explanation for people. Its wording can change.
+        code: A stable identifier for programs: a server error code, or a client code such as `CONFIG_ERROR`.
+        status: The HTTP status. It is 0 for most errors that the client detects itself.
+        request_id: The ID of the request in the node's log, or None.
+        retry_after: The seconds to wait before retrying, or None if the server did not say.
+        details: Machine-readable facts from the server, such as the holder of a claim.
+        retryable: Whether the same call may succeed later without any change.
     """
 
     _code: ClassVar[str] = "ERROR"
@@ -122,7 +124,7 @@ class RunstateError(Exception):
         if len(positional) == 1:
             named["message"] = positional[0]
         else:
-            named.update(zip(_POSITIONS, positional))  # noqa: B905  the rest is named, or left out
+            named.update(zip(_POSITIONS, positional))  # noqa: B905  the rest are keywords or omitted
         after_ms = named.pop("retry_after_ms", None)
         self.message = named.pop("message", None) or (type(self).__doc__ or "").partition("\n")[0]
         self.code = named.pop("code", None) or self._code
@@ -131,12 +133,12 @@ class RunstateError(Exception):
         self.retry_after = named.pop("retry_after", None) if after_ms is None else after_ms / 1000
         self.details = named.pop("details", None) or {}
         if named:
-            raise TypeError(f"{type(self).__name__} takes no {', '.join(sorted(named))}")
+            raise TypeError(f"{type(self).__name__} got unexpected arguments: {', '.join(sorted(named))}")
         super().__init__(self.message)
 
     @property
     def retryable(self) -> bool:
-        """Whether the same call may succeed when it is made again later, with nothing else changed."""
+        """Whether the same call may succeed later without any change."""
         return self.code in RETRYABLE_CODES
 
     @property
@@ -155,117 +157,141 @@ E = TypeVar("E", bound=RunstateError)
 
 
 def _restored(kind: type[E], args: tuple[Any, ...], values: dict[str, Any]) -> E:
-    """An unpickled error: its attributes as they were, whatever its constructor takes."""
+    """Unpickle an error without calling its constructor, whose signature varies between subclasses."""
     error = kind.__new__(kind, *args)
     error.__dict__.update(values)
     return error
 
 
 class ConfigError(RunstateError):
-    """A setting or an argument is missing or does not fit; nothing was sent."""
+    """A setting or argument is missing or invalid."""
 
     _code = "CONFIG_ERROR"
 
 
 class ValidationError(RunstateError):
-    """The server refused a value; the message names the field and the bound."""
+    """A value in the request is invalid.
+
+    The message names the field and its valid range.
+    """
 
     _code = "VALIDATION_FAILED"
 
 
 class ResultTooLargeError(ValidationError):
-    """An input or a result is over 64 KiB. Store it elsewhere and pass a reference."""
+    """An input or result exceeds 64 KiB. Store it elsewhere and pass a reference."""
 
 
 class AuthError(RunstateError):
-    """The key is unknown, expired or of another space, lacks a permission, or the plan does not allow it."""
+    """The API key is invalid, or the request is not permitted.
+
+    The key may be unknown, expired or revoked, belong to another space, or lack a permission. The space may also be
+    suspended, or its plan may not allow the request. `AuthenticationError` is an alias.
+    """
 
     _code = "UNAUTHENTICATED"
 
 
 class NotFoundError(RunstateError):
-    """There is no such thing. Create it first, or look at its name and space."""
+    """The object does not exist. Check its name and space, or create it first."""
 
     _code = "NOT_FOUND"
 
 
 class ConflictError(RunstateError):
-    """It exists with other settings, is taken, or its state does not allow the call; `code` and `details` say which."""
+    """The request conflicts with the object's settings or state.
+
+    For example, the object exists with different settings, or another worker holds it. `code` and `details` give the
+    cause.
+    """
 
     _code = "CONFLICT"
 
 
 class BudgetExceededError(ConflictError):
-    """The budget does not cover the amount. Spend less, wait for others to settle, or raise its limit."""
+    """The budget does not cover the amount. Request less, wait for reservations to settle, or raise the limit."""
 
     _code = "INSUFFICIENT_BUDGET"
 
 
 class StoppedError(RunstateError):
-    """The run has ended. Wind down: hand back what is held, take nothing new."""
+    """The run has ended. Release any leases and start no new work."""
 
     _code = "STOPPED"
 
 
 class ScopeCancelledError(StoppedError):
-    """The run or one above it was cancelled or completed."""
+    """The run or one of its ancestors was cancelled or completed."""
 
     _code = "SCOPE_CANCELLED"
 
 
 class DeadlineExceededError(StoppedError, ConflictError):
-    """The deadline of the run, or of one above it, passed."""
+    """The deadline of the run or one of its ancestors has passed."""
 
     _code = "DEADLINE_EXCEEDED"
 
 
 class BarrierCancelledError(StoppedError, ConflictError):
-    """The run of the barrier ended before all had arrived."""
+    """The barrier's run ended before all participants arrived."""
 
     _code = "BARRIER_CANCELLED"
 
 
 class LeaseLostError(RunstateError):
-    """This process no longer owns what it worked on. Drop the result: another may own it by now.
+    """The lease was lost. Discard the result, because another worker may have the work.
 
-    `__cause__` is why, when there is an error that says so: the server's refusal, or that the run has ended.
+    `__cause__` is the underlying error, if there is one, such as a rejected renewal or the end of the run.
     """
 
     _code = "STALE_CLAIM"
 
 
 class TimeoutError(RunstateError, builtins.TimeoutError):
-    """A wait ran out. Nothing was taken, so asking again is safe."""
+    """The wait timed out. Nothing was acquired, so it is safe to retry.
+
+    This is also a built-in `TimeoutError`. `WaitTimeoutError` is an alias.
+    """
 
     _code = "TIMEOUT"
 
 
 class RateLimitError(RunstateError):
-    """Too much at once. Wait `retry_after` seconds, or call the form that waits."""
+    """A rate limit or quota was reached. Retry after `retry_after` seconds, or use a method that waits."""
 
     _code = "RATE_LIMITED"
 
 
 class OperationsExhaustedError(AuthError, RateLimitError):
-    """The plan's operations of this month are used up."""
+    """The plan's operations for this month are exhausted."""
 
     _code = "OPERATIONS_EXHAUSTED"
 
 
 class ResourceExhaustedError(RunstateError):
-    """The cluster has no room for new work; hand-backs and reads go on. Its operator has to make room."""
+    """The cluster has no capacity for new work. Retry later, or ask the operator to add capacity.
+
+    Reads, renewals and releases still succeed.
+    """
 
     _code = "RESOURCE_EXHAUSTED"
 
 
 class CursorExpiredError(RunstateError):
-    """The events after this cursor are no longer kept. Begin at the present, and read what is there now."""
+    """The events after this cursor are no longer retained. Read the current state and restart without a cursor."""
 
     _code = "CURSOR_EXPIRED"
 
 
 class OnceFailedError(RunstateError):
-    """A `once` function failed as often as it was allowed to, `attempts` times; the message is its last error."""
+    """A `once` function used all its attempts.
+
+    The message is the function's last error. A failed key cannot be reset. To run the work again, use a new run or a
+    different `name=`.
+
+    Attributes:
+        attempts: The number of failed attempts.
+    """
 
     _code = "ONCE_FAILED"
 
@@ -275,7 +301,12 @@ class OnceFailedError(RunstateError):
 
 
 class TaskFailedError(RunstateError):
-    """A job failed, or a `gather` can no longer reach what it needs. `job_id` and `reason` say which and why."""
+    """A job failed, or a `gather` cannot get enough results.
+
+    Attributes:
+        job_id: The ID of the failed job, or None.
+        reason: Why it failed.
+    """
 
     _code = "TASK_FAILED"
 
@@ -286,10 +317,13 @@ class TaskFailedError(RunstateError):
 
 
 class UnavailableError(RunstateError):
-    """No node answered in time.
+    """No node served the request in time.
 
-    outcome_unknown: whether the call may have been applied all the same. Look at the state before you make it again;
-    a claim or a slot that was taken unseen lapses by itself.
+    The client has already retried, with failover between nodes.
+
+    Attributes:
+        outcome_unknown: Whether the request may have been applied anyway. If so, check the state before you retry. A
+            claim or slot that was granted without the client's knowledge is freed when its lease expires.
     """
 
     _code = "UNAVAILABLE"
@@ -297,13 +331,13 @@ class UnavailableError(RunstateError):
 
 
 class UnsupportedError(RunstateError):
-    """The server does not know this call: it is older than the client."""
+    """The server does not support this request. It may be older than the client."""
 
     _code = "METHOD_NOT_ALLOWED"
 
 
 class InternalError(RunstateError):
-    """A defect of the server; nothing was changed. Tell its operator the request id."""
+    """The server had an internal error, and nothing was changed. Report the `request_id` to the operator."""
 
     _code = "INTERNAL"
 
@@ -313,9 +347,9 @@ WaitTimeoutError = TimeoutError
 
 
 def passes(error: RunstateError) -> bool:
-    """Whether who only asks for something can go on asking: it was too much at once, or a node has trouble.
+    """Return whether an error is transient, so that a caller that is waiting can retry.
 
-    A client that is closed has no status to tell, and stays closed.
+    Rate limits, busy resources and node failures are transient. The error of a closed client has status 0, and is not.
     """
     return (
         error.retryable
@@ -325,5 +359,5 @@ def passes(error: RunstateError) -> bool:
 
 
 def is_runstate_error(error: object) -> bool:
-    """Whether it is one of this tree."""
+    """Return whether `error` is a `RunstateError`."""
     return isinstance(error, RunstateError)

@@ -1,9 +1,11 @@
-"""The keys of shared work: the same function name and arguments give the same key in every process and language.
+"""Compute the keys of shared work. The same name and arguments give the same key in every process and language.
 
-A key is `name:` and the first 32 hex digits of the SHA-256 of the arguments as canonical JSON: what JavaScript's
-`JSON.stringify` writes for them, with the keys of objects sorted by UTF-16 code units and without white space. Only
-what JSON has can be written so; for anything else the caller names the key. An integer that a double cannot hold
-is written with all its digits. `fingerprints` tells apart different calls that still have the same key.
+A key is `name:` followed by the first 32 hex digits of the SHA-256 of the arguments as canonical JSON. Canonical JSON
+is the output of JavaScript's `JSON.stringify`, without whitespace and with object keys sorted by UTF-16 code unit. An
+integer that a double cannot represent is written with all its digits. For arguments that have no JSON form, the caller
+supplies the key.
+
+`runstate._runtime.fingerprints` distinguishes different calls that have the same key.
 """
 
 from __future__ import annotations
@@ -19,10 +21,11 @@ from typing import Any
 from runstate.errors import ConfigError
 
 NAME_CHARACTERS = 256
-KEY_CHARACTERS = 255  # of the part that a caller's own function gives
+KEY_CHARACTERS = 255  # limit on the string that a `key=` function returns
 
+_REMEDY = "pass key= to identify the call"
 _EXACT_MAX = 2**53
-_NESTING = 900  # Python's own writers of JSON go hardly deeper
+_NESTING = 900  # close to the depth that Python's own JSON encoder supports
 _SURROGATES = {code: f"\\u{code:04x}" for code in range(0xD800, 0xE000)}
 
 
@@ -32,42 +35,54 @@ def work_key(
     custom: Callable[..., Any] | None = None,
     kwargs: Mapping[str, Any] | None = None,
 ) -> str:
-    """The key of one call of the function `name`. custom: gives the part after the name instead of the arguments.
+    """Return the key of one call.
 
-    Keyword arguments, if there are any, count as one more argument, an object. Raises ConfigError.
+    Args:
+        name: The name of the work.
+        args: The positional arguments.
+        custom: A function of the same arguments. Its result replaces the hash in the key.
+        kwargs: The keyword arguments. If there are any, they are hashed as one more argument, an object.
+
+    Raises:
+        ConfigError: An argument has no JSON form, or `custom` did not return a string of 1 to 255 characters.
     """
     named = dict(kwargs or {})
     if custom is not None:
         key = custom(*args, **named)
         if not isinstance(key, str) or not 1 <= len(key) <= KEY_CHARACTERS:
-            raise ConfigError(f"key: must return a text of 1 to {KEY_CHARACTERS} characters, not {key!r:.80}")
+            raise ConfigError(f"key: must return a string of 1 to {KEY_CHARACTERS} characters, not {key!r:.80}")
         return f"{name}:{key}"
     return f"{name}:{hash_args([*args, named] if named else args)}"
 
 
 def hash_args(args: Sequence[Any]) -> str:
-    """32 hex digits for a list of arguments. Raises ConfigError."""
+    """Return the 32-digit hex hash of a list of arguments. Raises ConfigError if one has no JSON form."""
     return hashlib.sha256(canonical_json(list(args)).encode()).hexdigest()[:32]
 
 
 def check_name(name: object, what: str) -> str:
-    """The name itself. what: names the kind of thing in the error. Raises ConfigError."""
+    """Return `name` if it is a string of 1 to 256 characters. Otherwise raise ConfigError, naming it as `what`."""
     if not isinstance(name, str) or not 1 <= len(name) <= NAME_CHARACTERS:
         raise ConfigError(f"{what}: must be a name of 1 to {NAME_CHARACTERS} characters, not {name!r:.80}")
     return name
 
 
 def canonical_json(value: Any) -> str:
-    """The text by which a value is known. Raises ConfigError, naming the place, for what JSON does not have.
+    """Serialize a value as canonical JSON.
 
-    Tuples are lists; dataclasses and pydantic models are objects of their fields.
+    Tuples become arrays. Dataclasses and pydantic models become objects.
+
+    Raises:
+        ConfigError: Part of the value has no JSON form. The message gives its path, such as `$[0].when`.
     """
     return "".join(_encode(value, "$", 0))
 
 
 def _encode(value: Any, path: str, depth: int) -> Iterator[str]:
     if depth > _NESTING:
-        raise ConfigError(f"{path[:80]}…: nested over {_NESTING} deep; pass key= to name this work")
+        raise ConfigError(
+            f"{path[:80]}…: cannot compute a key from a value nested over {_NESTING} levels deep; {_REMEDY}"
+        )
     match value:
         case None:
             yield "null"
@@ -98,13 +113,15 @@ def _fields(value: Any, path: str) -> Mapping[Any, Any]:
         dumped = dump()
         if isinstance(dumped, dict):
             return dumped
-    raise ConfigError(f"{path}: a {type(value).__name__} cannot be part of a key; pass key= to name this work")
+    raise ConfigError(f"{path}: cannot compute a key from an argument of type {type(value).__name__}; {_REMEDY}")
 
 
 def _object(fields: Mapping[Any, Any], path: str, depth: int) -> Iterator[str]:
     for name in fields:
         if not isinstance(name, str):
-            raise ConfigError(f"{path}: the keys of an object must be texts to be part of a key, not {name!r:.80}")
+            raise ConfigError(
+                f"{path}: cannot compute a key from a dict with the non-string key {name!r:.80}; {_REMEDY}"
+            )
     yield "{"
     for index, name in enumerate(sorted(fields, key=_code_units)):
         yield f",{_text(name)}:" if index else f"{_text(name)}:"
@@ -113,12 +130,12 @@ def _object(fields: Mapping[Any, Any], path: str, depth: int) -> Iterator[str]:
 
 
 def _code_units(text: str) -> bytes:
-    """Sorts as JavaScript compares: big-endian code units order as the units themselves."""
+    """Return a sort key that orders strings by UTF-16 code unit, as JavaScript does."""
     return text.encode("utf-16-be", "surrogatepass")
 
 
 def _text(text: str) -> str:
-    """As `JSON.stringify` quotes: two halves that meet are one character, a half alone is escaped."""
+    """Quote a string as `JSON.stringify` does: join surrogate pairs and escape lone surrogates."""
     written = json.dumps(_code_units(text).decode("utf-16-be", "surrogatepass"), ensure_ascii=False)
     return written.translate(_SURROGATES)
 
@@ -127,7 +144,7 @@ def _number(value: float, path: str) -> str:
     if isinstance(value, int):
         return _integer(value, path)
     if not math.isfinite(value):
-        raise ConfigError(f"{path}: {value} cannot be part of a key")
+        raise ConfigError(f"{path}: cannot compute a key from {value}, which JSON cannot represent; {_REMEDY}")
     return js_number(float(value))
 
 
@@ -136,7 +153,7 @@ def _integer(value: int, path: str) -> str:
     try:
         digits = int.__repr__(value)
     except ValueError:
-        raise ConfigError(f"{path}: too many digits to be part of a key; pass key= to name this work") from None
+        raise ConfigError(f"{path}: cannot compute a key from an integer with too many digits; {_REMEDY}") from None
     if not _EXACT_MAX < abs(value) <= sys.float_info.max:
         return digits
     nearest = js_number(float(value))
@@ -147,8 +164,11 @@ def _integer(value: int, path: str) -> str:
 
 
 def js_number(value: float) -> str:
-    """A finite float as JavaScript writes it (ECMAScript, Number::toString): the shortest digits that read back as it,
-    plain from 1e-6 to below 1e21, otherwise with an exponent."""
+    """Format a finite float as JavaScript does (ECMAScript, Number::toString).
+
+    The result has the fewest digits that round-trip. It has an exponent unless the magnitude is from 1e-6 to below
+    1e21.
+    """
     if value == 0:
         return "0"
     sign = "-" if value < 0 else ""

@@ -1,7 +1,7 @@
-"""A signal: set once, seen from any thread and any event loop.
+"""One-shot notifications that work across threads and event loops.
 
-Work that runs under a lease, in a run or for a server that is asked to end looks at one (`is_set()`), waits for one
-(`wait()`) or is called back. `reason` is the error that says why it was set.
+The SDK sets a signal when a lease is lost, a run ends or a worker is asked to stop. Work can poll it with `is_set()`,
+block on `wait()` or register a callback.
 """
 
 from __future__ import annotations
@@ -19,29 +19,45 @@ Removal = Callable[[], object]
 
 
 class Signal:
-    """What is looked at and waited for. Only its owner can set it."""
+    """A notification that is set once and stays set. It can be used from any thread or event loop.
+
+    The SDK sets it, for example when a lease is lost or a run ends. A signal is truthy once it is set.
+    """
 
     def is_set(self) -> bool:
-        """Whether it has been set."""
+        """Return whether the signal is set."""
         raise NotImplementedError
 
     @property
     def reason(self) -> BaseException | None:
-        """Why it was set; None while it is not."""
+        """The exception that explains why the signal was set, or None if it is not set."""
         raise NotImplementedError
 
     def add_callback(self, callback: Callback) -> Removal:
-        """Call back once, when it is set or at once if it is. Returns a function that takes the callback off again.
+        """Call a function once when the signal is set, or immediately if it already is.
 
-        The callback runs in the thread that sets the signal, often the client's own: it must not block.
+        Args:
+            callback: A function without arguments. It runs in the thread that sets the signal, usually the SDK's
+                background thread, so it must not block or call the cluster.
+
+        Returns:
+            A function that removes the callback.
         """
         raise NotImplementedError
 
     def wait(self, timeout: float | None = None) -> Any:
-        """Wait until it is set, at most `timeout` seconds; whether it is set then.
+        """Wait until the signal is set.
 
-        In plain code this blocks and returns a bool. Where an event loop runs it returns an awaitable instead:
-        `await signal.wait()`.
+        Args:
+            timeout: The maximum wait in seconds. By default, there is no limit.
+
+        Returns:
+            Whether the signal is set. In a thread with a running event loop, the result is an awaitable instead: write
+                `await signal.wait()`.
+
+        Warning:
+            An awaitable is always truthy. In synchronous code that may run inside an event loop, as in a notebook, use
+                `is_set()` instead of `if signal.wait(...)`.
         """
         try:
             asyncio.get_running_loop()
@@ -80,14 +96,14 @@ class Signal:
 
 
 class Flag(Signal):
-    """A signal with its switch.
+    """A signal that its owner can set.
 
-    It has no lock, since handlers of the process's signals set it too: they interrupt whatever the main thread does,
-    and would wait for ever for a lock that it holds. Single steps on a list and a dictionary are whole without one.
+    It has no lock, because OS signal handlers set it too, and would deadlock on a lock held by the main thread that
+    they interrupt. It relies on single list and dict operations being atomic.
     """
 
     def __init__(self) -> None:
-        self._reasons: list[BaseException | None] = []  # of each who has set it; the first counts
+        self._reasons: list[BaseException | None] = []  # racing setters each append; the first wins
         self._callbacks: dict[object, Callback] = {}
 
     def is_set(self) -> bool:
@@ -98,7 +114,7 @@ class Flag(Signal):
         return self._reasons[0] if self._reasons else None
 
     def set(self, reason: BaseException | None = None) -> None:
-        """Set it and call everybody back; the first time only."""
+        """Set the signal and run its callbacks. Later calls do nothing."""
         if self._reasons:
             return
         self._reasons.append(reason)
@@ -106,29 +122,29 @@ class Flag(Signal):
             try:
                 self._call_back(token)
             except Exception:
-                logger.exception("a callback of a signal failed")
+                logger.exception("a signal callback raised an exception")
 
     def set_in_child(self, reason: BaseException) -> None:
-        """Set it in a forked process, where nobody waits: those who did are threads and loops of the parent."""
+        """Set the signal after a fork, without running the callbacks of the parent's threads and loops."""
         self._callbacks.clear()
         self.set(reason)
 
     def add_callback(self, callback: Callback) -> Removal:
         token = object()
         self._callbacks[token] = callback
-        if self._reasons:  # looked at last: whoever sets it meanwhile finds the callback, or is found here
+        if self._reasons:  # checked after registering, so that a concurrent `set` cannot be missed
             self._call_back(token)
         return lambda: self._callbacks.pop(token, None)
 
     def _call_back(self, token: object) -> None:
-        """Unless somebody else did, or it was taken off."""
+        """Run a callback, unless it has already run or was removed."""
         callback = self._callbacks.pop(token, None)
         if callback is not None:
             callback()
 
 
 class AnyOf(Signal):
-    """Set as soon as one of its parts is."""
+    """A signal that is set as soon as any of its parts is set."""
 
     def __init__(self, parts: Iterable[Signal]) -> None:
         self._parts = tuple(parts)
@@ -150,14 +166,14 @@ class AnyOf(Signal):
         removals = [part.add_callback(once) for part in self._parts]
 
         def remove() -> None:
-            for take_off in removals:
-                take_off()
+            for removal in removals:
+                removal()
 
         return remove
 
 
 def call_in(loop: asyncio.AbstractEventLoop, callback: Callable[..., object], *args: Any) -> bool:
-    """Have another thread's loop call it. False when that loop is closed: nobody waits there any more."""
+    """Schedule a callback on another thread's event loop. Return False if that loop is closed."""
     try:
         loop.call_soon_threadsafe(callback, *args)
     except RuntimeError:

@@ -1,4 +1,4 @@
-"""A server for unit tests: the real API and the real rules, in memory, for as long as a `with` block lasts.
+"""`runstate.testing` runs an in-memory server for unit tests, with the real API and state machine.
 
     import pytest
     import runstate.testing
@@ -14,14 +14,16 @@
 
     def test_a_dead_worker_is_replaced(server):
         server.client().scopes.create().claim("report").acquire()
-        server.advance(60)  # nobody has to wait for leases, timers and deadlines
+        server.advance(60)  # expires the lease without waiting
 
-Within the block everything in this process that is not told otherwise uses this server too: the functions of `runstate`
-itself, clients that are made without settings, and child processes. So the code under test runs as it is.
+Inside the `with` block, this server is the default for the functions of `runstate`, for clients created without
+settings, and for child processes. The code under test needs no changes.
 
-It needs the server's package, `pip install 'runstate-cluster-sdk[testing]'`, and runs it in a process of its own, where
-neither its modules nor its threads meet those of the tests. The first server takes about half a second, further ones a
-few milliseconds each.
+The test server needs the `runstate-cluster` distribution, on Linux with Python 3.11 or newer. That distribution
+includes the SDK, so install it instead of `runstate-cluster-sdk`, never alongside it: run `pip install .` in a clone.
+
+Servers run in one subprocess, which keeps their modules and threads apart from the tests. The first server takes about
+half a second to start, and later ones a few milliseconds each.
 """
 
 from __future__ import annotations
@@ -48,7 +50,13 @@ __all__ = ["Server", "server"]
 
 
 class Server:
-    """A cluster of one, empty at first. url: of its API. space_id, api_key: of its one space, with all permissions."""
+    """An in-memory, single-node cluster with one space. Create it with `server()`.
+
+    Attributes:
+        url: The base URL of its HTTP API.
+        space_id: The ID of its space.
+        api_key: An API key for that space, with all permissions.
+    """
 
     def __init__(self, host: _ServerProcess, feature_level: int | None = None) -> None:
         self._host = host
@@ -60,19 +68,30 @@ class Server:
         self._sessions: list[Session] = []
 
     def client(self, **options: Any) -> runstate.Runstate:
-        """A client of its own, with the options of `Runstate`. It is closed with the server."""
+        """Return a new `Runstate` client for this server. It is closed with the server.
+
+        Args:
+            **options: Any arguments of `Runstate`, such as `worker` or `run`.
+        """
         client = runstate.Runstate(**{**self._options(), **options})
         self._sessions.append(client._space.session)
         return client
 
     def async_client(self, **options: Any) -> AsyncRunstate:
-        """As `client`, for asynchronous code."""
+        """Return a new `AsyncRunstate` client for this server. It is closed with the server.
+
+        Args:
+            **options: Any arguments of `AsyncRunstate`, such as `holder`.
+        """
         client = AsyncRunstate(**{**self._options(), **options})
         self._sessions.append(client._space.session)
         return client
 
     def environ(self) -> dict[str, str]:
-        """The environment variables that lead a process here. Within the block this process has them."""
+        """Return the environment variables that point a client at this server.
+
+        They are already set in this process during the `with` block.
+        """
         return {
             "RUNSTATE_API_KEY": self.api_key,
             "RUNSTATE_SPACE_ID": self.space_id,
@@ -81,21 +100,24 @@ class Server:
         }
 
     def advance(self, seconds: Duration) -> None:
-        """Let time pass at once, for the server alone: leases lapse, timers fire and deadlines pass, each in its turn.
+        """Move the server's clock forward, so that leases expire, timers fire and deadlines pass, in order.
 
-        Nobody renewed anything meanwhile. What the clients of this process held for less than that is lost, and they
-        know it when this returns. Moments that code tells by this machine's clock are that much too early from now on.
+        No lease is renewed during the jump. When this returns, the clients in this process have detected the loss of
+        their expired leases. The local clock does not move, so timestamps computed from it now lag behind the server's.
+
+        Args:
+            seconds: How far to advance, in seconds or as a string such as `"10m"`.
         """
         self._host.request("advance", server=self._number, seconds=parse_duration(seconds, "seconds"))
-        for core in all_sessions():
-            run_sync(core.resync())
+        for session in all_sessions():
+            run_sync(session.resync())
 
     def _options(self) -> dict[str, Any]:
         return {"api_key": self.api_key, "space_id": self.space_id, "endpoints": self.url}
 
     @contextmanager
     def _as_default(self) -> Iterator[None]:
-        """What is not told otherwise uses it, also clients that were made before."""
+        """Make this the server of all clients without explicit settings, including existing ones."""
         before, default = {name: os.environ.get(name) for name in self.environ()}, runstate._default._space.session
         options = default.options
         _set_environ(self.environ())
@@ -108,17 +130,26 @@ class Server:
             _set_environ(before)
 
     def _close(self) -> None:
-        for core in self._sessions:
-            run_sync(core.close())
+        for session in self._sessions:
+            run_sync(session.close())
         self._host.request("close", server=self._number)
 
 
 @contextmanager
 def server(*, feature_level: int | None = None) -> Iterator[Server]:
-    """An empty server of its own, which ends with the block, and with it the clients that it made.
+    """Start an empty server for the duration of a `with` block.
 
-    feature_level: 1 imitates a cluster whose feature level has not been raised; by default the highest, 2.
-    Raises ConfigError when the server's package is not installed.
+    At the end of the block, the server and the clients that it created are closed.
+
+    Args:
+        feature_level: The cluster's feature level, 1 or 2. Defaults to the highest, 2. Use 1 to imitate a cluster whose
+            level has not been raised after an upgrade.
+
+    Yields:
+        The `Server`.
+
+    Raises:
+        ConfigError: The `runstate-cluster` distribution is not installed, or `feature_level` is invalid.
     """
     if feature_level is not None:
         check_count(feature_level, "feature_level", 1, 2)
@@ -131,59 +162,60 @@ def server(*, feature_level: int | None = None) -> Iterator[Server]:
 
 
 def _set_environ(values: Mapping[str, str | None]) -> None:
-    """And have clients that live by them read them anew."""
-    living = [core for core in all_sessions() if core.options.api_key is None]
-    for core in living:
-        run_sync(core.close())
+    """Set or unset environment variables, and make the clients that depend on them reload their settings."""
+    affected = [session for session in all_sessions() if session.options.api_key is None]
+    for session in affected:
+        run_sync(session.close())
     for name, value in values.items():
         if value is None:
             os.environ.pop(name, None)
         else:
             os.environ[name] = value
-    for core in living:
-        core.restore(core.options)
+    for session in affected:
+        session.restore(session.options)
 
 
 class _ServerProcess:
-    """The process that all servers of this one live in. See `runstate_api.testing.server` for what is said to it."""
+    """The subprocess that hosts all test servers. `runstate_api.testing.server` defines its protocol."""
 
     def __init__(self) -> None:
         self.owner = os.getpid()
         self._lock = threading.Lock()
         self._numbers = count(1)
-        # It finds what is installed and nothing of the project, which may well have a package named `api` too.
+        # -E and -P keep the modules of the project under test from shadowing the server's imports.
         command = [sys.executable, "-E", "-P", "-m", "runstate_api.testing.server"]
         self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         atexit.register(self._end)
 
     def request(self, what: str, **arguments: Any) -> dict[str, Any]:
-        """Say it, and wait for the answer. Raises ConfigError when there is none."""
+        """Send a command and return its response. Raises ConfigError if the subprocess has exited."""
         process = self._process
         assert process.stdin is not None
         assert process.stdout is not None
         with self._lock:
             number = next(self._numbers)
-            with suppress(BrokenPipeError):  # it has ended, and answers no more
+            with suppress(BrokenPipeError):  # the subprocess has exited, which is reported below
                 process.stdin.write(json.dumps({"do": what, "number": number, **arguments}).encode() + b"\n")
                 process.stdin.flush()
-            while answer := process.stdout.readline():
-                said: dict[str, Any] = json.loads(answer)
-                if said["number"] == number:  # else for one whom Ctrl-C kept from reading it
-                    return said
+            while line := process.stdout.readline():
+                response: dict[str, Any] = json.loads(line)
+                if response["number"] == number:  # skip responses left unread after Ctrl-C
+                    return response
         raise ConfigError(
-            f"the server for tests has ended (status {process.wait()}), and said why on the standard error output; "
-            "if its package is missing: pip install 'runstate-cluster-sdk[testing]', with Python 3.11 or newer"
+            f"the test server exited with status {process.wait()}; see stderr for the cause. runstate.testing needs "
+            "the runstate-cluster distribution, on Linux with Python 3.11 or newer. If you have only the SDK, run "
+            "`pip uninstall runstate-cluster-sdk`, then `pip install .` in a clone of the repository."
         )
 
     @property
     def alive(self) -> bool:
-        """Whether it can be talked to from here."""
+        """Whether the subprocess is running and belongs to this process, not to a parent that forked it."""
         return self.owner == os.getpid() and self._process.poll() is None
 
     def _end(self) -> None:
         if self.owner == os.getpid():
-            with suppress(BrokenPipeError), self._process:  # something may not have reached it
-                self._process.kill()  # it has nothing to lose
+            with suppress(BrokenPipeError), self._process:  # closing stdin may fail to flush
+                self._process.kill()  # it has no persistent state
 
 
 _starting = threading.Lock()

@@ -1,6 +1,6 @@
-"""The version of the cluster and of this client, which are released together.
+"""The version of the server and the SDK, which are released together.
 
-It stands here alone: builds read it from this file, and `make generate` puts it where it has to be written out.
+This is its only definition. Builds read it from here, and `make generate` copies it to the files that need it.
 """
 
 __version__ = "0.1.0"

@@ -1,1 +1,1 @@
-"""The client against real clusters, and its parts alone."""
+"""Tests of the Python SDK."""

@@ -1,4 +1,4 @@
-"""A network that a test can break: TCP connections to one node, passed on, cut between request and reply, or frozen."""
+"""A TCP proxy to one node that can drop a connection between request and response, or freeze it."""
 
 import asyncio
 import threading

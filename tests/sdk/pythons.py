@@ -1,4 +1,4 @@
-"""The Python releases of this machine on which the client is to run, each with an environment that has its needs."""
+"""Find the installed Python versions that the SDK supports, and build an environment for each."""
 
 import fcntl
 import hashlib

@@ -1,4 +1,4 @@
-"""What a released client answers to calls of one of its modules, in a process of its own."""
+"""Call functions of a released client in a subprocess, to compare their results with this SDK's."""
 
 import json
 import subprocess

@@ -1,4 +1,4 @@
-"""How a test's client reaches its space, and a run in it."""
+"""Client settings and runs for tests."""
 
 import asyncio
 from collections.abc import Sequence

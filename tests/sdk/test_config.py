@@ -1,4 +1,4 @@
-"""Settings: from code, else from the environment; what is missing or wrong is named."""
+"""Settings come from code or the environment, and errors name the missing or invalid option."""
 
 import pickle  # noqa: TID251  users hand handles to other processes
 
@@ -44,24 +44,24 @@ def test_the_defaults() -> None:
 @pytest.mark.parametrize(
     ("options", "what"),
     [
-        ({"endpoints": ""}, "endpoints: names no node"),
-        ({"endpoints": []}, "endpoints: names no node"),
-        ({"base_url": "localhost:7070"}, "base_url: 'localhost:7070' is no URL"),
+        ({"endpoints": ""}, "endpoints: must contain at least one URL"),
+        ({"endpoints": []}, "endpoints: must contain at least one URL"),
+        ({"base_url": "localhost:7070"}, "base_url: 'localhost:7070' is not a valid node URL"),
         ({"base_url": "ftp://x"}, "base_url"),
         ({"base_url": "http://x:port"}, "base_url"),
         ({"endpoints": "http://a b"}, "endpoints"),
         ({"run": ""}, "run: must be a name"),
         ({"run": "x" * 257}, "run: must be a name"),
         ({"worker": ""}, "worker: must be a name"),
-        ({"holder": 5}, "worker: must be a name"),
-        ({"timeout": "soon"}, "timeout: 'soon' is no duration"),
+        ({"holder": 5}, "holder: must be a name"),
+        ({"timeout": "soon"}, "timeout: 'soon' is not a duration"),
         ({"timeout": 0}, "timeout: must be more than 0"),
         ({"retries": -1}, "retries: must be a whole number, 0 or more"),
         ({"retries": True}, "retries"),
         ({"request_timeout_ms": 0}, "request_timeout_ms: must be a whole number, 1 or more"),
-        ({"api_key": "rsk_1\nX: y"}, "api_key: has white space"),
-        ({"space_id": "spc 1"}, "space_id: has white space"),
-        ({"colour": "red"}, "colour: no such option"),
+        ({"api_key": "rsk_1\nX: y"}, "api_key: must not contain whitespace"),
+        ({"space_id": "spc 1"}, "space_id: must not contain whitespace"),
+        ({"colour": "red"}, "colour: unknown option"),
     ],
 )
 def test_what_does_not_fit_is_named(options: dict[str, object], what: str) -> None:

@@ -1,4 +1,4 @@
-"""`configure` while something is held: that goes on, and is handed back, under the settings with which it began."""
+"""After `configure`, existing leases are renewed and released with their original settings."""
 
 from collections.abc import Iterator
 from typing import Any

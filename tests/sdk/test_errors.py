@@ -1,4 +1,4 @@
-"""The tree of errors: the server's table, the names of two releases, and that errors travel."""
+"""The exception hierarchy: server error codes, compatibility with released clients, and pickling."""
 
 import builtins
 import pickle  # noqa: TID251  users hand errors to other processes

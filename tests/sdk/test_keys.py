@@ -1,4 +1,4 @@
-"""Keys of shared work: the same as the released client's, except for the integers that it rounds."""
+"""Work keys match the released client's, except for the large integers that it rounds."""
 
 import dataclasses
 import json
@@ -98,9 +98,9 @@ def test_a_named_key_is_a_text_with_a_bound(wrong: object) -> None:
 
 
 def test_what_is_no_json_is_refused_by_its_place() -> None:
-    with pytest.raises(ConfigError, match=r"\$\[0\]\.a: a set"):
+    with pytest.raises(ConfigError, match=r"\$\[0\]\.a: .* of type set"):
         canonical_json([{"a": {1}}])
-    with pytest.raises(ConfigError, match="texts"):
+    with pytest.raises(ConfigError, match="non-string key"):
         canonical_json({1: 2})
 
 

@@ -1,4 +1,4 @@
-"""Clients and what verbs make, handed to another process: they work there, in the same run."""
+"""Pickled clients and decorated functions work in another process, in the same run."""
 
 import pickle  # noqa: TID251  users hand them to other processes
 import sys

@@ -1,4 +1,4 @@
-"""The client on every Python release from 3.10 on that this machine has, with warnings as errors."""
+"""Run the SDK on every installed Python version from 3.10 on, with warnings as errors."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""Signals and the process's own: set at any moment, also in the midst of what the main thread does with them."""
+"""Signals can be set at any time, including by an OS signal handler that interrupts their use."""
 
 import asyncio
 import signal

@@ -1,6 +1,6 @@
-"""What users have read in the guides of the released clients runs here as it stands there, in `snippets/`.
+"""The examples from the released clients' guides, stored in `snippets/`, run unchanged.
 
-Of what a guide leaves to its reader, such as `research_company`, each test supplies one that notes how it was called.
+Each test supplies the functions that a guide leaves undefined, such as `research_company`, and records their calls.
 """
 
 import ast

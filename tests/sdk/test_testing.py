@@ -1,4 +1,4 @@
-"""The server for users' unit tests."""
+"""The in-memory test server, `runstate.testing`."""
 
 import asyncio
 import os
@@ -129,5 +129,5 @@ def _runs(pid: int) -> bool:
 def test_without_the_server_it_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "executable", "/bin/true")
     monkeypatch.setattr(runstate.testing, "_started", None)
-    with pytest.raises(ConfigError, match=r"pip install 'runstate-cluster-sdk\[testing\]'"), runstate.testing.server():
+    with pytest.raises(ConfigError, match="needs the runstate-cluster distribution"), runstate.testing.server():
         pass

@@ -1,4 +1,4 @@
-"""Users' type checkers see the types of everything, on the oldest Python as on the newest."""
+"""Type checkers infer the SDK's types on the oldest and newest supported Python versions."""
 
 import subprocess
 import sys

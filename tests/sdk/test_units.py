@@ -1,4 +1,4 @@
-"""Durations and money, as the released client takes them."""
+"""Durations and money are parsed as in the released client."""
 
 import random
 from decimal import Decimal
@@ -82,7 +82,9 @@ def test_minor_units_are_written_in_major_ones() -> None:
 
 
 def test_what_does_not_fit_is_refused_by_name() -> None:
-    with pytest.raises(ConfigError, match="lease: 'soon' is no duration"):
+    with pytest.raises(ConfigError, match="lease: 'soon' is not a duration"):
         parse_duration("soon", "lease")
+    with pytest.raises(ConfigError, match="per: 'minutes' is not a valid window; use 'second', 'minute'"):
+        parse_per("minutes")
     with pytest.raises(ConfigError, match=r"reserve: '0\.005' has more than 2 decimal places"):
         to_minor("0.005", 2, "reserve")

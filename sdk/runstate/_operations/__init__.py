@@ -1,1 +1,1 @@
-"""Internal: protocol steps shared by handles and verbs."""
+"""Internal: protocol steps shared by handles and decorators."""

@@ -1,7 +1,7 @@
-"""What handles hold under a lease, a claim or slots of a pool: how it is acquired and handed back, and what it tells.
+"""Acquire and release claims and pool slots.
 
-Whatever becomes of a caller, nothing stays behind that nobody knows of: what arrives when nobody takes it is handed
-back, and after an acquire whose outcome was not seen the cluster is asked, and what was granted is handed back.
+A cancelled caller must not leave a lease behind. A grant that arrives after its caller has gone is released. If the
+outcome of an acquire is unknown, a background task checks whether it was granted, and releases it.
 """
 
 from __future__ import annotations
@@ -27,19 +27,19 @@ from runstate.errors import ConflictError, LeaseLostError, RateLimitError, Runst
 
 LEASE_SECONDS = 30
 
-WAIT_SECONDS_MAX = 30.0  # for which the server keeps a request open
-WAITER_TTL_SECONDS_MAX = 86_400  # for which a place in line may stay over several requests
-STILL_WAITING = 202  # the answer to a request whose time is up while its place stays
-BUSY_SECONDS = 1.0  # until a plan's number of agents at once is asked for again
-EARLY_SECONDS = 0.5  # a wait that ends sooner than asked for, by more than this, was cut short by its node
-OVERTIME_SECONDS = 2.0  # by which a wait may be late, in case a repeat through another node is under way
+WAIT_SECONDS_MAX = 30.0  # the server's limit on a long poll
+WAITER_TTL_SECONDS_MAX = 86_400  # how long a waiter can keep its position across long polls
+STILL_WAITING = 202  # HTTP status: the long poll timed out, and the waiter keeps its position
+BUSY_SECONDS = 1.0  # default delay before retrying after CONCURRENCY_LIMITED
+EARLY_SECONDS = 0.5  # a long poll that returns this much too early was cut short by its node
+OVERTIME_SECONDS = 2.0  # grace period after the timeout, for a retry in flight through another node
 ARRIVAL_SECONDS = 0.1
 RETRY_TIMEOUT_SECONDS = 2.0
 REJOIN_SECONDS = 0.5
 ORPHAN_CHECK_SECONDS = (
     0.1,
     1.5,
-)  # when the fate of an acquire is looked up; a place in line outlives its client by 1 s
+)  # delays before checking for an orphan; a waiter outlives its client by 1 s
 
 Identity = tuple[str, int]
 A = TypeVar("A", bound="AsyncLease")
@@ -50,12 +50,15 @@ logger = logging.getLogger("runstate")
 
 @dataclass(frozen=True)
 class AcquireRequest:
-    """Something to acquire, once.
+    """Describes how to acquire one resource.
 
-    what: for people, such as `claim 'file:a'`. path, body: of the request that acquires it, below the space; the
-    client's identity and the wait are added. busy: the code that says that others have it.
-    place: of the answer, where what was acquired is renewed and released (`PLACE/renew`), and which it is.
-    listed: what the cluster says is held of it, each with its identity, `holder` and `holderSession`.
+    Attributes:
+        label: Names the resource in messages, such as `claim 'file:a'`.
+        path: The path of the request, relative to the space.
+        body: Its body. `acquire` adds the holder, the lease duration and the wait.
+        busy_code: The error code that means other clients hold the resource.
+        locate: Maps a response to the lease's identity and the path under which `/renew` and `/release` are found.
+        list_holders: Fetches the current leases, each as its identity and a row with `holder` and `holderSession`.
     """
 
     label: str
@@ -68,7 +71,14 @@ class AcquireRequest:
 
 @dataclass(frozen=True)
 class Acquisition:
-    """Something that was acquired. space: settled. answer: to the request that did, with what only the owner knows."""
+    """An acquired resource.
+
+    Attributes:
+        space: The pinned space.
+        lease: The lease on the resource.
+        path: The path under which `/renew` and `/release` are found.
+        response: The body of the acquire response, including the token.
+    """
 
     space: Space
     lease: Lease
@@ -77,175 +87,193 @@ class Acquisition:
 
 
 async def acquire(
-    space: Space, wanted: AcquireRequest, *, lease_seconds: int, wait: bool, timeout_ms: float
+    space: Space, request: AcquireRequest, *, lease_seconds: int, wait: bool, timeout_ms: float
 ) -> Acquisition:
-    """Hold it, renewed from now on. wait: in its line, for at most timeout_ms.
+    """Acquire a resource and start renewing its lease.
 
-    Raises ConflictError (code `wanted.busy`) when others have it, TimeoutError when the wait runs out.
+    Raises:
+        ConflictError: `wait` is false and the resource is in use. The code is `request.busy_code`.
+        TimeoutError: `wait` is true and the resource was not granted within `timeout_ms`.
     """
-    space, core, time = space.pin(), space.session, asyncio.get_running_loop().time
-    body = {**wanted.body, "holder": core.holder, "holderSession": core.id, **drop_none(leaseSeconds=lease_seconds)}
+    space, session, time = space.pin(), space.session, asyncio.get_running_loop().time
+    body = {
+        **request.body,
+        "holder": session.holder,
+        "holderSession": session.id,
+        **drop_none(leaseSeconds=lease_seconds),
+    }
     if not wait:
-        return await _acquire_once(space, wanted, body)
+        return await _acquire_once(space, request, body)
     deadline = time() + timeout_ms / 1000
     while True:
         seconds = min(max(deadline - time(), 0.0), WAITER_TTL_SECONDS_MAX)
         until, open_seconds = time() + seconds, min(seconds, WAIT_SECONDS_MAX)
         stays = {} if seconds == open_seconds else {"ttlSeconds": math.ceil(seconds)}
         try:
-            asking = _acquire_once(space, wanted, {**body, **stays, "waitMs": int(open_seconds * 1000)}, open_seconds)
-            return await asyncio.wait_for(asking, deadline - time() + OVERTIME_SECONDS)
+            attempt = _acquire_once(space, request, {**body, **stays, "waitMs": int(open_seconds * 1000)}, open_seconds)
+            return await asyncio.wait_for(attempt, deadline - time() + OVERTIME_SECONDS)
         except asyncio.TimeoutError:
-            raise _timeout(wanted, timeout_ms) from None
+            raise _timeout(request, timeout_ms) from None
         except (ConflictError, RateLimitError) as error:
-            if error.code not in (wanted.busy_code, "CONCURRENCY_LIMITED"):
+            if error.code not in (request.busy_code, "CONCURRENCY_LIMITED"):
                 raise
             if time() >= deadline:
-                raise _timeout(wanted, timeout_ms) from error
+                raise _timeout(request, timeout_ms) from error
             await asyncio.sleep(_pause(error, until - time()))
 
 
 def _pause(error: RunstateError, early_seconds: float) -> float:
-    """Until asking again. early_seconds: by which the server answered before the wait was over."""
+    """Return the delay before a retry. `early_seconds` is how much of the long poll remained when it returned."""
     if error.code == "CONCURRENCY_LIMITED":
         return (error.retry_after or BUSY_SECONDS) * random.uniform(0.75, 1.25)
     return random.uniform(0.05, 0.2) if early_seconds > EARLY_SECONDS else 0.0
 
 
-def _timeout(wanted: AcquireRequest, timeout_ms: float) -> TimeoutError:
-    return TimeoutError(f"{wanted.label}: not free within {timeout_ms:g} ms", code="WAIT_TIMEOUT")
+def _timeout(request: AcquireRequest, timeout_ms: float) -> TimeoutError:
+    return TimeoutError(
+        f"failed to acquire {request.label} within {timeout_ms:g} ms; retry, or allow a longer timeout",
+        code="WAIT_TIMEOUT",
+    )
 
 
 async def _acquire_once(
-    space: Space, wanted: AcquireRequest, body: Mapping[str, Any], hold_seconds: float = 0.0
+    space: Space, request: AcquireRequest, body: Mapping[str, Any], hold_seconds: float = 0.0
 ) -> Acquisition:
     idempotency_key = space.new_key()
     try:
-        held = await _send_acquire(space, wanted, body, idempotency_key, hold_seconds=hold_seconds)
+        acquisition = await _send_acquire(space, request, body, idempotency_key, hold_seconds=hold_seconds)
     except (asyncio.CancelledError, UnavailableError) as error:
         if not isinstance(error, UnavailableError) or error.outcome_unknown:
-            private_loop().spawn(_release_orphan(space, wanted, body, idempotency_key))
+            private_loop().spawn(_release_orphan(space, request, body, idempotency_key))
         raise
     space.acknowledge(idempotency_key)
-    return held
+    return acquisition
 
 
 async def _send_acquire(
-    space: Space, wanted: AcquireRequest, body: Mapping[str, Any], idempotency_key: str, **options: Any
+    space: Space, request: AcquireRequest, body: Mapping[str, Any], idempotency_key: str, **options: Any
 ) -> Acquisition:
-    reply = await space.request("POST", wanted.path, body, idempotency_key=idempotency_key, **options)
-    place_ends_at = reply.sent_at + body.get("ttlSeconds", 0)
+    reply = await space.request("POST", request.path, body, idempotency_key=idempotency_key, **options)
+    waiter_expires_at = reply.sent_at + body.get("ttlSeconds", 0)
     while reply.status == STILL_WAITING:
-        if clock.now() >= place_ends_at:  # asked for once more, it would be a new one
-            raise ConflictError(f"{wanted.label}: the place in line has ended", code=wanted.busy_code)
+        if clock.now() >= waiter_expires_at:  # another request would create a new waiter
+            raise ConflictError(f"{request.label}: the position in the wait queue expired", code=request.busy_code)
         if clock.now() - reply.sent_at < options["hold_seconds"] - EARLY_SECONDS:
             await asyncio.sleep(random.uniform(0.05, 0.2))
-        reply = await space.request("POST", wanted.path, body, idempotency_key=idempotency_key, **options)
-    place, identity = wanted.locate(reply.body)
-    hold = Lease(
-        wanted.label,
+        reply = await space.request("POST", request.path, body, idempotency_key=idempotency_key, **options)
+    path, identity = request.locate(reply.body)
+    lease = Lease(
+        request.label,
         space.id,
-        f"{place}/renew",
+        f"{path}/renew",
         {"token": reply.body["token"]},
         body.get("leaseSeconds", LEASE_SECONDS),
         reply.sent_at,
         reply.body["leaseExpiresAt"],
         identity,
     )
-    await space.leases.begin_after_wait(hold)
-    return Acquisition(space, hold, place, reply.body)
+    await space.leases.begin_after_wait(lease)
+    return Acquisition(space, lease, path, reply.body)
 
 
-async def _release_orphan(space: Space, wanted: AcquireRequest, body: Mapping[str, Any], idempotency_key: str) -> None:
-    """Hand back what the request that nobody saw the answer of was granted, if it was."""
+async def _release_orphan(space: Space, request: AcquireRequest, body: Mapping[str, Any], idempotency_key: str) -> None:
+    """Release whatever was granted to a request whose response the caller never saw."""
     leases = space.leases
     if "ttlSeconds" in body:
-        # Its place may stay where no request stands in it just now. So one does, and goes: then the place goes too.
+        # The waiter can persist between long polls. Resume the poll and disconnect, which removes the waiter.
         with suppress(asyncio.TimeoutError, RunstateError):
-            again = _send_acquire(space, wanted, body, idempotency_key, hold_seconds=WAIT_SECONDS_MAX)
+            again = _send_acquire(space, request, body, idempotency_key, hold_seconds=WAIT_SECONDS_MAX)
             await release_quietly(await asyncio.wait_for(again, REJOIN_SECONDS))
             return
     for seconds in ORPHAN_CHECK_SECONDS:
         await asyncio.sleep(seconds)
-        for identity, row in await wanted.list_holders():
+        for identity, row in await request.list_holders():
             ours = (row["holder"], row["holderSession"]) == (body["holder"], body["holderSession"])
             if not ours or leases.has(identity):
                 continue
-            await asyncio.sleep(ARRIVAL_SECONDS)  # it may be another task's of this client, and on its way
+            await asyncio.sleep(ARRIVAL_SECONDS)  # it may be in flight to another task of this client
             if not leases.has(identity):
-                # If it is this request's, a repeat gets its answer, and with it the token. If it is another's that was
-                # left as well, the repeat stands in line, and stays until it is served: left there, it would be granted
-                # what nobody knows of.
+                # If the grant belongs to this request, resending it replays the response with the token. If it belongs
+                # to another abandoned request, the resent one joins the wait queue. It must then wait for its grant,
+                # which would otherwise become another orphan.
                 waits = body.get("waitMs", 0) / 1000
-                repeat = _send_acquire(
-                    space, wanted, body, idempotency_key, within_seconds=RETRY_TIMEOUT_SECONDS, hold_seconds=waits
+                resent = _send_acquire(
+                    space, request, body, idempotency_key, within_seconds=RETRY_TIMEOUT_SECONDS, hold_seconds=waits
                 )
-                await release_quietly(await repeat)
+                await release_quietly(await resent)
                 return
 
 
-async def release(held: Acquisition, observation: Any = None) -> None:
-    """Hand it back. When no node takes that it is raised, and told again in the background."""
+async def release(acquisition: Acquisition, observation: Any = None) -> None:
+    """Release a resource. If the cluster is unavailable, raise UnavailableError and retry in the background."""
     try:
-        await _release(held, observation)
+        await _release(acquisition, observation)
     except UnavailableError:
-        private_loop().spawn(release_quietly(held, observation))
+        private_loop().spawn(release_quietly(acquisition, observation))
         raise
 
 
-async def release_quietly(held: Acquisition, observation: Any = None) -> None:
-    """Hand back what was worked with; the work is done, whether or not that can be told now."""
+async def release_quietly(acquisition: Acquisition, observation: Any = None) -> None:
+    """Release a resource after its work is done. Failures are retried in the background or logged, not raised."""
     await send_with_retries(
-        lambda: _release(held, observation), f"{held.lease.label} is not released, and lapses by itself"
+        lambda: _release(acquisition, observation),
+        f"failed to release {acquisition.lease.label}, so its lease will expire",
     )
 
 
-async def _release(held: Acquisition, observation: Any) -> None:
-    """At most once. A lost one is handed back too, in case nobody has it, but nobody waits for that."""
-    hold, leases = held.lease, held.space.leases
-    if hold.ended:
+async def _release(acquisition: Acquisition, observation: Any) -> None:
+    """Release at most once. A lost lease is released in the background, in case the cluster still counts it as held."""
+    lease, leases = acquisition.lease, acquisition.space.leases
+    if lease.ended:
         return
-    if hold.is_lost:
-        leases.end(hold)
-        private_loop().spawn(_send_release(held, observation))
+    if lease.is_lost:
+        leases.end(lease)
+        private_loop().spawn(_send_release(acquisition, observation))
         return
-    leases.untrack(hold)
+    leases.untrack(lease)
     try:
-        await _send_release(held, observation)
+        await _send_release(acquisition, observation)
     except RunstateError:
-        leases.let_expire(hold)  # it can be said again
+        leases.let_expire(lease)  # the release can be retried
         raise
-    leases.end(hold)
+    leases.end(lease)
 
 
-async def _send_release(held: Acquisition, observation: Any) -> None:
-    body = {"token": held.response["token"]} | ({} if observation is None else {"observation": observation})
+async def _send_release(acquisition: Acquisition, observation: Any) -> None:
+    body = {"token": acquisition.response["token"]} | ({} if observation is None else {"observation": observation})
     try:
-        await held.space.request("POST", f"{held.path}/release", body)
+        await acquisition.space.request("POST", f"{acquisition.path}/release", body)
     except LeaseLostError:
-        logger.debug("%s was lost before it was released", held.lease.label)
+        logger.debug("%s was lost before it was released", acquisition.lease.label)
 
 
-def release_in_background(held: Acquisition) -> None:
-    """On the private loop: nobody takes it."""
-    private_loop().spawn(release_quietly(held))
+def release_in_background(acquisition: Acquisition) -> None:
+    """Release a resource whose caller has gone. Call this on the private loop."""
+    private_loop().spawn(release_quietly(acquisition))
 
 
-async def _abandon(held: Acquisition) -> None:
-    if not held.lease.ended:
-        held.space.leases.let_expire(held.lease)
+async def _abandon(acquisition: Acquisition) -> None:
+    if not acquisition.lease.ended:
+        acquisition.space.leases.let_expire(acquisition.lease)
 
 
 class LeaseView(HoldView):
-    """What both colours of something that is held tell of it, from any thread. generation: rises with every owner."""
+    """The state of a lease on a claim or on pool slots. It can be read from any thread.
 
-    def __init__(self, held: Acquisition) -> None:
-        super().__init__(held.lease)
-        self._acquisition = held
-        self.generation: int = held.response["generation"]
+    Attributes:
+        generation: A fencing number that increases with each new owner.
+    """
+
+    def __init__(self, acquisition: Acquisition) -> None:
+        super().__init__(acquisition.lease)
+        self._acquisition = acquisition
+        self.generation: int = acquisition.response["generation"]
 
     def token(self) -> str:
-        """The secret that proves ownership; a system outside can ask the cluster whether it is valid still."""
+        """Return the secret token that proves ownership of the lease.
+
+        An external system can ask the cluster whether the token is still valid.
+        """
         return str(self._acquisition.response["token"])
 
     def __repr__(self) -> str:
@@ -254,29 +282,45 @@ class LeaseView(HoldView):
 
 
 class AsyncLease(LeaseView):
-    """Something that is held, for asynchronous code. Renewed until it is released; a context manager that releases it.
+    """A lease that the client renews in the background until it is released.
 
-    In the block, the task is cancelled when the lease is lost, and the block raises LeaseLostError.
+    Use it in an `async with` block to release it at the end. If the lease is lost, the task is cancelled and the block
+    raises `LeaseLostError`.
     """
 
-    def __init__(self, held: Acquisition) -> None:
-        super().__init__(held)
+    def __init__(self, acquisition: Acquisition) -> None:
+        super().__init__(acquisition)
         self._guard: LeaseGuard | None = None
 
     async def renew(self, lease_seconds: int | None = None) -> None:
-        """Renew it now. lease_seconds: also changes how long each renewal lasts. Raises LeaseLostError."""
+        """Renew the lease now.
+
+        Args:
+            lease_seconds: The duration of this renewal and all later ones, in seconds. Defaults to the current
+                duration.
+
+        Raises:
+            LeaseLostError: The lease is lost.
+            UnavailableError: No node served the request in time.
+        """
         await run_async(self._acquisition.space.leases.renew(self._lease, lease_seconds))
 
     async def release(self, observation: Any = None) -> None:
-        """Hand it to the next. observation: any JSON value for those who come after, at most 64 KiB.
+        """Release the lease, so that the next waiter can acquire the resource.
 
-        Releasing again, or what is lost, does nothing. Raises UnavailableError when no node takes it: then it is told
-        again in the background, and may be tried again here.
+        It is safe to release a lease twice, or one that is lost.
+
+        Args:
+            observation: A JSON value of up to 64 KiB to record with the release. Later owners of a claim can read it.
+
+        Raises:
+            UnavailableError: No node served the request in time. The client keeps retrying in the background, and you
+                can also call `release` again.
         """
         await run_async(release(self._acquisition, observation), insist=True)
 
     async def aclose(self) -> None:
-        """Renew it no more, and let it lapse."""
+        """Stop renewing the lease and let it expire, without releasing it."""
         await run_async(_abandon(self._acquisition))
 
     async def __aenter__(self: A) -> A:
@@ -294,21 +338,22 @@ class AsyncLease(LeaseView):
 
 
 class BlockingLease(LeaseView):
-    """Something that is held, for blocking code. Renewed until it is released; a context manager that releases it.
+    """A lease that the client renews in the background until it is released.
 
-    Blocking code cannot be interrupted: look at `signal` in long work. The block raises LeaseLostError at its end.
+    Use it in a `with` block to release it at the end. Synchronous code cannot be interrupted, so check `signal` during
+    long work. If the lease was lost, the block raises `LeaseLostError` at its end.
     """
 
     def renew(self, lease_seconds: int | None = None) -> None:
-        """As `AsyncLease.renew`."""
+        """Renew the lease now. See `AsyncLease.renew`."""
         run_sync(self._acquisition.space.leases.renew(self._lease, lease_seconds))
 
     def release(self, observation: Any = None) -> None:
-        """As `AsyncLease.release`."""
+        """Release the lease. See `AsyncLease.release`."""
         run_sync(release(self._acquisition, observation), insist=True)
 
     def close(self) -> None:
-        """Renew it no more, and let it lapse."""
+        """Stop renewing the lease and let it expire, without releasing it."""
         run_sync(_abandon(self._acquisition))
 
     def __enter__(self: B) -> B:

@@ -1,8 +1,8 @@
-"""What has to reach the cluster in the end, whatever becomes of its caller. For the private loop alone.
+"""Finish requests in the background after an outage or a cancellation. For the private loop only.
 
-Two kinds of requests are like that. One that makes something which others would have to go without: when nobody saw the
-answer, what it made is taken back. And one that gives something back, or says what it cost: while no node answers, it
-is made again in the background.
+`create_or_undo` is for requests that take a resource away from other clients. If the caller never sees the response,
+the effect is undone. `send_with_retries` is for releases and charges, which are retried while the cluster is
+unavailable.
 """
 
 from __future__ import annotations
@@ -25,47 +25,54 @@ Call = Callable[[], Coroutine[Any, Any, object]]
 
 
 async def create_or_undo(
-    space: Space, path: str, body: Mapping[str, Any], take_back: Callable[[Reply], Coroutine[Any, Any, None]]
+    space: Space, path: str, body: Mapping[str, Any], undo: Callable[[Reply], Coroutine[Any, Any, None]]
 ) -> Reply:
-    """POST what makes something. take_back: is given the answer if the caller has gone before it came."""
+    """POST a request that creates something.
+
+    If the caller is cancelled or the outcome is unknown, a background task resends the request with the same
+    idempotency key and passes the response to `undo`.
+    """
     key = space.new_key()
 
-    async def unmake() -> None:
+    async def replay_and_undo() -> None:
         try:
-            made = await space.request("POST", path, body, idempotency_key=key)  # gets the answer that nobody saw
+            created = await space.request("POST", path, body, idempotency_key=key)  # replays the missed response
         except UnavailableError:
             raise
-        except RunstateError as refusal:
-            logger.debug("POST %s has made nothing: %s", path, refusal)
+        except RunstateError as error:
+            logger.debug("POST %s created nothing to undo: %s", path, error)
         else:
-            await take_back(made)
+            await undo(created)
 
     try:
         reply = await space.request("POST", path, body, idempotency_key=key)
     except (asyncio.CancelledError, UnavailableError) as error:
         if not isinstance(error, UnavailableError) or error.outcome_unknown:
-            private_loop().spawn(send_with_retries(unmake, f"POST {path}: what it may have made is not taken back"))
+            private_loop().spawn(send_with_retries(replay_and_undo, f"failed to undo an abandoned POST {path}"))
         raise
     space.acknowledge(key)
     return reply
 
 
-async def send_with_retries(call: Call, otherwise: str, pauses: Sequence[float] = RETRY_SECONDS) -> None:
-    """Make a call that may be repeated, and on whose success nobody depends: a failure is logged, and not raised.
+async def send_with_retries(call: Call, failure: str, pauses: Sequence[float] = RETRY_SECONDS) -> None:
+    """Make an idempotent call once, and retry it in the background if the cluster is unavailable.
 
-    otherwise: what is the case without it, for the log. pauses: seconds before each repeat while no node answers.
+    Args:
+        call: Sends the request.
+        failure: The start of the warning that is logged, instead of raising, if the call finally fails.
+        pauses: The delay before each retry, in seconds.
     """
     try:
         await call()
     except UnavailableError as error:
         if pauses and passes(error):
-            private_loop().spawn(_retry_later(call, otherwise, pauses))
+            private_loop().spawn(_retry_later(call, failure, pauses))
         else:
-            logger.warning("%s: %s", otherwise, error)
-    except RunstateError as refusal:
-        logger.warning("%s: %s", otherwise, refusal)
+            logger.warning("%s: %s", failure, error)
+    except RunstateError as error:
+        logger.warning("%s: %s", failure, error)
 
 
-async def _retry_later(call: Call, otherwise: str, pauses: Sequence[float]) -> None:
+async def _retry_later(call: Call, failure: str, pauses: Sequence[float]) -> None:
     await asyncio.sleep(pauses[0])
-    await send_with_retries(call, otherwise, pauses[1:])
+    await send_with_retries(call, failure, pauses[1:])

@@ -1,7 +1,4 @@
-"""What the handles of barriers and the verb `together` do with a barrier: make it, arrive, wait for the others.
-
-For the private loop alone.
-"""
+"""Barrier requests, shared by barrier handles and `together`. For the private loop only."""
 
 from __future__ import annotations
 
@@ -13,11 +10,14 @@ from runstate._session.session import Space
 from runstate._transport.retrying import drop_none, quote_segment
 from runstate.errors import BarrierCancelledError, TimeoutError
 
-Barrier = Mapping[str, Any]  # as the cluster shows it
+Barrier = Mapping[str, Any]  # the server's JSON
 
 
 async def create_barrier(space: Space, scope_id: str, name: str | None, target: int) -> Barrier:
-    """A new barrier, or the one of that name, which must be for as many. One that nobody arrives at keeps nobody."""
+    """Create a barrier, or return the one with this name, which must have the same target.
+
+    An unused barrier blocks no client, so it needs no cleanup if the caller is cancelled.
+    """
     body = {"scopeId": scope_id, "target": target}
     if name is None:
         return (await space.request("POST", "/barriers", body)).body
@@ -25,15 +25,15 @@ async def create_barrier(space: Space, scope_id: str, name: str | None, target: 
 
 
 async def arrive(space: Space, barrier_id: str, key: str, epoch: int | None = None) -> Barrier:
-    """Count one who has come. Raises ConflictError, code BARRIER_RELEASED, when the others have gone on without."""
+    """Record an arrival. Raises ConflictError (BARRIER_RELEASED) if the barrier was released without it."""
     body = drop_none(arrivalKey=key, epoch=epoch)
     return (await space.request("POST", f"/barriers/{quote_segment(barrier_id)}/arrive", body)).body
 
 
 async def wait_released(space: Space, barrier_id: str, epoch: int | None, until: float) -> Barrier:
-    """Wait until all have arrived. epoch: in that one; None for the present one. until: by the private loop's time.
+    """Wait until the barrier is released in `epoch`, or in the current epoch if that is None.
 
-    Raises TimeoutError, BarrierCancelledError.
+    Raises TimeoutError at the loop time `until`, and BarrierCancelledError if the barrier's run ends.
     """
     if epoch is None:
         epoch = (await space.request("GET", f"/barriers/{quote_segment(barrier_id)}")).body["epoch"]
@@ -43,8 +43,11 @@ async def wait_released(space: Space, barrier_id: str, epoch: int | None, until:
 
     found = await poll_while(space, f"/barriers/{quote_segment(barrier_id)}", waits, until, epoch=epoch)
     if waits(found):
-        there, target = found["arrived"], found["target"]
-        raise TimeoutError(f"barrier {barrier_id}: {there} of {target} have arrived in time", code="WAIT_TIMEOUT")
+        arrived, target = found["arrived"], found["target"]
+        raise TimeoutError(
+            f"timed out waiting for barrier {barrier_id}: {arrived} of {target} participants arrived",
+            code="WAIT_TIMEOUT",
+        )
     if found["state"] == "CANCELLED" and found["epoch"] == epoch:
-        raise BarrierCancelledError(f"barrier {barrier_id}: the run has ended")
+        raise BarrierCancelledError(f"barrier {barrier_id} was cancelled because its run has ended")
     return found

@@ -1,4 +1,4 @@
-"""Reserve money of a budget, then charge or release it. For the private loop only.
+"""Reserve money from a budget, then charge or release it. For the private loop only.
 
 A reservation that is not settled expires after an hour, so that a dead process holds no money. Work that takes longer
 is still charged. At feature level 1, amounts are rounded up to minor units and charges stop at the budget's limit.
@@ -16,14 +16,14 @@ from runstate._session.session import Space
 from runstate._transport.retrying import Reply, drop_none
 from runstate.errors import ConflictError, NotFoundError, StoppedError, UnavailableError
 
-SETTLE_SECONDS = 3600.0  # after which the money of work that nobody settled is free again
+SETTLE_SECONDS = 3600.0  # an unsettled reservation expires after this time
 RETRY_SECONDS = (1.0, 5.0, *[30.0] * 2880)  # a charge outlasts an outage of a day
 MINOR_MAX = 2**63 - 1
 UPGRADE = "Upgrade all nodes, then run `runstate cluster feature-level 2`."
 
 logger = logging.getLogger("runstate")
 
-Budget = Mapping[str, Any]  # as `named` gives it
+Budget = Mapping[str, Any]  # the server's JSON, from `get_by_name`
 
 
 async def amount_field(space: Space, budget: Budget, amount: int) -> dict[str, str]:
@@ -45,23 +45,23 @@ async def amount_field(space: Space, budget: Budget, amount: int) -> dict[str, s
 
 
 async def reserve(space: Space, budget: Budget, scope_id: str, amount: int, settle_by: str | None) -> Mapping[str, Any]:
-    """Hold money for work in a run. settle_by: when it is free again by itself, RFC 3339; None for never.
+    """Reserve money for work in a run. The reservation expires at `settle_by` (RFC 3339), or never if that is None.
 
-    Raises BudgetExceededError.
+    Raises BudgetExceededError if the budget does not cover the amount.
     """
 
-    async def give_back(reply: Reply) -> None:
+    async def undo(reply: Reply) -> None:
         await void(space, budget, reply.body["reservationId"])
 
     body = drop_none(scopeId=scope_id, holder=space.session.holder, settleBy=settle_by)
     body |= await amount_field(space, budget, amount)
-    return (await create_or_undo(space, f"/budgets/{budget['id']}/reserve", body, give_back)).body
+    return (await create_or_undo(space, f"/budgets/{budget['id']}/reserve", body, undo)).body
 
 
 async def void(space: Space, budget: Budget, reservation_id: str) -> None:
-    """Release a reservation, or what is left of it. One that has ended stays as it is. Raises nothing."""
-    what = f"budget {budget['name']!r}: {reservation_id} is not released"
-    await send_with_retries(lambda: _void(space, budget, reservation_id), what)
+    """Release what remains of a reservation, unless it has already ended. Failures are logged, not raised."""
+    failure = f"budget {budget['name']!r}: failed to release reservation {reservation_id}"
+    await send_with_retries(lambda: _void(space, budget, reservation_id), failure)
 
 
 async def _void(space: Space, budget: Budget, reservation_id: str) -> None:
@@ -69,7 +69,7 @@ async def _void(space: Space, budget: Budget, reservation_id: str) -> None:
     try:
         await space.request("POST", f"/budgets/{budget['id']}/void", body)
     except (ConflictError, NotFoundError) as error:
-        logger.debug("nothing is left to release: %s", error)
+        logger.debug("the reservation has already ended: %s", error)
 
 
 class Charge:
@@ -94,7 +94,7 @@ class Charge:
                 await void(self._space, self.budget, reservation_id)
             return
         self._charged += amount
-        what = f"budget {self.budget['name']!r}: {money.text(amount)} {self.budget['currency']} is not charged"
+        failure = f"budget {self.budget['name']!r}: failed to charge {money.text(amount)} {self.budget['currency']}"
         warned = False
 
         async def attempt() -> None:
@@ -103,11 +103,11 @@ class Charge:
                 await self._charge_any(held, amount)
             except UnavailableError as error:
                 if not warned:
-                    logger.warning("%s yet, and is retried while the client is open: %s", what, error)
+                    logger.warning("%s, retrying while the client is open: %s", failure, error)
                 warned = True
                 raise
 
-        await send_with_retries(attempt, what, RETRY_SECONDS)
+        await send_with_retries(attempt, failure, RETRY_SECONDS)
 
     async def _charge_any(self, held: list[str], amount: int) -> None:
         """Charge one of the reservations, or else a new one. That is added to `held`, so a retry charges once."""
@@ -146,5 +146,5 @@ class Charge:
             await void(space, budget, reservation_id)
         if settled["unchargedMinor"] != "0":
             uncharged = money.with_exact(settled, budget["scale"])["uncharged"]
-            text = "budget %r is used up: %s of a cost of %s is not charged. %s"
+            text = "budget %r is exhausted: %s of a cost of %s was not charged. %s"
             logger.warning(text, budget["name"], uncharged, money.text(amount), "" if final else UPGRADE)

@@ -1,11 +1,11 @@
 """Track whether the user's function started, and how it ended, through a stack of decorators.
 
-With `@once` around `@budget`, a refused reservation reaches `once` as an exception from the function it wraps. `once`
-must not count it as an attempt. So a verb marks the exceptions of its preparation, and the mark is removed when an
+With `@once` around `@budget`, a rejected reservation reaches `once` as an exception from the function it wraps. `once`
+must not count it as an attempt. So a decorator marks the exceptions of its preparation, and the mark is removed when an
 exception leaves the user's function. An unmarked exception counts as started, the safe side for money and attempts.
 
 A budget needs more than the exception: an inner `once` may return a stored result without calling the function, or
-raise although the function returned. So each verb has a `Progress`, and `calling` updates those of the whole stack.
+raise although the function returned. So each decorator has a `Progress`, and `calling` updates all those in the stack.
 """
 
 from __future__ import annotations
@@ -46,10 +46,12 @@ RUNNING = _Phase(started=True)
 
 
 class Progress:
-    """What the user's function has done during one call of one verb.
+    """What the user's function has done during one call of one decorator.
 
-    outer: the verbs around this one that wrap the same function. result: the function's return value in a tuple, or
-    empty. interrupted: the function was cancelled, or raised because its lease or its run had ended.
+    Attributes:
+        outer: The progress of the outer decorators that wrap the same function.
+        result: The function's return value in a tuple, or an empty tuple.
+        interrupted: The function was cancelled, or raised because its lease or its run had ended.
     """
 
     def __init__(self) -> None:
@@ -68,7 +70,7 @@ class Progress:
 
     @contextmanager
     def watching(self, signal: Signal) -> Iterator[None]:
-        """Follow the call made in the block. signal: set when the verb's lease or run ends."""
+        """Follow the call made in the block. `signal` is set when the decorator's lease or run ends."""
         self.signal = signal
         for each in (*self.outer, self):
             each._waiting = False
@@ -76,7 +78,7 @@ class Progress:
             with setting(_stack, (*self.outer, self)):
                 yield
         except BaseException as error:
-            if self.started:  # a retrying decorator called the function before this refusal
+            if self.started:  # a retrying decorator called the function before this rejection
                 vars(error).pop(_NOT_STARTED, None)
             raise
 
@@ -93,14 +95,14 @@ def setting(variable: ContextVar[T], value: T) -> Iterator[None]:
 
 
 def mark_wrapper(wrapper: Callable[..., Any]) -> Callable[..., Any]:
-    """Mark a verb's wrapper and return it. `functools.wraps` copies the mark to other decorators in the stack."""
+    """Mark an SDK wrapper and return it. `functools.wraps` copies the mark to other decorators in the stack."""
     setattr(wrapper, _WRAPPER, True)
     return wrapper
 
 
 @contextmanager
 def calling(function: Callable[..., Any]) -> Iterator[Callable[[Any], Any]]:
-    """Surround the call of a wrapped function, which is either the user's own or another verb's wrapper.
+    """Surround the call of a wrapped function, which is either the user's own or another SDK wrapper.
 
     Yields a function that records the result and returns it.
     """

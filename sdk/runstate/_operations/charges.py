@@ -51,7 +51,7 @@ class Bill:
         except ConfigError as error:
             return self.price_unknown(), error
         except Exception as error:
-            wrong = ConfigError(f"cost: of budget {self.name!r} raised {type(error).__name__}: {error}")
+            wrong = ConfigError(f"the cost= function of budget {self.name!r} raised {type(error).__name__}: {error}")
             wrong.__cause__ = error
             return self.price_unknown(), wrong
 
@@ -59,7 +59,7 @@ class Bill:
         """As `price_result`, where the error cannot be raised."""
         amount, wrong = self.price_result(value)
         if wrong is not None:
-            logger.warning("budget %r is charged what was reserved: %s", self.name, wrong)
+            logger.warning("budget %r: failed to compute the cost, charging the reserved amount: %s", self.name, wrong)
         return amount
 
     def price_error(self, error: BaseException) -> int:
@@ -88,7 +88,7 @@ async def pay_unfinished(unpaid: set[Bill]) -> None:
 
 @contextmanager
 def reporting_to(bills: Sequence[Bill]) -> Iterator[None]:
-    """Direct `report_cost` to one verb's bills, and to those of outer verbs that wrap the same function."""
+    """Direct `report_cost` to one decorator's bills, and to those of outer decorators of the same function."""
     if not bills:
         yield
         return
@@ -105,10 +105,14 @@ def report_cost(amount: Amount, *, budget: str | None = None) -> None:
     """Report money that the current call has spent, so that it is charged even if the call then raises.
 
     Call it in a function under `budget`, or in the handler of a queue with `budget=`. Reports add up, and the call is
-    charged at least their sum when it ends. This does not block, so it also suits asynchronous code.
+    charged at least their sum when it ends. This does not block, so it also suits async code.
 
-    amount: in major units. budget: a name, if the function is under several budgets; by default all are charged.
-    Raises ConfigError for an invalid amount, and outside of such a call.
+    Args:
+        amount: The amount in major units, such as `0.004` or `"0.004"`.
+        budget: The name of the budget to charge, if the function is under several. By default, all are charged.
+
+    Raises:
+        ConfigError: The amount is invalid, or no call under that budget is running in this thread or task.
     """
     exact = money.parse(amount, "report_cost")
     bills = [bill for bill in _reporting.get() if budget in (None, bill.name) and not bill.ended]

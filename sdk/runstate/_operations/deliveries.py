@@ -1,7 +1,7 @@
-"""What a mailbox has handed to this client: how it is asked for, kept, and handed back. For the private loop alone.
+"""Receive messages and tasks from a queue, renew their leases and report their outcomes. For the private loop only.
 
-What was asked for by somebody who has gone since was never delivered: the cluster is told to withdraw it, so that it is
-back in its place at once and no attempt is counted. Nor is one whose worker was ended in the midst of it.
+If the caller of a receive request is gone, the delivery is withdrawn: the message immediately returns to its position
+in the queue and uses no attempt. A delivery that is interrupted by worker shutdown uses no attempt either.
 """
 
 from __future__ import annotations
@@ -19,66 +19,70 @@ from runstate._transport.retrying import drop_none, quote_segment
 from runstate.errors import LeaseLostError, NotFoundError, RunstateError, UnavailableError, passes
 
 RETRY_SECONDS = 1.0
-WAIT_MS_MAX = 30_000  # for which the server keeps a request that finds nothing
+WAIT_MS_MAX = 30_000  # the server's limit on a long poll
 
 logger = logging.getLogger("runstate")
 
 
 async def mailbox_id(space: Space, name: str) -> str:
-    """The id of the mailbox of that name, asked for once a client. Raises NotFoundError."""
+    """Return the ID of the queue with this name, cached per client. Raises NotFoundError."""
 
-    async def ask() -> str:
+    async def fetch() -> str:
         for row in (await space.request("GET", "/mailboxes")).body["mailboxes"]:
             if row["name"] == name:
                 return str(row["id"])
-        advice = f"make it once with `mailboxes.ensure({name!r})`"
-        raise NotFoundError(f"there is no mailbox {name!r} in this space; {advice}", status=404)
+        advice = f"create it with `mailboxes.ensure({name!r})`"
+        raise NotFoundError(f"queue {name!r} does not exist in this space; {advice}", status=404)
 
-    return await space.session.cache.get((space.id, "mailboxes", name), ask)
+    return await space.session.cache.get((space.id, "mailboxes", name), fetch)
 
 
 class LeasedMessage:
-    """A message or task that this client has, until it is handed back, once.
+    """A message or task that this client holds until it reports one outcome.
 
-    space: settled. message: as `recv` tells it; of an admitted task also with `grants`, `consumptions` and
-    `reservations`. key: of the request that asked for it.
+    Attributes:
+        space: The pinned space.
+        message: The message as `recv` returns it. An admitted task also has `grants`, `consumptions` and
+            `reservations`.
+        lease: The lease of the delivery.
     """
 
-    def __init__(self, space: Space, key: str, hold: Lease, message: Mapping[str, Any]) -> None:
+    def __init__(self, space: Space, key: str, lease: Lease, message: Mapping[str, Any]) -> None:
+        """`key` is the idempotency key of the receive request, by which the delivery can be withdrawn."""
         self.space = space
         self.message = message
-        self.lease = hold  # has ended once this was handed back, and in a forked process, for it is the parent's
+        self.lease = lease  # ends when an outcome is reported, and in a forked child
         self._key = key
         self._renewing = False
         self._interrupted = False
-        # A consumer cancels its tasks only when the worker ends; other work may just be out of the time it was given.
+        # A consumer cancels its tasks only at shutdown. Elsewhere, a cancellation may just be a timeout.
         self.from_consumer = False
         self._finishing = asyncio.Lock()
 
     async def start_renewing(self) -> None:
-        """Renew it by itself from now on: its work begins. Raises LeaseLostError when it must not."""
+        """Start automatic renewal as the work begins. Raises LeaseLostError if the lease is already lost."""
         self.lease.raise_if_lost()
         if not self.lease.ended:
             self._renewing = True
             self.space.leases.begin(self.lease)
 
     async def renew(self, seconds: int | None) -> None:
-        """As `Delivery.renew`."""
+        """See `Delivery.renew`."""
         await self.space.leases.renew(self.lease, seconds)
 
-    async def finish(self, how: str, **said: Any) -> None:
-        """Say what became of it, unless that was said. how: `complete`, `nack` or `take-back`.
+    async def finish(self, how: str, **fields: Any) -> None:
+        """Report the outcome, unless one was already reported. `how` is `complete`, `nack` or `take-back`.
 
-        Raises LeaseLostError when that does not count any more. After any other error it can be said again.
+        Raises LeaseLostError if the lease is lost. After any other error, the call can be retried.
         """
         async with self._finishing:
             if self.lease.ended:
                 if self.lease.signal.is_set():
                     raise self.lease.lost_error()
                 return
-            self.space.leases.untrack(self.lease)  # whatever the last renewal is answered now
+            self.space.leases.untrack(self.lease)  # ignore the response to a renewal in flight
             try:
-                await self.space.request("POST", f"{self._path}/{how}", {"token": self._token, **drop_none(**said)})
+                await self.space.request("POST", f"{self._path}/{how}", {"token": self._token, **drop_none(**fields)})
             except LeaseLostError as error:
                 self._end(error)
                 raise self.lease.lost_error() from error
@@ -92,7 +96,7 @@ class LeasedMessage:
             self.space.acknowledge(self._key)  # until now it could have been withdrawn by its key
 
     async def complete(self, result: Mapping[str, Any] | None = None) -> None:
-        """Its work is done: that is said again, for as long as it is held, until a node has taken it."""
+        """Report success, retrying through an outage for as long as the lease is valid."""
         while True:
             try:
                 await self.finish("complete", result=result)
@@ -100,45 +104,46 @@ class LeasedMessage:
             except UnavailableError as error:
                 if not passes(error):
                     raise
-                logger.warning("%s is done, and no node takes that yet: %s", self.lease.label, error)
+                logger.warning("failed to record the completion of %s, retrying: %s", self.lease.label, error)
                 self.lease.raise_if_lost()
             await asyncio.sleep(RETRY_SECONDS)
 
-    async def retry(self, **said: Any) -> None:
-        """Leave it to another attempt. Of one that is lost or was handed back: nothing."""
-        await self._finish_unless_lost("nack", retry=True, **said)
+    async def retry(self, **fields: Any) -> None:
+        """Return the message for another attempt. Does nothing if the lease is lost or has ended."""
+        await self._finish_unless_lost("nack", retry=True, **fields)
 
-    async def _finish_unless_lost(self, how: str, **said: Any) -> None:
+    async def _finish_unless_lost(self, how: str, **fields: Any) -> None:
         try:
-            await self.finish(how, **said)
+            await self.finish(how, **fields)
         except LeaseLostError:
-            logger.debug("%s was lost before it was left to another attempt", self.lease.label)
+            logger.debug("%s was lost before it could be returned to its queue", self.lease.label)
 
     def interrupt(self) -> None:
-        """Its worker is ended from outside: however its work ends now, that counts as no attempt."""
+        """Record that the worker is shutting down, so that `give_up` uses no attempt."""
         self._interrupted = True
 
     async def give_up(self, error: BaseException) -> None:
-        """Its work has ended with that. Nobody learns of it by this call, and nobody waits for a node that is gone."""
+        """Return the message after its work ended with `error`. Failures are retried in the background or logged."""
         if not self._renewing:
             await self.withdraw()
             return
         lost, failed = self.lease.is_lost, isinstance(error, Exception)
         self._renewing = False
-        if not failed:  # it was interrupted, and a thread may work on it still
-            self.lease.lose(LeaseLostError("its work was cancelled, and is left to another attempt"))
-        said = {"retry": True, "error": format_error(error) if failed else None}
-        how, said = ("take-back", {}) if self._interrupted else ("nack", said)
-        telling = send_with_retries(
-            lambda: self._finish_unless_lost(how, **said), f"{self.lease.label} is not handed back, and lapses"
+        if not failed:  # cancelled; a handler thread may still be running, and must see the loss
+            self.lease.lose(LeaseLostError("its work was cancelled, so it was returned to its queue"))
+        fields = {"retry": True, "error": format_error(error) if failed else None}
+        how, fields = ("take-back", {}) if self._interrupted else ("nack", fields)
+        returning = send_with_retries(
+            lambda: self._finish_unless_lost(how, **fields),
+            f"failed to return {self.lease.label} to its queue, so its lease will expire",
         )
         if lost:
-            private_loop().spawn(telling)  # somebody else may have it already
+            private_loop().spawn(returning)  # another worker may already have it
         else:
-            await telling
+            await returning
 
     async def withdraw(self) -> None:
-        """Nobody has worked on it: it was never delivered."""
+        """Undo the delivery, because its work never started."""
         if not self.lease.ended:
             self._end(LeaseLostError("it was withdrawn before its work began"))
             await withdraw(self.space, self._key)
@@ -158,7 +163,7 @@ class LeasedMessage:
 
 
 def format_error(error: BaseException | str) -> str:
-    """What the cluster is told of an error; it keeps the first 4,096 characters."""
+    """Format an error for the cluster, which keeps the first 4,096 characters."""
     text = error if isinstance(error, str) else f"{type(error).__name__}: {error}"
     return text.encode("utf-8", "backslashreplace").decode()
 
@@ -173,16 +178,25 @@ async def receive(
     wait_ms: float,
     descendants: bool,
 ) -> LeasedMessage | None:
-    """The next message or task of a run, leased and not renewed. None when there was none for that long.
+    """Receive the next message or task of a run. Its lease is not renewed until `start_renewing`.
 
-    mailbox: its id. admission: only a task whose needs are all there, which are taken with it. descendants: also from
-    the runs below.
+    Args:
+        space: The space.
+        scope_id: The ID of the run.
+        mailbox: The ID of the queue.
+        admission: Receive only a task whose requirements are all available, and acquire them with it.
+        lease_seconds: The lease duration.
+        wait_ms: How long to wait, up to `WAIT_MS_MAX`.
+        descendants: Also receive from descendant runs.
+
+    Returns:
+        The message, or None if there was none in time.
     """
-    space, core = space.pin(), space.session
+    space, session = space.pin(), space.session
     body: dict[str, Any] = {
         "scopeId": scope_id,
-        "holder": core.holder,
-        "holderSession": core.id,
+        "holder": session.holder,
+        "holderSession": session.id,
         "leaseSeconds": lease_seconds,
         "waitMs": min(round(wait_ms), WAIT_MS_MAX),
         "includeDescendants": descendants,
@@ -197,27 +211,27 @@ async def receive(
         delivered = reply.status != 204
         if not delivered:
             return None
-        answer = reply.body
-        message = {**answer, "id": answer["messageId"]} if admission else answer["message"]
-        hold = Lease(
+        response = reply.body
+        message = {**response, "id": response["messageId"]} if admission else response["message"]
+        lease = Lease(
             f"task {message['taskKey']!r}" if "taskKey" in message else f"message {message['id']}",
             space.id,
             f"/messages/{message['id']}/renew",
-            {"token": answer["token"]},
+            {"token": response["token"]},
             lease_seconds,
             reply.sent_at,
-            answer["leaseExpiresAt"],
-            (answer["token"], 0),
+            response["leaseExpiresAt"],
+            (response["token"], 0),
         )
-        await space.leases.begin_after_wait(hold)
-        space.leases.let_expire(hold)
+        await space.leases.begin_after_wait(lease)
+        space.leases.let_expire(lease)
     except LeaseLostError:
-        return None  # it was cancelled on its way
+        return None  # the delivery ended before the response arrived
     except (asyncio.CancelledError, RunstateError) as error:
         if delivered or not isinstance(error, RunstateError) or _in_doubt(error):
             private_loop().spawn(withdraw(space, key))
         raise
-    return LeasedMessage(space, key, hold, message)
+    return LeasedMessage(space, key, lease, message)
 
 
 def _in_doubt(error: RunstateError) -> bool:
@@ -225,6 +239,6 @@ def _in_doubt(error: RunstateError) -> bool:
 
 
 async def withdraw(space: Space, key: str) -> None:
-    """Of a request to receive, by its idempotency key, that nobody waits for any more."""
-    otherwise = "a message may have been handed to nobody, and lapses"
-    await send_with_retries(lambda: space.request("POST", "/messages/withdraw", {"idempotencyKey": key}), otherwise)
+    """Withdraw whatever the receive request with this idempotency key delivered."""
+    failure = "failed to withdraw an abandoned receive request, so any message it leased waits for the lease to expire"
+    await send_with_retries(lambda: space.request("POST", "/messages/withdraw", {"idempotencyKey": key}), failure)

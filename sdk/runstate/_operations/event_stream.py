@@ -1,7 +1,7 @@
-"""Events as they come, each once and in order, whatever happens to the node that is asked.
+"""Iterate over events in order, each exactly once, across node failures.
 
-A stream knows how far its reader has read, and asks for what came after that: a node that dies, or a cluster that is
-away for a while, costs no event. A call for the next one that is cancelled takes nothing with it.
+A stream keeps a cursor and long-polls for the events after it, so a failover or a temporary outage loses no event.
+Cancelling a read does not advance the cursor.
 """
 
 from __future__ import annotations
@@ -21,19 +21,34 @@ from runstate.signals import Flag
 E = TypeVar("E")
 T = TypeVar("T")
 
-WAIT_SECONDS = 25  # for which the server holds a question while nothing happens
+WAIT_SECONDS = 25  # default duration of a long poll
 WAIT_SECONDS_MAX = 30
 
 
 class Aggregate(TypedDict):
-    """The thing that an event is about, such as a claim and its key."""
+    """The object that an event is about.
+
+    Attributes:
+        type: The kind of object, such as `claim`.
+        id: Its ID or key.
+    """
 
     type: str
     id: str
 
 
 class WatchedEvent(TypedDict):
-    """createdAt: RFC 3339. payload: by type. cursor: to go on behind this event."""
+    """An event from an event stream.
+
+    Attributes:
+        eventId: The event's ID.
+        type: The event type, such as `claim.acquired`.
+        aggregate: The object that the event is about.
+        scopeId: The ID of the event's run, or None if it has none.
+        createdAt: When the event occurred, in RFC 3339 format.
+        payload: Details that depend on the type.
+        cursor: The cursor from which to resume after this event.
+    """
 
     eventId: str
     type: str
@@ -45,47 +60,47 @@ class WatchedEvent(TypedDict):
 
 
 Page = Mapping[str, Any]
-# Of the position, None for the present: the next page, None when there will be none. For the private loop.
+# Fetches the page after a cursor (None means now) on the private loop. Returns None when the stream has ended.
 FetchPage = Callable[["str | None"], Coroutine[Any, Any, "Page | None"]]
 
 
 async def next_page(
     space: Space, query: Mapping[str, Any], cursor: str | None, wait_seconds: int, stop: Event | None
 ) -> Page | None:
-    """The next events that match, waiting for some; None when told to stop. From the present on it only says where.
+    """Long-poll for the matching events after `cursor`. Return None if `stop` is set first.
 
-    Asks on while no node answers, except for where to begin. Raises CursorExpiredError when the next events are kept
-    no more.
+    Without a cursor, this only fetches the current position, and an outage is raised. With one, transient errors are
+    retried indefinitely. Raises CursorExpiredError if the next events are no longer retained.
     """
     seconds = 0 if cursor is None else min(max(wait_seconds, 1), WAIT_SECONDS_MAX)
-    asked = {**query, "cursor": cursor, "waitSeconds": seconds}
+    parameters = {**query, "cursor": cursor, "waitSeconds": seconds}
 
-    async def ask() -> Page:
-        return (await space.request("GET", "/watch", query=asked, hold_seconds=seconds)).body
+    async def fetch() -> Page:
+        return (await space.request("GET", "/watch", query=parameters, hold_seconds=seconds)).body
 
-    return await _run_until_set(stop, ask() if cursor is None else retry_transient(ask))
+    return await _run_until_set(stop, fetch() if cursor is None else retry_transient(fetch))
 
 
 async def _run_until_set(event: Event | None, call: Coroutine[Any, Any, T]) -> T | None:
-    """What the call returns, or None as soon as the event is set."""
+    """Return the result of `call`, or cancel it and return None as soon as the event is set."""
     stop = Flag()
-    asking = asyncio.ensure_future(call)
+    task = asyncio.ensure_future(call)
     async with forward_event(event, stop):
         stopping = asyncio.ensure_future(stop.wait())
         try:
-            await asyncio.wait([asking, stopping], return_when=asyncio.FIRST_COMPLETED)
-            return await asking if asking.done() else None
+            await asyncio.wait([task, stopping], return_when=asyncio.FIRST_COMPLETED)
+            return await task if task.done() else None
         finally:
-            asking.cancel()
+            task.cancel()
             stopping.cancel()
 
 
 class _Reader(Generic[E]):
-    """How far was read, and what is there for the next calls. Several may read together: each event goes to one."""
+    """The cursor and buffer of a stream. With concurrent readers, each event goes to one of them."""
 
-    def __init__(self, ask: FetchPage, shape: Callable[[WatchedEvent], E], cursor: str | None) -> None:
-        self._fetch = ask
-        self._convert = shape
+    def __init__(self, fetch: FetchPage, convert: Callable[[WatchedEvent], E], cursor: str | None) -> None:
+        self._fetch = fetch
+        self._convert = convert
         self._cursor = cursor
         self._buffer: deque[E] = deque()
         self._lock = threading.Lock()
@@ -95,12 +110,12 @@ class _Reader(Generic[E]):
         with self._lock:
             return self._buffer.popleft() if self._buffer else None
 
-    def _add_page(self, asked: str | None, page: Page | None) -> None:
-        """asked: the position from which the page goes on."""
+    def _add_page(self, from_cursor: str | None, page: Page | None) -> None:
+        """Buffer a page that was fetched from `from_cursor`."""
         with self._lock:
             if page is None:
                 self._ended = True
-            elif asked == self._cursor and not self._ended:  # else somebody else had these before
+            elif from_cursor == self._cursor and not self._ended:  # else another reader already added it
                 self._cursor = page["nextCursor"]
                 self._buffer.extend(self._convert(event) for event in _with_cursors(page))
 
@@ -113,13 +128,16 @@ class _Reader(Generic[E]):
 def _with_cursors(page: Page) -> Iterator[WatchedEvent]:
     events = page["events"]
     for event in events:
-        # Behind the last one, all that did not match counts as read too.
+        # The last event's cursor also skips any later events that did not match the filter.
         cursor = page["nextCursor"] if event is events[-1] else event["eventId"]
         yield cast(WatchedEvent, {**event, "cursor": cursor})
 
 
 class AsyncEvents(_Reader[E], AsyncIterator[E]):
-    """For asynchronous code. It begins with the first event asked for, and never ends by itself."""
+    """An async iterator over events.
+
+    Without a cursor, it starts at the time of the first read. It waits for new events until it is closed or stopped.
+    """
 
     def __aiter__(self) -> AsyncEvents[E]:
         return self
@@ -128,31 +146,34 @@ class AsyncEvents(_Reader[E], AsyncIterator[E]):
         while (event := self._pop()) is None:
             if self._ended:
                 raise StopAsyncIteration
-            asked = self._cursor
-            self._add_page(asked, await run_async(self._fetch(asked)))
+            from_cursor = self._cursor
+            self._add_page(from_cursor, await run_async(self._fetch(from_cursor)))
         return event
 
     async def aclose(self) -> None:
-        """End it."""
+        """End the iteration and discard buffered events."""
         self._end()
 
 
 class BlockingEvents(_Reader[E], Iterator[E]):
-    """For blocking code. It begins where it is made, and never ends by itself."""
+    """A blocking iterator over events.
 
-    def __init__(self, ask: FetchPage, shape: Callable[[WatchedEvent], E], cursor: str | None) -> None:
-        super().__init__(ask, shape, cursor)
+    Without a cursor, it starts at the time of its creation. It waits for new events until it is closed or stopped.
+    """
+
+    def __init__(self, fetch: FetchPage, convert: Callable[[WatchedEvent], E], cursor: str | None) -> None:
+        super().__init__(fetch, convert, cursor)
         if cursor is None:
-            self._add_page(None, run_sync(ask(None)))
+            self._add_page(None, run_sync(fetch(None)))
 
     def __next__(self) -> E:
         while (event := self._pop()) is None:
             if self._ended:
                 raise StopIteration
-            asked = self._cursor
-            self._add_page(asked, run_sync(self._fetch(asked)))
+            from_cursor = self._cursor
+            self._add_page(from_cursor, run_sync(self._fetch(from_cursor)))
         return event
 
     def close(self) -> None:
-        """End it."""
+        """End the iteration and discard buffered events."""
         self._end()

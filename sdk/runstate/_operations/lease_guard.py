@@ -1,8 +1,8 @@
-"""Work under a lease: it is told when the lease is lost, and the error is raised where the work ends.
+"""Interrupt a block of user code when its lease is lost.
 
-In asynchronous code the task that does the work is cancelled, as `asyncio.timeout` does it: the cancellation is ours,
-becomes a LeaseLostError where the block ends, and leaves those of others alone. Blocking code cannot be interrupted; it
-looks at the signal, and at the end of the block the error is raised.
+In async code, the guard cancels the task, as `asyncio.timeout` does. Its own cancellation becomes a LeaseLostError at
+the end of the block, and other cancellations propagate unchanged. Synchronous code cannot be interrupted: it checks the
+lease's signal, and the error is raised at the end of the block.
 """
 
 from __future__ import annotations
@@ -26,20 +26,20 @@ T = TypeVar("T")
 
 
 class LeaseGuard:
-    """One `async with` of one task under a hold.
+    """Guards one `async with` block of one task.
 
-    It keeps no task alive: one whose loop is gone is garbage, and hands back what it held when it is collected.
+    It refers to the task weakly, so that a task whose loop is gone can be garbage collected and release its leases.
     """
 
-    def __init__(self, hold: Lease) -> None:
-        """Enters it."""
+    def __init__(self, lease: Lease) -> None:
+        """Start guarding the current task."""
         task = asyncio.current_task()
         assert task is not None
         self._task = weakref.ref(task)
-        self._lease = hold
+        self._lease = lease
         self._cancelling = _cancelling(task)
         self._interrupted = self._left = False
-        self._remove = hold.signal.add_callback(self._on_lost)
+        self._remove = lease.signal.add_callback(self._on_lost)
 
     def _on_lost(self) -> None:
         task = self._task()
@@ -53,54 +53,56 @@ class LeaseGuard:
 
     @property
     def cancelled(self) -> bool:
-        """Once it was left: whether somebody else has cancelled its task. Python 3.10 cannot tell."""
+        """After `leave`, whether other code cancelled the task. Always False on Python 3.10."""
         return _cancelling(self._task()) > self._cancelling
 
     def leave(self, kind: type[BaseException] | None) -> bool:
-        """Leaves it. kind: of the exception that ends it. Whether it ended because the lease was lost."""
+        """Stop guarding, and return whether to raise LeaseLostError. `kind` is the block's exception type, if any."""
         self._left = True
         self._remove()
         if not self._interrupted:
             return kind is None and self._lease.is_lost
-        outside = _uncancel(self._task()) > self._cancelling  # somebody else has cancelled it too, and wins
+        outside = _uncancel(self._task()) > self._cancelling  # an outside cancellation takes precedence
         return kind is None or (kind is asyncio.CancelledError and not outside)
 
 
 def _cancelling(task: asyncio.Task[Any] | None) -> int:
-    """Python 3.10 does not count cancellations, and a task that is gone has none."""
+    """Return the number of pending cancellations: 0 on Python 3.10, and for a task that was collected."""
     count: Callable[[], int] | None = getattr(task, "cancelling", None)
     return 0 if count is None else count()
 
 
 def _uncancel(task: asyncio.Task[Any] | None) -> int:
-    take_back: Callable[[], int] | None = getattr(task, "uncancel", None)
-    return 0 if take_back is None else take_back()
+    uncancel: Callable[[], int] | None = getattr(task, "uncancel", None)
+    return 0 if uncancel is None else uncancel()
 
 
 class ContextStack(Generic[T]):
-    """What is entered of one object that all tasks and threads may enter, also more than once.
+    """The open `with` blocks of a reentrant context manager that tasks and threads share.
 
-    A block is known by the frame that it stands in, for who enters it need not be who leaves it: a generator that was
-    dropped is closed by a task of the loop, a fixture may end in another task than it began in, and a pool's threads
-    take turns. An `ExitStack` leaves from another frame, and gets what its task or thread has entered last; if that is
-    nothing, what anybody has. To be called by `__enter__` and `__exit__` themselves, which the frame is counted from.
+    A block is identified by its stack frame, because one task or thread can enter it and another exit it. For example,
+    the loop closes a dropped generator in a new task, a fixture can end in another task, and a generator can move
+    between pool threads. An `ExitStack` exits from a different frame. It gets the latest entry of its own task or
+    thread, or else the latest entry of any.
+
+    Call `push` and `pop` directly from the enter and exit methods, because the frame is found by its depth.
     """
 
     def __init__(self) -> None:
         self._entries: list[tuple[FrameType, object, T]] = []
 
     def push(self, entered: T) -> T:
-        """The caller has entered it."""
+        """Record the value of the block being entered, and return it."""
         self._entries.append((sys._getframe(2), _caller(), entered))
         return entered
 
     def pop(self) -> T:
-        """What the caller leaves now."""
+        """Remove and return the value of the block being exited."""
         frame, caller = sys._getframe(2), _caller()
         while True:
             latest_first = reversed(self._entries.copy())
             entry = max(latest_first, key=lambda entry: (entry[0] is frame, entry[1] == caller))
-            with suppress(ValueError):  # another thread has left it meanwhile
+            with suppress(ValueError):  # another thread removed it first
                 self._entries.remove(entry)
                 return entry[2]
 
@@ -114,12 +116,12 @@ def _caller() -> object:
 
 
 def is_async(function: Callable[..., Any]) -> bool:
-    """Whether calling it gives something to await."""
+    """Return whether `function` is a coroutine function, or an object with an async `__call__`."""
     return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(getattr(function, "__call__", None))  # noqa: B004
 
 
 async def invoke(function: Callable[..., Any], *arguments: Any) -> Any:
-    """Call a function of either colour from asynchronous code: a plain one runs in a thread, and stops no loop."""
+    """Call a sync or async function from async code. A sync function runs in a thread, so it cannot block the loop."""
     if is_async(function):
         return await function(*arguments)
     result = await run_in_thread(functools.partial(function, *arguments))

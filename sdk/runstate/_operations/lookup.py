@@ -1,4 +1,4 @@
-"""Things of a space that are found by name: quotas, pools, budgets, mailboxes. Each is looked up once a client."""
+"""Look up quotas, pools, budgets and queues by name. Each result is cached per client."""
 
 from __future__ import annotations
 
@@ -14,30 +14,37 @@ from runstate._transport.retrying import quote_segment
 async def get_by_name(
     space: Space, kind: str, name: str, settings: Mapping[str, Any] | None = None
 ) -> Mapping[str, Any]:
-    """The thing as the cluster describes it. For the private loop alone.
+    """Return the server's description of a named resource. For the private loop only.
 
-    kind: as paths have it, such as `permits`. settings: makes it when there is none of that name, and checks the one
-    that there is. Raises NotFoundError, or ConflictError whose `details["differs"]` says what differs.
+    Args:
+        space: The space.
+        kind: The collection in the HTTP path, such as `permits`.
+        name: The name of the resource.
+        settings: If given, create the resource with these settings, or check that the existing one has them.
+
+    Raises:
+        NotFoundError: The resource does not exist, and no settings were given.
+        ConflictError: It exists with other settings, which `details["differs"]` lists.
     """
     body = dict(settings or {})
 
-    async def ask() -> Mapping[str, Any]:
+    async def fetch() -> Mapping[str, Any]:
         return (await space.request("PUT", f"/{kind}/by-name/{quote_segment(name)}", body)).body
 
-    question = (space.id, kind, name, json.dumps(body, sort_keys=True))
-    return await space.session.cache.get(question, ask)
+    cache_key = (space.id, kind, name, json.dumps(body, sort_keys=True))
+    return await space.session.cache.get(cache_key, fetch)
 
 
 @dataclass(frozen=True)
 class ResourceRef:
-    """What a handle is for: a thing of a kind, as paths have it, that is known by its name, its id, or both."""
+    """Identifies a resource by name, ID or both. `kind` is the collection in the HTTP path, such as `permits`."""
 
     kind: str
     name: str | None = None
     id: str | None = None
 
     async def path(self, space: Space) -> str:
-        """Below the space. For the private loop alone. Raises NotFoundError."""
+        """Return the path relative to the space. For the private loop only. Raises NotFoundError."""
         id_ = self.id if self.name is None or self.id else (await get_by_name(space, self.kind, self.name))["id"]
         return f"/{self.kind}/{quote_segment(str(id_))}"
 

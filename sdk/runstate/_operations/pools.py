@@ -1,4 +1,4 @@
-"""Slots of a pool, as the cluster tells of them and gives them. The handles are in `pools`."""
+"""Pool requests and their response types, shared by pool handles and `slots`. For the private loop only."""
 
 from __future__ import annotations
 
@@ -12,7 +12,13 @@ from runstate._transport.retrying import quote_segment
 
 
 class PoolSettings(TypedDict):
-    """units, unitsTotal: the capacity, under both its names."""
+    """The settings of a pool.
+
+    Attributes:
+        id: The pool's ID.
+        name: The pool's name.
+        units, unitsTotal: The number of slots. Both keys have the same value.
+    """
 
     id: str
     name: str
@@ -21,7 +27,17 @@ class PoolSettings(TypedDict):
 
 
 class Grant(TypedDict):
-    """Slots that somebody holds. acquiredAt, leaseExpiresAt: RFC 3339."""
+    """Pool slots that one worker holds.
+
+    Attributes:
+        id: The grant's ID.
+        scopeId: The ID of the holder's run.
+        holder: The worker's name.
+        holderSession: The ID of the worker's client.
+        units: The number of slots.
+        generation: The fencing number.
+        acquiredAt, leaseExpiresAt: Timestamps in RFC 3339 format.
+    """
 
     id: str
     scopeId: str
@@ -34,7 +50,15 @@ class Grant(TypedDict):
 
 
 class PoolStatus(PoolSettings):
-    """waiting: how many stand in line. grants: at most 10,000 of grantCount, those first that lapse first."""
+    """The settings and current usage of a pool.
+
+    Attributes:
+        unitsInUse: The number of slots held.
+        unitsAvailable: The number of free slots.
+        waiting: The length of the wait queue.
+        grantCount: The number of grants.
+        grants: Up to 10,000 grants, earliest expiry first.
+    """
 
     unitsInUse: int
     unitsAvailable: int
@@ -44,7 +68,7 @@ class PoolStatus(PoolSettings):
 
 
 async def ensure_pool(space: Space, name: str, capacity: int) -> PoolSettings:
-    """Create a pool, or check the one that there is."""
+    """Create a pool, or check that the existing one has this capacity."""
     reply = await space.request("PUT", f"/permits/by-name/{quote_segment(name)}", {"units": capacity})
     return cast(PoolSettings, reply.body)
 
@@ -52,19 +76,19 @@ async def ensure_pool(space: Space, name: str, capacity: int) -> PoolSettings:
 async def acquire_slots(
     space: Space, scope_id: str, pool: ResourceRef, units: int, *, lease_seconds: int, wait: bool, timeout_ms: float
 ) -> Acquisition:
-    """As `PoolRef.acquire`."""
+    """See `PoolRef.acquire`."""
     path = await pool.path(space)
 
-    async def listed() -> list[tuple[Identity, Mapping[str, Any]]]:
+    async def list_holders() -> list[tuple[Identity, Mapping[str, Any]]]:
         rows = (await space.request("GET", path)).body["grants"]
         return [((row["id"], row["generation"]), row) for row in rows if row["scopeId"] == scope_id]
 
-    def place(answer: Mapping[str, Any]) -> tuple[str, Identity]:
-        return f"/grants/{answer['grantId']}", (answer["grantId"], answer["generation"])
+    def locate(response: Mapping[str, Any]) -> tuple[str, Identity]:
+        return f"/grants/{response['grantId']}", (response["grantId"], response["generation"])
 
     body = {"scopeId": scope_id, "units": units}
-    wanted = AcquireRequest(f"pool {pool}", f"{path}/acquire", body, "CAPACITY_UNAVAILABLE", place, listed)
-    return await acquire(space, wanted, lease_seconds=lease_seconds, wait=wait, timeout_ms=timeout_ms)
+    request = AcquireRequest(f"pool {pool}", f"{path}/acquire", body, "CAPACITY_UNAVAILABLE", locate, list_holders)
+    return await acquire(space, request, lease_seconds=lease_seconds, wait=wait, timeout_ms=timeout_ms)
 
 
 async def pool_status(space: Space, pool: ResourceRef) -> PoolStatus:

@@ -1,6 +1,6 @@
-"""Units of a quota: taken at once, or in its line, where the server serves who came first.
+"""Take units from a quota, immediately or through its FIFO wait queue.
 
-Units that were given are spent, whoever wanted them.
+Granted units are spent, even if the caller was cancelled in the meantime.
 """
 
 from __future__ import annotations
@@ -14,7 +14,14 @@ from runstate.errors import TimeoutError
 
 
 class Consumption(TypedDict):
-    """Units that were taken. windowStart: RFC 3339. remaining: what the window had left afterwards."""
+    """Units taken from a quota.
+
+    Attributes:
+        consumptionId: The ID of this consumption.
+        units: The number of units taken.
+        windowStart: The start of the quota's window, in RFC 3339 format.
+        remaining: The units left in the window afterwards.
+    """
 
     consumptionId: str
     units: int
@@ -22,27 +29,27 @@ class Consumption(TypedDict):
     remaining: int
 
 
-def quota_wait_queue(space: Space, what: str, path: str, scope_id: str) -> WaitQueue:
-    """As `Line` has it."""
-    return WaitQueue(space, what, path, "/allowance-waiters", scope_id)
+def quota_wait_queue(space: Space, label: str, path: str, scope_id: str) -> WaitQueue:
+    """Return the wait queue of the quota at `path`."""
+    return WaitQueue(space, label, path, "/allowance-waiters", scope_id)
 
 
-async def take_now(line: WaitQueue, units: int) -> Consumption:
-    """Take units that are there. Raises RateLimitError when they are not, or others wait for some."""
-    return cast(Consumption, (await line.space.request("POST", f"{line.path}/consume", line.body(units))).body)
+async def take_now(queue: WaitQueue, units: int) -> Consumption:
+    """Take units without waiting. Raises RateLimitError if too few are left or other clients are waiting."""
+    return cast(Consumption, (await queue.space.request("POST", f"{queue.path}/consume", queue.body(units))).body)
 
 
-async def wait_and_take(line: WaitQueue, units: int, timeout_ms: float) -> str:
-    """Take units as soon as they are there and nobody is before; the id of what was consumed.
+async def wait_and_take(queue: WaitQueue, units: int, timeout_ms: float) -> str:
+    """Wait in FIFO order until the units are granted, and return the consumption ID.
 
-    Raises TimeoutError when that is not within timeout_ms.
+    Raises TimeoutError after `timeout_ms`.
     """
     time = asyncio.get_running_loop().time
     until = time() + timeout_ms / 1000
     while True:
-        place = await line.wait(units, until)
-        if place["state"] == "GRANTED":
-            return str(place["consumptionId"])
+        waiter = await queue.wait(units, until)
+        if waiter["state"] == "GRANTED":
+            return str(waiter["consumptionId"])
         if time() >= until:
-            text = f"{line.label}: {units} {'unit' if units == 1 else 'units'} did not come within {timeout_ms:g} ms"
-            raise TimeoutError(text, code="WAIT_TIMEOUT")
+            text = f"{queue.label}: failed to take {units} {'unit' if units == 1 else 'units'} within {timeout_ms:g} ms"
+            raise TimeoutError(f"{text}; retry, or allow a longer timeout", code="WAIT_TIMEOUT")

@@ -1,8 +1,10 @@
-"""Handle deliveries whose handler never started, because a budget, limit or pool around it refused the call.
+"""Handle deliveries whose handler never started, because a budget, limit or pool around it rejected the call.
 
-The delivery is taken back and uses no attempt. A temporary refusal pauses the consumer, which would otherwise receive
-the same delivery again at once. A misconfiguration ends the consumer. Errors that belong to the job itself, such as an
-input that `once` cannot make a key of, are not refusals: they use attempts, so that the job cannot block its queue.
+Such a rejection is called a refusal here. The delivery is rolled back and uses no attempt. A temporary refusal pauses
+the consumer, which would otherwise receive the same delivery again at once. A misconfiguration ends the consumer.
+
+Errors that belong to the job itself, such as an input from which `once` cannot compute a key, are not refusals. They
+use attempts, so that the job cannot block its queue.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""What the handles of timers and the verb `sleep` do with a timer: arm it, wait for it, take what it fired.
-
-For the private loop alone.
-"""
+"""Timer requests, shared by timer handles and `sleep`. For the private loop only."""
 
 from __future__ import annotations
 
@@ -14,38 +11,41 @@ from runstate._session.session import Space
 from runstate._transport.retrying import Reply, quote_segment
 from runstate.errors import ConflictError, DeadlineExceededError, RunstateError, ScopeCancelledError, TimeoutError
 
-Timer = Mapping[str, Any]  # as the cluster shows it
+Timer = Mapping[str, Any]  # the server's JSON
 
 
 async def arm(space: Space, scope_id: str, name: str | None, when: Mapping[str, Any]) -> Timer:
-    """A new timer, or the one of that name. when: its settings, by their names on the wire."""
+    """Create a timer, or return the one with this name. `when` holds the JSON fields of its schedule."""
     body = {"scopeId": scope_id, **when}
     if name is not None:
         return (await space.request("PUT", f"/timers/by-name/{quote_segment(name)}", body)).body
 
-    async def take_back(reply: Reply) -> None:
+    async def undo(reply: Reply) -> None:
         await disarm(space, reply.body)
 
-    return (await create_or_undo(space, "/timers", body, take_back)).body
+    return (await create_or_undo(space, "/timers", body, undo)).body
 
 
 async def disarm(space: Space, timer: Timer) -> None:
-    """Cancel a timer that nobody took. One that has a name is everybody's, and stays."""
+    """Cancel a timer whose caller has gone. A named timer is shared, so it is left armed."""
     if "name" not in timer:
-        await send_with_retries(lambda: change(space, timer["id"], "cancel"), f"timer {timer['id']} is not cancelled")
+        await send_with_retries(lambda: change(space, timer["id"], "cancel"), f"failed to cancel timer {timer['id']}")
 
 
 async def wait_fired(space: Space, timer_id: str, until: float) -> Timer:
-    """Wait until the timer has fired, and take that. until: by the time of the private loop.
+    """Wait until the timer fires, and acknowledge the firing.
 
-    Raises TimeoutError, StoppedError when its run has ended, ConflictError when it was cancelled.
+    Raises:
+        TimeoutError: The timer had not fired by the loop time `until`.
+        StoppedError: Its run has ended.
+        ConflictError: It was cancelled.
     """
     while True:
         timer = await poll_while(
             space, f"/timers/{quote_segment(timer_id)}", lambda found: found["state"] == "ARMED", until
         )
         if timer["state"] == "ARMED":
-            raise TimeoutError(f"timer {timer_id} has not fired in time", code="WAIT_TIMEOUT")
+            raise TimeoutError(f"timed out waiting for timer {timer_id} to fire", code="WAIT_TIMEOUT")
         if timer["state"] == "CANCELLED":
             raise await _cancellation_error(space, timer)
         if timer["state"] != "FIRED":
@@ -53,12 +53,12 @@ async def wait_fired(space: Space, timer_id: str, until: float) -> Timer:
         try:
             await change(space, timer_id, "ack", {"token": timer["token"]})
         except ConflictError:
-            continue  # others took it long ago, or it was cancelled
+            continue  # the token is out of date, or the timer was cancelled
         return timer
 
 
 async def change(space: Space, timer_id: str, how: str, body: Mapping[str, Any] | None = None) -> Timer:
-    """how: `ack` or `cancel`."""
+    """Acknowledge or cancel a timer. `how` is `ack` or `cancel`."""
     return (await space.request("POST", f"/timers/{quote_segment(timer_id)}/{how}", body)).body
 
 
@@ -66,4 +66,6 @@ async def _cancellation_error(space: Space, timer: Timer) -> RunstateError:
     state = (await space.request("GET", f"/scopes/{quote_segment(timer['scopeId'])}")).body["effective"]
     if state == "ACTIVE":
         return ConflictError(f"timer {timer['id']} was cancelled")
-    return (DeadlineExceededError if state == "EXPIRED" else ScopeCancelledError)(f"the run is {state.lower()}")
+    return (DeadlineExceededError if state == "EXPIRED" else ScopeCancelledError)(
+        f"timer {timer['id']} was cancelled because its run is {state.lower()}"
+    )

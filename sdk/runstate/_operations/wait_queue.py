@@ -1,7 +1,7 @@
-"""Places in the lines of quotas and pools, which last longer than a request: whoever has one is served in his turn.
+"""Wait in the FIFO wait queue of a quota or pool. For the private loop only.
 
-A place is given up by whoever no longer waits, also when nobody heard that there is one; only that of a process that
-died stays until its time is up. For the private loop alone.
+A waiter keeps its position across requests. The client cancels the waiter when its caller stops waiting, even if the
+response that created it was lost. Only the waiter of a dead process stays until its TTL ends.
 """
 
 from __future__ import annotations
@@ -17,17 +17,22 @@ from runstate._operations.long_poll import poll_while
 from runstate._runtime.loop import private_loop
 from runstate._session.session import Space
 
-WAITER_TTL_SECONDS = (5, 3600)  # for which the server keeps a place
-TTL_MARGIN_SECONDS = 2  # by which it is kept longer than its owner waits, who gives it up himself
+WAITER_TTL_SECONDS = (5, 3600)  # minimum and maximum
+TTL_MARGIN_SECONDS = 2  # the waiter outlives the caller's timeout, so that the client cancels it first
 
-Waiter = Mapping[str, Any]  # as the cluster shows it
+Waiter = Mapping[str, Any]  # the server's JSON
 
 
 @dataclass(frozen=True)
 class WaitQueue:
-    """The line of a quota or a pool, as one run sees it.
+    """One run's access to the wait queue of a quota or pool.
 
-    what: names the thing for people. path: of the thing. places: where its places are, such as `/permit-waiters`.
+    Attributes:
+        space: The space.
+        label: Names the resource in messages.
+        path: The path of the resource.
+        waiters_path: The path of its waiters, such as `/permit-waiters`.
+        scope_id: The ID of the run.
     """
 
     space: Space
@@ -37,38 +42,38 @@ class WaitQueue:
     scope_id: str
 
     def body(self, units: int) -> dict[str, Any]:
-        """Of a request for units."""
+        """Return the body of a request for units."""
         return {"scopeId": self.scope_id, "holder": self.space.session.holder, "units": units}
 
     async def wait(self, units: int, until: float) -> Waiter:
-        """Stand in line once, at most until that moment of the loop's time; the place as it ended, or was served.
+        """Join the queue once, wait until the loop time `until` at most, and return the waiter's last state.
 
-        One that ended otherwise than by being served, before its time, was cancelled by somebody or by the server.
-        Asking anew tells whether the run has ended, or there can never be so many units.
+        A waiter that ends early without a grant was cancelled by a client or by the server. Joining again shows whether
+        the run has ended or the request exceeds the resource's capacity.
         """
         left = until - asyncio.get_running_loop().time()
         shortest, longest = WAITER_TTL_SECONDS
         body = {**self.body(units), "ttlSeconds": math.ceil(min(max(left + TTL_MARGIN_SECONDS, shortest), longest))}
         joined = await create_or_undo(self.space, f"{self.path}/wait", body, lambda reply: self.abandon(reply.body))
-        place: Waiter = joined.body
-        if not _is_waiting(place):
-            return place
+        waiter: Waiter = joined.body
+        if not _is_waiting(waiter):
+            return waiter
         try:
-            place = await poll_while(self.space, f"{self.waiters_path}/{place['waiterId']}", _is_waiting, until)
-            return await self._leave(place) if _is_waiting(place) else place
+            waiter = await poll_while(self.space, f"{self.waiters_path}/{waiter['waiterId']}", _is_waiting, until)
+            return await self._leave(waiter) if _is_waiting(waiter) else waiter
         except BaseException:
-            private_loop().spawn(self.abandon(place))
+            private_loop().spawn(self.abandon(waiter))
             raise
 
-    async def abandon(self, place: Waiter) -> None:
-        """Give up a place, and what may be set aside for it. What it was given stays given. Raises nothing."""
-        what = f"{self.label}: the place {place['waiterId']} in its line is not given up before its time"
-        await send_with_retries(lambda: self._leave(place), what)
+    async def abandon(self, waiter: Waiter) -> None:
+        """Cancel a waiter and free any units reserved for it, but not granted ones. Failures are only logged."""
+        failure = f"{self.label}: failed to cancel waiter {waiter['waiterId']}, so it stays queued until it expires"
+        await send_with_retries(lambda: self._leave(waiter), failure)
 
-    async def _leave(self, place: Waiter) -> Waiter:
-        """The answer says whether it was served just before."""
-        return (await self.space.request("POST", f"{self.waiters_path}/{place['waiterId']}/cancel")).body
+    async def _leave(self, waiter: Waiter) -> Waiter:
+        """Cancel a waiter. The response shows whether it was granted first."""
+        return (await self.space.request("POST", f"{self.waiters_path}/{waiter['waiterId']}/cancel")).body
 
 
-def _is_waiting(place: Waiter) -> bool:
-    return bool(place["state"] == "WAITING")
+def _is_waiting(waiter: Waiter) -> bool:
+    return bool(waiter["state"] == "WAITING")

@@ -1,7 +1,7 @@
-"""The clock that leases are counted on: seconds since the machine started, time asleep included.
+"""The lease clock: seconds since boot, including time spent suspended.
 
-The monotonic clock of Linux stands still while the machine is suspended, and would let a process believe in a lease
-that lapsed meanwhile. Where there is no such clock (other systems count suspend in theirs), it is the monotonic one.
+Linux's monotonic clock stops during suspend, so a process that resumes would trust a lease that has already expired.
+Platforms without `CLOCK_BOOTTIME` use the monotonic clock.
 """
 
 from __future__ import annotations
@@ -11,11 +11,11 @@ import time
 if hasattr(time, "CLOCK_BOOTTIME"):
 
     def now() -> float:
-        """Seconds, only for differences."""
+        """Return the time in seconds. Only differences are meaningful."""
         return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 else:
 
     def now() -> float:
-        """Seconds, only for differences."""
+        """Return the time in seconds. Only differences are meaningful."""
         return time.monotonic()

@@ -1,4 +1,4 @@
-"""Things with a time at which to look at each, the earliest first."""
+"""A priority queue of items ordered by deadline."""
 
 from __future__ import annotations
 
@@ -9,15 +9,18 @@ from typing import Generic, TypeVar
 
 T = TypeVar("T", bound=Hashable)
 
-STALE_ENTRIES_SLACK = 64  # entries that may be left over before they are cleared away
+STALE_ENTRIES_SLACK = 64  # stale entries tolerated before compaction
 
 
 class DeadlineHeap(Generic[T]):
-    """One time for each. Takes no more room than what is on it, however much was taken off long before its time."""
+    """A min-heap with one deadline per item.
+
+    Removed and rescheduled items leave stale entries. Compaction keeps memory proportional to the number of live items.
+    """
 
     def __init__(self) -> None:
         self._times: dict[T, float] = {}
-        self._entries: list[tuple[float, int, T]] = []  # one counts while its time is the one of `_times`
+        self._entries: list[tuple[float, int, T]] = []  # an entry is stale unless its time matches `_times`
         self._numbers = itertools.count()
 
     def __len__(self) -> int:
@@ -26,27 +29,27 @@ class DeadlineHeap(Generic[T]):
     def __iter__(self) -> Iterator[T]:
         return iter(list(self._times))
 
-    def __contains__(self, thing: T) -> bool:
-        return thing in self._times
+    def __contains__(self, item: T) -> bool:
+        return item in self._times
 
-    def put(self, thing: T, at: float) -> None:
-        """Look at it then, and not when it was to be looked at before."""
-        if self._times.get(thing) != at:
-            self._times[thing] = at
-            heapq.heappush(self._entries, (at, next(self._numbers), thing))
+    def put(self, item: T, at: float) -> None:
+        """Add an item, or replace its deadline."""
+        if self._times.get(item) != at:
+            self._times[item] = at
+            heapq.heappush(self._entries, (at, next(self._numbers), item))
             self._compact()
 
-    def discard(self, thing: T) -> None:
-        """If it is on it."""
-        if self._times.pop(thing, None) is not None:
+    def discard(self, item: T) -> None:
+        """Remove an item if it is present."""
+        if self._times.pop(item, None) is not None:
             self._compact()
 
     def first(self) -> tuple[float, T] | None:
-        """Its time, and what to look at then."""
+        """Return the earliest deadline and its item, or None if the heap is empty."""
         while self._entries:
-            at, _, thing = self._entries[0]
-            if self._times.get(thing) == at:
-                return at, thing
+            at, _, item = self._entries[0]
+            if self._times.get(item) == at:
+                return at, item
             heapq.heappop(self._entries)
         return None
 

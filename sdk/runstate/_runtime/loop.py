@@ -1,14 +1,15 @@
-"""The private event loop: one daemon thread in which all requests and renewals of the process run.
+"""The private event loop: a daemon thread that runs all requests and lease renewals of the process.
 
-A caller that blocks or computes therefore never keeps a lease from being renewed. There are two ways in, and both take
-a coroutine that is written for this loop: `awaited` from any other loop, `waited` from plain code. A caller that goes
-away (its task is cancelled, Ctrl-C) cancels the coroutine, and waits until it has ended; what it had just brought,
-which nobody will take any more, goes to `undelivered`. So a coroutine for this loop must end at once when it is
-cancelled: what has to be told to the server then is left to `background`. A call that must be made in any case, such as
-a hand-back, is made with `insist`: it goes on when its caller goes, and the process waits for it.
+Because it is separate, a caller that blocks or computes cannot delay a renewal. Callers submit a coroutine with
+`run_async` from another event loop, or with `run_sync` from synchronous code.
 
-The thread starts with the first call. A forked process starts its own; at the exit of the process, what runs in the
-background has a few seconds to end.
+When a caller is cancelled or interrupted by Ctrl-C, it cancels the coroutine and waits for it to end. A result that can
+no longer be delivered is passed to `undelivered`. Coroutines must therefore end promptly on cancellation, and leave any
+cleanup request to `PrivateLoop.spawn`. A call that must complete regardless, such as a release, uses `insist=True`: it
+outlives its caller, and the process waits for it at exit.
+
+The thread starts on first use, and a forked process starts its own. At exit, background tasks get `EXIT_SECONDS` to
+finish.
 """
 
 from __future__ import annotations
@@ -29,15 +30,15 @@ Call = Coroutine[Any, Any, T]
 
 logger = logging.getLogger("runstate")
 
-EXIT_SECONDS = 3.0  # for what is still told to the server when the process ends
-CANCEL_SECONDS = 1.0  # for which Ctrl-C waits until a call has ended
+EXIT_SECONDS = 3.0  # time for background requests to finish at process exit
+CANCEL_SECONDS = 1.0  # how long Ctrl-C waits for a cancelled call to end
 
 
 class PrivateLoop:
-    """The loop, its thread, and what runs in its background."""
+    """The private event loop, with its thread and background tasks."""
 
     def __init__(self) -> None:
-        # By name: another kind of loop that a program has set up for itself need not bear a fork.
+        # Bypass the event loop policy: a loop implementation that the program installed may not be fork-safe.
         self.loop = asyncio.SelectorEventLoop()
         self._background: set[asyncio.Task[Any]] = set()
         self._daemons: set[asyncio.Task[Any]] = set()
@@ -49,30 +50,30 @@ class PrivateLoop:
         self.loop.run_forever()
 
     def spawn(self, call: Call[Any]) -> None:
-        """Run it to its end, whoever goes. From this loop alone; a failure is logged."""
+        """Run `call` in the background and log a failure. Shutdown waits for it. Call this on the private loop."""
         task = self.loop.create_task(call)
         self.track(task)
         task.add_done_callback(_log_failure)
 
     def track(self, task: asyncio.Task[Any]) -> None:
-        """Let it end before the loop does."""
+        """Make shutdown wait for the task."""
         self._background.add(task)
         task.add_done_callback(self._background.discard)
 
     def spawn_daemon(self, call: Call[Any]) -> None:
-        """Run it for as long as the loop runs; nobody waits for its end. From this loop alone."""
+        """Like `spawn`, but shutdown cancels the task without waiting for it to finish."""
         task = self.loop.create_task(call)
         self._daemons.add(task)
         task.add_done_callback(self._daemons.discard)
         task.add_done_callback(_log_failure)
 
     async def drain(self, within_seconds: float) -> None:
-        """Wait for all that runs in the background now, but not longer than that."""
+        """Wait up to `within_seconds` for the current background tasks."""
         if self._background:
             await asyncio.wait(set(self._background), timeout=within_seconds)
 
     def close(self) -> None:
-        """End what runs, and the thread."""
+        """Drain the background tasks, cancel all other tasks and stop the thread."""
         call_in(self.loop, self.loop.create_task, self._shut_down())
         self.thread.join(EXIT_SECONDS + 1.0)
         if not self.thread.is_alive():
@@ -92,35 +93,35 @@ class PrivateLoop:
 
 def _log_failure(task: asyncio.Task[Any]) -> None:
     if not task.cancelled() and (error := task.exception()) is not None:
-        logger.warning("not done in the background: %s", error)
+        logger.warning("a background request failed: %s", error)
 
 
 _lock = threading.Lock()
 _instance: PrivateLoop | None = None
 _closers: list[Callable[[], Call[None]]] = []
-# What a fork inherited, and nobody may touch: to close it would reach into the parent's.
+# Loops inherited through fork. Keep them referenced: closing one would alter the selector that the parent still uses.
 _inherited: list[PrivateLoop | None] = []
 
 
 def private_loop() -> PrivateLoop:
-    """This process's, started now if it is the first use."""
+    """Return this process's private loop, starting it on first use."""
     global _instance
-    home = _instance
-    if home is None:
+    private = _instance
+    if private is None:
         with _lock:
-            home = _instance = _instance or PrivateLoop()
-    return home
+            private = _instance = _instance or PrivateLoop()
+    return private
 
 
 def spawn_threadsafe(call: Call[Any]) -> None:
-    """Have it run in the background if the loop runs at all. From any thread, at any moment."""
-    home = _instance
-    if home is None or not call_in(home.loop, home.spawn, call):
+    """Run `call` in the background, or discard it if the loop is not running. Safe from any thread at any time."""
+    private = _instance
+    if private is None or not call_in(private.loop, private.spawn, call):
         call.close()
 
 
 def at_exit(close: Callable[[], Call[None]]) -> None:
-    """Have that run on the private loop before it ends."""
+    """Register a coroutine function to run on the private loop before the loop stops."""
     _closers.append(close)
 
 
@@ -144,16 +145,19 @@ if hasattr(os, "register_at_fork"):
 
 
 class _CrossThreadCall(Generic[T]):
-    """One call on the private loop, and the one who waits for it elsewhere, and may go at any moment."""
+    """A call on the private loop whose caller waits in another thread and can abandon it at any time."""
 
     def __init__(
         self, call: Call[T], undelivered: Callable[[T], None] | None, insist: bool, notify: Callable[[], bool]
     ) -> None:
-        """notify: tells the caller of the end, in this loop's thread; False when the caller is no more."""
+        """`notify` runs on the private loop to wake the caller, and returns False if the caller's loop is closed."""
         self._private = private_loop()
         if threading.current_thread() is self._private.thread:
             _detach_or_close(call, insist)
-            raise RuntimeError("this runs in the client's own thread, which must not wait for itself")
+            raise RuntimeError(
+                "cannot call the client from its background thread, such as in a signal callback, because the thread "
+                "would wait for itself; make the call from another thread"
+            )
         self._call = call
         self._undelivered = undelivered
         self._insist = insist
@@ -162,7 +166,7 @@ class _CrossThreadCall(Generic[T]):
         self._task: asyncio.Task[T] | None = None
 
     def begin(self) -> None:
-        """Ctrl-C comes here more often than anywhere else, so whoever calls this must be ready to `leave`."""
+        """Schedule the call. Ctrl-C often lands here, so call this inside the `try` block that calls `abandon`."""
         self._private.loop.call_soon_threadsafe(self._begin)
 
     def _begin(self) -> asyncio.Task[T]:
@@ -174,7 +178,7 @@ class _CrossThreadCall(Generic[T]):
 
     def _on_done(self, task: asyncio.Task[T]) -> None:
         if task.cancelled() or task.exception() is not None:
-            self._undelivered = None  # it has brought nothing
+            self._undelivered = None  # there is no result to dispose of
         self.ended = True
         if not self._notify() or self._abandoned:
             self._dispose_result()
@@ -185,22 +189,22 @@ class _CrossThreadCall(Generic[T]):
             undelivered(self.result())
 
     def result(self) -> T:
-        """After the end: what the call returned or raised."""
+        """Return the result of the finished call, or raise its exception."""
         task = self._task
         assert task is not None
         if task.cancelled():
-            error = UnavailableError("the client was closed while the call was under way, and may have been applied")
+            error = UnavailableError("the client was closed during the call; the call may have been applied")
             error.outcome_unknown = True
             raise error
         return task.result()
 
     def abandon(self) -> None:
-        """Nobody will take the result. The call is to end soon, unless it insists."""
+        """Give up on the result, and cancel the call unless `insist` is set."""
         if not self.ended or self._undelivered is not None:
             call_in(self._private.loop, self._abandon)
 
     def _abandon(self) -> None:
-        task = self._task or self._begin()  # a caller that was interrupted may not have come as far
+        task = self._task or self._begin()  # the caller may have been interrupted before `begin`
         self._abandoned = True
         if self.ended:
             self._dispose_result()
@@ -209,8 +213,10 @@ class _CrossThreadCall(Generic[T]):
 
 
 def _detach_or_close(call: Call[Any], insist: bool) -> None:
-    """Nobody can wait for it here. Work that was left unfinished ends where it is found to be garbage, which may be in
-    any thread, and has something to hand back all the same."""
+    """Dispose of a call that cannot be waited for in this thread.
+
+    The garbage collector can finalize an unfinished coroutine in any thread, and its leases must still be released.
+    """
     if insist:
         spawn_threadsafe(call)
     else:
@@ -218,50 +224,52 @@ def _detach_or_close(call: Call[Any], insist: bool) -> None:
 
 
 async def run_async(call: Call[T], undelivered: Callable[[T], None] | None = None, *, insist: bool = False) -> T:
-    """Await a coroutine that runs on the private loop, from any loop.
+    """Run a coroutine on the private loop, and await its result from another event loop.
 
-    undelivered: is given the result, on the private loop, when the caller goes and does not get it.
-    insist: the call goes on when the caller goes.
+    Args:
+        call: The coroutine.
+        undelivered: Called on the private loop with the result, if the caller is gone before it can receive it.
+        insist: Keep the call running if the caller is cancelled.
     """
     try:
         loop = asyncio.get_running_loop()
     except RuntimeError:
         _detach_or_close(call, insist)
         raise
-    arrival: asyncio.Future[None] = loop.create_future()
+    done: asyncio.Future[None] = loop.create_future()
 
-    def arrive() -> None:
-        if not arrival.done():
-            arrival.set_result(None)
+    def notify() -> None:
+        if not done.done():
+            done.set_result(None)
 
-    crossing = _CrossThreadCall(call, undelivered, insist, lambda: call_in(loop, arrive))
+    pending = _CrossThreadCall(call, undelivered, insist, lambda: call_in(loop, notify))
     try:
-        crossing.begin()
-        await asyncio.shield(arrival)
-        return crossing.result()
+        pending.begin()
+        await asyncio.shield(done)
+        return pending.result()
     except BaseException as error:
-        crossing.abandon()
-        if isinstance(error, asyncio.CancelledError) and not insist:  # a caller that is closed cannot wait
-            await arrival
+        pending.abandon()
+        if isinstance(error, asyncio.CancelledError) and not insist:  # a closed coroutine cannot await
+            await done
         raise
 
 
 def run_sync(call: Call[T], undelivered: Callable[[T], None] | None = None, *, insist: bool = False) -> T:
-    """Wait, blocking this thread, for a coroutine that runs on the private loop. Arguments as of `awaited`."""
-    arrival = threading.Lock()  # held until then; unlike an Event, it bears Ctrl-C at every moment
-    arrival.acquire()
+    """Run a coroutine on the private loop, and block until it ends. The arguments are those of `run_async`."""
+    done = threading.Lock()  # held until the call ends; unlike an Event, safe against Ctrl-C at any point
+    done.acquire()
 
-    def arrive() -> bool:
-        arrival.release()
+    def notify() -> bool:
+        done.release()
         return True
 
-    crossing = _CrossThreadCall(call, undelivered, insist, arrive)
+    pending = _CrossThreadCall(call, undelivered, insist, notify)
     try:
-        crossing.begin()
-        arrival.acquire()
-        return crossing.result()
+        pending.begin()
+        done.acquire()
+        return pending.result()
     except BaseException:
-        crossing.abandon()
-        if not (insist or crossing.ended):
-            arrival.acquire(timeout=CANCEL_SECONDS)
+        pending.abandon()
+        if not (insist or pending.ended):
+            done.acquire(timeout=CANCEL_SECONDS)
         raise

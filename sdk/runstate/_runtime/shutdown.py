@@ -1,4 +1,4 @@
-"""How a worker is told to end: by the process, or by an event of the program."""
+"""Stop a worker on SIGTERM, on Ctrl-C, or when the program sets an event."""
 
 from __future__ import annotations
 
@@ -12,32 +12,35 @@ from typing import Protocol
 from runstate.errors import StoppedError
 from runstate.signals import Flag, Signal
 
-POLL_SECONDS = 0.1  # at an event that cannot be waited for from here
+POLL_SECONDS = 0.1  # polling interval for events that support no callback
 
 
 class Event(Protocol):
-    """A `Signal`, a `threading.Event`, an `asyncio.Event`."""
+    """A `Signal`, `threading.Event` or `asyncio.Event`."""
 
     def is_set(self) -> bool:
-        """Whether it has been set."""
+        """Return whether the event is set."""
 
 
 @contextmanager
 def handle_shutdown_signals() -> Iterator[Flag]:
-    """SIGTERM and Ctrl-C set it, in the block; a second Ctrl-C is raised. Only in the main thread: others get none."""
-    asked = Flag()
+    """Yield a flag that SIGTERM and Ctrl-C set during the block. A second Ctrl-C raises KeyboardInterrupt.
+
+    Only the main thread receives signals. In other threads, they do not set the flag.
+    """
+    flag = Flag()
     if threading.current_thread() is not threading.main_thread():
-        yield asked
+        yield flag
         return
 
-    def heed(number: int, _: object) -> None:
-        if asked.is_set() and number == signals.SIGINT:
+    def on_signal(number: int, _: object) -> None:
+        if flag.is_set() and number == signals.SIGINT:
             raise KeyboardInterrupt
-        asked.set(StoppedError("the worker was asked to end"))
+        flag.set(StoppedError("the worker was asked to stop"))
 
-    before = {number: signals.signal(number, heed) for number in (signals.SIGTERM, signals.SIGINT)}
+    before = {number: signals.signal(number, on_signal) for number in (signals.SIGTERM, signals.SIGINT)}
     try:
-        yield asked
+        yield flag
     finally:
         for number, handler in before.items():
             signals.signal(number, signals.SIG_DFL if handler is None else handler)
@@ -45,7 +48,7 @@ def handle_shutdown_signals() -> Iterator[Flag]:
 
 @asynccontextmanager
 async def forward_event(event: Event | None, stop: Flag) -> AsyncIterator[None]:
-    """In the block, `stop` is set as soon as the event is."""
+    """Set `stop` when `event` is set during the block."""
     if isinstance(event, Signal):
         remove = event.add_callback(stop.set)
         try:
@@ -55,11 +58,11 @@ async def forward_event(event: Event | None, stop: Flag) -> AsyncIterator[None]:
     elif event is None:
         yield
     else:
-        looking = asyncio.ensure_future(_poll(event, stop))
+        polling = asyncio.ensure_future(_poll(event, stop))
         try:
             yield
         finally:
-            looking.cancel()
+            polling.cancel()
 
 
 async def _poll(event: Event, stop: Flag) -> None:

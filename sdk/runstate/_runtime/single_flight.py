@@ -1,6 +1,6 @@
-"""Questions whose answers stay true, asked once however many callers want to know at the same time.
+"""Cache values that never change, with one fetch per key however many callers need it at once.
 
-A caller that goes away takes the answer from nobody else. What failed is asked again by the next who wants to know.
+Cancelling one caller does not cancel the fetch for the others. Failures are not cached.
 """
 
 from __future__ import annotations
@@ -13,27 +13,27 @@ T = TypeVar("T")
 
 
 class SingleFlightCache:
-    """For the private loop alone."""
+    """A cache that merges concurrent fetches of the same key. Use it only on the private loop."""
 
     def __init__(self) -> None:
         self._values: dict[Hashable, Any] = {}
         self._in_flight: dict[Hashable, asyncio.Task[Any]] = {}
 
-    async def get(self, question: Hashable, ask: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """The answer to a question. ask: gets it from the cluster."""
-        answer: T
-        if question in self._values:
-            answer = self._values[question]
-            return answer
-        loop, asking = asyncio.get_running_loop(), self._in_flight.get(question)
-        if asking is None or asking.get_loop() is not loop:  # a forked process inherits what nobody asks any more
-            asking = self._in_flight[question] = loop.create_task(ask())
-            asking.add_done_callback(lambda task: self._on_done(question, task))
-        answer = await asyncio.shield(asking)
-        return answer
+    async def get(self, key: Hashable, fetch: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Return the value for `key`, calling `fetch` if it is neither cached nor in flight."""
+        value: T
+        if key in self._values:
+            value = self._values[key]
+            return value
+        loop, in_flight = asyncio.get_running_loop(), self._in_flight.get(key)
+        if in_flight is None or in_flight.get_loop() is not loop:  # a task inherited through fork never completes
+            in_flight = self._in_flight[key] = loop.create_task(fetch())
+            in_flight.add_done_callback(lambda task: self._on_done(key, task))
+        value = await asyncio.shield(in_flight)
+        return value
 
-    def _on_done(self, question: Hashable, task: asyncio.Task[Any]) -> None:
-        if self._in_flight.get(question) is task:
-            del self._in_flight[question]
+    def _on_done(self, key: Hashable, task: asyncio.Task[Any]) -> None:
+        if self._in_flight.get(key) is task:
+            del self._in_flight[key]
         if not task.cancelled() and task.exception() is None:
-            self._values[question] = task.result()
+            self._values[key] = task.result()

@@ -1,11 +1,10 @@
-"""Coroutines of users' own code, run from blocking code: handlers of jobs, and functions that judge results.
+"""Run a user's coroutines, such as job handlers and result checks, from synchronous code.
 
-They run in a loop of the calling thread. Where one runs there already, as in a notebook, they get a thread of their
-own. Unlike `asyncio.run` this leaves alone which loop a thread calls its own.
+A coroutine runs in a new event loop in the calling thread. If that thread already runs a loop, as in a notebook, the
+coroutine gets its own thread. Unlike `asyncio.run`, this does not change the thread's current event loop.
 
-Functions that look plain and give something to await, such as a lambda around a coroutine function.
-
-When one returns, its work has not begun. Blocking code that calls it for the sake of its work sees to that here.
+A function can look synchronous and still return an awaitable, as a lambda around a coroutine function does. Its work
+has not started when it returns, so synchronous callers pass the value to `resolve_awaitable`.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ T = TypeVar("T")
 
 
 def in_a_loop() -> bool:
-    """Whether an event loop runs in this thread."""
+    """Return whether an event loop is running in this thread."""
     try:
         asyncio.get_running_loop()
     except RuntimeError:
@@ -34,7 +33,7 @@ def in_a_loop() -> bool:
 
 
 def run_coroutine(call: Coroutine[Any, Any, T]) -> T:
-    """What it returns or raises. Ctrl-C cancels it, and is raised when it has ended."""
+    """Run a coroutine to completion and return its result. Ctrl-C cancels it, and is raised once it has ended."""
     loop = asyncio.new_event_loop()
     task = loop.create_task(call)
     if not in_a_loop():
@@ -74,9 +73,10 @@ def _run(loop: asyncio.AbstractEventLoop, task: asyncio.Task[T]) -> T:
 
 @contextmanager
 def _interruptible(loop: asyncio.AbstractEventLoop, task: asyncio.Task[Any]) -> Iterator[None]:
-    """In the block Ctrl-C cancels the task, and is raised at the end.
+    """Make Ctrl-C cancel the task, and defer the KeyboardInterrupt to the end of the block.
 
-    Raised at once it would break off whatever the loop does just then, also what hands back a job. A second one is.
+    Raising immediately could abort any step of the loop, including the release of a job. A second Ctrl-C is raised
+    immediately.
     """
     before = signals.getsignal(signals.SIGINT)
     if not callable(before) or threading.current_thread() is not threading.main_thread():
@@ -84,7 +84,7 @@ def _interruptible(loop: asyncio.AbstractEventLoop, task: asyncio.Task[Any]) -> 
         return
     interrupts: list[KeyboardInterrupt] = []
 
-    def heed(number: int, frame: Any) -> None:
+    def on_signal(number: int, frame: Any) -> None:
         try:
             before(number, frame)
         except KeyboardInterrupt as interrupt:
@@ -93,7 +93,7 @@ def _interruptible(loop: asyncio.AbstractEventLoop, task: asyncio.Task[Any]) -> 
             interrupts.append(interrupt)
             call_in(loop, task.cancel)
 
-    signals.signal(signals.SIGINT, heed)
+    signals.signal(signals.SIGINT, on_signal)
     try:
         yield
     finally:
@@ -103,7 +103,7 @@ def _interruptible(loop: asyncio.AbstractEventLoop, task: asyncio.Task[Any]) -> 
 
 
 def _close(loop: asyncio.AbstractEventLoop) -> None:
-    """As `asyncio.run` does it."""
+    """Cancel the remaining tasks and close the loop, as `asyncio.run` does."""
     try:
         others = asyncio.all_tasks(loop)
         for task in others:
@@ -117,9 +117,9 @@ def _close(loop: asyncio.AbstractEventLoop) -> None:
 
 
 def resolve_awaitable(value: Any, loop: asyncio.AbstractEventLoop | None = None) -> Any:
-    """What a function gave; if that is to be awaited, what comes of it.
+    """Return `value`, or its result if it is awaitable.
 
-    loop: of another thread, which awaits it; by default one of its own, as with `blocking`.
+    It is awaited on `loop`, which must run in another thread, or by default with `run_coroutine`.
     """
     if not inspect.isawaitable(value):
         return value

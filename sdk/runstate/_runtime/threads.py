@@ -1,7 +1,7 @@
-"""Plain functions of users, called from asynchronous code: each in a thread of its own.
+"""Call a user's synchronous function from async code, in a thread of its own.
 
-A pool of threads would let only so many run at once, whoever waits for whom; and a thread that never ends must not keep
-its process from ending.
+A thread pool would limit concurrency, and deadlock when running functions wait for one that is still queued. The
+threads are daemons, so that a function that never returns cannot block process exit.
 """
 
 from __future__ import annotations
@@ -18,7 +18,10 @@ T = TypeVar("T")
 
 
 async def run_in_thread(call: Callable[[], T]) -> T:
-    """What it returns or raises. When this is cancelled the thread goes on, and what becomes of it is forgotten."""
+    """Run `call` in a new thread and return its result.
+
+    If the caller is cancelled, the thread continues and its outcome is discarded.
+    """
     loop, context = asyncio.get_running_loop(), copy_context()
     outcome: asyncio.Future[tuple[Any, BaseException | None]] = loop.create_future()
 

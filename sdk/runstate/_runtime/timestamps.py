@@ -1,4 +1,4 @@
-"""Points in time, as callers give them and as they are written on the wire: RFC 3339, always with an offset."""
+"""Convert timestamps to and from the wire format: RFC 3339, always with a UTC offset."""
 
 from __future__ import annotations
 
@@ -19,14 +19,17 @@ def to_rfc3339(moment: Moment | None, what: str) -> str | None: ...
 
 
 def to_rfc3339(moment: Moment | None, what: str) -> str | None:
-    """For the wire. what: names it in the error. Raises ConfigError for a datetime without time zone."""
+    """Format a datetime, and return a string or None unchanged.
+
+    Raises ConfigError for a datetime without a time zone. `what` names the argument in the message.
+    """
     if not isinstance(moment, datetime):
         return moment
     if moment.tzinfo is None:
-        raise ConfigError(f"{what}: a datetime without time zone means nothing elsewhere; give it one")
+        raise ConfigError(f"{what}: the datetime has no time zone; set one, for example with `.astimezone()`")
     return moment.isoformat()
 
 
 def from_rfc3339(text: str) -> datetime:
-    """From the wire."""
-    return datetime.fromisoformat(text.replace("Z", "+00:00"))  # Python 3.10 knows no Z
+    """Parse a timestamp from a response."""
+    return datetime.fromisoformat(text.replace("Z", "+00:00"))  # Python 3.10 does not parse "Z"

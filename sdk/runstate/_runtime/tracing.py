@@ -1,7 +1,7 @@
-"""Spans for a program that traces itself with OpenTelemetry: of each call to the cluster, and of each piece of work.
+"""Create OpenTelemetry spans for cluster calls and for the work that the SDK runs.
 
-Such a program has loaded `opentelemetry.trace` by itself, so nothing is imported here, and others pay one look into a
-dictionary. Calls that belong to no span of the program, such as renewals, get none.
+OpenTelemetry is never imported here. Spans are created only if the program has loaded `opentelemetry.trace`; otherwise
+the cost is one dictionary lookup. Calls made outside any span of the program, such as lease renewals, get no span.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ _NO_SPAN: AbstractContextManager[Any] = nullcontext()
 
 
 def call_span(method: str, path: str) -> AbstractContextManager[Any]:
-    """The block is one call, with all its repeats. path: below the space."""
+    """Return a span for one call and its retries. `path` is relative to the space."""
     trace = sys.modules.get("opentelemetry.trace")
     if trace is None or not trace.get_current_span().get_span_context().is_valid:
         return _NO_SPAN
@@ -24,16 +24,16 @@ def call_span(method: str, path: str) -> AbstractContextManager[Any]:
 
 
 def work_span(key: str, run_id: str, attempt: int) -> AbstractContextManager[Any]:
-    """The block is a function that runs once, or the handler of a queue. key: its name is before a colon."""
+    """Return a span for a `once` function or a queue handler, named after the part of `key` before the colon."""
     trace = sys.modules.get("opentelemetry.trace")
     if trace is None or not key:
         return _NO_SPAN
-    facts = {"runstate.key": key, "runstate.run": run_id, "runstate.attempt": attempt}
-    return _span(trace, key.partition(":")[0], facts, trace.SpanKind.INTERNAL)
+    attributes = {"runstate.key": key, "runstate.run": run_id, "runstate.attempt": attempt}
+    return _span(trace, key.partition(":")[0], attributes, trace.SpanKind.INTERNAL)
 
 
-def _span(trace: Any, name: str, facts: Mapping[str, Any], kind: Any) -> AbstractContextManager[Any]:
+def _span(trace: Any, name: str, attributes: Mapping[str, Any], kind: Any) -> AbstractContextManager[Any]:
     span: AbstractContextManager[Any] = trace.get_tracer("runstate").start_as_current_span(
-        name, attributes=facts, kind=kind
+        name, attributes=attributes, kind=kind
     )
     return span

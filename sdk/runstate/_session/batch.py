@@ -1,4 +1,4 @@
-"""Many calls in a few requests. Each is decided by itself: one may be refused and the next one succeed."""
+"""Send many operations in a few batch requests. Each operation succeeds or fails independently."""
 
 from __future__ import annotations
 
@@ -12,36 +12,36 @@ from runstate._transport.retrying import BUSY_CODES, encode_json
 from runstate.codes import refusal
 
 BATCH_OPERATIONS = 256
-BATCH_BYTES = 1_000_000  # of at most 1 MiB; the rest is for what stands around the operations
+BATCH_BYTES = 1_000_000  # the server accepts 1 MiB; the remainder is for the enclosing JSON
 BACKOFF_SECONDS = (0.25, 5.0)
 
 
 async def send_batch(space: Space, calls: Sequence[tuple[str, Mapping[str, Any]]]) -> list[dict[str, Any]]:
-    """POST all of them, and return the answers in their order. On the private loop.
+    """POST all calls and return their response bodies in order. Run this on the private loop.
 
-    calls: path below the space, and body; such as may be repeated. What a cluster that is too busy refused is sent
-    again, for as long as a call of the client may take. Raises the first refusal, when all have been decided.
+    Each call is a path relative to the space and a body, and must be idempotent. Calls rejected because the cluster is
+    busy are retried until the client's `timeout`. The first error is raised after all calls have an outcome.
     """
     time = asyncio.get_running_loop().time
     until, pause = time() + space.session.config.timeout, BACKOFF_SECONDS[0]
     results: dict[int, dict[str, Any]] = {}
-    left = [{"method": "POST", "path": path, "body": body} for path, body in calls]
-    places = list(range(len(left)))
-    while places:
-        for part in _split([encode_json(left[place]) for place in places]):
-            operations = [left[places[index]] for index in part]
-            answer = await space.request("POST", "/batch", {"operations": operations})
-            results.update(zip([places[index] for index in part], answer.body["results"], strict=True))
-        places = [place for place in places if _is_busy(results[place])]
-        if places and time() > until:
+    requests = [{"method": "POST", "path": path, "body": body} for path, body in calls]
+    pending = list(range(len(requests)))
+    while pending:
+        for part in _split([encode_json(requests[position]) for position in pending]):
+            operations = [requests[pending[index]] for index in part]
+            reply = await space.request("POST", "/batch", {"operations": operations})
+            results.update(zip([pending[index] for index in part], reply.body["results"], strict=True))
+        pending = [position for position in pending if _is_busy(results[position])]
+        if pending and time() > until:
             break
-        if places:
+        if pending:
             await asyncio.sleep(pause * random.uniform(1.0, 1.25))
             pause = min(2 * pause, BACKOFF_SECONDS[1])
     for _, result in sorted(results.items()):
         if result["status"] >= 400:
             raise refusal(result)
-    return [results[place]["body"] for place in range(len(left))]
+    return [results[position]["body"] for position in range(len(requests))]
 
 
 def _is_busy(result: Mapping[str, Any]) -> bool:
@@ -49,7 +49,7 @@ def _is_busy(result: Mapping[str, Any]) -> bool:
 
 
 def _split(operations: Sequence[bytes]) -> Iterator[range]:
-    """Which go together."""
+    """Yield index ranges that fit the count and size limits of one request."""
     start = size = 0
     for index, operation in enumerate(operations):
         if index - start == BATCH_OPERATIONS or (size and size + len(operation) > BATCH_BYTES):

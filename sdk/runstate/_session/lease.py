@@ -1,8 +1,8 @@
-"""One thing that is held under a lease: a claim, a slot, a delivery, the right to run a piece of work.
+"""Claims, pool slots and deliveries are held under leases, and share the members below.
 
-The holder asks it whether it still holds. It is lost when the server refuses the token, or when 95 % of the lease have
-passed since the last renewal that succeeded was first sent, on a clock that also counts suspend: whatever became of
-that renewal, nobody else can own the thing before that. Losing is final.
+A lease is lost when the cluster rejects its token, or when 95% of its duration has passed since the last successful
+renewal was first sent. That time includes system suspend. The client therefore reports the loss before the lease can
+expire on the cluster and pass to another worker. A lost lease never becomes valid again.
 """
 
 from __future__ import annotations
@@ -16,14 +16,18 @@ from runstate._runtime import clock, timestamps
 from runstate.errors import LeaseLostError, RunstateError
 from runstate.signals import Flag, Signal
 
-VALID_SHARE = 0.95  # of the lease, in which the holder may believe in it
+VALID_SHARE = 0.95  # fraction of a lease during which the holder may rely on it
 
 
 @dataclass(frozen=True)
 class Renewal:
-    """One that has succeeded. seconds: that it asked for. sent_at: when it was first sent, by `clock.now`.
+    """A successful lease renewal.
 
-    expires_at: as the server told. in_doubt: it was sent more than once, and may arrive once more.
+    Attributes:
+        seconds: The requested lease duration.
+        sent_at: When the request was first sent, in seconds on the local lease clock.
+        expires_at: The new expiry time by the cluster's clock, in RFC 3339 format.
+        in_doubt: Whether an earlier attempt got no response and may still reach the cluster.
     """
 
     seconds: int
@@ -33,11 +37,11 @@ class Renewal:
 
 
 class Lease:
-    """Made on the private loop by what acquires; looked at from any thread."""
+    """The client's record of one lease. It is created on the private loop and can be read from any thread."""
 
     def __init__(
         self,
-        what: str,
+        label: str,
         space_id: str,
         path: str,
         body: Mapping[str, Any],
@@ -46,45 +50,51 @@ class Lease:
         expires_at: str,
         identity: tuple[str, int],
     ) -> None:
-        """what: for people, such as `claim 'file:a'`. identity: id and generation, which no two holds have in common.
+        """Record a lease that was just granted.
 
-        path: of the renewal, below the space. body: of the renewal, all but `leaseSeconds`. seconds: of the lease, and
-        for which each renewal asks.
-        sent_at: when the request that acquired it was first sent, by `clock.now`. expires_at: as the server told.
+        Args:
+            label: Names the resource in messages, such as `claim 'file:a'`.
+            space_id: The space of the resource.
+            path: The path of the renewal request, relative to the space.
+            body: The body of the renewal request, without `leaseSeconds`.
+            seconds: The lease duration, which each renewal requests again.
+            sent_at: When the acquire request was first sent, by `clock.now`.
+            expires_at: The expiry time that the server reported.
+            identity: The resource ID and generation, which together are unique.
         """
-        self.label = what
+        self.label = label
         self.space_id = space_id
         self.path = path
         self.body = body
         self.seconds = seconds
-        self.guaranteed_seconds = seconds  # that the lease lasts at least, whatever still arrives at the cluster
+        self.guaranteed_seconds = seconds  # minimum duration, even if a delayed renewal still arrives
         self.expires_at = expires_at
         self.identity = identity
         self.sent_at = sent_at
         self.deadline = sent_at + seconds * VALID_SHARE
-        # A renewal may arrive late, after others, and then its seconds count: of a node that was paused, for instance.
-        self._outstanding = 0  # that may still arrive, for all that is known
-        self._shortest = seconds  # of them, and of those that were under way together with them
+        # A delayed renewal, for example from a paused node, can be applied after later ones and shorten the lease.
+        self._outstanding = 0  # renewals that may still reach the cluster
+        self._shortest = seconds  # the shortest duration among those and the renewals that overlapped them
         self._flag = Flag()
         self._ended = False
 
     @property
     def signal(self) -> Signal:
-        """Set when it is lost; its reason is the error."""
+        """Set when the lease is lost, with the error as its reason."""
         return self._flag
 
     @property
     def ended(self) -> bool:
-        """Whether it was handed back, and there is nothing left to lose."""
+        """Whether the lease was released, so that it can no longer be lost."""
         return self._ended
 
     @property
     def is_lost(self) -> bool:
-        """Whether somebody else may own it now, or soon."""
+        """Whether another worker may own the resource now or soon."""
         return self._flag.is_set() or (not self._ended and clock.now() >= self.deadline)
 
     def lost_error(self) -> LeaseLostError:
-        """The error to raise: that it is lost, and why."""
+        """Return a LeaseLostError that explains the loss."""
         reason = self._flag.reason
         if reason is None:
             return LeaseLostError(f"{self.label}: the lease could not be renewed in time", status=409)
@@ -94,18 +104,17 @@ class Lease:
         return error
 
     def raise_if_lost(self) -> None:
-        """Raises LeaseLostError when it is lost."""
         if self.is_lost:
             raise self.lost_error()
 
     def note_sent(self, seconds: int) -> None:
-        """A renewal for so long is sent now. Whatever becomes of it, the lease may be that short from now on."""
+        """Record that a renewal is being sent. It may shorten the lease even if no response arrives."""
         self._shortest = min(self._shortest, seconds) if self._outstanding else seconds
         self._outstanding += 1
         self.deadline = min(self.deadline, clock.now() + seconds * VALID_SHARE)
 
     def note_renewed(self, renewal: Renewal) -> None:
-        """Of several that were under way together the shortest counts: the cluster may have had it last."""
+        """Record a successful renewal. Of overlapping renewals the shortest counts, as it may be applied last."""
         if renewal.sent_at >= self.sent_at:
             self.sent_at, self.expires_at = renewal.sent_at, renewal.expires_at
             self.guaranteed_seconds = min(self._shortest, renewal.seconds)
@@ -114,46 +123,50 @@ class Lease:
             self._outstanding -= 1
 
     def end(self) -> None:
-        """It is handed back, or about to be."""
+        """Mark the lease as released, or about to be."""
         self._ended = True
 
     def lose(self, reason: RunstateError) -> None:
-        """Tell everybody."""
+        """Set the loss signal, unless the lease has ended."""
         if not self._ended:
             self._flag.set(reason)
 
     def lose_in_child(self) -> None:
-        """It stays with the process that acquired it; a forked one has no part in it, and nothing to hand back."""
+        """After a fork, mark the lease as lost and ended, so that the child neither uses nor releases it."""
         self._ended = True
-        self._flag.set_in_child(LeaseLostError("it is held by the process that this one was forked from"))
+        self._flag.set_in_child(LeaseLostError("the lease belongs to the parent of this forked process"))
 
 
 class HoldView:
-    """What everything that is held tells of its lease, from any thread."""
+    """The state of a lease. It can be read from any thread."""
 
-    def __init__(self, hold: Lease) -> None:
-        self._lease = hold
+    def __init__(self, lease: Lease) -> None:
+        self._lease = lease
 
     @property
     def expires_at(self) -> datetime:
-        """Until when the lease lasts by the cluster's clock, unless it is renewed before."""
+        """When the lease expires unless it is renewed, by the cluster's clock."""
         return timestamps.from_rfc3339(self._lease.expires_at)
 
     @property
     def signal(self) -> Signal:
-        """Set when the lease is lost, before anybody else can have what it is for; its `reason` says why."""
+        """A `Signal` that is set when the lease is lost. Its `reason` is the cause."""
         return self._lease.signal
 
     @property
     def lost_event(self) -> Signal:
-        """The same as `signal`."""
+        """An alias of `signal`."""
         return self._lease.signal
 
     @property
     def is_lost(self) -> bool:
-        """Whether somebody else may have it now, or soon."""
+        """Whether the lease is lost, so that another worker may own the resource now or soon."""
         return self._lease.is_lost
 
     def raise_if_lost(self) -> None:
-        """Raises LeaseLostError when it is lost: to be called before an effect that cannot be undone."""
+        """Check the lease. Call this before a side effect that cannot be undone.
+
+        Raises:
+            LeaseLostError: The lease is lost.
+        """
         self._lease.raise_if_lost()

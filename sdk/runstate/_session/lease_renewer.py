@@ -1,9 +1,11 @@
-"""Renewal of all that one client holds, on the private loop: whatever the caller's threads do, its leases are renewed.
+"""Renew a client's leases on the private loop, regardless of what the caller's threads are doing.
 
-Each lease is renewed when a third of it has passed, a little jittered. Those that are due at about the same time go
-together in one request. A renewal that fails for a passing reason is repeated until the holder's own deadline; what the
-server refuses is lost at once. While anything is held the loop looks at the clock at least once a second, since no
-timer that Python 3.10 has counts the time of a suspend.
+A lease is renewed after a third of its duration, with jitter. Renewals that are due at about the same time share one
+request. A transient failure is retried until the lease's local deadline. A permanent rejection marks the lease as lost
+immediately.
+
+While any lease is held, the renewer reads the clock at least once a second, because no timer in Python 3.10 counts time
+spent suspended.
 """
 
 from __future__ import annotations
@@ -23,22 +25,22 @@ from runstate.errors import LeaseLostError, NotFoundError, RunstateError, Unsupp
 
 logger = logging.getLogger("runstate")
 
-RENEW_SHARE = 1 / 3  # of the lease
-BATCH_WINDOW_SHARE = 1 / 30  # of the lease, by which a renewal may come early to go with others
+RENEW_SHARE = 1 / 3  # fraction of a lease after which it is renewed
+BATCH_WINDOW_SHARE = 1 / 30  # fraction of a lease by which a renewal may be early to join a batch
 BATCH_OPERATIONS = 256
 TICK_SECONDS = 1.0
-RETRY_SECONDS = (0.05, 1.0)  # until a renewal that failed is repeated
+RETRY_SECONDS = (0.05, 1.0)  # minimum and maximum delay before retrying a renewal
 ATTEMPT_SECONDS = (0.25, 2.5)
 
 
 class LeaseRenewer:
-    """All holds of one client. For the private loop alone."""
+    """Renews the leases of one client and reports their loss. Use it only on the private loop."""
 
     def __init__(self, transport: Transport) -> None:
         self.transport = transport
-        self._renewing: set[Lease] = set()  # those that are renewed
-        self._deadlines = DeadlineHeap[Lease]()  # of those that are not, too: somebody has them, and is to be told
-        self._due = DeadlineHeap[Lease]()  # without those whose renewal is under way
+        self._renewing: set[Lease] = set()  # renewed automatically
+        self._deadlines = DeadlineHeap[Lease]()  # also leases left to expire, whose loss is still reported
+        self._due = DeadlineHeap[Lease]()  # the next renewals, except those in flight
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
         self._batches = True
@@ -48,95 +50,99 @@ class LeaseRenewer:
         return len(self._deadlines)
 
     def has(self, identity: tuple[str, int]) -> bool:
-        """Whether it is one of these. Looks at all."""
-        return any(hold.identity == identity for hold in self._deadlines)
+        """Return whether a tracked lease has this identity. Takes linear time."""
+        return any(lease.identity == identity for lease in self._deadlines)
 
-    def begin(self, hold: Lease) -> Lease:
-        """Renew it from now on."""
-        self._renewing.add(hold)
-        self._watch(hold)
-        self._schedule_next(hold)
-        return hold
+    def begin(self, lease: Lease) -> Lease:
+        """Start renewing a lease."""
+        self._renewing.add(lease)
+        self._watch(lease)
+        self._schedule_next(lease)
+        return lease
 
-    async def begin_after_wait(self, hold: Lease) -> Lease:
-        """As `begin`, of what was granted at some moment of a wait: after a long one it is renewed first, since nobody
-        here knows that moment. Raises LeaseLostError, or what kept it from being renewed."""
-        if clock.now() > hold.sent_at + hold.seconds * RENEW_SHARE:
-            hold.deadline = clock.now() + hold.seconds * VALID_SHARE  # for the patience of this renewal
-            outcome = await self._send_renewal(hold, hold.seconds)
+    async def begin_after_wait(self, lease: Lease) -> Lease:
+        """Like `begin`, for a lease that was granted at an unknown time during a long poll.
+
+        After a long wait, the lease is renewed first to establish its deadline. Raises that renewal's error if it
+        fails.
+        """
+        if clock.now() > lease.sent_at + lease.seconds * RENEW_SHARE:
+            lease.deadline = clock.now() + lease.seconds * VALID_SHARE  # sets the timeout of this renewal
+            outcome = await self._send_renewal(lease, lease.seconds)
             if not isinstance(outcome, Renewal):
                 raise outcome
-            hold.note_renewed(outcome)
-        return self.begin(hold)
+            lease.note_renewed(outcome)
+        return self.begin(lease)
 
-    def let_expire(self, hold: Lease) -> None:
-        """Renew it no more, unless it is asked for. Whoever has it is still told when it is lost."""
-        self.untrack(hold)
-        self._watch(hold)
+    def let_expire(self, lease: Lease) -> None:
+        """Stop renewing a lease automatically, but still report its loss."""
+        self.untrack(lease)
+        self._watch(lease)
 
-    def untrack(self, hold: Lease) -> None:
-        """Neither renew it nor tell that it is lost: it is being handed back, and the cluster's answer will say."""
-        self._renewing.discard(hold)
-        self._deadlines.discard(hold)
-        self._due.discard(hold)
+    def untrack(self, lease: Lease) -> None:
+        """Stop renewing and monitoring a lease. During a release, the response shows whether it was lost."""
+        self._renewing.discard(lease)
+        self._deadlines.discard(lease)
+        self._due.discard(lease)
 
-    def end(self, hold: Lease) -> None:
-        """It was handed back, or nobody wants it."""
-        hold.end()
-        self.untrack(hold)
+    def end(self, lease: Lease) -> None:
+        """Mark a released or abandoned lease as ended, and stop tracking it."""
+        lease.end()
+        self.untrack(lease)
 
-    async def renew(self, hold: Lease, seconds: int | None = None) -> None:
-        """Renew it now, from now on for `seconds`. Raises LeaseLostError, or what kept it from being renewed."""
-        hold.raise_if_lost()
-        if hold.ended:
+    async def renew(self, lease: Lease, seconds: int | None = None) -> None:
+        """Renew a lease now. `seconds` also sets the duration of later renewals.
+
+        Raises LeaseLostError, or the transient error that prevented the renewal.
+        """
+        lease.raise_if_lost()
+        if lease.ended:
             return
-        asked = hold.seconds if seconds is None else seconds
-        if (
-            hold in self._renewing and asked < hold.guaranteed_seconds
-        ):  # by itself too, in case this one comes to nothing
-            self._schedule(hold, clock.now() + asked * RENEW_SHARE)
-        outcome = await self._send_renewal(hold, asked)
+        requested = lease.seconds if seconds is None else seconds
+        if lease in self._renewing and requested < lease.guaranteed_seconds:  # renew sooner, in case this request fails
+            self._schedule(lease, clock.now() + requested * RENEW_SHARE)
+        outcome = await self._send_renewal(lease, requested)
         if isinstance(outcome, Renewal):
-            hold.seconds = asked
-        self._apply_outcome(hold, outcome)
+            lease.seconds = requested
+        self._apply_outcome(lease, outcome)
         if isinstance(outcome, RunstateError):
-            raise hold.lost_error() if _is_final(outcome) else outcome
+            raise lease.lost_error() if _is_final(outcome) else outcome
 
     async def renew_all(self) -> None:
-        """Renew all that are renewed now. Those that are lost are known to be when this returns."""
-        await asyncio.gather(*[self.renew(hold) for hold in self._renewing], return_exceptions=True)
+        """Renew all automatically renewed leases now. On return, those that have expired are marked as lost."""
+        await asyncio.gather(*[self.renew(lease) for lease in self._renewing], return_exceptions=True)
 
     def close(self, why: str) -> None:
-        """Tell everybody that nothing is renewed any more."""
-        for hold in self._deadlines:
-            logger.info("%s is renewed no more: %s", hold.label, why)
-            self.untrack(hold)
-            hold.lose(LeaseLostError(why))
+        """Stop all renewals and mark every lease as lost, with `why` as the reason."""
+        for lease in self._deadlines:
+            logger.info("stopped renewing %s: %s", lease.label, why)
+            self.untrack(lease)
+            lease.lose(LeaseLostError(why))
         for task in self._tasks:
             task.cancel()
         if self._timer is not None:
             self._timer.cancel()
 
     def drop_in_child(self) -> None:
-        """In a forked process: all of it is the parent's."""
-        for hold in self._deadlines:
-            hold.lose_in_child()
+        """After a fork, mark every lease as lost in the child. They belong to the parent."""
+        for lease in self._deadlines:
+            lease.lose_in_child()
 
-    # ------------------------------------------------------------------ the clock
+    # ------------------------------------------------------------------ scheduling
 
-    def _watch(self, hold: Lease) -> None:
-        self._deadlines.put(hold, hold.deadline)
-        self._arm(hold.deadline)
+    def _watch(self, lease: Lease) -> None:
+        self._deadlines.put(lease, lease.deadline)
+        self._arm(lease.deadline)
 
-    def _schedule(self, hold: Lease, at: float) -> None:
-        self._due.put(hold, at)
+    def _schedule(self, lease: Lease, at: float) -> None:
+        self._due.put(lease, at)
         self._arm(at)
 
-    def _schedule_next(self, hold: Lease) -> None:
-        self._schedule(hold, hold.sent_at + hold.guaranteed_seconds * RENEW_SHARE * random.uniform(0.8, 1.0))
+    def _schedule_next(self, lease: Lease) -> None:
+        self._schedule(lease, lease.sent_at + lease.guaranteed_seconds * RENEW_SHARE * random.uniform(0.8, 1.0))
 
     def _arm(self, at: float) -> None:
-        """Look at the clock then, and not later than in a second."""
+        """Schedule a tick at `at` or within `TICK_SECONDS`, whichever is sooner."""
         now = clock.now()
         at = min(at, now + TICK_SECONDS)
         if self._timer is not None:
@@ -156,104 +162,104 @@ class LeaseRenewer:
         while (first := self._due.first()) and first[0] - first[1].guaranteed_seconds * BATCH_WINDOW_SHARE <= now:
             self._due.discard(first[1])
             due.setdefault(first[1].space_id, []).append(first[1])
-        for holds in due.values():
-            holds.sort(key=lambda hold: hold.deadline)  # a short lease does not share the patience of a long one
-            for start in range(0, len(holds), BATCH_OPERATIONS):
-                self._start(holds[start : start + BATCH_OPERATIONS])
-        for agenda in (self._due, self._deadlines):
-            if (first := agenda.first()) is not None:
+        for leases in due.values():
+            leases.sort(key=lambda lease: lease.deadline)  # each batch uses the timeouts of its most urgent lease
+            for start in range(0, len(leases), BATCH_OPERATIONS):
+                self._start(leases[start : start + BATCH_OPERATIONS])
+        for heap in (self._due, self._deadlines):
+            if (first := heap.first()) is not None:
                 self._arm(first[0])
 
     # ------------------------------------------------------------------ renewing
 
-    def _start(self, holds: Sequence[Lease]) -> None:
-        task = asyncio.get_running_loop().create_task(self._renew(holds))
+    def _start(self, leases: Sequence[Lease]) -> None:
+        task = asyncio.get_running_loop().create_task(self._renew(leases))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _renew(self, holds: Sequence[Lease]) -> None:
-        if len(holds) == 1 or not self._batches:
-            for hold in holds[1:]:
-                self._start([hold])
-            self._apply_outcome(holds[0], await self._send_renewal(holds[0], holds[0].seconds))
+    async def _renew(self, leases: Sequence[Lease]) -> None:
+        if len(leases) == 1 or not self._batches:
+            for lease in leases[1:]:
+                self._start([lease])
+            self._apply_outcome(leases[0], await self._send_renewal(leases[0], leases[0].seconds))
             return
-        asked = [hold.seconds for hold in holds]
-        operations = [{"method": "POST", "path": hold.path, "body": _body(hold, hold.seconds)} for hold in holds]
-        within, attempt = _timeouts(holds[0])
-        path = f"/v1/spaces/{holds[0].space_id}/batch"
-        for hold in holds:
-            self._note_sent(hold, hold.seconds)
+        requested = [lease.seconds for lease in leases]
+        operations = [{"method": "POST", "path": lease.path, "body": _body(lease, lease.seconds)} for lease in leases]
+        within, attempt = _timeouts(leases[0])
+        path = f"/v1/spaces/{leases[0].space_id}/batch"
+        for lease in leases:
+            self._note_sent(lease, lease.seconds)
         try:
             reply = await self.transport.request(
                 "POST", path, {"operations": operations}, within_seconds=within, attempt_seconds=attempt
             )
         except (NotFoundError, UnsupportedError):
             self._batches = False
-            await self._renew(holds)
+            await self._renew(leases)
         except RunstateError as error:
-            for hold in holds:
-                self._apply_outcome(hold, error)
+            for lease in leases:
+                self._apply_outcome(lease, error)
         else:
-            for hold, seconds, result in zip(holds, asked, reply.body["results"], strict=True):
-                refused = result["status"] >= 400
-                self._apply_outcome(hold, refusal(result) if refused else _renewal(seconds, reply, result["body"]))
+            for lease, seconds, result in zip(leases, requested, reply.body["results"], strict=True):
+                rejected = result["status"] >= 400
+                self._apply_outcome(lease, refusal(result) if rejected else _renewal(seconds, reply, result["body"]))
 
-    async def _send_renewal(self, hold: Lease, seconds: int) -> Renewal | RunstateError:
-        """The renewal, or what kept it from being made."""
-        within, attempt = _timeouts(hold)
-        path = f"/v1/spaces/{hold.space_id}{hold.path}"
-        self._note_sent(hold, seconds)
+    async def _send_renewal(self, lease: Lease, seconds: int) -> Renewal | RunstateError:
+        """Send one renewal, and return its result or error."""
+        within, attempt = _timeouts(lease)
+        path = f"/v1/spaces/{lease.space_id}{lease.path}"
+        self._note_sent(lease, seconds)
         try:
             reply = await self.transport.request(
-                "POST", path, _body(hold, seconds), within_seconds=within, attempt_seconds=attempt
+                "POST", path, _body(lease, seconds), within_seconds=within, attempt_seconds=attempt
             )
         except RunstateError as error:
             return error
         return _renewal(seconds, reply, reply.body)
 
-    def _note_sent(self, hold: Lease, seconds: int) -> None:
-        hold.note_sent(seconds)
-        if hold in self._deadlines:
-            self._watch(hold)
+    def _note_sent(self, lease: Lease, seconds: int) -> None:
+        lease.note_sent(seconds)
+        if lease in self._deadlines:
+            self._watch(lease)
 
-    def _apply_outcome(self, hold: Lease, outcome: Renewal | RunstateError) -> None:
+    def _apply_outcome(self, lease: Lease, outcome: Renewal | RunstateError) -> None:
         if isinstance(outcome, Renewal):
-            hold.note_renewed(outcome)
-            if hold in self._deadlines:
-                self._watch(hold)
-            if hold in self._renewing:
-                self._schedule_next(hold)
+            lease.note_renewed(outcome)
+            if lease in self._deadlines:
+                self._watch(lease)
+            if lease in self._renewing:
+                self._schedule_next(lease)
         elif _is_final(outcome):
-            self._lose(hold, outcome)
-        elif hold in self._renewing:
-            logger.info("%s is not renewed yet: %s", hold.label, outcome)
+            self._lose(lease, outcome)
+        elif lease in self._renewing:
+            logger.info("failed to renew %s, retrying: %s", lease.label, outcome)
             low, high = RETRY_SECONDS
-            left = (hold.deadline - clock.now()) / 4
-            self._schedule(hold, clock.now() + min(max(left, low), high) * random.uniform(0.75, 1.0))
+            left = (lease.deadline - clock.now()) / 4
+            self._schedule(lease, clock.now() + min(max(left, low), high) * random.uniform(0.75, 1.0))
 
-    def _lose(self, hold: Lease, reason: RunstateError) -> None:
-        if hold in self._deadlines:
+    def _lose(self, lease: Lease, reason: RunstateError) -> None:
+        if lease in self._deadlines:
             logger.log(
-                logging.WARNING if hold in self._renewing else logging.INFO, "%s was lost: %s", hold.label, reason
+                logging.WARNING if lease in self._renewing else logging.INFO, "%s was lost: %s", lease.label, reason
             )
-            self.untrack(hold)
-            hold.lose(reason)
+            self.untrack(lease)
+            lease.lose(reason)
 
 
-def _body(hold: Lease, seconds: int) -> dict[str, Any]:
-    return {**hold.body, "leaseSeconds": seconds}
+def _body(lease: Lease, seconds: int) -> dict[str, Any]:
+    return {**lease.body, "leaseSeconds": seconds}
 
 
 def _renewal(seconds: int, reply: Reply, body: Mapping[str, Any]) -> Renewal:
     return Renewal(seconds, reply.sent_at, body["leaseExpiresAt"], reply.in_doubt)
 
 
-def _timeouts(hold: Lease) -> tuple[float, float]:
-    """Seconds for a renewal with all its repeats, and for its first attempt."""
+def _timeouts(lease: Lease) -> tuple[float, float]:
+    """Return the overall timeout of a renewal and the timeout of its first attempt, in seconds."""
     low, high = ATTEMPT_SECONDS
-    return max(hold.deadline - clock.now(), low), min(max(hold.seconds / 10, low), high)
+    return max(lease.deadline - clock.now(), low), min(max(lease.seconds / 10, low), high)
 
 
 def _is_final(error: RunstateError) -> bool:
-    """Whether a renewal that failed so can never succeed."""
+    """Return whether retrying a renewal after this error can never succeed."""
     return 400 <= error.status < 500 and error.status != 429

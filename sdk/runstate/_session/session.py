@@ -1,7 +1,7 @@
-"""What the handles and verbs of one client share: settings, identity, transport, leases. And a space of it.
+"""The state that one client's handles and decorators share: settings, identity, transport and leases.
 
-A client that is handed to another process (pickled) takes its options along; the process makes one client of its own
-for the same options. A forked process keeps its clients, each with fresh connections, a fresh session and nothing held.
+A pickled client carries only its options and space ID. The receiving process creates one session for each distinct set
+of options. A forked process keeps its clients, but each gets new connections, a new session ID and no leases.
 """
 
 from __future__ import annotations
@@ -22,29 +22,31 @@ from runstate._transport.retrying import Reply, Transport
 from runstate.config import Config, Options, process_holder, resolve
 from runstate.errors import ConfigError, RunstateError
 
-CLOSE_SECONDS = 3.0  # for what is still handed back when a client is closed
+CLOSE_SECONDS = 3.0  # how long closing a client waits for background releases
 
 
 class Session:
-    """One client's inside. Its settings are read and checked at the first use. To be used from any thread; what it
-    gives (transport, leases), from the private loop.
+    """The internal state of one client. Settings are resolved and validated on first use.
 
-    session: tells this client apart from all others that ever were, also of the same worker; new in a forked process.
-    known: what of the cluster never changes, such as which id a name has.
-    served: the queues that this program has handlers for, each by its run and name.
+    The session is thread-safe. Its `transport` and `leases` may be used only on the private loop.
+
+    Attributes:
+        id: A random ID, sent as `holderSession`, that distinguishes clients with the same worker name.
+        cache: Facts about the cluster that never change, such as the ID that belongs to a name.
+        served: The queues that have a handler in this program, by run and name.
     """
 
     def __init__(self, options: Options, default_holder: Callable[[], str] = process_holder) -> None:
-        """default_holder: names a worker that was given no name."""
+        """`default_holder` generates the worker name if the options have none."""
         self._options = options
         self._default_holder = default_holder
         self.served: dict[Any, Any] = {}
-        # Also those from before `configure`, under which something may be held still.
+        # These include instances from before a `configure` call, which may still have leases.
         self._transports: list[Transport] = []
         self._all_leases: list[LeaseRenewer] = []
         self._reset()
         _sessions.add(self)
-        # A client that everybody has forgotten renews nothing any more, and closes its connections where they live.
+        # When the client is garbage collected, stop its renewals and close its connections on the private loop.
         weakref.finalize(self, _on_collected, self._transports, self._all_leases).atexit = False
 
     def _reset(self) -> None:
@@ -59,18 +61,18 @@ class Session:
 
     @property
     def options(self) -> Options:
-        """What was set in code."""
+        """The options that were set in code."""
         return self._options
 
     def configure(self, **values: Any) -> None:
-        """Replace options; those that are None stay. What is held goes on under the settings with which it began.
+        """Replace the options that are not None. Existing leases keep the settings with which they were acquired.
 
-        Raises ConfigError for a name that is none.
+        Raises ConfigError for an unknown option.
         """
         self.restore(self._options.changed(**values))
 
     def restore(self, options: Options) -> None:
-        """As `configure`, with these and no others."""
+        """Like `configure`, but replace all options."""
         with self._lock:
             self._options = options
             self._config = self._transport = self._leases = None
@@ -78,7 +80,7 @@ class Session:
 
     @property
     def config(self) -> Config:
-        """Complete and checked. Raises ConfigError."""
+        """The resolved settings. Raises ConfigError if one is missing or invalid."""
         with self._lock:
             if self._config is None:
                 config = resolve(self._options)
@@ -109,19 +111,19 @@ class Session:
             return self._leases
 
     async def resync(self) -> None:
-        """On the private loop, when time has passed at once: find out what is still held, and later what time it is."""
+        """After the server's clock has jumped, discard the cached time and detect expired leases. Private loop only."""
         for transport in self._transports:
             transport.reset_time()
         for leases in self._all_leases:
             await leases.renew_all()
 
     async def close(self) -> None:
-        """On the private loop: wait for what is being handed back, tell the holders of the rest, close connections."""
+        """Wait for background releases, mark the remaining leases as lost and close connections. Private loop only."""
         await loop.private_loop().drain(CLOSE_SECONDS)
         await _end(self._transports, self._all_leases, "the client was closed")
 
     def drop_in_child(self) -> None:
-        """In a forked process: begin afresh."""
+        """After a fork, discard the parent's leases and connections."""
         for leases in self._all_leases:
             leases.drop_in_child()
         _inherited.extend((transport.drop_in_child(), transport) for transport in self._transports)
@@ -136,9 +138,9 @@ async def _end(transports: Sequence[Transport], all_leases: Sequence[LeaseRenewe
 
 
 def _on_collected(transports: Sequence[Transport], all_leases: Sequence[LeaseRenewer]) -> None:
-    """In whatever thread collects garbage."""
+    """Clean up after a garbage-collected session. This can run in any thread."""
     if transports:
-        loop.spawn_threadsafe(_end(transports, all_leases, "the client was forgotten"))
+        loop.spawn_threadsafe(_end(transports, all_leases, "the client was garbage collected"))
 
 
 _sessions: weakref.WeakSet[Session] = weakref.WeakSet()
@@ -147,36 +149,36 @@ _inherited: list[Any] = []
 
 
 class Space:
-    """A space, seen through one client: what every handle is made with. Can be pickled."""
+    """A session bound to one space. Every handle is built on one. It can be pickled."""
 
-    def __init__(self, core: Session, space_id: str | None = None, leases: LeaseRenewer | None = None) -> None:
-        """space_id: None is the one of the client's settings. leases: of the settings that it stays with, if any."""
-        self.session = core
+    def __init__(self, session: Session, space_id: str | None = None, leases: LeaseRenewer | None = None) -> None:
+        """`space_id` defaults to the configured space. `leases` is set by `pin`."""
+        self.session = session
         self._space_id = space_id
         self._leases = leases
 
     @property
     def id(self) -> str:
-        """Its id. Raises ConfigError."""
+        """The space ID. Raises ConfigError if the settings are invalid."""
         return self._space_id or self.session.config.space_id
 
     @property
     def leases(self) -> LeaseRenewer:
-        """For what is held in it."""
+        """The renewer for leases in this space."""
         return self.session.leases if self._leases is None else self._leases
 
     def pin(self) -> Space:
-        """The same, through the settings of now, whatever `configure` says later: for what is held and handed back."""
+        """Return a copy that ignores later `configure` calls, so that a lease is released where it was acquired."""
         return Space(self.session, self.id, self.leases)
 
     async def request(self, method: str, path: str, body: Mapping[str, Any] | None = None, **options: Any) -> Reply:
-        """`Transport.request` with a path below the space."""
+        """Call `Transport.request` with a path relative to the space."""
         return await self._send(self._transport.request, method, path, body, **options)
 
     async def request_with_backoff(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> Reply:
-        """As `request`, but a cluster that is too busy is asked again, for as long as a call may take."""
-        patience = self.session.config.timeout
-        return await self._send(self._transport.request_with_backoff, method, path, body, patience_seconds=patience)
+        """Like `request`, but retry while the cluster is busy, up to the client's `timeout`."""
+        timeout = self.session.config.timeout
+        return await self._send(self._transport.request_with_backoff, method, path, body, retry_seconds=timeout)
 
     async def _send(
         self,
@@ -196,11 +198,11 @@ class Space:
         return reply
 
     def new_key(self) -> str:
-        """Return an idempotency key for a caller that may repeat its request. That caller also acknowledges it."""
+        """Return an idempotency key for a caller that may resend its request. That caller also acknowledges it."""
         return self._transport.keys.new()
 
     def acknowledge(self, key: str) -> None:
-        """Let the cluster delete the stored response of a request that will be neither repeated nor withdrawn."""
+        """Let the cluster delete the stored response of a request that will be neither retried nor withdrawn."""
         if keys := self._transport.keys.finish(key):
             loop.private_loop().spawn_daemon(_acknowledge(self._transport, self.id, keys))
 
@@ -209,7 +211,7 @@ class Space:
         return self.session.transport if self._leases is None else self._leases.transport
 
     async def timestamp_after(self, seconds: float) -> str:
-        """So long from now, for the cluster: RFC 3339, by its clock."""
+        """Return the RFC 3339 timestamp `seconds` from now, by the cluster's clock."""
         return (await self._transport.now() + timedelta(seconds=seconds)).isoformat()
 
     async def feature_level(self) -> int:
@@ -235,24 +237,24 @@ async def _acknowledge(transport: Transport, space_id: str, keys: list[str]) -> 
 
 
 def _space(options: Options, space_id: str | None) -> Space:
-    """An unpickled one: through the client that this process has for these options."""
-    core = _restored.get(options) or _restored.setdefault(options, Session(options))
-    return Space(core, space_id)
+    """Unpickle a `Space`, using this process's session for the options."""
+    session = _restored.get(options) or _restored.setdefault(options, Session(options))
+    return Space(session, space_id)
 
 
 def all_sessions() -> list[Session]:
-    """Of all clients of this process."""
+    """Return the sessions of all clients in this process."""
     return list(_sessions)
 
 
 async def _close_all() -> None:
-    for core in all_sessions():
-        await core.close()
+    for session in all_sessions():
+        await session.close()
 
 
 def _reset_after_fork() -> None:
-    for core in list(_sessions):
-        core.drop_in_child()
+    for session in list(_sessions):
+        session.drop_in_child()
 
 
 loop.at_exit(_close_all)

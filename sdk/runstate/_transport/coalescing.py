@@ -1,9 +1,11 @@
-"""Changes that are sent in the same moment go in one request, each decided and answered by itself.
+"""Combine concurrent writes into one batch request, in which each has its own outcome.
 
-Whoever comes first waits for one turn of the loop, which is microseconds, and takes along all who came meanwhile. One
-that stays alone goes as it would have gone. This is about one attempt: when a request for many fails, each of them
-learns what it would have learnt alone, and repeats alone, under its own key and within its own time. Who is cancelled
-leaves, and the others go on. A server that does not know such requests gets one of them.
+The first caller yields for one iteration of the event loop, which takes microseconds, and sends the writes that arrived
+meanwhile together with its own. A write that stays alone is sent as an ordinary request.
+
+Only one attempt is shared. If the batch request fails, each write gets the error that it would have got alone, and
+retries with its own idempotency key and deadline. Cancelling one write does not affect the others. If the server has no
+batch endpoint, coalescing is turned off after the first try.
 """
 
 from __future__ import annotations
@@ -17,39 +19,39 @@ from multidict import CIMultiDict
 
 from runstate._transport.http import HttpClient, NoResponse, NotSent, Response
 
-GROUP_SIZE_MAX = 32  # that go together: all of them are answered when the last one is decided
-LARGE_BYTES = 8_192  # one that is larger saves little and holds up the others
+GROUP_SIZE_MAX = 32  # every write in a group waits for the slowest one
+LARGE_BYTES = 8_192  # a larger body gains little and delays the others
 
 _SPACES = "/v1/spaces/"
 
 
 class _Group:
-    """Those that go together: what each asks, and where its answer comes; None is to go alone."""
+    """The writes of one batch, each with a future for its response. A result of None means "send it individually"."""
 
     def __init__(self) -> None:
         self.members: list[tuple[bytes, asyncio.Future[Response | None]]] = []
         self.task: asyncio.Task[None] | None = None
 
     def join(self, operation: bytes) -> asyncio.Future[Response | None]:
-        answer: asyncio.Future[Response | None] = asyncio.get_running_loop().create_future()
-        self.members.append((operation, answer))
-        return answer
+        future: asyncio.Future[Response | None] = asyncio.get_running_loop().create_future()
+        self.members.append((operation, future))
+        return future
 
     def cancel_if_abandoned(self) -> None:
-        """Somebody was cancelled. When all were, the request is too, by which the server sees that they are gone."""
-        if self.task is not None and all(answer.cancelled() for _, answer in self.members):
+        """Cancel the request once all members are cancelled, so that the server sees the disconnect."""
+        if self.task is not None and all(future.cancelled() for _, future in self.members):
             self.task.cancel()
 
 
 class Coalescer:
-    """Of one client, over its connections. For the private loop alone."""
+    """Groups the concurrent writes of one client. Use it only on the private loop."""
 
-    def __init__(self, wire: HttpClient, headers: Mapping[str, str]) -> None:
-        """headers: of a request for many."""
-        self._http = wire
+    def __init__(self, http: HttpClient, headers: Mapping[str, str]) -> None:
+        """`headers` are sent with each batch request."""
+        self._http = http
         self._headers = headers
-        self._open: dict[tuple[str, str, float], _Group] = {}  # by node, space and patience
-        self._supported = True  # to the server
+        self._open: dict[tuple[str, str, float], _Group] = {}  # by node, space and timeout
+        self._supported = True  # False once the server turns out to have no batch endpoint
 
     async def send(
         self,
@@ -60,7 +62,7 @@ class Coalescer:
         data: bytes | None,
         within_seconds: float,
     ) -> Response:
-        """As `Wire.send`. headers: with an idempotency key."""
+        """Like `HttpClient.send`. `headers` must contain an idempotency key."""
         time = asyncio.get_running_loop().time
         until = time() + within_seconds
         space, _, rest = target.removeprefix(_SPACES).partition("/")
@@ -70,83 +72,83 @@ class Coalescer:
             and rest not in {"", "batch"}
             and len(data or b"") < LARGE_BYTES
         ):
-            about = {"method": method, "path": target, "idempotencyKey": headers["Idempotency-Key"]}
+            head = {"method": method, "path": target, "idempotencyKey": headers["Idempotency-Key"]}
             body = b"" if data is None else b',"body":' + data
-            answer = await self._send_grouped(
-                (url, space, within_seconds), json.dumps(about).encode()[:-1] + body + b"}"
+            response = await self._send_grouped(
+                (url, space, within_seconds), json.dumps(head).encode()[:-1] + body + b"}"
             )
-            if answer is not None:
-                return answer
+            if response is not None:
+                return response
             within_seconds = max(until - time(), 0.05)
         return await self._http.send(method, url, target, headers, data, within_seconds)
 
-    async def _send_grouped(self, where: tuple[str, str, float], operation: bytes) -> Response | None:
-        """None when it is to go alone."""
-        group = self._open.get(where)
+    async def _send_grouped(self, group_key: tuple[str, str, float], operation: bytes) -> Response | None:
+        """Join or start a group. Return the response, or None if the write must be sent individually."""
+        group = self._open.get(group_key)
         if group is not None:
-            answer = group.join(operation)
+            future = group.join(operation)
             if len(group.members) == GROUP_SIZE_MAX:
-                del self._open[where]
+                del self._open[group_key]
         else:
-            group = self._open[where] = _Group()
-            answer = group.join(operation)
+            group = self._open[group_key] = _Group()
+            future = group.join(operation)
             try:
                 await asyncio.sleep(0)
             except asyncio.CancelledError:
-                answer.cancel()
+                future.cancel()
                 raise
             finally:
-                if self._open.get(where) is group:
-                    del self._open[where]
+                if self._open.get(group_key) is group:
+                    del self._open[group_key]
                 if len(group.members) > 1:
-                    group.task = asyncio.get_running_loop().create_task(self._send(*where, group))
+                    group.task = asyncio.get_running_loop().create_task(self._send(*group_key, group))
             if group.task is None:
                 return None
         try:
-            return await answer
+            return await future
         except asyncio.CancelledError:
             group.cancel_if_abandoned()
             raise
 
     async def _send(self, url: str, space: str, within_seconds: float, group: _Group) -> None:
-        """Give each its answer, or what kept the request from one."""
-        asking = [member for member in group.members if not member[1].done()]  # the others were cancelled
-        body = b'{"operations":[' + b",".join(operation for operation, _ in asking) + b"]}"
+        """Send the batch, and resolve each member's future with its response or the transport error."""
+        pending = [member for member in group.members if not member[1].done()]  # the others were cancelled
+        body = b'{"operations":[' + b",".join(operation for operation, _ in pending) + b"]}"
         failure: NotSent | NoResponse = NoResponse("the client was closed")
         try:
-            whole = await self._http.send("POST", url, f"{_SPACES}{space}/batch", self._headers, body, within_seconds)
-            for (_, answer), found in zip(asking, self._split(whole, len(asking)), strict=True):
-                if not answer.done():
-                    answer.set_result(found)
+            batch = await self._http.send("POST", url, f"{_SPACES}{space}/batch", self._headers, body, within_seconds)
+            for (_, future), response in zip(pending, self._split(batch, len(pending)), strict=True):
+                if not future.done():
+                    future.set_result(response)
         except (NotSent, NoResponse) as error:
             failure = error
         finally:
-            for _, answer in asking:
-                if not answer.done():
-                    answer.set_exception(type(failure)(str(failure)))
+            for _, future in pending:
+                if not future.done():
+                    future.set_exception(type(failure)(str(failure)))
 
-    def _split(self, whole: Response, number: int) -> Sequence[Response | None]:
-        if whole.status >= 500:
-            return [whole] * number  # nobody knows what became of any
-        if whole.status in {404, 405}:
+    def _split(self, batch: Response, count: int) -> Sequence[Response | None]:
+        if batch.status >= 500:
+            return [batch] * count  # the outcome of every member is unknown
+        if batch.status in {404, 405}:
             self._supported = False
-        if whole.status != 200:
-            return [None] * number  # refused as a whole: nothing was done
-        assert isinstance(whole.body, bytes)
+        if batch.status != 200:
+            return [None] * count  # the whole batch was rejected, so nothing was applied
+        assert isinstance(batch.body, bytes)
         try:
-            results = json.loads(whole.body)["results"]
-            if len(results) != number:
-                raise ValueError("another number of results")
-            return [_member_response(whole, result) for result in results]
+            results = json.loads(batch.body)["results"]
+            if len(results) != count:
+                raise ValueError("wrong number of results")
+            return [_member_response(batch, result) for result in results]
         except (ValueError, LookupError, TypeError) as error:
-            raise NoResponse(f"an answer that cannot be read: {whole.body[:80]!r}") from error
+            raise NoResponse(f"failed to parse the batch response: {batch.body[:80]!r}") from error
 
 
-def _member_response(whole: Response, result: Mapping[str, Any]) -> Response | None:
-    """As if it had been asked alone. None for what the server takes only alone, or not at all."""
+def _member_response(batch: Response, result: Mapping[str, Any]) -> Response | None:
+    """Convert one batch result to a response. Return None for a 400: the server may accept the write individually."""
     if result["status"] == 400:
         return None
-    headers = whole.headers
+    headers = batch.headers
     if "retryAfter" in result:
         headers = CIMultiDict(headers)
         headers["Retry-After"] = str(result["retryAfter"])

@@ -1,8 +1,8 @@
-"""Which node to ask: the leader if it is known, so that the usual request is not forwarded, and never one that has just
-failed while another may do.
+"""Choose the node for each attempt.
 
-A node that failed is left alone for a moment, longer with each failure in a row. When all are left alone, the one whose
-time is up first is asked all the same.
+The leader is preferred when it is known, so that most requests need no forwarding. A node that fails is skipped for a
+backoff period that doubles with each consecutive failure. If all nodes are in backoff, a new request goes to the one
+whose backoff ends first.
 """
 
 from __future__ import annotations
@@ -15,23 +15,23 @@ from urllib.parse import urlsplit
 
 BACKOFF_MIN_SECONDS = 0.1
 BACKOFF_MAX_SECONDS = 2.0
-_DOUBLINGS_MAX = 16  # far beyond LAST_SECONDS; an unbounded exponent overflows in a long outage
+_DOUBLINGS_MAX = 16  # far beyond BACKOFF_MAX_SECONDS; an unbounded exponent overflows in a long outage
 
 
 class Endpoint:
-    """One node: its URL, and how it did."""
+    """A node's URL and backoff state."""
 
-    __slots__ = ("failures", "origin", "rest_until", "url")
+    __slots__ = ("backoff_until", "failures", "origin", "url")
 
     def __init__(self, url: str) -> None:
         self.url = url
         self.origin = _origin(url)
         self.failures = 0
-        self.rest_until = 0.0
+        self.backoff_until = 0.0
 
 
 class Endpoints:
-    """All nodes of one cluster. For the private loop alone."""
+    """The nodes of one cluster. Use it only on the private loop."""
 
     def __init__(self, urls: Sequence[str]) -> None:
         self.all = [Endpoint(url) for url in urls]
@@ -39,44 +39,44 @@ class Endpoints:
         self._preferred = self.all[0]
 
     def pick(self, tried: Collection[Endpoint]) -> Endpoint | None:
-        """The best one that is not among `tried`; None when all that are left had better rest."""
+        """Return the best node that is not in `tried`, or None if a retry should wait for a backoff to end."""
         now = asyncio.get_running_loop().time()
         left = [endpoint for endpoint in self._ordered() if endpoint not in tried]
-        rested = [endpoint for endpoint in left if endpoint.rest_until <= now]
-        if rested:
-            return rested[0]
+        ready = [endpoint for endpoint in left if endpoint.backoff_until <= now]
+        if ready:
+            return ready[0]
         if tried:
             return None
-        return min(left, key=lambda endpoint: endpoint.rest_until)
+        return min(left, key=lambda endpoint: endpoint.backoff_until)
 
     def _ordered(self) -> list[Endpoint]:
         others = [endpoint for endpoint in self.all if endpoint is not self._preferred]
-        random.shuffle(others)  # so that the clients of a node that died do not all go to the same other
+        random.shuffle(others)  # spreads the clients of a dead node over the others
         return [self._preferred, *others]
 
     def record_success(self, endpoint: Endpoint, leader_url: str | None) -> None:
-        """It does well. leader_url: which node it believes to lead."""
+        """Clear the node's backoff, and prefer `leader_url`, the leader that the node reported."""
         endpoint.failures = 0
-        endpoint.rest_until = 0.0
+        endpoint.backoff_until = 0.0
         now = asyncio.get_running_loop().time()
         leader = None if leader_url is None else self._by_origin.get(_origin(leader_url))
-        if leader is not None and leader.rest_until <= now:
+        if leader is not None and leader.backoff_until <= now:
             self._preferred = leader
-        elif self._preferred.rest_until > now:
+        elif self._preferred.backoff_until > now:
             self._preferred = endpoint
 
     def record_failure(self, endpoint: Endpoint, retry_after: float | None = None) -> None:
-        """It did not answer, or said that it cannot. retry_after: seconds after which it wants to be asked again."""
-        now, rest = asyncio.get_running_loop().time(), 0.0
-        if endpoint.rest_until <= now:  # else it is the same failure, of others who had asked as well
+        """Put an unresponsive or unavailable node in backoff, for at least `retry_after` seconds."""
+        now, backoff = asyncio.get_running_loop().time(), 0.0
+        if endpoint.backoff_until <= now:  # concurrent requests that hit the same outage count as one failure
             endpoint.failures += 1
             doublings = min(endpoint.failures - 1, _DOUBLINGS_MAX)
-            rest = min(BACKOFF_MIN_SECONDS * 2.0**doublings, BACKOFF_MAX_SECONDS) * random.uniform(0.75, 1.25)
-        endpoint.rest_until = max(endpoint.rest_until, now + max(rest, retry_after or 0.0))
+            backoff = min(BACKOFF_MIN_SECONDS * 2.0**doublings, BACKOFF_MAX_SECONDS) * random.uniform(0.75, 1.25)
+        endpoint.backoff_until = max(endpoint.backoff_until, now + max(backoff, retry_after or 0.0))
 
     def backoff_seconds(self) -> float:
-        """Until the first of them has rested."""
-        soonest = min(endpoint.rest_until for endpoint in self.all)
+        """Return the time until the first node leaves backoff."""
+        soonest = min(endpoint.backoff_until for endpoint in self.all)
         return max(soonest - asyncio.get_running_loop().time(), 0.0)
 
 

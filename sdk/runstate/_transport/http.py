@@ -1,11 +1,11 @@
-"""One attempt of one request: bytes out, bytes in, through connections that are kept open.
+"""Send one attempt of a request over pooled keep-alive connections.
 
-Whether a request was sent is the difference that matters after a failure, so there are two errors. A cancelled attempt
-closes its connection, by which the server sees that its client has gone.
+After a failure, what matters is whether the request may have been sent, so there are two exceptions: `NotSent` and
+`NoResponse`. Cancelling an attempt closes its connection, which tells the server that the client is gone.
 
-A URL may be a load balancer, and then any of its idle connections may lead to a node that has just vanished. So an
-attempt that gets no response retires the URL's connection pool: later attempts open new connections, and the old pool
-is closed when its last request ends.
+A URL may point to a load balancer, and then any idle connection may lead to a node that has just died. An attempt that
+gets no response therefore retires the URL's connection pool: later attempts open new connections, and the old pool is
+closed when its last request ends.
 """
 
 from __future__ import annotations
@@ -26,23 +26,23 @@ from yarl import URL
 from runstate._runtime import clock
 
 CONNECT_SECONDS = 1.5
-# A node closes a connection that idles for 75 s. Closing first saves the repeat that a request on a dying one costs.
+# A node closes idle connections after 75 s. Closing them first avoids sending a request on one that is about to close.
 IDLE_SECONDS = 30.0
-# After so long without a sign of the other machine a connection is dead.
+# A connection is dead if sent data stays unacknowledged for this long.
 TCP_USER_TIMEOUT_MS = 20_000
 
 
 class NotSent(Exception):
-    """No connection came about: nothing was sent."""
+    """The connection could not be established, so nothing was sent."""
 
 
 class NoResponse(Exception):
-    """It may have been sent, and no whole answer came."""
+    """The request may have been sent, but no complete response arrived."""
 
 
 @dataclass(frozen=True)
 class Response:
-    """status: of HTTP. headers: names in any case. body: what came, or what it said where that was read already."""
+    """An HTTP response. `headers` is case-insensitive. `body` is raw bytes, or parsed JSON for a batch member."""
 
     status: int
     headers: Mapping[str, str]
@@ -58,17 +58,17 @@ class _Pool:
 
 
 class HttpClient:
-    """The connections of one client, made when they are needed. For the private loop alone."""
+    """The connections of one client, opened on demand. Use it only on the private loop."""
 
     def __init__(self, ca_file: str | None = None) -> None:
-        """ca_file: certificate of an authority to be believed beside those of the system."""
+        """`ca_file` is a CA certificate to trust in addition to the system's."""
         self._ca_file = ca_file
         self._tls: ssl.SSLContext | None = None
         self._current: dict[str, _Pool] = {}  # by URL
         self._pools: set[_Pool] = set()  # current and retired
         self._closing: set[asyncio.Task[None]] = set()
         self.closed = False
-        self.last_date: tuple[str, float] | None = None  # the date of the last answer, and when it came, by `clock.now`
+        self.last_date: tuple[str, float] | None = None  # the last `Date` header, and its arrival by `clock.now`
         self.feature_level: int | None = None  # of the cluster, from the last successful response
         self._sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
 
@@ -81,8 +81,10 @@ class HttpClient:
         data: bytes | None,
         within_seconds: float,
     ) -> Response:
-        """url: of the node. target: path and query, percent-encoded. Raises NotSent or NoAnswer, each with a text for
-        people."""
+        """Send one request to the node at `url`. `target` is the percent-encoded path and query.
+
+        Raises NotSent or NoResponse, with a message suitable for users.
+        """
         if self.closed:
             raise NotSent("the client is closed")
         pool = self._current.get(url) or self._open(url)
@@ -124,7 +126,7 @@ class HttpClient:
         except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError, ssl.SSLError) as error:
             raise NotSent(_describe(error)) from error
         except (asyncio.TimeoutError, TimeoutError) as error:
-            raise NoResponse(f"no answer within {within_seconds:.2g} s") from error
+            raise NoResponse(f"no response within {within_seconds:.2g} s") from error
         except (aiohttp.ClientError, OSError) as error:
             raise NoResponse(_describe(error)) from error
 
@@ -163,7 +165,7 @@ class HttpClient:
         return made
 
     async def close(self) -> None:
-        """Close all connections, for good."""
+        """Close all connections and reject further requests."""
         self.closed = True
         self._current.clear()
         for pool in list(self._pools):
@@ -171,9 +173,11 @@ class HttpClient:
         await asyncio.gather(*self._closing)
 
     def drop_in_child(self) -> Any:
-        """In a forked process: close its copies of the parent's sockets, so that what the parent closes is closed.
+        """After a fork, close the child's copies of the sockets, so that they do not keep the parent's connections
+        open.
 
-        Returns what must be kept and never touched: to tidy it up would reach into the parent's loop.
+        The caller must keep the returned objects alive and unused: finalizing them would affect the parent's event
+        loop.
         """
         for inherited in list(self._sockets):
             if inherited.fileno() >= 0:

@@ -1,9 +1,9 @@
-"""Requests that get an answer, whatever happens to one node: the next node is asked, within one deadline.
+"""Send requests with retries and failover between nodes, within one deadline.
 
-Every mutation carries an idempotency key that all its repeats reuse, so that a repeat is never a second time. A node is
-given up after a connection error, a 503, or no answer for a while that grows with every attempt, since one that is
-paused still takes connections. When the deadline passes and an attempt may have been applied, the error says that the
-outcome is unknown.
+Every write carries an idempotency key that all its retries reuse, so it is applied at most once. The transport moves to
+the next node after a connection error, a 502, 503 or 504, or an attempt timeout. The timeout is needed because a paused
+node still accepts connections; it doubles with each attempt. If the deadline passes and an attempt may have been
+applied, the error has `outcome_unknown` set.
 """
 
 from __future__ import annotations
@@ -43,9 +43,14 @@ _USER_AGENT = f"runstate-cluster-sdk/{__version__}"
 
 @dataclass(frozen=True)
 class Reply:
-    """status: 200 to 204. body: the JSON object, {} of a 204. sent_at: of the first attempt, by `clock.now`.
+    """A successful response.
 
-    in_doubt: an earlier attempt had no answer, and may arrive yet. Only what the server does anew each time heeds that.
+    Attributes:
+        status: The HTTP status, 200 to 204.
+        body: The JSON object, or `{}` for a 204.
+        sent_at: When the first attempt was sent, by `clock.now`.
+        in_doubt: An earlier attempt got no response and may still reach the cluster. This matters only for requests
+            that the server applies again on every arrival, such as renewals.
     """
 
     status: int
@@ -55,7 +60,7 @@ class Reply:
 
 
 class Transport:
-    """The way from one client to its cluster. For the private loop alone."""
+    """One client's access to its cluster. Use it only on the private loop."""
 
     def __init__(self, config: Config) -> None:
         self._config = config
@@ -77,17 +82,24 @@ class Transport:
         within_seconds: float | None = None,
         attempt_seconds: float = FIRST_ATTEMPT_SECONDS,
     ) -> Reply:
-        """One call with all its repeats.
+        """Send a request, retrying on other nodes as needed.
 
-        path: percent-encoded, from `/v1` on. query: those that are None are left out.
-        idempotency_key: made here when absent.
-        hold_seconds: how long the server may hold the request on purpose (a long poll), beyond all other bounds.
-        within_seconds: the deadline of the call, by default the client's `timeout`.
-        attempt_seconds: of the first attempt; each further one gets twice the time of the one before.
-        Raises the error of the server's answer, or UnavailableError.
+        Args:
+            method: The HTTP method.
+            path: The percent-encoded path, starting with `/v1`.
+            body: The JSON body, if any.
+            query: The query parameters. Those that are None are omitted.
+            idempotency_key: The key of a write. Generated if None.
+            hold_seconds: How long the server may hold a long poll. Added to both timeouts.
+            within_seconds: The timeout for all attempts together. Defaults to the client's `timeout`.
+            attempt_seconds: The timeout of the first attempt. It doubles on each retry, up to `Config.attempt_seconds`.
+
+        Raises:
+            UnavailableError: No node responded in time, or the client is closed.
+            RunstateError: The server sent an error response.
         """
         if self._http.closed:
-            raise UnavailableError("the client is closed")
+            raise UnavailableError("failed to send the request: the client is closed; create a new client")
         headers, data = dict(self._headers), None
         if body is not None:
             headers["Content-Type"] = "application/json"
@@ -95,9 +107,9 @@ class Transport:
         if method != "GET":
             headers["Idempotency-Key"] = idempotency_key or self.keys.new()
         target = path + _query(query)
-        company = None if method == "GET" or hold_seconds else self._coalescer
+        coalescer = None if method == "GET" or hold_seconds else self._coalescer
         return await _RetryLoop(
-            self._endpoints, self._http, self._config, method, target, headers, data, hold_seconds, company
+            self._endpoints, self._http, self._config, method, target, headers, data, hold_seconds, coalescer
         ).run(self._config.timeout if within_seconds is None else within_seconds, attempt_seconds)
 
     async def request_with_backoff(
@@ -106,17 +118,17 @@ class Transport:
         path: str,
         body: Mapping[str, Any] | None = None,
         *,
-        patience_seconds: float,
+        retry_seconds: float,
         idempotency_key: str | None = None,
         **options: Any,
     ) -> Reply:
-        """As `request`, but a cluster that is too busy (`BUSY`) is asked again after the time that it names.
+        """Like `request`, but also retry errors in `BUSY_CODES`, after `Retry-After` or with exponential backoff.
 
-        Raises TimeoutError when it still is after `patience_seconds`.
+        Raises TimeoutError if the cluster is still busy after `retry_seconds`.
         """
         time = asyncio.get_running_loop().time
         key = idempotency_key or self.keys.new()
-        until, pause = time() + patience_seconds, 0.25
+        until, pause = time() + retry_seconds, 0.25
         while True:
             try:
                 return await self.request(method, path, body, idempotency_key=key, **options)
@@ -125,14 +137,16 @@ class Transport:
                 if error.code not in BUSY_CODES:
                     raise
                 if time() + wait > until:
-                    raise TimeoutError(f"still too busy after {patience_seconds:g} s: {error.message}") from error
+                    message = f"the cluster is still too busy after {retry_seconds:g} s: {error.message}"
+                    raise TimeoutError(f"{message}; retry later or increase the client's timeout") from error
                 await asyncio.sleep(wait * random.uniform(1.0, 1.25))
                 pause = min(pause * 2.0, 5.0)
 
     async def now(self) -> datetime:
-        """The cluster's time, by which it judges deadlines; the clock of this machine may be off by hours.
+        """Estimate the cluster's time from the `Date` header of the last response.
 
-        Answers tell it in whole seconds. It is up to a second late rather than early.
+        The cluster checks deadlines against its own clock, and the local one may be off by hours. `Date` has whole
+        seconds, so one second is added: a deadline computed from the estimate is up to a second late rather than early.
         """
         if self._http.last_date is None:
             await self.request("GET", "/v1/whoami")
@@ -148,43 +162,43 @@ class Transport:
         return self._http.feature_level
 
     def reset_time(self) -> None:
-        """Have `now` ask anew."""
+        """Make the next call of `now` fetch the cluster's time again."""
         self._http.last_date = None
 
     async def close(self) -> None:
-        """Close all connections. Later requests are refused."""
+        """Close all connections. Later requests raise UnavailableError."""
         await self._http.close()
 
     def drop_in_child(self) -> Any:
-        """As `Wire.drop_in_child`."""
+        """See `HttpClient.drop_in_child`."""
         return self._http.drop_in_child()
 
 
 class _RetryLoop:
-    """One request, from node to node."""
+    """The attempts of one request."""
 
     def __init__(
         self,
         endpoints: Endpoints,
-        wire: HttpClient,
+        http: HttpClient,
         config: Config,
         method: str,
         target: str,
         headers: Mapping[str, str],
         data: bytes | None,
         hold_seconds: float,
-        company: Coalescer | None,
+        coalescer: Coalescer | None,
     ) -> None:
-        """company: with which the first attempt may go. Each repeat goes alone, whatever ailed the others."""
+        """Only the first attempt uses `coalescer`. Retries are sent individually, so calls fail independently."""
         self._endpoints = endpoints
-        self._http = wire
+        self._http = http
         self._config = config
         self._method = method
         self._target = target
         self._headers = headers
         self._data = data
         self._hold_seconds = hold_seconds
-        self._coalescer = company
+        self._coalescer = coalescer
         self._in_doubt = False  # an attempt may have been applied
         self._time = asyncio.get_running_loop().time
 
@@ -201,22 +215,22 @@ class _RetryLoop:
                 assert endpoint is not None
             tried.add(endpoint)
             attempt_seconds = min(attempt_seconds * (2.0 if attempts else 1.0), self._config.attempt_seconds)
-            patience = attempt_seconds + self._hold_seconds
-            answer = await self._attempt(endpoint, max(min(patience, deadline - self._time()), 0.05))
-            if isinstance(answer, Response):
-                return _reply(answer, sent_at, self._in_doubt)
+            timeout = attempt_seconds + self._hold_seconds
+            response = await self._attempt(endpoint, max(min(timeout, deadline - self._time()), 0.05))
+            if isinstance(response, Response):
+                return _reply(response, sent_at, self._in_doubt)
             attempts += 1
-            logger.debug("%s %s at %s: %s", self._method, self._target, endpoint.url, answer)
+            logger.debug("%s %s failed at %s: %s", self._method, self._target, endpoint.url, response)
             retries = self._config.retries
             if self._http.closed or self._time() >= deadline or (retries is not None and attempts > retries):
-                raise self._unavailable(endpoint, answer)
+                raise self._unavailable(endpoint, response)
 
     async def _attempt(self, endpoint: Endpoint, within_seconds: float) -> Response | Exception:
-        """The answer, or what is wrong with the node."""
-        company, self._coalescer = self._coalescer, None
-        send = self._http.send if company is None else company.send
+        """Return the node's response, or the exception that makes a retry necessary."""
+        coalescer, self._coalescer = self._coalescer, None
+        send = self._http.send if coalescer is None else coalescer.send
         try:
-            answer = await send(self._method, endpoint.url, self._target, self._headers, self._data, within_seconds)
+            response = await send(self._method, endpoint.url, self._target, self._headers, self._data, within_seconds)
         except NotSent as error:
             self._endpoints.record_failure(endpoint)
             return error
@@ -224,23 +238,26 @@ class _RetryLoop:
             self._endpoints.record_failure(endpoint)
             self._in_doubt = True
             return error
-        if answer.status in _TRANSIENT_STATUSES:
-            self._in_doubt = True  # also a 503 can mean that nobody knows yet
-            refusal = _error(answer)
-            self._endpoints.record_failure(endpoint, refusal.retry_after)
-            return refusal
-        self._endpoints.record_success(endpoint, answer.headers.get("X-Raft-Leader"))
-        return answer
+        if response.status in _TRANSIENT_STATUSES:
+            self._in_doubt = True  # even after a 503, the write may still commit
+            rejection = _error(response)
+            self._endpoints.record_failure(endpoint, rejection.retry_after)
+            return rejection
+        self._endpoints.record_success(endpoint, response.headers.get("X-Raft-Leader"))
+        return response
 
     def _unavailable(self, endpoint: Endpoint, last: Exception) -> UnavailableError:
         unknown = self._in_doubt and self._method != "GET"
-        outcome = "the outcome is not known, it may have been applied" if unknown else "nothing was changed"
+        outcome = "the request may have been applied" if unknown else "nothing was changed"
         request_id = last.request_id if isinstance(last, RunstateError) else None
         if self._http.closed:
-            status, message = 0, f"the client was closed meanwhile ({outcome})"
+            status, message = 0, f"the client was closed during the request ({outcome})"
         else:
             status = last.status if isinstance(last, RunstateError) else 503
-            message = f"no node answered in time ({outcome}); the last, {endpoint.url}: {last}"
+            message = (
+                f"no node served the request in time ({outcome}); the last attempt went to {endpoint.url}: {last}. "
+                "Check that the cluster is running and reachable at that URL (`runstate up` starts a local one)."
+            )
         error = UnavailableError(message, status=status, request_id=request_id)
         error.outcome_unknown = unknown
         error.__cause__ = last
@@ -248,26 +265,26 @@ class _RetryLoop:
 
 
 def quote_segment(text: str) -> str:
-    """A name or key as one segment of a path. Raises ValidationError for what has no UTF-8."""
+    """Percent-encode a name or key as one path segment. Raises ValidationError if it is not valid Unicode."""
     try:
         return quote(text, safe="")
     except UnicodeEncodeError:
-        raise ValidationError(f"{text!r:.80}: half a surrogate pair is no text") from None
+        raise ValidationError(f"{text!r:.80} is not valid Unicode: it contains a lone surrogate") from None
 
 
 def drop_none(**fields: Any) -> dict[str, Any]:
-    """A body of those fields that are not None."""
+    """Return the fields whose value is not None."""
     return {name: value for name, value in fields.items() if value is not None}
 
 
 def encode_json(body: Mapping[str, Any]) -> bytes:
-    """JSON. Raises ValidationError for what has none."""
+    """Serialize a request body. Raises ValidationError if it is not JSON-serializable."""
     try:
         return json.dumps(body, ensure_ascii=False, separators=(",", ":"), allow_nan=False).encode()
     except UnicodeEncodeError:
-        raise ValidationError("the body: half a surrogate pair is no text") from None
+        raise ValidationError("failed to encode the request as JSON: a string contains a lone surrogate") from None
     except (TypeError, ValueError, RecursionError) as error:
-        raise ValidationError(f"the body: {error}") from None
+        raise ValidationError(f"failed to encode the request as JSON: {error}") from None
 
 
 def _query(query: Mapping[str, Any] | None) -> str:
@@ -275,43 +292,46 @@ def _query(query: Mapping[str, Any] | None) -> str:
     return "?" + urlencode(fields, quote_via=quote) if fields else ""
 
 
-def _reply(answer: Response, sent_at: float, in_doubt: bool) -> Reply:
-    if answer.status >= 300:
-        raise _error(answer)
-    body = _json(answer)
-    if body is None and answer.status != 204:
-        raise UnsupportedError(f"the answer is no JSON object: {answer.body!r:.80}", status=answer.status)
-    return Reply(answer.status, body or {}, sent_at, in_doubt)
+def _reply(response: Response, sent_at: float, in_doubt: bool) -> Reply:
+    if response.status >= 300:
+        raise _error(response)
+    body = _json(response)
+    if body is None and response.status != 204:
+        raise UnsupportedError(
+            f"the response is not a JSON object: {response.body!r:.80}; check that the endpoint is a runstate node",
+            status=response.status,
+        )
+    return Reply(response.status, body or {}, sent_at, in_doubt)
 
 
-def _error(answer: Response) -> RunstateError:
-    envelope = (_json(answer) or {}).get("error")
+def _error(response: Response) -> RunstateError:
+    envelope = (_json(response) or {}).get("error")
     if not isinstance(envelope, dict):
-        envelope = {}  # of something between the client and the cluster
-    code = envelope.get("code") or _CODES_OF_STATUS.get(answer.status, "UNAVAILABLE")
-    message = envelope.get("message") or f"HTTP status {answer.status}"
+        envelope = {}  # the response came from a proxy or load balancer
+    code = envelope.get("code") or _CODES_OF_STATUS.get(response.status, "UNAVAILABLE")
+    message = envelope.get("message") or f"HTTP status {response.status}"
     return map_error(
         str(code),
-        answer.status,
+        response.status,
         str(message),
-        envelope.get("requestId") or answer.headers.get("X-Request-Id"),
-        _seconds(answer.headers.get("Retry-After")),
+        envelope.get("requestId") or response.headers.get("X-Request-Id"),
+        _seconds(response.headers.get("Retry-After")),
         details=envelope.get("details"),
     )
 
 
-def _json(answer: Response) -> dict[str, Any] | None:
-    if not isinstance(answer.body, bytes):
-        return answer.body
+def _json(response: Response) -> dict[str, Any] | None:
+    if not isinstance(response.body, bytes):
+        return response.body
     try:
-        body = json.loads(answer.body)
+        body = json.loads(response.body)
     except ValueError:
         return None
     return body if isinstance(body, dict) else None
 
 
 def _seconds(text: str | None) -> float | None:
-    """Of Retry-After; None of a date, which a clock that is off would misread."""
+    """Parse `Retry-After` as seconds. The date form is ignored, because the local clock may be wrong."""
     try:
         seconds = float(text or "")
     except ValueError:

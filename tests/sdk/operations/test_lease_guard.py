@@ -1,4 +1,4 @@
-"""Blocks that are not left where they were entered: by another task or thread, or by nobody at all."""
+"""Lease blocks that are exited by another task or thread, or never exited."""
 
 import asyncio
 import contextlib

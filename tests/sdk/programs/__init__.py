@@ -1,1 +1,1 @@
-"""Programs of users, run as processes of their own."""
+"""Example user programs that tests run as subprocesses or type-check."""

@@ -1,4 +1,4 @@
-"""Most of what the client does, on whatever Python runs this. Ends with success and prints nothing else than "well"."""
+"""Exercise most SDK features on the current interpreter. On success, print only "well" and exit with status 0."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""The worker of the guide to admission, as a user wrote it for the released client."""
+"""The worker from the released client's admission guide."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""A user's program, under the strictest rules: every type is inferred as it says. Never run, only checked."""
+"""A user program that asserts the SDK's inferred types. It is checked in strict mode and never run."""
 
 from datetime import datetime
 from typing import Any, Literal

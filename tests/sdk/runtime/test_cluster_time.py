@@ -1,4 +1,4 @@
-"""Moments that the client works out are by the cluster's clock: that of its machine may be off by hours."""
+"""The client computes deadlines from the cluster's clock, because the local clock may be off by hours."""
 
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta

@@ -1,4 +1,4 @@
-"""What is to be looked at, and when."""
+"""Ordering, rescheduling and compaction in the deadline heap."""
 
 from runstate._runtime.deadline_heap import STALE_ENTRIES_SLACK, DeadlineHeap
 

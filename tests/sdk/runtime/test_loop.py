@@ -1,4 +1,4 @@
-"""The private loop: two ways in, nothing lost on the way, forks, and the end of the process."""
+"""The private event loop: sync and async callers, cancellation, forks and process exit."""
 
 import asyncio
 import contextlib
@@ -332,10 +332,10 @@ def forked(work: Any) -> int:
 PROGRAM = """
 import asyncio, contextlib, threading
 from runstate import UnavailableError
-from runstate._runtime.loop import private_loop, waited
+from runstate._runtime.loop import private_loop, run_sync
 
 async def begin():
-    private_loop().background(work())
+    private_loop().spawn(work())
 
 async def work():
     await asyncio.sleep(0.2)
@@ -349,11 +349,11 @@ async def endless():
 
 def wait():
     with contextlib.suppress(UnavailableError):
-        waited(endless())
+        run_sync(endless())
 
-waited(begin())
+run_sync(begin())
 threading.Thread(target=wait, daemon=True).start()
-waited(asyncio.sleep(0.05))
+run_sync(asyncio.sleep(0.05))
 """
 
 

@@ -1,4 +1,4 @@
-"""Functions that give something to await, called from blocking code: their work is done when the call ends."""
+"""Synchronous callers wait for the awaitable that a user's function returns."""
 
 import asyncio
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""Spans of a program that traces itself."""
+"""OpenTelemetry spans for calls and work."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""Leases: renewed whatever the caller does, together, and given up in time."""
+"""Leases are renewed in the background and in batches, and reported as lost before they expire."""
 
 import asyncio
 import gc

@@ -1,4 +1,4 @@
-"""Changes of the same moment share a request and nothing else: not an outcome, not a failure, not an end."""
+"""Concurrent writes share a request, but succeed, fail and are cancelled independently."""
 
 import asyncio
 import json

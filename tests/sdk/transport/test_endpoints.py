@@ -1,4 +1,4 @@
-"""Which node is asked, and when again."""
+"""Node selection and backoff."""
 
 import asyncio
 from collections.abc import Callable
@@ -53,18 +53,18 @@ def test_a_node_that_failed_rests_longer_each_time_and_is_forgiven_when_it_answe
         first, second, _ = endpoints.all
         rests = []
         for _ in range(12):
-            clock.now = max(clock.now, first.rest_until)
+            clock.now = max(clock.now, first.backoff_until)
             endpoints.record_failure(first)
-            rests.append(first.rest_until - clock.now)
+            rests.append(first.backoff_until - clock.now)
         assert rests[0] < 0.2 < rests[3] < rests[11] <= BACKOFF_MAX_SECONDS * 1.25
         endpoints.record_success(second, "http://one:1")  # which has not heard yet that the leader is gone
         assert endpoints.pick([]) is second
-        clock.now = first.rest_until
+        clock.now = first.backoff_until
         endpoints.record_success(second, "http://one:1")
         assert endpoints.pick([]) is first
         endpoints.record_success(first, "http://one:1")
         endpoints.record_failure(first)
-        assert first.rest_until - clock.now < 0.2
+        assert first.backoff_until - clock.now < 0.2
 
     at_a_set_time(check)
 
@@ -74,7 +74,7 @@ def test_what_many_had_asked_when_a_node_failed_is_one_failure() -> None:
         endpoints = Endpoints(URLS)
         for _ in range(32):
             endpoints.record_failure(endpoints.all[0])
-        assert 0 < endpoints.all[0].rest_until - clock.now < 0.2
+        assert 0 < endpoints.all[0].backoff_until - clock.now < 0.2
 
     at_a_set_time(check)
 
@@ -97,7 +97,7 @@ def test_retry_after_is_obeyed_while_another_node_can_be_asked() -> None:
         endpoints = Endpoints(URLS)
         first, second, third = endpoints.all
         endpoints.record_failure(first, retry_after=20.0)
-        assert first.rest_until == clock.now + 20.0
+        assert first.backoff_until == clock.now + 20.0
         endpoints.record_failure(second, retry_after=5.0)
         assert endpoints.pick([]) is third
         endpoints.record_failure(third, retry_after=9.0)
@@ -115,7 +115,7 @@ def test_when_all_rest_the_one_whose_time_is_up_first_is_asked(count: int) -> No
         endpoints = Endpoints(URLS[:count])
         for endpoint in endpoints.all:
             endpoints.record_failure(endpoint, retry_after=10.0)
-        endpoints.all[-1].rest_until -= 5.0
+        endpoints.all[-1].backoff_until -= 5.0
         assert endpoints.pick([]) is endpoints.all[-1]
 
     at_a_set_time(check)

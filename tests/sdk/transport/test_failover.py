@@ -1,4 +1,4 @@
-"""Calls go on when a node dies, stands still, cannot be reached or is cut off, and nothing is applied twice."""
+"""Calls fail over when a node is killed, paused, unreachable or partitioned, and are never applied twice."""
 
 import asyncio
 import socket
@@ -95,7 +95,7 @@ def test_an_outcome_that_stays_unknown_says_so(shared_cluster: Cluster) -> None:
     space = shared_cluster.space("unknown")
     with Proxy(shared_cluster.nodes[0].url) as proxy, Runstate(**options(space, [proxy.url], retries=1)) as client:
         proxy.cut_replies(lambda request: True, times=2)
-        with pytest.raises(UnavailableError, match="not known, it may have been applied") as caught:
+        with pytest.raises(UnavailableError, match="the request may have been applied") as caught:
             client.scopes.create(name="seen")
         assert caught.value.outcome_unknown
         assert scopes(space, shared_cluster.nodes[0]) == ["seen"]

@@ -1,4 +1,4 @@
-"""What goes over the wire and what comes of it, against real nodes."""
+"""Request encoding, retries and error responses, against real nodes."""
 
 import asyncio
 
@@ -79,7 +79,7 @@ def test_a_cluster_that_is_too_busy_is_waited_for_where_that_is_asked(shared_spa
             run_sync(transport.request("POST", path, body))
         assert (caught.value.code, caught.value.retryable) == ("BACKLOG_FULL", True)
         with pytest.raises(RunstateTimeoutError, match=r"too busy after 0\.2 s"):
-            run_sync(transport.request_with_backoff("POST", path, body, patience_seconds=0.2))
+            run_sync(transport.request_with_backoff("POST", path, body, retry_seconds=0.2))
 
         def settle() -> None:
             taken = {"scopeId": run.id, "holder": "h", "holderSession": "s"}
@@ -90,7 +90,7 @@ def test_a_cluster_that_is_too_busy_is_waited_for_where_that_is_asked(shared_spa
 
         async def both() -> int:
             waiting = asyncio.ensure_future(
-                run_async(transport.request_with_backoff("POST", path, body, patience_seconds=20.0))
+                run_async(transport.request_with_backoff("POST", path, body, retry_seconds=20.0))
             )
             await asyncio.sleep(0.3)
             await asyncio.to_thread(settle)
@@ -130,7 +130,7 @@ def test_a_wait_is_not_cut_by_the_time_for_an_attempt(shared_space: Space) -> No
 
 def test_what_has_no_json_is_refused_before_it_is_sent() -> None:
     for wrong in ({"a": object()}, {"a": float("nan")}, {"a": "\ud800"}):
-        with pytest.raises(ValidationError, match="the body"):
+        with pytest.raises(ValidationError, match="failed to encode the request as JSON"):
             encode_json(wrong)
     with pytest.raises(ValidationError, match="surrogate"):
         quote_segment("\udc00")
