@@ -46,8 +46,10 @@ def mutant(break_it: Mutant) -> Mutant:
 # ---------------------------------------------------------------------- guards around PySyncObj
 
 
-def _acknowledged_in_any_term(arrivals, node_id, frame, now, on_appended=Dispatcher._on_append_response):
-    return on_appended(arrivals, node_id, structs.replace(frame, term=max(frame.term, arrivals._raft.state.term)), now)
+def _acknowledged_in_any_term(dispatcher, node_id, frame, now, on_appended=Dispatcher._on_append_response):
+    return on_appended(
+        dispatcher, node_id, structs.replace(frame, term=max(frame.term, dispatcher._raft.state.term)), now
+    )
 
 
 # Mutant name: (owner, guard, the replacement that leaves PySyncObj's own behaviour).
