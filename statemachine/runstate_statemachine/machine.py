@@ -1,8 +1,11 @@
-"""One pure, deterministic program: an entry in, one outcome an operation out.
+"""The apply loop: runs a log entry and returns one outcome per operation.
 
-Every replica runs it over the same log and reaches the same state. It does no input or output, reads no clock and draws
-no random number. A refused operation changes nothing at all; a defect inside one is undone and answered INTERNAL, the
-same on every replica; anything else ends the process before an outcome leaves, because another replica may not have it.
+Every replica applies the same log and reaches the same state. The state machine does no I/O, reads no clock and draws
+no random numbers.
+
+A rejected operation changes nothing. An operation that hits a bug is rolled back and returns INTERNAL, identically on
+every replica. Any other exception stops the process before an outcome is returned, because other replicas might not
+raise it.
 """
 
 from __future__ import annotations
@@ -33,9 +36,9 @@ from runstate_statemachine.tenancy.api_keys import ApiKey
 from runstate_statemachine.tenancy.authorization import authenticate, require_permission
 from runstate_statemachine.tenancy.metering import EntryMeter
 
-SWEPT_MAX = 256  # live due items of one clock that one entry works off
-CHANGED_MAX = 16_384  # changes of records after which a sweep stops early, for one item may change a thousand
-# What every replica raises for the same state. What only one may meet (memory, files, a deep stack) ends the process.
+SWEPT_MAX = 256  # due items of one clock that one entry processes
+CHANGED_MAX = 16_384  # a sweep stops early after this many record changes; one item can make 1,000
+# Every replica raises these for the same state. Node-local errors (memory, files, stack depth) stop the process.
 DETERMINISTIC_ERRORS = (ArithmeticError, AssertionError, AttributeError, LookupError, TypeError, ValueError)
 
 _SPACE = Access.SPACE
@@ -45,11 +48,16 @@ _encode = msgspec.json.Encoder().encode
 
 
 class Outcome(msgspec.Struct, frozen=True, gc=False):
-    """What became of one operation.
+    """The result of one operation.
 
-    status: of HTTP; 202 means that the caller stands in a line, see `declare.Wait`. code: of the error table, "" for
-    success. body: JSON; of a refusal `{"error": {"code", "message", "details"?}}`. index, position: the entry that
-    decided and the place in it (of a replayed answer: the first one's).
+    Attributes:
+        status: The HTTP status. 202 means that the client is in a wait queue; see `declarations.Wait`.
+        code: The error code, or "" on success.
+        body: JSON. An error has the form `{"error": {"code", "message", "details"?}}`.
+        index: The entry that decided the outcome. For a replayed response, this is the original entry.
+        position: The operation's position in that entry.
+        replayed: Whether the response comes from an idempotency record.
+        retry_after_ms: How long the client should wait before it retries, if known.
     """
 
     status: int
@@ -62,7 +70,13 @@ class Outcome(msgspec.Struct, frozen=True, gc=False):
 
 
 class ApplyResult(msgspec.Struct, frozen=True):
-    """What one entry did: an outcome an operation, topics whose readers want to look again, events by space."""
+    """The result of one entry.
+
+    Attributes:
+        outcomes: One outcome per operation.
+        touched: The topics whose watchers must read the state again.
+        events: The emitted events, each with its space ID.
+    """
 
     outcomes: list[Outcome]
     touched: list[Topic]
@@ -70,7 +84,7 @@ class ApplyResult(msgspec.Struct, frozen=True):
 
 
 class Machine:
-    """One replica's state and the program that changes it."""
+    """One replica's state, with the methods that change and read it."""
 
     def __init__(self) -> None:
         assert registry.PRIMITIVES
@@ -79,16 +93,14 @@ class Machine:
         self.lease_now_ms = 0
         self.wall_now_ms = 0
         self.chain = bytes(32)
-        self._sequence = 0  # numbers, by the entry that is applied
+        self._sequence = 0  # numbers drawn so far by the current entry
         self._meter = EntryMeter()
-        self.internal_errors = 0  # operations and due items undone because of a defect; for the metric only
-        self.on_internal_error: Callable[[Exception], None] = lambda _: (
-            None
-        )  # told of each, so that the node can log it
-        # What readers are told that the time is; the node puts its own idea of the cluster's wall time in here.
+        self.internal_errors = 0  # rolled-back operations and due items; used only for metrics
+        self.on_internal_error: Callable[[Exception], None] = lambda _: None  # lets the node log each error
+        # The current time for queries. The node replaces this with its estimate of the cluster's wall time.
         self.read_wall_ms: Callable[[], int] = lambda: 0
 
-    # ------------------------------------------------------------------ what the cluster asks
+    # ------------------------------------------------------------------ status for the Raft layer
 
     @property
     def cluster_id(self) -> str:
@@ -100,50 +112,52 @@ class Machine:
         return level_of(self.store)
 
     def members(self) -> Mapping[str, int]:
-        """The members that count: node id to the listed incarnation of its journal."""
+        """Return the voters: node ID to the incarnation of its WAL."""
         known = cluster(self.store)
         return {} if known is None else known.members
 
     def learners(self) -> Mapping[str, Learner]:
-        """The members that do not count now, by node id."""
+        """Return the non-voting members by node ID."""
         known = cluster(self.store)
         return {} if known is None else known.awaited
 
     def member_ids(self) -> list[str]:
-        """All members, whether they count or not, in order."""
+        """Return the sorted IDs of all voters and learners."""
         return sorted([*self.members(), *self.learners()])
 
     @property
     def due_lease_ms(self) -> int | None:
-        """Lease time of the earliest due item of that clock. For a look: it may go through all that was put off."""
+        """The earliest lease-time deadline. Can be slow, because it re-indexes postponed items."""
         return self.store.due["lease"].first_ms()
 
     @property
     def due_wall_ms(self) -> int | None:
-        """Wall time of the earliest due item of that clock. For a look, as `due_lease_ms`."""
+        """The earliest wall-time deadline. Can be slow, like `due_lease_ms`."""
         return self.store.due["wall"].first_ms()
 
     @property
     def not_due_before_ms(self) -> tuple[int | None, int | None]:
-        """Lease and wall time before which nothing is due. Costs next to nothing, and may be too early."""
+        """Cheap lower bounds on the earliest lease-time and wall-time deadlines."""
         return self.store.due["lease"].not_before_ms(), self.store.due["wall"].not_before_ms()
 
     def is_due(self, lease_ms: int, wall_ms: int) -> bool:
-        """Whether something is due at these times of the two clocks."""
+        """Return whether any item is due at the given clock values."""
         return any(self.store.due[clock].first(ms) for clock, ms in (("lease", lease_ms), ("wall", wall_ms)))
 
     def view(self, space: str, actor: bytes) -> View:
-        """The state as a reader sees it, at the clocks of the last applied entry."""
+        """Return a read-only view of the state, at the clocks of the last applied entry."""
         return View(
-            self.store, space, actor, self.index, self.lease_now_ms, self.wall_now_ms, told_now_ms=self.read_wall_ms()
+            self.store, space, actor, self.index, self.lease_now_ms, self.wall_now_ms, read_now_ms=self.read_wall_ms()
         )
 
     # ------------------------------------------------------------------ applying
 
     def apply(self, index: int, entry: Entry) -> ApplyResult:
-        """Run one entry.
+        """Apply one entry. Any exception that escapes must stop the process.
 
-        index: of the entry in the log, above every one before. Raises only what must end the process.
+        Args:
+            index: The entry's log index, which must exceed all earlier ones.
+            entry: The decoded entry.
         """
         assert index > self.index, (index, self.index)
         self.index = index
@@ -158,7 +172,7 @@ class Machine:
         for position, data in enumerate(entry.operations):
             outcome = self._run(index, position, data, entry.entropy)
             outcomes.append(outcome)
-            # The words of a refusal decide nothing, and another build may have better ones; those of a defect name it.
+            # Hash errors by code only, so that a later build can reword them. INTERNAL is hashed with its body.
             decided = outcome.body if outcome.code in _CODES_HASHED_WITH_BODY else outcome.code.encode()
             chain.update(b"%d %d %b" % (outcome.status, len(decided), decided))
         context = self._context("", SYSTEM, len(outcomes), entry.entropy)
@@ -175,30 +189,33 @@ class Machine:
     def _run(self, index: int, position: int, data: bytes, entropy: bytes) -> Outcome:
         command = decode_operation(data)
         context = self._context(command.space, command.actor, position, entropy)
-        mark, told = len(self.store.changes), len(self.store.events)
+        mark, event_mark = len(self.store.changes), len(self.store.events)
         try:
-            outcome = self._execute(context, require_operation(command.name, self.store), command, mark, told)
+            outcome = self._execute(context, require_operation(command.name, self.store), command, mark, event_mark)
             self._sequence = context.sequence
             return outcome
-        except ApiError as refused:
-            self.store.undo(mark, told)
-            return error_outcome(refused, index, position)
-        except DETERMINISTIC_ERRORS as defect:
-            self.store.undo(mark, told)
+        except ApiError as rejection:
+            self.store.undo(mark, event_mark)
+            return error_outcome(rejection, index, position)
+        except DETERMINISTIC_ERRORS as error:
+            self.store.undo(mark, event_mark)
             self.internal_errors += 1
-            self.on_internal_error(defect)
-            message = f"a defect of the server ({type(defect).__name__}); nothing was changed"
+            self.on_internal_error(error)
+            # This message is part of the chain digest. Do not reword it.
+            message = f"a defect of the server ({type(error).__name__}); nothing was changed"
             return error_outcome(ApiError(INTERNAL, message), index, position)
 
-    def _execute(self, context: Context, declared: Operation, command: Command, mark: int, told: int) -> Outcome:
+    def _execute(self, context: Context, declared: Operation, command: Command, mark: int, event_mark: int) -> Outcome:
         if 0 < command.deadline_ms < self.lease_now_ms:
-            raise ApiError(UNAVAILABLE, "the request's time ran out before it was applied; nothing was changed")
+            raise ApiError(
+                UNAVAILABLE, "the request timed out before it was applied; nothing was changed, so it is safe to retry"
+            )
         key = authenticate(context, declared)
         keyed = context.keyed = None if declared.idempotent else command.idempotency
         if keyed is not None:
-            answered = stored_payloads.recall(context, *keyed)
-            if answered is not None:
-                return Outcome(answered.status, "", answered.body, answered.index, answered.position, replayed=True)
+            stored = stored_payloads.recall(context, *keyed)
+            if stored is not None:
+                return Outcome(stored.status, "", stored.body, stored.index, stored.position, replayed=True)
         found = (
             None if declared.lookup is None else self._look_up(context, key, declared, self._decode(command, declared))
         )
@@ -208,22 +225,27 @@ class Machine:
         request = self._decode(command, declared)
         new_work = not declared.urgent and command.actor != SYSTEM
         full = spaces.full_error(context) if new_work else None
-        kept = None if full is None else spaces.current_usage(context)
-        answer = declared.apply(context, request)
+        usage_before = None if full is None else spaces.current_usage(context)
+        response = declared.apply(context, request)
         if context.error is not None:
             return error_outcome(context.error, context.index, context.position)
-        status = 204 if answer is None else 202 if context.waiting else 201 if context.created else 200
-        body = b"" if answer is None else _encode(answer)
-        changed = len(self.store.changes) - mark + len(self.store.events) - told
+        status = 204 if response is None else 202 if context.waiting else 201 if context.created else 200
+        body = b"" if response is None else _encode(response)
+        changed = len(self.store.changes) - mark + len(self.store.events) - event_mark
         if changed:
-            # Said last, for an ended run or a lost token matters more; and whoever learns of what exists adds nothing.
-            if full is not None and kept is not None and any(map(gt, spaces.current_usage(context), kept)):
+            # Checked last, so that an ended run or a stale token is reported first. A request that adds no data
+            # succeeds even in a full space.
+            if (
+                full is not None
+                and usage_before is not None
+                and any(map(gt, spaces.current_usage(context), usage_before))
+            ):
                 raise full
-            if new_work and context.keyed is not None and answer is not None:
+            if new_work and context.keyed is not None and response is not None:
                 idempotency.ensure_capacity(context)
             if declared.audited:
                 audit.record(context, declared, None if key is None else key.id, request, body)
-            if context.keyed is not None and answer is not None:
+            if context.keyed is not None and response is not None:
                 stored_payloads.keep(context, *context.keyed, status, body)
             self.store.require_writable(mark)
             if changed > context.unmetered_changes and declared.access is _SPACE:
@@ -246,7 +268,7 @@ class Machine:
         return declared.lookup(view, request)
 
     def _sweep(self, clock: str, now_ms: int, entropy: bytes, position: int) -> None:
-        """Work off due items, oldest first, a bounded number; what is left makes the leader propose again at once."""
+        """Process a bounded number of due items, oldest first. If any remain, the leader proposes another entry."""
         items = self.store.due[clock]
         if items.first(now_ms) is None:
             return
@@ -261,36 +283,36 @@ class Machine:
             table, due = DUE_KINDS[kind]
             record = self.store.rows(table)[key]
             context.space = "" if table.space is None else table.space(record)
-            mark, told = len(self.store.changes), len(self.store.events)
+            mark, event_mark = len(self.store.changes), len(self.store.events)
             try:
                 due.run(context, record)
-                assert items.first(now_ms) != item, f"{kind} left {key!r} due"
+                assert items.first(now_ms) != item, f"{kind} did not clear or postpone the deadline of {key!r}"
                 self.store.require_writable(mark)
-            except (ApiError, *DETERMINISTIC_ERRORS) as defect:
-                self.store.undo(mark, told)
+            except (ApiError, *DETERMINISTIC_ERRORS) as error:
+                self.store.undo(mark, event_mark)
                 self.internal_errors += 1
-                self.on_internal_error(defect)
+                self.on_internal_error(error)
                 failed.append((kind, key))
-                items.move(kind, key, item[0], None)  # out of the way of the others until this sweep is over
+                items.move(kind, key, item[0], None)  # skip the item for the rest of this sweep
         self._sequence = context.sequence
         for kind, key in failed:
             table, due = DUE_KINDS[kind]
-            left = self.store.rows(table).get(key)  # another item may have changed or removed it meanwhile
+            left = self.store.rows(table).get(key)  # another item may have changed or removed the record
             items.move(kind, key, None, None if left is None else due.when(left))
 
-    # ------------------------------------------------------------------ images
+    # ------------------------------------------------------------------ snapshots
 
     def freeze(self) -> FrozenState:
-        """The machine as it is, for an image: its values, and the records changed since the last call. O(1).
+        """Capture the snapshot values and the records changed since the previous call, in O(1).
 
-        Only between two entries. Changes are noted from the first call on, so that a machine of which nobody takes
-        images keeps none.
+        Call this only between entries. Change tracking starts with the first call, so a state machine that is never
+        snapshotted does not accumulate changes.
         """
         return FrozenState(self.values, self.store.take_dirty())
 
     @property
     def values(self) -> SnapshotValues:
-        """What an image of the machine has besides its records."""
+        """The state that a snapshot stores in addition to the records."""
         level = self.feature_level
         return SnapshotValues(
             snapshot.format_of(level),
@@ -303,9 +325,11 @@ class Machine:
         )
 
     def restore(self, values: SnapshotValues, store: Store) -> Store:
-        """Become the machine that an image was taken of. Returns the store that was in place before.
+        """Replace the state with a snapshot, and return the previous store.
 
-        values: as `image_state.check_values` approves them. store: loaded from the records of the same image.
+        Args:
+            values: The snapshot's values, already validated by `snapshot.check_values`.
+            store: A store loaded from the same snapshot.
         """
         assert not self.store.changes, "an entry is being applied"
         before, self.store = self.store, store
@@ -317,23 +341,23 @@ class Machine:
     # ------------------------------------------------------------------ reading
 
     def query(self, name: str, request: Any, space: str, actor: bytes) -> Any:
-        """Answer a declared query from this replica's state. Raises Refused."""
+        """Run a declared query against this replica's state. Raises ApiError."""
         declared = QUERIES[name]
         view = self.view(space, actor)
         require_permission(authenticate(view, declared), declared)
         return declared.handle(view, request)
 
     def look_up(self, name: str, request: Any, space: str, actor: bytes) -> Response | None:
-        """What the operation of that name would answer if it has nothing to change, None if it must be proposed.
+        """Return the operation's response if it would change nothing, or None if it must be proposed.
 
-        Only for operations declared with `lookup`, and only behind a read index. Raises Refused.
+        The operation must declare `lookup`. Call this only after a ReadIndex. Raises ApiError.
         """
         declared = require_operation(name, self.store, request)
         view = self.view(space, actor)
         return self._look_up(view, authenticate(view, declared), declared, request)
 
     def offer(self, name: str, request: Any, space: str, actor: bytes) -> Offer:
-        """What the operation of that name, declared with `park`, could hand out now. Raises Refused."""
+        """Return what an operation declared with `park` could deliver now. Raises ApiError."""
         declared = require_operation(name, self.store, request)
         assert declared.park is not None
         view = self.view(space, actor)
@@ -341,16 +365,16 @@ class Machine:
         return declared.park.offer(view, request)
 
 
-def error_outcome(refused: ApiError, index: int, position: int) -> Outcome:
-    """The outcome of an operation that was refused."""
-    error: dict[str, Any] = {"code": refused.error.code, "message": refused.message}
-    if refused.details:
-        error["details"] = refused.details
+def error_outcome(rejection: ApiError, index: int, position: int) -> Outcome:
+    """Return the outcome of a rejected operation."""
+    error: dict[str, Any] = {"code": rejection.error.code, "message": rejection.message}
+    if rejection.details:
+        error["details"] = rejection.details
     return Outcome(
-        refused.error.status,
-        refused.error.code,
+        rejection.error.status,
+        rejection.error.code,
         _encode({"error": error}),
         index,
         position,
-        retry_after_ms=refused.retry_after_ms,
+        retry_after_ms=rejection.retry_after_ms,
     )

@@ -1,4 +1,4 @@
-"""Fixtures of the machine's tests."""
+"""Fixtures for the state machine tests."""
 
 from __future__ import annotations
 

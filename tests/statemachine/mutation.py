@@ -1,11 +1,12 @@
-"""Mutation testing: does any test notice when one operator, number or condition of the state machine is another one?
+"""Mutation testing: change one operator, number or condition of the state machine and check that a test fails.
 
     nice python -m tests.statemachine.mutation leases claims --sample 40
 
-prints those that nobody noticed; each asks for a test, or is no change at all. All tests are imported once, and those
-of the module run once to see which functions each calls. Each mutant runs in a fork of that process, in which the code
-of a function is exchanged, against the tests that call it, the quickest first, until one fails; so it costs a second or
-less. Asserts and the texts of errors are left alone.
+The command prints the surviving mutants. Each one either needs a test or is equivalent to the original.
+
+All tests are imported once, and the module's tests run once to record which functions they call. Each mutant then runs
+in a fork with one function's code replaced. Only the tests that call that function run, fastest first, until one fails,
+so a mutant takes a second or less. Assertions and error messages are not mutated.
 """
 
 from __future__ import annotations

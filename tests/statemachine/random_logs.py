@@ -1,6 +1,6 @@
-"""Writes logs in which anything happens to standard output, for other builds to replay: see `replay` for the form.
+"""Write random logs to standard output for other builds to replay. `replay` describes the format.
 
-Later builds run this file as it is here, so its arguments stay: the feature level to begin with, then the seeds.
+Later builds run this version of the file, so its arguments must not change: the initial feature level, then the seeds.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""Runs a log from standard input through a machine and prints what came of it, for a process of its own.
+"""Replay logs from standard input in a separate process, and print their digests.
 
-One entry a line, in base64; an empty line begins another log. Prints, for each log, the chain digest and the content
-digest. It replays with the build in the current directory, which may be the baseline; `--source` prints its path.
+Each line is one base64-encoded entry, and an empty line starts a new log. The output has the chain digest and the
+content digest of each log. The script uses the build in the current directory, which may be the baseline; `--source`
+prints its path.
 """
 
 from __future__ import annotations

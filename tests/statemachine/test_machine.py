@@ -1,4 +1,4 @@
-"""An entry in, one outcome an operation out, in a fixed order, and nothing of a refused one left."""
+"""The apply loop: one outcome per operation, a fixed order of steps, and rollback of rejected operations."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The golden scripts: what is written below each line is what the machine answers. `--rewrite` writes it anew."""
+"""Run the golden scripts and compare their recorded output. `--rewrite` regenerates it."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
-"""Two builds come to the same state from the same log, whichever of them proposed what is in it.
+"""This build and the baseline reach the same state from the same log, whichever of them generated it.
 
-If they did not, the nodes of a cluster that is being upgraded would find that they differ, and stop. A failure names
-the first entry that they disagree about.
+Otherwise nodes would diverge and stop during a rolling upgrade. A failure reports the first entry on which they differ.
 """
 
 from __future__ import annotations

@@ -1,12 +1,12 @@
-"""The audit record: which operator or key changed what, and with which log entry.
+"""The audit log: which operator or API key changed what, and in which log entry.
 
-Every operation that is declared `audited` and changed something leaves one row, written by the machine itself, so that
-no operation can forget it. Beside settings and keys that is what people do by force: cancel a run, take a key from its
-owner, requeue or drop what is dead.
+The apply loop writes one row for each `audited` operation that changed something, so an operation cannot omit it. This
+covers settings, keys and manual interventions such as cancelling a run, revoking a claim, and requeuing or discarding
+dead letters.
 
-Rows are kept apart from the events of spaces: nobody but the operator reads them, they outlive the space, and they have
-their own bounds on age and number, one for the operator and one for the keys of each space; so whoever has a key cannot
-make so many changes that others' rows go. They never hold a secret: fields that the node fills in are left out.
+Rows are separate from a space's events: only the operator can read them, and they outlive the space. The operator and
+each space have separate row limits, so one tenant cannot evict another's rows. Fields that the node fills in are
+omitted, so rows never contain secrets.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ from runstate_statemachine.store.pagination import page
 from runstate_statemachine.store.tables import Due, Ordered, Table
 
 RETENTION_MS = 90 * 86_400_000  # wall time
-ROWS_MAX = 100_000  # of the operator
-ROWS_OF_SPACE_MAX = 10_000  # of all keys of one space
+ROWS_MAX = 100_000  # for the operator
+ROWS_OF_SPACE_MAX = 10_000  # for all keys of one space
 
 
 class AuditRecord(Record, frozen=True):
-    """One change. request and answer are JSON, as the operation decoded and made them."""
+    """One audited change. `request` and `answer` are the decoded request and its response, as JSON."""
 
     number: int
     at_ms: int
@@ -59,7 +59,7 @@ def _purge(context: Context, row: AuditRecord) -> None:
 
 NEWEST: Ordered[AuditRecord] = Ordered(group=lambda _: 0, order=lambda a: -a.number)
 NEWEST_OF_SPACE: Ordered[AuditRecord] = Ordered(group=lambda a: a.space, order=lambda a: -a.number)
-# By who pays for new rows with old ones: the operator, "", or the keys of a space.
+# Grouped by the row limit that applies: "" for the operator, otherwise the space ID.
 OLDEST: Ordered[AuditRecord] = Ordered(group=lambda a: _retention_group(a.key_id, a.space), order=lambda a: a.number)
 
 AUDIT = Table(
@@ -72,9 +72,9 @@ AUDIT = Table(
 
 
 def record(context: Context, declared: Operation, key_id: str | None, request: Request, answer: bytes) -> None:
-    """Add the row of an operation that just succeeded and changed something, and drop the oldest over its bound.
+    """Add a row for a successful change, and evict the oldest row if the limit is exceeded.
 
-    key_id: of the API key behind the request, None for the operator. answer: JSON, empty for none.
+    `key_id` is None for the operator. `answer` is the JSON response, or empty if there is none.
     """
     rows = context.rows(AUDIT)
     sent = msgspec.to_builtins(request)
@@ -93,9 +93,9 @@ def record(context: Context, declared: Operation, key_id: str | None, request: R
             position=context.position,
         )
     )
-    payer = _retention_group(row.key_id, row.space)
-    if rows.count(OLDEST, payer) > (ROWS_OF_SPACE_MAX if payer else ROWS_MAX):
-        oldest = rows.first(OLDEST, payer)
+    group = _retention_group(row.key_id, row.space)
+    if rows.count(OLDEST, group) > (ROWS_OF_SPACE_MAX if group else ROWS_MAX):
+        oldest = rows.first(OLDEST, group)
         assert oldest is not None
         rows.delete((oldest.number,))
 
@@ -107,7 +107,11 @@ class ListAudit(Request, frozen=True):
 
 
 class AuditRow(Response, frozen=True):
-    """actor: `operator`, or `key` with the id of the key. logIndex, position: the entry, and the place in it."""
+    """One audited change.
+
+    `actor` is `operator`, or `key` for the API key in `keyId`. `answer` is the response. `logIndex` and `position`
+    identify the operation in the Raft log.
+    """
 
     id: str
     at: str
@@ -128,7 +132,7 @@ class AuditPage(Response, frozen=True):
 
 @query("audit.list", "GET /audit", access=Access.OPERATOR)
 def list_all(view: View, request: ListAudit) -> AuditPage:
-    """Changes of operators and configuration, newest first, of one space or of all."""
+    """List the audit log, newest first. Pass `spaceId` to list one space."""
     rows = view.rows(AUDIT)
     if request.space_id is None:
         found, cursor = page(rows, NEWEST, 0, request.limit, request.cursor)

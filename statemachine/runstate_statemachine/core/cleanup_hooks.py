@@ -1,16 +1,17 @@
-"""What primitives keep in runs and spaces, for the bookkeeping when a run ends or either is removed.
+"""Hooks that clean up a primitive's records when a run ends, a run is purged, or a space is deleted.
 
-A primitive registers, beside its table, what becomes of its records. `scopes` and `space_deletion` call it in bounded
-steps, each given a budget of records it may change, until it says by changing fewer that nothing is left.
+A primitive registers its hooks next to its table:
 
-    dependents.of_scope("barriers", end=_cancel_open, remove=dependents.deleting(BARRIERS, IN_SCOPE))
+    cleanup_hooks.register_run("barriers", end=_cancel_open, remove=cleanup_hooks.delete_step(BARRIERS, IN_RUN))
 
-end: the run ended, or one above it. Cancel what waits there for it (pending tasks, waiters, timers); whatever is held
-can still be handed back and is left alone. What readers see must be right without it: they ask `scopes.ended`.
-remove: the run is forgotten. Delete every record of it.
+- `end` runs after the run or an ancestor has ended. It cancels pending tasks, waiters and timers. It leaves leases
+  alone, because holders can still release them. Queries must be correct before it runs, so they check `runs.ended`.
+- `remove` runs when the run is purged. It deletes all of the run's records.
 
-Steps run in the order of the names, may run again for what they have done already, and must cope with records of
-others being gone. A step finds its records through an index by run or space, never by a scan.
+Each call gets a budget of records to change. A hook is called repeatedly until it changes fewer than that.
+
+Hooks run in the order of their names, so a name must never change. A hook must be idempotent and must tolerate that
+other primitives' records are already gone. It finds its records through an index, never by a scan.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from runstate_statemachine.schema.types import Record
 from runstate_statemachine.store.tables import Ordered, Table
 
 R = TypeVar("R", bound=Record)
-Step: TypeAlias = Callable[[Context, str, int], int]  # (context, id of the run or space, budget) -> records changed
+Step: TypeAlias = Callable[[Context, str, int], int]  # (context, run or space ID, budget) -> records changed
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,19 +40,19 @@ SPACE_HOOKS: dict[str, Step] = {}
 
 
 def register_run(name: str, *, remove: Step, end: Step | None = None) -> None:
-    """Register what a primitive keeps in runs. name: unique, says the order among the others."""
+    """Register a primitive's hooks for runs. The unique name determines the order."""
     assert name not in RUN_HOOKS, name
     RUN_HOOKS[name] = RunHooks(end, remove)
 
 
 def register_space(name: str, remove: Step) -> None:
-    """Register what a primitive keeps in a space beside its runs."""
+    """Register a hook that deletes a primitive's space-level records."""
     assert name not in SPACE_HOOKS, name
     SPACE_HOOKS[name] = remove
 
 
 def delete_step(table: Table[R], index: Ordered[R]) -> Step:
-    """A step that deletes the records of a group, in order."""
+    """Return a hook that deletes the records of an index group, in order."""
 
     def step(context: Context, group: str, budget: int) -> int:
         rows = context.rows(table)
@@ -64,19 +65,19 @@ def delete_step(table: Table[R], index: Ordered[R]) -> Step:
 
 
 def end_run(context: Context, scope_id: str, budget: int) -> int:
-    """Take one bounded step of the bookkeeping for a run that ended. Returns records changed; below budget: done."""
+    """Run the `end` hooks for one step. Return the records changed; fewer than `budget` means done."""
     return _run_steps(
         context, [one.end for _, one in sorted(RUN_HOOKS.items()) if one.end is not None], scope_id, budget
     )
 
 
 def purge_run(context: Context, scope_id: str, budget: int) -> int:
-    """Delete some of what a run holds. Returns records changed; below budget: nothing is left."""
+    """Run the `remove` hooks for one step. Return the records changed; fewer than `budget` means done."""
     return _run_steps(context, [one.remove for _, one in sorted(RUN_HOOKS.items())], scope_id, budget)
 
 
 def purge_space(context: Context, space_id: str, budget: int) -> int:
-    """Delete some of what a space holds beside its runs. Returns records changed; below budget: nothing is left."""
+    """Run the space hooks for one step. Return the records changed; fewer than `budget` means done."""
     return _run_steps(context, [step for _, step in sorted(SPACE_HOOKS.items())], space_id, budget)
 
 

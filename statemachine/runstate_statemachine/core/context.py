@@ -1,7 +1,7 @@
-"""What a query and an operation may know and do besides their request.
+"""The environment of queries and operations.
 
-A `View` reads: the state, the space and actor of the request, both clocks as the last entry left them. A `Context` also
-changes: new ids, tokens, events. Nothing else reaches an operation: no clock, no randomness, no input or output.
+A `View` provides the state, the request's space and actor, and the clocks of the last entry. A `Context` also creates
+IDs, tokens and events. An operation has no other inputs: no system clock, randomness or I/O.
 """
 
 from __future__ import annotations
@@ -20,27 +20,31 @@ from runstate_statemachine.store.tables import Rows, Store, Table
 
 R = TypeVar("R", bound=Record)
 _encode = msgspec.json.Encoder().encode
-INDEX_SHIFT = 21  # of the entry's index in a number; below it all numbers of the entry are counted
+INDEX_SHIFT = 21  # a number is (entry number << INDEX_SHIFT) | sequence within the entry
 
 
 def last_number(view: View) -> int:
-    """The highest number that anything of the view's entry, or of one before, can have."""
+    """Return the highest number that the view's entry or any earlier entry can issue."""
     return (entry_number(view.store, view.index + 1) << INDEX_SHIFT) - 1
 
 
 def numbers_lost(view: View, number: int) -> bool:
-    """Whether the number can only have been given by an entry that the cluster lost and went on without."""
+    """Return whether only an entry lost in a recovery or restore can have issued the number."""
     return was_lost(view.store, number >> INDEX_SHIFT)
 
 
 class View:
-    """The state as one reader sees it.
+    """Read-only access to the state for one request.
 
-    space: id of the space, "" for the operator's calls. actor: SHA-256 of the key's secret, OPERATOR or SYSTEM.
-    lease_now_ms, wall_now_ms: the clocks of the last applied entry; whatever is judged is judged by them. index: that
-    entry's index. told_now_ms: the wall time to tell a reader who asks what time it is, for the last entry may be long
-    ago; nothing is judged by it but the end of an API key. organization: whose plan counts for the space, of a request
-    with an API key.
+    Attributes:
+        space: The space ID, or "" for operator requests.
+        actor: The SHA-256 hash of the API key's secret, OPERATOR or SYSTEM.
+        index: The last applied entry.
+        lease_now_ms: The lease clock of that entry. Deadlines are compared with this or with `wall_now_ms`.
+        wall_now_ms: The wall clock of that entry.
+        read_now_ms: The current wall time for queries, because the last entry may be old. It is used for reporting and
+            for API key expiry. In an operation it equals `wall_now_ms`.
+        organization: The organization that owns the space. Set when an API key is authenticated.
     """
 
     __slots__ = ("actor", "index", "lease_now_ms", "organization", "read_now_ms", "space", "store", "wall_now_ms")
@@ -53,7 +57,7 @@ class View:
         index: int,
         lease_now_ms: int,
         wall_now_ms: int,
-        told_now_ms: int = 0,
+        read_now_ms: int = 0,
     ) -> None:
         self.store = store
         self.space = space
@@ -61,26 +65,27 @@ class View:
         self.index = index
         self.lease_now_ms = lease_now_ms
         self.wall_now_ms = wall_now_ms
-        self.read_now_ms = max(wall_now_ms, told_now_ms)
+        self.read_now_ms = max(wall_now_ms, read_now_ms)
         self.organization: Any = None
 
     def rows(self, table: Table[R]) -> Rows[R]:
-        return self.store._rows[table]  # as `Store.rows`, one call less where it counts most
+        return self.store._rows[table]  # hot path: saves the call to `Store.rows`
 
     @property
     def feature_level(self) -> int:
-        """What the cluster does; an answer or a change that came with a later level must not be given yet."""
+        """The cluster's feature level. Responses and changes of a later level must not be produced yet."""
         return level_of(self.store)
 
     def lease_text(self, deadline_ms: int) -> str:
-        """A lease-time deadline as the wall time at which it is expected to come."""
+        """Format a lease-time deadline as its expected wall time."""
         return time_text(self.wall_now_ms + deadline_ms - self.lease_now_ms)
 
 
 class Context(View):
-    """A view that one operation (or one due item) of an entry may change the state through.
+    """Read and write access to the state for one operation or due item.
 
-    drawn: how many numbers the entry has drawn up to now.
+    Attributes:
+        sequence: How many numbers the entry has drawn so far.
     """
 
     __slots__ = (
@@ -120,64 +125,66 @@ class Context(View):
         self.sequence = drawn
         self.created = False
         self.waiting = False
-        self.unmetered_changes = (
-            0  # changes that only say that something was asked for, and make no operation of a call
-        )
-        # Under which idempotency key, with which fingerprint, the answer is kept if anything was changed. An operation
-        # clears it to have its answer forgotten, or sets it to that of the request that it goes on with.
+        self.unmetered_changes = 0  # bookkeeping changes, which do not count against the plan
+        # The idempotency key and fingerprint under which the response is stored if anything changes. An operation can
+        # clear it to store nothing, or set it to the key of the request that it resumes.
         self.keyed: Idempotency | None = None
-        self.wait_ttl_ms = 0  # lease time for which a place in a line stays that is found again by the answer
+        self.wait_ttl_ms = 0  # extra lease time to retain a response that holds a wait queue position
         self.delivered_id = ""  # the message whose payload is in the response
         self.error: ApiError | None = None
 
     def mark_created(self) -> None:
-        """The answer is 201."""
+        """Respond with status 201."""
         self.created = True
 
     def mark_waiting(self) -> None:
-        """The answer is 202: the caller stands in a line now, see `declare.Wait`."""
+        """Respond with status 202, because the client is now in a wait queue. See `declarations.Wait`."""
         self.waiting = True
 
-    def fail_without_undo(self, refused: ApiError) -> None:
-        """Answer with a refusal although something was changed: only for a caller that gives up its place in a line.
+    def fail_without_undo(self, error: ApiError) -> None:
+        """Respond with an error but keep the changes. Use this only when a client leaves a wait queue.
 
-        Over both operations of such a request nothing but its own place has come and gone.
+        Joining and leaving cancel out, so the request as a whole still changes nothing.
         """
-        self.error = refused
+        self.error = error
 
     def number(self) -> int:
-        """Unique over the life of the cluster, rising with every call, entry and operation."""
+        """Return an increasing number that is unique over the lifetime of the cluster."""
         self.sequence += 1
         assert self.sequence < 1 << INDEX_SHIFT
         return (entry_number(self.store, self.index) << INDEX_SHIFT) | self.sequence
 
     def new_id(self, prefix: str) -> str:
-        """An id such as `clm_…` that sorts by creation."""
+        """Return an ID, such as `clm_…`, that sorts by creation time."""
         return f"{prefix}_{self.number():020x}"
 
-    def token(self, thing: str, generation: int) -> str:
-        """An unguessable token that names the thing that it is for and its generation."""
+    def token(self, resource: str, generation: int) -> str:
+        """Return an unguessable token that contains the resource ID and the generation."""
         self.sequence += 1
-        secret = f"{self.index}.{self.position}.{self.sequence}.{thing}".encode()
-        return f"{thing}.{generation}.{blake2b(secret, key=self._entropy, digest_size=16).hexdigest()}"
+        secret = f"{self.index}.{self.position}.{self.sequence}.{resource}".encode()
+        return f"{resource}.{generation}.{blake2b(secret, key=self._entropy, digest_size=16).hexdigest()}"
 
     def random_below(self, sides: int) -> int:
-        """A number from 0 to sides - 1, the same on every node and unknown before the entry is made."""
+        """Return a number in `range(sides)`. It is equal on all replicas and unpredictable before the entry exists."""
         self.sequence += 1
-        thrown = f"{self.index}.{self.position}.{self.sequence}".encode()
-        return int.from_bytes(blake2b(thrown, key=self._entropy, digest_size=8).digest()) % sides
+        seed = f"{self.index}.{self.position}.{self.sequence}".encode()
+        return int.from_bytes(blake2b(seed, key=self._entropy, digest_size=8).digest()) % sides
 
     def emit(self, type_: str, aggregate: tuple[str, str], scope_id: str | None = None, **payload: Any) -> None:
-        """Record an event of this entry; it is kept, listed and watched like any record.
+        """Emit an event.
 
-        aggregate: (kind, id) of what it happened to. payload: camelCase facts as JSON values, never a token.
+        Args:
+            type_: A declared event type.
+            aggregate: The (kind, ID) of the event's subject.
+            scope_id: The run that the event belongs to, if any.
+            **payload: JSON values with camelCase names. Never include a token.
         """
         self.emit_payload(type_, aggregate, scope_id, payload)
 
     def emit_payload(
         self, type_: str, aggregate: tuple[str, str], scope_id: str | None, payload: Mapping[str, Any]
     ) -> None:
-        """As `emit`, for who has the payload as one."""
+        """Emit an event like `emit`, with the payload given as a mapping."""
         self.sequence += 1
         assert self.sequence < 1 << INDEX_SHIFT
         kind, id_ = aggregate

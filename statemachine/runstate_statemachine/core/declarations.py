@@ -1,7 +1,7 @@
-"""How an operation or a query declares itself, once, beside its function.
+"""Decorators that declare operations and queries, and the registries that they fill.
 
-Routing, validation, OpenAPI, permissions, metric labels and the catalogue of events are read from these declarations.
-An operation changes state and goes through the log; a query reads the node's own state behind a read index.
+Routes, validation, OpenAPI, permissions, metric labels and the event catalog all derive from these declarations. An
+operation changes state through the log. A query reads the local replica after a ReadIndex.
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ class Permission(StrEnum):
 
 
 class Access(StrEnum):
-    """Which credential a call needs, and so below which path it lies."""
+    """The credential that a request needs, which also determines its path prefix."""
 
     SPACE = "space"  # an API key of the space; /v1/spaces/{spaceId}{path}
     KEY = "key"  # any API key; /v1{path}
     OPERATOR = "operator"  # the operator key; /admin/v1{path}
-    SYSTEM = "system"  # no path: proposed by the cluster itself, or by a node on behalf of a request
+    SYSTEM = "system"  # no path; proposed by the cluster, or by a node on behalf of a request
 
 
 WORK = frozenset({Permission.WORK})
@@ -53,16 +53,21 @@ NO_FIELDS: Mapping[str, int] = MappingProxyType({})
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """How a request waits for an operation that answered 202 (it stands in a line now).
+    """Declares how a node long-polls after an operation responded 202 and put the client in a wait queue.
 
-    The node keeps the request open until the topic named by `topic(answer)` is touched, then proposes `take` with the
-    request that `resume(answer, leave=False)` makes; when the time is up or the client has gone, with leave=True, which
-    answers as if nobody had waited. `take` itself answers 202 while the caller still stands in line. Where `take` has a
-    look-up, it is only looked up: it answers once there is an answer, and always with leave=True.
+    The node holds the request until the topic changes, then proposes `take`. `take` responds 202 while the client is
+    still waiting. On a timeout or disconnect, the node proposes it with `leave=True`, and it responds as if the client
+    had never waited. If `take` has a `lookup`, the node only runs the lookup, which responds once there is a result and
+    always with `leave=True`.
 
-    An operation that may answer 202 says so in its return type, with an `InLine` beside its answer. The node repeats
-    nothing for a caller with an idempotency key: a repeat is replayed the same 202 and waits in the same place. Whose
-    request has `ttl_seconds` gets that 202 when its time is up, and keeps its place.
+    The operation's return type must include a `WaitingResponse`. A retry with the same idempotency key replays the 202
+    and resumes at the same position. If the request has `ttl_seconds`, the client receives the 202 on timeout and keeps
+    its position.
+
+    Attributes:
+        take: The name of the operation that completes or abandons the wait.
+        topic: Returns the topic to watch, given the 202 response.
+        resume: Builds the request for `take` from the 202 response and the `leave` flag.
     """
 
     take: str
@@ -72,13 +77,14 @@ class Wait:
 
 @dataclass(frozen=True, slots=True)
 class Offer:
-    """What could be handed out now. count: to how many, roughly; 0 exactly if there is nothing.
+    """The work that a parked request could receive now.
 
-    topics: what is touched when that may have changed. again_at_ms: wall time at which it may have although nothing is
-    touched; None if there is no such time.
-
-    shared: what whoever is served takes from and others may as well, each with how many could be served from it. So a
-    node does not propose one for each who would like the same thing.
+    Attributes:
+        count: An estimate of how many requests could be served. It is 0 if and only if none could.
+        topics: The topics that change when the count may have changed.
+        again_at_ms: The wall time at which the count may change without any topic changing, or None.
+        shared: The resources that other groups of requests also draw on, each with the number of requests that it could
+            serve. This keeps a node from proposing more requests than a resource can serve.
     """
 
     count: int
@@ -89,15 +95,17 @@ class Offer:
 
 @dataclass(frozen=True, slots=True)
 class Park:
-    """How a request waits at its node, without a trace in the log, for something that is handed out to one of many.
+    """Declares how a request waits at its node, without a log entry, for work that goes to one of many clients.
 
-    Such an operation answers 204 when there is nothing to hand out, and changes nothing then; its request has a field
-    `wait_ms`. A node proposes it only while `offer` counts something, and else keeps it, in order of arrival with all
-    of one crowd, until that may have changed. What `offer` refuses is the answer.
+    The operation responds 204 and changes nothing if no work is available. Its request has a `wait_ms` field. The node
+    proposes it only while `offer` reports work, and otherwise holds it in FIFO order within its group.
 
-    crowd: equal for requests that can be served by the same things, whoever asks. take_back: the operation that the
-    node proposes when the client had gone before it was told, and has no idempotency key to come back with. undo: makes
-    its request of the answer.
+    Attributes:
+        offer: Reports the available work. An error that it raises becomes the response.
+        group: Returns a key that is equal for requests that the same work can serve.
+        rollback: The operation to propose if the client disconnects before receiving the response and has no
+            idempotency key to retry with.
+        undo: Builds the request for `rollback` from the response.
     """
 
     offer: Callable[[View, Any], Offer]
@@ -108,29 +116,28 @@ class Park:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Operation:
-    """One declared operation. Without method and path it is internal.
+    """A declared operation. One without a method and path is internal.
 
-    permissions: one of these is needed. repeatable: by nature, so that no idempotency record is kept. urgent: a renewal
-    or hand-back, or an operator's means against work that grows; never refused for lack of room or disk space, and
-    placed before new work. errors: what it may refuse with beyond what any operation may. events: the types that it may
-    emit.
-
-    audited: a change of an operator or a configuration; each that changed something leaves a row in the audit record.
-
-    front_fields: fields of the request that the node fills in and that a caller must not send: the API refuses them by
-    name like any unknown field, and they appear in no schema, event or audit row. They have defaults, so that what the
-    caller sent decodes without them. `hash` is the SHA-256 of a secret that the node just made and that it adds to the
-    first answer as `key`, never to a replay; `incarnation` is that of the named node as it is connected now; `spoken`
-    are the feature levels that the builds of the connected members know.
-
-    lookup: answers from the state as it is when there is nothing to change, None when the operation must be applied.
-    A node asks it first, behind a read index (`Machine.look_up`), and proposes only on None; the machine asks it again
-    where the operation is applied. So a PUT of what exists makes no log entry, and needs only `work` or `read`. It may
-    refuse, for example what exists with other settings.
-
-    since: the feature level that it came with; below it the cluster does not have it (`runstate_statemachine.membership.feature_level`).
-    later_fields: the same for fields of its request that came later than it did; they have defaults. A nested one
-    continues with names on the wire: `requirements.budgets.reserve`.
+    Attributes:
+        permissions: The API key needs at least one of these.
+        idempotent: A retry is harmless by nature, so no idempotency record is stored.
+        urgent: The operation renews, releases or stops work. It is proposed ahead of new work and is accepted even if
+            the space or the disk is full.
+        errors: The error codes that it can return in addition to the common ones.
+        events: The event types that it can emit.
+        audited: Each change that it makes is written to the audit log.
+        server_fields: Request fields that the node fills in. The API rejects them as unknown, and they appear in no
+            schema, event or audit row. They need defaults. `hash` is the SHA-256 hash of a new secret, which the node
+            adds as `key` to the first response but never to a replay. `incarnation` is that of the named node's current
+            connection. `spoken` has the highest feature level of each connected member. `first_ms` is the first firing
+            time of a cron schedule.
+        lookup: Returns the response if there is nothing to change, otherwise None. It may raise, for example on
+            conflicting settings. A node calls it after a ReadIndex and proposes the operation only on None. The apply
+            loop calls it again. A PUT of an existing resource therefore writes no log entry and needs only `work` or
+            `read`.
+        since: The feature level that introduced the operation.
+        later_fields: The feature level of each request field that was added later. These fields need defaults. A nested
+            field continues with JSON names, as in `requirements.budgets.reserve`.
     """
 
     name: str
@@ -157,13 +164,15 @@ class Operation:
 
 @dataclass(frozen=True, slots=True)
 class Query:
-    """One declared query.
+    """A declared query.
 
-    A query that can wait has a field `wait_ms` or `wait_seconds` in its request: it is asked again whenever one of
-    `topics(view, request)` is touched, until `settled(answer)` or the time is up.
+    A query that supports long polling has a `wait_ms` or `wait_seconds` field in its request.
 
-    again: the request to ask the next time, made from the one just asked and its answer, which was not settled; so a
-    reader of a sequence goes on where it was. None: the same request.
+    Attributes:
+        topics: Returns the topics whose changes make the node run the query again.
+        settled: Returns whether a response ends the long poll.
+        again: Builds the next request from the previous request and its unsettled response, for example to advance a
+            cursor. None repeats the same request.
     """
 
     name: str
@@ -183,7 +192,7 @@ class Query:
 
 OPERATIONS: dict[str, Operation] = {}
 QUERIES: dict[str, Query] = {}
-EVENT_TYPES: dict[str, str] = {}  # type of event to its meaning
+EVENT_TYPES: dict[str, str] = {}  # event type to its description
 
 RequestT = TypeVar("RequestT", bound=Request)
 ResponseT = TypeVar("ResponseT", bound=Response)
@@ -207,24 +216,23 @@ def operation(
     since: int = 1,
     later_fields: Mapping[str, int] = NO_FIELDS,
 ) -> Callable[[Callable[[Context, RequestT], ResponseT | None]], Callable[[Context, RequestT], ResponseT | None]]:
-    """Declare the decorated function as an operation. route is "METHOD /path/{field}", empty for an internal one.
+    """Declare the decorated function as an operation. Its docstring becomes the OpenAPI description.
 
-    audited: by default what only the operator or an `admin` key may do.
+    `route` has the form "METHOD /path/{field}" and is empty for an internal operation. `audited` defaults to true for
+    operations that need the operator key or the `admin` permission. `Operation` describes the other arguments.
     """
 
     def declare(
         apply: Callable[[Context, RequestT], ResponseT | None],
     ) -> Callable[[Context, RequestT], ResponseT | None]:
         assert name not in OPERATIONS, name
-        request, answer, doc = _signature(apply)
+        request, response, doc = _signature(apply)
         method, _, path = route.partition(" ")
         for event in events:
-            assert event in EVENT_TYPES, f"{name} emits {event}, which no table of events names"
+            assert event in EVENT_TYPES, f"{name} emits {event}, which is not declared with event_types()"
         optional = {field.name for field in fields(request) if not field.required}
-        assert optional.issuperset(front_fields), f"{name}: the fields of the front need defaults"
-        assert optional.issuperset(path.split(".")[0] for path in later_fields), (
-            f"{name}: fields that came later need defaults"
-        )
+        assert optional.issuperset(front_fields), f"{name}: server fields need defaults"
+        assert optional.issuperset(path.split(".")[0] for path in later_fields), f"{name}: later_fields need defaults"
         OPERATIONS[name] = Operation(
             name=name,
             method=method,
@@ -232,7 +240,7 @@ def operation(
             access=access if route else Access.SYSTEM,
             permissions=permissions,
             request=request,
-            response=answer,
+            response=response,
             idempotent=repeatable,
             urgent=urgent,
             errors=errors if since == 1 or NOT_FOUND in errors else (*errors, NOT_FOUND),
@@ -263,11 +271,11 @@ def query(
     settled: Callable[[Any], bool] | None = None,
     again: Callable[[Any, Any], Request] | None = None,
 ) -> Callable[[Callable[[View, RequestT], ResponseT]], Callable[[View, RequestT], ResponseT]]:
-    """Declare the decorated function as a query. route is "GET /path/{field}"."""
+    """Declare the decorated function as a query. `route` has the form "GET /path/{field}"."""
 
-    def declare(answer_from: Callable[[View, RequestT], ResponseT]) -> Callable[[View, RequestT], ResponseT]:
+    def declare(handle: Callable[[View, RequestT], ResponseT]) -> Callable[[View, RequestT], ResponseT]:
         assert name not in QUERIES, name
-        request, answer, doc = _signature(answer_from)
+        request, response, doc = _signature(handle)
         method, _, path = route.partition(" ")
         assert (topics is None) == (settled is None), name
         assert again is None or settled is not None, name
@@ -278,15 +286,15 @@ def query(
             access=access,
             permissions=permissions,
             request=request,
-            response=answer,
+            response=response,
             errors=errors,
             topics=topics,
             settled=settled,
             again=again,
             doc=doc,
-            handle=answer_from,
+            handle=handle,
         )
-        return answer_from
+        return handle
 
     return declare
 
@@ -302,15 +310,15 @@ def event_types(**meanings: str) -> None:
 def _signature(function: Callable[..., Any]) -> tuple[type[Request], type[Response], str]:
     hints = get_type_hints(function)
     request = hints["request"]
-    answers = getattr(hints["return"], "__args__", (hints["return"],))
-    (answer,) = [hint for hint in answers if hint is not type(None) and not issubclass(hint, WaitingResponse)]
+    responses = getattr(hints["return"], "__args__", (hints["return"],))
+    (response,) = [hint for hint in responses if hint is not type(None) and not issubclass(hint, WaitingResponse)]
     assert issubclass(request, Request), function
-    assert issubclass(answer, Response), function
+    assert issubclass(response, Response), function
     assert function.__doc__, function
-    return request, answer, function.__doc__
+    return request, response, function.__doc__
 
 
 @cache
 def request_decoder(request: type[Request]) -> Callable[[bytes], Any]:
-    """Makes a request of its JSON. One serves all machines of a process, since to make it takes a while."""
+    """Return the shared JSON decoder for a request type. Creating one is slow."""
     return Decoder(request).decode

@@ -1,9 +1,11 @@
-"""Events: what happened, kept as records, so that none is lost, doubled or reordered at any node.
+"""The event log of each space.
 
-An event belongs to the entry that caused it. What an entry tells of one space is one record, a chunk: an event is
-hardly ever looked at alone, and half of all records would be events. A space keeps the newest chunks up to its bounds
-on number and age of events; the floor says up to where older ones are gone, so that a reader behind it gets
-CURSOR_EXPIRED instead of a gap.
+Events are replicated records written by the entry that caused them, so no node loses, duplicates or reorders one. The
+events of one entry and space are stored together in a chunk, because they are rarely read alone and would otherwise
+make up half of all records.
+
+A space retains its newest chunks, up to its limits on event count and age. The floor is the position of the last
+dropped event. A reader whose cursor is older gets CURSOR_EXPIRED instead of a gap.
 """
 
 from __future__ import annotations
@@ -19,10 +21,10 @@ from runstate_statemachine.core.notable_events import classify
 from runstate_statemachine.schema.types import Record
 from runstate_statemachine.store.tables import Due, Ordered, PackedEvent, Store, Sum, Table
 
-CHUNK_EVENTS = 256  # what an entry tells of one space beyond that goes into further chunks
-TRIM = 256  # a space may hold that many events more than its bound, and as many chunks are dropped at once
+CHUNK_EVENTS = 256  # further events of the same entry and space go into another chunk
+TRIM = 256  # events that a space can hold beyond its limit; also the most chunks dropped at once
 DAY_MS = 86_400_000
-# (context, age in milliseconds up to which the space keeps events) -> that, or less: said by who knows of plans.
+# Functions (context, retention in ms) -> retention in ms. `tenancy` registers one that applies the plan's limit.
 AGE_BOUNDS: list[Callable[[Any, int], int]] = []
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -31,7 +33,7 @@ _NONE = _encode([])
 
 
 class Event(msgspec.Struct, frozen=True, gc=False):
-    """payload: JSON."""
+    """A decoded event. `payload` is JSON."""
 
     space: str
     position: int
@@ -44,10 +46,13 @@ class Event(msgspec.Struct, frozen=True, gc=False):
 
 
 class Chunk(Record, frozen=True):
-    """Events of one entry and space, in order.
+    """The events of one entry and space.
 
-    position: of the last one. milestones, others: lists of `store.Packed` in MessagePack, apart, since milestones are
-    few and looked for alone.
+    Attributes:
+        position: The position of the last event.
+        milestones: The notable events, as a MessagePack list of `PackedEvent`. They are stored separately because they
+            are rare and are queried on their own.
+        others: The remaining events, in the same encoding.
     """
 
     space: str
@@ -59,12 +64,12 @@ class Chunk(Record, frozen=True):
 
 
 class Retention(Record, frozen=True):
-    """How many and how old events of a space may be, and where what is kept begins."""
+    """A space's limits on event count and age, and the start of its retained events."""
 
     space: str
     count_max: int
     age_max_ms: int
-    floor: int  # events at or below this position are gone
+    floor: int  # events at or below this position have been dropped
     sweep_at_ms: int
 
 
@@ -92,36 +97,36 @@ EVENTS = Table(
     indexes=(_IN_SPACE, _NOTABLE, _COUNT),
 )
 
-# ---------------------------------------------------------------------- keeping
+# ---------------------------------------------------------------------- writing and retention
 
 
 def record(store: Store, entry: int, wall_now_ms: int) -> None:
-    """Keep what was told in the entry, as the last thing of it, and drop the oldest events over the spaces' bounds.
+    """Store the entry's events, and drop the oldest events of spaces that exceed their limit.
 
-    entry: its number (`cluster_record.numbered`).
+    This is the last step of applying an entry. `entry` comes from `cluster_record.entry_number`.
     """
-    told: dict[str, list[PackedEvent]] = {}
+    by_space: dict[str, list[PackedEvent]] = {}
     for space, event in store.events:
-        told.setdefault(space, []).append(event)
+        by_space.setdefault(space, []).append(event)
     rows, retentions = store.rows(EVENTS), store.rows(RETENTION)
-    for space, events in told.items():
+    for space, events in by_space.items():
         if space not in retentions:
-            continue  # it went in this very entry
+            continue  # this entry deleted the space
         for start in range(0, len(events), CHUNK_EVENTS):
             some = events[start : start + CHUNK_EVENTS]
             position = entry << INDEX_SHIFT | some[-1][0]
-            milestones: list[PackedEvent] = []
+            notable: list[PackedEvent] = []
             others: list[PackedEvent] = []
             for event in some:
-                (others if classify(event[1], event[5]) is None else milestones).append(event)
-            rows.put(Chunk(space, position, len(some), wall_now_ms, _encode(milestones), _encode(others)))
+                (others if classify(event[1], event[5]) is None else notable).append(event)
+            rows.put(Chunk(space, position, len(some), wall_now_ms, _encode(notable), _encode(others)))
             retention = retentions[space]
             if rows.total(_COUNT, space) >= retention.count_max + TRIM:
                 _drop(store, retention, keep_from_ms=wall_now_ms + 1, keep=retention.count_max)
 
 
 def retain(store: Store, space: str, count_max: int, age_max_days: int, wall_now_ms: int) -> None:
-    """Set the bounds of a space: at its creation, or changed by the operator."""
+    """Set a space's event retention limits."""
     old = store.rows(RETENTION).get(space)
     floor = 0 if old is None else old.floor
     store.rows(RETENTION).put(
@@ -136,13 +141,13 @@ def retain(store: Store, space: str, count_max: int, age_max_days: int, wall_now
 
 
 def floor(store: Store, space: str) -> int:
-    """The position up to which the events of the space are gone."""
+    """Return the position up to which the space's events have been dropped."""
     retention = store.rows(RETENTION).get(space)
     return 0 if retention is None else retention.floor
 
 
 def remove(store: Store, space: str, budget: int) -> int:
-    """Delete events of a space that is going, then its retention. Returns records deleted; below budget: all."""
+    """Delete a space's events, then its retention record. Return the chunks deleted; below `budget` means done."""
     rows = store.rows(EVENTS)
     found = [chunk.position for chunk in islice(rows.ordered(_IN_SPACE, space), budget)]
     for position in found:
@@ -153,7 +158,7 @@ def remove(store: Store, space: str, budget: int) -> int:
 
 
 def _drop(store: Store, retention: Retention, keep_from_ms: int, keep: int = 0) -> int:
-    """Drop up to TRIM of the oldest chunks made before keep_from_ms, but leave so many events. Returns how many."""
+    """Drop up to TRIM chunks older than `keep_from_ms`, leaving at least `keep` events. Return their number."""
     rows, space = store.rows(EVENTS), retention.space
     left = rows.total(_COUNT, space)
     oldest: list[Chunk] = []
@@ -189,7 +194,7 @@ RETENTION = Table(
 
 
 def events_after(store: Store, space: str, position: int | None = None) -> Iterator[Event]:
-    """The events of a space behind a position, or all; the oldest first."""
+    """Yield a space's events after a position, oldest first. None yields all."""
     for chunk in store.rows(EVENTS).ordered(_IN_SPACE, space, after=position):
         for event in _unpack(chunk):
             if position is None or event.position > position:
@@ -197,12 +202,12 @@ def events_after(store: Store, space: str, position: int | None = None) -> Itera
 
 
 def events_before(store: Store, space: str, position: int | None = None) -> Iterator[Event]:
-    """The events of a space below a position, or all; the newest first."""
+    """Yield a space's events before a position, newest first. None yields all."""
     return _backwards(store, _IN_SPACE, _unpack, space, position)
 
 
 def notable_before(store: Store, space: str, position: int | None = None) -> Iterator[Event]:
-    """As `events_before`, of the milestones alone."""
+    """Like `events_before`, but yield only notable events."""
     return _backwards(store, _NOTABLE, _unpack_notable, space, position)
 
 
@@ -214,7 +219,7 @@ def _backwards(
     position: int | None,
 ) -> Iterator[Event]:
     rows = store.rows(EVENTS)
-    if position is not None:  # it may be within a chunk
+    if position is not None:  # the position can be inside a chunk
         for chunk in islice(rows.ordered(index, space, after=position - 1), 1):
             yield from (event for event in reversed(unpack(chunk)) if event.position < position)
     for chunk in rows.backwards(index, space, before=position):

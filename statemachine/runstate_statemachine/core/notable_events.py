@@ -1,7 +1,7 @@
-"""Which events people look for afterwards: who took over from whom, what was decided, what was lost.
+"""Classify the events that matter in a diagnosis: takeovers, decisions and losses.
 
-Most events tell that work goes on as it should. These few are indexed by themselves, so that the last ones are found at
-once behind any number of others.
+Notable events have their own index, so the latest ones are found without scanning routine events. The API calls them
+milestones.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ from typing import Literal, TypeAlias
 
 NotableKind: TypeAlias = Literal["TAKEOVER", "DECISION", "LOSS"]
 
-# Beginnings that are a takeover if what is told of whoever had it before has one of these in it. In JSON, a quote
-# within a text is escaped, so that no name can look like a field.
+# An acquisition is a takeover if its payload contains one of these markers. JSON escapes quotes inside strings, so a
+# user-supplied name cannot match a marker.
 _LAPSED = b'"previousEnd":"LAPSED"'
 TAKEOVERS = {
     "claim.acquired": (_LAPSED, b'"previousEnd":"REVOKED"'),
@@ -49,7 +49,7 @@ LOSSES = frozenset(
 )
 
 
-_RULES: dict[str, tuple[NotableKind, tuple[bytes, ...]]] = {  # what a type is, if one of these is in its payload
+_RULES: dict[str, tuple[NotableKind, tuple[bytes, ...]]] = {  # event type to kind and payload markers
     **{type_: ("TAKEOVER", marks) for type_, marks in TAKEOVERS.items()},
     **dict.fromkeys(DECISIONS, ("DECISION", ())),
     **dict.fromkeys(LOSSES, ("LOSS", ())),
@@ -57,11 +57,11 @@ _RULES: dict[str, tuple[NotableKind, tuple[bytes, ...]]] = {  # what a type is, 
 
 
 def classify(type_: str, payload: bytes) -> NotableKind | None:
-    """What an event is to whoever looks back; None for most. payload: JSON, as the machine writes it."""
-    told = _RULES.get(type_)
-    if told is None:
+    """Return the kind of a notable event, or None for a routine one. `payload` is JSON as `Context` encodes it."""
+    rule = _RULES.get(type_)
+    if rule is None:
         return None
-    what, marks = told
+    what, marks = rule
     if not marks:
         return what
     for mark in marks:

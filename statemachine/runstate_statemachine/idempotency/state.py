@@ -1,8 +1,8 @@
 """Stored responses of requests with an idempotency key, so that a retry gets the first response.
 
 A response is stored if the request changed something. It stays for 15 minutes of lease time, or until the client
-acknowledges it (`acknowledged_keys`). A response that holds a position in a wait queue (`patience`) starts to age when
-the wait times out. Each space has its own size limit, at which new keyed work is refused; no record is evicted.
+acknowledges it (`acknowledged_keys`). A response that holds a position in a wait queue (`wait_timeout`) starts to age
+when the wait times out. Each space has its own size limit, at which new keyed work is rejected; no record is evicted.
 
 At feature level 1, all spaces share one limit, at which records older than two minutes are evicted.
 """
@@ -29,13 +29,18 @@ BYTES_MAX = 256 << 20  # level 1: the limit of all spaces together; level 2: the
 SPACE_SHARE = 8  # a space may fill one eighth of its maxBytes with these records
 ACKNOWLEDGED_AT_ONCE = 512
 EVICTED_AT_ONCE = 64
-PURGED_AT_ONCE = 1_024  # more than one entry brings
+PURGED_AT_ONCE = 1_024  # more than one entry can add
 
 _WAITING = 202
 
 
 class StoredResponse(Record, frozen=True):
-    """at_ms: lease time from which on it ages. message_id: has the payload of the body (`stored_payloads`)."""
+    """The response to a request with an idempotency key.
+
+    Attributes:
+        at_ms: The lease time at which the retention period starts.
+        message_id: The message that holds the payload omitted from `body`. See `stored_payloads`.
+    """
 
     space: str
     key: str
@@ -49,16 +54,17 @@ class StoredResponse(Record, frozen=True):
 
 
 class PurgeSchedule(Record, frozen=True):
-    """There while there are answers: one due item for all of them. at_ms: lease time at which the oldest may go.
+    """The single due item that purges stored responses. It exists while any response is stored.
 
-    It is no further away than an answer is kept: the oldest may begin to age much later than what comes next.
+    `at_ms` is the lease time of the next purge. It is at most RETENTION_MS ahead, because a response stored later can
+    expire before a waiting one that is stored now.
     """
 
     at_ms: int
 
 
-def _weight(answered: StoredResponse) -> int:
-    return 256 + len(answered.key) + len(answered.body)
+def _weight(stored: StoredResponse) -> int:
+    return 256 + len(stored.key) + len(stored.body)
 
 
 OLDEST: Ordered[StoredResponse] = Ordered(
@@ -77,11 +83,11 @@ RESPONSES = Table(
 )
 
 
-def _purge(context: Context, forgetting: PurgeSchedule) -> None:
+def _purge(context: Context, schedule: PurgeSchedule) -> None:
     rows, now_ms = context.rows(RESPONSES), context.lease_now_ms
     oldest = islice(rows.ordered(OLDEST, 0), PURGED_AT_ONCE)
-    for answered in list(takewhile(lambda a: a.at_ms + RETENTION_MS <= now_ms, oldest)):
-        rows.delete((answered.space, answered.key))
+    for stored in list(takewhile(lambda a: a.at_ms + RETENTION_MS <= now_ms, oldest)):
+        rows.delete((stored.space, stored.key))
     left = rows.first(OLDEST, 0)
     if left is None:
         context.rows(PURGE_SCHEDULE).delete("answers")
@@ -99,21 +105,21 @@ PURGE_SCHEDULE = Table(
 
 
 def recall(view: View, key: str, fingerprint: bytes) -> StoredResponse | None:
-    """The kept answer of the same request, None if there is none.
+    """Return the stored response for this key, or None.
 
-    Raises IDEMPOTENCY_CONFLICT when the key was used for another request, or its response was acknowledged.
+    Raises IDEMPOTENCY_CONFLICT if the key was used for another request or its response was acknowledged.
     """
-    answered = view.rows(RESPONSES).get((view.space, key))
-    if answered is None or answered.at_ms + RETENTION_MS <= view.lease_now_ms:
+    stored = view.rows(RESPONSES).get((view.space, key))
+    if stored is None or stored.at_ms + RETENTION_MS <= view.lease_now_ms:
         if acknowledged_keys.contains(view, key):
             text = f"the request with idempotency key {key!r} was already applied and its response acknowledged"
             raise ApiError(IDEMPOTENCY_CONFLICT, f"{text}; use a new key for a new request")
         return None
-    if answered.fingerprint != fingerprint:
+    if stored.fingerprint != fingerprint:
         raise ApiError(
             IDEMPOTENCY_CONFLICT, f"idempotency key {key!r} was used for another request; use a new key for a new one"
         )
-    return answered
+    return stored
 
 
 def ensure_capacity(context: Context) -> None:
@@ -134,7 +140,7 @@ def ensure_capacity(context: Context) -> None:
 
 
 def _evict(context: Context) -> None:
-    """Drop the oldest answers while the bound is exceeded; SERVICE_RATE_LIMITED when they are too young for that."""
+    """Evict the oldest responses while over the limit. Raises SERVICE_RATE_LIMITED if they are too recent."""
     rows = context.rows(RESPONSES)
     for _ in range(EVICTED_AT_ONCE):
         if rows.weight <= BYTES_MAX:
@@ -149,14 +155,14 @@ def _evict(context: Context) -> None:
 
 
 def drop(context: Context, key: str) -> None:
-    """Forget the answer of a request whose place in a line came to nothing, so that a repeat tries afresh."""
+    """Delete the stored response of a request whose wait ended unserved, so that a retry starts over."""
     if (context.space, key) in context.rows(RESPONSES):
         context.rows(RESPONSES).delete((context.space, key))
 
 
 def block_key(context: Context, key: str) -> None:
-    """Have whatever comes with that key from now on refused, as long as an answer would be kept."""
-    with suppress(ApiError):  # without room for it, what comes late is only not noticed
+    """Reject all requests with this key for one retention period."""
+    with suppress(ApiError):  # if the store is full, a late request goes undetected
         ensure_capacity(context)
         keep(context, key, b"", 0, b"")
 
@@ -164,7 +170,7 @@ def block_key(context: Context, key: str) -> None:
 def keep(
     context: Context, key: str, fingerprint: bytes, status: int, body: bytes, message_id: str | UnsetType = UNSET
 ) -> None:
-    """Keep the answer of an operation that just succeeded and changed something."""
+    """Store the response of a successful operation that changed something."""
     context.rows(RESPONSES).put(
         StoredResponse(
             space=context.space,
@@ -183,13 +189,13 @@ def keep(
 
 
 class AcknowledgeResponses(Request, frozen=True):
-    """keys: idempotency keys of the form `SESSION:NUMBER[:SUFFIX]` that the client will not send again."""
+    """`keys` lists idempotency keys of the form `SESSION:NUMBER[:SUFFIX]` that the client will not send again."""
 
     keys: Annotated[list[Annotated[str, Meta(min_length=1, max_length=255)]], Meta(max_length=ACKNOWLEDGED_AT_ONCE)]
 
 
 class ResponsesAcknowledged(Response, frozen=True):
-    """deleted: how many of the keys had a stored response."""
+    """`deleted` is the number of keys that had a stored response."""
 
     deleted: int
 
@@ -204,7 +210,7 @@ class ResponsesAcknowledged(Response, frozen=True):
 def acknowledge(context: Context, request: AcknowledgeResponses) -> ResponsesAcknowledged:
     """Delete stored responses that the client has received, before their 15 minutes are over.
 
-    A late request with such a key is refused with IDEMPOTENCY_CONFLICT and is not applied again. Keys without a stored
+    A late request with such a key is rejected with IDEMPOTENCY_CONFLICT and is not applied again. Keys without a stored
     response, and keys of requests that are still in a wait queue, are ignored.
     """
     rows, deleted = context.rows(RESPONSES), 0
@@ -213,8 +219,8 @@ def acknowledge(context: Context, request: AcknowledgeResponses) -> ResponsesAck
         location = acknowledged_keys.locate(context, key)
         if location is None:
             raise ApiError(VALIDATION_FAILED, f"keys: {key!r} must have the form SESSION:NUMBER, such as 'c41f9a:17'")
-        answered = rows.get((context.space, key))
-        if answered is not None and answered.status != _WAITING:
+        stored = rows.get((context.space, key))
+        if stored is not None and stored.status != _WAITING:
             block_id, mask = location
             masks[block_id] = masks.get(block_id, 0) | mask
             rows.delete((context.space, key))

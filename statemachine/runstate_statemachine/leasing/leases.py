@@ -1,11 +1,11 @@
-"""What a claim, a delivery, a grant and a once hold share: a token, a generation, and an end that comes by itself.
+"""Leases, shared by claims, `once` keys, pool grants and deliveries.
 
-Whoever holds the current token of a thing owns it until the deadline, in lease time. From the entry whose lease time
-reaches the deadline on, the token is stale, whether or not the sweep came by; so nothing may look at a stored state
-without `live`. A lease is immutable: a renewal puts another one in its place, a hand-over one of the next generation.
+The holder of a resource's current token owns the resource until the lease's deadline, in lease time. The token is stale
+from the first entry that reaches the deadline, even before the sweep. Code must therefore check `live` instead of
+trusting a stored state. A lease is immutable: a renewal replaces it, and a new owner gets one with a higher generation.
 
-The token begins with the name of the thing that it is for, so that a call which carries only the token finds the thing.
-It is compared as a whole, and never shown but to the one who took the lease.
+A token starts with the ID of its resource, so a request needs only the token. Tokens are compared in full and are
+revealed only to the holder.
 """
 
 from __future__ import annotations
@@ -20,14 +20,17 @@ from runstate_statemachine.schema.errors import LEASE_RENEWALS_EXHAUSTED, STALE_
 from runstate_statemachine.schema.types import Record
 from runstate_statemachine.tenancy.spaces import SPACES
 
-OBSERVATION_EVENT_BYTES_MAX = 4_096  # of a longer one an event tells the size
+OBSERVATION_EVENT_BYTES_MAX = 4_096  # for a larger observation, the event reports only the size
 
 
 class Lease(Record, frozen=True):
-    """One hold.
+    """One holder's time-limited ownership of a resource.
 
-    seconds: how long it lasts from its last renewal, as was last asked for. acquired_at_ms, deadline_ms: lease time.
-    since_ms: wall time of the acquisition, for people.
+    Attributes:
+        seconds: The most recently requested duration.
+        acquired_at_ms: The lease time of the acquisition.
+        deadline_ms: The lease time of the expiry.
+        since_ms: The wall time of the acquisition, for display.
     """
 
     token: str
@@ -41,17 +44,25 @@ class Lease(Record, frozen=True):
 
 
 def grant(
-    context: Context, thing: str, generation: int, holder: str, session: str, seconds: int, first_ms: int | None = None
+    context: Context,
+    resource: str,
+    generation: int,
+    holder: str,
+    session: str,
+    seconds: int,
+    first_ms: int | None = None,
 ) -> Lease:
-    """A new lease, with a new token.
+    """Return a new lease with a new token.
 
-    thing: what the token is for; no dot may be in it. generation: above every one that the thing is known to have had.
-    first_ms: how long it lasts until its first renewal, when that is not `seconds`.
+    Args:
+        resource: The resource ID, which must not contain a dot.
+        generation: A generation above all that the resource is known to have had.
+        first_ms: The duration until the first renewal, if it differs from `seconds`.
     """
     now_ms = context.lease_now_ms
     generation = unused_generation(context, generation)
     return Lease(
-        context.token(thing, generation),
+        context.token(resource, generation),
         generation,
         holder,
         session,
@@ -63,28 +74,29 @@ def grant(
 
 
 def unused_generation(view: View, generation: int) -> int:
-    """The generation, or the first one that nobody was given before the cluster began anew from a copy."""
+    """Raise a generation, if necessary, above all that may have been issued before a recovery or restore."""
     return max(generation, generation_floor(view.store) + 1)
 
 
 def renewed(view: View, lease: Lease, seconds: int | None) -> Lease:
-    """The lease with `seconds` from now on, or as many as were last asked for.
+    """Return the lease renewed for `seconds`, or for its previous duration if None.
 
-    Raises LEASE_RENEWALS_EXHAUSTED when it has been held for as long as the space allows. The bound is on renewals: a
-    lease that was renewed just before runs to its own end, so that there is time left to hand the thing back.
+    Raises LEASE_RENEWALS_EXHAUSTED once the lease has been held for the space's `maxHoldSeconds`. The current lease
+    still runs to its deadline, which leaves the holder time to release it.
     """
     hold_max_seconds = view.rows(SPACES)[view.space].settings.max_hold_seconds
     if view.lease_now_ms - lease.acquired_at_ms >= hold_max_seconds * 1000:
         raise ApiError(
             LEASE_RENEWALS_EXHAUSTED,
-            f"held for {hold_max_seconds} seconds, the maxHoldSeconds of the space; hand it back and ask again",
+            f"failed to renew the lease: it has been held for the space's maxHoldSeconds ({hold_max_seconds}); "
+            "release it and acquire it again",
             maxHoldSeconds=hold_max_seconds,
         )
     return extended(view, lease, lease.seconds if seconds is None else seconds)
 
 
 def extended(view: View, lease: Lease, seconds: int) -> Lease:
-    """The lease with `seconds` from now on, however long it has been held."""
+    """Return the lease extended to `seconds` from now, without checking `maxHoldSeconds`."""
     return Lease(
         lease.token,
         lease.generation,
@@ -98,35 +110,33 @@ def extended(view: View, lease: Lease, seconds: int) -> Lease:
 
 
 def live(view: View, lease: Lease) -> bool:
-    """Whether the lease has not reached its deadline. Whether it was handed back before is the thing's to know."""
+    """Return whether the deadline is still ahead. The primitive must check separately for a release."""
     return lease.deadline_ms > view.lease_now_ms
 
 
 def require(view: View, lease: Lease, token: str) -> None:
-    """Raises STALE_CLAIM unless it is the lease's token and the lease is live."""
+    """Raise STALE_CLAIM unless the token matches and the lease is live."""
     if lease.token != token or lease.deadline_ms <= view.lease_now_ms:
         raise stale()
 
 
 def stale() -> ApiError:
-    """The refusal of every call whose token is not the current one, whatever became of it."""
-    return ApiError(
-        STALE_CLAIM, "the token is not the current one: the lease lapsed, was handed back or was taken over"
-    )
+    """Return the error for a token that is no longer current, for any reason."""
+    return ApiError(STALE_CLAIM, "the token is no longer valid: the lease expired, was released or was taken over")
 
 
 def resource_of(token: str) -> str:
-    """The thing that a token claims to be for. Only the comparison with the thing's own token proves it."""
+    """Return the resource ID in a token. It is untrusted until the whole token has been compared."""
     return token.partition(".")[0]
 
 
 def left_ms(view: View, lease: Lease) -> int:
-    """Milliseconds until the lease ends unless it is renewed; 0 once it has."""
+    """Return the time until the lease expires, or 0 if it has expired."""
     return max(0, lease.deadline_ms - view.lease_now_ms)
 
 
 def observation_fields(observation: bytes | None) -> dict[str, Any]:
-    """What the event of a release says of the observation that came with it, which is JSON; None is null."""
+    """Return the fields of a release event for its observation, which is JSON or None."""
     if observation is None:
         return {}
     if len(observation) > OBSERVATION_EVENT_BYTES_MAX:

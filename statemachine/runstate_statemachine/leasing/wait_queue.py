@@ -1,20 +1,17 @@
-"""Lines: who waits for a thing, first come, first served.
+"""FIFO wait queues for claims, quotas and pools.
 
-A line belongs to one thing of one primitive (a claim's key, a quota, a pool). A waiter joins at the end and keeps its
-place until it is served, leaves, runs out of time, or its run ends. When its turn has come it may be signalled: what it
-waits for is set aside for it for a short time, and passes on to the next one if it does not take it.
+Each resource has its own wait queue. Stored fields call the queue a `line` and a waiter's sequence number its `place`.
+A waiter joins at the tail and stays until it is served, leaves, times out, or its run ends. A primitive can signal the
+waiter at the head, which reserves the resource for a short time. If the waiter does not take it, the reservation passes
+to the next waiter.
 
-Nobody is overtaken: places only rise, and whoever hands something out asks `call_up` for the one whose turn it is.
-While nothing changes, nothing is written. A waiter whose time is up, or whose run has ended, no longer stands in the
-line, whether or not the sweep came by. What a waiter is owed when its turn comes is the primitive's to know.
+Waiters are served in order: sequence numbers only increase, and primitives pick the next waiter with `select_next`.
+Waiting writes nothing to the log. A waiter that has timed out or whose run has ended counts as gone even before the
+sweep. Each primitive decides what a waiter receives.
 
-A kind whose lines are `kept` answers for its waiters after they ended: whoever leaves one leaves a record in `endings`,
-and the answer to its request is kept like any other. In the other lines a waiter is gone without a trace, and so is
-everywhere one whose request stays open until it has what it waits for, for nobody comes back to ask.
-
-What the lines of each primitive do by themselves. The rules of all lines are in `lines`.
-
-Those who wait in a run that ends, or that is forgotten, leave their lines in bounded steps.
+If a kind is declared `kept`, a finished waiter leaves a record in `waiter_outcomes`, and its stored response is
+retained. Other waiters leave nothing behind. Neither does a waiter whose request stays open until it has a lease,
+because its client never asks for the outcome.
 """
 
 from __future__ import annotations
@@ -41,14 +38,15 @@ from runstate_statemachine.store.tables import AgentLeases, Due, Ordered, Sum, T
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """What the lines of one primitive do by themselves.
+    """A primitive's callbacks and options for its wait queues.
 
-    moved(context, line): the first one of those who wait left without being served, or one for which something was set
-    aside, so that the next one's turn may have come. It changes few records; what takes more is left to due work.
-    kept: a waiter that ended leaves a record, unless its request stays open to hold what it waits for.
-    told(view, line): what the line is for, as events say it.
-    leased: whoever's turn has come holds the thing already, by a lease that it has yet to fetch.
-    check(context, waiter): `line_probes.check`, for kinds that signal their waiters.
+    Attributes:
+        moved: Called with the queue when the head or a signalled waiter leaves unserved, so that the next waiter can be
+            served. It must change few records and leave larger work to due items.
+        kept: Finished waiters leave an outcome record, unless their request stays open to get a lease.
+        describe: Returns the event fields that identify the queue's resource.
+        leased: A signalled waiter already holds a lease, which it has yet to fetch.
+        check: `waiter_probes.check`, for kinds that signal their waiters.
     """
 
     moved: Callable[[Context, str], None]
@@ -74,31 +72,37 @@ def declare(
     leased: bool = False,
     check: Callable[[Context, Any], None] = _never_signalled,
 ) -> None:
-    """Declare the lines of a primitive, beside its tables."""
+    """Register a primitive's kind of wait queue. See `Kind` for the arguments."""
     assert kind not in KINDS, kind
     KINDS[kind] = Kind(moved, kept, told, leased, check)
 
 
 WAITING = "WAITING"
 SIGNALED = "SIGNALED"
-ABSENT = "ABSENT"  # skipped until its client reconnects, see `line_probes`
-NUMBER_MAX = 1 << 64  # above every place
-PASSED_MAX = 256  # waiters at the head that have ended already, which one look at a line goes past
+ABSENT = "ABSENT"  # skipped until its client reconnects, see `waiter_probes`
+NUMBER_MAX = 1 << 64  # above every sequence number
+PASSED_MAX = 256  # expired waiters at the head that one lookup skips
 
 event_types(
-    waiter_joined="somebody stands in line for a key, a quota or a pool",
-    waiter_left="somebody gave up a place in line, ran out of time, or its run ended; state: EXPIRED or CANCELLED",
+    waiter_joined="a client joined the wait queue of a claim, quota or pool",
+    waiter_left="a waiter left, timed out or its run ended; `state` is EXPIRED or CANCELLED",
 )
 
 
 class Waiter(Record, frozen=True):
-    """One place in a line. A waiter that no longer stands in it has no record.
+    """One position in a wait queue. The record is deleted when the wait ends.
 
-    kind, line: which line. place: rises with every waiter that joins. units: how much it asks for. lease_seconds: for
-    how long it wants to hold what it waits for, 0 where nothing is held. since_ms: wall time. due_ms: lease time at
-    which the state ends by itself: waiting at the end of its patience, signalled when what was set aside passes on.
-    keyed: the idempotency key of the request that waits, and its fingerprint. patient_until_ms: of a signalled one, the
-    end of its patience. check_at_ms: lease time at which `line_probes.check` runs.
+    Attributes:
+        kind: The primitive that owns the queue.
+        line: The queue's name within that kind.
+        units: The requested amount.
+        lease_seconds: The requested lease duration, or 0 if the request takes no lease.
+        place: The sequence number that orders the queue.
+        since_ms: The wall time at which the waiter joined.
+        due_ms: The lease time at which the wait times out or, if signalled, the reservation expires.
+        keyed: The idempotency key and fingerprint of the waiting request.
+        patient_until_ms: The original wait timeout of a signalled waiter.
+        check_at_ms: The lease time at which `waiter_probes.check` runs.
     """
 
     id: str
@@ -119,7 +123,7 @@ class Waiter(Record, frozen=True):
     check_at_ms: int | UnsetType = UNSET
 
 
-# ---------------------------------------------------------------------- changing a line
+# ---------------------------------------------------------------------- updates
 
 
 def join(
@@ -134,7 +138,7 @@ def join(
     units: int = 1,
     lease_seconds: int = 0,
 ) -> Waiter:
-    """Add a waiter at the end of the line. wait_ms: lease time that it waits."""
+    """Add a waiter at the tail of the queue. `wait_ms` is its timeout in lease time."""
     number = context.number()
     waiter = context.rows(WAITERS).put(
         Waiter(
@@ -159,16 +163,16 @@ def join(
 
 
 def emit(context: Context, type_: str, waiter: Waiter, **facts: Any) -> None:
-    told = KINDS[waiter.kind].describe(context, waiter.line)
+    resource = KINDS[waiter.kind].describe(context, waiter.line)
     context.emit(
-        type_, ("waiter", waiter.id), waiter.scope_id, holder=waiter.holder, units=waiter.units, **told, **facts
+        type_, ("waiter", waiter.id), waiter.scope_id, holder=waiter.holder, units=waiter.units, **resource, **facts
     )
 
 
 def pass_through(
     context: Context, kind: str, line: str, *, scope_id: str, holder: str, units: int, state: str, result: str
 ) -> WaiterOutcome:
-    """What `join` and `serve` leave behind, in one, of a caller who is served without waiting, in a kept line."""
+    """Record the outcome of a client that was served without waiting, as `join` and `serve` would in a kept queue."""
     id_, since_ms, forget_at_ms = context.new_id("wtr"), context.wall_now_ms, context.lease_now_ms + RETENTION_MS
     ended = WaiterOutcome(
         id_, context.space, kind, line, scope_id, holder, units, state, result, since_ms, forget_at_ms
@@ -177,11 +181,12 @@ def pass_through(
 
 
 def select_next(context: Context, kind: str, line: str, *, unsignalled: bool = False) -> Waiter | None:
-    """The one whose turn it is; those before it who no longer stand in the line are removed.
+    """Remove expired waiters from the head of the queue, and return the next waiter to serve.
 
-    unsignalled: the first of those for whom nothing is set aside yet.
-    None: nobody stands in the line, or so many have just gone that the sweep has to clear them first; one of them is
-    the first then, so that the line's `moved` is called again. The same holds while the first is being probed.
+    With `unsignalled`, skip waiters that already have a reservation.
+
+    Returns None if the queue is empty, its head is being probed, or more than PASSED_MAX waiters have expired. In the
+    last two cases, the kind's `moved` is called later.
     """
     rows = context.rows(WAITERS)
     index = UNSIGNALLED if unsignalled else QUEUE
@@ -195,7 +200,7 @@ def select_next(context: Context, kind: str, line: str, *, unsignalled: bool = F
 
 
 def signal(context: Context, waiter: Waiter, for_ms: int) -> Waiter:
-    """Set aside what the waiter waits for: it has for_ms milliseconds of lease time to take it."""
+    """Reserve the resource for a waiter, which has `for_ms` of lease time to take it."""
     assert waiter.state == WAITING, waiter
     due_ms = context.lease_now_ms + for_ms
     signalled = msgspec.structs.replace(waiter, state=SIGNALED, due_ms=due_ms, patient_until_ms=waiter.due_ms)
@@ -205,7 +210,7 @@ def signal(context: Context, waiter: Waiter, for_ms: int) -> Waiter:
 
 
 def withdraw(context: Context, kind: str, line: str) -> Waiter | None:
-    """Set nothing aside any more for the last one that is signalled: it waits on in its place. None: it had gone."""
+    """Cancel the last reservation and return its waiter, which keeps its position. Returns None if it had expired."""
     last = context.rows(WAITERS).first(LAST_SIGNALLED, (kind, line))
     assert last is not None, (kind, line)
     if not is_waiting(context, last):
@@ -216,9 +221,9 @@ def withdraw(context: Context, kind: str, line: str) -> Waiter | None:
 
 
 def serve(context: Context, waiter: Waiter, state: str = "", result: str = "") -> None:
-    """The waiter has what it waited for, and stands in the line no more.
+    """Remove a waiter that has received its resource.
 
-    state, result: of a kept one, the kind's word for having been served, and the id of what it got.
+    For a kept waiter, `state` is the primitive's name for success and `result` is the ID of what it received.
     """
     context.rows(WAITERS).delete(waiter.id)
     if _records_outcome(waiter):
@@ -227,10 +232,7 @@ def serve(context: Context, waiter: Waiter, state: str = "", result: str = "") -
 
 
 def leave(context: Context, waiter: Waiter, state: str = "") -> None:
-    """The waiter gives up its place, of its own will or because its time is up or its run ended.
-
-    Calls the line's `moved` when that may let another one take its turn. state: of a kept one, as in `give_up`.
-    """
+    """Remove an unserved waiter like `give_up`, and call the kind's `moved` if that may unblock another waiter."""
     was_next = blocks_next(context, waiter)
     give_up(context, waiter, state)
     if was_next:
@@ -238,7 +240,7 @@ def leave(context: Context, waiter: Waiter, state: str = "") -> None:
 
 
 def blocks_next(context: Context, waiter: Waiter) -> bool:
-    """Whether another one's turn may come when this one leaves."""
+    """Return whether removing this waiter may allow another one to be served."""
     if waiter.state == SIGNALED:
         return True
     first = context.rows(WAITERS).first(UNSIGNALLED, (waiter.kind, waiter.line))
@@ -246,9 +248,9 @@ def blocks_next(context: Context, waiter: Waiter) -> bool:
 
 
 def give_up(context: Context, waiter: Waiter, state: str = "") -> None:
-    """Remove an unserved waiter, for a caller that then looks itself whose turn it is.
+    """Remove an unserved waiter. The caller is responsible for serving the next one.
 
-    state: of a kept one, how it ended; EXPIRED if its time is up and CANCELLED otherwise when not given.
+    `state` is the outcome to record. It defaults to EXPIRED after a timeout and CANCELLED otherwise.
     """
     context.rows(WAITERS).delete(waiter.id)
     emit(context, "waiter.left", waiter, state=state or _end_of(context, waiter))
@@ -259,9 +261,9 @@ def give_up(context: Context, waiter: Waiter, state: str = "") -> None:
 
 
 def give_up_above(context: Context, kind: str, line: str, units: int, budget: int) -> int:
-    """Cancel those who wait for more units than there can ever be, for a caller that looks itself whose turn it is.
+    """Cancel waiters that request more than `units`. The caller is responsible for serving the next one.
 
-    Returns how many, at most budget; below it: nobody is left.
+    Returns the number cancelled; fewer than `budget` means done.
     """
     above = context.rows(WAITERS).ordered(BY_UNITS, (kind, line), after=(units, NUMBER_MAX))
     found = list(islice(above, budget))
@@ -271,7 +273,7 @@ def give_up_above(context: Context, kind: str, line: str, units: int, budget: in
 
 
 def any_above(view: View, kind: str, line: str, units: int) -> bool:
-    """Whether somebody waits for more units than that."""
+    """Return whether any waiter requests more than `units`."""
     return next(view.rows(WAITERS).ordered(BY_UNITS, (kind, line), after=(units, NUMBER_MAX)), None) is not None
 
 
@@ -280,7 +282,10 @@ def _records_outcome(waiter: Waiter) -> bool:
 
 
 def _end_of(view: View, waiter: Waiter) -> str:
-    """The end of the run counts, for it may be written down much later than it was told."""
+    """Return the outcome of an unserved waiter.
+
+    The end of its run takes precedence over a timeout, because queries may report it long before it is recorded.
+    """
     return EXPIRED if waiter.due_ms <= view.lease_now_ms and _run_is_active(view, waiter) else CANCELLED
 
 
@@ -291,19 +296,19 @@ def _ended(view: View, waiter: Waiter, state: str, result: str = "") -> WaiterOu
     )
 
 
-# ---------------------------------------------------------------------- looking at a line
+# ---------------------------------------------------------------------- reads
 
 
 def find(view: View, waiter_id: str) -> Waiter | None:
-    """The waiter of that id in the request's space, if it stands in its line."""
+    """Return a waiter of the request's space if it is still waiting."""
     waiter = view.rows(WAITERS).get(waiter_id)
     return None if waiter is None or waiter.space != view.space or not is_waiting(view, waiter) else waiter
 
 
 def ended(view: View, waiter_id: str) -> WaiterOutcome | None:
-    """How the waiter of that id in the request's space ended, if its line is kept and that is still known.
+    """Return the outcome of a kept waiter in the request's space, if it has ended and is still retained.
 
-    Whoever has no time left, or whose run takes no new work, has ended, whether or not the sweep came by.
+    A waiter that has timed out or whose run has ended counts as ended even before the sweep.
     """
     waiter = view.rows(WAITERS).get(waiter_id)
     if waiter is None:
@@ -314,7 +319,7 @@ def ended(view: View, waiter_id: str) -> WaiterOutcome | None:
 
 
 def is_waiting(view: View, waiter: Waiter) -> bool:
-    """Whether the waiter still stands in its line by now: it has time left, and its run takes new work."""
+    """Return whether the waiter has time left and its run is active."""
     return waiter.due_ms > view.lease_now_ms and _run_is_active(view, waiter)
 
 
@@ -324,14 +329,15 @@ def unconfirmed(waiter: Waiter) -> bool:
 
 
 def _run_is_active(view: View, waiter: Waiter) -> bool:
-    scope = view.rows(runs.RUNS).get(waiter.scope_id)
-    return scope is not None and runs.ended(view, scope) is None
+    run = view.rows(runs.RUNS).get(waiter.scope_id)
+    return run is not None and runs.ended(view, run) is None
 
 
 def head(view: View, kind: str, line: str, *, unsignalled: bool = False) -> Waiter | None:
-    """The one whose turn is next. Behind PASSED_MAX who have just gone, the next one counts as standing.
+    """Return the next waiter without changing the queue.
 
-    unsignalled: among those for whom nothing is set aside yet.
+    After skipping PASSED_MAX expired waiters, this returns the following one even if it has expired too. With
+    `unsignalled`, waiters that already have a reservation are ignored.
     """
     index = UNSIGNALLED if unsignalled else QUEUE
     for passed, waiter in enumerate(view.rows(WAITERS).ordered(index, (kind, line))):
@@ -341,28 +347,28 @@ def head(view: View, kind: str, line: str, *, unsignalled: bool = False) -> Wait
 
 
 def position(view: View, waiter: Waiter) -> int:
-    """1 for the first in line."""
+    """Return the waiter's position in its queue, starting at 1."""
     rows, group = view.rows(WAITERS), (waiter.kind, waiter.line)
     return rows.count(QUEUE, group) - rows.count(QUEUE, group, after=waiter.place) + (waiter.state == ABSENT)
 
 
 def length(view: View, kind: str, line: str) -> int:
-    """How many have a place in the line."""
+    """Return the number of waiting and signalled waiters in the queue."""
     return view.rows(WAITERS).count(QUEUE, (kind, line))
 
 
 def requested_units(view: View, kind: str, line: str) -> int:
-    """Units that those ask for who wait, also those whom the sweep has yet to remove."""
+    """Return the units requested by waiters in state WAITING, including expired ones not yet swept."""
     return view.rows(WAITERS).total(REQUESTED, (kind, line))
 
 
 def reserved_units(view: View, kind: str, line: str) -> int:
-    """Units set aside for those who are signalled, also for those whom the sweep has yet to remove."""
+    """Return the units reserved for signalled waiters, including expired ones not yet swept."""
     return view.rows(WAITERS).total(RESERVED, (kind, line))
 
 
 def topic(waiter_id: str) -> Topic:
-    """What is touched when the waiter is signalled, served, or gone."""
+    """Return the topic that changes when the waiter is signalled, served or removed."""
     return (WAITERS.name, waiter_id)
 
 
@@ -381,7 +387,7 @@ REQUESTED: Sum[Waiter] = Sum(group=queue_of, amount=lambda w: w.units, states=(W
 RESERVED: Sum[Waiter] = Sum(group=queue_of, amount=lambda w: w.units, states=(SIGNALED,))
 IN_RUN: Ordered[Waiter] = Ordered(group=lambda w: w.scope_id, order=lambda w: w.place, fixed=True)
 IN_SPACE: Ordered[Waiter] = Ordered(group=lambda w: w.space, order=lambda w: w.place, fixed=True)
-# Whoever has yet to fetch what was passed on to it is not at work by that.
+# A lease that was passed to a waiter does not make its agent active until it is fetched.
 UNFETCHED: AgentLeases[Waiter] = AgentLeases(
     by=lambda w: (w.space, w.holder, w.session) if KINDS[w.kind].leased else None, leases=-1, states=(SIGNALED,)
 )
@@ -399,7 +405,9 @@ WAITERS = Table(
 )
 
 
-CHANGES_MAX = 512  # of records, after which the other lines are left to the next step
+# ---------------------------------------------------------------------- cleanup of ended runs
+
+CHANGES_MAX = 512  # record changes after which the remaining queues are left to the next step
 
 
 def _cancel(context: Context, scope_id: str, budget: int) -> int:
@@ -407,12 +415,12 @@ def _cancel(context: Context, scope_id: str, budget: int) -> int:
 
 
 def _remove(context: Context, scope_id: str, budget: int) -> int:
-    """The same without a trace: wall time may bring it before they were cancelled."""
+    """Delete a run's waiters without events or outcomes. A wall clock jump can purge a run before its teardown."""
     return _clear(context, scope_id, budget, lambda _, waiter: context.rows(WAITERS).delete(waiter.id))
 
 
 def _clear(context: Context, scope_id: str, budget: int, go: Callable[[Context, Waiter], None]) -> int:
-    """Let them go line by line; then, once a line, the next one's turn may have come."""
+    """Remove a run's waiters queue by queue, and call `moved` at most once per queue."""
     found = list(islice(context.rows(WAITERS).ordered(IN_RUN, scope_id), budget))
     begun = len(context.store.changes)
     for (kind, name), waiters in groupby(sorted(found, key=queue_of), key=queue_of):

@@ -1,9 +1,8 @@
-"""For how long somebody stands in a line by a request that acquires what the line is for.
+"""Compute how long an acquire request may remain in a wait queue.
 
-Such a request stays open for WAIT_MS_MAX at most, and the place goes with it. Who wants to wait longer names
-`ttlSeconds`, and has an idempotency key. Then the place stays when the time of the request is up, and the answer is
-202: the same request with the same key goes on in it. Should its client be gone by then, nobody is held up for long,
-for what the turn brings has to be fetched.
+A request stays open for at most WAIT_MS_MAX and normally loses its position afterwards. To wait longer, a client sends
+`ttlSeconds` and an idempotency key. It then receives 202 when the request times out, and a retry with the same key
+resumes at the same position. A dead client delays the queue only briefly, because an unfetched reservation expires.
 """
 
 from __future__ import annotations
@@ -23,17 +22,18 @@ WaitTtlSeconds: TypeAlias = Annotated[
     Meta(
         ge=1,
         le=WAIT_TTL_SECONDS_MAX,
-        description="for how long the place in line stays over several requests; needs waitMs and an Idempotency-Key",
+        description="How long to keep the position in the wait queue across requests. "
+        "Requires `waitMs` and an `Idempotency-Key` header.",
     ),
 ]
 
 
 def timeout_ms(context: Context, wait_ms: int, ttl_seconds: int | None) -> int:
-    """Lease time for which the caller stands in the line. Raises VALIDATION_FAILED."""
+    """Return the wait timeout in lease time. Raises VALIDATION_FAILED for `ttlSeconds` without an idempotency key."""
     if ttl_seconds is None:
         return min(wait_ms, WAIT_MS_MAX)
     if context.keyed is None:
-        text = "ttlSeconds: needs an Idempotency-Key, by which a repeat of the request finds its place"
+        text = "ttlSeconds: needs an Idempotency-Key header, so that a retry can resume at the same position"
         raise ApiError(VALIDATION_FAILED, text)
     context.wait_ttl_ms = ttl_seconds * 1000
     return context.wait_ttl_ms

@@ -1,9 +1,8 @@
-"""How places in lines ended, for those who come back and ask: where what is waited for is handed out unasked.
+"""Outcomes of finished waiters, for clients that ask about a wait after it has ended.
 
-A waiter of such a line (`line_kinds.declare(…, kept=True)`) leaves this short record, by which a read of the waiter
-and a repeat of its request still learn what became of it. It is kept for KEPT_MS of lease time, longer than any
-idempotency record; a space keeps ENDED_MAX of them, and the oldest go first. It goes with its run. Nothing is ever
-decided by it.
+A waiter of a kind declared with `kept=True` leaves this small record, so that a query or a retry can report how the
+wait ended. No decision depends on it. It is retained for RETENTION_MS of lease time, which outlasts an idempotency
+record, or until its run is purged. A space retains the newest OUTCOMES_MAX records.
 """
 
 from __future__ import annotations
@@ -14,17 +13,20 @@ from runstate_statemachine.schema.types import Record
 from runstate_statemachine.store.tables import Due, Ordered, Table
 
 RETENTION_MS = 3_600_000  # lease time
-OUTCOMES_MAX = 100_000  # in one space
+OUTCOMES_MAX = 100_000  # per space
 
-EXPIRED = "EXPIRED"  # its time was up, or it did not take what was set aside for it
-CANCELLED = "CANCELLED"  # it was given up: by its owner, with its run, or because it could never be served
+EXPIRED = "EXPIRED"  # the wait timed out, or the waiter did not take its reservation
+CANCELLED = "CANCELLED"  # the client left, the run ended, or the request could never be satisfied
 
 
 class WaiterOutcome(Record, frozen=True):
-    """A place in a line that is no more.
+    """How a wait ended.
 
-    state: EXPIRED, CANCELLED, or the word of the kind for one that was served. result: id of what it got, "" for
-    nothing. since_ms: wall time at which it joined. forget_at_ms: lease time.
+    Attributes:
+        state: EXPIRED, CANCELLED, or the primitive's name for success.
+        result: The ID of what the waiter received, or "".
+        since_ms: The wall time at which the waiter joined.
+        forget_at_ms: The lease time at which this record is purged.
     """
 
     id: str
@@ -41,7 +43,7 @@ class WaiterOutcome(Record, frozen=True):
 
 
 def note(context: Context, ended: WaiterOutcome) -> WaiterOutcome:
-    """Keep how a place ended; the only place where it is written, once a waiter."""
+    """Store a waiter's outcome, exactly once, and evict the space's oldest outcome if necessary."""
     rows = context.rows(OUTCOMES)
     assert ended.id not in rows, ended
     if rows.count(OLDEST, ended.space) >= OUTCOMES_MAX:
@@ -52,7 +54,7 @@ def note(context: Context, ended: WaiterOutcome) -> WaiterOutcome:
 
 
 def find(view: View, waiter_id: str) -> WaiterOutcome | None:
-    """How the place of that id in the request's space ended, if that is still known."""
+    """Return the outcome of a waiter in the request's space, if it is still retained."""
     ended = view.rows(OUTCOMES).get(waiter_id)
     return None if ended is None or ended.space != view.space else ended
 

@@ -31,8 +31,10 @@ event_types(
 class Probe(Record, frozen=True):
     """A running probe of one wait queue. It deletes itself, so no run or space has to clean it up.
 
-    timeout_ms: how long each waiter has to be confirmed. after: the place of the last waiter probed, None once all
-    have been. due_ms: lease time of the next step.
+    Attributes:
+        timeout_ms: How long each waiter has to be confirmed.
+        after: The sequence number of the last waiter probed, or None once all have been.
+        due_ms: The lease time of the next step.
     """
 
     kind: str

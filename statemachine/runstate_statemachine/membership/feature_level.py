@@ -1,9 +1,11 @@
-"""The feature level: what the whole cluster does, however new the build of a single node is.
+"""The feature level: a replicated version number that controls which behaviour all nodes use.
 
-Builds of two releases apply the same log and must come to the same state. So a build answers as the one before it did
-until an operator has raised the replicated level, which is refused while a member runs a build that does not know it.
-What is new names its level: an operation with `since`, a field of a request with `later_fields`, anything else asks
-`View.feature_level`. The level never falls: from then on older builds cannot go on with this log, and say so.
+During a rolling upgrade, two releases apply the same log and must reach the same state. A new build therefore behaves
+like its predecessor until the operator raises the level, which requires every member to support it. The level never
+decreases, and older builds refuse to continue once it is raised.
+
+A new operation declares its level with `since`, and a new request field with `later_fields`. Other changes check
+`View.feature_level`.
 """
 
 from __future__ import annotations
@@ -23,15 +25,13 @@ from runstate_statemachine.schema.types import COUNT_MAX, Request, Response
 from runstate_statemachine.store.tables import Store
 
 _split = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
-_LATER = (
-    "came with a later release. The operator has it used (`runstate cluster feature-level`) once all nodes run that"
-)
+_LATER = "requires a higher feature level; upgrade all nodes, then raise it with `runstate cluster feature-level`"
 
 
 def require_operation(name: str, store: Store, request: Request | None = None) -> Operation:
-    """The operation, if the cluster has it. Raises NOT_FOUND for a later one, as a build does that never heard of it.
+    """Return an operation's declaration, and check the fields of `request` if given.
 
-    request: to be looked at by `require_fields`, if given.
+    Raises NOT_FOUND for an operation of a later feature level, as an older build would.
     """
     declared = OPERATIONS.get(name)
     if declared is None or (declared.since > 1 and declared.since > level_of(store)):
@@ -42,13 +42,13 @@ def require_operation(name: str, store: Store, request: Request | None = None) -
 
 
 def require_fields(declared: Operation, given: bytes | Request, store: Store) -> None:
-    """Raises VALIDATION_FAILED for a later field that is given, as a build does that never heard of it.
+    """Raise VALIDATION_FAILED if the request has a field of a later feature level, as an older build would.
 
-    given: the arguments, as the log has them or as they were read.
+    `given` is the request, either as JSON from the log or decoded.
     """
     later = [name for name, since in declared.later_fields.items() if since > level_of(store)]
     if later:
-        # Payloads stay undecoded: they may hold numbers that no Python value can.
+        # Leave payloads undecoded, because they can contain numbers that Python cannot represent.
         sent = _split(given if isinstance(given, bytes) else msgspec.json.encode(given))
         on_wire = dict(zip(declared.request.__struct_fields__, declared.request.__struct_encode_fields__, strict=True))
         for name in later:
@@ -70,10 +70,10 @@ Level: TypeAlias = Annotated[int, Meta(ge=1, le=COUNT_MAX)]
 
 
 class RaiseLevel(Request, frozen=True):
-    """spoken: the highest level of each connected member's build, filled in by the node that takes the request."""
+    """`featureLevel` is the level to raise the cluster to."""
 
     feature_level: Level
-    spoken: dict[str, Level] = msgspec.field(default_factory=dict)
+    spoken: dict[str, Level] = msgspec.field(default_factory=dict)  # each member's highest level; set by the node
 
 
 class Raised(Response, frozen=True):
@@ -90,26 +90,28 @@ class Raised(Response, frozen=True):
     front_fields=("spoken",),
 )
 def raise_feature_level(context: Context, request: RaiseLevel) -> Raised:
-    """Let the cluster use what came with a newer release, once all nodes run it.
+    """Raise the feature level after a rolling upgrade.
 
-    There is no way back: after it, older releases cannot run any of the nodes. Refused while a member is not connected
-    or runs a release that does not know the level. The level that the cluster has is no change.
+    This cannot be undone: older releases can no longer run any node. Fails with CONFLICT if a member is disconnected or
+    its release does not support the level. Requesting the current level has no effect.
     """
     rows = context.rows(CLUSTER)
     old, level = rows["cluster"], request.feature_level
     if level < old.feature_level:
-        raise ApiError(CONFLICT, f"featureLevel: the cluster is at {old.feature_level}, and never goes back")
+        raise ApiError(CONFLICT, f"featureLevel: the cluster is at level {old.feature_level}, which cannot be lowered")
     if level > old.feature_level:
         members = sorted([*old.members, *old.awaited])
         if missing := [name for name in members if name not in request.spoken]:
             names = ", ".join(missing)
-            raise ApiError(CONFLICT, f"{names} is not connected, so nobody knows its release: start it first")
+            raise ApiError(CONFLICT, f"failed to check the release of {names}: not connected; start all nodes first")
         if older := [f"{name} up to {request.spoken[name]}" for name in members if request.spoken[name] < level]:
-            raise ApiError(CONFLICT, f"not all releases know feature level {level}: {', '.join(older)}")
-        if level > log_entry.FEATURE_LEVEL:  # this node was given an older build since
+            raise ApiError(
+                CONFLICT, f"not all nodes support feature level {level}: {', '.join(older)}; upgrade them first"
+            )
+        if level > log_entry.FEATURE_LEVEL:  # this node was downgraded after the entry was proposed
             raise FormatError(
-                f"the cluster has feature level {level} from here on, this build knows {log_entry.FEATURE_LEVEL} at most: "
-                "start a newer build"
+                f"the cluster was raised to feature level {level}, but this build supports at most "
+                f"{log_entry.FEATURE_LEVEL}: start a newer build"
             )
         rows.put(msgspec.structs.replace(old, feature_level=level))
     return Raised(level)

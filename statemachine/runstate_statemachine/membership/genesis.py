@@ -1,4 +1,4 @@
-"""The cluster itself in the log: its first entry, and marks behind which all nodes do the same."""
+"""The first entry of a cluster, and the checkpoint entry at which all nodes compare their state."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class GenesisResponse(Response, frozen=True):
 
 @operation("cluster.genesis", access=Access.SYSTEM)
 def genesis(context: Context, request: Genesis) -> GenesisResponse:
-    """Begin the cluster. Only ever entry 1."""
+    """Create the cluster record and the default organization. This is always entry 1."""
     rows = context.rows(CLUSTER)
     assert not len(rows), "a second genesis entry"
     members = dict(sorted(request.members.items()))
@@ -45,9 +45,9 @@ class CheckpointResponse(Response, frozen=True):
 
 @operation("cluster.image-here", repeatable=True)
 def checkpoint(context: Context, request: Checkpoint) -> CheckpointResponse:
-    """Change nothing. Every node takes an image of its state behind this entry, and the leader compares them."""
+    """Mark a checkpoint without changing state. Every node snapshots here, and the leader compares their digests."""
     return CheckpointResponse(index=context.index)
 
 
-# The operation as it stands in the log, alone in its entry.
+# The encoded operation. It must be the only one in its entry.
 CHECKPOINT = encode_operation("cluster.image-here", "", SYSTEM, 0, None, b"{}")

@@ -1,12 +1,13 @@
-"""Which members count: a disk that was lost is replaced by another one, and a cluster goes on from its last copy.
+"""Membership changes: replace a member's lost disk, or force a new cluster from the sole surviving replica.
 
-A member whose disk was lost comes back with a new incarnation and counts for nothing. To count it again takes two
-entries. The first takes the old incarnation off the list, so that from then on only the others are asked; the second,
-which the leader proposes once it has applied the first and the node has what the others had committed, lists the new
-one. In one step it would be unsafe: while the old disk still runs somewhere, it and a node that has not heard of the
-change would be a majority of the old list, and the new disk and another node one of the new list, with no node in
-both. Any two lists that follow each other here differ by one member, so their majorities have one in common (Ongaro's
-thesis, section 4.1). For the same reason only one member at a time is taken off.
+A member that lost its disk returns with a new incarnation and cannot vote. Making it a voter takes two entries. The
+first removes the old incarnation from the voters and makes the member a learner. The leader proposes the second after
+it has applied the first and the learner has caught up. That entry adds the new incarnation to the voters.
+
+A single step would be unsafe if the old disk were still running. The old disk and a node that missed the change would
+form a quorum of the old configuration, while the new disk and another node would form a disjoint quorum of the new one.
+With two steps, consecutive configurations differ by one voter, so their quorums overlap (Raft thesis, section 4.1). For
+the same reason, only one member can be replaced at a time.
 """
 
 from __future__ import annotations
@@ -26,15 +27,18 @@ from runstate_statemachine.schema.types import COUNT_MAX, Incarnation, Name, Req
 
 
 class AdmitNode(Request, frozen=True):
-    """incarnation: that of the node as it is connected now, filled in by the node that takes the request."""
+    """`nodeId` is the member to admit."""
 
     node_id: Name
-    incarnation: Incarnation = 0
+    incarnation: Incarnation = 0  # of the member's current connection; set by the node that receives the request
 
 
 class Admitted(Response, frozen=True):
-    """incarnation: as decimal digits, for it may have more of them than a JSON number keeps. counts: whether the node
-    counts with it by now; else it will, once it has what the others have."""
+    """The admitted member.
+
+    `incarnation` identifies its disk, as a decimal string because it can exceed the precision of a JSON number.
+    `counts` is true if the member is a voter, and false while it is catching up.
+    """
 
     node_id: str
     incarnation: str
@@ -51,26 +55,30 @@ class Admitted(Response, frozen=True):
     front_fields=("incarnation",),
 )
 def admit_node(context: Context, request: AdmitNode) -> Admitted:
-    """Let a member count with the disk that it has now.
+    """Admit a member whose disk was replaced.
 
-    For a node whose disk was lost: it comes back empty, follows, and counts for nothing until it is admitted. From here
-    on its old disk counts for nothing; the new one does as soon as it has what the others have.
+    A node that lost its disk replicates the log but cannot vote until it is admitted. Admission removes its old disk
+    from the quorum immediately. The node becomes a voter when it has caught up.
     """
     rows = context.rows(CLUSTER)
     old = rows["cluster"]
     node_id, incarnation = request.node_id, request.incarnation
     if node_id not in old.members and node_id not in old.awaited:
         names = ", ".join(sorted([*old.members, *old.awaited]))
-        raise ApiError(NOT_FOUND, f"{node_id!r} is no member; the members are {names}")
+        raise ApiError(NOT_FOUND, f"{node_id!r} is not a member; the members are {names}")
     if incarnation < 1:
-        raise ApiError(VALIDATION_FAILED, "incarnation: filled in by the node, above 0")
+        raise ApiError(VALIDATION_FAILED, "incarnation: must be above 0; the node that receives the request sets it")
     counts = old.members.get(node_id) == incarnation
     if node_id in old.members and not counts:
         if old.awaited:
             names = ", ".join(sorted(old.awaited))
-            raise ApiError(CONFLICT, f"{names} does not count yet, and only one member at a time may be replaced")
+            raise ApiError(
+                CONFLICT, f"{names} is not a voter yet, and only one member at a time can be replaced; retry when it is"
+            )
         if len(old.members) == 1:
-            raise ApiError(CONFLICT, f"{node_id!r} is the only member: there is nobody to judge its new disk")
+            raise ApiError(
+                CONFLICT, f"failed to admit {node_id!r}: it is the only voter, so no other node can verify its new disk"
+            )
     if not counts and (node_id not in old.awaited or old.awaited[node_id].incarnation != incarnation):
         members = {name: listed for name, listed in old.members.items() if name != node_id}
         awaited = {**old.awaited, node_id: Learner(incarnation, context.index)}
@@ -85,9 +93,10 @@ class PromoteNode(Request, frozen=True):
 
 @operation("cluster.list-node", access=Access.SYSTEM, repeatable=True)
 def promote_node(context: Context, request: PromoteNode) -> Admitted:
-    """A member that was awaited counts with this incarnation from here on.
+    """Promote a learner to a voter with this incarnation.
 
-    Only ever proposed by a leader that has applied the entry since which it is awaited (`runstate_cluster.replica.member_promotion`).
+    The leader proposes this only after it has applied the entry that made the node a learner. See
+    `runstate_cluster.replica.member_promotion`.
     """
     old = context.rows(CLUSTER)["cluster"]
     node_id, incarnation = request.node_id, request.incarnation
@@ -99,7 +108,7 @@ def promote_node(context: Context, request: PromoteNode) -> Admitted:
 
 
 class Recover(Request, frozen=True):
-    """node_id, incarnation: of the only disk that is left. now_ms: the wall time there, 0 when it is not known."""
+    """`node_id` and `incarnation` identify the surviving replica. `now_ms` is its wall time, or 0 if unknown."""
 
     cluster_id: str
     node_id: str
@@ -114,10 +123,10 @@ class Recovered(Response, frozen=True):
 
 @operation("cluster.recover", access=Access.SYSTEM, repeatable=True)
 def recover(context: Context, request: Recover) -> Recovered:
-    """Begin a new cluster with this state, of which one member is there; the others count once they have followed it.
+    """Force a new cluster from this state, with the surviving replica as its only voter.
 
-    They come with empty disks, whichever those are, for everybody else is kept out by the new cluster id.
-    What was acknowledged and is not in this state may have had generations, so the next ones are above all of those.
+    The other members become learners and must join with empty disks, because the new cluster ID excludes their old
+    ones. A new epoch begins, so new generations exceed any that lost entries may have issued.
     """
     old = context.rows(CLUSTER)["cluster"]
     others = sorted({*old.members, *old.awaited} - {request.node_id})
@@ -128,9 +137,9 @@ def recover(context: Context, request: Recover) -> Recovered:
 def begin_with_one_voter(
     context: Context, cluster_id: str, counts: dict[str, int], others: list[str], now_ms: int
 ) -> None:
-    """A new cluster and epoch, in which one disk counts and the other members will once they have followed it.
+    """Start a new cluster and epoch with the voter in `counts` and `others` as learners.
 
-    now_ms: as of `begin_epoch`.
+    `now_ms` is the actual wall time, or 0 if unknown.
     """
     awaited = {name: Learner(0, context.index) for name in others}
     fresh = begin_epoch(context.store, context.index, context.wall_now_ms, now_ms)
@@ -145,12 +154,12 @@ def _put(context: Context, old: Cluster, *, members: dict[str, int], awaited: di
 
 
 def promote_operation(node_id: str, incarnation: int) -> bytes:
-    """The operation by which a leader lists a node that has caught up."""
+    """Encode the operation that promotes a learner."""
     return _operation("cluster.list-node", nodeId=node_id, incarnation=incarnation)
 
 
 def recover_operation(cluster_id: str, node_id: str, incarnation: int, now_ms: int = 0) -> bytes:
-    """The operation that makes a new cluster of the only copy that is left."""
+    """Encode the operation that forces a new cluster from the sole surviving replica."""
     return _operation("cluster.recover", clusterId=cluster_id, nodeId=node_id, incarnation=incarnation, nowMs=now_ms)
 
 

@@ -1,12 +1,11 @@
-"""A backup becomes a new cluster: the one operation that stands behind all that the backup has.
+"""The operation that turns a restored backup into a new cluster.
 
-It is applied once, where no node runs (`runstate_cluster.bootstrap.restore`), and so may change any number of records; nodes that
-join later get the image behind it.
+`runstate_cluster.bootstrap.restore` applies it once, offline, so it may change any number of records. Nodes that join
+later receive a snapshot taken after it.
 
-What was done after the backup is not in this state, but the world outside knows of it. So nobody who held anything
-goes on holding it: whoever held it then may have handed it back since, and another one may work by now. Every lease
-ends in this very entry, and the sweep passes on what it was for as it does when a holder dies. Everything else stays:
-results, budgets, keys, the answers to idempotency keys, who waits.
+The backup lacks everything that happened after it was taken. A holder may since have released its resource, and another
+worker may be using it. This operation therefore expires every lease, and the sweep reassigns the resources as if their
+holders had died. All other state is kept, including results, budgets, API keys, idempotency records and waiters.
 """
 
 from __future__ import annotations
@@ -26,8 +25,14 @@ from runstate_statemachine.store.tables import TABLES
 
 
 class Restore(Request, frozen=True):
-    """node_id, incarnation: of the disk that the backup is restored to. now_ms: the wall time there. members: all that
-    the new cluster will have, this one included."""
+    """The identity of the restored cluster.
+
+    Attributes:
+        node_id: The node that the backup is restored to.
+        incarnation: The incarnation of that node's WAL.
+        now_ms: The wall time on that node.
+        members: All members of the new cluster, including that node.
+    """
 
     cluster_id: str
     node_id: str
@@ -37,7 +42,7 @@ class Restore(Request, frozen=True):
 
 
 class Restored(Response, frozen=True):
-    """leases: how many ended."""
+    """`awaited` lists the learners. `leases` is the number of leases that were expired."""
 
     cluster_id: str
     awaited: list[str]
@@ -46,14 +51,14 @@ class Restored(Response, frozen=True):
 
 @operation("cluster.restore", access=Access.SYSTEM, repeatable=True)
 def restore(context: Context, request: Restore) -> Restored:
-    """Begin a new cluster with this state. One member is there; the others count once they have followed it."""
+    """Start a new cluster from this state, with one voter and the other members as learners."""
     others = sorted(name for name in request.members if name != request.node_id)
     begin_with_one_voter(context, request.cluster_id, {request.node_id: request.incarnation}, others, request.now_ms)
     return Restored(request.cluster_id, others, _end_leases(context))
 
 
 def _end_leases(context: Context) -> int:
-    """End every lease now, whatever it is of. Returns how many there were."""
+    """Expire the live leases of all tables, and return their number."""
     now_ms, ended = context.lease_now_ms, 0
     for _, table in sorted(TABLES.items()):
         if "lease" not in table.record.__struct_fields__:
@@ -68,5 +73,5 @@ def _end_leases(context: Context) -> int:
 
 
 def restore_operation(request: Restore) -> bytes:
-    """The operation as it stands in the log."""
+    """Encode the operation for the log."""
     return encode_operation("cluster.restore", "", SYSTEM, 0, None, msgspec.json.encode(request))

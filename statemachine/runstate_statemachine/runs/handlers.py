@@ -1,7 +1,7 @@
-"""The calls of the API on runs: create, join by name, look up, list, cancel, complete.
+"""The API for runs: create, join by name, get, list, cancel and complete.
 
-A named run is a root that PUT made. Its name finds it while it is active; once it has ended in any way, the name goes
-to a fresh one. The name of every other run is a label.
+A named run is a root run created by PUT. Its name refers to it while it is active; after it ends, the same name creates
+a new run. The names of other runs are only labels.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ State: TypeAlias = Literal["ACTIVE", "CANCELLED", "COMPLETED", "EXPIRED"]
 
 
 class CreateScope(Request, frozen=True):
-    """child_limit: how many direct children may be active at once."""
+    """`childLimit` is the maximum number of direct children that can be active at once."""
 
     name: Name | None = None
     parent_id: Id | None = None
@@ -76,7 +76,11 @@ class ListScopes(Request, frozen=True):
 
 
 class ScopeView(Response, frozen=True):
-    """stored_state: its own. effective: ACTIVE, or the state of the nearest ended run from this one upward."""
+    """A run.
+
+    `storedState` is the run's own state. `effective` includes its ancestors: it is the state of the nearest run that
+    has ended, or ACTIVE if none has.
+    """
 
     id: str
     name: str | None
@@ -92,15 +96,15 @@ class Scopes(Response, frozen=True):
     next_cursor: str | None
 
 
-def _view(view: View, scope: Run) -> ScopeView:
+def _view(view: View, run: Run) -> ScopeView:
     return ScopeView(
-        id=scope.id,
-        name=scope.name,
-        parent_id=scope.parent_id,
-        stored_state=scope.state,  # type: ignore[arg-type]
-        effective=effective(view, scope),  # type: ignore[arg-type]
-        deadline=None if scope.deadline_ms is None else time_text(scope.deadline_ms),
-        created_at=time_text(scope.created_at_ms),
+        id=run.id,
+        name=run.name,
+        parent_id=run.parent_id,
+        stored_state=run.state,  # type: ignore[arg-type]
+        effective=effective(view, run),  # type: ignore[arg-type]
+        deadline=None if run.deadline_ms is None else time_text(run.deadline_ms),
+        created_at=time_text(run.created_at_ms),
     )
 
 
@@ -111,32 +115,33 @@ def _view(view: View, scope: Run) -> ScopeView:
     events=("scope.created",),
 )
 def create(context: Context, request: CreateScope) -> ScopeView:
-    """Create a run, as a child of another one if `parentId` is given.
+    """Create a run.
 
-    A deadline that has passed already ends it at once. CONFLICT: the parent has as many active children as it may.
+    With `parentId`, the run is a child of that run. A deadline in the past ends it immediately. Fails with CONFLICT if
+    the parent has reached its `childLimit`.
     """
     parent = None if request.parent_id is None else require_active(context, request.parent_id)
     if parent is not None:
         require_child_allowed(context, parent, "parentId")
-    scope = add(context, request.name, _ms(request.deadline), parent=parent, child_limit=request.child_limit)
+    run = add(context, request.name, _ms(request.deadline), parent=parent, child_limit=request.child_limit)
     context.mark_created()
-    return _view(context, scope)
+    return _view(context, run)
 
 
 def _joined(view: View, request: JoinRun) -> ScopeView | None:
-    scope = view.rows(RUNS).find(BY_NAME, (view.space, request.name))
-    return None if scope is None or own_state(view, scope) != ACTIVE else _view(view, scope)
+    run = view.rows(RUNS).find(BY_NAME, (view.space, request.name))
+    return None if run is None or own_state(view, run) != ACTIVE else _view(view, run)
 
 
 @operation("runs.join", "PUT /runs/{name}", repeatable=True, lookup=_joined, events=("scope.created", "scope.expired"))
 def join(context: Context, request: JoinRun) -> ScopeView:
-    """Join the active root run of that name, or create it. The deadline of the one that creates it stands."""
+    """Join or create the active root run with this name. `deadline` applies only if the request creates the run."""
     past = context.rows(RUNS).find(BY_NAME, (context.space, request.name))
-    if past is not None:  # its deadline has passed, and the sweep has not come by yet
+    if past is not None:  # its deadline has passed, but it has not been swept yet
         end(context, past, EXPIRED)
-    scope = add(context, request.name, _ms(request.deadline), named=True)
+    run = add(context, request.name, _ms(request.deadline), named=True)
     context.mark_created()
-    return _view(context, scope)
+    return _view(context, run)
 
 
 def _ms(time: Time | None) -> int | None:
@@ -144,10 +149,10 @@ def _ms(time: Time | None) -> int | None:
 
 
 def _end(context: Context, scope_id: str, state: str) -> ScopeView:
-    scope = find(context, scope_id)
-    if effective(context, scope) == ACTIVE:
-        scope = end(context, scope, state)
-    return _view(context, scope)
+    run = find(context, scope_id)
+    if effective(context, run) == ACTIVE:
+        run = end(context, run, state)
+    return _view(context, run)
 
 
 @operation(
@@ -160,7 +165,7 @@ def _end(context: Context, scope_id: str, state: str) -> ScopeView:
     events=("scope.cancelled",),
 )
 def cancel(context: Context, request: OneRun) -> ScopeView:
-    """Cancel a run: from here on its whole subtree refuses new work. One that has ended stays as it is."""
+    """Cancel a run. The run and its descendants reject new work from now on. An ended run is unchanged."""
     return _end(context, request.scope_id, CANCELLED)
 
 
@@ -173,19 +178,19 @@ def cancel(context: Context, request: OneRun) -> ScopeView:
     events=("scope.completed",),
 )
 def complete(context: Context, request: OneRun) -> ScopeView:
-    """Complete a run: from here on its whole subtree refuses new work. One that has ended stays as it is."""
+    """Complete a run. The run and its descendants reject new work from now on. An ended run is unchanged."""
     return _end(context, request.scope_id, COMPLETED)
 
 
 @query("scopes.get", "GET /scopes/{scopeId}", errors=(NOT_FOUND,))
 def get(view: View, request: OneRun) -> ScopeView:
-    """One run and whether it takes new work."""
+    """Get a run and its effective state."""
     return _view(view, find(view, request.scope_id))
 
 
 @query("scopes.list", "GET /scopes", errors=(NOT_FOUND,))
 def list_some(view: View, request: ListScopes) -> Scopes:
-    """Runs, oldest first: of the space, or the direct children of one; `state` is their own, stored one."""
+    """List runs, oldest first. `parentId` selects the direct children of a run. `state` filters by `storedState`."""
     rows = view.rows(RUNS)
     if request.parent_id is not None:
         parent = find(view, request.parent_id)
@@ -195,10 +200,10 @@ def list_some(view: View, request: ListScopes) -> Scopes:
             parent.id,
             request.limit,
             request.cursor,
-            matches=lambda scope: request.state in (None, scope.state),
+            matches=lambda run: request.state in (None, run.state),
         )
     elif request.state is not None:
         found, cursor = page(rows, IN_STATE, (view.space, request.state), request.limit, request.cursor)
     else:
         found, cursor = page(rows, IN_SPACE, view.space, request.limit, request.cursor)
-    return Scopes(scopes=[_view(view, scope) for scope in found], next_cursor=cursor)
+    return Scopes(scopes=[_view(view, run) for run in found], next_cursor=cursor)

@@ -1,8 +1,7 @@
-"""Deleting a space: it stops at once, and what it kept is removed in bounded steps.
+"""Delete a space: disable it immediately, then remove its records in bounded steps.
 
-From the entry of the deletion on, the space is not found, and its keys are unknown. The steps remove its runs with all
-that is in them, then what other primitives keep beside the runs, its keys and events, and the space itself at the end.
-The audit record keeps what was ever done to it.
+From the deleting entry on, the space is not found and its API keys are rejected. The steps remove its runs with their
+contents, then space-level records and API keys, then events, and finally the space itself. Audit rows are retained.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ STEP_RECORDS = 256
 
 
 class Deletion(Record, frozen=True):
-    """A space that is being removed. at_ms: lease time of the next step."""
+    """A space deletion in progress. `at_ms` is the lease time of the next step."""
 
     space: str
     at_ms: int
@@ -33,8 +32,8 @@ def _step(context: Context, deletion: Deletion) -> None:
     space = deletion.space
     context.space = space
     left = STEP_RECORDS
-    while left > 0 and (scope := context.rows(runs.RUNS).first(runs.IN_SPACE, space)) is not None:
-        left -= runs.remove_subtree(context, scope.id, left)  # the oldest run has none above it
+    while left > 0 and (run := context.rows(runs.RUNS).first(runs.IN_SPACE, space)) is not None:
+        left -= runs.remove_subtree(context, run.id, left)  # the oldest run is always a root
     left -= cleanup_hooks.purge_space(context, space, max(left, 0))
     left -= events.remove(context.store, space, max(left, 0))
     if left > 0:
@@ -66,7 +65,7 @@ class Deleted(Response, frozen=True):
 
 @operation("spaces.delete", "DELETE /spaces/{spaceId}", access=Access.OPERATOR, urgent=True, errors=(NOT_FOUND,))
 def delete(context: Context, request: DeleteSpace) -> Deleted:
-    """Delete a space with everything in it. Its keys stop at once; the rest follows in the background."""
+    """Delete a space and all of its data. Its keys stop working immediately; data is removed in the background."""
     space = spaces.find(context, request.space_id)
     context.rows(SPACES).put(msgspec.structs.replace(space, deleted=True))
     context.rows(DELETIONS).put(Deletion(space=space.id, at_ms=context.lease_now_ms))

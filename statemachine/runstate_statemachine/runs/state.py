@@ -1,14 +1,12 @@
-"""Runs, which the API calls scopes: a tree, each with a state, and when a subtree has ended.
+"""The tree of runs, which the HTTP API calls scopes.
 
-A run ends by itself (cancelled, completed, its deadline) or because one above it ended; from that same entry on its
-whole subtree refuses new work. Nothing below is rewritten for that: whoever takes work in a run asks `require_active`,
-which walks up at most DEPTH_MAX records and judges deadlines by now, whether or not the sweep came by. What waits in
-the subtree is cancelled in bounded steps afterwards, and a week after its end the run and all in it is forgotten.
+A run ends when it is cancelled or completed, when its deadline passes, or when an ancestor ends. From that entry on,
+its whole subtree rejects new work. Descendants are not rewritten. Instead, operations call `require_active`, which
+walks up at most DEPTH_MAX records and checks deadlines against the current time, so it does not depend on the sweep.
+Pending work in the subtree is then cancelled in bounded steps. A week after its end, the run is purged with its
+contents.
 
-A stored state leaves ACTIVE once, in `end`. A run is forgotten only after all below it, so a parent is always there.
-The calls of the API are in `runs`.
-
-How a run begins, whoever asks for one: a place below its parent, its record, the event.
+A stored state leaves ACTIVE exactly once, in `end`. A run is purged only after its descendants, so every parent exists.
 """
 
 from __future__ import annotations
@@ -33,11 +31,11 @@ from runstate_statemachine.schema.types import Record, time_text
 from runstate_statemachine.store.tables import Due, Ordered, Rows, Table, Topic, Unique
 from runstate_statemachine.tenancy.spaces import effective_retention_ms
 
-DEPTH_MAX = 64  # of a run in its tree; a root has depth 1
-NEVER_MS = 1 << 62  # orders what has no deadline behind everything that has one
-RETENTION_MS = 7 * 86_400_000  # wall time for which a run that ended is kept
-STEP_RECORDS = 256  # records that one step of bookkeeping changes
-ENDED_REASON = "scope_cancelled"  # why pending work in an ended run is cancelled, where its end says nothing else
+DEPTH_MAX = 64  # a root has depth 1
+NEVER_MS = 1 << 62  # sorts runs without a deadline last
+RETENTION_MS = 7 * 86_400_000  # wall time for which an ended run is retained
+STEP_RECORDS = 256  # records changed per cleanup step
+ENDED_REASON = "scope_cancelled"  # the default reason for cancelling the pending work of an ended run
 
 ACTIVE = "ACTIVE"
 CANCELLED = "CANCELLED"
@@ -47,13 +45,15 @@ END_EVENTS = {CANCELLED: "scope.cancelled", COMPLETED: "scope.completed", EXPIRE
 
 
 class Run(Record, frozen=True):
-    """One run. Times are wall time.
+    """One run. All times are wall time.
 
-    named: made by PUT, so that its name finds it while it is active; else the name is a label. generation_floor: the
-    highest generation of any key of the run that was forgotten; the next owner of such a key gets a higher one.
-    forget_at_ms: when what is left of it goes; None while it is active. ended_at_ms: when it ended, by its deadline at
-    the latest. cancels_as: the reason with which pending work in it is cancelled once it has ended. ends_as: the state
-    that its deadline brings.
+    Attributes:
+        named: The run was created by PUT and can be found by name while it is active.
+        forget_at_ms: When the run is purged. None while it is active.
+        generation_floor: The highest generation of any purged key in the run. New keys start above it.
+        cancels_as: The reason given to pending work that is cancelled when the run ends.
+        ended_at_ms: When the run ended. This is never later than its deadline.
+        ends_as: The state that the run enters at its deadline.
     """
 
     id: str
@@ -74,9 +74,11 @@ class Run(Record, frozen=True):
 
 
 class Teardown(Record, frozen=True):
-    """What is left of the bookkeeping for a run that ended: a walk over its subtree, one bounded step at a time.
+    """The progress of the incremental walk that cleans up an ended run's subtree.
 
-    path: where the walk is, from the run that ended down to the one whose dependents are next. at_ms: lease time.
+    Attributes:
+        path: The run IDs from the ended run down to the run whose hooks are called next.
+        at_ms: The lease time of the next step.
     """
 
     scope_id: str
@@ -93,48 +95,46 @@ event_types(
 )
 
 
-# ---------------------------------------------------------------------- how a run ends and what follows
+# ---------------------------------------------------------------------- ending and purging
 
 
-def end(context: Context, scope: Run, state: str, cancels_as: str = ENDED_REASON) -> Run:
-    """Move an active run into one of the ended states; the only place where a run ends.
+def end(context: Context, run: Run, state: str, cancels_as: str = ENDED_REASON) -> Run:
+    """Move an active run to an ended state. This is the only function that ends a run.
 
-    cancels_as: the reason with which pending work in its subtree is cancelled.
+    `cancels_as` is the reason given to the pending work in its subtree.
     """
-    assert scope.state == ACTIVE, scope
-    now_ms, deadline_ms = context.wall_now_ms, scope.deadline_ms
-    ended_scope = msgspec.structs.replace(
-        scope,
+    assert run.state == ACTIVE, run
+    now_ms, deadline_ms = context.wall_now_ms, run.deadline_ms
+    ended_run = msgspec.structs.replace(
+        run,
         state=state,
         forget_at_ms=now_ms + effective_retention_ms(context, RETENTION_MS),
         cancels_as=cancels_as,
         ended_at_ms=now_ms if deadline_ms is None else min(now_ms, deadline_ms),
     )
-    context.rows(RUNS).put(ended_scope)
-    context.rows(TEARDOWNS).put(
-        Teardown(scope_id=scope.id, space=scope.space, path=(scope.id,), at_ms=context.lease_now_ms)
-    )
-    context.emit(END_EVENTS[state], ("scope", scope.id), scope.id, name=scope.name, parentId=scope.parent_id)
-    return ended_scope
+    context.rows(RUNS).put(ended_run)
+    context.rows(TEARDOWNS).put(Teardown(scope_id=run.id, space=run.space, path=(run.id,), at_ms=context.lease_now_ms))
+    context.emit(END_EVENTS[state], ("scope", run.id), run.id, name=run.name, parentId=run.parent_id)
+    return ended_run
 
 
-def retain_until(context: Context, scope: Run, until_ms: int) -> None:
-    """Keep a run that has ended, with what is in it, at least until that wall time."""
-    if scope.forget_at_ms is not None and scope.forget_at_ms < until_ms:
-        context.rows(RUNS).put(msgspec.structs.replace(scope, forget_at_ms=until_ms))
+def retain_until(context: Context, run: Run, until_ms: int) -> None:
+    """Retain an ended run and its contents at least until the given wall time."""
+    if run.forget_at_ms is not None and run.forget_at_ms < until_ms:
+        context.rows(RUNS).put(msgspec.structs.replace(run, forget_at_ms=until_ms))
 
 
-def _expire(context: Context, scope: Run) -> None:
-    end(context, scope, scope.ends_as, scope.cancels_as or ENDED_REASON)
+def _expire(context: Context, run: Run) -> None:
+    end(context, run, run.ends_as, run.cancels_as or ENDED_REASON)
 
 
 def _tear_down(context: Context, teardown: Teardown) -> None:
-    """Cancel what waits in the subtree, run by run, a bounded number of records; go on from there the next time."""
+    """Cancel pending work in the subtree for one bounded step, and save the position for the next."""
     rows, path, left = context.rows(RUNS), list(teardown.path), STEP_RECORDS
     while path and left > 0:
-        scope = rows.get(path[-1])
-        # One that ended by itself has its own walk over all that is below it.
-        ours = scope is not None and (len(path) == 1 or scope.state == ACTIVE)
+        run = rows.get(path[-1])
+        # A descendant that ended on its own has a separate teardown for its subtree.
+        ours = run is not None and (len(path) == 1 or run.state == ACTIVE)
         if ours:
             left -= cleanup_hooks.end_run(context, path[-1], left)
             if left <= 0:
@@ -149,7 +149,7 @@ def _tear_down(context: Context, teardown: Teardown) -> None:
 
 
 def _walk_on(rows: Rows[Run], path: list[str], descend: bool) -> None:
-    """Move the path to the next run of the subtree that it starts with; empty it after the last."""
+    """Advance `path` to the next run of the subtree in depth-first order, or clear it after the last."""
     child = rows.first(CHILDREN, path[-1]) if descend else None
     while child is None and len(path) > 1:
         last = path.pop()
@@ -160,29 +160,29 @@ def _walk_on(rows: Rows[Run], path: list[str], descend: bool) -> None:
         path.append(child.id)
 
 
-def _purge(context: Context, scope: Run) -> None:
-    remove_subtree(context, scope.id, STEP_RECORDS)
-    left = context.rows(RUNS).get(scope.id)
+def _purge(context: Context, run: Run) -> None:
+    remove_subtree(context, run.id, STEP_RECORDS)
+    left = context.rows(RUNS).get(run.id)
     if left is not None:
         context.rows(RUNS).put(msgspec.structs.replace(left, forget_at_ms=context.wall_now_ms + 1))
 
 
 def remove_subtree(context: Context, scope_id: str, budget: int) -> int:
-    """Delete a run with everything in and below it, the deepest first, in bounded steps.
+    """Delete up to `budget` records of a run and its descendants, deepest first, and return their number.
 
-    budget: records to delete at most. Returns how many were; the run itself goes last.
+    The run's own record is deleted last.
     """
     rows, left = context.rows(RUNS), budget
     while left > 0 and scope_id in rows:
-        scope = rows[scope_id]
-        while (child := rows.first(CHILDREN, scope.id)) is not None:
-            scope = child
-        left -= cleanup_hooks.purge_run(context, scope.id, left)
+        run = rows[scope_id]
+        while (child := rows.first(CHILDREN, run.id)) is not None:
+            run = child
+        left -= cleanup_hooks.purge_run(context, run.id, left)
         if left <= 0:
             break
-        if scope.id in context.rows(TEARDOWNS):
-            context.rows(TEARDOWNS).delete(scope.id)
-        rows.delete(scope.id)
+        if run.id in context.rows(TEARDOWNS):
+            context.rows(TEARDOWNS).delete(run.id)
+        rows.delete(run.id)
         left -= 1
     return budget - left
 
@@ -225,129 +225,133 @@ TEARDOWNS = Table(
 )
 
 
-# ---------------------------------------------------------------------- what other primitives ask
+# ---------------------------------------------------------------------- lookups for primitives
 
 
 def find(view: View, scope_id: str) -> Run:
-    """The run of that id in the request's space. Raises NOT_FOUND."""
-    scope = view.rows(RUNS).get(scope_id)
-    if scope is None or scope.space != view.space:
-        raise ApiError(NOT_FOUND, f"there is no scope {scope_id!r} in this space")
-    return scope
+    """Return a run of the request's space. Raises NOT_FOUND."""
+    run = view.rows(RUNS).get(scope_id)
+    if run is None or run.space != view.space:
+        raise ApiError(NOT_FOUND, f"run {scope_id!r} not found in this space")
+    return run
 
 
 def require_active(view: View, scope_id: str) -> Run:
-    """The run, if it takes new work.
+    """Return the run if it accepts new work.
 
-    Raises NOT_FOUND, SCOPE_CANCELLED (it or an ancestor was cancelled or completed) or DEADLINE_EXCEEDED.
+    Raises NOT_FOUND, SCOPE_CANCELLED (the run or an ancestor was cancelled or completed) or DEADLINE_EXCEEDED.
     """
-    scope = find(view, scope_id)
-    error = ended(view, scope)
+    run = find(view, scope_id)
+    error = ended(view, run)
     if error is not None:
-        raise ApiError(error, f"scope {scope_id} is {effective(view, scope)} and takes no new work")
-    return scope
+        raise ApiError(error, f"run {scope_id} is {effective(view, run)} and accepts no new work; start a new run")
+    return run
 
 
-def ended(view: View, scope: Run) -> ErrorCode | None:
-    """With which code the run refuses new work now; None while it is active."""
-    state = effective(view, scope)
+def ended(view: View, run: Run) -> ErrorCode | None:
+    """Return the error code with which the run rejects new work, or None if it is active."""
+    state = effective(view, run)
     if state == ACTIVE:
         return None
     return DEADLINE_EXCEEDED if state == EXPIRED else SCOPE_CANCELLED
 
 
-def effective(view: View, scope: Run) -> str:
-    """ACTIVE, or the state of the nearest run that ended, from this one upward."""
-    for run in lineage(view, scope):
-        state = own_state(view, run)
+def effective(view: View, run: Run) -> str:
+    """Return the state of the nearest ended run among this one and its ancestors, or ACTIVE."""
+    for ancestor in lineage(view, run):
+        state = own_state(view, ancestor)
         if state != ACTIVE:
             return state
     return ACTIVE
 
 
-def pending_reason(view: View, scope: Run) -> str | None:
-    """Why pending work in the run is cancelled now; None while the run is active."""
-    first = first_end(view, scope)
+def pending_reason(view: View, run: Run) -> str | None:
+    """Return the reason for cancelling the run's pending work, or None if the run is active."""
+    first = first_end(view, run)
     return None if first is None else first.cancels_as or ENDED_REASON
 
 
-def first_end(view: View, scope: Run) -> Run | None:
-    """The run that ended first by now, of this one and those above it; of several at one moment the nearest.
+def first_end(view: View, run: Run) -> Run | None:
+    """Return the run that ended first among this one and its ancestors. The nearest wins a tie.
 
-    It says why the work in the run is over, and goes on saying the same whatever else ends later.
+    That run determines why work was cancelled, so the reason stays the same when other runs end later.
     """
     first: tuple[int, Run] | None = None
-    for run in lineage(view, scope):
-        at_ms = ended_at_ms(view, run)
+    for ancestor in lineage(view, run):
+        at_ms = ended_at_ms(view, ancestor)
         if at_ms is not None and (first is None or at_ms < first[0]):
-            first = at_ms, run
+            first = at_ms, ancestor
     return None if first is None else first[1]
 
 
-def ended_at_ms(view: View, scope: Run) -> int | None:
-    """Wall time at which the run itself ended, judged by now; None while it has not."""
-    if scope.state != ACTIVE:
-        return scope.ended_at_ms or 0
-    return None if own_state(view, scope) == ACTIVE else scope.deadline_ms
+def ended_at_ms(view: View, run: Run) -> int | None:
+    """Return the wall time at which the run itself ended, counting an unswept deadline, or None."""
+    if run.state != ACTIVE:
+        return run.ended_at_ms or 0
+    return None if own_state(view, run) == ACTIVE else run.deadline_ms
 
 
-def own_state(view: View, scope: Run) -> str:
-    """The run's own state judged by now, whatever became of those above it."""
-    if scope.state == ACTIVE and scope.deadline_ms is not None and scope.deadline_ms <= view.wall_now_ms:
-        return scope.ends_as
-    return scope.state
+def own_state(view: View, run: Run) -> str:
+    """Return the run's own state, counting an unswept deadline and ignoring its ancestors."""
+    if run.state == ACTIVE and run.deadline_ms is not None and run.deadline_ms <= view.wall_now_ms:
+        return run.ends_as
+    return run.state
 
 
-def lineage(view: View, scope: Run) -> Iterator[Run]:
-    """The run, its parent, and so on up to the root."""
+def lineage(view: View, run: Run) -> Iterator[Run]:
+    """Yield the run and its ancestors, up to the root."""
     rows = view.rows(RUNS)
     while True:
-        yield scope
-        if scope.parent_id is None:
+        yield run
+        if run.parent_id is None:
             return
-        scope = rows[scope.parent_id]
+        run = rows[run.parent_id]
 
 
 def in_subtree(view: View, scope_id: str, root_id: str) -> bool:
-    """Whether the first run is the second or below it; one that was forgotten is only itself."""
+    """Return whether a run is `root_id` or one of its descendants. A purged run matches only itself."""
     if scope_id == root_id:
         return True
-    scope = view.rows(RUNS).get(scope_id)
-    return scope is not None and any(run.id == root_id for run in lineage(view, scope))
+    run = view.rows(RUNS).get(scope_id)
+    return run is not None and any(ancestor.id == root_id for ancestor in lineage(view, run))
 
 
 def lineage_topics(view: View, scope_id: str) -> list[Topic]:
-    """What changes when the run or one above it ends: the topics of a long poll that ends with the run."""
-    scope = view.rows(RUNS).get(scope_id)
-    if scope is None:
+    """Return the topics that change when the run or an ancestor ends, for long polls that end with the run."""
+    run = view.rows(RUNS).get(scope_id)
+    if run is None:
         return [(RUNS.name, scope_id)]
-    return [(RUNS.name, run.id) for run in lineage(view, scope)]
+    return [(RUNS.name, ancestor.id) for ancestor in lineage(view, run)]
 
 
-# ---------------------------------------------------------------------- generations of forgotten keys
+# ---------------------------------------------------------------------- generations of purged keys
 
 
-def first_generation(scope: Run) -> int:
-    """The generation for the first owner of a key that the run does not know, or does not know any more."""
-    return scope.generation_floor + 1
+def first_generation(run: Run) -> int:
+    """Return the generation for the first owner of a new or purged key."""
+    return run.generation_floor + 1
 
 
 def raise_generation_floor(context: Context, scope_id: str, generation: int) -> None:
-    """Note the last generation of a key whose record is about to be dropped while its run lives."""
+    """Record the last generation of a key that is about to be purged while its run still exists."""
     rows = context.rows(RUNS)
-    scope = rows.get(scope_id)
-    if scope is not None and generation > scope.generation_floor:
-        rows.put(msgspec.structs.replace(scope, generation_floor=generation))
+    run = rows.get(scope_id)
+    if run is not None and generation > run.generation_floor:
+        rows.put(msgspec.structs.replace(run, generation_floor=generation))
+
+
+# ---------------------------------------------------------------------- creating runs
 
 
 def require_child_allowed(context: Context, parent: Run, field: str) -> None:
-    """Whether an active run may have one more child. field: of the request, that names the parent.
+    """Check that an active run can have another child. `field` is the request field that names the parent.
 
-    Raises VALIDATION_FAILED for one too deep in its tree, CONFLICT for one with as many active children as it may have.
+    Raises VALIDATION_FAILED at the maximum depth, and CONFLICT at the parent's child limit.
     """
     if parent.depth >= DEPTH_MAX:
         raise ApiError(
-            VALIDATION_FAILED, f"{field}: runs are nested at most {DEPTH_MAX} deep, and this parent is there"
+            VALIDATION_FAILED,
+            f"{field}: runs can be nested at most {DEPTH_MAX} deep; choose a parent closer to the root",
         )
     if parent.child_limit is None:
         return
@@ -355,7 +359,8 @@ def require_child_allowed(context: Context, parent: Run, field: str) -> None:
     if active >= parent.child_limit:
         raise ApiError(
             CONFLICT,
-            f"scope {parent.id} has {active} active children, its childLimit is {parent.child_limit}",
+            f"failed to create a child run: run {parent.id} has {active} active children and its childLimit is "
+            f"{parent.child_limit}; retry when a child has ended",
             childLimit=parent.child_limit,
             activeChildren=active,
         )
@@ -372,12 +377,12 @@ def add(
     cancels_as: str = "",
     ends_as: str = EXPIRED,
 ) -> Run:
-    """A new run, below a parent that has a place for it. named: by PUT, so that its name finds it.
+    """Create a run and emit its event. The caller must have checked the parent with `require_child_allowed`.
 
-    deadline_ms: wall time; one that has passed already ends it at once. cancels_as, ends_as: why pending work in it is
-    cancelled, and the state it is in, once its deadline has passed.
+    `deadline_ms` is wall time, and a deadline in the past ends the run immediately. `Run` describes the other
+    arguments.
     """
-    scope = context.rows(RUNS).put(
+    run = context.rows(RUNS).put(
         Run(
             id=context.new_id("scp"),
             space=context.space,
@@ -394,5 +399,5 @@ def add(
         )
     )
     deadline = None if deadline_ms is None else time_text(deadline_ms)
-    context.emit("scope.created", ("scope", scope.id), scope.id, name=name, parentId=scope.parent_id, deadline=deadline)
-    return scope
+    context.emit("scope.created", ("scope", run.id), run.id, name=name, parentId=run.parent_id, deadline=deadline)
+    return run

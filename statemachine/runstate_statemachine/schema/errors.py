@@ -1,7 +1,7 @@
-"""Every way in which a request can fail, in one table.
+"""The table of API error codes.
 
-The HTTP status, the OpenAPI responses, the client's exception, its retry policy and the checker's verdict on a failed
-operation are all read from here. Codes are part of the wire format: add freely, never rename, never reuse one.
+HTTP statuses, OpenAPI responses, SDK exceptions, retry policies and the chaos checker's verdicts all follow this table.
+Codes are part of the wire format: add new ones, but never rename or reuse one.
 """
 
 from __future__ import annotations
@@ -13,19 +13,19 @@ from typing import Any
 
 
 class Retry(Enum):
-    """Whether the same request may succeed when it is sent again."""
+    """Whether a retry of the same request can succeed."""
 
     NEVER = "never"
-    LATER = "later"  # after the pause that Retry-After names
-    SAME_KEY = "same key"  # only with the same idempotency key: the outcome may be unknown
+    LATER = "later"  # after the delay given in Retry-After
+    SAME_KEY = "same key"  # only with the same idempotency key, because the outcome may be unknown
 
 
 @dataclass(frozen=True, slots=True)
 class ErrorCode:
-    """One row of the table.
+    """One row of the error table. `meaning` is the default message and appears in the manual.
 
-    Every code but UNAVAILABLE says for certain that nothing was changed. UNAVAILABLE says so too, or else the request
-    carried an idempotency key, with which a repeat settles what happened.
+    Every code except UNAVAILABLE guarantees that nothing changed. After UNAVAILABLE, either nothing changed or the
+    request can be retried safely with the same idempotency key.
     """
 
     code: str
@@ -35,11 +35,13 @@ class ErrorCode:
 
 
 class ApiError(Exception):
-    """Raised by an operation before its first change; becomes the outcome of the request.
+    """An error response. An operation raises it before making any change.
 
-    message: one sentence for a person, naming the field and the bound where one is at fault.
-    details: machine-readable facts, for example who holds the key and until when.
-    retry_after_ms: how long the caller may want to wait, when that is known.
+    Attributes:
+        error: The row of the error table.
+        message: Text for a person. It names the offending field and limit, if any.
+        retry_after_ms: How long the client should wait before it retries, if known.
+        details: Machine-readable facts, such as the holder of a claim and its expiry time.
     """
 
     def __init__(
@@ -62,33 +64,33 @@ def _declare(code: str, status: int, retry: Retry, meaning: str) -> ErrorCode:
 
 
 # fmt: off
-VALIDATION_FAILED        = _declare("VALIDATION_FAILED", 400, Retry.NEVER, "a body, a query or a path does not fit")
-UNAUTHENTICATED          = _declare("UNAUTHENTICATED", 401, Retry.NEVER, "no key, or an unknown, expired or revoked one")
-FORBIDDEN                = _declare("FORBIDDEN", 403, Retry.NEVER, "the key lacks the permission or belongs to another space")
-ENTITLEMENT_EXCEEDED     = _declare("ENTITLEMENT_EXCEEDED", 403, Retry.NEVER, "the organization's plan allows no more spaces")
-SPACE_SUSPENDED          = _declare("SPACE_SUSPENDED", 403, Retry.NEVER, "the space is suspended by the operator")
-NOT_FOUND                = _declare("NOT_FOUND", 404, Retry.NEVER, "there is no such thing")
-METHOD_NOT_ALLOWED       = _declare("METHOD_NOT_ALLOWED", 405, Retry.NEVER, "the path exists, the method does not")
-CONFLICT                 = _declare("CONFLICT", 409, Retry.NEVER, "exists with other settings, or its state does not allow it")
-CLAIM_HELD               = _declare("CLAIM_HELD", 409, Retry.LATER, "somebody else owns the key")
-IDEMPOTENCY_CONFLICT     = _declare("IDEMPOTENCY_CONFLICT", 409, Retry.NEVER, "the idempotency key was used for another request")
-SCOPE_CANCELLED          = _declare("SCOPE_CANCELLED", 409, Retry.NEVER, "the run or an ancestor was cancelled or completed")
-DEADLINE_EXCEEDED        = _declare("DEADLINE_EXCEEDED", 409, Retry.NEVER, "the deadline of the run or of an ancestor passed")
-STALE_CLAIM              = _declare("STALE_CLAIM", 409, Retry.NEVER, "the token is not the current one")
-CAPACITY_UNAVAILABLE     = _declare("CAPACITY_UNAVAILABLE", 409, Retry.LATER, "the pool is full, or others wait in line")
-BACKLOG_FULL             = _declare("BACKLOG_FULL", 409, Retry.LATER, "the mailbox has reached its backlog limit")
-BARRIER_RELEASED         = _declare("BARRIER_RELEASED", 409, Retry.NEVER, "the barrier has been released")
-BARRIER_CANCELLED        = _declare("BARRIER_CANCELLED", 409, Retry.NEVER, "the barrier's run has ended")
-INSUFFICIENT_BUDGET      = _declare("INSUFFICIENT_BUDGET", 409, Retry.NEVER, "the budget does not cover the amount")
-LEASE_RENEWALS_EXHAUSTED = _declare("LEASE_RENEWALS_EXHAUSTED", 409, Retry.NEVER, "held longer than the space allows")
-CURSOR_EXPIRED           = _declare("CURSOR_EXPIRED", 410, Retry.NEVER, "the cursor is older than the retained events")
-RATE_LIMITED             = _declare("RATE_LIMITED", 429, Retry.LATER, "the request rate of the key or the space")
-SERVICE_RATE_LIMITED     = _declare("SERVICE_RATE_LIMITED", 429, Retry.LATER, "the request rate of the node")
-ALLOWANCE_EXHAUSTED      = _declare("ALLOWANCE_EXHAUSTED", 429, Retry.LATER, "the quota's window is used up, or others wait")
-ALLOWANCE_COOLDOWN       = _declare("ALLOWANCE_COOLDOWN", 429, Retry.LATER, "the quota is cooling down")
-CONCURRENCY_LIMITED      = _declare("CONCURRENCY_LIMITED", 429, Retry.LATER, "the plan's number of agents at once is reached")
-OPERATIONS_EXHAUSTED     = _declare("OPERATIONS_EXHAUSTED", 429, Retry.LATER, "the plan's operations of this month are used up")
-RESOURCE_EXHAUSTED       = _declare("RESOURCE_EXHAUSTED", 507, Retry.LATER, "no room for new work; hand-backs and reads go on")
-INTERNAL                 = _declare("INTERNAL", 500, Retry.NEVER, "a defect of the server; nothing was changed")
-UNAVAILABLE              = _declare("UNAVAILABLE", 503, Retry.SAME_KEY, "no leader, or the request's time ran out")
+VALIDATION_FAILED        = _declare("VALIDATION_FAILED", 400, Retry.NEVER, "the request body, query string or path is invalid")
+UNAUTHENTICATED          = _declare("UNAUTHENTICATED", 401, Retry.NEVER, "the API key is missing, unknown, expired or revoked")
+FORBIDDEN                = _declare("FORBIDDEN", 403, Retry.NEVER, "the API key lacks the required permission or belongs to another space")
+ENTITLEMENT_EXCEEDED     = _declare("ENTITLEMENT_EXCEEDED", 403, Retry.NEVER, "the organization has reached its plan's limit on spaces")
+SPACE_SUSPENDED          = _declare("SPACE_SUSPENDED", 403, Retry.NEVER, "the operator has suspended the space or its organization")
+NOT_FOUND                = _declare("NOT_FOUND", 404, Retry.NEVER, "the resource or path does not exist")
+METHOD_NOT_ALLOWED       = _declare("METHOD_NOT_ALLOWED", 405, Retry.NEVER, "the path does not support this HTTP method")
+CONFLICT                 = _declare("CONFLICT", 409, Retry.NEVER, "the resource exists with different settings, or its state does not allow the request")
+CLAIM_HELD               = _declare("CLAIM_HELD", 409, Retry.LATER, "another holder owns the claim")
+IDEMPOTENCY_CONFLICT     = _declare("IDEMPOTENCY_CONFLICT", 409, Retry.NEVER, "the idempotency key was already used for a different request")
+SCOPE_CANCELLED          = _declare("SCOPE_CANCELLED", 409, Retry.NEVER, "the run or one of its ancestors was cancelled or completed")
+DEADLINE_EXCEEDED        = _declare("DEADLINE_EXCEEDED", 409, Retry.NEVER, "the deadline of the run or one of its ancestors has passed")
+STALE_CLAIM              = _declare("STALE_CLAIM", 409, Retry.NEVER, "the lease token is no longer valid")
+CAPACITY_UNAVAILABLE     = _declare("CAPACITY_UNAVAILABLE", 409, Retry.LATER, "the pool is full, or other clients are ahead in its wait queue")
+BACKLOG_FULL             = _declare("BACKLOG_FULL", 409, Retry.LATER, "the queue has reached its backlog limit")
+BARRIER_RELEASED         = _declare("BARRIER_RELEASED", 409, Retry.NEVER, "the barrier was already released")
+BARRIER_CANCELLED        = _declare("BARRIER_CANCELLED", 409, Retry.NEVER, "the barrier was cancelled because its run ended")
+INSUFFICIENT_BUDGET      = _declare("INSUFFICIENT_BUDGET", 409, Retry.NEVER, "the amount exceeds the remaining budget")
+LEASE_RENEWALS_EXHAUSTED = _declare("LEASE_RENEWALS_EXHAUSTED", 409, Retry.NEVER, "the lease has been held for the space's `maxHoldSeconds` and cannot be renewed")
+CURSOR_EXPIRED           = _declare("CURSOR_EXPIRED", 410, Retry.NEVER, "the cursor is older than the oldest retained event")
+RATE_LIMITED             = _declare("RATE_LIMITED", 429, Retry.LATER, "the API key or the space has exceeded its request rate limit")
+SERVICE_RATE_LIMITED     = _declare("SERVICE_RATE_LIMITED", 429, Retry.LATER, "the node is overloaded, or the space's idempotency store is full")
+ALLOWANCE_EXHAUSTED      = _declare("ALLOWANCE_EXHAUSTED", 429, Retry.LATER, "the quota is exhausted for now, or other clients are ahead in its wait queue")
+ALLOWANCE_COOLDOWN       = _declare("ALLOWANCE_COOLDOWN", 429, Retry.LATER, "the quota is paused for a cooldown")
+CONCURRENCY_LIMITED      = _declare("CONCURRENCY_LIMITED", 429, Retry.LATER, "the organization has reached its plan's limit on concurrent agents")
+OPERATIONS_EXHAUSTED     = _declare("OPERATIONS_EXHAUSTED", 429, Retry.LATER, "the organization has reached its plan's monthly limit on operations")
+RESOURCE_EXHAUSTED       = _declare("RESOURCE_EXHAUSTED", 507, Retry.LATER, "a storage limit was reached; new work is rejected, but reads, renewals and releases still succeed")
+INTERNAL                 = _declare("INTERNAL", 500, Retry.NEVER, "the server hit an internal error; nothing was changed")
+UNAVAILABLE              = _declare("UNAVAILABLE", 503, Retry.SAME_KEY, "the cluster has no leader, or the request timed out")
 # fmt: on

@@ -1,9 +1,11 @@
-"""The encoding of what goes through the log: an entry, and the operations inside it.
+"""Encoding of log entries and of the operations in them.
 
-An entry is everything that waited at the leader in one turn: `[format, lease_now_ms, wall_now_ms, entropy, operations,
-origins]`. Each operation is encoded by itself when its request arrives, so that the leader only joins byte strings.
-Origins say which process proposed each operation; the machine never looks at them, the proposing node settles its
-waiting callers by them.
+An entry holds the operations that the leader batched in one iteration of the Raft loop. It is the MessagePack array
+`[format, lease_now_ms, wall_now_ms, entropy, operations, origins]`. Each operation is encoded when its request arrives,
+so the leader only concatenates byte strings.
+
+An origin identifies the process that proposed an operation. The proposing node uses it to find the waiting request. The
+state machine ignores origins.
 """
 
 from __future__ import annotations
@@ -16,15 +18,15 @@ import msgspec
 
 FORMAT = 1
 FEATURE_LEVEL = 2
-OPERATOR = b"operator"  # the actor of a request that carried the operator key
-SYSTEM = b"system"  # the actor of what the cluster does by itself
+OPERATOR = b"operator"  # the actor of requests made with the operator key
+SYSTEM = b"system"  # the actor of operations that the cluster proposes itself
 
-Origin: TypeAlias = tuple[str, int, int]  # node id, session of the process, sequence number within it
-Idempotency: TypeAlias = tuple[str, bytes]  # the client's key, fingerprint of method, path and raw body
+Origin: TypeAlias = tuple[str, int, int]  # node ID, process session, sequence number in that session
+Idempotency: TypeAlias = tuple[str, bytes]  # idempotency key, fingerprint of method, path and raw body
 
 
 class Entry(msgspec.Struct, array_like=True, frozen=True):
-    """One log entry. Times are milliseconds, stamped by the leader; entropy is 16 random bytes from it."""
+    """One log entry. The leader supplies both timestamps and 16 random bytes of entropy."""
 
     format: int
     lease_now_ms: int
@@ -35,10 +37,15 @@ class Entry(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Command(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """One operation of an entry: what to do, in which space, for whom, until when, with which arguments.
+    """One operation in an entry.
 
-    actor: the SHA-256 of an API key's secret, or OPERATOR, or SYSTEM. space: "" for the operator's own operations.
-    deadline_ms: lease time after which it must not be applied any more; 0 is never. arguments: JSON of the request.
+    Attributes:
+        name: The declared name of the operation.
+        space: The space ID, or "" for operator and system operations.
+        actor: The SHA-256 hash of an API key's secret, OPERATOR or SYSTEM.
+        deadline_ms: The lease time after which the operation must not be applied, or 0 for no deadline.
+        idempotency: The idempotency key and the request's fingerprint, if the client sent a key.
+        arguments: The request as JSON.
     """
 
     name: str
@@ -50,7 +57,7 @@ class Command(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class FormatError(Exception):
-    """An entry that this build cannot read. Another build may have: the process must end before it answers."""
+    """This build cannot read an entry. Other builds might apply it, so the process must stop without responding."""
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -66,44 +73,48 @@ def encode_operation(
     idempotency: Idempotency | None,
     arguments: bytes,
 ) -> bytes:
-    """The bytes of one operation, see Command for the arguments."""
+    """Encode one operation. `Command` describes the arguments."""
     return _encoder.encode((name, space, actor, deadline_ms, idempotency, arguments))
 
 
 def encode_entry(
     lease_now_ms: int, wall_now_ms: int, entropy: bytes, operations: Sequence[bytes], origins: Sequence[Origin]
 ) -> bytes:
-    """The bytes of one entry, see Entry for the arguments. One origin an operation, in the same order."""
+    """Encode one entry. `origins` has one item per operation, in the same order."""
     assert len(operations) == len(origins), (len(operations), len(origins))
     return _encoder.encode((FORMAT, lease_now_ms, wall_now_ms, entropy, operations, origins))
 
 
 def decode_entry(data: bytes | memoryview) -> Entry:
-    """Raises FormatError for anything that encode_entry of this or the previous format did not make."""
+    """Decode an entry. Raises FormatError if it is malformed or has an unsupported format."""
     try:
         entry = _entry_decoder.decode(data)
     except (msgspec.DecodeError, msgspec.ValidationError) as error:
-        raise FormatError(f"a log entry cannot be read: {error}") from error
+        raise FormatError(f"failed to decode a log entry: {error}") from error
     if entry.format != FORMAT:
         raise FormatError(f"a log entry has format {entry.format}, this build reads {FORMAT}: start a newer build")
     return entry
 
 
 def decode_operation(data: bytes) -> Command:
-    """Raises FormatError for anything that encode_operation did not make."""
+    """Decode an operation. Raises FormatError if it is malformed."""
     try:
         return _command_decoder.decode(data)
     except (msgspec.DecodeError, msgspec.ValidationError) as error:
-        raise FormatError(f"an operation cannot be read: {error}") from error
+        raise FormatError(f"failed to decode an operation in a log entry: {error}") from error
 
 
 def genesis_entry(
     cluster_id: str, members: Mapping[str, int], wall_now_ms: int, entropy: bytes, feature_level: int | None = None
 ) -> bytes:
-    """Entry 1 of a new cluster.
+    """Encode entry 1 of a new cluster.
 
-    members: node id to the random incarnation of its journal. wall_now_ms: the time of the bootstrap.
-    feature_level: by default the highest that this build supports.
+    Args:
+        cluster_id: The ID of the new cluster.
+        members: Node ID to the random incarnation of its WAL.
+        wall_now_ms: The time of the bootstrap.
+        entropy: 16 random bytes.
+        feature_level: The initial feature level. Defaults to the highest that this build supports.
     """
     level = feature_level or FEATURE_LEVEL
     arguments = {"clusterId": cluster_id, "members": dict(sorted(members.items())), "featureLevel": level}

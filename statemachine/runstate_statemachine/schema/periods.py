@@ -1,23 +1,23 @@
-"""Days, weeks and months of UTC as moments of wall time, in whole numbers.
+"""UTC day, week and month boundaries, computed with integer arithmetic.
 
-The calendar is the Gregorian one, of days of 86,400 seconds, as RFC 3339 writes it. The arithmetic counts a year from
-March on, so that the leap day is its last one (H. S. Warren and E. G. Richards; as in H. Hinnant, `chrono`, 2014).
+The calendar is Gregorian with days of 86,400 seconds, as in RFC 3339. Years are counted from March, so that the leap
+day comes last (H. S. Warren and E. G. Richards; as in H. Hinnant, `chrono`, 2014).
 """
 
 from __future__ import annotations
 
 DAY = "DAY"
-WEEK = "WEEK"  # from Monday on
+WEEK = "WEEK"  # starts on Monday
 MONTH = "MONTH"
 DAY_MS = 86_400_000
 
-_DAYS_400_YEARS = 146_097  # after so many days the calendar repeats itself
-_EPOCH = 719_468  # days from the 1st of March of the year 0 to 1970-01-01
-_THURSDAY = 3  # days from a Monday to the weekday of 1970-01-01
+_DAYS_400_YEARS = 146_097  # the calendar repeats with this period
+_EPOCH = 719_468  # days from 0000-03-01 to 1970-01-01
+_THURSDAY = 3  # the weekday of 1970-01-01, counted from Monday
 
 
 def next_start(period: str, wall_ms: int) -> int:
-    """The first moment after a wall time at which a DAY, WEEK or MONTH begins, in milliseconds since 1970."""
+    """Return the start of the next DAY, WEEK or MONTH after `wall_ms`, in Unix milliseconds."""
     day = wall_ms // DAY_MS
     if period == DAY:
         return (day + 1) * DAY_MS
@@ -29,7 +29,7 @@ def next_start(period: str, wall_ms: int) -> int:
 
 
 def days_before(year: int, month: int) -> int:
-    """Days from 1970-01-01 to the first of a month."""
+    """Return the number of days from 1970-01-01 to the first day of a month."""
     year, month_from_march = (year, month - 3) if month > 2 else (year - 1, month + 9)
     centuries_4, year = divmod(year, 400)
     day_of_year = (153 * month_from_march + 2) // 5
@@ -37,7 +37,7 @@ def days_before(year: int, month: int) -> int:
 
 
 def month_of(day: int) -> tuple[int, int]:
-    """The year and the month, 1 to 12, of a day counted from 1970-01-01."""
+    """Return the year and month (1 to 12) of a day counted from 1970-01-01."""
     centuries_4, day = divmod(day + _EPOCH, _DAYS_400_YEARS)
     year = (day - day // 1460 + day // 36_524 - day // 146_096) // 365
     day_of_year = day - (365 * year + year // 4 - year // 100)

@@ -1,8 +1,7 @@
-"""Bounded types of the fields of requests, shared by every primitive, and the rendering of times.
+"""Base classes for requests, responses and records, bounded field types, and time formatting.
 
-A bound stands in the type, so that validation, OpenAPI and the message of a refusal all say the same. Requests are
-`Request` structs (unknown fields refused, camel case on the wire), answers are `Answer` structs: a field that is absent
-from an answer is `UNSET`, one that is `null` is `None`.
+Bounds are part of each type, so validation, OpenAPI and error messages agree. JSON field names are camelCase, and
+requests reject unknown fields. In a response, `UNSET` omits a field and `None` is `null`.
 """
 
 from __future__ import annotations
@@ -16,9 +15,7 @@ from msgspec import UNSET, Meta, Raw, UnsetType
 
 from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
 
-_PLAIN = (
-    r"\A(?!\.\.?\Z)[^\x00]+\Z"  # any character but U+0000; "." and ".." alone vanish from URLs in clients' libraries
-)
+_PLAIN = r"\A(?!\.\.?\Z)[^\x00]+\Z"  # excludes U+0000, and "." and "..", which HTTP clients remove from URLs
 
 Name: TypeAlias = Annotated[str, Meta(min_length=1, max_length=256, pattern=_PLAIN)]
 Key: TypeAlias = Annotated[str, Meta(min_length=1, max_length=512, pattern=_PLAIN)]
@@ -26,19 +23,19 @@ Id: TypeAlias = Annotated[str, Meta(min_length=1, max_length=64, pattern=r"\A[A-
 Token: TypeAlias = Annotated[str, Meta(min_length=1, max_length=256)]
 Text: TypeAlias = Annotated[str, Meta(max_length=4096)]
 LeaseSeconds: TypeAlias = Annotated[int, Meta(ge=1, le=3600)]
-# Cut to WAIT_MS_MAX, never refused and in no record.
-WaitMs: TypeAlias = Annotated[int, Meta(ge=0, description="for how long to wait; above 30,000 it is 30,000")]
-Priority: TypeAlias = Annotated[int, Meta(ge=-1_000_000, le=1_000_000)]  # the highest goes first
-DelaySeconds: TypeAlias = Annotated[int, Meta(ge=0, le=31_536_000)]  # until something is ready
+# Larger values are capped at WAIT_MS_MAX instead of rejected. The value is never stored in a record.
+WaitMs: TypeAlias = Annotated[int, Meta(ge=0, description="How long to wait, in milliseconds. Capped at 30,000.")]
+Priority: TypeAlias = Annotated[int, Meta(ge=-1_000_000, le=1_000_000)]  # higher values go first
+DelaySeconds: TypeAlias = Annotated[int, Meta(ge=0, le=31_536_000)]  # time until the item is ready
 Limit: TypeAlias = Annotated[int, Meta(ge=1, le=1000)]
 Cursor: TypeAlias = Annotated[str, Meta(max_length=1024)]
-Time: TypeAlias = Annotated[datetime, Meta(tz=True)]  # any offset; a naive time is refused
-Minor: TypeAlias = Annotated[str, Meta(min_length=1, max_length=64, pattern=r"\A[0-9]+\Z")]  # read it with `minor`
-# Major units, such as "0.0004"; read it with `amounts.parse`.
+Time: TypeAlias = Annotated[datetime, Meta(tz=True)]  # requires a UTC offset
+Minor: TypeAlias = Annotated[str, Meta(min_length=1, max_length=64, pattern=r"\A[0-9]+\Z")]  # parse with `minor`
+# An amount in major units, such as "0.0004". Parse it with `amounts.parse`.
 Exact: TypeAlias = Annotated[str, Meta(min_length=1, max_length=64, pattern=r"\A[0-9]+(\.[0-9]{1,12})?\Z")]
 Currency: TypeAlias = Annotated[str, Meta(min_length=3, max_length=3, pattern=r"\A[A-Za-z]+\Z")]
-Incarnation: TypeAlias = Annotated[int, Meta(ge=0, le=2**63 - 1)]  # of a node's journal; 0 is of none
-Payload: TypeAlias = Raw  # any JSON value as its text; bounds are checked at the door by its name, see PAYLOAD_FIELDS
+Incarnation: TypeAlias = Annotated[int, Meta(ge=0, le=2**63 - 1)]  # identifies a node's WAL; 0 means none
+Payload: TypeAlias = Raw  # undecoded JSON; the API layer checks the limits of the fields in PAYLOAD_FIELDS
 
 NULL = Raw(b"null")
 LEASE_SECONDS_DEFAULT = 30
@@ -46,34 +43,36 @@ LIST_LIMIT_DEFAULT = 100
 PAYLOAD_BYTES_MAX = 65_536
 PAYLOAD_FIELDS = frozenset({"payload", "input", "result", "observation"})
 WAIT_MS_MAX = 30_000
-COUNT_MAX = 2**53 - 1  # the largest integer that every client's JSON library keeps exactly
-MINOR_MAX = 2**63 - 1  # of an amount of money in minor units
+COUNT_MAX = 2**53 - 1  # the largest integer that all JSON libraries represent exactly
+MINOR_MAX = 2**63 - 1  # the largest amount of money, in minor units
 
 
 class Request(
     msgspec.Struct, rename="camel", forbid_unknown_fields=True, omit_defaults=True, frozen=True, kw_only=True, gc=False
 ):
-    """The arguments of one operation or query: path, query and body in one flat object."""
+    """Base class for the arguments of an operation or query: path, query string and body in one flat object."""
 
 
 class Response(msgspec.Struct, rename="camel", frozen=True, gc=False):
-    """What a successful operation or query answers."""
+    """Base class for the body of a successful response."""
 
 
 class WaitingResponse(Response, frozen=True):
-    """The 202 of an operation whose caller stands in a line now. It is for the node, and reaches only those clients
-    who mean to go on in their place (`patience`)."""
+    """Base class for the 202 response of an operation that put the client in a wait queue.
+
+    The node normally consumes it. A client receives it only if it asked to keep its position (see `wait_timeout`).
+    """
 
 
 class Record(msgspec.Struct, frozen=True, gc=False):
-    """One immutable row of a table. Changing one means putting another in its place.
+    """Base class for immutable table rows. To change a record, replace it.
 
-    The collector need not look at records: what cannot change after it was made cannot be part of a cycle.
+    An immutable record cannot be part of a reference cycle, so the garbage collector does not track it.
     """
 
 
 def minor(field: str, digits: str) -> int:
-    """The amount that a field of type Minor names. Raises VALIDATION_FAILED above MINOR_MAX."""
+    """Parse a field of type Minor. Raises VALIDATION_FAILED above MINOR_MAX."""
     amount = int(digits)
     if amount > MINOR_MAX:
         raise ApiError(VALIDATION_FAILED, f"{field}: must be at most {MINOR_MAX}")
@@ -87,9 +86,9 @@ _MILLISECOND = timedelta(milliseconds=1)
 TIME_MS_MAX = 253_402_300_799_999  # the end of the year 9999, in UTC
 
 
-@lru_cache(maxsize=1024)  # most answers of one moment name the same few times
+@lru_cache(maxsize=1024)  # concurrent responses mostly format the same few times
 def time_text(wall_ms: int) -> str:
-    """RFC 3339, UTC, with milliseconds and Z, of a wall time in milliseconds since 1970; at most the year 9999."""
+    """Format Unix milliseconds as RFC 3339 in UTC, with milliseconds. Later times are clamped to the year 9999."""
     seconds, milliseconds = divmod(min(wall_ms, TIME_MS_MAX), 1000)
     return f"{_second_text(seconds)}.{milliseconds:03d}Z"
 
@@ -100,10 +99,9 @@ def _second_text(seconds: int) -> str:
 
 
 def time_ms(time: datetime) -> int:
-    """Milliseconds since 1970 of an aware time, rounded down.
+    """Convert an aware time to Unix milliseconds, rounding down.
 
-    An offset can carry a time out of the years that UTC can be written in; it counts as the nearest one that can be,
-    and all of what is before 1970 as its first moment.
+    The result is clamped to the years 1970 to 9999, because a UTC offset can push a valid time out of that range.
     """
     return min(max((time - _EPOCH) // _MILLISECOND, 0), TIME_MS_MAX)
 

@@ -1,10 +1,10 @@
-"""Agents at work: clients, each a holder with its session, that hold something in a space by a lease.
+"""Count the active agents of each organization.
 
-A claim, a key that is run once, units of a pool, a message or task: whoever holds many of them is one agent. Who waits
-or only asks is none, nor is one to whom a key was passed on in its line and who has yet to fetch it.
+An agent is a holder and session that has at least one lease in a space: a claim, a `once` key, pool units, a message or
+a task. A waiter is not active, even if a claim was passed to it and it has not fetched the claim yet.
 
-Several tables count into the same sums, so that it is told in one look whether somebody is at work, and how many are in
-an organization. Derived from records alone like every index, in whatever order they come.
+Several tables feed the same counters, so a lookup takes O(1). Like every index, the counters are derived from records
+alone and do not depend on load order.
 """
 
 from __future__ import annotations
@@ -22,9 +22,13 @@ Agent: TypeAlias = tuple[str, str, str]  # space, holder, session
 
 @dataclass(frozen=True, eq=False)
 class AgentLeases(Generic[R]):
-    """by: the agent that holds what a record stands for, None for nobody. things: how many, -1 takes one away.
+    """Declares that a table's records count as leases of an agent.
 
-    states, fixed: as of `indexes.Unique`.
+    Attributes:
+        by: Returns the agent that holds a record, or None.
+        leases: The number of leases per record. -1 cancels a lease that another table counts.
+        states: See `indexes.Unique`.
+        fixed: See `indexes.Unique`.
     """
 
     by: Callable[[R], Agent | None]
@@ -35,7 +39,7 @@ class AgentLeases(Generic[R]):
 
 @dataclass(frozen=True, eq=False)
 class SpaceOwner(Generic[R]):
-    """of: a space and its organization. fixed: it never changes."""
+    """Declares which organization owns each space. `of` returns the space ID and the organization ID."""
 
     of: Callable[[R], tuple[str, str]]
     states: States = ()
@@ -43,27 +47,32 @@ class SpaceOwner(Generic[R]):
 
 
 class ActiveAgents:
-    """held: how many things each session of a holder in a space holds. working: agents at work, by organization."""
+    """Lease and agent counters, shared by all tables of a store.
+
+    Attributes:
+        held: (space, holder) to the number of leases per session.
+        per_organization: Organization ID to the number of active agents.
+    """
 
     def __init__(self) -> None:
         self.held: dict[tuple[str, str], dict[str, int]] = {}
         self.per_organization: dict[str, int] = {}
-        self._owners: dict[str, str] = {}  # of the spaces; one that has yet to come stands for its organization
+        self._owners: dict[str, str] = {}  # space to organization; a space not loaded yet counts under its own ID
 
     def is_active(self, space: str, holder: str, session: str | None = None) -> bool:
-        """Whether an agent is at work, or any session of a holder."""
+        """Return whether the session holds a lease. If `session` is None, check all sessions of the holder."""
         sessions = self.held.get((space, holder), {})
-        return any(things > 0 for name, things in sessions.items() if session in (name, None))
+        return any(leases > 0 for name, leases in sessions.items() if session in (name, None))
 
-    def add_leases(self, agent: Agent, things: int) -> None:
-        """An agent holds so many things more, or less. What is 0 is not kept, so that equal records have equal sums."""
+    def add_leases(self, agent: Agent, leases: int) -> None:
+        """Adjust an agent's lease count. Zero counts are dropped, so that equal records give equal counters."""
         space, holder, session = agent
         place = space, holder
         sessions = self.held.get(place)
         if sessions is None:
             sessions = self.held[place] = {}
         before = sessions.get(session, 0)
-        after = before + things
+        after = before + leases
         if after:
             sessions[session] = after
         else:
@@ -74,13 +83,13 @@ class ActiveAgents:
             self._add_agents(self._owners.get(space, space), 1 if after > 0 else -1)
 
     def add_space(self, space: str, organization: str) -> None:
-        """The space came, and whoever works there works for its organization."""
+        """Register a space, and move the agents already counted for it to its organization."""
         self._owners[space] = organization
         if space in self.per_organization:
             self._add_agents(organization, self.per_organization.pop(space))
 
     def remove_space(self, space: str) -> None:
-        """The space went, and nobody works there any more."""
+        """Unregister a space, which must have no active agents."""
         del self._owners[space]
 
     def _add_agents(self, organization: str, agents: int) -> None:
@@ -92,7 +101,7 @@ class ActiveAgents:
 
 
 class AgentLeasesIndex(TableObserver):
-    """Follows one of the tables that say who holds what."""
+    """Updates the agent counters from one table of leases."""
 
     def __init__(self, declared: AgentLeases[Any], agents: ActiveAgents) -> None:
         self.by, self.leases = declared.by, declared.leases
@@ -119,7 +128,7 @@ class AgentLeasesIndex(TableObserver):
 
 
 class SpaceOwnerIndex(TableObserver):
-    """Follows the spaces."""
+    """Updates the agent counters from the table of spaces."""
 
     def __init__(self, declared: SpaceOwner[Any], agents: ActiveAgents) -> None:
         self.of = declared.of

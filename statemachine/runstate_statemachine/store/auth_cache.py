@@ -1,7 +1,7 @@
-"""Who calls: the API key, the space and the organization behind a request, as they were found the last time.
+"""Cache the API key, space and organization of authenticated callers.
 
-A key makes many requests between two changes of these records. Any change of one, also one that is undone, has all be
-looked up anew; so what is known here is never anything but what the records say.
+These records rarely change. Any change to one of them, including a rollback, clears the whole cache, so the cache
+always agrees with the records.
 """
 
 from __future__ import annotations
@@ -10,11 +10,11 @@ from typing import Any, TypeAlias
 
 from runstate_statemachine.store.index_updates import TableObserver
 
-Caller: TypeAlias = tuple[Any, Any, Any]  # the records of the key, its space, and the organization of that
+Caller: TypeAlias = tuple[Any, Any, Any]  # API key, space and organization records
 
 
 class AuthCache(TableObserver):
-    """known: by the hash of the secret and the space that is called. Only who may call has a place here."""
+    """Maps (hash of the secret, space ID) to the caller's records in `known`. Only successes are cached."""
 
     def __init__(self) -> None:
         self.known: dict[tuple[bytes, str], Caller] = {}

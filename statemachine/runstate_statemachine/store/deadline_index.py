@@ -1,12 +1,12 @@
-"""Due items of one clock, in one total order: (time, kind, key).
+"""The scheduled actions (due items) of one clock, totally ordered by (time, kind, key).
 
-Derived from records alone: a restarted replica has exactly the items of one that never stopped. Items of one kind and
-time stand in one slot, so that what ends together costs little more than a pointer each. A slot that is left stays in
-the heap until it comes up, and is dropped then without being counted: a bounded sweep takes the same items on every
-replica, whatever their history.
+The index is derived from records alone, so a restarted replica has the same items as one that never stopped. Items with
+the same time and kind share a slot, and cost about one pointer each. An emptied slot stays in the heap until it reaches
+the top. It is then dropped without counting against a sweep's limit, so every replica sweeps the same items regardless
+of its history.
 
-Leases are renewed long before they end, and keys change hands. An item of such a kind stays where it stood while it is
-only put off, and goes to its time when it comes up.
+Leases are usually renewed long before they expire. For such kinds, a postponed item keeps its old slot and is
+re-indexed only when that slot reaches the top.
 """
 
 from __future__ import annotations
@@ -19,32 +19,32 @@ from typing import Any, TypeAlias
 from runstate_statemachine.store.index_updates import KeyedRecords, TableObserver
 from runstate_statemachine.store.sorted_deque import SortedDeque
 
-Key: TypeAlias = Any  # the key of a record: a str, or a tuple of str and int; of one shape within a kind
+Key: TypeAlias = Any  # a record key: a str or a tuple of str and int, with one shape per kind
 Item: TypeAlias = tuple[int, str, Key]
 Slot: TypeAlias = tuple[int, str]  # time and kind
 
 
 class DeadlineIndex:
-    """Ordered due items; moved in O(log n) amortized."""
+    """Due items in order. Updates take amortized O(log n)."""
 
     def __init__(self) -> None:
-        self._slots: dict[Slot, Key | SortedDeque] = {}  # the key, or the keys if they are several
+        self._slots: dict[Slot, Key | SortedDeque] = {}  # one key, or a deque of several
         self._heap: list[Slot] = []
         self._items = 0
         self._when: dict[str, Callable[[Key], int | None]] = {}
-        self._indexed_ms: dict[str, dict[Key, int]] = {}  # where the items stand of the kinds that are put off
+        self._indexed_ms: dict[str, dict[Key, int]] = {}  # for lazy kinds, the time under which each key is indexed
 
     def postpone_lazily(self, kind: str, when: Callable[[Key], int | None]) -> None:
-        """Items of this kind are mostly made later before they come up. when: the time of one that is there."""
+        """Defer the re-indexing of postponed items of this kind. `when` returns an item's current deadline."""
         self._when[kind], self._indexed_ms[kind] = when, {}
 
     def __len__(self) -> int:
         return self._items
 
     def move(self, kind: str, key: Key, before_ms: int | None, after_ms: int | None) -> None:
-        """Make what was due at one time due at another; None for not at all.
+        """Change an item's deadline. None means that it has no deadline.
 
-        What is not there need not be removed, and what is there already is there once.
+        Removing an absent item and adding a present one have no effect.
         """
         noted = self._indexed_ms.get(kind)
         if noted is not None:
@@ -61,18 +61,18 @@ class DeadlineIndex:
             self._add((after_ms, kind), key)
 
     def load(self, kind: str, at_ms: int, keys: list[Key]) -> None:
-        """These, of which none is there yet, are due at that time."""
+        """Add new items that share a deadline."""
         if kind in self._indexed_ms:
             self._indexed_ms[kind].update(dict.fromkeys(keys, at_ms))
         for key in keys:
             self._add((at_ms, kind), key)
 
     def not_before_ms(self) -> int | None:
-        """Nothing is due before; None when there is nothing. What was put off may make it too early, never too late."""
+        """Return a lower bound on the earliest deadline, or None if there is none."""
         return self._heap[0][0] if self._heap else None
 
     def first(self, until_ms: int | None = None) -> Item | None:
-        """The earliest item, left in place; None if it is due later than until_ms."""
+        """Return the earliest item without removing it, or None if no item is due by `until_ms`."""
         heap = self._heap
         while heap:
             slot = heap[0]
@@ -93,11 +93,11 @@ class DeadlineIndex:
             self._indexed_ms[kind][key] = due_ms
             self._remove(slot, key)
             self._add((due_ms, kind), key)
-            heap = self._heap  # it may have been made anew
+            heap = self._heap  # `_add` may have rebuilt it
         return None
 
     def first_ms(self) -> int | None:
-        """When the earliest item is due. It may have to go through all that were put off."""
+        """Return the earliest deadline. This may re-index all postponed items."""
         first = self.first()
         return None if first is None else first[0]
 
@@ -137,7 +137,7 @@ class DeadlineIndex:
 
 
 class DeadlineObserver(TableObserver):
-    """Keeps the due items of one kind in step with the records of a table. at: when one of them is due."""
+    """Keeps the due items of one kind in sync with a table. `at` returns a record's deadline."""
 
     def __init__(self, kind: str, at: Callable[[Any], int | None], items: DeadlineIndex) -> None:
         self._kind, self._at, self._items = kind, at, items

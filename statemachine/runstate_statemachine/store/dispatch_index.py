@@ -1,11 +1,12 @@
-"""Shelves: which record is to be handed out next, of many lines of which some have to stand still.
+"""Find the next record to deliver when many records are blocked on resources.
 
-Records stand in lines, each in its order, and only the first of a line may be handed out. A line stands on a shelf with
-all lines that want the same things, and the shelves of one place are in order of their first lines. So whoever looks
-for the first record that can be handed out at a place looks at one line a shelf, however many records stand behind it
-and however many lines stand beside it: what cannot be had for one line of a shelf cannot be had for any.
+- A *lane* is an ordered sequence of records. Only its head can be delivered.
+- A *bucket* holds the lanes whose heads have the same requirements. If one is blocked, all are.
+- A *place* is where a worker looks for work. Its buckets are ordered by their first heads. A lane is listed at several
+  places: its run and each ancestor.
 
-A line is at several places at once (a run, and each run above it). Derived from records alone like every index.
+A search therefore examines one lane per bucket, however many records and lanes there are. Like every index, this one is
+derived from records alone.
 """
 
 from __future__ import annotations
@@ -23,19 +24,23 @@ from runstate_statemachine.store.index_updates import States, TableObserver
 R = TypeVar("R", bound=Record)
 Place: TypeAlias = Hashable
 Requirements: TypeAlias = Hashable
-Placement: TypeAlias = tuple[tuple[Place, ...], Requirements]  # at which places, on the shelf of those that want what
-Member: TypeAlias = tuple[Any, Any, Placement | None]  # of a line: order, key, spot
+Placement: TypeAlias = tuple[tuple[Place, ...], Requirements]  # the places, and the bucket at each of them
+Member: TypeAlias = tuple[Any, Any, Placement | None]  # a record in a lane: order, key, placement
 
 
 @dataclass(frozen=True, eq=False)
 class Dispatch(Generic[R]):
-    """line: in which line a record stands; None leaves it out. order: ends in something unique within the line.
+    """Declares a dispatch index.
 
-    spot: where a line stands of which the record is the first; None while that one may not be handed out, which keeps
-    its whole line back. Records of one line that have a spot have the same places.
-
-    kind: where it is counted what different things are wanted, which bounds the shelves there: of all records that may
-    have a spot one day. None for one that cannot. states, fixed: as of `indexes.Unique`.
+    Attributes:
+        lane: Returns a record's lane, or None to exclude the record.
+        order: Returns a record's sort key, which must be unique within the lane.
+        placement: Returns where to list a lane that has this record as its head. None means that the record cannot be
+            delivered now, which blocks its lane. All placements within a lane must have the same places.
+        kind: Returns where to count the record's requirements, or None if it can never have a placement. The number of
+            distinct requirements at a place bounds the number of its buckets.
+        states: See `indexes.Unique`.
+        fixed: See `indexes.Unique`.
     """
 
     lane: Callable[[R], Hashable | None]
@@ -47,17 +52,16 @@ class Dispatch(Generic[R]):
 
 
 class DispatchIndex(TableObserver):
+    """The lanes and buckets of one `Dispatch` declaration."""
+
     def __init__(self, declared: Dispatch[Any]) -> None:
         self._declared = declared
-        self._lanes: dict[Hashable, Any] = {}  # line to its members in order: (order, key, spot)
-        self._buckets: dict[
-            tuple[Place, Requirements], Any
-        ] = {}  # to the first ones of its lines in order: (order, key)
-        self._bucket_order: dict[
-            Place, list[tuple[Any, Requirements]]
-        ] = {}  # place to its shelves in order: (order of the first one, wants)
-        self._counts: dict[tuple[Place, Requirements], int] = {}  # records that have a spot
-        self._kinds: dict[Place, dict[Requirements, int]] = {}  # place to what is wanted there, by how many
+        self._lanes: dict[Hashable, Any] = {}  # lane to its sorted (order, key, placement)
+        self._buckets: dict[tuple[Place, Requirements], Any] = {}  # bucket to its sorted heads: (order, key)
+        # Place to its sorted buckets: (order of the first head, requirements).
+        self._bucket_order: dict[Place, list[tuple[Any, Requirements]]] = {}
+        self._counts: dict[tuple[Place, Requirements], int] = {}  # records that have a placement
+        self._kinds: dict[Place, dict[Requirements, int]] = {}  # record counts per place and requirements
 
     def on_insert(self, key: Any, old: Any, new: Any) -> None:
         kind, place = self._declared.kind(new), self._place(key, new)
@@ -85,45 +89,45 @@ class DispatchIndex(TableObserver):
             self._add(*after)
 
     def _place(self, key: Any, record: Any) -> tuple[Hashable, Member] | None:
-        """The line of a record, and what stands there for it; None if it stands in none."""
+        """Return a record's lane and its item in that lane, or None if it is in no lane."""
         declared = self._declared
-        line = declared.lane(record)
-        return None if line is None else (line, (declared.order(record), key, declared.placement(record)))
+        lane = declared.lane(record)
+        return None if lane is None else (lane, (declared.order(record), key, declared.placement(record)))
 
-    # ------------------------------------------------------------------ looking
+    # ------------------------------------------------------------------ reads
 
     def buckets(self, place: Place) -> Iterator[tuple[Any, Requirements]]:
-        """The shelves of a place in order: the order of the first record, and what those on it want."""
+        """Iterate over a place's buckets in order, as (order of the first head, requirements)."""
         return iter(self._bucket_order.get(place, ()))
 
-    def heads(self, place: Place, wants: Requirements) -> Iterator[tuple[Any, Any]]:
-        """The first ones of the lines of a shelf in order: order and key."""
-        firsts: Iterator[tuple[Any, Any]] = iter(self._buckets.get((place, wants), ()))
-        return firsts
+    def heads(self, place: Place, requirements: Requirements) -> Iterator[tuple[Any, Any]]:
+        """Iterate over the lane heads of a bucket in order, as (order, key)."""
+        heads: Iterator[tuple[Any, Any]] = iter(self._buckets.get((place, requirements), ()))
+        return heads
 
-    def lane_count(self, place: Place, wants: Requirements) -> int:
-        """How many lines stand on a shelf."""
-        return len(self._buckets.get((place, wants), ()))
+    def lane_count(self, place: Place, requirements: Requirements) -> int:
+        """Return the number of lanes in a bucket."""
+        return len(self._buckets.get((place, requirements), ()))
 
-    def count(self, place: Place, wants: Requirements) -> int:
-        """How many records there are that would stand on that shelf if they were the first of their lines."""
-        return self._counts.get((place, wants), 0)
+    def count(self, place: Place, requirements: Requirements) -> int:
+        """Return the number of records with this placement, whether or not they head their lanes."""
+        return self._counts.get((place, requirements), 0)
 
-    def before(self, line: Hashable, order: Any) -> int:
-        """How many records of a line stand before that order."""
-        members = self._lanes.get(line)
+    def before(self, lane: Hashable, order: Any) -> int:
+        """Return the number of records in a lane that sort before `order`."""
+        members = self._lanes.get(lane)
         return 0 if members is None else members.bisect_left((order,))
 
     def kinds(self, place: Place) -> int:
-        """How many different things are wanted at a place of `Shelved.kind`."""
+        """Return the number of distinct requirements at a place of `Dispatch.kind`."""
         return len(self._kinds.get(place, ()))
 
-    # ------------------------------------------------------------------ changing
+    # ------------------------------------------------------------------ updates
 
-    def _add(self, line: Hashable, member: Member) -> None:
-        members = self._lanes.get(line)
+    def _add(self, lane: Hashable, member: Member) -> None:
+        members = self._lanes.get(lane)
         if members is None:
-            self._lanes[line] = SortedList((member,))
+            self._lanes[lane] = SortedList((member,))
             self._add_head(member)
         else:
             first = members[0]
@@ -132,106 +136,106 @@ class DispatchIndex(TableObserver):
                 self._replace_head(first, member)
         self._count_placement(member[2], 1)
 
-    def _remove(self, line: Hashable, member: Member) -> None:
-        members = self._lanes[line]
+    def _remove(self, lane: Hashable, member: Member) -> None:
+        members = self._lanes[lane]
         if members[0] != member:
             members.remove(member)
         elif len(members) > 1:
             del members[0]
             self._replace_head(member, members[0])
         else:
-            del self._lanes[line]
+            del self._lanes[lane]
             self._remove_head(member)
         self._count_placement(member[2], -1)
 
     def _add_head(self, first: Member) -> None:
-        order, key, spot = first
-        if spot is None:
+        order, key, placement = first
+        if placement is None:
             return
-        places, wants = spot
+        places, requirements = placement
         for place in places:
-            shelf = self._buckets.get((place, wants))
-            if shelf is None:
-                self._buckets[place, wants] = SortedList(((order, key),))
-                self._reorder_bucket(place, wants, None, order)
+            bucket = self._buckets.get((place, requirements))
+            if bucket is None:
+                self._buckets[place, requirements] = SortedList(((order, key),))
+                self._reorder_bucket(place, requirements, None, order)
             else:
-                before = shelf[0][0]
-                shelf.add((order, key))
-                self._reorder_bucket(place, wants, before, shelf[0][0])
+                before = bucket[0][0]
+                bucket.add((order, key))
+                self._reorder_bucket(place, requirements, before, bucket[0][0])
 
     def _remove_head(self, first: Member) -> None:
-        order, key, spot = first
-        if spot is None:
+        order, key, placement = first
+        if placement is None:
             return
-        places, wants = spot
+        places, requirements = placement
         for place in places:
-            shelf = self._buckets[place, wants]
-            before = shelf[0][0]
-            shelf.remove((order, key))
-            self._reorder_bucket(place, wants, before, shelf[0][0] if shelf else None)
-            if not shelf:
-                del self._buckets[place, wants]
+            bucket = self._buckets[place, requirements]
+            before = bucket[0][0]
+            bucket.remove((order, key))
+            self._reorder_bucket(place, requirements, before, bucket[0][0] if bucket else None)
+            if not bucket:
+                del self._buckets[place, requirements]
 
     def _replace_head(self, last: Member, first: Member) -> None:
-        """One is the first of a line now that another was; mostly it wants the same."""
+        """Replace the head of a lane. The new head usually has the same placement."""
         if last[2] != first[2]:
             self._remove_head(last)
             self._add_head(first)
         elif first[2] is not None:
-            places, wants = first[2]
+            places, requirements = first[2]
             for place in places:
-                shelf = self._buckets[place, wants]
-                before = shelf[0][0]
-                shelf.remove(last[:2])
-                shelf.add(first[:2])
-                self._reorder_bucket(place, wants, before, shelf[0][0])
+                bucket = self._buckets[place, requirements]
+                before = bucket[0][0]
+                bucket.remove(last[:2])
+                bucket.add(first[:2])
+                self._reorder_bucket(place, requirements, before, bucket[0][0])
 
-    def _reorder_bucket(self, place: Place, wants: Requirements, before: Any, after: Any) -> None:
-        """Move a shelf to where its first one is now; before, after: None where it had, or has, none."""
+    def _reorder_bucket(self, place: Place, requirements: Requirements, before: Any, after: Any) -> None:
+        """Reposition a bucket whose first head changed. `before` or `after` is None for an empty bucket."""
         if before == after:
             return
-        rack = self._bucket_order.get(place)
-        if rack is None:
-            self._bucket_order[place] = [(after, wants)]
+        buckets = self._bucket_order.get(place)
+        if buckets is None:
+            self._bucket_order[place] = [(after, requirements)]
             return
-        if len(rack) == 1 and before is not None and after is not None:
-            rack[0] = after, wants
+        if len(buckets) == 1 and before is not None and after is not None:
+            buckets[0] = after, requirements
             return
         if before is not None:
-            at = bisect_left(rack, before, key=_by_order)
-            while rack[at][1] != wants:
+            at = bisect_left(buckets, before, key=_by_order)
+            while buckets[at][1] != requirements:
                 at += 1
-            del rack[at]
+            del buckets[at]
         if after is not None:
-            insort(rack, (after, wants), key=_by_order)
-        elif not rack:
+            insort(buckets, (after, requirements), key=_by_order)
+        elif not buckets:
             del self._bucket_order[place]
 
     def _count_kind(self, kind: Placement | None, amount: int) -> None:
         if kind is None:
             return
-        places, wants = kind
+        places, requirements = kind
         for place in places:
             kinds = self._kinds.setdefault(place, {})
-            total = kinds.get(wants, 0) + amount
+            total = kinds.get(requirements, 0) + amount
             if total:
-                kinds[wants] = total
+                kinds[requirements] = total
             else:
-                del kinds[wants]
+                del kinds[requirements]
                 if not kinds:
                     del self._kinds[place]
 
-    def _count_placement(self, spot: Placement | None, amount: int) -> None:
-        if spot is None:
+    def _count_placement(self, placement: Placement | None, amount: int) -> None:
+        if placement is None:
             return
-        places, wants = spot
+        places, requirements = placement
         for place in places:
-            total = self._counts.get((place, wants), 0) + amount
+            total = self._counts.get((place, requirements), 0) + amount
             if total:
-                self._counts[place, wants] = total
+                self._counts[place, requirements] = total
             else:
-                del self._counts[place, wants]
+                del self._counts[place, requirements]
 
 
-def _by_order(shelf: tuple[Any, Requirements]) -> Any:
-    return shelf[0]
+def _by_order(bucket: tuple[Any, Requirements]) -> Any:
+    return bucket[0]

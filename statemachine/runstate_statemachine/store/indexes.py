@@ -1,12 +1,10 @@
-"""Indexes over the records of a table: how they are declared, and the structures that follow the records.
+"""Declarations and implementations of unique, ordered, sum and count indexes.
 
-Derived from records alone, rebuilt on load, never stored. A step either completes or raises before it has changed
-anything; `Rows` relies on that to take back a change that failed half way. What stays where it was costs nothing.
+Indexes are derived from records, rebuilt on load and never stored. An update either completes or raises before changing
+anything. `Rows` relies on this to roll back a partly applied change.
 
-Most indexes are of records in a few of their states. One that says so in `states` is asked nothing about a record that
-comes into none of them and leaves none of them.
-
-How many records each group has, or what they come to: sums that follow the records of a table.
+Most indexes cover only a few record states. An index that lists them in `states` is not called for changes outside
+those states.
 """
 
 from __future__ import annotations
@@ -37,7 +35,7 @@ R = TypeVar("R", bound=Record)
 
 @dataclass(frozen=True, eq=False)
 class Sum(Generic[R]):
-    """A sum over the records of a group; 0 for a group that has none. states, fixed: as of `Unique`."""
+    """Declares a sum of `amount` per group. An empty group sums to 0. For `states` and `fixed`, see `Unique`."""
 
     group: Callable[[R], Hashable | None]
     amount: Callable[[R], int] = lambda _: 1
@@ -47,7 +45,7 @@ class Sum(Generic[R]):
 
 @dataclass(frozen=True, eq=False)
 class Counts(Generic[R]):
-    """How many records each group has, where a record may be in several of them."""
+    """Declares a record count per group, where one record can belong to several groups."""
 
     groups: Callable[[R], tuple[Hashable, ...]]
     states: States = ()
@@ -86,7 +84,7 @@ class SumIndex(TableObserver):
         total = self.sums.get(group, 0) + amount
         if total:
             self.sums[group] = total
-        else:  # a sum of 0 is not kept, so that equal records have equal sums
+        else:  # drop zero sums, so that equal records give equal indexes
             self.sums.pop(group, None)
 
 
@@ -116,11 +114,13 @@ class CountsIndex(SumIndex):
 
 @dataclass(frozen=True, eq=False)
 class Unique(Generic[R]):
-    """Finds at most one record by another value than its key; None leaves a record out.
+    """Declares a unique secondary key.
 
-    states: of `state` of the records that are in it; empty for all. fixed: while a record is in these, no change of it
-    changes the value, so that only its coming and going is followed. many: the value is a tuple, and very many records
-    differ in its last part alone: only that is kept of each.
+    Attributes:
+        by: Returns the indexed value, or None to exclude the record.
+        states: The values of the record's `state` field that the index covers. Empty means all.
+        fixed: The value never changes while the record is in these states, so updates are skipped.
+        many: The value is a tuple, and many records differ only in its last item. The prefix is stored once.
     """
 
     by: Callable[[R], Hashable | None]
@@ -131,11 +131,16 @@ class Unique(Generic[R]):
 
 @dataclass(frozen=True, eq=False)
 class Ordered(Generic[R]):
-    """The keys of a group's records in order. `order` must end in something unique within the group.
+    """Declares a sorted list of records per group.
 
-    rising: nearly every new record goes to the end of its group, and the first ones go first. states, fixed: as of
-    `Unique`, of group and order. key: the key of the record of that group and order, where keys sort as their records
-    do; then nothing but the keys is kept.
+    Attributes:
+        group: Returns the record's group, or None to exclude the record.
+        order: Returns the record's sort key, which must be unique within the group.
+        rising: Records are mostly added at the end and removed from the front, so a `SortedDeque` is used.
+        states: See `Unique`.
+        fixed: See `Unique`. It applies to both group and order.
+        key: Computes the record key from group and order. Set it if keys sort like their records. The index then stores
+            only keys.
     """
 
     group: Callable[[R], Hashable | None]
@@ -155,7 +160,7 @@ class UniqueIndex(TableObserver):
         self.keys: dict[Hashable, Any] = {}
 
     def find(self, value: Any) -> Any:
-        """The key of the record with that value, None if there is none."""
+        """Return the key of the record with this value, or None."""
         return self.keys.get(value)
 
     def on_insert(self, key: Any, old: Any, new: Any) -> None:
@@ -183,7 +188,7 @@ class UniqueIndex(TableObserver):
 
 
 class ManyUniqueIndex(UniqueIndex):
-    """`keys` has a dictionary by the last part of the value for each of what is before it."""
+    """A unique index whose `keys` is nested: value prefix, then last item."""
 
     def find(self, value: Any) -> Any:
         keys = self.keys.get(value[:-1])
@@ -208,7 +213,7 @@ class ManyUniqueIndex(UniqueIndex):
 
 
 class OrderedIndex(TableObserver):
-    """`groups` has a sorted list each, of pairs of order and key."""
+    """An ordered index whose `groups` holds a sorted list of (order, key) per group."""
 
     def __init__(self, declared: Ordered[Any]) -> None:
         self.group, self.order = declared.group, declared.order
@@ -216,19 +221,19 @@ class OrderedIndex(TableObserver):
         self.members = SortedDeque if declared.rising else SortedList
 
     def count(self, group: Hashable, after: Any) -> int:
-        """How many records the group has behind the order value; None is before all."""
+        """Return the number of records in the group after the order value. None counts all."""
         members = self.groups.get(group)
         if members is None:
             return 0
         return len(members) if after is None else len(members) - self._position_after(members, group, after)
 
     def ordered(self, group: Hashable, after: Any) -> Iterator[Any]:
-        """The group's keys in order, behind the order value."""
+        """Iterate over the group's keys after the order value, in ascending order."""
         members = self.groups.get(group)
         return iter(()) if members is None else map(_key, members.islice(self._position_after(members, group, after)))
 
     def backwards(self, group: Hashable, before: Any) -> Iterator[Any]:
-        """The group's keys from the last one to the first, only those below the order value; None is behind all."""
+        """Iterate over the group's keys before the order value, in descending order. None starts at the end."""
         members = self.groups.get(group, ())
         place = len(members) if before is None or not members else members.bisect_left((before,))
         while place:
@@ -236,7 +241,7 @@ class OrderedIndex(TableObserver):
             yield members[place][1]
 
     def first(self, group: Hashable) -> Any:
-        """The key of the group's first record, None if it has none."""
+        """Return the key of the group's first record, or None."""
         members = self.groups.get(group)
         return None if members is None else members[0][1]
 
@@ -262,7 +267,7 @@ class OrderedIndex(TableObserver):
             self._remove(before, left)
 
     def load(self, found: KeyedRecords) -> None:
-        """Until it settles `groups` has plain lists, for the records of an image come in another order."""
+        """Collect records in plain lists, which `finish_load` sorts. Snapshots are not in index order."""
         order = self.order
         self._gather([(group, (order(one), key)) for key, one in found if (group := self.group(one)) is not None])
 
@@ -293,7 +298,7 @@ class OrderedIndex(TableObserver):
             del self.groups[group]
 
     def _position_after(self, members: Any, group: Hashable, after: Any) -> int:
-        """The place of the first member behind the order value, which may be a tuple that is cut short."""
+        """Return the position of the first member after the order value, which may be a tuple prefix."""
         if after is None:
             return 0
         place: int = members.bisect_left((after,))
@@ -303,7 +308,7 @@ class OrderedIndex(TableObserver):
 
 
 class KeyedIndex(OrderedIndex):
-    """`groups` has a sorted list of keys each."""
+    """An ordered index whose `groups` holds only a sorted list of keys per group."""
 
     def __init__(self, declared: Ordered[Any]) -> None:
         super().__init__(declared)
@@ -339,7 +344,7 @@ class KeyedIndex(OrderedIndex):
         self._gather([(group, key) for key, one in found if (group := self.group(one)) is not None])
 
     def on_update(self, key: Any, old: Any, new: Any) -> None:
-        if self.group(old) != self.group(new):  # and a key never changes
+        if self.group(old) != self.group(new):  # keys never change
             self.on_insert(key, None, new)
             self.on_delete(key, old, None)
 
@@ -351,11 +356,11 @@ class KeyedIndex(OrderedIndex):
         return place + (place < len(members) and members[place] == key)
 
 
-_key = itemgetter(1)  # of a pair of order and key
+_key = itemgetter(1)  # of an (order, key) pair
 
 
 def build(declared: IndexDeclaration[Any], agents: ActiveAgents) -> TableObserver:
-    """agents: of the store; the indexes that count them are of several tables."""
+    """Create the index for a declaration. `agents` holds the store's counters, which several tables share."""
     match declared:
         case Unique():
             return ManyUniqueIndex(declared) if declared.many else UniqueIndex(declared)

@@ -1,7 +1,7 @@
-"""Records of which nothing is expected any more, kept as bytes: a third of the memory, and a few microseconds a look.
+"""Store finished records as bytes, which takes a fraction of the memory and a few microseconds per read.
 
-Most of what a machine keeps has ended: it is there in case somebody asks. A record is an object with an object for each
-of its fields; packed, it is one. Nobody sees the difference: whoever asks gets an equal record.
+Most records describe finished work and are rarely read. An unpacked record has one Python object per field; a packed
+record is a single object. Packing is transparent: a read returns an equal record.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from runstate_statemachine.schema.types import Record
 
 
 def _absent(value: Any) -> None:
-    """A field of a later release is unset until the cluster is at its level; nothing else is unknown to the encoder."""
+    """Encode UNSET as null. Fields of a later feature level stay unset until the cluster reaches that level."""
     assert value is UNSET, value
 
 
@@ -27,45 +27,46 @@ _encode = msgspec.msgpack.Encoder(enc_hook=_absent).encode
 
 
 class Packing:
-    """A type of record as bytes and back: the values of its fields alone, and those of a record in one of them.
+    """Converts one record type to and from an array of field values. Nested records become nested arrays.
 
-    settled: whether nothing is expected of a record any more.
+    Attributes:
+        settled: Returns whether a record is finished and should be packed.
     """
 
     def __init__(self, record: type[Record], settled: Callable[[Any], bool]) -> None:
         self.settled = settled
         self._record, self._optional = record, _optional_positions(record)
-        self._inner: list[tuple[int, type[Record], list[int]]] = []  # fields that are records, by place
+        self._inner: list[tuple[int, type[Record], list[int]]] = []  # fields that hold records, by position
         types = _types(record)
-        for place, declared in enumerate(types):
+        for position, declared in enumerate(types):
             inner = _record_in(declared)
             if inner is not None:
-                self._inner.append((place, inner, _optional_positions(inner)))
-                types[place] = tuple[tuple(_types(inner))] | None  # type: ignore[misc]
+                self._inner.append((position, inner, _optional_positions(inner)))
+                types[position] = tuple[tuple(_types(inner))] | None  # type: ignore[misc]
         self._decode = msgspec.msgpack.Decoder(tuple[tuple(types)]).decode  # type: ignore[misc]
 
     def stored_form(self, record: Any) -> Any:
-        """The record as `PackedRecords` has it. Raises OverflowError or ValueError for what no image could hold."""
+        """Pack the record if it is finished. Raises OverflowError or ValueError if no snapshot could encode it."""
         return self.pack(record) if self.settled(record) else record
 
     def pack(self, record: Any) -> bytes:
         values = list(astuple(record))
-        for place, _, _ in self._inner:
-            if values[place] is not None:
-                values[place] = astuple(values[place])
+        for position, _, _ in self._inner:
+            if values[position] is not None:
+                values[position] = astuple(values[position])
         return _encode(values)
 
     def unpack(self, data: bytes) -> Any:
         values = list(self._decode(data))
-        for place, inner, later in self._inner:
-            if values[place] is not None:
-                values[place] = inner(*(_unset(values[place], later) if later else values[place]))
+        for position, inner, optional in self._inner:
+            if values[position] is not None:
+                values[position] = inner(*(_unset(values[position], optional) if optional else values[position]))
         return self._record(*(_unset(values, self._optional) if self._optional else values))
 
 
 @cache
 def packing(record: type[Record], settled: Callable[[Any], bool]) -> Packing:
-    """One for all stores: to make it takes milliseconds."""
+    """Return the shared `Packing` for a record type. Creating one takes milliseconds."""
     return Packing(record, settled)
 
 
@@ -80,24 +81,24 @@ def _may_be_unset(declared: Any) -> bool:
 
 
 def _optional_positions(record: type[Record]) -> list[int]:
-    """The places of fields that may be unset."""
+    """Return the positions of the fields that can be UNSET."""
     hints = get_type_hints(record, include_extras=True)
-    return [place for place, name in enumerate(record.__struct_fields__) if _may_be_unset(hints[name])]
+    return [position for position, name in enumerate(record.__struct_fields__) if _may_be_unset(hints[name])]
 
 
-def _unset(values: Sequence[Any], later: list[int]) -> list[Any]:
-    return [UNSET if value is None and place in later else value for place, value in enumerate(values)]
+def _unset(values: Sequence[Any], optional: list[int]) -> list[Any]:
+    return [UNSET if value is None and position in optional else value for position, value in enumerate(values)]
 
 
 def _record_in(declared: Any) -> type[Record] | None:
-    """The type of record that a field has, alone or beside None."""
+    """Return the record type of a field declared as `R` or `R | None`, otherwise None."""
     options = get_args(declared) if isinstance(declared, UnionType) else (declared,)
     options = tuple(option for option in options if option is not NoneType)
     return options[0] if len(options) == 1 and isinstance(options[0], type) and issubclass(options[0], Record) else None
 
 
 class PackedRecords(dict[Any, Any]):
-    """Records by key as `Packing.kept` has them; `get` and brackets give records."""
+    """A dict of records in stored form. `get` and indexing unpack them."""
 
     def __init__(self, packing: Packing) -> None:
         super().__init__()

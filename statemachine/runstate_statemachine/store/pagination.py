@@ -1,6 +1,6 @@
-"""Pages of a list, by keyset cursors that stay right while the list changes.
+"""Keyset pagination over ordered indexes.
 
-A cursor is the order value of the last row given, so that a page goes on behind it even when that row is gone.
+A cursor encodes the order value of the last row examined, so it stays valid when rows are added or deleted.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from runstate_statemachine.schema.types import Record
 from runstate_statemachine.store.tables import Ordered, Rows
 
 R = TypeVar("R", bound=Record)
-EXAMINED_MAX = 10_000  # rows that one page looks at, however few of them match
-# Nothing nested: a client could send what is nested too deep to be read.
+EXAMINED_MAX = 10_000  # rows that one page examines, even if few of them match
+# The type allows no nesting, because a deeply nested cursor could overflow the stack.
 _orders = msgspec.msgpack.Decoder(int | str | tuple[int | str, ...])
 
 
@@ -30,15 +30,17 @@ def page(
     cursor: str | None,
     matches: Callable[[R], bool] = lambda _: True,
 ) -> tuple[list[R], str | None]:
-    """The next rows of a group, and the cursor of the page behind them (None at the end).
+    """Return up to `limit` rows of a group and the cursor of the next page, which is None at the end.
 
-    limit: rows at most. Raises VALIDATION_FAILED for a cursor that no page gave.
+    Raises VALIDATION_FAILED for an invalid cursor.
     """
     found: list[R] = []
     last = rows.first(index, group)
     after = decode_cursor(cursor)
     if after is not None and last is not None and not _comparable(after, index.order(last)):
-        raise ApiError(VALIDATION_FAILED, "cursor: not one that this list answered")
+        raise ApiError(
+            VALIDATION_FAILED, "cursor: does not belong to this list; pass the nextCursor of its previous page"
+        )
     for examined, row in enumerate(rows.ordered(index, group, after=after)):
         if len(found) == limit or examined == EXAMINED_MAX:
             assert last is not None
@@ -60,7 +62,7 @@ def decode_cursor(cursor: str | None) -> Any:
         data = urlsafe_b64decode(cursor.encode("ascii") + b"=" * (-len(cursor) % 4))
         return _orders.decode(data)
     except (UnicodeEncodeError, Base64Error, msgspec.DecodeError) as error:
-        raise ApiError(VALIDATION_FAILED, "cursor: not one that a list answered") from error
+        raise ApiError(VALIDATION_FAILED, "cursor: is malformed; pass the nextCursor of the previous page") from error
 
 
 def _comparable(left: Any, right: Any) -> bool:

@@ -1,10 +1,10 @@
-"""What an image of a machine consists of, and a machine made of it again. Pure: who keeps the bytes is not known here.
+"""Convert the state to snapshot data and back. The Raft layer stores the bytes.
 
-An image is the machine's own values and one pair of bytes a record: its name (table and key) and its content. Indexes,
-due items and sums are not in it; a machine loaded from an image equals the one that it was taken of.
+A snapshot consists of `SnapshotValues` and one (name, content) pair per record. The name encodes table and key.
+Indexes, due items and sums are rebuilt on load, and the loaded state equals the original.
 
-The content digest is the sum modulo 2^128 of a hash of every record, so that one change is one subtraction and one
-addition, in any order, and nodes with equal records have equal digests.
+The content digest is the sum of all record hashes modulo 2^128. One change costs one subtraction and one addition, and
+equal sets of records have equal digests in any order.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from runstate_statemachine.schema.types import Record
 from runstate_statemachine.store.indexes import ManyUniqueIndex, OrderedIndex, SumIndex, UniqueIndex
 from runstate_statemachine.store.tables import TABLES, Dirty, Store, encode_record
 
-FORMATS = {1: 1, 2: 1}  # feature level to the format that images are written in; the last two are read
+FORMATS = {1: 1, 2: 1}  # feature level to the snapshot format written; the last two formats are readable
 HASH_BYTES = 16
 LOADED_AT_ONCE = 256
 DROPPED_AT_ONCE = 4096
-# What reading a record raises that is none.
+# The exceptions that decoding an invalid record can raise.
 RECORD_ERRORS = (msgspec.MsgspecError, KeyError, UnicodeError, AssertionError, TypeError, ValueError)
 
-_LONG = b"\xc1"  # never the first byte of a key in msgpack
+_LONG = b"\xc1"  # unused in MessagePack, so it cannot start an encoded key
 _LONGEST_KEY = 384
 _MODULUS = 1 << 128
 
@@ -35,13 +35,15 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class SnapshotStateError(Exception):
-    """The bytes are no image that this build can load: damaged, or of another release."""
+    """The snapshot is corrupt or comes from an incompatible release."""
 
 
 class SnapshotValues(msgspec.Struct, frozen=True, array_like=True):
-    """What a machine has besides its records. Later formats add fields at the end.
+    """The state that a snapshot stores in addition to the records. Later formats append fields.
 
-    index: of the last entry that it applied. chain: the chain digest after it.
+    Attributes:
+        index: The last applied entry.
+        chain: The chain digest after that entry.
     """
 
     format: int
@@ -54,31 +56,31 @@ class SnapshotValues(msgspec.Struct, frozen=True, array_like=True):
 
 
 class FrozenState(msgspec.Struct, frozen=True):
-    """A machine between two entries: its values, and the records that changed since it was frozen the last time."""
+    """The state between two entries: its values, and the records changed since the previous freeze."""
 
     values: SnapshotValues
     dirty: Dirty
 
 
 def format_of(feature_level: int) -> int:
-    """The format to write while the cluster is at this feature level; before genesis it is at level 0."""
+    """Return the snapshot format to write at a feature level. The level is 0 before genesis."""
     return FORMATS[max(feature_level, 1)]
 
 
 def check_values(values: SnapshotValues) -> None:
-    """Raises ImageStateError for what this build cannot read."""
+    """Raise SnapshotStateError if this build cannot read the snapshot."""
     if values.format not in FORMATS.values() or values.feature_level > max(FORMATS):
         raise SnapshotStateError(
-            f"it has format {values.format} of feature level {values.feature_level}, this build reads formats "
+            f"it has format {values.format} and feature level {values.feature_level}, but this build reads formats "
             f"{', '.join(map(str, sorted(set(FORMATS.values()))))} up to level {max(FORMATS)}: start a newer build"
         )
 
 
-# ---------------------------------------------------------------------- records as bytes
+# ---------------------------------------------------------------------- record encoding
 
 
 def record_name(table: str, key: Any) -> bytes:
-    """The name of a record in an image: unique, at most 450 bytes, and in the order of keys for the usual ones."""
+    """Return a record's unique name in a snapshot, at most 450 bytes. Names of typical keys sort in key order."""
     encoded = _encode(key)
     if len(encoded) > _LONGEST_KEY:
         encoded = _LONG + blake2b(encoded, digest_size=32).digest()
@@ -86,12 +88,12 @@ def record_name(table: str, key: Any) -> bytes:
 
 
 def record_hash(name: bytes, data: bytes) -> bytes:
-    """What a record adds to the content digest, HASH_BYTES of it."""
+    """Return a record's contribution to the content digest, HASH_BYTES long."""
     return blake2b(name + data, digest_size=HASH_BYTES).digest()
 
 
 class ContentDigest:
-    """The content digest of a set of records, and how many there are."""
+    """The digest and the size of a set of records."""
 
     __slots__ = ("_sum", "records")
 
@@ -104,49 +106,54 @@ class ContentDigest:
         return self._sum.to_bytes(HASH_BYTES, "big")
 
     def add(self, hashed: bytes) -> None:
-        """A record came."""
+        """Add a record by its hash."""
         self._sum = (self._sum + int.from_bytes(hashed, "big")) % _MODULUS
         self.records += 1
 
     def remove(self, hashed: bytes) -> None:
-        """A record went."""
+        """Remove a record by its hash."""
         self._sum = (self._sum - int.from_bytes(hashed, "big")) % _MODULUS
         self.records -= 1
 
 
 def records_of(store: Store) -> Iterator[tuple[bytes, bytes]]:
-    """(name, content) of every record of a store, in no order; nothing may change meanwhile."""
+    """Yield the (name, content) of every record, in no defined order. The store must not change meanwhile."""
     for rows in store._rows.values():
         for key in rows._records:
             yield record_name(rows.table.name, key), encode_record(rows[key])
 
 
 def content_of(store: Store) -> ContentDigest:
-    """Of a whole store, by going through all of it."""
+    """Compute the content digest with a full scan of the store."""
     content = ContentDigest()
     for name, data in records_of(store):
         content.add(record_hash(name, data))
     return content
 
 
-# ---------------------------------------------------------------------- a store from an image, and the end of one
+# ---------------------------------------------------------------------- loading and freeing a store
 
 
 class Loader:
-    """Fills a store from the records of an image, in any order; indexes, due items and sums follow.
+    """Builds a store from the records of a snapshot, given in any order.
 
-    store: whole only once `finish` has gone through all its steps.
+    Attributes:
+        store: The new store. It is complete only after the iterator from `finish` is exhausted.
+        content: The digest of the records added so far.
     """
 
     def __init__(self) -> None:
         self.store = Store()
         self.content = ContentDigest()
-        self._table = b""  # of the last record
+        self._table = b""  # the table of the previous record
         self._decode: Callable[[bytes], Record] = Decoder(Record).decode
-        self._read: list[Record] = []  # of that table; they go into the store together, which costs two thirds as much
+        self._read: list[Record] = []  # buffered records of that table; batches load faster
 
     def add(self, name: bytes, data: bytes) -> bytes:
-        """Returns the hash. Raises ImageStateError for a record that is none, or after one that was there already."""
+        """Add a record and return its hash.
+
+        Raises SnapshotStateError if the record is invalid or an earlier record was a duplicate.
+        """
         hashed = record_hash(name, data)
         self.content.add(hashed)
         table = name.partition(b"\x00")[0]
@@ -159,18 +166,18 @@ class Loader:
                 self._load()
             self._read.append(self._decode(data))
         except RECORD_ERRORS as error:
-            raise SnapshotStateError(f"record {name[:80]!r} is none of this build: {error}") from error
+            raise SnapshotStateError(f"failed to load record {name[:80]!r}: {error}") from error
         return hashed
 
     def finish(self) -> Iterator[int]:
-        """All records were added: make the store ready, in steps. Each yields how many records it was for.
+        """Build the indexes in steps, yielding the number of records that each step processed.
 
-        Raises ImageStateError as `add`.
+        Raises SnapshotStateError like `add`.
         """
         try:
             self._load()
         except RECORD_ERRORS as error:
-            raise SnapshotStateError(f"a record is none of this build: {error}") from error
+            raise SnapshotStateError(f"failed to load a record: {error}") from error
         yield from self.store.finish()
 
     def _load(self) -> None:
@@ -180,7 +187,7 @@ class Loader:
 
 
 def drop(store: Store) -> Iterator[None]:
-    """Take a store that nobody uses any more apart, in steps: all of it at once would hold its thread for long."""
+    """Free an unused store in steps. Freeing it all at once would block the thread for too long."""
     for rows in store._rows.values():
         yield from _empty(rows._records)
         for index in rows._index_list:
@@ -214,7 +221,7 @@ def _empty(kept: dict[Any, Any]) -> Iterator[None]:
 
 
 def _shorten(members: Any) -> Iterator[None]:
-    """Leave few enough members of an index's group that the rest goes in one step."""
+    """Shrink an index group until the remainder can be freed in one step."""
     while len(members) > DROPPED_AT_ONCE:
         for _ in range(DROPPED_AT_ONCE):
             members.remove(members[len(members) - 1])

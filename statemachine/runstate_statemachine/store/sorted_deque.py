@@ -1,8 +1,8 @@
-"""A sorted list for values that arrive in rising order and leave from either end, as a log's do.
+"""A sorted list optimized for appending at the end and removing from either end.
 
-Both of that costs the same however long the list is. Anything else is right as well, but moves all that is behind, or
-the few that are before it: some that stay in front while the others come and go cost next to nothing. It has the part
-of the interface of SortedList that an index needs.
+These operations take amortized O(1). Other inserts and removals shift either the values after the position or, near the
+front, the few before it. A few long-lived values at the front therefore cost little. The class implements the part of
+the SortedList interface that indexes use.
 """
 
 from __future__ import annotations
@@ -11,17 +11,17 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-FORWARD = 64  # to move a value towards the front costs as much as this many that close up from behind
-SLACK = 512  # places in front that are given back only when they are as many as the values
+FORWARD = 64  # the cost of shifting a value at the front, relative to one that `list` shifts at the back
+SLACK = 512  # empty front slots are freed when they exceed both this number and the number of values
 
 
 class SortedDeque:
-    """Sorted values, each once. `_values` begins with `_gone` empty places."""
+    """A sorted list of distinct values. The first `_start` slots of `_values` are empty."""
 
     __slots__ = ("_start", "_values")
 
     def __init__(self, values: Iterable[Any] = ()) -> None:
-        """values: sorted, each once."""
+        """Take values that are already sorted and distinct."""
         self._values: list[Any] = list(values)
         self._start = 0
 
@@ -31,54 +31,54 @@ class SortedDeque:
     def __iter__(self) -> Iterator[Any]:
         return self.islice(0)
 
-    def __getitem__(self, place: int) -> Any:
-        """The value at a place counted from 0."""
-        return self._values[self._start + place]
+    def __getitem__(self, position: int) -> Any:
+        """Return the value at a non-negative position."""
+        return self._values[self._start + position]
 
     def islice(self, start: int) -> Iterator[Any]:
-        """The values from a place on. It goes there at once: `itertools.islice` would walk past all before."""
+        """Iterate from position `start`. Unlike `itertools.islice`, this seeks in O(1)."""
         values = self._values
         return map(values.__getitem__, range(self._start + start, len(values)))
 
     def bisect_left(self, value: Any) -> int:
-        """The place of the first value that is not below the given one."""
+        """Return the position of the first value that is not less than `value`."""
         return bisect_left(self._values, value, lo=self._start) - self._start
 
     def add(self, value: Any) -> bool:
-        """Whether it was not there yet."""
-        values, gone = self._values, self._start
-        if len(values) == gone or values[-1] < value:
+        """Insert a value. Return False if it was already present."""
+        values, start = self._values, self._start
+        if len(values) == start or values[-1] < value:
             values.append(value)
             return True
-        place = bisect_left(values, value, lo=gone)
-        if values[place] == value:
+        position = bisect_left(values, value, lo=start)
+        if values[position] == value:
             return False
-        if gone and FORWARD * (place - gone) < len(values) - place:
-            values[gone - 1 : place] = [*values[gone:place], value]
-            self._start = gone - 1
+        if start and FORWARD * (position - start) < len(values) - position:
+            values[start - 1 : position] = [*values[start:position], value]
+            self._start = start - 1
         else:
-            values.insert(place, value)
+            values.insert(position, value)
         return True
 
     def remove(self, value: Any) -> None:
-        """Raises ValueError for a value that is not there."""
-        values, gone = self._values, self._start
-        if len(values) == gone:
+        """Remove a value. Raises ValueError if it is absent."""
+        values, start = self._values, self._start
+        if len(values) == start:
             raise ValueError(value)
-        if values[gone] == value:
-            values[gone] = None
+        if values[start] == value:
+            values[start] = None
         elif values[-1] == value:
             values.pop()
             return
         else:
-            place = bisect_left(values, value, lo=gone)
-            if place == len(values) or values[place] != value:
+            position = bisect_left(values, value, lo=start)
+            if position == len(values) or values[position] != value:
                 raise ValueError(value)
-            if FORWARD * (place - gone) >= len(values) - place:
-                del values[place]
+            if FORWARD * (position - start) >= len(values) - position:
+                del values[position]
                 return
-            values[gone : place + 1] = [None, *values[gone:place]]
-        self._start = gone + 1
+            values[start : position + 1] = [None, *values[start:position]]
+        self._start = start + 1
         if self._start == len(values) or self._start > max(SLACK, len(self)):
             del values[: self._start]
             self._start = 0

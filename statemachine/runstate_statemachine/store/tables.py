@@ -1,12 +1,8 @@
-"""Tables of immutable records, behind one door.
+"""In-memory tables of immutable records, with an undo log.
 
-Records are changed and found by `rows`. Everything else is derived from them and never stored: a store loaded from a
-dump equals the store that was dumped. Nothing here may depend on the order in which a dict was filled.
-
-The records of one table, and how they are found.
-
-A record changes only by `Rows.put` and `Rows.delete`. Both note the change, so that it can be undone, and have all
-follow that is derived from records: indexes, due items, sums.
+Records change only through `Rows.put` and `Rows.delete`. Both log the change for rollback and update the derived data:
+indexes, due items and sums. Derived data is never stored, and a store loaded from a dump equals the original. No result
+may depend on dict insertion order.
 """
 
 from __future__ import annotations
@@ -44,7 +40,7 @@ R = TypeVar("R", bound=Record)
 class Rows(Generic[R]):
     """The records of one table in one store."""
 
-    get: Callable[[Any], R | None]  # the record of a key, if there is one
+    get: Callable[[Any], R | None]  # returns the record with a key, or None
 
     def __init__(self, table: Table[R], store: Store) -> None:
         self.table = table
@@ -56,18 +52,18 @@ class Rows(Generic[R]):
         self._indexes: dict[Any, TableObserver] = {one: build(one, store.agents) for one in table.indexes}
         self._index_list = tuple(self._indexes.values())
         self._has_state = "state" in table.record.__struct_fields__
-        followers = [(index, one.states, one.fixed) for one, index in self._indexes.items()]
+        observers = [(index, one.states, one.fixed) for one, index in self._indexes.items()]
         for due in table.due:
             items = store.due[due.clock]
-            followers.append((DeadlineObserver(due.kind, due.at, items), due.states, False))
+            observers.append((DeadlineObserver(due.kind, due.at, items), due.states, False))
             if due.lazy:
                 items.postpone_lazily(due.kind, lambda key, at=due.at: at(self._records[key]))  # type: ignore[misc]
         self._usage = None if table.space is None else UsageIndex(table.space, table.weight, store.usage)
         if self._usage is not None:
-            followers.append((self._usage, (), False))
+            observers.append((self._usage, (), False))
         if table.invalidates_auth:
-            followers.append((store.auth_cache, (), False))
-        self._steps = UpdateSteps(followers)
+            observers.append((store.auth_cache, (), False))
+        self._steps = UpdateSteps(observers)
 
     def __len__(self) -> int:
         return len(self._records)
@@ -81,15 +77,15 @@ class Rows(Generic[R]):
 
     @property
     def weight(self) -> int:
-        """What the spaces pay for all the records together."""
+        """The estimated size of all records, as charged to their spaces."""
         return 0 if self._usage is None else self._usage.total
 
     def all(self) -> Iterator[R]:
-        """Every record, in no order: for what is done to each of them by itself. Nothing may change meanwhile."""
+        """Iterate over all records in no defined order. The table must not change meanwhile."""
         return map(self._records.__getitem__, self._records)
 
     def put(self, record: R) -> R:
-        """Add the record, or replace the one of its key. Returns it."""
+        """Insert or replace a record, and return it."""
         key = self._key(record)
         old = self.get(key)
         self._replace(key, old, record)
@@ -103,20 +99,20 @@ class Rows(Generic[R]):
         self._log_change((self, key, old, None))
 
     def load(self, records: Iterable[R]) -> None:
-        """Add records to a store that is being made. Nothing may be looked for in it before the rows have settled."""
-        there, key_of, packing = self._records, self._key, self._packing
+        """Add records to a new store in bulk. Do not read the table until `finish_load` has completed."""
+        stored, key_of, packing = self._records, self._key, self._packing
         found: dict[str, list[tuple[Any, R]]] = defaultdict(list)
         for record in records:
             key = key_of(record)
-            assert key not in there, f"{key!r} is there twice"
-            there[key] = record if packing is None else packing.stored_form(record)
+            assert key not in stored, f"duplicate key {key!r}"
+            stored[key] = record if packing is None else packing.stored_form(record)
             found[record.state if self._has_state else ""].append((key, record))  # type: ignore[attr-defined]
         for state, some in found.items():
-            for follower in self._steps.observers_of(state):
-                follower.load(some)
+            for observer in self._steps.observers_of(state):
+                observer.load(some)
 
     def finish_load(self) -> Iterator[int]:
-        """All records are loaded: make ready what follows them, in steps. Each yields how many records it was for."""
+        """Build the indexes in steps, yielding the number of records that each step processed."""
         for index in self._index_list:
             yield from index.finish_load()
 
@@ -132,16 +128,16 @@ class Rows(Generic[R]):
         return found.sums.get(group, 0)
 
     def count(self, index: Ordered[R], group: Hashable, after: Any = None) -> int:
-        """How many records the group has, behind the given order value (a tuple may be cut short)."""
+        """Return the number of records in the group after the order value, which may be a tuple prefix."""
         count: int = self._indexes[index].count(group, after)  # type: ignore[attr-defined]
         return count
 
     def ordered(self, index: Ordered[R], group: Hashable, after: Any = None) -> Iterator[R]:
-        """The group's records in order, behind the given order value; nothing may change while it is read."""
+        """Iterate over the group's records after the order value. The table must not change meanwhile."""
         return map(self._records.__getitem__, self._ordered(index).ordered(group, after))
 
     def backwards(self, index: Ordered[R], group: Hashable, before: Any = None) -> Iterator[R]:
-        """The group's records from the last one to the first, only those below the given order value."""
+        """Iterate over the group's records before the order value, in descending order."""
         return map(self._records.__getitem__, self._ordered(index).backwards(group, before))
 
     def first(self, index: Ordered[R], group: Hashable) -> R | None:
@@ -154,43 +150,47 @@ class Rows(Generic[R]):
         return found
 
     def dispatch_index(self, index: Dispatch[R]) -> DispatchIndex:
-        """The index itself, which answers with keys."""
+        """Return the index itself. Its methods return keys instead of records."""
         found = self._indexes[index]
         assert isinstance(found, DispatchIndex)
         return found
 
     def _replace(self, key: Any, old: R | None, new: R | None) -> None:
-        """The only place where records and all that follows them change. Changes nothing when it raises."""
+        """Change a record and all data derived from it. If this raises, nothing has changed."""
         before = None if old is None else old.state if self._has_state else ""  # type: ignore[attr-defined]
         after = None if new is None else new.state if self._has_state else ""  # type: ignore[attr-defined]
-        kept = new if self._packing is None or new is None else self._packing.stored_form(new)
+        stored = new if self._packing is None or new is None else self._packing.stored_form(new)
         steps = self._steps[before, after]
         try:
             for step in steps:
                 step(key, old, new)
-        except Exception:  # a value that is taken, or a defect in a declared function
+        except Exception:  # a duplicate unique value, or a bug in an index function
             for back in self._steps[after, before][: steps.index(step)]:
                 back(key, new, old)
             raise
-        if kept is None:
+        if stored is None:
             del self._records[key]
         else:
-            self._records[key] = kept
+            self._records[key] = stored
 
 
-_encoder = msgspec.msgpack.Encoder()  # as records are written into images
+_encoder = msgspec.msgpack.Encoder()  # the snapshot encoding of records
 _encode, _encode_into = _encoder.encode, _encoder.encode_into
 
-Topic: TypeAlias = tuple[str, Any]  # (table name, what a waiting reader of it names)
+Topic: TypeAlias = tuple[str, Any]  # (table name, the value that a watcher subscribes to)
 
 
 @dataclass(frozen=True, eq=False)
 class Due(Generic[R]):
-    """Something to do with a record once its time has come; `at` is None while there is nothing.
+    """Declares a scheduled action on a table's records.
 
-    clock: "lease" or "wall". run must change the record so that it is not due any more at the same time. states: those
-    of the records that may be due, empty for all. put_off: its time is mostly made later before it has come, as that of
-    a lease; the item then moves only when it comes up (`DueItems.put_off`).
+    Attributes:
+        kind: A unique name. Its alphabetical order breaks ties between equal deadlines, so it must never change.
+        clock: "lease" or "wall".
+        at: Returns a record's deadline, or None.
+        run: The action. It must delete the record or change its deadline.
+        states: The record states that can be due. Empty means all.
+        lazy: The deadline is usually postponed before it passes, as with a lease. See `DeadlineIndex.postpone_lazily`.
     """
 
     kind: str
@@ -201,20 +201,27 @@ class Due(Generic[R]):
     lazy: bool = False
 
     def when(self, record: Any) -> int | None:
-        """The time at which the record is due, None if it is not to be."""
+        """Return the record's deadline, or None if it has none in its current state."""
         return None if self.states and record.state not in self.states else self.at(record)
 
 
 @dataclass(frozen=True, eq=False)
 class Table(Generic[R]):
-    """The declaration of a table. Declared once at import; `TABLES` has all of them.
+    """Declares a table. Creating it at import time registers it in `TABLES`.
 
-    key: the record's key, a str or a tuple of str and int, of one shape. space: the space that the record counts for,
-    None for what no space pays for. weight: its size in bytes for the space's bound, roughly, from the record alone.
-    topic: what a reader who waits for a change of the record names; by default the key. also: what else such
-    readers may name, of a record as it is after the change, or of one that was deleted. awaited: whether anybody may
-    wait for a change of its records at all. settled: whether nothing is expected of a record any more, so that it is
-    kept packed. callers: its records say who may call.
+    Attributes:
+        name: The persisted name, which must never change.
+        record: The record type.
+        key: Returns a record's key: a str or a tuple of str and int, with the same shape for all records.
+        space: Returns the space that a record is charged to. None for tables that are not charged.
+        weight: Estimates a record's size in bytes for the space's limit, from the record alone.
+        topic: Returns the value that watchers of a record subscribe to. Defaults to the key.
+        also: Returns further topic values, given the new record or the deleted one.
+        watchable: Whether changes produce topics.
+        indexes: The table's indexes.
+        due: The table's scheduled actions.
+        settled: Returns whether a record is finished and should be stored packed.
+        invalidates_auth: Whether a change clears the authentication cache.
     """
 
     name: str
@@ -235,7 +242,7 @@ class Table(Generic[R]):
         TABLES[self.name] = self
         for due in self.due:
             assert due.clock in ("lease", "wall"), due
-            assert self.watchable, "the leader tells by what is touched whether due work gets on"
+            assert self.watchable, "a table with due items must be watchable: the leader uses topics to detect progress"
             assert due.kind not in DUE_KINDS, due.kind
             DUE_KINDS[due.kind] = (self, due)
 
@@ -243,11 +250,9 @@ class Table(Generic[R]):
 TABLES: dict[str, Table[Any]] = {}
 DUE_KINDS: dict[str, tuple[Table[Any], Due[Any]]] = {}
 
-PackedEvent: TypeAlias = tuple[
-    int, str, str, str, str | None, bytes
-]  # number in the entry, type, kind, id, run, payload
+PackedEvent: TypeAlias = tuple[int, str, str, str, str | None, bytes]  # sequence, type, kind, ID, run, payload
 Change: TypeAlias = tuple["Rows[Any]", Any, Any, Any]  # rows, key, old record, new record
-Dirty: TypeAlias = dict[tuple[str, Any], Record | None]  # (table name, key) to the record as it is now, None for none
+Dirty: TypeAlias = dict[tuple[str, Any], Record | None]  # (table name, key) to the current record, or None if deleted
 
 
 def encode_record(record: Record) -> bytes:
@@ -263,7 +268,7 @@ def encode_record(record: Record) -> bytes:
 
 @dataclass
 class Store:
-    """All tables of one replica, with the changes since it was last settled, and the events told of them, by space."""
+    """All tables of one replica, with the changes and events of the entry that is being applied."""
 
     changes: list[Change] = field(default_factory=list)
     events: list[tuple[str, PackedEvent]] = field(default_factory=list)
@@ -271,7 +276,7 @@ class Store:
     agents: ActiveAgents = field(default_factory=ActiveAgents)
     auth_cache: AuthCache = field(default_factory=AuthCache)
     due: dict[str, DeadlineIndex] = field(default_factory=lambda: {"lease": DeadlineIndex(), "wall": DeadlineIndex()})
-    # What was changed since it was last taken, for whoever writes images; None while nobody does.
+    # The records changed since the last `take_dirty`, for the snapshot writer. None until the first call.
     dirty: Dirty | None = None
     _rows: dict[Table[Any], Rows[Any]] = field(default_factory=dict)
     _scratch: bytearray = field(default_factory=bytearray)
@@ -282,32 +287,34 @@ class Store:
     def rows(self, table: Table[R]) -> Rows[R]:
         return self._rows[table]
 
-    def undo(self, mark: int, told: int) -> None:
-        """Take back every change behind the mark (a former length of `changes`), newest first, and what was told of it.
+    def undo(self, mark: int, event_mark: int) -> None:
+        """Roll back changes, newest first, and discard their events.
 
-        told: a former length of `told`.
+        Args:
+            mark: The length of `changes` to return to.
+            event_mark: The length of `events` to return to.
         """
-        del self.events[told:]
+        del self.events[event_mark:]
         changes = self.changes
         while len(changes) > mark:
             rows, key, old, new = changes.pop()
             rows._replace(key, new, old)
 
     def require_writable(self, mark: int) -> None:
-        """Raises OverflowError or ValueError for a record behind the mark that no image could hold.
+        """Raise OverflowError or ValueError if a record written since `mark` cannot be encoded in a snapshot.
 
-        Such as one with an integer of more than 64 bits: every node would stop at its next image, and again at each
-        start, for the log leads there.
+        An example is an integer wider than 64 bits. Without this check, every node would crash at its next snapshot,
+        and again after each restart when it replays the log.
         """
         written = []
         for rows, _, _, new in self.changes[mark:]:
             settled = rows.table.settled
-            if settled is None or (new is not None and not settled(new)):  # else it was encoded when it was packed
+            if settled is None or (new is not None and not settled(new)):  # packing has already encoded the others
                 written.append(new)
         _encode_into(written, self._scratch)
 
     def commit(self) -> list[Topic]:
-        """Forget the changes, and begin another list of events. Returns the topics that changed, for those who wait."""
+        """Clear the undo log and start a new event list. Return the topics that changed."""
         touched: dict[Topic, None] = {}
         dirty = self.dirty
         for rows, key, old, new in self.changes:
@@ -320,23 +327,23 @@ class Store:
             topic = table.topic
             touched[place if topic is None else (table.name, topic(new if new is not None else old))] = None
             if table.also is not None:
-                for beside in table.also(new if new is not None else old):
-                    touched[table.name, beside] = None
+                for extra in table.also(new if new is not None else old):
+                    touched[table.name, extra] = None
         self.changes.clear()
         self.events = []
         return list(touched)
 
     def take_dirty(self) -> Dirty:
-        """Every record changed by an entry since the last call, in O(1); begins to note changes with the first call.
+        """Return the records changed since the previous call, in O(1). The first call starts change tracking.
 
-        Only between two entries.
+        Call this only between entries.
         """
         assert not self.changes, "an entry is being applied"
         dirty, self.dirty = self.dirty or {}, {}
         return dirty
 
     def dump(self) -> dict[str, dict[bytes, bytes]]:
-        """Every record, encoded: table name to encoded key to encoded record, in key order."""
+        """Encode all records as {table name: {key: record}}, in key order."""
         return {
             table.name: dict(sorted((_encode(key), encode_record(rows[key])) for key in rows._records))
             for table, rows in sorted(self._rows.items(), key=lambda item: item[0].name)
@@ -352,7 +359,7 @@ class Store:
         deque(self.finish(), 0)
 
     def finish(self) -> Iterator[int]:
-        """All records are loaded: make ready what follows them, in steps. Each yields how many records it was for."""
+        """Build the indexes of all tables in steps, yielding the number of records that each step processed."""
         for rows in self._rows.values():
             yield from rows.finish_load()
 

@@ -1,4 +1,4 @@
-"""What each space keeps: the number of its records and their rough size, which its bounds are judged by."""
+"""Count the records and estimated bytes of each space, for its storage limits."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from runstate_statemachine.store.index_updates import KeyedRecords, TableObserve
 
 @dataclass(slots=True)
 class Usage:
-    """What a space keeps: number of records and their rough size in bytes."""
+    """A space's record count and estimated size in bytes."""
 
     records: int = 0
     bytes: int = 0
 
 
-Usages: TypeAlias = dict[str, Usage]  # by space; one that keeps nothing has none
+Usages: TypeAlias = dict[str, Usage]  # by space ID; empty spaces are omitted
 
 
 class UsageIndex(TableObserver):
-    """Has the spaces pay for the records of one table."""
+    """Charges the records of one table to their spaces."""
 
     def __init__(self, space: Callable[[Any], str], weight: Callable[[Any], int], usages: Usages) -> None:
         self._space, self._weight, self._usages = space, weight, usages

@@ -1,7 +1,7 @@
-"""How many agents of an organization may work at once, by its plan. Who is at work, `agents` says.
+"""Enforce a plan's limit on concurrent agents. `store.agent_index` does the counting.
 
-Whoever holds something already may take more. A lease that has run out counts until it is swept, which it is before any
-operation unless very many run out at once; so there are never more than the plan allows.
+An agent that already holds a lease can always acquire more. An expired lease counts until it is swept, so the limit is
+never exceeded. The sweep runs before each entry's operations, and lags only when many leases expire at once.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ RETRY_MS = 1_000
 
 
 def require_capacity(view: View, holder: str, session: str) -> None:
-    """Raises CONCURRENCY_LIMITED unless the client may begin to hold something, or holds something already."""
-    refused = limit_error(view, holder, session)
-    if refused is not None:
-        raise refused
+    """Raise CONCURRENCY_LIMITED if the agent holds no lease and its organization is at the limit."""
+    error = limit_error(view, holder, session)
+    if error is not None:
+        raise error
 
 
 def limit_error(view: View, holder: str, session: str) -> ApiError | None:
-    """What `require_room` raises."""
+    """Return the error that `require_capacity` would raise, or None."""
     organization: Organization = view.organization
     most = organization.plan.agents_at_once
     if most is None:
@@ -32,8 +32,8 @@ def limit_error(view: View, holder: str, session: str) -> ApiError | None:
         return None
     return ApiError(
         CONCURRENCY_LIMITED,
-        f"{organization.name!r} has {working} agents at work and its plan allows {most}; another one may begin when "
-        "one of them holds nothing any more",
+        f"organization {organization.name!r} has {working} active agents and its plan allows {most}; retry when an "
+        "agent has released all of its leases, or ask the operator to change the plan",
         retry_after_ms=RETRY_MS,
         limit=most,
         used=working,

@@ -1,12 +1,11 @@
-"""API keys of a space. Only the SHA-256 of a secret is ever kept; the secret is made at the node and shown once.
+"""Create, list, revoke and rotate API keys.
 
-A key stops at every node with the entry that revokes it, or once wall time has reached its expiry. Keys are made,
-revoked and rotated (`key_rotation`) by the operator, or by an `admin` key for its own space.
+The node generates a secret and returns it once. Only its SHA-256 hash is stored. A key stops working on every node when
+it is revoked or expires. The operator manages the keys of all spaces, and an `admin` key those of its own.
 
-Changing an API key so that nobody is shut out for a moment: the new one works at once, the old one for a while.
-
-Both stand in one entry of the log, so there is no state in which neither does. The new key may do what the old one may.
-Where the old one has an end, the new one needs one too: nobody gets a key for ever in place of one for a while.
+Rotation creates the new key and limits the old key's lifetime in one log entry, so one of them is always valid. The new
+key inherits the permissions. If the old key has an expiry time, the new key needs one too, so that rotation cannot turn
+a temporary key into a permanent one.
 """
 
 from __future__ import annotations
@@ -39,10 +38,10 @@ from runstate_statemachine.store.tables import Due, Ordered, Table, Unique
 from runstate_statemachine.tenancy import key_last_used, spaces
 
 PERMISSIONS_DEFAULT = (Permission.WORK, Permission.RESOURCE_CONFIG, Permission.READ)
-KEYS_MAX = 10_000  # of one space
-EXPIRED_RETENTION_MS = 30 * 86_400_000  # wall time for which an expired key is still listed
+KEYS_MAX = 10_000  # per space
+EXPIRED_RETENTION_MS = 30 * 86_400_000  # wall time for which an expired key stays listed
 HASH_BYTES = 32
-USES_MAX = 500  # keys in one operation that notes their uses
+USES_MAX = 500  # keys per `keys.note-uses` operation
 
 
 class ApiKey(Record, frozen=True):
@@ -83,12 +82,12 @@ KEYS = Table(
 
 
 class CreateKey(Request, frozen=True):
-    """hash: SHA-256 of the secret, filled in by the node."""
+    """The settings of a new API key. By default it has `work`, `resource_config` and `read`, and never expires."""
 
     name: Name | None = None
     permissions: Annotated[tuple[Permission, ...], Meta(min_length=1)] | None = None
     expires_at: Time | None = None
-    hash: bytes = b""
+    hash: bytes = b""  # SHA-256 of the secret, filled in by the node
 
 
 class CreateKeyOf(CreateKey, frozen=True, kw_only=True):
@@ -113,7 +112,7 @@ class RevokeKeyOf(RevokeKey, frozen=True, kw_only=True):
 
 
 class KeyView(Response, frozen=True, kw_only=True):
-    """key: the secret, added by the node to the first answer to its creation; nothing shows it again."""
+    """An API key. `key` is the secret, which appears only in the first response to the request that created it."""
 
     id: str
     key: str | UnsetType = UNSET
@@ -125,7 +124,7 @@ class KeyView(Response, frozen=True, kw_only=True):
 
 
 class ListedKey(KeyView, frozen=True, kw_only=True):
-    """last_used_at: to the hour; null for a key that was never used."""
+    """An API key without its secret. `lastUsedAt` is accurate to one hour, and null if the key was never used."""
 
     last_used_at: str | None
 
@@ -141,7 +140,7 @@ class Revoked(Response, frozen=True):
 
 
 def _view_fields(key: ApiKey) -> dict[str, Any]:
-    """What everybody who manages keys is shown of one."""
+    """Return the fields that all responses about a key share."""
     return {
         "id": key.id,
         "space_id": key.space,
@@ -166,15 +165,19 @@ def make(
     expires_at_ms: int | None,
     hashed: bytes,
 ) -> ApiKey:
-    """Add a key. hashed: of its secret, by the node. Raises VALIDATION_FAILED, CONFLICT or RESOURCE_EXHAUSTED."""
+    """Add a key with the hash that the node computed. Raises VALIDATION_FAILED, CONFLICT or RESOURCE_EXHAUSTED."""
     rows = context.rows(KEYS)
     assert len(hashed) == HASH_BYTES, "the node fills in the hash"
     if expires_at_ms is not None and expires_at_ms <= context.wall_now_ms:
-        raise ApiError(VALIDATION_FAILED, f"expiresAt: must be after now, which is {time_text(context.wall_now_ms)}")
+        raise ApiError(
+            VALIDATION_FAILED, f"expiresAt: must be later than the current time, {time_text(context.wall_now_ms)}"
+        )
     if rows.find(BY_HASH, hashed) is not None:
-        raise ApiError(CONFLICT, "this secret is in use already; ask again for another")
+        raise ApiError(CONFLICT, "failed to create the API key: the generated secret is already in use; retry")
     if rows.count(IN_SPACE, space_id) >= KEYS_MAX:
-        raise ApiError(RESOURCE_EXHAUSTED, f"the space has its maximum of {KEYS_MAX} keys; revoke some first")
+        raise ApiError(
+            RESOURCE_EXHAUSTED, f"the space has its maximum of {KEYS_MAX} API keys; revoke unused keys first"
+        )
     key = ApiKey(
         id=context.new_id("key"),
         space=space_id,
@@ -190,10 +193,10 @@ def make(
 
 
 def find(context: Context, space_id: str, key_id: str) -> ApiKey:
-    """Raises NOT_FOUND, also for a key of another space."""
+    """Return a key of the space. Raises NOT_FOUND, also for a key of another space."""
     key = context.rows(KEYS).get(key_id)
     if key is None or key.space != space_id:
-        raise ApiError(NOT_FOUND, f"there is no key {key_id!r} in this space")
+        raise ApiError(NOT_FOUND, f"API key {key_id!r} not found in this space")
     return key
 
 
@@ -220,19 +223,19 @@ _CREATE_ERRORS = (CONFLICT, RESOURCE_EXHAUSTED)
 
 @operation("keys.create", "POST /keys", permissions=ADMIN, errors=_CREATE_ERRORS, front_fields=("hash",))
 def create(context: Context, request: CreateKey) -> KeyView:
-    """Make an API key of this space. Its secret is in this answer alone."""
+    """Create an API key for this space. The secret appears only in this response."""
     return _create(context, context.space, request)
 
 
 @query("keys.list", "GET /keys", permissions=ADMIN)
 def list_all(view: View, request: ListKeys) -> Keys:
-    """The keys of this space, oldest first, without their secrets."""
+    """List the API keys of this space. Keys are ordered oldest first, and secrets are omitted."""
     return _list(view, view.space, request)
 
 
 @operation("keys.revoke", "DELETE /keys/{keyId}", permissions=ADMIN, urgent=True, errors=(NOT_FOUND,))
 def revoke(context: Context, request: RevokeKey) -> Revoked:
-    """End a key of this space at once, at every node."""
+    """Revoke an API key of this space. It stops working immediately on all nodes."""
     return _revoke(context, context.space, request)
 
 
@@ -247,13 +250,13 @@ def revoke(context: Context, request: RevokeKey) -> Revoked:
     front_fields=("hash",),
 )
 def create_of(context: Context, request: CreateKeyOf) -> KeyView:
-    """Make an API key of a space. Its secret is in this answer alone."""
+    """Create an API key for a space. The secret appears only in this response."""
     return _create(context, spaces.find(context, request.space_id).id, request)
 
 
 @query("spaces.list-keys", "GET /spaces/{spaceId}/keys", access=Access.OPERATOR, errors=(NOT_FOUND,))
 def list_of(view: View, request: ListKeysOf) -> Keys:
-    """The keys of a space, oldest first, without their secrets."""
+    """List the API keys of a space. Keys are ordered oldest first, and secrets are omitted."""
     return _list(view, spaces.find(view, request.space_id).id, request)
 
 
@@ -265,15 +268,15 @@ def list_of(view: View, request: ListKeysOf) -> Keys:
     errors=(NOT_FOUND,),
 )
 def revoke_of(context: Context, request: RevokeKeyOf) -> Revoked:
-    """End a key of a space at once, at every node."""
+    """Revoke an API key of a space. It stops working immediately on all nodes."""
     return _revoke(context, spaces.find(context, request.space_id).id, request)
 
 
-# ---------------------------------------------------------------------- by the nodes
+# ---------------------------------------------------------------------- proposed by nodes
 
 
 class NoteUses(Request, frozen=True):
-    """keys: ids of those that were used since the node said so last."""
+    """`keys` lists the IDs of the keys used since the node's previous report."""
 
     keys: Annotated[tuple[Id, ...], Meta(max_length=USES_MAX)]
 
@@ -284,7 +287,7 @@ class Noted(Response, frozen=True):
 
 @operation("keys.note-uses", access=Access.SYSTEM, repeatable=True)
 def note_uses(context: Context, request: NoteUses) -> Noted:
-    """Remember when keys were used last. Those that are gone are left out."""
+    """Update the last-used time of keys. Deleted keys are ignored."""
     for key_id in request.keys:
         key = context.rows(KEYS).get(key_id)
         if key is not None:
@@ -293,9 +296,11 @@ def note_uses(context: Context, request: NoteUses) -> Noted:
 
 
 def uses_operation(keys: Sequence[str]) -> bytes:
-    """The operation by which a node says which keys were used, USES_MAX at most."""
+    """Encode the operation that reports up to USES_MAX used keys."""
     return encode_operation("keys.note-uses", "", SYSTEM, 0, None, msgspec.json.encode(NoteUses(keys=tuple(keys))))
 
+
+# ---------------------------------------------------------------------- rotation
 
 OVERLAP_SECONDS_DEFAULT = 86_400
 OVERLAP_SECONDS_MAX = 30 * 86_400
@@ -304,13 +309,14 @@ _ERRORS = (NOT_FOUND, CONFLICT, RESOURCE_EXHAUSTED)
 
 
 class RotateKey(Request, frozen=True):
-    """overlap_seconds: for which the old key still works. expires_at: of the new key. hash: SHA-256 of its secret,
-    filled in by the node."""
+    """`overlapSeconds` is how long the old key stays valid. `expiresAt` applies to the new key, and is required if the
+    old key has an expiry time.
+    """
 
     key_id: Id
     expires_at: Time | None = None
     overlap_seconds: Annotated[int, Meta(ge=0, le=OVERLAP_SECONDS_MAX)] = OVERLAP_SECONDS_DEFAULT
-    hash: bytes = b""
+    hash: bytes = b""  # SHA-256 of the secret, filled in by the node
 
 
 class RotateKeyOf(RotateKey, frozen=True, kw_only=True):
@@ -318,7 +324,7 @@ class RotateKeyOf(RotateKey, frozen=True, kw_only=True):
 
 
 class RotatedKey(KeyView, frozen=True, kw_only=True):
-    """The new key. replaces: id of the old one, which works until `replaced_expires_at`."""
+    """The new API key. `replaces` is the ID of the old key, which stays valid until `replacedExpiresAt`."""
 
     replaces: str
     replaced_expires_at: str
@@ -328,9 +334,11 @@ def _rotate(context: Context, space_id: str, request: RotateKey) -> RotatedKey:
     now_ms = context.wall_now_ms
     old = find(context, space_id, request.key_id)
     if old.expires_at_ms is not None and old.expires_at_ms <= now_ms:
-        raise ApiError(CONFLICT, f"the key expired at {time_text(old.expires_at_ms)}; make another one")
+        raise ApiError(
+            CONFLICT, f"failed to rotate the API key: it expired at {time_text(old.expires_at_ms)}; create a new key"
+        )
     if old.expires_at_ms is not None and request.expires_at is None:
-        text = f"expiresAt: is needed, for the key that is replaced ends at {time_text(old.expires_at_ms)}"
+        text = f"expiresAt: is required, because the key being rotated expires at {time_text(old.expires_at_ms)}"
         raise ApiError(VALIDATION_FAILED, text)
     expires_at_ms = None if request.expires_at is None else time_ms(request.expires_at)
     new = make(context, space_id, old.name, old.permissions, expires_at_ms, request.hash)
@@ -343,9 +351,10 @@ def _rotate(context: Context, space_id: str, request: RotateKey) -> RotatedKey:
 
 @operation("keys.rotate", "POST /keys/{keyId}/rotate", permissions=ADMIN, errors=_ERRORS, front_fields=("hash",))
 def rotate(context: Context, request: RotateKey) -> RotatedKey:
-    """Make a key of this space in place of another, which goes on for a day unless told otherwise.
+    """Rotate an API key of this space.
 
-    The new secret is in this answer alone.
+    The new key has the same name and permissions, and its secret appears only in this response. The old key stays valid
+    for `overlapSeconds`, one day by default.
     """
     return _rotate(context, context.space, request)
 
@@ -358,5 +367,9 @@ def rotate(context: Context, request: RotateKey) -> RotatedKey:
     front_fields=("hash",),
 )
 def rotate_of(context: Context, request: RotateKeyOf) -> RotatedKey:
-    """The same for a key of any space."""
+    """Rotate an API key of a space.
+
+    The new key has the same name and permissions, and its secret appears only in this response. The old key stays valid
+    for `overlapSeconds`, one day by default.
+    """
     return _rotate(context, spaces.find(context, request.space_id).id, request)

@@ -1,7 +1,7 @@
-"""Who may do what: judged where the operation is applied, or behind a read index, never from unconfirmed state.
+"""Authenticate and authorize requests, during apply or after a ReadIndex, so never against stale state.
 
-The order is fixed, so that an answer gives nothing away: is there a key (401), is it of this space (403), is the space
-open (403); then idempotency; then the permission (403).
+The order of checks is fixed, so that a response leaks nothing: valid key (401), matching space (403), space not
+suspended (403), idempotency record, permission (403).
 """
 
 from __future__ import annotations
@@ -14,15 +14,14 @@ from runstate_statemachine.tenancy.api_keys import BY_HASH, KEYS, ApiKey
 from runstate_statemachine.tenancy.organizations import ORGANIZATIONS
 from runstate_statemachine.tenancy.spaces import SPACES
 
-# To look a member of an enumeration up takes as long as all the rest of a judgement.
+# Looking up an enum member costs as much as the rest of a check.
 _SPACE, _KEY, _OPERATOR, _SYSTEM = Access.SPACE, Access.KEY, Access.OPERATOR, Access.SYSTEM
 
 
 def authenticate(view: View, declared: Operation | Query) -> ApiKey | None:
-    """The key behind the request; None for the operator and the cluster itself.
+    """Return the request's API key, or None for the operator and the cluster itself.
 
-    Raises UNAUTHENTICATED, FORBIDDEN (another space, or the operator's call without the operator's key) or
-    SPACE_SUSPENDED.
+    Raises UNAUTHENTICATED, SPACE_SUSPENDED, or FORBIDDEN for another space or an operator request.
     """
     actor, known = view.actor, view.store.auth_cache.known
     if declared.access is _SPACE and (caller := known.get((actor, view.space))) is not None:
@@ -35,23 +34,23 @@ def authenticate(view: View, declared: Operation | Query) -> ApiKey | None:
             return None
         if actor == OPERATOR and declared.access is _OPERATOR:
             return None
-        raise ApiError(UNAUTHENTICATED, "this call needs an API key of the space")
+        raise ApiError(UNAUTHENTICATED, "this request requires an API key of the space")
     key = view.rows(KEYS).find(BY_HASH, actor)
     space = None if key is None else view.rows(SPACES).get(key.space)
-    # For a reader by the time that it is: the last entry may be long ago, and the key would go on until the next one.
+    # Queries use the current time. On an idle cluster, the key would otherwise stay valid until the next entry.
     expired = key is not None and key.expires_at_ms is not None and key.expires_at_ms <= view.read_now_ms
     if key is None or space is None or space.deleted or expired:
         raise ApiError(UNAUTHENTICATED, "the API key is unknown, expired or revoked")
     if declared.access is _OPERATOR:
-        raise ApiError(FORBIDDEN, "this call needs the operator key")
+        raise ApiError(FORBIDDEN, "this request requires the operator key")
     if declared.access is not _KEY:
         if key.space != view.space:
             raise ApiError(FORBIDDEN, "the API key belongs to another space")
-        view.space = space.id  # the same, and one object for all records that name it
+        view.space = space.id  # an equal string, so that all records of the space share one object
         view.organization = organization = view.rows(ORGANIZATIONS)[space.organization_id]
         if space.suspended or organization.suspended:
             what = "space" if space.suspended else "organization of the space"
-            raise ApiError(SPACE_SUSPENDED, f"the {what} is suspended; ask the operator")
+            raise ApiError(SPACE_SUSPENDED, f"the {what} is suspended; ask the operator to resume it")
         known[actor, space.id] = key, space, organization
     return key
 
@@ -59,9 +58,9 @@ def authenticate(view: View, declared: Operation | Query) -> ApiKey | None:
 def require_permission(
     key: ApiKey | None, declared: Operation | Query, permissions: frozenset[Permission] | None = None
 ) -> None:
-    """Raises FORBIDDEN when the key has none of the permissions that the call needs.
+    """Raise FORBIDDEN if the key has none of the required permissions.
 
-    permissions: what is needed instead of what is declared, for a part of the call that needs less.
+    `permissions` overrides the declared ones, for a part of the request that needs less.
     """
     needs = declared.permissions if permissions is None else permissions
     if key is None or declared.access is _SYSTEM or declared.access is _KEY or not needs:

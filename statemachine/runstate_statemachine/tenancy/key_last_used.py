@@ -1,7 +1,7 @@
-"""When each API key was used last, to the hour: enough to find the keys that nobody needs any more.
+"""Record when each API key was last used, to the hour, so that operators can find unused keys.
 
-Nodes remember who asked, and say now and then which keys were among them (`keys.note-uses`). So a request leaves no
-trace in the log, and a key costs one change an hour at most, however many nodes it is used at.
+Nodes collect the keys that they see and report them periodically with `keys.note-uses`. A request therefore adds
+nothing to the log, and a key's record changes at most once per hour however many nodes it is used on.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ HOUR_MS = 3_600_000
 
 
 class KeyUse(Record, frozen=True):
-    """used_at_ms: wall time; the key may have been used in the hour behind it as well."""
+    """The last recorded use of a key, in wall time. Uses in the following hour are not recorded."""
 
     key: str
     space: str
@@ -30,24 +30,24 @@ cleanup_hooks.register_space("key uses", cleanup_hooks.delete_step(KEY_USES, IN_
 
 
 def is_noted(view: View, key_id: str) -> bool:
-    """Whether a use of this moment would change nothing."""
+    """Return whether a use was recorded within the last hour."""
     before = view.rows(KEY_USES).get(key_id)
     return before is not None and view.read_now_ms < before.used_at_ms + HOUR_MS
 
 
 def note(context: Context, key_id: str, space: str) -> None:
-    """The key was used a moment ago."""
+    """Record a use of the key, unless one was recorded within the last hour."""
     if not is_noted(context, key_id):
         context.rows(KEY_USES).put(KeyUse(key=key_id, space=space, used_at_ms=context.wall_now_ms))
 
 
 def last(view: View, key_id: str) -> int | None:
-    """Wall time, None for a key that was never used."""
+    """Return the wall time of the last recorded use, or None if the key was never used."""
     use = view.rows(KEY_USES).get(key_id)
     return None if use is None else use.used_at_ms
 
 
 def purge(context: Context, key_id: str) -> None:
-    """The key is gone."""
+    """Delete the record of a deleted key."""
     if key_id in context.rows(KEY_USES):
         context.rows(KEY_USES).delete(key_id)

@@ -1,12 +1,13 @@
-"""How many operations an organization did this month, and the end of them by its plan.
+"""Count each organization's operations per month, and enforce its plan's limit.
 
-An operation is a call to a space that went through the log and changed something. What is refused, a read, and a repeat
-of the same request count nothing, and a call that waits counts once. Months are those of UTC, by the cluster's wall
-time. At the plan's bound new work is refused to the end of the month. Renewals, hand-backs and settlements go on, and
-count, so that what is used may be above the bound.
+A request to a space counts if it went through the log and changed something. Rejected requests, reads and replayed
+retries do not count, and a request that waits counts once. Months are UTC months of the cluster's wall time.
 
-Each space has one record, which changes at most once an entry: what the entry did until then is in `Done`. A space that
-goes leaves its count to its organization, so that nobody has more by deleting spaces.
+At the limit, new work is rejected until the month ends. Renewals, releases and settlements still succeed and still
+count, so usage can exceed the limit.
+
+Each space has one record, which `EntryMeter` updates at most once per entry. A deleted space's count is transferred to
+its organization, so deleting spaces does not reset usage.
 """
 
 from __future__ import annotations
@@ -23,9 +24,11 @@ from runstate_statemachine.tenancy.spaces import SPACES
 
 
 class OperationCount(Record, frozen=True):
-    """Operations of a month. of: a space, or the organization itself for its spaces that are gone.
+    """The operations of one month.
 
-    until_ms: wall time at which the month ends.
+    Attributes:
+        of: A space ID, or the organization ID for the total of its deleted spaces.
+        until_ms: The wall time at which the month ends.
     """
 
     of: str
@@ -39,7 +42,7 @@ COUNTS = Table("operation_counts", OperationCount, key=lambda c: c.of, watchable
 
 
 class EntryMeter:
-    """Operations of the entry that is being applied, by space; by organization where a plan bounds them."""
+    """Counts the operations of the current entry per space, and per organization if its plan has a limit."""
 
     __slots__ = ("_bounded", "_in_space")
 
@@ -48,7 +51,7 @@ class EntryMeter:
         self._bounded: dict[str, int] = {}
 
     def add(self, context: Context, *, new_work: bool) -> None:
-        """Count an operation that has changed something. Raises OPERATIONS_EXHAUSTED for new work above the bound."""
+        """Count an operation that changed something. Raises OPERATIONS_EXHAUSTED for new work over the limit."""
         organization: Organization = context.organization
         most = organization.plan.operations_per_month
         if most is not None:
@@ -58,7 +61,7 @@ class EntryMeter:
 
     def _add_bounded(self, context: Context, organization: Organization, most: int, new_work: bool) -> None:
         before = self._bounded.get(organization.id)
-        if before is None:  # the plan may have been made in this entry
+        if before is None:  # this entry may have set the limit after earlier operations
             rows = context.rows(SPACES)
             before = sum(n for space, n in self._in_space.items() if rows[space].organization_id == organization.id)
         if new_work:
@@ -66,7 +69,7 @@ class EntryMeter:
         self._bounded[organization.id] = before + 1
 
     def record(self, store: Store, wall_now_ms: int) -> Collection[str]:
-        """Put what the entry did into the records, when all of it is done. Returns the spaces where it did anything."""
+        """Write the counts at the end of the entry, and return the spaces that had operations."""
         done, rows = self._in_space, store.rows(COUNTS)
         for space, operations in done.items():
             counted = rows.get(space)
@@ -82,23 +85,23 @@ class EntryMeter:
 
 
 def used(view: View, organization_id: str) -> int:
-    """Operations of the organization this month, up to the last entry."""
+    """Return the organization's operations this month, excluding the entry that is being applied."""
     return view.rows(COUNTS).total(IN_MONTH, (organization_id, month_end(view)))
 
 
 def used_in_space(view: View, space_id: str) -> int:
-    """As `used`, of one space."""
+    """Return the space's operations this month."""
     counted = view.rows(COUNTS).get(space_id)
     return 0 if counted is None or counted.until_ms <= view.read_now_ms else counted.operations
 
 
 def month_end(view: View) -> int:
-    """Wall time at which the next month begins. A reader may ask in another month than that of the last entry."""
+    """Return the wall time at which the month ends. For a query, this can be a later month than the last entry's."""
     return next_start(MONTH, view.read_now_ms)
 
 
 def transfer_to_organization(context: Context, space_id: str) -> None:
-    """Leave the count of a space that goes to its organization."""
+    """Add a deleted space's count to its organization."""
     rows = context.rows(COUNTS)
     gone = rows.get(space_id)
     if gone is None:
@@ -117,8 +120,8 @@ def _require_left(view: View, organization: Organization, most: int, used: int) 
     until_ms = month_end(view)
     raise ApiError(
         OPERATIONS_EXHAUSTED,
-        f"{organization.name!r} has done {used} operations this month and its plan allows {most}; new work goes on at "
-        f"{time_text(until_ms)}, or when the operator changes the plan. Renewals and hand-backs go on",
+        f"organization {organization.name!r} has used {used} operations this month and its plan allows {most}; "
+        f"new work is rejected until {time_text(until_ms)} or until the operator changes the plan",
         retry_after_ms=until_ms - view.wall_now_ms,
         limit=most,
         used=used,

@@ -1,7 +1,8 @@
-"""Organizations: who owns spaces, and the plan that bounds what all of them together may do.
+"""Organizations, which own spaces, and their plans, which limit those spaces in total.
 
-One organization, `default`, exists from the beginning and has no bounds. A name is a label; the id is what counts.
-`plans` keeps the bounds on agents, `operation_counts` those on operations, `spaces` the others.
+The organization `default` exists from genesis and starts without limits. Organizations are identified by ID; names are
+only labels. `agent_limit`, `metering` and `spaces` enforce the limits, except for the payload size, which the API layer
+checks.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ Lifted: TypeAlias = Literal["none"]
 
 
 class Plan(Record, frozen=True):
-    """Bounds of an organization; None is unlimited."""
+    """An organization's limits. None means unlimited."""
 
     operations_per_month: int | None = None
     agents_at_once: int | None = None
@@ -49,7 +50,7 @@ class Plan(Record, frozen=True):
 
 
 class Organization(Record, frozen=True):
-    """suspended: nobody gets into any of its spaces."""
+    """An organization. While it is suspended, requests to all of its spaces are rejected."""
 
     id: str
     name: str
@@ -64,25 +65,25 @@ ORGANIZATIONS = Table("organizations", Organization, key=lambda o: o.id, invalid
 
 
 def create_default(context: Context) -> None:
-    """Make the default organization, as part of the cluster's first entry."""
+    """Create the default organization, as part of the genesis entry."""
     context.rows(ORGANIZATIONS).put(
         Organization(id=DEFAULT, name="default", plan=Plan(), created_at_ms=context.wall_now_ms)
     )
 
 
 def find(view: View, organization_id: str) -> Organization:
-    """Raises NOT_FOUND."""
+    """Return an organization. Raises NOT_FOUND."""
     organization = view.rows(ORGANIZATIONS).get(organization_id)
     if organization is None:
-        raise ApiError(NOT_FOUND, f"there is no organization {organization_id!r}")
+        raise ApiError(NOT_FOUND, f"organization {organization_id!r} not found")
     return organization
 
 
-# ---------------------------------------------------------------------- the operator's calls
+# ---------------------------------------------------------------------- operator API
 
 
 class PlanBounds(Request, frozen=True):
-    """A whole plan: what is absent is unlimited."""
+    """A complete plan. Omitted limits are unlimited."""
 
     operations_per_month: Count | None = None
     agents_at_once: Count | None = None
@@ -92,7 +93,7 @@ class PlanBounds(Request, frozen=True):
 
 
 class BoundChanges(Request, frozen=True):
-    """Bounds of a plan that change: `none` lifts one, and what is absent stays."""
+    """Changes to individual limits of a plan. `none` removes a limit, and omitted limits are unchanged."""
 
     operations_per_month: Count | Lifted | None = None
     agents_at_once: Count | Lifted | None = None
@@ -156,7 +157,7 @@ def _plan(bounds: PlanBounds) -> Plan:
 
 @operation("organizations.create", "POST /organizations", access=Access.OPERATOR)
 def create(context: Context, request: CreateOrganization) -> OrganizationView:
-    """Create an organization; a bound that its plan does not name is unlimited."""
+    """Create an organization. Limits omitted from its plan are unlimited."""
     organization = Organization(
         id=context.new_id("org"),
         name=request.name,
@@ -176,10 +177,10 @@ def create(context: Context, request: CreateOrganization) -> OrganizationView:
     errors=(NOT_FOUND,),
 )
 def change(context: Context, request: ChangeOrganization) -> OrganizationView:
-    """Rename an organization, suspend or resume all its spaces, or change its plan. What is absent stays.
+    """Update an organization's name, plan or suspension.
 
-    `plan` replaces the plan as a whole: a bound that the new one does not name is lifted. `bounds` changes only those
-    that it names, so that of two operators at the same time neither undoes what the other did.
+    Omitted fields are unchanged. `plan` replaces the whole plan, so it removes any limit that it omits. `bounds`
+    changes only the limits that it names, so concurrent updates do not overwrite each other.
     """
     old = find(context, request.organization_id)
     plan = old.plan if request.plan is None else _plan(request.plan)
@@ -198,6 +199,6 @@ def change(context: Context, request: ChangeOrganization) -> OrganizationView:
 
 @query("organizations.list", "GET /organizations", access=Access.OPERATOR)
 def list_all(view: View, request: ListOrganizations) -> Organizations:
-    """All organizations, oldest first."""
+    """List all organizations, oldest first."""
     rows, cursor = page(view.rows(ORGANIZATIONS), ALL, 0, request.limit, request.cursor)
     return Organizations(organizations=[_view(row) for row in rows], next_cursor=cursor)

@@ -1,7 +1,7 @@
-"""Spaces: projects or environments of an organization. Everything but the cluster itself lives in one.
+"""Spaces: the isolated namespaces of an organization, such as its projects or environments.
 
-A space has a bound on the records and bytes that it keeps. At four fifths of either it says so, once, with an event; at
-the bound it refuses new work, while reads, renewals and hand-backs go on.
+A space has limits on its records and bytes. It emits one event on reaching 80% of either. At the limit it rejects new
+work, while reads, renewals and releases still succeed.
 """
 
 from __future__ import annotations
@@ -32,13 +32,13 @@ from runstate_statemachine.tenancy import organizations
 from runstate_statemachine.tenancy.organizations import ORGANIZATIONS, Organization
 
 DAY_MS = 86_400_000
-USES_NOTED_MS = 3_600_000  # that a key was asked for is noted at most so often
+USES_NOTED_MS = 3_600_000  # the use of a `once` key or task key is recorded at most this often
 NEARLY_FULL_PERCENT = 80
-NEARLY_FULL_RESET_PERCENT = 70  # below it the next crossing is told again
+NEARLY_FULL_RESET_PERCENT = 70  # after usage falls below this, the event can be emitted again
 
 
 class Settings(Record, frozen=True):
-    """What an operator may set of a space. Days are wall time; the others are counts, bytes and seconds."""
+    """A space's operator-controlled settings. Days are measured in wall time."""
 
     max_hold_seconds: int = 86_400
     max_lapses: int = 20
@@ -50,7 +50,12 @@ class Settings(Record, frozen=True):
 
 
 class Space(Record, frozen=True):
-    """nearly_full: its last crossing of NEARLY_FULL_PERCENT has been told. deleted: only its remains are left."""
+    """A space.
+
+    Attributes:
+        nearly_full: `space.nearly-full` was emitted, and usage has not fallen below the reset threshold since.
+        deleted: The space is deleted and its records are being removed.
+    """
 
     id: str
     name: str
@@ -70,21 +75,21 @@ OWNER: SpaceOwner[Space] = SpaceOwner(of=lambda s: (s.id, s.organization_id))
 
 SPACES = Table("spaces", Space, key=lambda s: s.id, invalidates_auth=True, indexes=(ALL, OF_ORGANIZATION, OWNER))
 
-event_types(space_nearly_full="the space keeps four fifths of the records or bytes that it may")
+event_types(space_nearly_full="the space reached 80% of its `maxRecords` or `maxBytes` limit")
 
 
 def find(view: View, space_id: str) -> Space:
-    """Raises NOT_FOUND, also for a space that is being deleted."""
+    """Return a space. Raises NOT_FOUND, also for a space that is being deleted."""
     space = view.rows(SPACES).get(space_id)
     if space is None or space.deleted:
-        raise ApiError(NOT_FOUND, f"there is no space {space_id!r}")
+        raise ApiError(NOT_FOUND, f"space {space_id!r} not found")
     return space
 
 
 def effective_retention_ms(view: View, usual_ms: int | None = None) -> int:
-    """For how long what has finished in the space of the request is kept: so long, or less if the plan says so.
+    """Return the retention period for finished work in the request's space, capped by the plan.
 
-    usual_ms: the days of `resultDays` when not given.
+    `usual_ms` is the uncapped period. It defaults to the space's `resultDays`.
     """
     space = view.rows(SPACES)[view.space]
     most = view.rows(ORGANIZATIONS)[space.organization_id].plan.retention_days
@@ -94,38 +99,44 @@ def effective_retention_ms(view: View, usual_ms: int | None = None) -> int:
 
 
 def key_retention_ms(view: View) -> int:
-    """As `kept_ms`, of a key from its last noted use on: later uses that were not noted count as well."""
+    """Return the retention period of a `once` key or task key, extended to cover uses that were not recorded."""
     return effective_retention_ms(view) + USES_NOTED_MS
 
 
 events.AGE_BOUNDS.append(effective_retention_ms)
 
 
-# ---------------------------------------------------------------------- the bound on what it keeps
+# ---------------------------------------------------------------------- storage limits
 
 
 def full_error(view: View) -> ApiError | None:
-    """The refusal of new work in the space of the request, None while it may keep more."""
+    """Return the error for new work if the request's space is full, otherwise None."""
     space = view.rows(SPACES).get(view.space)
     usage = view.store.usage.get(view.space)
     if space is None or usage is None:
         return None
     settings = space.settings
     if usage.records >= settings.max_records:
-        return ApiError(RESOURCE_EXHAUSTED, f"the space holds its maximum of {settings.max_records} records")
+        return ApiError(
+            RESOURCE_EXHAUSTED,
+            f"the space holds its maximum of {settings.max_records} records; ask the operator to raise maxRecords",
+        )
     if usage.bytes >= settings.max_bytes:
-        return ApiError(RESOURCE_EXHAUSTED, f"the space holds its maximum of {settings.max_bytes} bytes")
+        return ApiError(
+            RESOURCE_EXHAUSTED,
+            f"the space holds its maximum of {settings.max_bytes} bytes; ask the operator to raise maxBytes",
+        )
     return None
 
 
 def current_usage(view: View) -> tuple[int, int]:
-    """How many records and bytes the space of the request keeps."""
+    """Return the records and bytes that the request's space holds."""
     usage = view.store.usage.get(view.space, _NOTHING)
     return usage.records, usage.bytes
 
 
 def note_usage(context: Context) -> None:
-    """Tell that the space of the context became nearly full, or note that it has room again: once an entry."""
+    """Emit `space.nearly-full` or reset the flag if usage crossed a threshold. Called once per entry and space."""
     space = context.rows(SPACES).get(context.space)
     if space is None:
         return
@@ -152,13 +163,13 @@ def _above(usage: Usage, settings: Settings, percent: int) -> bool:
     return usage.records * 100 >= settings.max_records * percent or usage.bytes * 100 >= settings.max_bytes * percent
 
 
-# ---------------------------------------------------------------------- the operator's calls
+# ---------------------------------------------------------------------- operator API
 
 Days: TypeAlias = Annotated[int, Meta(ge=1, le=3650)]
 
 
 class SettingsChange(Request, frozen=True):
-    """What is absent stays as it is, in a new space at its default."""
+    """Changes to a space's settings. Omitted settings are unchanged, or take their defaults in a new space."""
 
     max_hold_seconds: Annotated[int, Meta(ge=1, le=31_536_000)] | None = None
     max_lapses: Annotated[int, Meta(ge=1, le=1000)] | None = None
@@ -197,7 +208,7 @@ class SettingsView(Response, frozen=True):
 
 
 class SpaceView(Response, frozen=True):
-    """records, bytes: what it keeps now; bytes is an estimate, the one that its bound is measured by."""
+    """A space. `records` and `bytes` are its current usage; `bytes` is the estimate that `maxBytes` applies to."""
 
     id: str
     name: str
@@ -241,12 +252,13 @@ def _set_event_retention(context: Context, space: Space) -> None:
 
 
 def _require_space_allowed(view: View, organization: Organization) -> None:
-    """Raises ENTITLEMENT_EXCEEDED when the plan allows no more spaces."""
+    """Raise ENTITLEMENT_EXCEEDED if the plan allows no more spaces."""
     most, there = organization.plan.spaces, view.rows(SPACES).count(OF_ORGANIZATION, organization.id)
     if most is not None and there >= most:
         raise ApiError(
             ENTITLEMENT_EXCEEDED,
-            f"{organization.name!r} has {there} spaces and its plan allows {most}; delete one, or change the plan",
+            f"failed to create the space: organization {organization.name!r} has {there} spaces and its plan allows "
+            f"{most}; delete a space or change the plan",
             limit=most,
             used=there,
         )
@@ -254,9 +266,10 @@ def _require_space_allowed(view: View, organization: Organization) -> None:
 
 @operation("spaces.create", "POST /spaces", access=Access.OPERATOR, errors=(NOT_FOUND, ENTITLEMENT_EXCEEDED))
 def create(context: Context, request: CreateSpace) -> SpaceView:
-    """Create a space, in the default organization unless one is named. Its name is a label.
+    """Create a space.
 
-    ENTITLEMENT_EXCEEDED: the plan of the organization allows no more.
+    It belongs to the default organization unless `organizationId` is given. Its name is only a label. Fails with
+    ENTITLEMENT_EXCEEDED if the organization's plan allows no more spaces.
     """
     organization = organizations.find(context, request.organization_id or organizations.DEFAULT)
     _require_space_allowed(context, organization)
@@ -276,7 +289,7 @@ def create(context: Context, request: CreateSpace) -> SpaceView:
 
 @operation("spaces.change", "PATCH /spaces/{spaceId}", access=Access.OPERATOR, urgent=True, errors=(NOT_FOUND,))
 def change(context: Context, request: ChangeSpace) -> SpaceView:
-    """Suspend or resume a space, or change its settings; what is absent stays."""
+    """Suspend or resume a space, or change its settings. Omitted fields are unchanged."""
     old = find(context, request.space_id)
     new = msgspec.structs.replace(
         old,
@@ -291,6 +304,6 @@ def change(context: Context, request: ChangeSpace) -> SpaceView:
 
 @query("spaces.list", "GET /spaces", access=Access.OPERATOR)
 def list_all(view: View, request: ListSpaces) -> Spaces:
-    """All spaces, oldest first; one that is being deleted is not among them."""
+    """List all spaces, oldest first. Spaces that are being deleted are omitted."""
     rows, cursor = page(view.rows(SPACES), ALL, 0, request.limit, request.cursor)
     return Spaces(spaces=[_view(view, row) for row in rows], next_cursor=cursor)

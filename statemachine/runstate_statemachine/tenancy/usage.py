@@ -1,7 +1,7 @@
-"""What an organization uses of its plan, for the operator and for whoever works in one of its spaces.
+"""Queries that report an organization's usage against its plan, for the operator and for API keys.
 
-The sums are those by which bounds are judged. A reader may ask in another month than that of the last entry, and then
-nothing is used yet.
+They read the same counters that enforce the limits. If a new month has begun since the last entry, they report no
+operations.
 """
 
 from __future__ import annotations
@@ -18,15 +18,17 @@ from runstate_statemachine.tenancy.spaces import OF_ORGANIZATION, SPACES, Space
 
 
 class Used(Response, frozen=True):
-    """limit: None for none."""
+    """Current usage and its limit. `limit` is null if unlimited."""
 
     used: int
     limit: int | None
 
 
 class OrganizationUsage(Response, frozen=True):
-    """operations: of this month, until resets_at. agents: who are at work now. retention_days, payload_bytes: bounds of
-    the plan, None for none.
+    """An organization's usage and limits.
+
+    `operations` counts the current month, which ends at `resetsAt`. `agents` counts the agents that hold a lease now.
+    `retentionDays` and `payloadBytes` are limits of the plan, and are null if it sets none.
     """
 
     id: str
@@ -41,7 +43,7 @@ class OrganizationUsage(Response, frozen=True):
 
 
 class SpaceUsage(Response, frozen=True):
-    """operations: of this month. records, bytes: what it keeps now."""
+    """A space's usage. `operations` counts the current month. `records` and `bytes` are stored now."""
 
     id: str
     name: str
@@ -92,7 +94,7 @@ class GetUsage(Request, frozen=True):
 
 @query("usage.get", "GET /usage")
 def get(view: View, request: GetUsage) -> UsageHere:
-    """What the space and its organization use, and what the plan allows. Bounds are of all its spaces together."""
+    """Get the usage of this space and its organization. Plan limits apply to all of the organization's spaces."""
     space = view.rows(SPACES)[view.space]
     return UsageHere(_of_space(view, space), of_organization(view, view.rows(ORGANIZATIONS)[space.organization_id]))
 
@@ -105,7 +107,7 @@ class GetOrganizationUsage(Request, frozen=True):
 
 @query("usage.spaces", "GET /organizations/{organizationId}/usage", access=Access.OPERATOR, errors=(NOT_FOUND,))
 def list_spaces(view: View, request: GetOrganizationUsage) -> UsageOfSpaces:
-    """What an organization uses, and which of its spaces, oldest first. What deleted ones did this month counts too."""
+    """Get an organization's usage by space. Spaces are ordered oldest first. The total includes deleted spaces."""
     organization = organizations.find(view, request.organization_id)
     rows, cursor = page(view.rows(SPACES), OF_ORGANIZATION, organization.id, request.limit, request.cursor)
     return UsageOfSpaces(of_organization(view, organization), [_of_space(view, row) for row in rows], cursor)
@@ -118,6 +120,6 @@ class ListUsage(Request, frozen=True):
 
 @query("usage.list", "GET /usage", access=Access.OPERATOR)
 def list_all(view: View, request: ListUsage) -> UsageOfOrganizations:
-    """What every organization uses of its plan, oldest first."""
+    """List the usage and limits of all organizations, oldest first."""
     rows, cursor = page(view.rows(ORGANIZATIONS), organizations.ALL, 0, request.limit, request.cursor)
     return UsageOfOrganizations([of_organization(view, row) for row in rows], cursor)

@@ -1,4 +1,4 @@
-"""What a key is: its space and what it may do there."""
+"""The query that describes the caller's API key."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ class Identity(Response, frozen=True):
 
 @query("whoami", "GET /whoami", access=Access.KEY, permissions=ANY)
 def whoami(view: View, request: WhoAmI) -> Identity:
-    """The space, name and permissions of the key that asks; also while its space is suspended."""
+    """Get the space, name and permissions of the calling API key. This also works while the space is suspended."""
     key = view.rows(KEYS).find(BY_HASH, view.actor)
-    assert key is not None  # whoever asks was identified by it
+    assert key is not None  # the caller was authenticated with this key
     return Identity(
         space_id=key.space,
         space_name=view.rows(SPACES)[key.space].name,

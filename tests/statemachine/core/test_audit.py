@@ -1,4 +1,4 @@
-"""The audit record: every change of the operator and of configuration, and nothing else."""
+"""The audit log records administrative changes and nothing else."""
 
 from __future__ import annotations
 

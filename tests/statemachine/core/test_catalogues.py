@@ -17,10 +17,10 @@ def test_errors_that_the_machine_raises_are_rows_of_the_table() -> None:
 
 
 def refusals(tree: ast.AST) -> Iterator[tuple[int, str]]:
-    """The codes that are named where a refusal is made, with their lines."""
+    """Yield the line and the code of each ApiError that is constructed."""
     for node in ast.walk(tree):
         match node:
-            case ast.Call(func=ast.Name(id="Refused"), args=[ast.Name(id=code), *_]) if code.isupper():
+            case ast.Call(func=ast.Name(id="ApiError"), args=[ast.Name(id=code), *_]) if code.isupper():
                 yield node.lineno, code
 
 

@@ -1,4 +1,4 @@
-"""The register of what primitives keep in runs and spaces."""
+"""Registration, order and budgets of the cleanup hooks for runs and spaces."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the state says of the cluster itself, and how numbers of two epochs are kept apart."""
+"""The cluster record, and the separation of IDs and generations between epochs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is declared holds together: for every operation and query that there is."""
+"""The declarations of all operations and queries are consistent."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def test_everything_has_its_sentence(name: str) -> None:
     declared = DECLARED[name]
     assert declared.doc.strip().splitlines()[0].endswith(".")
     assert issubclass(declared.request, Request)
-    assert issubclass(declared.answer, Response)
+    assert issubclass(declared.response, Response)
 
 
 @pytest.mark.parametrize("name", OPERATIONS)
@@ -199,7 +199,7 @@ def test_a_name_is_declared_once() -> None:
 
     with pytest.raises(AssertionError, match=r"specimens\.put"):
         operation("specimens.put", "POST /again")(again)
-    with pytest.raises(AssertionError, match="names"):
+    with pytest.raises(AssertionError, match="not declared with event_types"):
         operation("specimens.again", "POST /again", events=("specimen.unheard",))(again)
     with pytest.raises(AssertionError, match=r"specimen\.put"):
         event_types(specimen_put="again")

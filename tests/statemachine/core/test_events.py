@@ -1,4 +1,4 @@
-"""Events are kept in order, in bounds of number and age, and what is gone is known to be gone."""
+"""Events are stored in order and retained within their limits, and dropped events are detectable."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A repeat with its idempotency key gets the first answer, and nothing happens twice."""
+"""A retry with the same idempotency key gets the first response and is not applied twice."""
 
 from __future__ import annotations
 

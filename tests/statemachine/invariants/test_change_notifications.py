@@ -1,7 +1,7 @@
-"""Every change of state has an event of the entry that caused it, over everything that the golden scripts do.
+"""Every state change in the golden scripts emits an event in the same entry.
 
-Left out are what an operator or an admin changes, which has a row in the audit record, and what is only forgotten: its
-end was told before. What else says nothing is named here, with why.
+Administrative changes are exempt because they are audited, and purges because the record's end was already reported.
+This file lists the other exceptions with their reasons.
 """
 
 from __future__ import annotations

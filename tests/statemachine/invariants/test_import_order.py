@@ -17,8 +17,8 @@ for path in paths:
 from runstate_statemachine.store.tables import Store
 from tests.statemachine.support.driver import Driver
 
-settle = Store.settle
-Store.settle = lambda store: (print([rows.table.name for rows, *_ in store.changes]), settle(store))[1]
+commit = Store.commit
+Store.commit = lambda store: (print([rows.table.name for rows, *_ in store.changes]), commit(store))[1]
 driver = Driver(checked=False)
 run = driver.do("runs.join", name="run")["id"]
 mailbox = driver.do("mailboxes.declare", name="jobs")["id"]

@@ -1,8 +1,7 @@
-"""What must hold whatever is asked of the machine, in whatever order and at whatever times.
+"""Invariants under random operations, arguments and credentials, with clocks that advance, jump and go backwards.
 
-Any operation with any arguments, by any credential, by clocks that run, jump and fall back. The driver compares both
-replicas after every entry, one of which is loaded anew from its dump every few entries, and the whole state around
-every refusal; a defect anywhere fails the test. A failure prints its seed and what of its log is needed to repeat it.
+The driver compares two replicas after every entry and checks that rejections change nothing. Any internal error fails
+the test. A failure prints its seed and a minimized log.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Replicas of one log are equal: in processes that hash differently, and when there was a defect on the way."""
+"""Replicas of one log are equal across different hash seeds and after injected internal errors."""
 
 from __future__ import annotations
 

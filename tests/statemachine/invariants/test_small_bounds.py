@@ -1,6 +1,6 @@
-"""What must hold whatever is asked of the machine, when every bounded step does one or two things at once.
+"""The invariants hold when every bounded step is limited to one or two items.
 
-What is left for the next entry is where random runs find nothing otherwise: they never have a hundred waiters.
+Random runs are too small to reach the real limits, so they would otherwise never continue work in a later entry.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What every lease has in common, whatever it is a lease of."""
+"""The behaviour shared by all leases: tokens, generations, renewal and expiry."""
 
 from __future__ import annotations
 

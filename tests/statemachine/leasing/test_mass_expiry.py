@@ -1,4 +1,4 @@
-"""Very many leases that end at once: the sweep goes in bounded steps, and nobody waits for it or is fooled by it."""
+"""When many leases expire at once, the sweep is bounded and requests are correct before it finishes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Lines of waiters: order, turns, what is set aside, who leaves when, and what that moves."""
+"""Wait queues: FIFO order, reservations, timeouts and advancing to the next waiter."""
 
 from __future__ import annotations
 

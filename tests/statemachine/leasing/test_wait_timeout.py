@@ -1,4 +1,4 @@
-"""A place in a line that outlasts its request is found again by the request's key for as long as it stays."""
+"""A retry with the same idempotency key resumes its wait queue position until the TTL expires."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What came with a later release is used once the operator has said so, and not before."""
+"""New features become available only after the operator raises the feature level."""
 
 from __future__ import annotations
 
@@ -50,8 +50,8 @@ def test_the_level_that_there_is_is_no_change(driver: Driver) -> None:
 @pytest.mark.parametrize(
     ("spoken", "said"),
     [
-        ({"n1": 2, "n2": 2}, "n3 is not connected"),
-        ({"n1": 1, "n2": 2, "n3": 1}, "not all releases know feature level 2: n1 up to 1, n3 up to 1"),
+        ({"n1": 2, "n2": 2}, "release of n3: not connected"),
+        ({"n1": 1, "n2": 2, "n3": 1}, "not all nodes support feature level 2: n1 up to 1, n3 up to 1"),
     ],
 )
 def test_it_is_refused_while_a_member_does_not_know_it(driver: Driver, spoken: dict[str, int], said: str) -> None:
@@ -67,7 +67,7 @@ def test_a_member_that_does_not_count_now_must_know_it_too(driver: Driver) -> No
 
 
 def test_an_older_build_ends_before_it_goes_on_with_a_later_level(driver: Driver) -> None:
-    with pytest.raises(FormatError, match=r"feature level 2 from here on, .* start a newer build"):
+    with pytest.raises(FormatError, match=r"raised to feature level 2, .* start a newer build"):
         raised(driver, 2)
 
 
@@ -88,7 +88,7 @@ def test_a_field_is_there_from_its_level_on(newer: Driver) -> None:
     acquire: dict[str, Any] = {"key": "k", "scope_id": run, "holder": "a", "holder_session": "s"}
     refused = newer.do("claims.acquire", **acquire, lease_seconds=60)
     assert refused.code == "VALIDATION_FAILED"
-    assert refused.message.startswith("leaseSeconds came with a later release")
+    assert refused.message.startswith("leaseSeconds requires a higher feature level")
     raised(newer, 2)
     assert newer.do("claims.acquire", **acquire, lease_seconds=60).status == 201
 

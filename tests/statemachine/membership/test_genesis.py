@@ -1,4 +1,4 @@
-"""Members of the cluster as replicated state."""
+"""The genesis entry records the cluster's members."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which members count: a replaced disk takes two entries, and a cluster goes on from its last copy."""
+"""Replacing a member's disk takes two entries, and a cluster can recover from its sole surviving replica."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def test_one_member_at_a_time(driver: Driver) -> None:
     admit(driver, "n2", 7)
     refused = driver.do("cluster.admit-node", node_id="n3", incarnation=9)
     assert refused.code == "CONFLICT"
-    assert "n2 does not count yet, and only one member at a time" in refused.message
+    assert "n2 is not a voter yet, and only one member at a time" in refused.message
     assert driver.first.members() == {"n1": 101, "n3": 103}
     listed(driver, "n2", 7)
     assert admit(driver, "n3", 9) == (200, False)

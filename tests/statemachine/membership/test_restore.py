@@ -1,4 +1,4 @@
-"""A backup becomes a new cluster: nobody goes on holding anything, and nothing else is lost."""
+"""Restoring a backup expires all leases and keeps all other state."""
 
 from __future__ import annotations
 

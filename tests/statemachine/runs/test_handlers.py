@@ -1,4 +1,4 @@
-"""The calls on runs: what they answer, which run a name finds, and what they refuse."""
+"""The API for runs: responses, lookup by name and errors."""
 
 from __future__ import annotations
 

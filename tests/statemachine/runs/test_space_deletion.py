@@ -1,4 +1,4 @@
-"""Deleting a space: at once for everybody, in bounded steps for the records."""
+"""Deleting a space disables it immediately and removes its records in bounded steps."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The tree of runs: who takes new work now, what follows when a subtree ended, what is forgotten when."""
+"""The run tree: accepting new work, teardown of ended subtrees, and purging."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The table of errors is a promise: codes, statuses and what a client may do about them."""
+"""The error table's codes, HTTP statuses and retry policies are stable."""
 
 from __future__ import annotations
 

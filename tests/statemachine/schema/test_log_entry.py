@@ -1,4 +1,4 @@
-"""What goes through the log reads back as it was written, and anything else is refused as a format error."""
+"""Log entries round-trip, and malformed ones raise FormatError."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Days, weeks and months of UTC, against the standard library's calendar."""
+"""UTC day, week and month boundaries match the standard library's calendar."""
 
 from __future__ import annotations
 

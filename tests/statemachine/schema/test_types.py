@@ -1,4 +1,4 @@
-"""The bounds of fields, and times as people and the machine write them."""
+"""Field bounds, and the parsing and formatting of times."""
 
 from __future__ import annotations
 

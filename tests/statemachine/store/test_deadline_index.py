@@ -1,4 +1,4 @@
-"""Due items come up in one total order, whatever the order and the number of the changes that made them."""
+"""Due items have one total order, regardless of the changes that produced them."""
 
 from __future__ import annotations
 

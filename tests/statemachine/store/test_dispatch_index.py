@@ -1,4 +1,4 @@
-"""Shelves: what is next of many lines, held against a model that sorts everything anew for each question."""
+"""The dispatch index matches a model that sorts all records for each lookup."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who follows a record is asked to take a step exactly when the record's state says that one is needed."""
+"""Table observers are called exactly when a record's state requires it."""
 
 from __future__ import annotations
 

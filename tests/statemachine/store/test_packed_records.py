@@ -1,4 +1,4 @@
-"""What is packed is kept as bytes, and comes back equal, with the types that it had."""
+"""Packed records round-trip with equal values and types."""
 
 from __future__ import annotations
 

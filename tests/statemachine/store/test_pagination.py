@@ -1,4 +1,4 @@
-"""Pages cover a list once and in order, also while it changes, and no made-up cursor does harm."""
+"""Pagination returns each row once and in order while the list changes, and rejects invalid cursors."""
 
 from __future__ import annotations
 

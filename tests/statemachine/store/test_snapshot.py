@@ -1,4 +1,4 @@
-"""A machine made of an image equals the one it was taken of, whenever it was taken, and goes on the same."""
+"""A state machine restored from a snapshot equals the original and behaves identically afterwards."""
 
 from __future__ import annotations
 
@@ -204,7 +204,7 @@ def test_a_digest_tells_a_record_from_one_of_another_name_or_content() -> None:
     ],
 )
 def test_what_is_no_record_is_refused(specimens: SimpleNamespace, name: bytes, data: bytes) -> None:
-    with pytest.raises(SnapshotStateError, match="is none of this build"):
+    with pytest.raises(SnapshotStateError, match="failed to load record"):
         Loader().add(name, data)
 
 
@@ -212,7 +212,7 @@ def test_a_record_that_is_there_twice_is_refused(specimens: SimpleNamespace) -> 
     loader = Loader()
     loader.add(record_name("specimens", "a"), encode_record(Specimen(id="a")))
     loader.add(record_name("specimens", "a"), encode_record(Specimen(id="a")))
-    with pytest.raises(SnapshotStateError, match="twice"):
+    with pytest.raises(SnapshotStateError, match="duplicate key"):
         deque(loader.finish(), 0)
 
 

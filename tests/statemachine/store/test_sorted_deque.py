@@ -1,4 +1,4 @@
-"""A rising list is a sorted list, whatever is added and removed."""
+"""SortedDeque behaves like a sorted list under any sequence of inserts and removals."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The one door: whatever goes through it, records and all that is derived from them stay in step."""
+"""Records and their derived data stay consistent through puts, deletes and rollbacks."""
 
 from __future__ import annotations
 

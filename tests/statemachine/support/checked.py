@@ -1,4 +1,4 @@
-"""A machine that checks itself around every operation."""
+"""A state machine that checks its invariants around every operation."""
 
 from __future__ import annotations
 

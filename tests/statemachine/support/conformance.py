@@ -1,7 +1,6 @@
-"""Whether an outcome is one that its declaration allows: errors, events, and the shape of the answer.
+"""Check that an outcome matches its declaration: error codes, event types and response schema.
 
-Every operation and query that any test runs through the driver is checked, so that no declaration says less than what
-is done.
+The driver checks every operation and query of every test, which keeps the declarations complete.
 """
 
 from __future__ import annotations

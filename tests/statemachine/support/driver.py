@@ -1,8 +1,8 @@
-"""Drives real machines through entries, and checks after every one what must hold whatever the entry was.
+"""Apply entries to real state machines and check the invariants after each one.
 
-Two replicas run the same log. The second one is thrown away after every few entries and loaded again from the dump of
-its own state, so that whatever an outcome owes to something outside the records shows up as a difference. Around every
-operation the first replica is compared with itself: a refused one must have changed nothing at all.
+Two replicas apply the same log. The second is reloaded from its own dump every few entries, which exposes any outcome
+that depends on state outside the records. The first is compared before and after each operation, to verify that a
+rejected operation changes nothing.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Defects put into everything that the machine runs: it does its work, and then fails."""
+"""Fault injection: make every operation and due item raise after it has done its work."""
 
 from __future__ import annotations
 

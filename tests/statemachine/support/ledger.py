@@ -1,4 +1,4 @@
-"""A second judge of money: keeps a budget's books from its events alone, and looks after each of them."""
+"""An independent ledger that rebuilds a budget's balances from its events and checks them after each one."""
 
 from __future__ import annotations
 

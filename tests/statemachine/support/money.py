@@ -1,4 +1,4 @@
-"""A space with a run and a budget, and short ways to move its money, for tests."""
+"""A test fixture with a space, a run and a budget, and shortcuts for budget operations."""
 
 from __future__ import annotations
 

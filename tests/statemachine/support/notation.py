@@ -1,7 +1,7 @@
-"""The notation of the golden scripts: how a line is read, and how an outcome is written.
+"""Parse the input lines of golden scripts and format their outcomes.
 
-Ids and tokens are written by the names that the script gave them (`$run`, `$first.token`), others by their kind and the
-order of their appearance (`<evt 3>`). Times are written as what has passed since the script began (`T+30s`).
+IDs and tokens are shown by the names that the script assigned (`$run`, `$first.token`), or else by kind and order of
+appearance (`<evt 3>`). Times are shown relative to the start of the script (`T+30s`).
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Requests that wait at a node for something to be handed out, without a trace in the log (`declare.Park`).
+"""Check that parked requests (`declarations.Park`) never miss a wakeup.
 
-Whatever makes one of them worth proposing must touch a topic that it waits on, or come at the time that was named; else
-its caller would wait with something there for it. That what is offered is what is handed out is checked by `checked`.
+Work may become available only when a topic of the offer changes or its `again_at_ms` passes. `checked` verifies
+separately that an offer matches what the operation delivers.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Long polls that wait for an answer: whatever settles one must touch a topic that it waits on.
-
-Else its client would wait until the time is up, with the answer there to be given.
-"""
+"""Check that long polls never miss a wakeup: any change that settles one must touch one of its topics."""
 
 from __future__ import annotations
 

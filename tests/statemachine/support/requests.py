@@ -1,7 +1,7 @@
-"""Requests for every declared operation and query, made from their declared types: mostly sound, some not.
+"""Generate mostly valid requests for every declared operation and query from their types.
 
-What earlier answers said (ids, tokens, keys) is remembered and used again where a field has the same name, so that
-most requests are about something that exists, or existed.
+IDs, tokens and keys from earlier responses are reused in fields of the same name, so most requests refer to a resource
+that exists or once existed.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What came of an operation or a query, decoded for tests."""
+"""The decoded result of an operation or query."""
 
 from __future__ import annotations
 

@@ -1,19 +1,19 @@
-"""Runs a golden script: lines of input at the margin, what came of them indented below.
+"""Run a golden script. Input lines start at the margin, and their output is indented below them.
 
-    # A comment. Times pass as in a cluster with a leader: whatever becomes due on the way is swept at its time.
+    # A comment. Time passes as in a cluster with a leader: each due item is swept at its deadline.
     $run = runs.join name=nightly
     claims.acquire key=k scopeId=$run holder=a holderSession=1
-    & claims.acquire key=k …        in the same entry as the line before
-    +5s                             both clocks; `lease +5s` and `wall +5s` move one, `wall -5s` sets it back
-    jump +5s                        both clocks, and no entry until the next line (nobody leads)
-    key reader read                 an API key of the space `$space`; `key other work space=$other` of another one
-    take $place                     asks again for what answered 202; `leave $place` gives the place up
-    clocks                          what the machine's clocks show
-    entry                           an empty entry, so that they show the time that has passed
+    & claims.acquire key=k …        run in the same entry as the previous line
+    +5s                             advance both clocks; `lease +5s` and `wall +5s` advance one, `wall -5s` rewinds
+    jump +5s                        advance both clocks without entries, as if there were no leader
+    key reader read                 create an API key in `$space`; `key other work space=$other` uses another space
+    take $place                     resume a request that got 202; `leave $place` leaves the wait queue
+    clocks                          print the state machine's clocks
+    entry                           apply an empty entry, which updates those clocks
 
-Beside its arguments an operation takes `@as=reader` (the secret of a key; or `operator`), `@space=$other`, `@key=K`
-(idempotency key; the fingerprint is of call and arguments), `@deadline=5s` (lease time from now until which it may be
-applied). Every outcome is followed by the events of its entry, each with a star.
+An operation also accepts `@as=reader` (a key's secret, or `operator`), `@space=$other`, `@key=K` (an idempotency key,
+fingerprinted by operation and arguments) and `@deadline=5s` (the request's timeout in lease time). Each outcome is
+followed by the events of its entry, marked with a star.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Finds what of a log is needed for a failure, and writes it down.
+"""Minimize a failing log and print the result.
 
-Entries are emptied and operations replaced by one that is refused, never removed, so that ids and tokens stay what the
-rest of the log takes them for.
+Entries are emptied and operations are replaced with a rejected one. Nothing is removed, so the IDs and tokens that
+later entries refer to stay the same.
 """
 
 from __future__ import annotations

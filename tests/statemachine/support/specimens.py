@@ -1,6 +1,6 @@
-"""A primitive made for tests: one table with every kind of index and due item, and operations that go wrong on demand.
+"""A test primitive with every kind of index and due item, and operations that fail on demand.
 
-It is declared while a test runs and withdrawn afterwards (`specimens` in conftest.py), so that no other test sees it.
+The `specimens` fixture in conftest.py registers it for one test at a time, so other tests do not see it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Looks inside a store: its records, and everything that is derived from them, in a form that compares."""
+"""Extract a store's records and derived data in a comparable form."""
 
 from __future__ import annotations
 

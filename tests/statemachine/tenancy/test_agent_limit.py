@@ -1,4 +1,4 @@
-"""Bounds of plans where several things come together: in one entry, in lines, in deliveries, and as months go by."""
+"""Plan limits within one entry, in wait queues, in deliveries and across month boundaries."""
 
 from __future__ import annotations
 

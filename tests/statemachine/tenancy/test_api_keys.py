@@ -1,4 +1,4 @@
-"""API keys: made, listed, revoked, expired; who may, and what is never shown."""
+"""API keys: creation, listing, revocation, expiry, permissions and the secrecy of their hashes."""
 
 from __future__ import annotations
 

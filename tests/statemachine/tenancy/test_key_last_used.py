@@ -1,4 +1,4 @@
-"""When keys were used last: what nodes say of it, and how little it costs."""
+"""Nodes report when API keys were last used, with at most one write per key and hour."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which permission each call needs, against the contract with its users: a new call has to find its place in it."""
+"""Each operation and query requires its documented permission. New ones must be added here."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Spaces: settings, suspension, and the bound on what one keeps."""
+"""Spaces: settings, suspension and storage limits."""
 
 from __future__ import annotations
 

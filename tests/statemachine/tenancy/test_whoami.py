@@ -1,4 +1,4 @@
-"""What a key learns about itself."""
+"""The `whoami` query describes the calling API key."""
 
 from __future__ import annotations
 
