@@ -1,15 +1,8 @@
-"""What goes wrong where people share something: pools and quotas for which somebody waits too long, quotas that cool
-down, budgets that are nearly used up, barriers at which the last ones do not come.
+"""The rules that detect alerts. `alerts` lists the kinds and their thresholds.
 
-What goes wrong in queues: attempts that take far too long, work that nobody asks for or that nothing lets start, and
-messages that are dead.
-
-Most queues are dismissed by a count or two. Only where something is ready and nothing has changed hands for a while, it
-is looked at why, and that of a bounded number of queues in one look.
-
-The last milestones of a space, read once: who lost what, who took it over, which quotas were paused.
-
-From the retained events, the newest first, of a bounded number and an hour at most.
+- `RecentEvents` reads recent notable events to find lost workers, takeovers and quota pauses.
+- `scan_resources` checks pools, quotas, budgets and barriers.
+- `QueueScanner` checks queues for stuck attempts, dead letters and work that does not start.
 """
 
 from __future__ import annotations
@@ -62,16 +55,16 @@ from runstate_statemachine.primitives.quotas import state as quotas
 from runstate_statemachine.primitives.quotas.state import Quota
 from runstate_statemachine.schema.types import time_text
 
-NOTABLE_EVENTS_MAX = 1_000  # milestones
-ACTIVITY_EVENTS_MAX = 1_000  # events among which it is looked for a sign of life
-LOOKBACK_MS = 60 * MINUTE_MS  # as long as a cooldown lasts at most
-LOST_MS = 5 * MINUTE_MS  # for which somebody who vanished is told of
-LOST_LISTED_MAX = 20  # things that one lost
-NAMES = ("taskKey", "workKey", "key", "name")  # fields of an event by which people know what it is about
+NOTABLE_EVENTS_MAX = 1_000
+ACTIVITY_EVENTS_MAX = 1_000  # recent events searched for activity of a lost holder
+LOOKBACK_MS = 60 * MINUTE_MS  # the maximum length of a cooldown
+LOST_MS = 5 * MINUTE_MS  # how long a lost holder is reported
+LOST_LISTED_MAX = 20  # expired leases listed per holder
+NAMES = ("taskKey", "workKey", "key", "name")  # payload fields that name a resource, in order of preference
 
 
 class _HolderPayload(msgspec.Struct):
-    """A payload, as far as it tells of a holder."""
+    """The `holder` field of an event payload."""
 
     holder: str | None = None
 
@@ -80,7 +73,7 @@ _decode_holder = msgspec.json.Decoder(_HolderPayload).decode
 
 
 class DecodedEvent(msgspec.Struct, frozen=True):
-    """An event with its payload read."""
+    """An event with its payload decoded."""
 
     position: int
     at_ms: int
@@ -90,8 +83,12 @@ class DecodedEvent(msgspec.Struct, frozen=True):
 
 
 class RecentEvents:
-    """pauses: the last pause of each quota. lapses: what holders did not renew in time, by holder, the newest first.
-    taken: who took something over last, by its kind and id.
+    """A summary of a space's notable events, limited to the newest NOTABLE_EVENTS_MAX within LOOKBACK_MS.
+
+    Attributes:
+        pauses: The latest pause of each quota, by quota ID.
+        expiries: Lease expiry events by holder, newest first.
+        takeovers: The latest holder to take over each resource, by (kind, ID).
     """
 
     def __init__(self, view: View) -> None:
@@ -106,48 +103,49 @@ class RecentEvents:
 
     def _add(self, event: Event) -> None:
         payload = msgspec.json.decode(event.payload)
-        told = DecodedEvent(event.position, event.created_at_ms, event.aggregate_type, event.aggregate_id, payload)
+        decoded = DecodedEvent(event.position, event.created_at_ms, event.aggregate_type, event.aggregate_id, payload)
         if event.type == "allowance.paused":
-            self.pauses.setdefault(told.id, told)
+            self.pauses.setdefault(decoded.id, decoded)
         elif classify(event.type, event.payload) == "TAKEOVER":
-            self.takeovers.setdefault((told.kind, told.id), payload["holder"])
+            self.takeovers.setdefault((decoded.kind, decoded.id), payload["holder"])
         elif event.type.endswith(".lapsed") and "holder" in payload:
-            self.expiries.setdefault(payload["holder"], []).append(told)
+            self.expiries.setdefault(payload["holder"], []).append(decoded)
 
     def lost_holders(self) -> Iterator[Finding]:
-        """Holders who lost a lease lately, hold nothing, and have given no sign of life since."""
-        for holder, lapses in self.expiries.items():
-            newest = lapses[0]
+        """Yield the holders that recently lost a lease, hold no other lease and have been inactive since."""
+        for holder, expiries in self.expiries.items():
+            newest = expiries[0]
             if self._view.read_now_ms - newest.at_ms >= LOST_MS or holds_any_lease(self._view, holder):
                 continue
             if self._last_activity.get(holder, 0) <= newest.position:
-                yield Finding("LOST", newest.at_ms, holder, partial(self._lost_alert, holder, lapses))
+                yield Finding("LOST", newest.at_ms, holder, partial(self._lost_alert, holder, expiries))
 
-    def _lost_alert(self, holder: str, lapses: list[DecodedEvent]) -> Trouble:
-        newest = lapses[0]
-        lost = [self._lost_item(told) for told in lapses if told.at_ms >= newest.at_ms - LOST_MS]
+    def _lost_alert(self, holder: str, expiries: list[DecodedEvent]) -> Trouble:
+        newest = expiries[0]
+        lost = [self._lost_item(decoded) for decoded in expiries if decoded.at_ms >= newest.at_ms - LOST_MS]
         names = ", ".join(f"{one.kind} {one.name!r}" for one in lost[:3]) + (" and more" if len(lost) > 3 else "")
-        heirs = ", ".join(dict.fromkeys(repr(one.taken_by) for one in lost[:3] if isinstance(one.taken_by, str)))
+        successors = ", ".join(dict.fromkeys(repr(one.taken_by) for one in lost[:3] if isinstance(one.taken_by, str)))
+        age = format_duration(self._view.read_now_ms - newest.at_ms)
         return Trouble(
             kind="LOST",
             severity="bad",
             id=holder,
             name=holder,
-            message=f"{holder!r} stopped renewing {format_duration(self._view.read_now_ms - newest.at_ms)} ago and lost {names}"
-            f"{f'; taken over by {heirs}' if heirs else ''}. What it still hands in is refused.",
+            message=f"{holder!r} stopped renewing its leases {age} ago and lost {names}"
+            f"{f'; {successors} took over' if successors else ''}. Late results from this holder are rejected.",
             since=optional_time(newest.at_ms),
             holder=holder,
             lost=lost[:LOST_LISTED_MAX],
         )
 
-    def _lost_item(self, told: DecodedEvent) -> Lost:
-        name = next((told.payload[field] for field in NAMES if field in told.payload), told.id)
-        taken_by = self.takeovers.get((told.kind, told.id), msgspec.UNSET)
-        return Lost(told.kind, told.id, name, taken_by)
+    def _lost_item(self, decoded: DecodedEvent) -> Lost:
+        name = next((decoded.payload[field] for field in NAMES if field in decoded.payload), decoded.id)
+        taken_by = self.takeovers.get((decoded.kind, decoded.id), msgspec.UNSET)
+        return Lost(decoded.kind, decoded.id, name, taken_by)
 
     @cached_property
     def _last_activity(self) -> dict[str, int]:
-        """The position of the last event that tells anything but a loss of a holder, among the newest events."""
+        """The position of each holder's latest event other than a loss, among the newest ACTIVITY_EVENTS_MAX events."""
         seen: dict[str, int] = {}
         for event in islice(events_before(self._view.store, self._view.space), ACTIVITY_EVENTS_MAX):
             holder = _decode_holder(event.payload).holder
@@ -157,29 +155,29 @@ class RecentEvents:
 
 
 def holds_any_lease(view: View, holder: str) -> bool:
-    """Whether somebody of that name holds anything in the space."""
+    """Return whether a client with this holder name has a lease in the space."""
     return view.store.agents.is_active(view.space, holder)
 
 
-WAITER_STARVED_MS = MINUTE_MS  # that somebody who is first in line has waited
-BARRIER_STALLED_MS = 3 * MINUTE_MS  # since the last one arrived at a barrier
-BUDGET_ALERT_PERCENT = 90  # of a budget, spent and reserved
-BARRIERS_MAX = 2_000  # that one look judges
+WAITER_STARVED_MS = MINUTE_MS  # wait time of the first waiter
+BARRIER_STALLED_MS = 3 * MINUTE_MS  # time since the last arrival
+BUDGET_ALERT_PERCENT = 90  # spent plus reserved
+BARRIERS_MAX = 2_000  # barriers checked per query
 
 
-def scan_resources(view: View, past: RecentEvents) -> Iterator[Finding]:
-    """All that is found in the space."""
+def scan_resources(view: View, recent: RecentEvents) -> Iterator[Finding]:
+    """Yield the findings for the pools, quotas, budgets and barriers of the space."""
     for pool in view.rows(pools.POOLS).ordered(pools.POOLS_IN_SPACE, view.space):
         yield from _check_head_waiter(view, pools.WAIT_QUEUE_KIND, pool.id)
     for quota in view.rows(quotas.QUOTAS).ordered(quotas.IN_SPACE, view.space):
         if quota.cooldown_until_ms > view.read_now_ms:
-            paused = past.pauses.get(quota.id)
+            paused = recent.pauses.get(quota.id)
             since_ms = None if paused is None else paused.at_ms
             yield Finding("COOLDOWN", since_ms, quota.id, partial(_cooldown_alert, view, quota, paused))
         else:
             yield from _check_head_waiter(view, quotas.WAIT_QUEUE_KIND, quota.id)
     for budget in view.rows(budgets.BUDGETS).ordered(budgets.IN_SPACE, view.space):
-        # What is told by records is never less than what is so by now, and costs next to nothing.
+        # Check the stored totals first: they are cheap and never lower than the effective ones.
         if _is_nearly_used(budget, budget.spent + reservations.held(view, budget)):
             spent, reserved = budgets.spent(view, budget), reservations.reserved(view, budget)
             if _is_nearly_used(budget, spent + reserved):
@@ -210,27 +208,27 @@ def _is_nearly_used(budget: Budget, amount: int) -> bool:
 
 
 def _starved_waiter_alert(view: View, first: Waiter) -> Trouble:
-    thing, waiting = (
+    resource, waiting = (
         waiters.summarize_resource(view, first.kind, first.line),
         wait_queue.length(view, first.kind, first.line),
     )
     what = "pool" if first.kind == pools.WAIT_QUEUE_KIND else "quota"
-    holders = ", ".join(repr(held.holder) for held in thing.held_by)
+    holders = ", ".join(repr(held.holder) for held in resource.held_by)
     return Trouble(
         kind="STARVED",
         severity="warn",
         id=first.id,
-        name=thing.name,
-        message=f"{first.holder!r} has waited for {pluralize(first.units, 'unit')} of the {what} {thing.name!r} for "
-        f"{format_duration(view.read_now_ms - first.since_ms)} and is first of {waiting} in line; {thing.free} of {thing.of} "
-        f"are free{', held by ' + holders if holders else ''}.",
+        name=resource.name,
+        message=f"{first.holder!r} has waited {format_duration(view.read_now_ms - first.since_ms)} for "
+        f"{pluralize(first.units, 'unit')} of {what} {resource.name!r}, which has {resource.free} of {resource.of} "
+        f"free and {pluralize(waiting, 'waiter')}.{f' Current holders: {holders}.' if holders else ''}",
         since=optional_time(first.since_ms),
         scope_id=first.scope_id,
         holder=first.holder,
         waiting=waiting,
         units=first.units,
-        free=thing.free,
-        held_by=thing.held_by,
+        free=resource.free,
+        held_by=resource.held_by,
     )
 
 
@@ -243,8 +241,8 @@ def _cooldown_alert(view: View, quota: Quota, paused: DecodedEvent | None) -> Tr
         severity="warn",
         id=quota.id,
         name=quota.name,
-        message=f"The quota {quota.name!r} cools down for another {left}{f' ({reason})' if reason else ''}; "
-        f"{waiting} in line.",
+        message=f"Quota {quota.name!r} is in cooldown for another {left}{f' ({reason})' if reason else ''} and has "
+        f"{pluralize(waiting, 'waiter')}.",
         since=optional_time(None if paused is None else paused.at_ms),
         waiting=waiting,
         until=until,
@@ -260,7 +258,7 @@ def _budget_alert(budget: Budget, spent: int, reserved: int) -> Trouble:
         severity="warn",
         id=budget.id,
         name=budget.name,
-        message=f"{percent} % of the budget {budget.name!r} is spent or reserved.",
+        message=f"{percent}% of budget {budget.name!r} is spent or reserved.",
         currency=budget.currency,
         scale=budget.scale,
         limit_minor=str(budget.terms.limit_minor),
@@ -279,7 +277,7 @@ def _barrier_alert(view: View, barrier: Barrier, last_ms: int) -> Trouble:
         severity="warn",
         id=barrier.id,
         name=name,
-        message=f"{arrived} of {barrier.target} have arrived at the barrier {name!r}, the last of them "
+        message=f"Barrier {name!r} has {arrived} of {barrier.target} participants; the last one arrived "
         f"{format_duration(view.read_now_ms - last_ms)} ago.",
         since=optional_time(last_ms),
         scope_id=barrier.scope_id,
@@ -288,16 +286,20 @@ def _barrier_alert(view: View, barrier: Barrier, last_ms: int) -> Trouble:
     )
 
 
-STUCK_FACTOR = 10  # as long as is usual in its queue
-STUCK_MS = 10 * MINUTE_MS  # at least
-NO_WORKER_MS = 30 * SECOND_MS  # as long as whoever asks for work waits at most
+STUCK_FACTOR = 10  # multiple of the queue's median attempt duration
+STUCK_MS = 10 * MINUTE_MS  # minimum duration of a stuck attempt
+NO_WORKER_MS = 30 * SECOND_MS  # the maximum length of a long poll
 QUEUE_STARVED_MS = 3 * MINUTE_MS
-STUCK_MAX = 100  # of one queue that are told
-SCAN_MAX = 2_000  # queues, runs and shelves that one look judges
+STUCK_MAX = 100  # stuck attempts counted per queue
+SCAN_MAX = 2_000  # queues, runs and dispatch buckets examined per query
 
 
 class QueueScanner:
-    """One look at all queues of a space. partial: there was too much to look at all of it."""
+    """One scan of all queues in a space.
+
+    Index counts rule out most queues. A queue is examined in detail only if it has ready messages and no recent
+    activity. That work is limited by SCAN_MAX, and `partial` is set if the scan was incomplete.
+    """
 
     def __init__(self, view: View) -> None:
         self._view = view
@@ -306,21 +308,21 @@ class QueueScanner:
         self.partial = False
 
     def scan(self) -> Iterator[Finding]:
-        """All that is found, queue by queue."""
-        for mailbox in self._view.rows(QUEUES).ordered(IN_SPACE, self._view.space):
-            yield from self._check_stuck(mailbox)
-            yield from self._check_dead_letters(mailbox)
-            yield from self._check_stalled(mailbox)
+        """Yield the findings for each queue."""
+        for queue in self._view.rows(QUEUES).ordered(IN_SPACE, self._view.space):
+            yield from self._check_stuck(queue)
+            yield from self._check_dead_letters(queue)
+            yield from self._check_stalled(queue)
 
-    def _check_stuck(self, mailbox: Queue) -> Iterator[Finding]:
+    def _check_stuck(self, queue: Queue) -> Iterator[Finding]:
         view, rows = self._view, self._view.rows(MESSAGES)
-        longest = rows.first(LEASED_IN_QUEUE, mailbox.id)
+        longest = rows.first(LEASED_IN_QUEUE, queue.id)
         if longest is None or longest.lease is None or view.read_now_ms - longest.lease.since_ms < STUCK_MS:
             return
-        usual_ms = queue_activity.median_duration_ms(view, mailbox.id)
+        usual_ms = queue_activity.median_duration_ms(view, queue.id)
         if usual_ms is None:
             return
-        for message in islice(rows.ordered(LEASED_IN_QUEUE, mailbox.id), STUCK_MAX):
+        for message in islice(rows.ordered(LEASED_IN_QUEUE, queue.id), STUCK_MAX):
             assert message.lease is not None, message
             length_ms = view.read_now_ms - message.lease.since_ms
             if length_ms < max(STUCK_MS, STUCK_FACTOR * usual_ms):
@@ -329,42 +331,40 @@ class QueueScanner:
                 continue
             id_ = message.task_id if message.task else message.id
             yield Finding(
-                "STUCK", message.lease.since_ms, id_, partial(_stuck_alert, mailbox, message, length_ms, usual_ms)
+                "STUCK", message.lease.since_ms, id_, partial(_stuck_alert, queue, message, length_ms, usual_ms)
             )
 
-    def _check_dead_letters(self, mailbox: Queue) -> Iterator[Finding]:
+    def _check_dead_letters(self, queue: Queue) -> Iterator[Finding]:
         rows = self._view.rows(MESSAGES)
-        count = rows.count(DEAD_IN_QUEUE, mailbox.id)
+        count = rows.count(DEAD_IN_QUEUE, queue.id)
         if not count:
             return
-        oldest, newest = rows.first(DEAD_IN_QUEUE, mailbox.id), next(rows.backwards(DEAD_IN_QUEUE, mailbox.id))
+        oldest, newest = rows.first(DEAD_IN_QUEUE, queue.id), next(rows.backwards(DEAD_IN_QUEUE, queue.id))
         assert oldest is not None
-        yield Finding(
-            "DEAD", oldest.ended_at_ms, mailbox.id, partial(_dead_letter_alert, mailbox, count, oldest, newest)
-        )
+        yield Finding("DEAD", oldest.ended_at_ms, queue.id, partial(_dead_letter_alert, queue, count, oldest, newest))
 
-    def _check_stalled(self, mailbox: Queue) -> Iterator[Finding]:
+    def _check_stalled(self, queue: Queue) -> Iterator[Finding]:
         view, now_ms = self._view, self._view.read_now_ms
-        moved_at_ms = queue_activity.last_activity_ms(view, mailbox.id)
-        if not view.rows(MESSAGES).total(STATE_COUNTS, (mailbox.id, READY)) or now_ms - moved_at_ms < NO_WORKER_MS:
+        moved_at_ms = queue_activity.last_activity_ms(view, queue.id)
+        if not view.rows(MESSAGES).total(STATE_COUNTS, (queue.id, READY)) or now_ms - moved_at_ms < NO_WORKER_MS:
             return
         if self._remaining <= 0:
             self.partial = True
             return
-        queue = queue_stats.collect(view, mailbox, self._shortage_cache)
-        self._remaining -= queue.scanned
-        self.partial = self.partial or queue.partial
-        untaken_ms = queue_stats.unpolled_since_ms(view, queue)
+        stats = queue_stats.collect(view, queue, self._shortage_cache)
+        self._remaining -= stats.scanned
+        self.partial = self.partial or stats.partial
+        untaken_ms = queue_stats.unpolled_since_ms(view, stats)
         if untaken_ms is not None and now_ms - untaken_ms >= NO_WORKER_MS:
-            yield Finding("NO_WORKER", untaken_ms, mailbox.id, partial(_no_worker_alert, queue, untaken_ms, now_ms))
-        if queue.since_ms is None or any(not group.shortages for group in queue.ready):
+            yield Finding("NO_WORKER", untaken_ms, queue.id, partial(_no_worker_alert, stats, untaken_ms, now_ms))
+        if stats.since_ms is None or any(not group.shortages for group in stats.ready):
             return
-        since_ms = max(queue.since_ms, moved_at_ms)
+        since_ms = max(stats.since_ms, moved_at_ms)
         if now_ms - since_ms >= QUEUE_STARVED_MS:
-            yield Finding("STARVED", since_ms, mailbox.id, partial(_starved_queue_alert, queue, since_ms, now_ms))
+            yield Finding("STARVED", since_ms, queue.id, partial(_starved_queue_alert, stats, since_ms, now_ms))
 
 
-def _stuck_alert(mailbox: Queue, message: Message, length_ms: int, usual_ms: int) -> Trouble:
+def _stuck_alert(queue: Queue, message: Message, length_ms: int, usual_ms: int) -> Trouble:
     assert message.lease is not None, message
     holder, name = message.lease.holder, message.key or message.id
     return Trouble(
@@ -372,53 +372,55 @@ def _stuck_alert(mailbox: Queue, message: Message, length_ms: int, usual_ms: int
         severity="bad",
         id=message.task_id if message.task else message.id,
         name=name,
-        message=f"{holder!r} has worked on {name!r} for {format_duration(length_ms)}; {format_duration(usual_ms)} is usual in "
-        f"{mailbox.name!r}. It is attempt {message.attempt} of {mailbox.max_attempts}.",
+        message=f"{holder!r} has been running {name!r} for {format_duration(length_ms)} "
+        f"(attempt {message.attempt} of {queue.max_attempts}). Attempts in queue {queue.name!r} typically take "
+        f"{format_duration(usual_ms) if usual_ms >= SECOND_MS else 'less than a second'}.",
         since=optional_time(message.lease.since_ms),
         scope_id=message.scope_id,
         holder=holder,
         attempt=message.attempt,
-        max_attempts=mailbox.max_attempts,
+        max_attempts=queue.max_attempts,
         usual_ms=usual_ms,
     )
 
 
-def _dead_letter_alert(mailbox: Queue, count: int, oldest: Message, newest: Message) -> Trouble:
+def _dead_letter_alert(queue: Queue, count: int, oldest: Message, newest: Message) -> Trouble:
     return Trouble(
         kind="DEAD",
         severity="warn",
-        id=mailbox.id,
-        name=mailbox.name,
-        message=f"{pluralize(count, 'message')} of {mailbox.name!r} could not be handled; the newest: {newest.reason}",
+        id=queue.id,
+        name=queue.name,
+        message=f"Queue {queue.name!r} has {pluralize(count, 'dead letter')}. Latest failure: {newest.reason}",
         since=optional_time(oldest.ended_at_ms),
         count=count,
         reason=newest.reason,
     )
 
 
-def _no_worker_alert(queue: QueueStats, since_ms: int, now_ms: int) -> Trouble:
-    mailbox, could = queue.queue, sum(group.count for group in queue.ready if not group.shortages)
+def _no_worker_alert(stats: QueueStats, since_ms: int, now_ms: int) -> Trouble:
+    queue, ready = stats.queue, sum(group.count for group in stats.ready if not group.shortages)
     return Trouble(
         kind="NO_WORKER",
         severity="warn",
-        id=mailbox.id,
-        name=mailbox.name,
-        message=f"Nobody has asked {mailbox.name!r} for work for {format_duration(now_ms - since_ms)}; {could} could start.",
+        id=queue.id,
+        name=queue.name,
+        message=f"No worker has polled queue {queue.name!r} for {format_duration(now_ms - since_ms)}; "
+        f"{pluralize(ready, 'job is', 'jobs are')} ready.",
         since=optional_time(since_ms),
-        count=could,
+        count=ready,
     )
 
 
-def _starved_queue_alert(queue: QueueStats, since_ms: int, now_ms: int) -> Trouble:
-    mailbox, ready, first = queue.queue, queue.counts.ready, queue.ready[0]
+def _starved_queue_alert(stats: QueueStats, since_ms: int, now_ms: int) -> Trouble:
+    queue, ready, first = stats.queue, stats.counts.ready, stats.ready[0]
     short = first.shortages[0]
     return Trouble(
         kind="STARVED",
         severity="warn",
-        id=mailbox.id,
-        name=mailbox.name,
-        message=f"Nothing has started in {mailbox.name!r} for {format_duration(now_ms - since_ms)}: "
-        f"{first.count} of {pluralize(ready, 'task')} cannot, for {short.message}.",
+        id=queue.id,
+        name=queue.name,
+        message=f"No task has started in queue {queue.name!r} for {format_duration(now_ms - since_ms)}. "
+        f"{first.count} of {pluralize(ready, 'ready task')} cannot start: {short.message}.",
         since=optional_time(since_ms),
         count=ready,
         reason=short.message,

@@ -1,4 +1,4 @@
-"""One trouble that a person is told of, whoever finds it. What is found, and in which order, is in `attention`."""
+"""Alert types and helpers that format alert messages. The HTTP API calls an alert a `Trouble`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ MINUTE_MS = 60_000
 
 
 class Lost(Response, frozen=True):
-    """Something that somebody held. taken_by: who has taken it over since."""
+    """A resource whose lease expired. `takenBy` is the holder that has since taken it over."""
 
     kind: str
     id: str
@@ -28,9 +28,14 @@ class Lost(Response, frozen=True):
 
 
 class Trouble(Response, frozen=True, kw_only=True):
-    """severity: bad where work is lost or stands still for good, else warn. id: of what the kind is about: a task,
-    message, waiter, mailbox, budget, quota, barrier or node; of a lost one the holder. since: absent where nobody
-    knows. message: the whole in a sentence. The others are what the sentence is made of, where they apply.
+    """An active alert.
+
+    `severity` is `bad` if work is lost or stuck, and otherwise `warn`.
+    `id` identifies the affected task, message, waiter, queue, budget, quota, barrier or node; for LOST it is the
+    holder.
+    `message` describes the alert for people.
+    `since` is absent if the start time is unknown.
+    The other fields give the details in machine-readable form, and are present where they apply.
     """
 
     kind: Kind
@@ -66,9 +71,9 @@ class Trouble(Response, frozen=True, kw_only=True):
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """A trouble that was found. It is put into words only if it is told, for there may be very many of one kind.
+    """A detected alert. There can be very many, so `render` builds the `Trouble` only for those that are returned.
 
-    since_ms: wall time, None where nobody knows.
+    `since_ms` is the wall time at which the condition began, or None if that is unknown.
     """
 
     kind: Kind
@@ -78,17 +83,17 @@ class Finding:
 
 
 def optional_time(wall_ms: int | None) -> str | UnsetType:
-    """A time as a trouble tells it."""
+    """Format a wall time for an optional response field."""
     return UNSET if wall_ms is None else time_text(wall_ms)
 
 
 def pluralize(count: int, one: str, more: str = "") -> str:
-    """A number with its noun."""
+    """Format a count with the singular (`one`) or plural (`more`, by default `one` + "s") of a noun."""
     return f"{count} {one if count == 1 else more or one + 's'}"
 
 
 def format_duration(ms: int) -> str:
-    """A length of time in words: the largest unit of which there is at least one."""
+    """Format a duration in its largest whole unit, such as "3 minutes"."""
     for unit_ms, name in ((24 * 60 * MINUTE_MS, "day"), (60 * MINUTE_MS, "hour"), (MINUTE_MS, "minute")):
         if ms >= unit_ms:
             return pluralize(ms // unit_ms, name)

@@ -1,19 +1,19 @@
-"""What in a space needs a person: one judgement for the console, the command line and alerts.
+"""The query that lists the active alerts of a space, for the console and the CLI.
 
-Worst first: lost or stuck, then starved, then budgets, dead messages, cooldowns and barriers; of one kind the oldest
-first. Success is not told. It is judged by now, from indexes, and nothing is decided by it. The cluster's own troubles
-are in no state: the node that answers adds them (`runstate_api.endpoints.cluster_health`).
+Alerts are computed from indexes on each request. They are sorted by kind in the order below, then oldest first. DISK
+and NODE do not come from the replicated state: the node that serves the request adds them
+(`runstate_api.endpoints.cluster_health`).
 
-    DISK       new work is refused, for the disks of the cluster are nearly full
-    NODE       a node of the cluster is not reached, or does not count
-    STUCK      an attempt takes over 10 times as long as is usual in its queue, and over 10 minutes
-    LOST       somebody lost a lease in the last 5 minutes, holds nothing and has not been seen since
-    STARVED    the first in line for a pool or quota has waited for a minute; or nothing has started in a queue for 3
-    NO_WORKER  what could start has not been asked for within 30 seconds, and nobody works in that queue
-    BUDGET     over 90 % of a budget is spent or reserved
-    DEAD       messages that could not be handled
-    COOLDOWN   a quota gives nothing to anybody
-    BARRIER    somebody waits at a barrier, and nobody has come for 3 minutes
+    DISK       New work is rejected because the cluster's disks are nearly full.
+    NODE       A node is unreachable or is not a voter.
+    STUCK      An attempt has run for 10 minutes and for 10 times the queue's median duration.
+    LOST       A holder lost a lease in the last 5 minutes, holds no other and has been inactive since.
+    STARVED    The first waiter of a pool or quota has waited 1 minute, or a queue has been blocked for 3.
+    NO_WORKER  A queue has had work that can start for 30 seconds, but no poll and no running attempt.
+    BUDGET     Over 90% of a budget is spent or reserved.
+    DEAD       A queue has dead letters.
+    COOLDOWN   A quota is in cooldown.
+    BARRIER    A barrier has waiting participants and no new arrival for 3 minutes.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from runstate_statemachine.diagnostics.alert_rules import QueueScanner, RecentEv
 from runstate_statemachine.diagnostics.alert_types import Finding, Kind, Trouble
 from runstate_statemachine.schema.types import Request, Response, time_text
 
-ALERTS_PER_KIND_MAX = 20  # of each kind
+ALERTS_PER_KIND_MAX = 20
 KINDS: tuple[Kind, ...] = get_args(Kind)
 
 
@@ -38,8 +38,10 @@ class ListAlerts(Request, frozen=True):
 
 
 class Attention(Response, frozen=True):
-    """attention: at most 20 of each kind. counts: how many there are of each kind that was found. partial: there was
-    too much to look at all of it.
+    """The active alerts of a space.
+
+    `attention` lists at most 20 alerts of each kind. `counts` has the total for each kind found. `partial` is true if
+    the space was too large to check completely.
     """
 
     now: str
@@ -50,16 +52,19 @@ class Attention(Response, frozen=True):
 
 @query("ops.attention", "GET /ops/attention", permissions=READ)
 def list_alerts(view: View, request: ListAlerts) -> Attention:
-    """What needs a person in the space, worst first; nothing if all goes as it should."""
-    past, queues = RecentEvents(view), QueueScanner(view)
+    """List the active alerts of the space, most severe first.
+
+    The list is empty if no problem is detected.
+    """
+    recent, queues = RecentEvents(view), QueueScanner(view)
     found: dict[str, list[Finding]] = {}
-    for trouble in chain(queues.scan(), past.lost_holders(), alert_rules.scan_resources(view, past)):
-        found.setdefault(trouble.kind, []).append(trouble)
-    told = [one.render() for kind in KINDS for one in nsmallest(ALERTS_PER_KIND_MAX, found.get(kind, ()), key=_age)]
+    for finding in chain(queues.scan(), recent.lost_holders(), alert_rules.scan_resources(view, recent)):
+        found.setdefault(finding.kind, []).append(finding)
+    alerts = [one.render() for kind in KINDS for one in nsmallest(ALERTS_PER_KIND_MAX, found.get(kind, ()), key=_age)]
     counts: dict[str, int] = {kind: len(found[kind]) for kind in KINDS if kind in found}
-    return Attention(time_text(view.read_now_ms), told, counts, queues.partial)
+    return Attention(time_text(view.read_now_ms), alerts, counts, queues.partial)
 
 
 def _age(found: Finding) -> tuple[bool, int, str]:
-    """Orders the oldest first; what nobody knows the beginning of comes last."""
+    """Return a sort key that puts the oldest finding first, and those with an unknown start time last."""
     return found.since_ms is None, found.since_ms or 0, found.id

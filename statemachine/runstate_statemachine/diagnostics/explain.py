@@ -1,13 +1,13 @@
-"""Why one that waits does not have what it waits for: its place in line, and the exact shortage that keeps it. Of a
-task, or a message, that is told by `task_explained`.
+"""Explain why a waiter is still waiting, or why a task or message has not started.
 
-For people and tools that diagnose. What is told is judged by now, from the same sums that decide; nothing is decided
-by it. It is exact as long as nobody comes, goes, renews or gives back, and as far as LOOKED_AT_MAX others matter.
+Explanations use the same sums as the operations that grant resources. They are exact until the state next changes,
+provided that at most SCAN_MAX other waiters or grants are involved.
 
-Why a task, or a message, is not being worked on: its place in the queue, and what keeps it. Part of `explain`.
+A message's position counts the ready messages of its queue in its whole run tree, as seen by a worker that polls the
+root run. At most LANES_MAX lanes of the dispatch index are examined.
 
-The place is that among all that is ready in its mailbox in its whole tree of runs, as one sees it who asks through the
-root. What is looked at for it is bounded. Nothing is decided by it.
+Each reason's message is a lowercase clause without a final period, because the CLI and the console embed it in
+sentences. The CLI rewrites "until TIME" as "for 25s more" and "at TIME" as "in 25s", so both forms must read well.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from msgspec import UNSET, UnsetType
 
 from runstate_statemachine.core.context import View
 from runstate_statemachine.core.declarations import READ, query
+from runstate_statemachine.diagnostics.alert_types import pluralize
 from runstate_statemachine.diagnostics.waiters import WaiterFilter
 from runstate_statemachine.leasing import wait_queue
 from runstate_statemachine.leasing.leases import Lease
@@ -52,23 +53,29 @@ from runstate_statemachine.primitives.tasks.views import public_state
 from runstate_statemachine.schema.errors import NOT_FOUND, ApiError
 from runstate_statemachine.schema.types import Id, Request, Response, time_text
 
-LANES_MAX = 1_000  # lines of the queue that are looked at
+LANES_MAX = 1_000  # dispatch lanes examined to compute a queue position
 
 Code: TypeAlias = Literal["LINE", "UNITS", "COOLDOWN", "OWNED", "TAKE", "MONEY", "SLOT", "DELAYED", "ENDED"]
 
 
 class Reason(Response, frozen=True):
-    """One thing that keeps a waiter or a task.
+    """One reason why a waiter or task cannot proceed.
 
-    LINE: others stand before it; ahead: how many (of a task, how many that could start), units_ahead: what they ask for
-    in all. UNITS: fewer are free than it and those before it want; free: how many, missing: how many more it takes.
-    COOLDOWN: a quota gives nothing to anybody. OWNED: somebody owns the key, or works on the task. TAKE: what it waits
-    for is set aside, or the task could start, and has yet to be taken by a client. Of tasks alone, MONEY: a budget has
-    too little; SLOT: its work limit is full; DELAYED: it is not ready yet; ENDED: it is over.
+    LINE: others are ahead of it. `ahead` counts them (for a task, only those that can start), and `unitsAhead` is the
+    total that they request.
+    UNITS: too few units are available for it and the waiters ahead. `free` are available, and `missing` more are
+    needed.
+    COOLDOWN: the quota is in cooldown.
+    OWNED: another client holds the claim, or a worker holds the task.
+    TAKE: the resource is reserved for the waiter, or the task can start, but no client has taken it yet.
+    MONEY: a budget has too little available for the task.
+    SLOT: the task's work limit is full.
+    DELAYED: the task is not ready yet.
+    ENDED: the task has ended.
 
-    until: when this ends, by what is known now: of the UNITS of a quota when all before it have theirs and it has its
-    own; of OWNED and the UNITS of a pool when leases end that are not renewed; of TAKE when the units pass on. Absent
-    where that is not known. name: of the pool, quota, budget or work limit that a task lacks something of.
+    `until` estimates when the reason will stop applying, and is absent if that is unknown. For quota UNITS, it is when
+    the waiter will be served. For OWNED and pool UNITS, it is when the leases expire unless renewed. For TAKE, it is
+    when the reservation passes to the next waiter. `name` is the pool, quota, budget or work limit that blocks a task.
     """
 
     code: Code
@@ -83,33 +90,36 @@ class Reason(Response, frozen=True):
 
 
 def message_reasons(view: View, message: Message) -> tuple[int, list[Reason]]:
-    """The place of a task or message, 1 for the first and 0 for one that is not ready, and what keeps it."""
-    ending, mailbox = effective_status(view, message), view.rows(QUEUES)[message.mailbox_id]
-    if ending.state == READY:
-        before, could_start = _count_ahead(view, mailbox, message)
-        return before + 1, list(_ready_reasons(view, mailbox, message, before, could_start))
-    if ending.state == DELAYED:
+    """Return a message's queue position (1 for the first, 0 if it is not ready) and why it has not started."""
+    status, queue = effective_status(view, message), view.rows(QUEUES)[message.mailbox_id]
+    if status.state == READY:
+        before, could_start = _count_ahead(view, queue, message)
+        return before + 1, list(_ready_reasons(view, queue, message, before, could_start))
+    if status.state == DELAYED:
         until = view.lease_text(message.due_ms)
-        return 0, [Reason("DELAYED", f"it is ready at {until}", until)]
-    if ending.state == LEASED:
+        return 0, [Reason("DELAYED", f"it is delayed and becomes ready at {until}", until)]
+    if status.state == LEASED:
         assert message.lease is not None
         holder, until = message.lease.holder, view.lease_text(message.lease.deadline_ms)
-        return 0, [Reason("OWNED", f"{holder!r} works on it, until {until} unless it renews", until, holder=holder)]
-    return 0, [Reason("ENDED", f"it is {ending.state}" + (f": {ending.reason}" if ending.reason else ""))]
+        return 0, [Reason("OWNED", f"{holder!r} holds the lease until {until} unless renewed", until, holder=holder)]
+    return 0, [Reason("ENDED", f"its state is {status.state}" + (f" ({status.reason})" if status.reason else ""))]
 
 
-def _ready_reasons(view: View, mailbox: Queue, message: Message, before: int, could_start: int) -> Iterator[Reason]:
+def _ready_reasons(view: View, queue: Queue, message: Message, before: int, could_start: int) -> Iterator[Reason]:
     if message.inbox and before:
-        yield Reason("LINE", f"{before} stand before it in its run, which has one after the other", ahead=before)
+        text = f"{pluralize(before, 'job is', 'jobs are')} ahead of it in its run, and an INBOX delivers one at a time"
+        yield Reason("LINE", text, ahead=before)
         return
     short = []
     if message.task:
-        short = list(queue_resources.shortages(view, *dispatch.bucket_requirements(mailbox, bucket_key(message))))
+        short = list(queue_resources.shortages(view, *dispatch.bucket_requirements(queue, bucket_key(message))))
     yield from (_shortage_reason(view, shortage) for shortage in short)
     if not short and could_start:
-        yield Reason("LINE", f"{could_start} that could start stand before it", ahead=could_start)
+        yield Reason(
+            "LINE", f"{pluralize(could_start, 'ready job is', 'ready jobs are')} ahead of it", ahead=could_start
+        )
     elif not short:
-        yield Reason("TAKE", "it could start, and nobody has asked for it")
+        yield Reason("TAKE", "it is ready, but no worker has polled for it")
 
 
 def _shortage_reason(view: View, shortage: Shortage) -> Reason:
@@ -117,8 +127,8 @@ def _shortage_reason(view: View, shortage: Shortage) -> Reason:
     code: Code = "UNITS"
     match shortage.kind:
         case "allowance":
-            allowance = view.rows(quotas.QUOTAS)[shortage.id]
-            code = "COOLDOWN" if allowance.cooldown_until_ms > view.wall_now_ms else "UNITS"
+            quota = view.rows(quotas.QUOTAS)[shortage.id]
+            code = "COOLDOWN" if quota.cooldown_until_ms > view.wall_now_ms else "UNITS"
         case "budget":
             code = "MONEY"
         case "work-limit":
@@ -126,33 +136,33 @@ def _shortage_reason(view: View, shortage: Shortage) -> Reason:
     return Reason(code, shortage.message, until, name=shortage.name)
 
 
-def _count_ahead(view: View, mailbox: Queue, message: Message) -> tuple[int, int]:
-    """How many stand before a ready one, and how many of those could start now."""
-    shelves, order = view.rows(MESSAGES).dispatch_index(DISPATCH), ready_order(message)
+def _count_ahead(view: View, queue: Queue, message: Message) -> tuple[int, int]:
+    """Return how many messages are ahead of a ready message, and how many of those can start now."""
+    index, order = view.rows(MESSAGES).dispatch_index(DISPATCH), ready_order(message)
     if message.inbox:
-        return shelves.before(DISPATCH.lane(message), order), 0
+        return index.before(DISPATCH.lane(message), order), 0
     known: ShortageCache = {}
-    at, looked_at, before, could_start = subtree_partition(mailbox.id, message.path[0]), 0, 0, 0
-    for first_order, wanted in shelves.buckets(at):
-        if first_order >= order or looked_at >= LANES_MAX:
+    at, scanned, before, could_start = subtree_partition(queue.id, message.path[0]), 0, 0, 0
+    for first_order, wanted in index.buckets(at):
+        if first_order >= order or scanned >= LANES_MAX:
             break
         if message.task and wanted == PLAIN:
             continue
-        can = wanted == PLAIN or dispatch.bucket_shortage(view, mailbox, wanted, known) is None
-        for line_order, key in shelves.heads(at, wanted):
-            if line_order >= order or looked_at >= LANES_MAX:
+        can = wanted == PLAIN or dispatch.bucket_shortage(view, queue, wanted, known) is None
+        for head_order, key in index.heads(at, wanted):
+            if head_order >= order or scanned >= LANES_MAX:
                 break
-            looked_at += 1
+            scanned += 1
             first = view.rows(MESSAGES)[key]
             if effective_status(view, first).state != READY:
                 continue
-            there = shelves.before(DISPATCH.lane(first), order)
-            before += there
-            could_start += there if can else 0
+            count = index.before(DISPATCH.lane(first), order)
+            before += count
+            could_start += count if can else 0
     return before, could_start
 
 
-SCAN_MAX = 1_000  # waiters before it, and leases that hold what it waits for
+SCAN_MAX = 1_000  # waiters ahead, and pool grants, examined per explanation
 KINDS = {pools.WAIT_QUEUE_KIND: "permit", quotas.WAIT_QUEUE_KIND: "allowance", claims.WAIT_QUEUE_KIND: "claim"}
 
 
@@ -161,9 +171,12 @@ class Explain(Request, frozen=True):
 
 
 class Explained(Response, frozen=True):
-    """name: of the pool or quota, or the key, of a message without one its id. position: 1 for the first in line, 0 for
-    one that waits no more, or not yet. state: how it stands, or how it ended. reasons: of a waiter that waits no more
-    none. holder: of a task who works on it, "" for nobody. units: of a task 0, for it may need several things.
+    """The status of a waiter, task or message, and the reasons why it is waiting.
+
+    `name` is the pool or quota name, or the key; for a message without a key it is the ID.
+    `position` is 1 for the first in the queue, and 0 if it is not waiting.
+    `reasons` is empty for a waiter that is no longer waiting.
+    For a task or message, `holder` is the worker that holds it, or an empty string, and `units` is always 0.
     """
 
     id: str
@@ -180,7 +193,10 @@ class Explained(Response, frozen=True):
 
 @query("ops.explain", "GET /ops/explain/{id}", permissions=READ, errors=(NOT_FOUND,))
 def explain(view: View, request: Explain) -> Explained:
-    """What keeps a waiter from what it waits for, or a task from being started: its place, and what is short."""
+    """Explain why a waiter is still waiting, or why a task or message has not started.
+
+    `id` is a `waiterId` from `GET /ops/waits`, a `taskId` or a `messageId`.
+    """
     message = view.rows(MESSAGES).get(message_id_of(request.id) or request.id)
     if message is not None and message.space == view.space:
         return _explain_message(view, message)
@@ -193,8 +209,8 @@ def explain(view: View, request: Explain) -> Explained:
     if ended is None:
         raise ApiError(
             NOT_FOUND,
-            f"no waiter or task is known as {request.id!r}: it takes a waiterId, as GET /ops/waits lists them, "
-            "a taskId or a messageId",
+            f"no waiter, task or message with ID {request.id!r} was found; pass a taskId, a messageId or a waiterId "
+            "from GET /ops/waits",
         )
     return _explain_waiter(view, ended, ended.state, 0, [])
 
@@ -217,9 +233,9 @@ def _explain_waiter(
 
 
 def _explain_message(view: View, message: Message) -> Explained:
-    ending = effective_status(view, message)
+    status = effective_status(view, message)
     position, found = message_reasons(view, message)
-    held = message.lease is not None and ending.state == LEASED
+    held = message.lease is not None and status.state == LEASED
     return Explained(
         id=message.task_id if message.task else message.id,
         kind="task" if message.task else "message",
@@ -228,7 +244,7 @@ def _explain_message(view: View, message: Message) -> Explained:
         holder=message.lease.holder if held and message.lease is not None else "",
         units=0,
         since=time_text(message.created_at_ms),
-        state=public_state(ending) if message.task else ending.state,
+        state=public_state(status) if message.task else status.state,
         position=position,
         reasons=found,
     )
@@ -243,24 +259,26 @@ def _name(view: View, waiter: Waiter | WaiterOutcome) -> str:
     return claims.key_of(waiter.line)
 
 
-# ---------------------------------------------------------------------- what keeps it
+# ---------------------------------------------------------------------- reasons for waiters
 
 
 def _waiter_reasons(view: View, waiter: Waiter) -> Iterator[Reason]:
     if waiter.state == SIGNALED:
         until = view.lease_text(waiter.due_ms)
-        yield Reason("TAKE", f"what it waits for is set aside until {until}, and has yet to be taken", until)
+        yield Reason(
+            "TAKE", f"the resource is reserved for it until {until}, but its client has not taken it yet", until
+        )
         return
     if waiter.state == wait_queue.ABSENT:
         yield Reason("LINE", "its client is not connected; it keeps its position and is skipped until it reconnects")
         return
-    judge = WaiterFilter(view)
-    before = [one for one in _waiters_ahead(view, waiter) if one.state != SIGNALED and judge.is_waiting(one)]
+    waiter_filter = WaiterFilter(view)
+    before = [one for one in _waiters_ahead(view, waiter) if one.state != SIGNALED and waiter_filter.is_waiting(one)]
     units_ahead = sum(one.units for one in before)
     if before:
-        text = f"{len(before)} stand in line before it"
+        text = f"{pluralize(len(before), 'waiter is', 'waiters are')} ahead of it"
         if waiter.kind != claims.WAIT_QUEUE_KIND:
-            text += f", and ask for {units_ahead} units in all"
+            text += f", requesting {pluralize(units_ahead, 'unit')} in total"
         yield Reason("LINE", text, ahead=len(before), units_ahead=units_ahead)
     match waiter.kind:
         case pools.WAIT_QUEUE_KIND:
@@ -270,11 +288,11 @@ def _waiter_reasons(view: View, waiter: Waiter) -> Iterator[Reason]:
         case claims.WAIT_QUEUE_KIND:
             yield from _claim_reasons(view, waiter)
         case _:
-            raise AssertionError(f"it is not known what those lack who wait for {waiter.kind}")
+            raise AssertionError(f"unknown wait queue kind: {waiter.kind}")
 
 
 def _waiters_ahead(view: View, waiter: Waiter) -> Iterator[Waiter]:
-    """Who has a place before it, the first of them first; LOOKED_AT_MAX at most."""
+    """Yield up to SCAN_MAX waiters that are ahead of this one, in queue order."""
     for one in islice(view.rows(WAITERS).ordered(QUEUE, (waiter.kind, waiter.line)), SCAN_MAX):
         if one.place >= waiter.place:
             return
@@ -294,30 +312,30 @@ def _pool_reasons(view: View, waiter: Waiter, units_ahead: int) -> Iterator[Reas
         if left <= 0:
             until = _expiry_text(view, grant.lease)
             break
-    text = f"{free} of {pool.units} units are free; {missing} more have to come free until its turn"
+    text = f"the pool has {free} of {pool.units} units free; {missing} more must be released before it is served"
     yield Reason("UNITS", text, until, free=free, missing=missing)
 
 
 def _quota_reasons(view: View, waiter: Waiter, before: list[Waiter]) -> Iterator[Reason]:
-    allowance = view.rows(quotas.QUOTAS)[waiter.line]
-    rate, now_ms = allowance.rate, view.wall_now_ms
-    if allowance.cooldown_until_ms > now_ms:
-        until = time_text(allowance.cooldown_until_ms)
-        yield Reason("COOLDOWN", f"nobody is given anything until {until}", until)
-    free = algorithms.left(rate, allowance.meter, now_ms)
+    quota = view.rows(quotas.QUOTAS)[waiter.line]
+    rate, now_ms = quota.rate, view.wall_now_ms
+    if quota.cooldown_until_ms > now_ms:
+        until = time_text(quota.cooldown_until_ms)
+        yield Reason("COOLDOWN", f"the quota is in cooldown until {until}", until)
+    free = algorithms.left(rate, quota.meter, now_ms)
     missing = sum(one.units for one in before) + waiter.units - free
     if missing > 0:
-        until = time_text(_served_at_ms(allowance, [*before, waiter], max(now_ms, allowance.cooldown_until_ms)))
-        text = f"{free} of {rate.limit} units are left now; {missing} more have to come free until its turn"
+        until = time_text(_served_at_ms(quota, [*before, waiter], max(now_ms, quota.cooldown_until_ms)))
+        text = f"the quota has {free} of {rate.limit} units left; {missing} more must refill before it is served"
         yield Reason("UNITS", text, until, free=free, missing=missing)
 
 
-def _served_at_ms(allowance: Quota, line: list[Waiter], from_ms: int) -> int:
-    """The wall time at which the last of these is served, one after the other."""
-    rate, meter, at_ms = allowance.rate, allowance.meter, from_ms
+def _served_at_ms(quota: Quota, line: list[Waiter], from_ms: int) -> int:
+    """Return the wall time at which the last of these waiters is served, if they are served in order."""
+    rate, meter, at_ms = quota.rate, quota.meter, from_ms
     for one in line:
         if one.units > rate.limit:
-            continue  # it is cancelled soon
+            continue  # it exceeds the quota and is about to be cancelled
         at_ms = algorithms.fits_at(rate, meter, one.units, at_ms)
         meter = algorithms.take(rate, meter, one.units, at_ms)
     return at_ms
@@ -327,7 +345,7 @@ def _claim_reasons(view: View, waiter: Waiter) -> Iterator[Reason]:
     claim = view.rows(claims.CLAIMS).get((waiter.scope_id, claims.key_of(waiter.line)))
     if claim is not None and claims.is_owned(view, claim):
         until, holder = _expiry_text(view, claim.lease), claim.lease.holder
-        yield Reason("OWNED", f"{holder!r} owns the key, until {until} unless it renews", until, holder=holder)
+        yield Reason("OWNED", f"{holder!r} holds the claim until {until} unless renewed", until, holder=holder)
 
 
 def _expiry_text(view: View, lease: Lease) -> str:

@@ -1,4 +1,4 @@
-"""Who took over from whom, what was decided and what was lost, the newest first, out of the retained events."""
+"""The query that lists notable events (takeovers, decisions and losses) from the retained event log."""
 
 from __future__ import annotations
 
@@ -15,8 +15,6 @@ from runstate_statemachine.schema.types import LIST_LIMIT_DEFAULT, Cursor, Id, L
 
 
 class ListHistory(Request, frozen=True):
-    """scope_id: of a run; what happened in all below it counts as well."""
-
     kind: NotableKind | None = None
     scope_id: Id | None = None
     limit: Limit = LIST_LIMIT_DEFAULT
@@ -24,7 +22,7 @@ class ListHistory(Request, frozen=True):
 
 
 class MilestoneView(Response, frozen=True):
-    """An event, with what it is to whoever looks back. Of a TAKEOVER the payload says by whom and from whom."""
+    """A notable event and its kind. For a TAKEOVER, the payload names the new and the previous holder."""
 
     kind: NotableKind
     event_id: str
@@ -43,7 +41,10 @@ class History(Response, frozen=True):
 
 @query("ops.history", "GET /ops/history", permissions=READ, errors=(NOT_FOUND,))
 def history(view: View, request: ListHistory) -> History:
-    """Takeovers, decisions and losses, the newest first, as far as events are retained."""
+    """List takeovers, decisions and losses among the retained events, newest first.
+
+    `scopeId` restricts the list to a run and its descendants.
+    """
     root = None if request.scope_id is None else find(view, request.scope_id).id
 
     def matches(event: Event) -> bool:
@@ -52,8 +53,8 @@ def history(view: View, request: ListHistory) -> History:
         return root is None or (event.scope_id is not None and in_subtree(view, event.scope_id, root))
 
     page = read_back(view, notable_before, request, matches)
-    told = [_event_view(event) for event in page.events]
-    return History(time_text(view.read_now_ms), told, page.cursor if page.more else None)
+    events = [_event_view(event) for event in page.events]
+    return History(time_text(view.read_now_ms), events, page.cursor if page.more else None)
 
 
 def _event_view(event: Event) -> MilestoneView:

@@ -1,6 +1,7 @@
-"""What somebody holds, as it is told to people, and the walk over all that is held and waited for in a run.
+"""Find the leases and waiters of runs, and group the leases by holder.
 
-A walk goes on from a position: a run, the number of a section, and the order value of what was looked at last there.
+`walk` visits one run after another, and within each run the record types in SECTIONS. It can resume from a `Position`,
+which queries return as their cursor.
 """
 
 from __future__ import annotations
@@ -31,9 +32,13 @@ from runstate_statemachine.store.tables import Ordered, Table
 
 
 class Holding(Response, frozen=True, kw_only=True):
-    """One thing that somebody holds. id: of the claim, grant, task or message, the key of a once. name: the key, or the
-    pool's name, of a message its id if it has no key. lease_seconds: what each renewal makes of the lease; who has less
-    than a sixth of it left renews late. units: of a pool. attempt: of a task or message.
+    """A lease held by a client.
+
+    `id` is the ID of the claim, grant, task or message, or the key of a `once`.
+    `name` is the key or the pool name; for a message without a key it is the ID.
+    `leaseSeconds` is the lease duration after each renewal. A holder with less than a sixth of it left is renewing
+    late.
+    `units` is present for a pool grant, and `attempt` for a task or message.
     """
 
     kind: Literal["claim", "once", "permit", "task", "message"]
@@ -49,7 +54,7 @@ class Holding(Response, frozen=True, kw_only=True):
 
 
 class HeldLease(NamedTuple):
-    """A lease with what it is for."""
+    """A lease and the resource that it covers."""
 
     lease: Lease
     kind: str
@@ -81,9 +86,12 @@ def _message(_: View, message: Message) -> HeldLease:
 
 @dataclass(frozen=True)
 class Section:
-    """Records of a run that are told. group: of the index, for a run's id. order: the type of what the index sorts by.
+    """One type of record that `walk` visits in each run.
 
-    held: what is held by such a record; None for waiters.
+    Attributes:
+        group: Maps a run ID to its group in the index.
+        order: Type of the index's sort key, used to validate cursors.
+        held: Extracts the lease from a record. None for waiters.
     """
 
     table: Table[Any]
@@ -101,71 +109,74 @@ SECTIONS = (
     Section(wait_queue.WAITERS, wait_queue.IN_RUN, lambda s: s, int),
 )
 
-# (id of a run, number of a section, order value in it): what was looked at last. The number behind the last section
-# stands for the run itself.
+# (run ID, section number, sort key) of the last record visited. The section number len(SECTIONS) marks the end of the
+# run.
 Position: TypeAlias = tuple[str, int, Any]
 
 
 def walk(
-    view: View, first: Run | None, behind: Callable[[Run], Run | None], after: Position | None
+    view: View, first: Run | None, next_run: Callable[[Run], Run | None], after: Position | None
 ) -> Iterator[tuple[Position, Section | None, Any]]:
-    """What is to be looked at in one run after the other, behind the position; for each run itself, nothing.
+    """Yield (position, section, record) for the records of each run, and (position, None, None) at the end of a run.
 
-    first: the run to begin with when there is no position. behind: the run that comes after one; None at the end.
+    Args:
+        first: The run to start with if `after` is None.
+        next_run: Returns the run that follows a run, or None at the end.
+        after: The position after which to resume.
     """
-    scope, number, order = first, 0, None
+    run, number, order = first, 0, None
     if after is not None:
-        scope, number, order = view.rows(RUNS)[after[0]], after[1], after[2]
-    while scope is not None:
+        run, number, order = view.rows(RUNS)[after[0]], after[1], after[2]
+    while run is not None:
         for place in range(number, len(SECTIONS)):
             section = SECTIONS[place]
-            for record in view.rows(section.table).ordered(section.index, section.group(scope.id), after=order):
-                yield (scope.id, place, section.index.order(record)), section, record
+            for record in view.rows(section.table).ordered(section.index, section.group(run.id), after=order):
+                yield (run.id, place, section.index.order(record)), section, record
             order = None
         if number < len(SECTIONS):
-            yield (scope.id, len(SECTIONS), 0), None, None
-        scope, number, order = behind(scope), 0, None
+            yield (run.id, len(SECTIONS), 0), None, None
+        run, number, order = next_run(run), 0, None
 
 
 def position(view: View, cursor: str | None, walked: Callable[[Run], bool]) -> Position | None:
-    """Where a cursor goes on. walked: whether a run belongs to the walk. Raises VALIDATION_FAILED."""
+    """Decode a cursor. `walked` returns whether a run belongs to this walk. Raises VALIDATION_FAILED."""
     match decode_cursor(cursor):
         case None:
             return None
         case (str(scope_id), int(number), order) if 0 <= number <= len(SECTIONS):
             known = SECTIONS[number].order if number < len(SECTIONS) else int
-            scope = view.rows(RUNS).get(scope_id)
-            if type(order) is known and scope is not None and walked(scope):
+            run = view.rows(RUNS).get(scope_id)
+            if type(order) is known and run is not None and walked(run):
                 return scope_id, number, order
-    raise ApiError(VALIDATION_FAILED, "cursor: not one that this view answered")
+    raise ApiError(VALIDATION_FAILED, "cursor: invalid; use nextCursor from the previous page of this query")
 
 
 class HolderCollector:
-    """Collects who holds what."""
+    """Groups unexpired leases by holder."""
 
     def __init__(self, view: View) -> None:
         self._view = view
         self._held: dict[str, list[HeldLease]] = {}
 
     def add(self, section: Section, record: Any) -> None:
-        """Look at a record of a section that tells what is held."""
+        """Add a record's lease, unless it has expired."""
         assert section.held is not None
         held = section.held(self._view, record)
         if leases.live(self._view, held.lease):
             self._held.setdefault(held.lease.holder, []).append(held)
 
     def to_views(self) -> list[Worker]:
-        """All of them, by name."""
-        return [self._worker(holder, things) for holder, things in sorted(self._held.items())]
+        """Return the holders, sorted by name."""
+        return [self._worker(holder, held_leases) for holder, held_leases in sorted(self._held.items())]
 
-    def _worker(self, holder: str, things: list[HeldLease]) -> Worker:
-        view, earliest_ms = self._view, min(held.lease.deadline_ms for held in things)
-        holds = [holding(view, held) for held in things]
-        return Worker(holder, [held.name for held in things], view.lease_text(earliest_ms), holds)
+    def _worker(self, holder: str, held_leases: list[HeldLease]) -> Worker:
+        view, earliest_ms = self._view, min(held.lease.deadline_ms for held in held_leases)
+        holds = [holding(view, held) for held in held_leases]
+        return Worker(holder, [held.name for held in held_leases], view.lease_text(earliest_ms), holds)
 
 
 class Worker(Response, frozen=True):
-    """keys: the names of what it holds. holds: the same, with all that is known."""
+    """A holder and its leases. `keys` lists the names of the held resources, and `holds` has their details."""
 
     holder: str
     keys: list[str]
@@ -174,7 +185,7 @@ class Worker(Response, frozen=True):
 
 
 def holding(view: View, held: HeldLease) -> Holding:
-    """One held thing as it is told."""
+    """Return the API representation of a lease."""
     lease = held.lease
     return Holding(
         kind=held.kind,  # type: ignore[arg-type]

@@ -1,10 +1,7 @@
-"""How a queue stands, for people who diagnose: what is ready there by what it needs, what keeps that, and whether
-anybody asks for what could start.
+"""Queue statistics: depth, age, typical attempt duration, blocked work and whether workers are polling.
 
-It is judged by now and bounded: of what is ready in more runs than `first_of_runs` tells, or wants more different
-things than SHELVES_MAX, only a part is looked at. Nothing is decided by it.
-
-Queues as people see them: how much lies there, for how long, what keeps it, and how work usually goes.
+The work per queue is bounded by RUNS_MAX runs and BUCKETS_MAX further dispatch buckets. Beyond that, the result is
+marked as partial.
 """
 
 from __future__ import annotations
@@ -34,12 +31,17 @@ from runstate_statemachine.schema.errors import NOT_FOUND, VALIDATION_FAILED, Ap
 from runstate_statemachine.schema.types import LIST_LIMIT_DEFAULT, Cursor, Id, Limit, Request, Response, time_text
 from runstate_statemachine.store.pagination import decode_cursor, encode_cursor
 
-BUCKETS_MAX = 1_000  # of all runs of one mailbox, that one look judges
+BUCKETS_MAX = 1_000  # dispatch buckets examined per queue, across all its runs
 
 
 @dataclass(slots=True)
 class ReadyGroup:
-    """What is ready and wants the same. since_ms: wall time since which the first of it is. short: what keeps it."""
+    """The ready messages of a queue that have the same requirements.
+
+    Attributes:
+        since_ms: Wall time at which the first of them became ready.
+        shortages: The resources that block them. Empty if they can start.
+    """
 
     bucket_key: BucketKey
     count: int
@@ -49,9 +51,12 @@ class ReadyGroup:
 
 @dataclass(slots=True)
 class QueueStats:
-    """partial: there was too much to look at all of it. untaken_since_ms: wall time since which something could start
-    and nobody asked, while nobody works there; None if that is not so. looked_at: runs and shelves, so that whoever
-    looks at many queues knows when to stop.
+    """Statistics of one queue.
+
+    Attributes:
+        ready: Ready messages grouped by requirements, largest group first.
+        partial: Whether the scan reached a limit.
+        scanned: Number of queues, runs and buckets visited. Callers use it to bound a scan of many queues.
     """
 
     queue: Queue
@@ -62,67 +67,68 @@ class QueueStats:
 
     @property
     def since_ms(self) -> int | None:
-        """Wall time since which the one that stands first is ready."""
+        """The earliest `since_ms` of the ready groups, or None if nothing is ready."""
         return min((group.since_ms for group in self.ready), default=None)
 
 
-def collect(view: View, mailbox: Queue, known: ShortageCache) -> QueueStats:
-    """How the queue stands by now. known: as of `needs.shortages`, shared by all queues of one look."""
-    firsts = first_per_run(view, mailbox)
-    queue = QueueStats(mailbox, counts(view, mailbox, firsts), partial=len(firsts) >= RUNS_MAX, scanned=1 + len(firsts))
+def collect(view: View, queue: Queue, known: ShortageCache) -> QueueStats:
+    """Compute the statistics of a queue. All queues in one query can share the shortage cache `known`."""
+    firsts = first_per_run(view, queue)
+    stats = QueueStats(queue, counts(view, queue, firsts), partial=len(firsts) >= RUNS_MAX, scanned=1 + len(firsts))
     found: dict[BucketKey, ReadyGroup] = {}
-    shelves, rows = view.rows(MESSAGES).dispatch_index(DISPATCH), view.rows(MESSAGES)
+    index, rows = view.rows(MESSAGES).dispatch_index(DISPATCH), view.rows(MESSAGES)
     for first in firsts:
-        scope = view.rows(RUNS).get(first.scope_id)
-        if scope is None or runs.effective(view, scope) != ACTIVE:
+        run = view.rows(RUNS).get(first.scope_id)
+        if run is None or runs.effective(view, run) != ACTIVE:
             continue
-        at = run_partition(mailbox.id, scope.id)
-        for _, wants in shelves.buckets(at):
-            if queue.scanned > RUNS_MAX + BUCKETS_MAX:
-                queue.partial = True
+        at = run_partition(queue.id, run.id)
+        for _, wants in index.buckets(at):
+            if stats.scanned > RUNS_MAX + BUCKETS_MAX:
+                stats.partial = True
                 break
-            queue.scanned += 1
-            _, key = next(shelves.heads(at, wants))
+            stats.scanned += 1
+            _, key = next(index.heads(at, wants))
             since_ms = _ready_since_ms(view, rows[key])
             group = found.get(wants)
             if group is None:
-                group = found[wants] = ReadyGroup(wants, 0, since_ms, _shortages(view, mailbox, wants, known))
-            group.count += shelves.count(at, wants)
+                group = found[wants] = ReadyGroup(wants, 0, since_ms, _shortages(view, queue, wants, known))
+            group.count += index.count(at, wants)
             group.since_ms = min(group.since_ms, since_ms)
-    queue.ready = sorted(found.values(), key=lambda group: (-group.count, group.since_ms))
-    return queue
+    stats.ready = sorted(found.values(), key=lambda group: (-group.count, group.since_ms))
+    return stats
 
 
-def unpolled_since_ms(view: View, queue: QueueStats) -> int | None:
-    """Wall time since which something could start and nobody asked for it, while nobody works there; None if it is not
-    so. Whoever asks for work that could start gets it, see `paces`.
+def unpolled_since_ms(view: View, stats: QueueStats) -> int | None:
+    """Return the wall time since which work could start but no worker has polled.
+
+    Return None if nothing can start or an attempt is running. `queues.activity` explains how polling is inferred.
     """
-    if queue.counts.leased:
+    if stats.counts.leased:
         return None
-    since_ms = min((group.since_ms for group in queue.ready if not group.shortages), default=None)
-    return None if since_ms is None else max(since_ms, queue_activity.last_activity_ms(view, queue.queue.id))
+    since_ms = min((group.since_ms for group in stats.ready if not group.shortages), default=None)
+    return None if since_ms is None else max(since_ms, queue_activity.last_activity_ms(view, stats.queue.id))
 
 
-def longest_running(view: View, mailbox: Queue) -> Message | None:
-    """What somebody has worked on for the longest time."""
-    return view.rows(MESSAGES).first(LEASED_IN_QUEUE, mailbox.id)
+def longest_running(view: View, queue: Queue) -> Message | None:
+    """Return the message whose current attempt started first, or None."""
+    return view.rows(MESSAGES).first(LEASED_IN_QUEUE, queue.id)
 
 
-def _shortages(view: View, mailbox: Queue, wants: BucketKey, known: ShortageCache) -> list[Shortage]:
+def _shortages(view: View, queue: Queue, wants: BucketKey, known: ShortageCache) -> list[Shortage]:
     return (
         []
         if wants == PLAIN
-        else list(queue_resources.shortages(view, *dispatch.bucket_requirements(mailbox, wants), known))
+        else list(queue_resources.shortages(view, *dispatch.bucket_requirements(queue, wants), known))
     )
 
 
 def _ready_since_ms(view: View, message: Message) -> int:
-    """Wall time since which it is ready."""
+    """Return the time at which the message became ready, converted from lease time to wall time."""
     return view.wall_now_ms + message.ready_ms - view.lease_now_ms
 
 
-SCAN_MAX = 2_000  # queues, runs and shelves, for one page
-READY_GROUPS_MAX = 50  # different needs that are told of one queue
+SCAN_MAX = 2_000  # queues, runs and dispatch buckets examined per page
+READY_GROUPS_MAX = 50  # requirement groups reported per queue
 
 
 class GetQueueStats(Request, frozen=True):
@@ -135,7 +141,11 @@ class ListQueueStats(Request, frozen=True):
 
 
 class Short(Response, frozen=True):
-    """Something that is short. kind: permit, allowance, budget or work-limit. until: when it may be there."""
+    """A resource shortage that blocks tasks.
+
+    `kind` is `permit` (pool), `allowance` (quota), `budget` or `work-limit`. `until` is when the resource may become
+    available, if that is known.
+    """
 
     kind: str
     id: str
@@ -145,7 +155,10 @@ class Short(Response, frozen=True):
 
 
 class Wanted(Response, frozen=True, kw_only=True):
-    """What is ready and needs the same. could: it can start now. requirements, work_limit: absent for none."""
+    """Ready messages that have the same requirements.
+
+    `could` is true if they can start now. `requirements` and `workLimit` are absent if there are none.
+    """
 
     count: int
     could: bool
@@ -155,10 +168,15 @@ class Wanted(Response, frozen=True, kw_only=True):
 
 
 class QueueView(Response, frozen=True, kw_only=True):
-    """oldest_ready_at: since when the one that stands first is ready. longest_since: begin of the longest attempt that
-    runs. usual_ms: the median of the last attempts that succeeded. last_taken_at: when somebody last got work here or
-    handed some back, to a second. untaken_since: since then something could start and nobody has asked. needs: what is
-    ready by what it needs, most first. partial: there was too much to look at all of it.
+    """Statistics of a queue.
+
+    `oldestReadyAt` is when the message at the front of the queue became ready.
+    `longestSince` is when the longest running attempt started.
+    `usualMs` is the median duration of recent successful attempts.
+    `lastTakenAt` is when a delivery last started or ended, to within a second.
+    `untakenSince` is the time since which work could start but no worker has polled.
+    `needs` groups the ready messages by requirements, largest group first.
+    `partial` is true if the queue was too large to examine completely.
     """
 
     mailbox_id: str
@@ -190,56 +208,59 @@ class QueueList(Response, frozen=True):
 
 @query("ops.queue", "GET /ops/queues/{mailboxId}", permissions=READ, errors=(NOT_FOUND,))
 def get(view: View, request: GetQueueStats) -> QueueNow:
-    """How one queue stands."""
-    queue = collect(view, queues.find(view, request.mailbox_id), {})
-    return QueueNow(**msgspec.structs.asdict(_queue_view(view, queue)), now=time_text(view.read_now_ms))
+    """Get the statistics of a queue."""
+    stats = collect(view, queues.find(view, request.mailbox_id), {})
+    return QueueNow(**msgspec.structs.asdict(_queue_view(view, stats)), now=time_text(view.read_now_ms))
 
 
 @query("ops.queues", "GET /ops/queues", permissions=READ)
 def list_all(view: View, request: ListQueueStats) -> QueueList:
-    """How the queues of the space stand, oldest first. A page has fewer than `limit` where much lies in them."""
+    """List the statistics of all queues, oldest queue first.
+
+    A page has fewer than `limit` queues if they span many runs or distinct requirements.
+    """
     found: list[QueueView] = []
     known: ShortageCache = {}
-    looked_at, after = 0, decode_cursor(request.cursor)
+    scanned, after = 0, decode_cursor(request.cursor)
     if not isinstance(after, str | None):
-        raise ApiError(VALIDATION_FAILED, "cursor: not one that this list answered")
-    for mailbox in view.rows(QUEUES).ordered(IN_SPACE, view.space, after=after):
-        if len(found) == request.limit or looked_at >= SCAN_MAX:
+        raise ApiError(VALIDATION_FAILED, "cursor: invalid; use nextCursor from the previous page of this list")
+    for queue in view.rows(QUEUES).ordered(IN_SPACE, view.space, after=after):
+        if len(found) == request.limit or scanned >= SCAN_MAX:
             return QueueList(time_text(view.read_now_ms), found, encode_cursor(after))
-        queue = collect(view, mailbox, known)
-        found.append(_queue_view(view, queue))
-        looked_at += queue.scanned
-        after = mailbox.id
+        stats = collect(view, queue, known)
+        found.append(_queue_view(view, stats))
+        scanned += stats.scanned
+        after = queue.id
     return QueueList(time_text(view.read_now_ms), found, None)
 
 
-def _queue_view(view: View, queue: QueueStats) -> QueueView:
-    mailbox, counts = queue.queue, queue.counts
-    oldest = longest_running(view, mailbox)
+def _queue_view(view: View, stats: QueueStats) -> QueueView:
+    queue, counts = stats.queue, stats.counts
+    oldest = longest_running(view, queue)
     since_ms = None if oldest is None or oldest.lease is None else oldest.lease.since_ms
-    usual_ms = queue_activity.median_duration_ms(view, mailbox.id)
+    usual_ms = queue_activity.median_duration_ms(view, queue.id)
     return QueueView(
-        mailbox_id=mailbox.id,
-        name=mailbox.name,
-        mode=mailbox.mode,
+        mailbox_id=queue.id,
+        name=queue.name,
+        mode=queue.mode,
         ready=counts.ready,
         delayed=counts.delayed,
         leased=counts.leased,
         dead=counts.dead,
-        backlog_limit=mailbox.settings.backlog_limit,
-        oldest_ready_at=_time(queue.since_ms),
+        backlog_limit=queue.settings.backlog_limit,
+        oldest_ready_at=_time(stats.since_ms),
         longest_since=_time(since_ms),
         usual_ms=UNSET if usual_ms is None else usual_ms,
-        last_taken_at=_time(queue_activity.last_activity_ms(view, mailbox.id) or None),
-        untaken_since=_time(unpolled_since_ms(view, queue)),
-        needs=[_ready_group_view(view, mailbox, group) for group in queue.ready[:READY_GROUPS_MAX]],
-        partial=queue.partial or len(queue.ready) > READY_GROUPS_MAX or UNSET,
+        last_taken_at=_time(queue_activity.last_activity_ms(view, queue.id) or None),
+        untaken_since=_time(unpolled_since_ms(view, stats)),
+        needs=[_ready_group_view(view, queue, group) for group in stats.ready[:READY_GROUPS_MAX]],
+        partial=stats.partial or len(stats.ready) > READY_GROUPS_MAX or UNSET,
     )
 
 
-def _ready_group_view(view: View, mailbox: Queue, group: ReadyGroup) -> Wanted:
+def _ready_group_view(view: View, queue: Queue, group: ReadyGroup) -> Wanted:
     needs, limit_id = (
-        (NO_REQUIREMENTS, "") if group.bucket_key == PLAIN else dispatch.bucket_requirements(mailbox, group.bucket_key)
+        (NO_REQUIREMENTS, "") if group.bucket_key == PLAIN else dispatch.bucket_requirements(queue, group.bucket_key)
     )
     limit = view.rows(work_limits.LIMITS).get(limit_id)
     return Wanted(

@@ -1,10 +1,8 @@
-"""What happens in a run, or in a whole space: who works there, and who waits there. It is for people and tools that
-diagnose.
+"""Queries that list the holders and waiters of a run tree, and the holders of a whole space.
 
-The answer tells of runs that have not ended by themselves: of one run and those below it in the order of the tree, or
-of all in the space. It is made from indexes and bounded: one answer looks at so many held things, waiters and runs, and
-says where the next one goes on. Whoever has things on several pages is told on each of them. No token is in it; nothing
-is decided by it.
+They visit the runs that have not themselves ended: depth first for a tree, in ID order for a space. Each page examines
+a bounded number of leases, waiters and runs. A holder whose leases span several pages appears on each of them.
+Responses never contain tokens.
 """
 
 from __future__ import annotations
@@ -27,28 +25,30 @@ from runstate_statemachine.schema.errors import NOT_FOUND
 from runstate_statemachine.schema.types import Id, Request, Response, Text, time_text
 from runstate_statemachine.store.pagination import encode_cursor
 
-SCAN_MAX = 10_000  # held things, waiters and runs, in one answer
+SCAN_MAX = 10_000  # leases, waiters and runs examined per page
 SCAN_DEFAULT = 5_000
 
 
 class GetRunOverview(Request, frozen=True):
-    """limit: how many held things, waiters and runs the answer looks at; released clients ask for one page."""
+    """`limit` is the number of leases, waiters and runs to examine. Released clients read only the first page."""
 
     scope_id: Id
     limit: Annotated[int, Meta(ge=1, le=SCAN_MAX)] = SCAN_DEFAULT
-    cursor: Text | None = None  # longer than others, for a key may be in it
+    cursor: Text | None = None  # longer than other cursors, because it can contain a key
 
 
 class ListHolders(Request, frozen=True):
-    """limit: how many held things, waiters and runs the answer looks at."""
+    """`limit` is the number of leases, waiters and runs to examine."""
 
     limit: Annotated[int, Meta(ge=1, le=SCAN_MAX)] = SCAN_DEFAULT
     cursor: Text | None = None
 
 
 class RunView(Response, frozen=True):
-    """waiting: for units of pools; waiting_allowances: for units of quotas; waiting_claims: for keys. tasks: how many
-    there are by state, in the whole subtree, on each page.
+    """The holders and waiters of a run and its descendants.
+
+    `waiting` lists the waiters for pools, `waitingAllowances` those for quotas and `waitingClaims` those for claims.
+    `tasks` counts the tasks of the whole subtree by state, on every page.
     """
 
     now: str
@@ -67,36 +67,39 @@ class HoldersView(Response, frozen=True):
     next_cursor: str | None
 
 
-def _next_in_subtree(view: View, root: Run, scope: Run) -> Run | None:
-    """The run after this one: the first child that has not ended by itself, else the next one beside or above it."""
+def _next_in_subtree(view: View, root: Run, run: Run) -> Run | None:
+    """Return the next run in depth-first order, skipping runs that have ended, or None at the end of the subtree."""
     rows = view.rows(RUNS)
-    found = rows.first(ACTIVE_CHILDREN, scope.id)
-    while found is None and scope.id != root.id:
-        assert scope.parent_id is not None, scope
-        found = next(rows.ordered(ACTIVE_CHILDREN, scope.parent_id, after=ACTIVE_CHILDREN.order(scope)), None)
-        scope = rows[scope.parent_id]
+    found = rows.first(ACTIVE_CHILDREN, run.id)
+    while found is None and run.id != root.id:
+        assert run.parent_id is not None, run
+        found = next(rows.ordered(ACTIVE_CHILDREN, run.parent_id, after=ACTIVE_CHILDREN.order(run)), None)
+        run = rows[run.parent_id]
     return found
 
 
-def _next_in_space(view: View, scope: Run) -> Run | None:
-    return next(view.rows(RUNS).ordered(IN_STATE, (view.space, ACTIVE), after=scope.id), None)
+def _next_in_space(view: View, run: Run) -> Run | None:
+    return next(view.rows(RUNS).ordered(IN_STATE, (view.space, ACTIVE), after=run.id), None)
 
 
 @query("ops.run", "GET /ops/runs/{scopeId}", permissions=READ, errors=(NOT_FOUND,))
 def run(view: View, request: GetRunOverview) -> RunView:
-    """Who holds what in a run and below it, and who waits there for what."""
+    """List the holders and waiters of a run and its descendants.
+
+    `limit` is the number of leases, waiters and runs that one page examines.
+    """
     root = runs.find(view, request.scope_id)
-    last = position(view, request.cursor, lambda scope: runs.in_subtree(view, scope.id, root.id))
-    judge, workers, waiters, cursor = WaiterFilter(view), HolderCollector(view), list[Waiter](), None
-    things = walk(view, root, partial(_next_in_subtree, view, root), last)
-    for examined, (place, section, record) in enumerate(things):
+    last = position(view, request.cursor, lambda run: runs.in_subtree(view, run.id, root.id))
+    waiter_filter, workers, waiters, cursor = WaiterFilter(view), HolderCollector(view), list[Waiter](), None
+    records = walk(view, root, partial(_next_in_subtree, view, root), last)
+    for examined, (place, section, record) in enumerate(records):
         if examined == request.limit:
             cursor = encode_cursor(last)
             break
         last = place
         if section is not None and section.held is not None:
             workers.add(section, record)
-        elif section is not None and judge.is_waiting(record):
+        elif section is not None and waiter_filter.is_waiting(record):
             waiters.append(record)
     waiting = group_by_kind(view, waiters)
     return RunView(
@@ -113,8 +116,11 @@ def run(view: View, request: GetRunOverview) -> RunView:
 
 @query("ops.holders", "GET /ops/holders", permissions=READ)
 def holders(view: View, request: ListHolders) -> HoldersView:
-    """Who holds what in the space, until when, in runs that have not ended by themselves."""
-    last: Position | None = position(view, request.cursor, lambda scope: scope.space == view.space)
+    """List the holders in the space, with their leases and expiry times.
+
+    Runs that were ended directly are omitted. `limit` is the number of leases, waiters and runs that one page examines.
+    """
+    last: Position | None = position(view, request.cursor, lambda run: run.space == view.space)
     workers, cursor = HolderCollector(view), None
     first = view.rows(RUNS).first(IN_STATE, (view.space, ACTIVE))
     for examined, (place, section, record) in enumerate(walk(view, first, partial(_next_in_space, view), last)):

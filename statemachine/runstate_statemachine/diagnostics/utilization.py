@@ -1,8 +1,8 @@
-"""How full things are: plans, spaces, queues, quotas, pools and budgets, by the sums kept of each. For metrics.
+"""Measure the utilization of organizations, spaces, queues, quotas, pools and budgets, for metrics.
 
-Made for looking at very many of them again and again: nothing here goes through messages, holders or waiters. So what
-the sweep has yet to do (a lease that has just lapsed, what is pending in a run that ended) counts still. Whoever wants
-one thing to the unit asks its own view.
+A scrape measures very many resources, so this module reads index sums and never scans all messages, holders or waiters.
+The figures therefore include records that the sweep has not processed yet, such as a lease that has just expired. Each
+resource's own query gives exact values.
 """
 
 from __future__ import annotations
@@ -41,16 +41,21 @@ from runstate_statemachine.tenancy import metering, organizations, spaces
 from runstate_statemachine.tenancy.organizations import ORGANIZATIONS, Organization
 from runstate_statemachine.tenancy.spaces import SPACES, Space
 
-RUNS_SCAN_MAX = 16  # with something in a queue, the oldest first, for the one that waits longest
-PENDING_SCAN_MAX = 16  # of what is pending in each of them
+RUNS_SCAN_MAX = 16  # oldest runs of a queue that are sampled to find its oldest ready message
+PENDING_SCAN_MAX = 16  # pending messages sampled in each of those runs
 
 
 @dataclass(frozen=True, slots=True)
 class Utilization:
-    """One thing. space: its space's id, of an organization its own. name: "" of a space itself. rank: the higher, the
-    more it deserves a look.
+    """The utilization of one resource.
 
-    amounts: by what they are of. currency, digits: of a budget, whose amounts count 10^-digits of that currency.
+    Attributes:
+        space: ID of the resource's space. For an organization, its own ID.
+        name: Name of the resource, or "" for a space.
+        rank: Sort key. A busier resource has a higher rank.
+        amounts: Measured values by name.
+        currency: Currency of a budget.
+        digits: A budget's amounts are in units of 10^-digits of its currency.
     """
 
     space: str
@@ -63,7 +68,7 @@ class Utilization:
 
 @dataclass(frozen=True, eq=False)
 class Kind:
-    """One sort of things. in_space: those of a space in order of their ids. measure: how full one of them is."""
+    """A type of resource. `in_space` indexes a space's resources by ID, and `measure` measures one of them."""
 
     name: str
     table: Table[Any]
@@ -72,10 +77,10 @@ class Kind:
 
 
 def scan(now: Callable[[], View]) -> Iterator[tuple[str, Utilization]]:
-    """All things, each with its kind: organizations, then a space and what is in it. now: the state as it is.
+    """Yield (kind, utilization) for every organization, then for each space and its resources.
 
-    Whoever goes through them may let the state change in between, for nothing is kept from one thing to the next but
-    where it was.
+    `now` returns a view of the current state. The state may change between items, because the scan keeps only its
+    position.
     """
     view, last_made = now(), None
     while (one := next(view.rows(ORGANIZATIONS).ordered(organizations.ALL, 0, after=last_made), None)) is not None:
@@ -88,18 +93,20 @@ def scan(now: Callable[[], View]) -> Iterator[tuple[str, Utilization]]:
         yield SPACE, _space(view, space)
         for kind in KINDS:
             view, last = now(), None
-            while (thing := next(view.rows(kind.table).ordered(kind.in_space, space.id, after=last), None)) is not None:
-                last = thing.id
-                yield kind.name, kind.measure(view, thing)
+            while (
+                resource := next(view.rows(kind.table).ordered(kind.in_space, space.id, after=last), None)
+            ) is not None:
+                last = resource.id
+                yield kind.name, kind.measure(view, resource)
                 view = now()
 
 
 def count(view: View) -> int:
-    """How many things there are in all."""
+    """Return the number of items that `scan` yields."""
     return len(view.rows(ORGANIZATIONS)) + len(view.rows(SPACES)) + sum(len(view.rows(kind.table)) for kind in KINDS)
 
 
-# ---------------------------------------------------------------------- measuring
+# ---------------------------------------------------------------------- measurements
 
 
 def _organization(view: View, organization: Organization) -> Utilization:
@@ -119,28 +126,28 @@ def _space(view: View, space: Space) -> Utilization:
     return Utilization(space.id, "", (permille, usage.records), {"records": usage.records, "permille": permille})
 
 
-def _queue(view: View, mailbox: Queue) -> Utilization:
+def _queue(view: View, queue: Queue) -> Utilization:
     rows = view.rows(MESSAGES)
-    ready, delayed, leased = (rows.total(STATE_COUNTS, (mailbox.id, state)) for state in (READY, DELAYED, LEASED))
-    dead = rows.count(DEAD_IN_QUEUE, mailbox.id)
+    ready, delayed, leased = (rows.total(STATE_COUNTS, (queue.id, state)) for state in (READY, DELAYED, LEASED))
+    dead = rows.count(DEAD_IN_QUEUE, queue.id)
     amounts = {"ready": ready, "delayed": delayed, "leased": leased, "dead": dead}
-    amounts["oldest_ms"] = _oldest_ready_age_ms(view, mailbox) if ready else 0
-    return Utilization(mailbox.space, mailbox.name, (ready + dead, delayed + leased), amounts)
+    amounts["oldest_ms"] = _oldest_ready_age_ms(view, queue) if ready else 0
+    return Utilization(queue.space, queue.name, (ready + dead, delayed + leased), amounts)
 
 
-def _oldest_ready_age_ms(view: View, mailbox: Queue) -> int:
-    """For how long the one that waits longest has been ready, as far as one look at the oldest runs tells."""
+def _oldest_ready_age_ms(view: View, queue: Queue) -> int:
+    """Estimate how long the oldest ready message has waited, from a bounded sample of the oldest runs."""
     rows, oldest_ms, after = view.rows(MESSAGES), view.lease_now_ms, None
     for _ in range(RUNS_SCAN_MAX):
-        first = next(rows.ordered(UNSETTLED_IN_QUEUE, mailbox.id, after=after), None)
+        first = next(rows.ordered(UNSETTLED_IN_QUEUE, queue.id, after=after), None)
         if first is None:
             break
-        after = (first.scope_id, COUNT_MAX << 64)  # behind all of that run
+        after = (first.scope_id, COUNT_MAX << 64)  # skip the rest of this run
         for pending in islice(rows.ordered(PENDING_IN_RUN, first.scope_id), PENDING_SCAN_MAX):
-            if pending.mailbox_id == mailbox.id and pending.state == READY:
+            if pending.mailbox_id == queue.id and pending.state == READY:
                 oldest_ms = min(oldest_ms, pending.ready_ms)
                 break
-    # The last entry may be long ago, most of all in a queue that nobody works on.
+    # Add the time since the last log entry, which can be long if no worker is active.
     return view.lease_now_ms - oldest_ms + view.read_now_ms - view.wall_now_ms
 
 

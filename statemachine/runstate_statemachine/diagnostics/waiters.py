@@ -1,13 +1,10 @@
-"""Places in lines, as they are told to people: who waits, for what, behind whom, and who has it meanwhile.
+"""List the waiters of a space: what each waits for, its position, and the current holders of the resource.
 
-Told is who stands in a line by now, whether or not the sweep came by: it has time left, and its run takes new work. Who
-is signalled for a claim owns it already. Units that are set aside for a place in a pool's line have yet to be taken, so
-that one still waits.
+A waiter is listed if its wait has not timed out and its run is active, regardless of the sweep's progress. A signalled
+claim waiter already owns the claim and is omitted. A signalled pool waiter is listed until it takes its reserved units.
 
-Everything that waits in a space, and for what: who stands in lines, who waits at barriers, what is being run once.
-
-Who waits at a barrier has arrived there and is known by its arrival's key. Who asks for a result that another one is
-about to make waits at its node, without a trace in the state; told is whom it waits for.
+Barrier participants are identified by their arrival keys. Clients that wait for a `once` result long-poll on their node
+and are not in the replicated state, so the query lists the running executions instead.
 """
 
 from __future__ import annotations
@@ -40,12 +37,12 @@ from runstate_statemachine.schema.types import Cursor, Limit, Request, Response,
 from runstate_statemachine.store.pagination import page
 from runstate_statemachine.store.tables import Ordered, Table
 
-HOLDERS_LISTED_MAX = 3  # of what somebody waits for, those whose leases end first
-EXPIRED_GRANTS_MAX = 64  # grants of one pool that lapsed and are not swept yet, of which notice is taken
+HOLDERS_LISTED_MAX = 3  # holders listed per resource, earliest lease expiry first
+EXPIRED_GRANTS_MAX = 64  # expired but unswept grants per pool that are counted as free
 
 
 class HeldBy(Response, frozen=True, kw_only=True):
-    """Who has what somebody waits for. units: of a pool."""
+    """A current holder of the resource that a waiter needs. `units` is present for a pool."""
 
     holder: str
     lease_expires_at: str
@@ -53,8 +50,10 @@ class HeldBy(Response, frozen=True, kw_only=True):
 
 
 class Place(Response, frozen=True, kw_only=True):
-    """One place in a line. position: 1 for the first. behind: who stands right before it. held_by: who has it now, at
-    most three, those whose leases end first.
+    """A waiter in a FIFO wait queue.
+
+    `position` is 1 for the first waiter. `behind` is the holder name of the waiter directly ahead. `heldBy` lists up to
+    three current holders, earliest lease expiry first.
     """
 
     waiter_id: str
@@ -67,7 +66,12 @@ class Place(Response, frozen=True, kw_only=True):
 
 
 class PoolPlace(Place, frozen=True, kw_only=True):
-    """permit: the pool's name. state: SIGNALED when units are set aside that have yet to be taken. free, of: units."""
+    """A waiter for units of a pool.
+
+    `permit` is the pool's name. `state` is SIGNALED if units are reserved for the waiter but not yet taken. The pool
+    has `free` units available out of a total of `of`. `position` is 1 for the first waiter, `behind` names the waiter
+    directly ahead, and `heldBy` lists up to three holders.
+    """
 
     permit: str
     permit_id: str
@@ -78,7 +82,11 @@ class PoolPlace(Place, frozen=True, kw_only=True):
 
 
 class AllowancePlace(Place, frozen=True, kw_only=True):
-    """allowance: the quota's name. free, of: units. until: when its cooldown ends."""
+    """A waiter for units of a quota.
+
+    `allowance` is the quota's name. The quota has `free` units available out of a total of `of`. `until` is the end of
+    its cooldown, if it is in one. `position` is 1 for the first waiter, and `behind` names the waiter directly ahead.
+    """
 
     allowance: str
     allowance_id: str
@@ -89,11 +97,17 @@ class AllowancePlace(Place, frozen=True, kw_only=True):
 
 
 class ClaimPlace(Place, frozen=True, kw_only=True):
+    """A waiter for a claim.
+
+    `position` is 1 for the first waiter, `behind` names the waiter directly ahead, and `heldBy` lists the current
+    owner.
+    """
+
     key: str
 
 
 class WaitersByKind(msgspec.Struct):
-    """Places by what they wait for, each in the order in which they were found."""
+    """Waiter views by resource type, each in input order."""
 
     pools: list[PoolPlace] = []
     quotas: list[AllowancePlace] = []
@@ -101,7 +115,7 @@ class WaitersByKind(msgspec.Struct):
 
 
 class ResourceSummary(msgspec.Struct, frozen=True):
-    """What those in one line wait for."""
+    """The resource that a wait queue is for: its holders, available (`free`) and total (`of`) units, and cooldown."""
 
     name: str
     held_by: list[HeldBy]
@@ -111,13 +125,13 @@ class ResourceSummary(msgspec.Struct, frozen=True):
 
 
 def group_by_kind(view: View, waiters: Iterable[Waiter]) -> WaitersByKind:
-    """The waiters as they are told. What a line is for is looked at once."""
-    found, things = WaitersByKind(), dict[tuple[str, str], ResourceSummary]()
+    """Convert waiters to API views, grouped by resource type. Each resource is summarized once."""
+    found, resources = WaitersByKind(), dict[tuple[str, str], ResourceSummary]()
     for waiter in waiters:
         line = waiter.line
-        thing = things.get((waiter.kind, line))
-        if thing is None:
-            thing = things[waiter.kind, line] = summarize_resource(view, waiter.kind, line)
+        resource = resources.get((waiter.kind, line))
+        if resource is None:
+            resource = resources[waiter.kind, line] = summarize_resource(view, waiter.kind, line)
         place = {
             "waiter_id": waiter.id,
             "scope_id": waiter.scope_id,
@@ -125,20 +139,20 @@ def group_by_kind(view: View, waiters: Iterable[Waiter]) -> WaitersByKind:
             "since": time_text(waiter.since_ms),
             "position": wait_queue.position(view, waiter),
             "behind": _predecessor(view, waiter),
-            "held_by": thing.held_by,
+            "held_by": resource.held_by,
         }
-        units = {"units": waiter.units, "free": thing.free, "of": thing.of}
+        units = {"units": waiter.units, "free": resource.free, "of": resource.of}
         match waiter.kind:
             case pools.WAIT_QUEUE_KIND:
                 found.pools.append(
-                    PoolPlace(**place, **units, permit=thing.name, permit_id=line, state=waiter.state)  # type: ignore[arg-type]
+                    PoolPlace(**place, **units, permit=resource.name, permit_id=line, state=waiter.state)  # type: ignore[arg-type]
                 )
             case quotas.WAIT_QUEUE_KIND:
                 found.quotas.append(
-                    AllowancePlace(**place, **units, allowance=thing.name, allowance_id=line, until=thing.until)  # type: ignore[arg-type]
+                    AllowancePlace(**place, **units, allowance=resource.name, allowance_id=line, until=resource.until)  # type: ignore[arg-type]
                 )
             case _:
-                found.claims.append(ClaimPlace(**place, key=thing.name))  # type: ignore[arg-type]
+                found.claims.append(ClaimPlace(**place, key=resource.name))  # type: ignore[arg-type]
     return found
 
 
@@ -148,7 +162,7 @@ def _predecessor(view: View, waiter: Waiter) -> str | UnsetType:
 
 
 def summarize_resource(view: View, kind: str, line: str) -> ResourceSummary:
-    """What the line is for, and who has it."""
+    """Summarize the pool, quota or claim that a wait queue is for."""
     match kind:
         case pools.WAIT_QUEUE_KIND:
             pool = view.rows(pools.POOLS)[line]
@@ -165,7 +179,7 @@ def summarize_resource(view: View, kind: str, line: str) -> ResourceSummary:
             claim = view.rows(claims.CLAIMS).get((scope_id, key))
             owned = claim is not None and claims.is_owned(view, claim)
             return ResourceSummary(key, [_held(view, claim.lease)] if claim is not None and owned else [])
-    raise AssertionError(f"it is not known how to tell of those who wait for {kind}")
+    raise AssertionError(f"unknown wait queue kind: {kind}")
 
 
 def _held(view: View, lease: Lease, units: int | UnsetType = UNSET) -> HeldBy:
@@ -173,9 +187,9 @@ def _held(view: View, lease: Lease, units: int | UnsetType = UNSET) -> HeldBy:
 
 
 class WaiterFilter:
-    """Says who of many waiters is told, and looks at each run once.
+    """Selects the waiters that are still waiting.
 
-    Only for one look: what it has found out stands only as long as nothing changes.
+    It caches the state of each run, so an instance is valid only while the state does not change.
     """
 
     def __init__(self, view: View) -> None:
@@ -188,19 +202,19 @@ class WaiterFilter:
         return waiter.state != wait_queue.ABSENT and (waiter.kind != claims.WAIT_QUEUE_KIND or waiter.state != SIGNALED)
 
     def is_run_active(self, scope_id: str) -> bool:
-        """Whether neither the run nor one above it has ended."""
+        """Return whether the run and all its ancestors are active."""
         known = self._active_runs.get(scope_id)
         if known is None:
-            scope = self._view.rows(runs.RUNS).get(scope_id)
-            known = scope is not None and runs.own_state(self._view, scope) == runs.ACTIVE
-            if known and scope is not None and scope.parent_id is not None:
-                known = self.is_run_active(scope.parent_id)
+            run = self._view.rows(runs.RUNS).get(scope_id)
+            known = run is not None and runs.own_state(self._view, run) == runs.ACTIVE
+            if known and run is not None and run.parent_id is not None:
+                known = self.is_run_active(run.parent_id)
             self._active_runs[scope_id] = known
         return known
 
 
-WAITS_LIMIT_DEFAULT = 1_000  # released clients ask for one page
-ARRIVALS_LISTED_MAX = 10  # of one barrier
+WAITS_LIMIT_DEFAULT = 1_000  # released clients read only the first page
+ARRIVALS_LISTED_MAX = 10  # per barrier
 
 
 class ListWaits(Request, frozen=True):
@@ -209,7 +223,10 @@ class ListWaits(Request, frozen=True):
 
 
 class BarrierWait(Response, frozen=True, kw_only=True):
-    """A barrier at which somebody waits. missing: how many have yet to arrive. arrival_keys: of the last ten."""
+    """A barrier with waiting participants.
+
+    `missing` is the number that have not arrived yet. `arrivalKeys` lists the ten most recent arrivals.
+    """
 
     barrier_id: str
     name: str | UnsetType = UNSET
@@ -223,7 +240,7 @@ class BarrierWait(Response, frozen=True, kw_only=True):
 
 
 class OnceRun(Response, frozen=True):
-    """A key that somebody runs; whoever asks for its result waits for that one."""
+    """A running `once` execution. Clients that request the same key wait for its result."""
 
     key: str
     scope_id: str
@@ -233,7 +250,10 @@ class OnceRun(Response, frozen=True):
 
 
 class Waits(Response, frozen=True):
-    """waiting: for units of pools; waiting_allowances: for units of quotas; waiting_claims: for keys."""
+    """The waiters of a space.
+
+    `waiting` lists the waiters for pools, `waitingAllowances` those for quotas and `waitingClaims` those for claims.
+    """
 
     now: str
     waiting: list[PoolPlace]
@@ -246,7 +266,7 @@ class Waits(Response, frozen=True):
 
 @dataclass(frozen=True)
 class Section:
-    """Records of a space that are told, one after the other. matches: made for one look."""
+    """One type of record in the list of waits. `matches` creates the filter for one query."""
 
     table: Table[Any]
     index: Ordered[Any]
@@ -254,13 +274,13 @@ class Section:
 
 
 def has_waiters(view: View, barrier: Barrier) -> bool:
-    """Whether somebody waits at the barrier by now."""
+    """Return whether the barrier is open and at least one participant has arrived."""
     return barriers.last_arrival(view, barrier) is not None and barriers.effective_state(view, barrier) == barriers.OPEN
 
 
-def _is_running(view: View, judge: WaiterFilter, once: Once) -> bool:
-    """Whether somebody runs the key by now and others may wait for it."""
-    return leases.live(view, once.lease) and judge.is_run_active(once.scope_id)
+def _is_running(view: View, waiter_filter: WaiterFilter, once: Once) -> bool:
+    """Return whether a `once` key has an unexpired lease in an active run."""
+    return leases.live(view, once.lease) and waiter_filter.is_run_active(once.scope_id)
 
 
 SECTIONS = (
@@ -272,7 +292,11 @@ SECTIONS = (
 
 @query("ops.waits", "GET /ops/waits", permissions=READ)
 def list_all(view: View, request: ListWaits) -> Waits:
-    """All who wait in the space, and for what: those in lines, longest first, then barriers, then keys that are run."""
+    """List everything that is waiting in the space.
+
+    Pages return the waiters for pools, quotas and claims (longest wait first), then barriers, then running `once`
+    executions.
+    """
     number, inner = _position(request.cursor)
     found: list[list[Any]] = [[] for _ in SECTIONS]
     left, cursor = request.limit, None
@@ -287,8 +311,8 @@ def list_all(view: View, request: ListWaits) -> Waits:
         elif rows.first(section.index, view.space) is not None:
             cursor = f"{number}."
         number += 1
-    in_lines, at_barriers, run_once = found
-    waiting = group_by_kind(view, in_lines)
+    queued, at_barriers, run_once = found
+    waiting = group_by_kind(view, queued)
     return Waits(
         time_text(view.read_now_ms),
         waiting.pools,
@@ -301,10 +325,10 @@ def list_all(view: View, request: ListWaits) -> Waits:
 
 
 def _position(cursor: str | None) -> tuple[int, str | None]:
-    """In which section a page begins, and with which cursor of that one. Raises VALIDATION_FAILED."""
+    """Split a cursor into a section number and the cursor within that section. Raises VALIDATION_FAILED."""
     number, dot, inner = ("0", ".", "") if cursor is None else cursor.partition(".")
     if not dot or number not in map(str, range(len(SECTIONS))):
-        raise ApiError(VALIDATION_FAILED, "cursor: not one that this list answered")
+        raise ApiError(VALIDATION_FAILED, "cursor: invalid; use nextCursor from the previous page of this list")
     return int(number), inner or None
 
 

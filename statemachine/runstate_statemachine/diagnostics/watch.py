@@ -1,8 +1,9 @@
-"""Reading events: a page of them, or the next ones as they happen.
+"""Queries that list events and watch for new ones.
 
-A cursor is a position in the space's sequence of events, spelled like the id of an event: reading goes on behind it. It
-moves past events that did not match, so that a reader with a narrow filter is never left behind by retention while it
-keeps asking. A cursor whose next events are gone already is CURSOR_EXPIRED, never a silent gap.
+A cursor is a position in the space's event sequence, in the format of an event ID. Reading resumes after it. The cursor
+also advances past events that do not match the filter, so a client with a narrow filter stays within the retention
+window as long as it keeps polling. If events after a cursor have been purged, the query fails with CURSOR_EXPIRED
+instead of skipping them.
 """
 
 from __future__ import annotations
@@ -23,18 +24,14 @@ from runstate_statemachine.schema.types import LIST_LIMIT_DEFAULT, Cursor, Id, L
 from runstate_statemachine.store.pagination import EXAMINED_MAX
 from runstate_statemachine.store.tables import Store, Topic
 
-ReverseReader: TypeAlias = Callable[[Store, str, int | None], Iterator[Event]]  # events of a space below a position
+ReverseReader: TypeAlias = Callable[[Store, str, int | None], Iterator[Event]]  # a space's events before a position
 
-WAIT_SECONDS_DEFAULT = 5  # released clients give up after 10
+WAIT_SECONDS_DEFAULT = 5  # released clients time out after 10 seconds
 
 _CURSOR = re.compile(r"evt_([0-9a-f]{20})\Z")
 
 
 class ListEvents(Request, frozen=True):
-    """types, aggregate, scope_id: as of a watch. order: newest goes backwards from the newest event, and so does the
-    cursor.
-    """
-
     cursor: Cursor | None = None
     limit: Limit = LIST_LIMIT_DEFAULT
     types: Text | None = None
@@ -44,18 +41,14 @@ class ListEvents(Request, frozen=True):
 
 
 class WatchEvents(Request, frozen=True):
-    """types: comma-separated; `claim.*` is all of claims. aggregate: `type:id`. scope_id: of a run; events of all below
-    it count as well.
-    """
-
     cursor: Cursor | None = None
     types: Text | None = None
     aggregate: Text | None = None
     scope_id: Id | None = None
     limit: Limit = LIST_LIMIT_DEFAULT
-    wait_seconds: Annotated[int, Meta(ge=0, description="for how long to wait; above 30 it is 30")] = (
-        WAIT_SECONDS_DEFAULT
-    )
+    wait_seconds: Annotated[
+        int, Meta(ge=0, description="how long to wait for an event; values above 30 are treated as 30")
+    ] = WAIT_SECONDS_DEFAULT
 
 
 class Aggregate(Response, frozen=True):
@@ -73,7 +66,11 @@ class EventView(Response, frozen=True):
 
 
 class EventPage(Response, frozen=True):
-    """next_cursor: read up to here, whether or not anything matched. more: there is more to read at once."""
+    """A page of events.
+
+    `nextCursor` is the position read so far, even if no event matched. `more` is true if another page is available
+    immediately.
+    """
 
     events: list[EventView]
     next_cursor: str
@@ -81,7 +78,7 @@ class EventPage(Response, frozen=True):
 
 
 class Filter:
-    """Which events a reader asked for."""
+    """Matches events against the `types`, `aggregate` and `scope_id` of a request."""
 
     def __init__(self, view: View, request: WatchEvents | ListEvents) -> None:
         self._view = view
@@ -107,9 +104,9 @@ class Filter:
 
 
 def read_back(view: View, reader: ReverseReader, request: Any, matches: Callable[[Event], bool]) -> ReversePage:
-    """A page of events, the newest first. request: has a limit, and a cursor that such a page gave.
+    """Read a page of events, newest first, using the request's `limit` and `cursor`.
 
-    There is no gap to refuse: what is gone already is the end.
+    The cursor never expires: reading ends at the oldest retained event.
     """
     before = None if request.cursor is None else _position_of(request.cursor)
     found: list[Event] = []
@@ -134,7 +131,7 @@ def _aggregate(text: str | None) -> tuple[str, str] | None:
         return None
     kind, colon, id_ = text.partition(":")
     if not (kind and colon and id_):
-        raise ApiError(VALIDATION_FAILED, "aggregate: must be a type and an id, such as claim:KEY")
+        raise ApiError(VALIDATION_FAILED, "aggregate: must have the form type:id, such as claim:KEY")
     return kind, id_
 
 
@@ -145,16 +142,21 @@ def cursor_of(position: int) -> str:
 def _position_of(cursor: str) -> int:
     found = _CURSOR.match(cursor)
     if found is None:
-        raise ApiError(VALIDATION_FAILED, "cursor: not one that events or watch answered")
+        raise ApiError(
+            VALIDATION_FAILED, "cursor: invalid; use an eventId or nextCursor from GET /events or GET /watch"
+        )
     return int(found[1], 16)
 
 
 def _retained(view: View, cursor: str) -> int:
-    """The position that a cursor stands for, if every event behind it is still there. Raises CURSOR_EXPIRED."""
+    """Return the position of a cursor if all later events are retained. Raises CURSOR_EXPIRED."""
     position = _position_of(cursor)
     lost = position > last_number(view) or numbers_lost(view, position)
     if lost or position < floor(view.store, view.space):
-        raise ApiError(CURSOR_EXPIRED, "the cursor is older than the retained events, or of another cluster")
+        raise ApiError(
+            CURSOR_EXPIRED,
+            "the cursor is older than the retained events or belongs to another cluster; start again without a cursor",
+        )
     return position
 
 
@@ -182,9 +184,11 @@ def event_view(event: Event) -> EventView:
 
 @query("events.list", "GET /events", permissions=READ, errors=(CURSOR_EXPIRED, NOT_FOUND))
 def list_retained(view: View, request: ListEvents) -> EventPage:
-    """Events behind the cursor, without one from the oldest retained; `nextCursor` goes on from there.
+    """List retained events.
 
-    With `order=newest` the other way round: from the newest, or the cursor, back to the oldest retained.
+    The list starts after `cursor`, or at the oldest retained event. With `order=newest`, it runs backwards from
+    `cursor` or from the newest event. Pass `nextCursor` as `cursor` to continue. The filters are the same as for `GET
+    /watch`.
     """
     wanted = Filter(view, request)
     if request.order == "newest":
@@ -216,7 +220,11 @@ def _next_request(request: WatchEvents, page: EventPage) -> WatchEvents:
     again=_next_request,
 )
 def watch(view: View, request: WatchEvents) -> EventPage:
-    """The next events behind the cursor that match, waiting for them; without a cursor from now on."""
+    """Wait for the next matching events.
+
+    The watch starts after `cursor`, or at the current position. `types` is a comma-separated list, in which `claim.*`
+    matches all claim events. `aggregate` has the form `type:id`. `scopeId` matches a run and its descendants.
+    """
     wanted = Filter(view, request)
     after = last_number(view) if request.cursor is None else _retained(view, request.cursor)
     return _read(view, after, request.limit, wanted)

@@ -1,4 +1,4 @@
-"""What needs a person, beside the golden script: also where nothing happens any more, in order, and bounded."""
+"""Alerts: detection in an idle cluster, ordering and limits. The golden script covers the basic cases."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Why one that waits has nothing yet: each shortage, exactly, for every kind of line."""
+"""Explanations for waiters: the exact shortage for each kind of wait queue."""
 
 from __future__ import annotations
 

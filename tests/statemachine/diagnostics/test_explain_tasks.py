@@ -1,4 +1,4 @@
-"""What is told of a task that waits in its mailbox: its place, as a worker sees it who asks through the root."""
+"""Explanations for queued tasks: the position as seen by a worker that polls the root run."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is told of a run: a walk over its tree in bounded pages, from indexes, of what is held and waited for by now."""
+"""The run overview: bounded pages of the current holders and waiters of a run tree."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How full things are: each by its sums, and all of them also while the state changes."""
+"""Utilization: the measurement of each resource type, and scans during which the state changes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who waits in a space: every kind of line is told, page by page, and nobody who waits no more."""
+"""The list of waiters: every kind of wait queue, pagination, and omission of finished waiters."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Reading events: no gap, no double, no step back; a lost place is an error."""
+"""Reading events: no gaps, duplicates or reordering, and an error for an expired cursor."""
 
 from __future__ import annotations
 

@@ -1,9 +1,8 @@
-"""Task groups against a naive model, written apart from the code: whatever an event brings about happens at once.
+"""Check task groups against an independent, naive model in which every consequence happens immediately.
 
-The model keeps runs, tasks and groups in lists and goes through all of them at every moment at which anything is due.
-After every call each group and each task has to be told as the model has it, before any step of the bookkeeping and
-after all of them. What the point of a group is, is checked once more over all that happened: a decision that was told
-to anybody never changes, and the log has one event of it.
+The model keeps runs, tasks and groups in lists and scans them at every deadline. After each request, every group and
+task must match the model, both before and after the sweep. A final check over the whole history verifies that a
+reported outcome never changes and has exactly one event.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Messages, against a naive model written apart from the code: each is in one state, in order, and ends once.
+"""Check messages against an independent, naive model: each has one state, is delivered in order and ends once.
 
-The driver compares two replicas after every entry, one of them loaded anew from its dump, and compares the state around
-every refusal. The model says what each call has to answer, and after each step what every message and mailbox shows.
+The model predicts every response, and the view of every message and queue after each step. The driver compares two
+replicas after every entry, one of them reloaded from a snapshot, and checks that rejected requests change nothing.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Tasks, and what is taken with them, against a naive model written apart from the code: one list of tasks, sorted and
-added up anew for each question.
+"""Check tasks and their resources against an independent, naive model.
 
-The model keeps no sums and no queues: who is next, what is free, what is outstanding it works out from all tasks there
-ever were. The driver compares two replicas after every entry, and the state around every refusal.
+The model keeps one list of all tasks and no indexes. It recomputes the next task, the free units and the outstanding
+slots for each check. The driver compares two replicas after every entry, and checks that rejected requests change
+nothing.
 """
 
 from __future__ import annotations

@@ -1,16 +1,11 @@
-"""The calls of the API on task groups: make, submit and join members, close, look, wait. The rules are in `groups`,
-verdicts in `group_verdicts`.
+"""API operations that create, fill, close and read task groups, and that accept or reject results.
 
-What is a member already is one whatever the state of the group, so a repeat is answered as the first time. A new one is
-refused by the end of the run above the group first, and by anything else that closed the group as CONFLICT: the codes
-of an ended run would end the caller's own run, and of that the gate is none.
+Adding an existing member succeeds in any group state, so retries are idempotent. Adding a new member fails with the
+parent run's error if that run has ended, and with CONFLICT if the group is closed for any other reason. The end of the
+gate is never reported with a run error code, because clients would stop their own run in response.
 
-The calls of the API that judge members of a task group: accept the result of one, or reject it.
-
-A verdict is given once; its repeat is answered as the first time, its opposite refused. What ended without a result is
-rejected by that.
-
-A task group as readers see it.
+Each member gets one verdict. Repeating it succeeds, and the opposite verdict fails with CONFLICT. A task that did not
+succeed is rejected automatically.
 """
 
 from __future__ import annotations
@@ -74,8 +69,10 @@ State: TypeAlias = Literal["OPEN", "SEALED", "FINALIZED"]
 
 
 class GroupView(Response, frozen=True):
-    """outcome: SUCCEEDED or FAILED, null until it is decided. accepted, rejected: once it is decided, those by which it
-    was. pending: members that have not ended; absent once it is decided.
+    """A task group.
+
+    `outcome` is SUCCEEDED or FAILED, or null until the group is finalized. After that, `accepted` and `rejected` no
+    longer change. `pending` counts the members that have not ended, and is absent once the group is finalized.
     """
 
     id: str
@@ -97,24 +94,24 @@ class GroupView(Response, frozen=True):
 
 
 def group_view(view: View, group: Group) -> GroupView:
-    standing, there = effective_status(view, group), group_members.counts(view, group.id)
+    status, counts = effective_status(view, group), group_members.counts(view, group.id)
     return GroupView(
         id=group.id,
         scope_id=group.scope_id,
         parent_scope_id=group.parent_id,
         mailbox_id=group.mailbox_id,
-        state=standing.state,  # type: ignore[arg-type]
+        state=status.state,  # type: ignore[arg-type]
         condition=group.condition,  # type: ignore[arg-type]
         threshold=group.threshold,
         expected_members=group.expected,
-        members=there.members,
-        accepted=there.accepted,
-        rejected=there.rejected,
-        outcome=standing.outcome or None,
-        outcome_reason=standing.reason or None,
+        members=counts.members,
+        accepted=counts.accepted,
+        rejected=counts.rejected,
+        outcome=status.outcome or None,
+        outcome_reason=status.reason or None,
         deadline=None if group.deadline_ms is None else time_text(group.deadline_ms),
         created_at=time_text(group.created_at_ms),
-        pending=UNSET if standing.state == FINALIZED else there.members - there.ended,
+        pending=UNSET if status.state == FINALIZED else counts.members - counts.ended,
     )
 
 
@@ -122,10 +119,6 @@ MemberCount: TypeAlias = Annotated[int, Meta(ge=1, le=MEMBERS_MAX)]
 
 
 class CreateGroup(Request, frozen=True):
-    """threshold: for N_ACCEPTED alone, how many. expected_members: how many seal it. parent_scope_id: the run above it;
-    the group's own run is a root without one.
-    """
-
     mailbox_id: Id
     condition: Condition
     threshold: MemberCount | None = None
@@ -135,8 +128,6 @@ class CreateGroup(Request, frozen=True):
 
 
 class SubmitToGroup(Request, frozen=True):
-    """requirements: those of the mailbox when absent. work_limit: by its name, from the group's run upward."""
-
     group_id: Id
     task_key: Key
     input: Payload
@@ -157,14 +148,12 @@ class OneGroup(Request, frozen=True):
 
 
 class GetGroup(Request, frozen=True):
-    """wait_ms: how long to wait for the decision."""
-
     group_id: Id
     wait_ms: WaitMs = 0
 
 
 class GroupCreated(Response, frozen=True):
-    """scope_id: of the run in which its tasks are submitted."""
+    """A new task group. `scopeId` is the group's own run, in which its tasks are submitted."""
 
     group_id: str
     scope_id: str
@@ -172,13 +161,13 @@ class GroupCreated(Response, frozen=True):
 
 
 class GroupSubmitted(Response, frozen=True):
-    """created: false for a task that was there."""
+    """A task submitted to a group. `created` is false if the task already existed."""
 
     task_id: str
     created: bool
 
 
-# ---------------------------------------------------------------------- making
+# ---------------------------------------------------------------------- creation
 
 
 @operation(
@@ -188,10 +177,11 @@ class GroupSubmitted(Response, frozen=True):
     events=("scope.created", "group.created"),
 )
 def create(context: Context, request: CreateGroup) -> GroupCreated:
-    """Make a task group, with a run of its own for its tasks.
+    """Create a task group, with its own run for its tasks.
 
-    A deadline that has passed already decides it at once. CONFLICT: the run above has as many active children as it
-    may.
+    `threshold` is the number of accepted results that N_ACCEPTED requires. The group closes automatically when it has
+    `expectedMembers` members. Its run is a child of `parentScopeId`, or a root if that is omitted. A deadline in the
+    past finalizes the group immediately. Fails with CONFLICT if the parent has reached its limit of active children.
     """
     _validate_threshold(request)
     parent = None if request.parent_scope_id is None else runs.require_active(context, request.parent_scope_id)
@@ -214,11 +204,11 @@ def _validate_threshold(request: CreateGroup) -> None:
     threshold, expected = request.threshold, request.expected_members
     if request.condition != N_ACCEPTED:
         if threshold is not None:
-            raise ApiError(VALIDATION_FAILED, f"threshold: is for {N_ACCEPTED} alone, not for {request.condition}")
+            raise ApiError(VALIDATION_FAILED, f"threshold: only valid with {N_ACCEPTED}, not with {request.condition}")
     elif threshold is None:
-        raise ApiError(VALIDATION_FAILED, f"threshold: is required for {N_ACCEPTED}")
+        raise ApiError(VALIDATION_FAILED, f"threshold: required with {N_ACCEPTED}")
     elif expected is not None and threshold > expected:
-        raise ApiError(VALIDATION_FAILED, f"threshold: must be at most expectedMembers, {expected}, and is {threshold}")
+        raise ApiError(VALIDATION_FAILED, f"threshold: must be at most expectedMembers ({expected}), got {threshold}")
 
 
 # ---------------------------------------------------------------------- members
@@ -238,14 +228,15 @@ def _validate_threshold(request: CreateGroup) -> None:
     later_fields=LATER_FIELDS,
 )
 def submit(context: Context, request: SubmitToGroup) -> GroupSubmitted:
-    """Submit a task as a member of an open group. A key that the group's run has already is that task.
+    """Submit a task as a member of an open group.
 
-    CONFLICT: the group is closed or decided, or has as many members as it may, or the key is of a task of another
-    mailbox.
+    If the group's run already has a task with this `taskKey`, that task is used. `requirements` default to those of the
+    queue. `workLimit` names a work limit of the group's run or an ancestor. Fails with CONFLICT if the group is closed,
+    finalized or full, or if the key belongs to a task in another queue.
     """
     group = groups.find(context, request.group_id)
-    gate, mailbox = context.rows(RUNS).get(group.scope_id), context.rows(QUEUES)[group.mailbox_id]
-    task = None if gate is None else task_submission.find_existing(context, gate, mailbox, request.task_key)
+    gate, queue = context.rows(RUNS).get(group.scope_id), context.rows(QUEUES)[group.mailbox_id]
+    task = None if gate is None else task_submission.find_existing(context, gate, queue, request.task_key)
     if task is not None and group_members.find(context, group.id, task.task_id) is not None:
         return GroupSubmitted(task.task_id, created=False)
     created = task is None
@@ -255,7 +246,7 @@ def submit(context: Context, request: SubmitToGroup) -> GroupSubmitted:
         task = task_submission.submit(
             context,
             gate,
-            mailbox,
+            queue,
             request.task_key,
             bytes(request.input),
             deadline_ms=None if request.deadline is None else time_ms(request.deadline),
@@ -278,9 +269,10 @@ def submit(context: Context, request: SubmitToGroup) -> GroupSubmitted:
     events=("group.joined", "group.sealed", *task_submission.ENDED_EVENTS),
 )
 def join(context: Context, request: JoinGroup) -> GroupView:
-    """Make a task of any run a member of an open group. It stays where it is, whatever becomes of the group.
+    """Add an existing task from any run to an open group.
 
-    CONFLICT: the group is closed or decided, or has as many members as it may, or the task is in too many groups.
+    The task stays in its own run and is not cancelled with the group. Fails with CONFLICT if the group is closed,
+    finalized or full, or if the task is in too many groups.
     """
     group = groups.find(context, request.group_id)
     if group_members.find(context, group.id, request.task_id) is None:
@@ -290,17 +282,17 @@ def join(context: Context, request: JoinGroup) -> GroupView:
 
 
 def _require_open(context: Context, group_id: str) -> Group:
-    """The group as it is by now, if it takes new members: the end of a task may have decided it."""
+    """Reload the group and check that it accepts members. A task that ended in this operation may have finalized it."""
     group = groups.find(context, group_id)
     if group.parent_id is not None:
         runs.require_active(context, group.parent_id)
-    standing = effective_status(context, group)
-    if standing.state != OPEN:
+    status = effective_status(context, group)
+    if status.state != OPEN:
         facts: dict[str, Any] = {}
-        if standing.outcome:
-            facts = {"outcome": standing.outcome, "outcomeReason": standing.reason}
-        text = f"group {group.id} is {standing.state} and takes no new members"
-        raise ApiError(CONFLICT, text, state=standing.state, **facts)
+        if status.outcome:
+            facts = {"outcome": status.outcome, "outcomeReason": status.reason}
+        text = f"failed to add the task: group {group.id} is {status.state} and accepts no new members"
+        raise ApiError(CONFLICT, text, state=status.state, **facts)
     return group
 
 
@@ -316,7 +308,10 @@ def _require_open(context: Context, group_id: str) -> Group:
     events=("group.sealed", *GROUP_FINALIZED_EVENTS),
 )
 def close(context: Context, request: OneGroup) -> GroupView:
-    """Let no more members in, and decide the group if those that are in it say so. A closed one stays as it is."""
+    """Close a group to new members.
+
+    The group is finalized if its current members decide the outcome. A closed or finalized group is unchanged.
+    """
     group = groups.catch_up(context, groups.find(context, request.group_id))
     return group_view(context, groups.seal(context, group) if group.state == OPEN else group)
 
@@ -329,16 +324,16 @@ def close(context: Context, request: OneGroup) -> GroupView:
     events=("group.sealed", *GROUP_FINALIZED_EVENTS),
 )
 def seal(context: Context, request: OneGroup) -> GroupView:
-    """Close a group; CONFLICT for one that is decided."""
+    """Close a group to new members, failing with CONFLICT if it is already finalized."""
     group = groups.find(context, request.group_id)
-    standing = effective_status(context, group)
-    if standing.state == FINALIZED:
-        text = f"group {group.id} is decided: {standing.outcome} ({standing.reason})"
-        raise ApiError(CONFLICT, text, outcome=standing.outcome, outcomeReason=standing.reason)
+    status = effective_status(context, group)
+    if status.state == FINALIZED:
+        text = f"failed to seal group {group.id}: it is already finalized as {status.outcome} ({status.reason})"
+        raise ApiError(CONFLICT, text, outcome=status.outcome, outcomeReason=status.reason)
     return group_view(context, groups.seal(context, group) if group.state == OPEN else group)
 
 
-# ---------------------------------------------------------------------- looking
+# ---------------------------------------------------------------------- queries and verdicts
 
 
 def _topics(view: View, request: GetGroup) -> Sequence[Topic]:
@@ -350,10 +345,10 @@ def _topics(view: View, request: GetGroup) -> Sequence[Topic]:
     "GET /task-groups/{groupId}",
     errors=(NOT_FOUND,),
     topics=_topics,
-    settled=lambda answer: answer.state == FINALIZED,
+    settled=lambda response: response.state == FINALIZED,
 )
 def get(view: View, request: GetGroup) -> GroupView:
-    """A task group as it is. Waits until it is decided."""
+    """Get a task group, waiting up to `waitMs` for it to be finalized."""
     return group_view(view, groups.find(view, request.group_id))
 
 
@@ -371,9 +366,10 @@ class VerdictRequest(Request, frozen=True):
     events=("group.accepted", *task_submission.ENDED_EVENTS),
 )
 def accept(context: Context, request: VerdictRequest) -> GroupView:
-    """Accept the result of a member. Once the group is decided a first verdict changes nothing.
+    """Accept the result of a member.
 
-    CONFLICT: the member has not ended, or did not succeed, or was rejected.
+    After the group is finalized, a new verdict has no effect. Fails with CONFLICT if the task has not ended, did not
+    succeed or was already rejected.
     """
     return _apply_verdict(context, request, ACCEPTED)
 
@@ -387,9 +383,10 @@ def accept(context: Context, request: VerdictRequest) -> GroupView:
     events=task_submission.ENDED_EVENTS,
 )
 def reject(context: Context, request: VerdictRequest) -> GroupView:
-    """Reject the result of a member; one that did not succeed is rejected by that.
+    """Reject the result of a member.
 
-    Once the group is decided a first verdict changes nothing. CONFLICT: the member has not ended, or was accepted.
+    A task that did not succeed is rejected automatically. After the group is finalized, a new verdict has no effect.
+    Fails with CONFLICT if the task has not ended or was already accepted.
     """
     return _apply_verdict(context, request, REJECTED)
 
@@ -398,15 +395,17 @@ def _apply_verdict(context: Context, request: VerdictRequest, verdict: str) -> G
     group = groups.catch_up(context, groups.find(context, request.group_id))
     member = group_members.find(context, group.id, request.task_id)
     if member is None:
-        raise ApiError(NOT_FOUND, f"task {request.task_id!r} is no member of group {group.id}")
+        raise ApiError(NOT_FOUND, f"task {request.task_id!r} is not a member of group {group.id}")
     ended = notifications.final_state(context, group, member)
     group, member = groups.reload(context, member)
     if not ended:
-        raise ApiError(CONFLICT, f"task {request.task_id} has not ended: there is nothing to judge yet")
+        raise ApiError(
+            CONFLICT, f"task {request.task_id} has not ended; wait for its result before accepting or rejecting it"
+        )
     given = member.verdict or (REJECTED if ended != SUCCEEDED else "")
     if given not in ("", verdict):
-        why = "was judged before and is" if ended == SUCCEEDED else f"is {ended}, and so"
-        text = f"task {request.task_id} {why} {given} in group {group.id}"
+        why = "was already" if ended == SUCCEEDED else f"is {ended} and was therefore"
+        text = f"task {request.task_id} {why} {given} in group {group.id}; a verdict cannot be changed"
         raise ApiError(CONFLICT, text, verdict=given, taskState=ended)
     if not given and group.state != FINALIZED:
         group = groups.record_verdict(context, group, member, verdict)

@@ -1,7 +1,7 @@
-"""Which tasks belong to which task groups, how each ended, and what was said of its result. The rules are in `groups`.
+"""Group membership records: the tasks of each group, their final states and their verdicts.
 
-A member is counted by indexes over these records alone. They change while the group is undecided and never afterwards,
-so the counts of a group that was decided stay those by which it was. A task may be in several groups.
+Member counts come from indexes on these records. The counted fields never change after the group is finalized, so the
+counts remain those that decided it. A task can belong to several groups.
 """
 
 from __future__ import annotations
@@ -19,9 +19,12 @@ REJECTED = "REJECTED"
 
 
 class Member(Record, frozen=True):
-    """ended: the state in which the task ended; "" while that is not noted. verdict: ACCEPTED or REJECTED; "" for none.
+    """One task in one group.
 
-    What ended other than SUCCEEDED is rejected by that. unheard: the group was decided before that, and is not told.
+    Attributes:
+        ended: The task's final state, or "" until the group has recorded it.
+        verdict: ACCEPTED, REJECTED or "". A task that did not succeed is rejected automatically.
+        unheard: The group was finalized before the task ended, and will not be notified.
     """
 
     group_id: str
@@ -34,7 +37,7 @@ class Member(Record, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class Counts:
-    """Of the members of a group. ended: whose task has ended, whatever was said of it."""
+    """Member counts of a group. `ended` counts the members whose task has ended, regardless of the verdict."""
 
     members: int
     accepted: int
@@ -43,7 +46,7 @@ class Counts:
 
 
 def counts(view: View, group_id: str) -> Counts:
-    """How many members the group has."""
+    """Return the member counts of a group."""
     rows = view.rows(MEMBERS)
     return Counts(
         members=rows.count(IN_GROUP, group_id),
@@ -54,17 +57,17 @@ def counts(view: View, group_id: str) -> Counts:
 
 
 def find(view: View, group_id: str, task_id: str) -> Member | None:
-    """The task as a member of the group."""
+    """Return the task's membership in the group, or None."""
     return view.rows(MEMBERS).get((group_id, task_id))
 
 
 def awaiting(view: View, task_id: str, after: str | None = None) -> Iterator[Member]:
-    """The task in all groups that are to learn of its end, in the order of their ids, behind the given one."""
+    """Iterate over the memberships to notify when the task ends, in group ID order, starting after group `after`."""
     return view.rows(MEMBERS).ordered(AWAITING, task_id, after=after)
 
 
 def remove(context: Context, group_id: str, budget: int) -> int:
-    """Delete members of a group. Returns how many; below budget: none is left."""
+    """Delete up to `budget` members of a group and return the count. If it is below `budget`, none remain."""
     rows = context.rows(MEMBERS)
     found = [member.task_id for member in islice(rows.ordered(IN_GROUP, group_id), budget)]
     for task_id in found:
@@ -72,7 +75,7 @@ def remove(context: Context, group_id: str, budget: int) -> int:
     return len(found)
 
 
-# ---------------------------------------------------------------------- the table
+# ---------------------------------------------------------------------- table
 
 IN_GROUP: Ordered[Member] = Ordered(group=lambda m: m.group_id, order=lambda m: m.task_id)
 AWAITING: Ordered[Member] = Ordered(

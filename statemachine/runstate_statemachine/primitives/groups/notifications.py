@@ -1,6 +1,8 @@
-"""How the groups of a task learn that it has ended: in the same operation, so that nothing that comes after it decides
-them first. Where an entry has changed very much already, they learn of it with the next one; whoever looks at a member
-before that lets its group know.
+"""Notify a task's groups when the task ends.
+
+Notification normally happens in the operation that ends the task, so that no later operation can finalize a group
+first. If the log entry has already changed more than CHANGES_MAX records, it is deferred to the next entry. An
+operation that needs a member's final state before then updates the group itself (`final_state`).
 """
 
 from __future__ import annotations
@@ -15,11 +17,17 @@ from runstate_statemachine.primitives.queues.records import TASK_FINAL_STATES, M
 from runstate_statemachine.schema.types import Record
 from runstate_statemachine.store.tables import Due, Table
 
-CHANGES_MAX = 8_192  # of records, in an entry in which groups are told of ends at once
+CHANGES_MAX = 8_192  # record changes in one log entry, above which notifications are deferred
 
 
 class PendingNotification(Record, frozen=True):
-    """A task has ended that groups behind `after` have yet to be told of. at_ms: lease time."""
+    """A deferred notification that a task has ended.
+
+    Attributes:
+        state: The task's final state.
+        after: Groups with a greater ID have not been notified yet.
+        at_ms: Lease time at which the notification is due.
+    """
 
     task_id: str
     space: str
@@ -32,23 +40,23 @@ def _task_ended(context: Context, task: Message) -> None:
     after = ""
     for member in list(group_members.awaiting(context, task.task_id)):
         if len(context.store.changes) > CHANGES_MAX:
-            telling = PendingNotification(task.task_id, task.space, task.state, after, context.lease_now_ms)
-            context.rows(NOTIFICATIONS).put(telling)
+            notification = PendingNotification(task.task_id, task.space, task.state, after, context.lease_now_ms)
+            context.rows(NOTIFICATIONS).put(notification)
             return
         groups.record_task_end(context, member, task.state)
         after = member.group_id
 
 
-def _notify(context: Context, telling: PendingNotification) -> None:
-    for member in list(group_members.awaiting(context, telling.task_id, after=telling.after)):
-        groups.record_task_end(context, member, telling.state)
-    context.rows(NOTIFICATIONS).delete(telling.task_id)
+def _notify(context: Context, notification: PendingNotification) -> None:
+    for member in list(group_members.awaiting(context, notification.task_id, after=notification.after)):
+        groups.record_task_end(context, member, notification.state)
+    context.rows(NOTIFICATIONS).delete(notification.task_id)
 
 
 def final_state(context: Context, group: Group, member: Member) -> str:
-    """The state in which a member has ended by now, "" while it has not; an undecided group knows it from here on.
+    """Return a member's final state, or "" if its task has not ended. Record it unless the group is finalized.
 
-    Raises NOT_FOUND when the task is known no more, and the group never learnt how it ended.
+    Raises NOT_FOUND if the task was purged before the group recorded its state.
     """
     if member.ended:
         return member.ended

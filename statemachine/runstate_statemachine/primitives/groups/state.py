@@ -1,19 +1,17 @@
-"""Task groups: decide once whether a set of tasks is done. The rules; the calls are in `group_calls`.
+"""The task group record and its transitions. A group decides once whether a set of tasks has met a condition.
 
     OPEN -> SEALED -> FINALIZED        OPEN -> FINALIZED
 
-A group owns a gate: a run in which its own tasks are submitted. The decision is made in `_decide`, which refuses a
-second, and ends the gate in that same operation, so that nothing more is handed out there. Tasks of other runs may join
-and are left alone. That a group cannot succeed any more, or that all have ended, is decided only once no member can
-come any more: it is sealed.
+Each group owns a run, called its gate, in which its tasks are submitted. `_decide` is the only function that finalizes
+a group. It ends the gate in the same operation, so no further task is delivered from it. Tasks that joined from other
+runs are unaffected. The outcomes "unreachable" and "all_terminal" require a sealed group, because an open one can still
+gain members.
 
-Its deadline is that of the gate, so both pass at one moment for every reader (`seen`); the end of the gate by anybody
-else, or of a run above it, decides the group. Whichever of the two came first is the reason for good. Both are so at
-once and written down in bounded steps.
+The gate has the same deadline as the group, so readers see both end at the same moment (`effective_status`). The group
+also fails if the gate or an ancestor ends for another reason. The earliest end determines the reason permanently.
+Readers see it immediately, and the sweep updates the records in bounded steps.
 
-Who waits for the decision is not woken by members: they are counted in records of their own (`group_members`).
-
-The record of a task group, how a group stands by now, and what its members decide. The rules are in `groups`.
+Members are separate records (`members`), so changing one does not wake clients that wait for the outcome.
 """
 
 from __future__ import annotations
@@ -44,29 +42,35 @@ FIRST_ACCEPTED = "FIRST_ACCEPTED"
 N_ACCEPTED = "N_ACCEPTED"
 ALL_TERMINAL = "ALL_TERMINAL"
 
-FAILED = "FAILED"  # beside SUCCEEDED
-ACCEPTED = "accepted"  # reasons of decisions
+FAILED = "FAILED"  # the other outcome is SUCCEEDED
+ACCEPTED = "accepted"  # reasons for finalization
 UNREACHABLE = "unreachable"
 ALL_ENDED = "all_terminal"
 DEADLINE = "deadline"
 SCOPE_CANCELLED = runs.ENDED_REASON
 
-CANCELS_AS = "group_finalized"  # why pending members are cancelled
+CANCELS_AS = "group_finalized"  # cancellation reason of the gate's pending tasks
 
 event_types(
-    group_created="a task group was made",
+    group_created="a task group was created",
     group_joined="a task became a member of a group",
-    group_accepted="the result of a member was accepted",
-    group_rejected="the result of a member was rejected, or it ended without one; taskState: as what it ended",
-    group_sealed="no more members can come into a group",
-    group_finalized="a group was decided; outcome, reason: how and why",
+    group_accepted="a member's result was accepted",
+    group_rejected="a member's result was rejected, or its task did not succeed; `taskState` is the task's final state",
+    group_sealed="a group was closed to new members",
+    group_finalized="a group was finalized; `outcome` is SUCCEEDED or FAILED, and `reason` says why",
 )
 
 
 class Group(Record, frozen=True):
-    """scope_id: of the gate. parent_id: of the run above it, None for a gate that is a root. expected: members that
-    seal it, None for no such number. reason, outcome: once decided. forget_at_ms: wall time; None while it is
-    undecided, and of what goes with its run.
+    """A task group.
+
+    Attributes:
+        scope_id: ID of the gate.
+        parent_id: ID of the gate's parent run, or None if the gate is a root.
+        expected: Member count at which the group is sealed automatically, or None.
+        outcome: SUCCEEDED or FAILED, once finalized.
+        reason: Why the group was finalized.
+        forget_at_ms: Wall time at which the group is purged. None if it is not finalized or is purged with its run.
     """
 
     id: str
@@ -86,12 +90,12 @@ class Group(Record, frozen=True):
 
     @property
     def owning_run_id(self) -> str:
-        """The run that it is kept with."""
+        """ID of the run with which the group is purged."""
         return self.scope_id if self.parent_id is None else self.parent_id
 
 
 class GroupStatus(Record, frozen=True):
-    """How a group stands by now."""
+    """The effective state of a group, with its outcome and reason once it is finalized."""
 
     state: str
     outcome: str = ""
@@ -99,7 +103,7 @@ class GroupStatus(Record, frozen=True):
 
 
 def effective_status(view: View, group: Group) -> GroupStatus:
-    """How the group stands by now: the end of its gate decides it, whether or not the sweep came by."""
+    """Return the current status. The end of the gate finalizes a group even before the sweep records it."""
     if group.state == FINALIZED:
         return GroupStatus(group.state, group.outcome, group.reason)
     gate = view.rows(RUNS)[group.scope_id]
@@ -110,35 +114,35 @@ def effective_status(view: View, group: Group) -> GroupStatus:
     return GroupStatus(FINALIZED, FAILED, DEADLINE if by_deadline else SCOPE_CANCELLED)
 
 
-def decision(group: Group, there: Counts) -> tuple[str, str] | None:
-    """What the members of an undecided group decide: outcome and reason; None for nothing yet."""
+def decision(group: Group, counts: Counts) -> tuple[str, str] | None:
+    """Return the (outcome, reason) that the member counts imply, or None if they do not decide the group yet."""
     sealed = group.state == SEALED
     if group.condition == ALL_TERMINAL:
-        return (SUCCEEDED, ALL_ENDED) if sealed and there.ended == there.members else None
+        return (SUCCEEDED, ALL_ENDED) if sealed and counts.ended == counts.members else None
     needed = group.threshold or 1
-    if there.accepted >= needed:
+    if counts.accepted >= needed:
         return SUCCEEDED, ACCEPTED
-    return (FAILED, UNREACHABLE) if sealed and there.members - there.rejected < needed else None
+    return (FAILED, UNREACHABLE) if sealed and counts.members - counts.rejected < needed else None
 
 
-MEMBERS_MAX = 100_000  # of one group
-GROUPS_MAX = 64  # undecided ones that one task is in
-STEP_RECORDS = 256  # members that one step of bookkeeping removes
+MEMBERS_MAX = 100_000  # per group
+GROUPS_MAX = 64  # unfinalized groups per task
+STEP_RECORDS = 256  # members deleted per purge step
 
-# ---------------------------------------------------------------------- changes
+# ---------------------------------------------------------------------- transitions
 
 
 def create(
     context: Context,
     parent: Run | None,
-    mailbox: Queue,
+    queue: Queue,
     condition: str,
     *,
     threshold: int | None,
     expected: int | None,
     deadline_ms: int | None,
 ) -> Group:
-    """A new group, with a gate below an active run that has a place for it."""
+    """Create a group and its gate. The parent, if there is one, must be active and able to take another child."""
     gate = runs.add(context, None, deadline_ms, parent=parent, cancels_as=CANCELS_AS, ends_as=COMPLETED)
     group = context.rows(GROUPS).put(
         Group(
@@ -146,7 +150,7 @@ def create(
             space=context.space,
             scope_id=gate.id,
             parent_id=gate.parent_id,
-            mailbox_id=mailbox.id,
+            mailbox_id=queue.id,
             condition=condition,
             threshold=threshold,
             expected=expected,
@@ -156,42 +160,47 @@ def create(
         )
     )
     facts = {"condition": condition, "threshold": threshold, "expectedMembers": expected}
-    _emit(context, "group.created", group, mailboxId=mailbox.id, **facts)
+    _emit(context, "group.created", group, mailboxId=queue.id, **facts)
     return group
 
 
 def add(context: Context, group: Group, task: Message) -> Group:
-    """Make a task a member of an open group in which it is not; the last one that is expected seals it.
+    """Add a task to an open group that does not contain it. The last expected member seals the group.
 
-    Raises CONFLICT for a task that is in too many groups, or a group that has too many tasks.
+    Raises CONFLICT if the group has too many members or the task is in too many groups.
     """
     assert effective_status(context, group).state == OPEN, group
     assert group_members.find(context, group.id, task.task_id) is None, (group, task)
-    there = group_members.counts(context, group.id).members
-    if there >= MEMBERS_MAX:
-        raise ApiError(CONFLICT, f"group {group.id} has its maximum of {MEMBERS_MAX} members")
+    counts = group_members.counts(context, group.id).members
+    if counts >= MEMBERS_MAX:
+        raise ApiError(
+            CONFLICT, f"failed to add the task: group {group.id} has reached the limit of {MEMBERS_MAX} members"
+        )
     if context.rows(MEMBERS).count(group_members.AWAITING, task.task_id) >= GROUPS_MAX:
         _detach_finalized_groups(context, task.task_id)
         if context.rows(MEMBERS).count(group_members.AWAITING, task.task_id) >= GROUPS_MAX:
-            raise ApiError(CONFLICT, f"task {task.task_id} is in {GROUPS_MAX} undecided groups, which is the most")
+            raise ApiError(
+                CONFLICT,
+                f"failed to add task {task.task_id}: it has reached the limit of {GROUPS_MAX} unfinalized groups",
+            )
     member = context.rows(MEMBERS).put(Member(group.id, task.task_id, group.space))
     _emit(context, "group.joined", group, taskId=task.task_id, taskKey=task.key)
     if task.state in TASK_FINAL_STATES:
         group = record_task_end(context, member, task.state)
-    if group.state == OPEN and there + 1 == group.expected:
+    if group.state == OPEN and counts + 1 == group.expected:
         group = seal(context, group)
     return group
 
 
 def _detach_finalized_groups(context: Context, task_id: str) -> None:
-    """Groups that were decided need not learn of the end of a task that is still going on."""
+    """Stop notifying finalized groups about this task, so that they do not count towards GROUPS_MAX."""
     for member in list(group_members.awaiting(context, task_id)):
         if effective_status(context, context.rows(GROUPS)[member.group_id]).state == FINALIZED:
             context.rows(MEMBERS).put(msgspec.structs.replace(member, unheard=True))
 
 
 def seal(context: Context, group: Group) -> Group:
-    """Let no more members into an open group."""
+    """Close an open group to new members, and finalize it if its members decide it."""
     assert group.state == OPEN, group
     sealed = context.rows(GROUPS).put(msgspec.structs.replace(group, state=SEALED))
     _emit(context, "group.sealed", sealed, members=group_members.counts(context, group.id).members)
@@ -199,7 +208,7 @@ def seal(context: Context, group: Group) -> Group:
 
 
 def record_verdict(context: Context, group: Group, member: Member, verdict: str) -> Group:
-    """Accept or reject the result of a member that succeeded, of an undecided group, for the first time."""
+    """Record the first verdict on a member that succeeded. The group must not be finalized."""
     assert group.state != FINALIZED, group
     assert (member.ended, member.verdict) == (SUCCEEDED, ""), member
     context.rows(MEMBERS).put(msgspec.structs.replace(member, verdict=verdict))
@@ -211,24 +220,24 @@ def record_verdict(context: Context, group: Group, member: Member, verdict: str)
 
 
 def catch_up(context: Context, group: Group) -> Group:
-    """The group as it is by now, also as a record: what time and its runs have decided is written down."""
-    standing = effective_status(context, group)
-    if standing.state == group.state:
+    """Bring the stored record up to date with its effective status, and return it."""
+    status = effective_status(context, group)
+    if status.state == group.state:
         return group
-    return _decide(context, group, standing.outcome, standing.reason)
+    return _decide(context, group, status.outcome, status.reason)
 
 
-# ---------------------------------------------------------------------- the decision
+# ---------------------------------------------------------------------- finalization
 
 
 def _evaluate(context: Context, group: Group) -> Group:
-    """Decide an undecided group if its members say so."""
+    """Finalize the group if its member counts decide it."""
     outcome = decision(group, group_members.counts(context, group.id))
     return group if outcome is None else _decide(context, group, *outcome)
 
 
 def _decide(context: Context, group: Group, outcome: str, reason: str) -> Group:
-    """Decide a group, and end its gate, if nothing else has; the only place where a group is decided."""
+    """Finalize a group, and end its gate unless a run's end is the cause. This is the only function that finalizes."""
     assert group.state != FINALIZED, group
     assert outcome in (SUCCEEDED, FAILED), outcome
     decided = context.rows(GROUPS).put(
@@ -236,21 +245,21 @@ def _decide(context: Context, group: Group, outcome: str, reason: str) -> Group:
             group, state=FINALIZED, outcome=outcome, reason=reason, forget_at_ms=_retained_until_ms(context, group)
         )
     )
-    there = group_members.counts(context, group.id)
-    told = {"members": there.members, "accepted": there.accepted, "rejected": there.rejected}
-    _emit(context, "group.finalized", decided, outcome=outcome, reason=reason, **told)
+    counts = group_members.counts(context, group.id)
+    totals = {"members": counts.members, "accepted": counts.accepted, "rejected": counts.rejected}
+    _emit(context, "group.finalized", decided, outcome=outcome, reason=reason, **totals)
     gate = context.rows(RUNS)[group.scope_id]
     if reason != SCOPE_CANCELLED and gate.state == ACTIVE:
         gate = runs.end(context, gate, COMPLETED, CANCELS_AS)
-    if decided.forget_at_ms is not None:  # the results of its tasks are kept as long
+    if decided.forget_at_ms is not None:  # retain the task results as long as the group
         runs.retain_until(context, gate, decided.forget_at_ms)
     return decided
 
 
 def _retained_until_ms(context: Context, group: Group) -> int | None:
-    """Wall time until which a group that is decided now is known; None for as long as its run.
+    """Return the wall time at which to purge a group that is finalized now, or None to purge it with its run.
 
-    In a run that never ends as long as the space keeps results.
+    If the group has a parent and no ancestor has a deadline, the space's result retention applies.
     """
     parent = None if group.parent_id is None else context.rows(RUNS)[group.parent_id]
     if parent is None or any(run.deadline_ms is not None for run in runs.lineage(context, parent)):
@@ -263,7 +272,7 @@ def _emit(context: Context, type_: str, group: Group, **facts: Any) -> None:
 
 
 def record_task_end(context: Context, member: Member, state: str) -> Group:
-    """Let an undecided group know how the task of a member ended, if it does not; one that is decided forgets it."""
+    """Record a member's final state once and evaluate the group. A finalized group ignores it."""
     group = catch_up(context, context.rows(GROUPS)[member.group_id])
     if member.ended or group.state == FINALIZED:
         return group
@@ -274,34 +283,36 @@ def record_task_end(context: Context, member: Member, state: str) -> Group:
     return _evaluate(context, group)
 
 
-# ---------------------------------------------------------------------- looking
+# ---------------------------------------------------------------------- lookups
 
 
 def find(view: View, group_id: str) -> Group:
-    """The group of that id in the request's space. Raises NOT_FOUND."""
+    """Return the group with this ID in the request's space. Raises NOT_FOUND."""
     group = view.rows(GROUPS).get(group_id)
     if group is None or group.space != view.space:
-        raise ApiError(NOT_FOUND, f"there is no task group {group_id!r} in this space, or it is known no more")
+        raise ApiError(
+            NOT_FOUND, f"task group {group_id!r} not found in this space; it may be past its retention period"
+        )
     return group
 
 
 def reload(view: View, member: Member) -> tuple[Group, Member]:
-    """A member and its group as they are by now as records."""
+    """Return the current records of a member's group and of the member."""
     return view.rows(GROUPS)[member.group_id], view.rows(MEMBERS)[member.group_id, member.task_id]
 
 
 def topics(view: View, group_id: str) -> list[Topic]:
-    """What is touched when the group is decided."""
+    """Return the topics that are notified when the group may have been finalized."""
     group = view.rows(GROUPS).get(group_id)
     lineage = [] if group is None else runs.lineage_topics(view, group.scope_id)
     return [(GROUPS.name, group_id), *lineage]
 
 
-# ---------------------------------------------------------------------- tables and bookkeeping
+# ---------------------------------------------------------------------- table and cleanup
 
 
 def _on_wall_deadline(context: Context, group: Group) -> None:
-    """What wall time does to a group: its deadline passes, and once decided it is forgotten, its members first."""
+    """Finalize a group at its deadline, or purge a finalized one after its retention period, members first."""
     if group.state != FINALIZED:
         catch_up(context, group)
         return
@@ -332,7 +343,7 @@ GROUPS = Table(
 
 
 def _end(context: Context, scope_id: str, budget: int) -> int:
-    """Write down that the end of a gate has decided its group."""
+    """Finalize the group of a gate that has ended."""
     group = context.rows(GROUPS).find(BY_GATE, scope_id)
     if group is None or group.state == FINALIZED:
         return 0
@@ -341,10 +352,10 @@ def _end(context: Context, scope_id: str, budget: int) -> int:
 
 
 def _remove(context: Context, scope_id: str, budget: int) -> int:
-    """Delete the groups that are kept with a run; of a gate the group is decided at the latest."""
+    """Delete the groups owned by a run that is being purged. If the run is a gate, finalize its group first."""
     left = budget
     group = context.rows(GROUPS).find(BY_GATE, scope_id)
-    if group is not None and catch_up(context, group).state != FINALIZED:  # its space is going
+    if group is not None and catch_up(context, group).state != FINALIZED:  # the space is being deleted
         _decide(context, group, FAILED, SCOPE_CANCELLED)
     while left > 0 and (group := context.rows(GROUPS).first(IN_RUN, scope_id)) is not None:
         left -= _remove_one(context, group, left)
@@ -352,7 +363,7 @@ def _remove(context: Context, scope_id: str, budget: int) -> int:
 
 
 def _remove_one(context: Context, group: Group, budget: int) -> int:
-    """Delete a group, its members first. Returns records deleted; below budget: it is gone."""
+    """Delete a group, members first. Return the number of records deleted, which is `budget` if some may remain."""
     removed = group_members.remove(context, group.id, budget)
     if removed == budget:
         return budget

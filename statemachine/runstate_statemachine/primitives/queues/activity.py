@@ -1,11 +1,11 @@
-"""How a mailbox goes: when something in it last changed hands, and how long an attempt usually takes.
+"""Per-queue activity for diagnostics: when a delivery last started or ended, and the typical duration of an attempt.
 
-Who asks for work and gets none leaves no trace in the log, so nobody can say when a mailbox was last asked. It need not
-be said: while something could be had, whoever asks gets it. So what could start and has not changed hands for a while
-is what nobody asks for.
+Empty polls are not written to the log, so the time of the last poll is unknown. Diagnostics infer it: a worker that
+polls always receives work that can start. If such work exists and the queue shows no activity, no worker is polling.
 
-Noted at most once every NOTE_MS, so that a busy mailbox pays nothing for it; nothing is decided by it. No space pays
-for the records: there is one a mailbox at most, and handing out must not fail for lack of room.
+Updates are limited to one per UPDATE_INTERVAL_MS for each measurement, which keeps the overhead low on a busy queue. No
+operation depends on these records. They do not count against the space's storage limit, because each queue has at most
+one and a delivery must not fail when the space is full.
 """
 
 from __future__ import annotations
@@ -16,13 +16,17 @@ from runstate_statemachine.schema.types import Record
 from runstate_statemachine.store.tables import Ordered, Table
 
 UPDATE_INTERVAL_MS = 1_000  # wall time
-SAMPLES_MAX = 31  # attempts that are remembered
-SAMPLES_MIN = 3  # below that nothing is usual
+SAMPLES_MAX = 31  # attempt durations kept per queue
+SAMPLES_MIN = 3  # needed to report a median
 
 
 class QueueActivity(Record, frozen=True):
-    """Times are wall time. moved_at_ms: when something was last handed out or came back. lengths: of the last attempts
-    that succeeded, in milliseconds, the newest last; one in NOTE_MS at most. measured_at_ms: when the newest was added.
+    """Recent activity of one queue.
+
+    Attributes:
+        moved_at_ms: Wall time at which a delivery last started or ended.
+        lengths: Sampled durations of recent successful attempts in milliseconds, oldest first.
+        measured_at_ms: Wall time at which the newest sample was added.
     """
 
     mailbox_id: str
@@ -33,7 +37,7 @@ class QueueActivity(Record, frozen=True):
 
 
 def record_activity(context: Context, mailbox_id: str, length_ms: int | None = None) -> None:
-    """Something in the mailbox was handed out, or came back. length_ms: of an attempt that succeeded."""
+    """Record that a delivery started or ended. `length_ms` is the duration of a successful attempt."""
     rows, now_ms = context.rows(ACTIVITY), context.wall_now_ms
     known = rows.get(mailbox_id)
     if known is None:
@@ -46,13 +50,13 @@ def record_activity(context: Context, mailbox_id: str, length_ms: int | None = N
 
 
 def last_activity_ms(view: View, mailbox_id: str) -> int:
-    """Wall time at which something last changed hands, to within NOTE_MS; 0 for never."""
+    """Return the wall time of the last activity, accurate to UPDATE_INTERVAL_MS, or 0 if there was none."""
     known = view.rows(ACTIVITY).get(mailbox_id)
     return 0 if known is None else known.moved_at_ms
 
 
 def median_duration_ms(view: View, mailbox_id: str) -> int | None:
-    """The median length of the last attempts that succeeded; None while there are too few."""
+    """Return the median duration of recent successful attempts, or None if there are too few samples."""
     known = view.rows(ACTIVITY).get(mailbox_id)
     if known is None or len(known.lengths) < SAMPLES_MIN:
         return None

@@ -14,53 +14,59 @@ from runstate_statemachine.runs import state as runs
 from runstate_statemachine.runs.state import Run
 from runstate_statemachine.schema.errors import BACKLOG_FULL, VALIDATION_FAILED, ApiError
 
-SWEPT_MAX = 256  # of ended runs, that one arrival sweeps to have room
-SCAN_MAX = 1_000  # unsettled messages that it looks at for that
-NUMBER_MAX = 1 << 64  # above every number
+SWEPT_MAX = 256  # messages of ended runs that one request may sweep to free capacity
+SCAN_MAX = 1_000  # unsettled messages examined to find them
+NUMBER_MAX = 1 << 64  # greater than every message number
 
+# Events that sweeping can emit.
 SWEPT_EVENTS = (
     "message.cancelled",
     "message.expired",
     "task.cancelled",
     "task.expired",
     *TASK_END_GROUP_EVENTS,
-)  # of what is swept so
+)
 
 
-def require_capacity_in_run(context: Context, mailbox: Queue, scope: Run, priority: int) -> None:
-    """As `require_room`, for something new in an active run. What ends for that may decide a group, and so end the run.
+def require_capacity_in_run(context: Context, queue: Queue, run: Run, priority: int) -> None:
+    """Call `require_capacity`, then check that the run is still active.
 
-    Raises SCOPE_CANCELLED or DEADLINE_EXCEEDED then.
+    Cancelling tasks to free capacity can finalize a group and so end the run. This raises SCOPE_CANCELLED or
+    DEADLINE_EXCEEDED.
     """
-    require_capacity(context, mailbox, priority)
-    runs.require_active(context, scope.id)
+    require_capacity(context, queue, priority)
+    runs.require_active(context, run.id)
 
 
-def require_capacity(context: Context, mailbox: Queue, priority: int) -> None:
-    """Whether another message or task fits. Raises VALIDATION_FAILED or BACKLOG_FULL."""
-    if priority and mailbox.mode == INBOX:
-        raise ApiError(VALIDATION_FAILED, "priority: must be 0 in an INBOX, which is strictly in order")
-    limit = mailbox.settings.backlog_limit
+def require_capacity(context: Context, queue: Queue, priority: int) -> None:
+    """Check that the queue accepts one more message, sweeping pending messages of ended runs if necessary.
+
+    Raises VALIDATION_FAILED or BACKLOG_FULL.
+    """
+    if priority and queue.mode == INBOX:
+        raise ApiError(VALIDATION_FAILED, "priority: must be 0 in an INBOX queue, which delivers in strict FIFO order")
+    limit = queue.settings.backlog_limit
     if limit is None:
         return
-    above = context.rows(MESSAGES).count(UNSETTLED_IN_QUEUE, mailbox.id) - limit + 1
+    above = context.rows(MESSAGES).count(UNSETTLED_IN_QUEUE, queue.id) - limit + 1
     if 0 < above <= SWEPT_MAX:
-        for message in list(islice(_pending_in_ended_runs(context, mailbox), above)):
+        for message in list(islice(_pending_in_ended_runs(context, queue), above)):
             lifecycle.catch_up(context, message)
             above -= 1
     if above > 0:
         raise ApiError(
             BACKLOG_FULL,
-            f"the mailbox {mailbox.name!r} has its backlogLimit of {limit} unsettled messages and tasks",
+            f"queue {queue.name!r} has reached its backlogLimit of {limit} unsettled messages and tasks; "
+            "retry later or raise the limit",
             backlogLimit=limit,
         )
 
 
-def _pending_in_ended_runs(view: View, mailbox: Queue) -> Iterator[Message]:
-    """What is pending in runs that have ended: it has ended as well, and counts until the sweep comes by."""
+def _pending_in_ended_runs(view: View, queue: Queue) -> Iterator[Message]:
+    """Yield pending messages of ended runs. They count against the backlog limit until they are swept."""
     rows, after, ended = view.rows(MESSAGES), ("", 0), ""
     for _ in range(SCAN_MAX):
-        message = next(rows.ordered(UNSETTLED_IN_QUEUE, mailbox.id, after=after), None)
+        message = next(rows.ordered(UNSETTLED_IN_QUEUE, queue.id, after=after), None)
         if message is None:
             return
         after = message.scope_id, message.number

@@ -1,8 +1,8 @@
-"""How much lies in a mailbox, right at once after a run with any number of messages in it has ended.
+"""Count the messages of a queue by state, without scanning them.
 
-Kept are sums by mailbox, run and state. Whoever counts goes from one run that has something unsettled to the next, and
-counts nothing that is pending in one that has ended, whether or not the bookkeeping came by. Behind so many runs it
-counts what is there as records.
+Indexes keep counts per queue, run and state. A query visits each run that has unsettled messages and subtracts the
+pending messages of ended runs. The result therefore reflects the end of a run immediately, before the sweep. Beyond
+RUNS_MAX runs, the stored states are counted.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ from runstate_statemachine.runs import state as runs
 from runstate_statemachine.runs.state import RUNS
 from runstate_statemachine.schema.types import COUNT_MAX
 
-RUNS_MAX = 1_000  # with something unsettled in one mailbox, that one look judges
+RUNS_MAX = 1_000  # runs examined per queue
 
 
 @dataclass(frozen=True, slots=True)
 class Counts:
-    """What lies in a mailbox, by its state now."""
+    """The number of messages of a queue in each state."""
 
     ready: int
     delayed: int
@@ -39,30 +39,30 @@ class Counts:
     dead: int
 
 
-def first_per_run(view: View, mailbox: Queue) -> list[Message]:
-    """Of each run that has something unsettled in the mailbox one that is; of RUNS_MAX at most."""
+def first_per_run(view: View, queue: Queue) -> list[Message]:
+    """Return the first unsettled message of each run in the queue, for at most RUNS_MAX runs."""
     rows, found, after = view.rows(MESSAGES), list[Message](), None
     while len(found) < RUNS_MAX:
-        message = next(rows.ordered(UNSETTLED_IN_QUEUE, mailbox.id, after=after), None)
+        message = next(rows.ordered(UNSETTLED_IN_QUEUE, queue.id, after=after), None)
         if message is None:
             break
         found.append(message)
-        after = (message.scope_id, COUNT_MAX << 64)  # behind all of that run
+        after = (message.scope_id, COUNT_MAX << 64)  # skip the rest of this run
     return found
 
 
-def counts(view: View, mailbox: Queue, firsts: list[Message] | None = None) -> Counts:
-    """What lies in the mailbox by now. firsts: what `first_of_runs` said, if it was asked already."""
+def counts(view: View, queue: Queue, firsts: list[Message] | None = None) -> Counts:
+    """Return the current counts of a queue. `firsts` is the result of `first_per_run`, if the caller already has it."""
     rows, ended = view.rows(MESSAGES), {READY: 0, DELAYED: 0}
-    for message in first_per_run(view, mailbox) if firsts is None else firsts:
+    for message in first_per_run(view, queue) if firsts is None else firsts:
         scope_id = message.scope_id
-        scope = view.rows(RUNS).get(scope_id)
-        if scope is None or runs.effective(view, scope) != runs.ACTIVE:
+        run = view.rows(RUNS).get(scope_id)
+        if run is None or runs.effective(view, run) != runs.ACTIVE:
             for state in ended:
-                ended[state] += rows.total(RUN_COUNTS, (mailbox.id, scope_id, state))
+                ended[state] += rows.total(RUN_COUNTS, (queue.id, scope_id, state))
     return Counts(
-        rows.total(STATE_COUNTS, (mailbox.id, READY)) - ended[READY],
-        rows.total(STATE_COUNTS, (mailbox.id, DELAYED)) - ended[DELAYED],
-        rows.total(STATE_COUNTS, (mailbox.id, LEASED)),
-        rows.count(DEAD_IN_QUEUE, mailbox.id),
+        rows.total(STATE_COUNTS, (queue.id, READY)) - ended[READY],
+        rows.total(STATE_COUNTS, (queue.id, DELAYED)) - ended[DELAYED],
+        rows.total(STATE_COUNTS, (queue.id, LEASED)),
+        rows.count(DEAD_IN_QUEUE, queue.id),
     )

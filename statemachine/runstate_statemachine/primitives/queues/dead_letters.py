@@ -1,10 +1,8 @@
-"""Dead messages: plain ones that could not be handled, and wait for somebody to requeue or to drop them.
+"""API operations that list, requeue and discard dead letters, individually or by cause.
 
-Dead messages by what killed them: how many there are of each cause, and one decision for all of a cause.
-
-A cause is the reason that a message died of, as a whole. A step requeues or drops at most STEP_MAX messages and looks
-at a bounded number, and says where the next one goes on; whoever wants all of them repeats it until there is no further
-one. What cannot be requeued (its run has ended, its deadline has passed) is skipped and stays dead.
+A dead letter is a plain message in the state DEAD. Its cause is its whole `reason` string. A bulk request changes at
+most BATCH_MAX messages, examines a bounded number and returns a cursor. Messages that cannot be requeued, because their
+run has ended or their deadline has passed, are skipped and stay dead.
 """
 
 from __future__ import annotations
@@ -33,10 +31,10 @@ from runstate_statemachine.schema.errors import BACKLOG_FULL, CONFLICT, NOT_FOUN
 from runstate_statemachine.schema.types import LIST_LIMIT_DEFAULT, Cursor, Id, Limit, Request, Response, time_text
 from runstate_statemachine.store.pagination import EXAMINED_MAX, encode_cursor, page
 
-# Why a message is dead: an error that was handed in, with what is said before it, is the longest.
+# Long enough for the longest reason: "handler_error: " followed by a worker's error.
 Reason: TypeAlias = Annotated[str, Meta(max_length=4_200)]
 
-PAGE_BYTES_MAX = 4 * 1024 * 1024  # of the payloads on one page; at least one message is on it
+PAGE_BYTES_MAX = 4 * 1024 * 1024  # payload bytes per page; a page always has at least one message
 
 
 class DeadLetterRequest(Request, frozen=True):
@@ -44,8 +42,6 @@ class DeadLetterRequest(Request, frozen=True):
 
 
 class ListDeadLetters(Request, frozen=True):
-    """reason: only messages that died of exactly that."""
-
     mailbox_id: Id
     reason: Reason | None = None
     limit: Limit = LIST_LIMIT_DEFAULT
@@ -58,7 +54,11 @@ class DeadMessageState(Response, frozen=True):
 
 
 class DeadMessage(Response, frozen=True):
-    """attempt: how often it was delivered. reason: why it is dead. error: what was said at the last failed attempt."""
+    """A dead letter.
+
+    `attempt` counts its deliveries. `reason` says why delivery stopped. `error` is the error reported for the last
+    failed attempt.
+    """
 
     id: str
     scope_id: str
@@ -80,12 +80,15 @@ class DeadMessages(Response, frozen=True):
 
 @query("messages.list-dead", "GET /mailboxes/{mailboxId}/dead", errors=(NOT_FOUND,))
 def list_dead(view: View, request: ListDeadLetters) -> DeadMessages:
-    """The dead messages of a mailbox, oldest first. A page has fewer than `limit` of them if they are large."""
-    mailbox = queues.find(view, request.mailbox_id)
+    """List the dead letters of a queue, oldest first.
+
+    `reason` filters by exact match. A page has fewer than `limit` messages if their payloads are large.
+    """
+    queue = queues.find(view, request.mailbox_id)
     found, cursor = page(
         view.rows(MESSAGES),
         DEAD_IN_QUEUE,
-        mailbox.id,
+        queue.id,
         request.limit,
         request.cursor,
         matches=lambda message: request.reason in (None, message.reason),
@@ -107,15 +110,19 @@ def list_dead(view: View, request: ListDeadLetters) -> DeadMessages:
     events=("message.lapsed", "message.dead", "message.requeued", *backlog.SWEPT_EVENTS),
 )
 def requeue(context: Context, request: DeadLetterRequest) -> DeadMessageState:
-    """Let a dead message go through its mailbox again, at the end of the line, with all its attempts anew.
+    """Requeue a dead letter at the back of its queue, with its attempt count reset.
 
-    CONFLICT: it is not dead, its run has ended, or its deadline has passed.
+    Fails with CONFLICT if the message is not a dead letter, its run has ended or its deadline has passed.
     """
     message = _find_dead(context, request.message_id)
     if cancellation_reason(context, message) is not None:
-        raise ApiError(CONFLICT, f"message {message.id} cannot be requeued: its run has ended")
+        raise ApiError(
+            CONFLICT, f"failed to requeue message {message.id}: its run has ended; send its payload in an active run"
+        )
     if message.deadline_ms is not None and message.deadline_ms <= context.wall_now_ms:
-        raise ApiError(CONFLICT, f"message {message.id} cannot be requeued: its deadline has passed")
+        raise ApiError(
+            CONFLICT, f"failed to requeue message {message.id}: its deadline has passed; send its payload again"
+        )
     backlog.require_capacity(context, queues.find(context, message.mailbox_id), 0)
     return DeadMessageState(message.id, lifecycle.requeue(context, message).state)
 
@@ -130,7 +137,10 @@ def requeue(context: Context, request: DeadLetterRequest) -> DeadMessageState:
     events=("message.lapsed", "message.dead", "message.discarded"),
 )
 def discard(context: Context, request: DeadLetterRequest) -> DeadMessageState:
-    """Drop a dead message. One that was dropped before is answered as it is."""
+    """Discard a dead letter.
+
+    Discarding it again has no effect.
+    """
     message = lifecycle.find(context, request.message_id)
     if message.state != DISCARDED:
         message = lifecycle.discard(context, _find_dead(context, request.message_id))
@@ -138,12 +148,11 @@ def discard(context: Context, request: DeadLetterRequest) -> DeadMessageState:
 
 
 def _find_dead(context: Context, message_id: str) -> Message:
-    """The message, which is dead by now and as a record. Raises NOT_FOUND or CONFLICT."""
+    """Update the message's record and return it if it is a dead letter. Raises NOT_FOUND or CONFLICT."""
     message = lifecycle.catch_up(context, lifecycle.find(context, message_id))
     if message.state != DEAD:
-        raise ApiError(
-            CONFLICT, f"message {message_id} is {public_state(message, MessageStatus(message.state))}, not dead"
-        )
+        state = public_state(message, MessageStatus(message.state))
+        raise ApiError(CONFLICT, f"message {message_id} is {state}, not a dead letter")
     return message
 
 
@@ -165,7 +174,7 @@ def _dead_letter_view(message: Message) -> DeadMessage:
 
 
 BATCH_MAX = 100
-CAUSES_MAX = 100  # that are told
+CAUSES_MAX = 100  # reasons per response
 
 
 class ListCauses(Request, frozen=True):
@@ -173,7 +182,7 @@ class ListCauses(Request, frozen=True):
 
 
 class DeadLetterBatch(Request, frozen=True):
-    """reason: only messages that died of exactly that; without it all. limit: messages that are changed at most."""
+    """Request to change up to `limit` dead letters. `reason` filters by exact match."""
 
     mailbox_id: Id
     reason: Reason | None = None
@@ -182,7 +191,7 @@ class DeadLetterBatch(Request, frozen=True):
 
 
 class Cause(Response, frozen=True):
-    """example: the id of the newest such message."""
+    """The dead letters that share a reason. `example` is the ID of the newest one."""
 
     reason: str
     count: int
@@ -192,14 +201,21 @@ class Cause(Response, frozen=True):
 
 
 class Causes(Response, frozen=True):
-    """partial: there are more dead messages, or causes, than one answer looks at."""
+    """Dead letters grouped by reason.
+
+    `partial` is true if there are more dead letters or reasons than one response covers.
+    """
 
     causes: list[Cause]
     partial: bool
 
 
 class ManyChanged(Response, frozen=True):
-    """skipped: how many stay dead. next_cursor: where the next step goes on; null after the last."""
+    """The result of a bulk request.
+
+    `skipped` counts the messages that remain dead letters. `nextCursor` continues the operation, and is null after the
+    last batch.
+    """
 
     changed: int
     skipped: int
@@ -208,15 +224,15 @@ class ManyChanged(Response, frozen=True):
 
 @query("messages.dead-causes", "GET /mailboxes/{mailboxId}/dead/causes", errors=(NOT_FOUND,))
 def causes(view: View, request: ListCauses) -> Causes:
-    """What the dead messages of a mailbox died of, the most frequent first."""
-    mailbox = queues.find(view, request.mailbox_id)
+    """Count the dead letters of a queue by reason, most frequent first."""
+    queue = queues.find(view, request.mailbox_id)
     found: dict[str, list[Message]] = {}
-    dead = view.rows(MESSAGES).ordered(DEAD_IN_QUEUE, mailbox.id)
+    dead = view.rows(MESSAGES).ordered(DEAD_IN_QUEUE, queue.id)
     for message in islice(dead, EXAMINED_MAX):
         found.setdefault(message.reason, []).append(message)
-    told = sorted((_cause(reason, dead) for reason, dead in found.items()), key=lambda one: (-one.count, one.reason))
-    partial = len(told) > CAUSES_MAX or view.rows(MESSAGES).count(DEAD_IN_QUEUE, mailbox.id) > EXAMINED_MAX
-    return Causes(told[:CAUSES_MAX], partial)
+    ranked = sorted((_cause(reason, dead) for reason, dead in found.items()), key=lambda one: (-one.count, one.reason))
+    partial = len(ranked) > CAUSES_MAX or view.rows(MESSAGES).count(DEAD_IN_QUEUE, queue.id) > EXAMINED_MAX
+    return Causes(ranked[:CAUSES_MAX], partial)
 
 
 def _cause(reason: str, dead: list[Message]) -> Cause:
@@ -232,18 +248,18 @@ def _cause(reason: str, dead: list[Message]) -> Cause:
     events=("message.requeued", *backlog.SWEPT_EVENTS),
 )
 def requeue_many(context: Context, request: DeadLetterBatch) -> ManyChanged:
-    """Let dead messages of a cause go through their mailbox again, at the end of the line, with all attempts anew.
+    """Requeue up to 100 dead letters at the back of their queue, with their attempt counts reset.
 
-    One step of at most 100; repeat it with `nextCursor`. It ends early where the mailbox is full; BACKLOG_FULL if not
-    even one had room.
+    `reason` filters by exact match. To continue, repeat the request with `cursor` set to `nextCursor`. The batch stops
+    early if the queue becomes full. Fails with BACKLOG_FULL if no message fits.
     """
-    mailbox = queues.find(context, request.mailbox_id)
+    queue = queues.find(context, request.mailbox_id)
 
     def again(message: Message) -> bool:
         over = message.deadline_ms is not None and message.deadline_ms <= context.wall_now_ms
         if over or cancellation_reason(context, message) is not None:
             return False
-        backlog.require_capacity(context, mailbox, 0)
+        backlog.require_capacity(context, queue, 0)
         lifecycle.requeue(context, message)
         return True
 
@@ -259,13 +275,19 @@ def requeue_many(context: Context, request: DeadLetterBatch) -> ManyChanged:
     events=("message.discarded",),
 )
 def discard_many(context: Context, request: DeadLetterBatch) -> ManyChanged:
-    """Drop dead messages of a cause. One step of at most 100; repeat it with `nextCursor`."""
+    """Discard up to 100 dead letters.
+
+    `reason` filters by exact match. To continue, repeat the request with `cursor` set to `nextCursor`.
+    """
     queues.find(context, request.mailbox_id)
     return _apply_batch(context, request, lambda message: lifecycle.discard(context, message).state == DISCARDED)
 
 
 def _apply_batch(context: Context, request: DeadLetterBatch, change: Callable[[Message], bool]) -> ManyChanged:
-    """Change the next ones of the cause. change: whether it could be done; where it is refused, the step ends."""
+    """Apply `change` to the next page of matching dead letters.
+
+    `change` returns False to skip a message. An API error ends the batch, and is raised only if nothing has changed.
+    """
     reason = request.reason
     found, cursor = page(
         context.rows(MESSAGES),

@@ -1,7 +1,7 @@
-"""Deliveries: a message or task is leased to somebody, who renews the lease, and hands it back with or without success.
+"""Deliveries: lease a message to a worker, renew the lease, and record success or failure.
 
-What came with a delivery (units of pools, reserved money) lives as long as its lease. Attempts are counted when they
-begin, so that one that kills whoever works on it comes to an end.
+Pool units and budget reservations acquired with a delivery follow its lease. An attempt is counted when it starts, so a
+poison message that crashes its workers still runs out of attempts.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from runstate_statemachine.primitives.queues.state import QUEUES, Queue
 from runstate_statemachine.primitives.work_limits import state as work_limits
 from runstate_statemachine.tenancy import agent_limit
 
-RETRY_MS_MAX = 3_600_000  # of a delay that grew with each attempt
+RETRY_MS_MAX = 3_600_000  # cap on exponential backoff
 
 
 def deliver(
@@ -49,9 +49,13 @@ def deliver(
     seconds: int,
     taken: AcquiredResources,
 ) -> Message:
-    """Lease a ready message to somebody; the only place where a delivery begins.
+    """Lease a ready message to a worker. This is the only function that starts a delivery.
 
-    through: the run that was named. taken: what comes with it. Raises CONCURRENCY_LIMITED.
+    Args:
+        through: ID of the run that the worker named.
+        taken: Resources acquired for this delivery.
+
+    Raises CONCURRENCY_LIMITED.
     """
     assert message.state == READY, message
     agent_limit.require_capacity(context, holder, session)
@@ -77,21 +81,21 @@ def deliver(
 
 
 def _previous_attempt(message: Message) -> dict[str, Any]:
-    """Who worked on it before, and how that ended, as the event of the next delivery tells it."""
+    """Return the event fields that name the previous holder and say how its attempt ended."""
     if not message.attempt or message.lease is None or message.returned == UNDELIVERED:
         return {}
     return {"previousHolder": message.lease.holder, "previousEnd": "RETURNED" if message.returned else "LAPSED"}
 
 
 def take_slot(context: Context, message: Message) -> Message:
-    """Count a task that is being admitted at its work limit, until it ends."""
+    """Take a work limit slot for a task that is being admitted. The task keeps the slot until it ends."""
     limit = context.rows(work_limits.LIMITS)[message.limit_id]
     work_limits.take(context, limit, message.task_id, message.scope_id)
     return context.rows(MESSAGES).put(msgspec.structs.replace(message, slot=True))
 
 
 def renew(context: Context, message: Message, seconds: int | None) -> Message:
-    """Hold a delivery for longer, with the units that came with it. Raises LEASE_RENEWALS_EXHAUSTED."""
+    """Renew the lease of a delivery and of its pool grants. Raises LEASE_RENEWALS_EXHAUSTED."""
     assert message.state == LEASED, message
     assert message.lease is not None
     lease = leases.renewed(context, message.lease, seconds)
@@ -100,7 +104,7 @@ def renew(context: Context, message: Message, seconds: int | None) -> Message:
 
 
 def complete(context: Context, message: Message, outcome: bytes | None, returned: bytes) -> Message:
-    """End a delivery with success. outcome: of a task. returned: digest of the call."""
+    """End a delivery successfully. `outcome` is a task's result, and `returned` is the digest of the request."""
     assert message.state == LEASED, message
     return lifecycle.finish(
         context, message, SUCCEEDED if message.task else COMPLETED, "", outcome=outcome, returned=returned
@@ -110,25 +114,25 @@ def complete(context: Context, message: Message, outcome: bytes | None, returned
 def fail(
     context: Context, message: Message, *, retry: bool, error: str | None, delay_seconds: int | None, returned: bytes
 ) -> Message:
-    """End a delivery that came to nothing. retry: whether another attempt is wanted, after delay_seconds."""
+    """End a failed delivery. With `retry`, schedule another attempt if the run is active and attempts remain."""
     assert message.state == LEASED, message
-    said = f"handler_error: {error}" if error else ""
+    reason = f"handler_error: {error}" if error else ""
     if (pending := cancellation_reason(context, message)) is not None:
         return lifecycle.finish(context, message, CANCELLED, pending, error=error, returned=returned)
-    mailbox = context.rows(QUEUES)[message.mailbox_id]
-    if not retry or message.attempt >= mailbox.max_attempts:
+    queue = context.rows(QUEUES)[message.mailbox_id]
+    if not retry or message.attempt >= queue.max_attempts:
         return lifecycle.give_up(
-            context, message, said or (ATTEMPTS if retry else REJECTED), error=error, returned=returned
+            context, message, reason or (ATTEMPTS if retry else REJECTED), error=error, returned=returned
         )
-    delay_ms = _retry_delay_ms(context, mailbox, message) if delay_seconds is None else delay_seconds * 1000
+    delay_ms = _retry_delay_ms(context, queue, message) if delay_seconds is None else delay_seconds * 1000
     message = lifecycle.put_back(context, message, delay_ms, error=error, returned=returned)
     facts: dict[str, Any] = {} if error is None else {"error": error}
     emit(context, RETRIED, message, delayMs=delay_ms, **facts)
     return message
 
 
-def _retry_delay_ms(context: Context, mailbox: Queue, message: Message) -> int:
-    """Doubled with each attempt, and then between half of that and all of it, so that not all come back at once."""
-    base_ms = mailbox.retry_delay_seconds * 1000
+def _retry_delay_ms(context: Context, queue: Queue, message: Message) -> int:
+    """Return an exponential backoff. Jitter shortens it by up to half, so that retries are spread out."""
+    base_ms = queue.retry_delay_seconds * 1000
     grown_ms = min(base_ms << min(message.attempt - 1, 20), max(RETRY_MS_MAX, base_ms))
     return grown_ms - context.random_below(grown_ms // 2 + 1) if grown_ms else 0

@@ -1,12 +1,14 @@
-"""Which message or task is handed out next to one who asks, and what keeps the others.
+"""Select the next message to deliver, and tell nodes whether a long poll can be served.
 
-The first in order of those that can be had: WORK by priority, then by who was ready first; INBOX the oldest of each
-run, while no earlier one there is unsettled. A task is admitted only if all that it needs is there; a plain receive
-asks for nothing of that. No scan: what wants the same things stands on one shelf, so one look at it judges all that is
-there (`shelves`), and a mailbox has a bounded number of shelves in a tree of runs.
+A WORK queue delivers by priority, then in the order in which messages became ready. An INBOX delivers only the oldest
+unsettled message of each run. Admission also requires that all of a task's resources are available. A plain receive
+ignores requirements.
 
-What has ended by itself and is not swept yet is passed over, PASSED_MAX of them in one look beside the first one of
-each shelf; behind so many, what is next is handed out once the sweep has come by.
+Selection does not scan messages. The dispatch index groups them into buckets with equal requirements, so one check
+covers a whole bucket. The number of buckets per queue and run tree is limited to BUCKETS_MAX.
+
+Messages that have ended but are not yet swept are skipped. After SKIPPED_MAX of them, a selection examines only the
+first message of each bucket. Any other deliverable message then waits for the sweep.
 """
 
 from __future__ import annotations
@@ -36,108 +38,107 @@ from runstate_statemachine.schema.errors import RESOURCE_EXHAUSTED, SCOPE_CANCEL
 from runstate_statemachine.store.tables import Topic
 
 SKIPPED_MAX = 256
-BUCKETS_MAX = 1_000  # different needs of unsettled tasks of one mailbox, in one tree of runs
-OFFERED_MAX = 1_000  # up to which `offer` counts
+BUCKETS_MAX = 1_000  # distinct requirements of unsettled tasks, per queue and run tree
+OFFERED_MAX = 1_000  # maximum count of an offer
 
-BucketKey: TypeAlias = Any  # PLAIN, or what `message_records.wants` says of a task
+BucketKey: TypeAlias = Any  # the result of `records.bucket_key`
 
 
-def partition(mailbox: Queue, scope_id: str, descendants: bool) -> object:
-    """Where one looks who asks through that run. descendants: also for what is in the runs below it."""
-    return subtree_partition(mailbox.id, scope_id) if descendants else run_partition(mailbox.id, scope_id)
+def partition(queue: Queue, scope_id: str, descendants: bool) -> object:
+    """Return the dispatch partition for a worker that polls a run, with or without its descendants."""
+    return subtree_partition(queue.id, scope_id) if descendants else run_partition(queue.id, scope_id)
 
 
 def require_run(view: View, scope_id: str) -> Run:
-    """The run through which somebody asks for work, if it hands out any.
+    """Return the run that a worker polls, if it is active.
 
-    Raises NOT_FOUND, or SCOPE_CANCELLED in whatever way it ended, for released consumers go on after anything else.
+    Raises NOT_FOUND, or SCOPE_CANCELLED regardless of how the run ended. Released consumers keep polling after any
+    other error.
     """
-    scope = runs.find(view, scope_id)
-    if runs.ended(view, scope) is not None:
-        state = runs.effective(view, scope)
-        raise ApiError(SCOPE_CANCELLED, f"scope {scope_id} is {state} and hands out nothing")
-    return scope
+    run = runs.find(view, scope_id)
+    if runs.ended(view, run) is not None:
+        state = runs.effective(view, run)
+        raise ApiError(SCOPE_CANCELLED, f"run {scope_id} is {state} and delivers no more messages or tasks")
+    return run
 
 
-def next_message(view: View, mailbox: Queue, scope_id: str, *, descendants: bool, admission: bool) -> Message | None:
-    """The one that is handed out next, by now. admission: a task whose needs are all there; else whatever is ready."""
-    shelves, at = view.rows(MESSAGES).dispatch_index(DISPATCH), partition(mailbox, scope_id, descendants)
+def next_message(view: View, queue: Queue, scope_id: str, *, descendants: bool, admission: bool) -> Message | None:
+    """Return the next message to deliver, or None. With `admission`, consider only tasks that can start now."""
+    index, at = view.rows(MESSAGES).dispatch_index(DISPATCH), partition(queue, scope_id, descendants)
     best: tuple[Any, Message] | None = None
-    passed = 0
+    skipped = 0
     known: ShortageCache = {}
-    for order, wants in shelves.buckets(at):
+    for order, wants in index.buckets(at):
         if best is not None and order >= best[0]:
             break
-        if admission and (wants == PLAIN or bucket_shortage(view, mailbox, wants, known) is not None):
+        if admission and (wants == PLAIN or bucket_shortage(view, queue, wants, known) is not None):
             continue
-        for first_order, key in shelves.heads(at, wants):
+        for first_order, key in index.heads(at, wants):
             if best is not None and first_order >= best[0]:
                 break
             message = view.rows(MESSAGES)[key]
             if effective_status(view, message).state == READY:
                 best = first_order, message
                 break
-            passed += 1
-            if passed > SKIPPED_MAX:
+            skipped += 1
+            if skipped > SKIPPED_MAX:
                 break
     return None if best is None else best[1]
 
 
-def offer(view: View, mailbox: Queue, scope_id: str, *, descendants: bool, admission: bool) -> Offer:
-    """How many of those who ask could be served now, and when to look again."""
-    shelves, at = view.rows(MESSAGES).dispatch_index(DISPATCH), partition(mailbox, scope_id, descendants)
+def offer(view: View, queue: Queue, scope_id: str, *, descendants: bool, admission: bool) -> Offer:
+    """Return how many long polls could be served now, and when to check again."""
+    index, at = view.rows(MESSAGES).dispatch_index(DISPATCH), partition(queue, scope_id, descendants)
     topics: dict[Topic, None] = dict.fromkeys(
-        (subtree_topic(mailbox.id, scope_id), queues.topic(mailbox.id), *lineage_topics(view, scope_id))
+        (subtree_topic(queue.id, scope_id), queues.topic(queue.id), *lineage_topics(view, scope_id))
     )
     count, again_at_ms = 0, None
     shared: dict[Topic, int] | None = None
     opening: tuple[tuple[Topic, int], ...] = ()
     known: ShortageCache = {}
-    for _, wants in shelves.buckets(at):
+    for _, wants in index.buckets(at):
         if admission and wants == PLAIN:
             continue
-        shortage = bucket_shortage(view, mailbox, wants, known) if admission else None
+        shortage = bucket_shortage(view, queue, wants, known) if admission else None
         if shortage is not None:
             topics.update(dict.fromkeys(shortage.topics))
             if shortage.again_at_ms is not None and (again_at_ms is None or shortage.again_at_ms < again_at_ms):
                 again_at_ms, opening = shortage.again_at_ms, ((shortage.topics[0], 1),)
             continue
-        times = queue_resources.admission_capacity(view, *bucket_requirements(mailbox, wants)) if admission else {}
-        there = shelves.lane_count(at, wants) if mailbox.mode == INBOX else shelves.count(at, wants)
-        count += min((there, *times.values()))
+        times = queue_resources.admission_capacity(view, *bucket_requirements(queue, wants)) if admission else {}
+        available = index.lane_count(at, wants) if queue.mode == INBOX else index.count(at, wants)
+        count += min((available, *times.values()))
         if shared is not None:
-            times = {thing: max(shared[thing], often) for thing, often in times.items() if thing in shared}
+            times = {resource: max(shared[resource], often) for resource, often in times.items() if resource in shared}
         shared = times
         if count >= OFFERED_MAX:
             break
-    if count and next_message(view, mailbox, scope_id, descendants=descendants, admission=admission) is None:
-        count = 0  # all of it has ended, and the sweep will touch it
+    if count and next_message(view, queue, scope_id, descendants=descendants, admission=admission) is None:
+        count = 0  # all counted messages have ended; the sweep will notify the topics
     common = tuple((shared or {}).items()) if count else opening
     return Offer(min(count, OFFERED_MAX), tuple(topics), again_at_ms, common)
 
 
-def bucket_shortage(
-    view: View, mailbox: Queue, wants: BucketKey, known: ShortageCache | None = None
-) -> Shortage | None:
-    """The first thing that keeps those on a shelf from being admitted. known: as of `needs.shortages`."""
-    return queue_resources.shortage(view, *bucket_requirements(mailbox, wants), known)
+def bucket_shortage(view: View, queue: Queue, wants: BucketKey, known: ShortageCache | None = None) -> Shortage | None:
+    """Return the first shortage that blocks admission from a bucket, or None."""
+    return queue_resources.shortage(view, *bucket_requirements(queue, wants), known)
 
 
-def bucket_requirements(mailbox: Queue, wants: BucketKey) -> tuple[ResourceRequirements, str]:
-    """What those on a shelf need by now, and the work limit that they need a slot of."""
+def bucket_requirements(queue: Queue, wants: BucketKey) -> tuple[ResourceRequirements, str]:
+    """Return the current resource requirements of a bucket and the ID of the work limit in which it needs a slot."""
     own, limit_id = wants
     # A producer without exact amounts sends the rounded form of the queue's requirements, which may reserve nothing.
-    return mailbox.needs if own is None or mailbox.needs.refines(own) else own, limit_id
+    return queue.needs if own is None or queue.needs.refines(own) else own, limit_id
 
 
-def check_bucket_limit(view: View, mailbox: Queue, root_id: str) -> None:
-    """Raises RESOURCE_EXHAUSTED when tasks in a tree of runs have more different needs than they may.
+def check_bucket_limit(view: View, queue: Queue, root_id: str) -> None:
+    """Raise RESOURCE_EXHAUSTED if a queue's tasks in one run tree have too many distinct requirements.
 
-    All that may come back to a shelf count, also what is delayed or worked on, for nothing is asked when it does.
+    Delayed and leased tasks count too, because the limit is not checked when they become ready again.
     """
-    if view.rows(MESSAGES).dispatch_index(DISPATCH).kinds(tree_partition(mailbox.id, root_id)) > BUCKETS_MAX:
+    if view.rows(MESSAGES).dispatch_index(DISPATCH).kinds(tree_partition(queue.id, root_id)) > BUCKETS_MAX:
         raise ApiError(
             RESOURCE_EXHAUSTED,
-            f"requirements: the unsettled tasks of the mailbox {mailbox.name!r} in the tree of run {root_id} have "
-            f"{BUCKETS_MAX} different requirements and work limits, and may have no more",
+            f"requirements: queue {queue.name!r} has reached the limit of {BUCKETS_MAX} distinct requirements and "
+            f"work limits in the tree of run {root_id}; reuse existing requirements or wait for tasks to end",
         )

@@ -1,9 +1,8 @@
-"""The calls of the API on mailboxes themselves: create, declare by name, change, and look. What lies in one is for
-`message_calls`, what lies dead in one for `dead_letters`.
+"""API operations that create, declare, update and read queues.
 
-A mailbox's name is its identity in the space. Creating one that exists checks the settings that are given. Declaring
-one is more patient: a setting that nobody has declared yet takes the first declaration, so that whoever only sends may
-come before whoever knows the settings. The mode is fixed when the mailbox is created.
+A queue's name is unique in its space. Creating an existing queue checks the given settings against its current values.
+Declaring is more lenient: an undeclared setting takes the first declared value, so a producer can start before the
+worker that knows the settings. The mode is fixed at creation.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ BacklogLimit: TypeAlias = Annotated[int, Meta(ge=1, le=COUNT_MAX)]
 MaxAttempts: TypeAlias = Annotated[int, Meta(ge=1, le=1000)]
 RetryDelaySeconds: TypeAlias = Annotated[int, Meta(ge=0, le=86_400)]
 
-SETTINGS = {  # attribute to name on the wire, in the order in which they are told
+SETTINGS = {  # attribute to JSON name, in the order in which conflicts are reported
     "backlog_limit": "backlogLimit",
     "max_attempts": "maxAttempts",
     "retry_delay_seconds": "retryDelaySeconds",
@@ -42,11 +41,7 @@ SETTINGS = {  # attribute to name on the wire, in the order in which they are to
 
 
 class CreateQueue(Request, frozen=True):
-    """mode: WORK (competing consumers) for a new one when absent, or INBOX (strictly one after the other in each run).
-    backlog_limit: how many unsettled messages and tasks it takes. max_attempts: deliveries of each, 5 by default.
-    retry_delay_seconds: from a failed first attempt to the next, doubled with each; 0 by default. dead_letter: whether
-    plain messages that could not be handled are kept; true by default. requirements: of tasks that bring none.
-    """
+    """Request to create a queue. `Settings` describes the settings. The mode of a new queue defaults to WORK."""
 
     name: Name
     mode: Mode | None = None
@@ -58,7 +53,7 @@ class CreateQueue(Request, frozen=True):
 
 
 class DeclareQueue(Request, frozen=True):
-    """What is absent is not declared. mode: of a new one; of one that exists it is not looked at."""
+    """Request to declare a queue. Omitted settings stay undeclared. `mode` is ignored if the queue exists."""
 
     name: Name
     mode: Mode | None = None
@@ -70,7 +65,7 @@ class DeclareQueue(Request, frozen=True):
 
 
 class ChangeQueue(Request, frozen=True):
-    """What is absent stays. requirements: without any, tasks that bring none need nothing."""
+    """Request to update a queue. Omitted settings are unchanged. Empty `requirements` clear that setting."""
 
     mailbox_id: Id
     backlog_limit: BacklogLimit | None = None
@@ -89,7 +84,11 @@ class ListQueues(Request, frozen=True):
 
 
 class MailboxSettings(Response, frozen=True):
-    """backlog_limit: null for none. requirements: null if nothing is required of tasks that bring none."""
+    """A queue and its settings.
+
+    `backlogLimit` is null if there is no limit. `requirements` apply to tasks that have none of their own, and are null
+    if the queue has none.
+    """
 
     id: str
     name: str
@@ -103,8 +102,10 @@ class MailboxSettings(Response, frozen=True):
 
 
 class MailboxView(MailboxSettings, frozen=True):
-    """ready: may be handed out. delayed: will be ready by itself. leased: somebody works on it. dead: plain messages
-    that could not be handled and are kept.
+    """A queue with its settings and message counts.
+
+    `ready` counts messages that can be delivered, `delayed` those that become ready later, `leased` those that a worker
+    holds, and `dead` the dead letters.
     """
 
     ready: int
@@ -130,9 +131,16 @@ class MailboxList(Response, frozen=True):
     later_fields=LATER_FIELDS,
 )
 def create(context: Context, request: CreateQueue) -> MailboxSettings:
-    """Create a mailbox. One that has the name already is answered if the settings given are its own, else CONFLICT.
+    """Create a queue.
 
-    NOT_FOUND: `requirements` names what the space does not have.
+    If the name exists and the given settings match, the response is the existing queue. Otherwise the request fails
+    with CONFLICT. It fails with NOT_FOUND if `requirements` names an unknown resource.
+
+    `mode` is WORK (competing consumers, the default) or INBOX (strict FIFO, one message at a time in each run).
+    `backlogLimit` limits the number of unsettled messages and tasks. `maxAttempts` limits the deliveries of each
+    (default 5). `retryDelaySeconds` is the backoff after the first failed attempt, and doubles with each further one
+    (default 0). `deadLetter` keeps failed messages as dead letters (default true). `requirements` apply to tasks that
+    have none of their own.
     """
     mode, wanted = _mode(request.mode), _requested_settings(context, request)
     found = queues.find_by_name(context, request.name)
@@ -175,9 +183,10 @@ def _lookup_declared(view: View, request: DeclareQueue) -> MailboxSettings | Non
     later_fields=LATER_FIELDS,
 )
 def declare(context: Context, request: DeclareQueue) -> MailboxSettings:
-    """Find a mailbox by its name and check the settings given, or create it, also without any.
+    """Get a queue by name, creating it if necessary.
 
-    A setting that nobody has declared yet is declared by this. CONFLICT: it was declared otherwise.
+    All settings are optional. A setting that has not been declared before takes the given value. Fails with CONFLICT if
+    a setting was declared with a different value. `mode` is ignored if the queue exists.
     """
     wanted = _requested_settings(context, request)
     found = queues.find_by_name(context, request.name)
@@ -198,15 +207,18 @@ def declare(context: Context, request: DeclareQueue) -> MailboxSettings:
     later_fields=LATER_FIELDS,
 )
 def change(context: Context, request: ChangeQueue) -> MailboxSettings:
-    """Change settings of a mailbox on purpose. What lies in it already goes by them from now on."""
-    mailbox = queues.find(context, request.mailbox_id)
-    settings = msgspec.structs.replace(mailbox.settings, **_requested_settings(context, request))
-    return _settings(context, mailbox if settings == mailbox.settings else queues.change(context, mailbox, settings))
+    """Update the settings of a queue.
+
+    Omitted settings are unchanged. The new settings also apply to messages that are already in the queue.
+    """
+    queue = queues.find(context, request.mailbox_id)
+    settings = msgspec.structs.replace(queue.settings, **_requested_settings(context, request))
+    return _settings(context, queue if settings == queue.settings else queues.change(context, queue, settings))
 
 
 def _mode(given: str | None) -> str:
-    """The mode that is meant. Raises VALIDATION_FAILED."""
-    # As bytes, for only those are of ASCII in every release of the tables.
+    """Normalize a queue mode. Raises VALIDATION_FAILED."""
+    # Convert case on bytes, so that the result does not depend on the Python version's Unicode tables.
     mode = WORK if given is None else given.encode("ascii", "replace").upper().decode("ascii")
     if mode not in (WORK, INBOX):
         raise ApiError(VALIDATION_FAILED, f"mode: must be {WORK} or {INBOX}")
@@ -214,7 +226,7 @@ def _mode(given: str | None) -> str:
 
 
 def _requested_settings(view: View, request: CreateQueue | DeclareQueue | ChangeQueue) -> dict[str, Any]:
-    """The settings that are given, as a mailbox keeps them. Raises NOT_FOUND or VALIDATION_FAILED."""
+    """Return the settings given in a request, in stored form. Raises NOT_FOUND or VALIDATION_FAILED."""
     wanted = {
         "backlog_limit": request.backlog_limit,
         "max_attempts": request.max_attempts,
@@ -225,31 +237,34 @@ def _requested_settings(view: View, request: CreateQueue | DeclareQueue | Change
     return {name: value for name, value in wanted.items() if value is not None}
 
 
-def _differences(mailbox: Queue, wanted: dict[str, Any]) -> dict[str, tuple[Any, Any]]:
-    """What is otherwise than wanted: name on the wire to how it is and how it is wanted."""
+def _differences(queue: Queue, wanted: dict[str, Any]) -> dict[str, tuple[Any, Any]]:
+    """Return (current, requested) for each setting that differs, keyed by its JSON name."""
     has = {
-        "backlog_limit": mailbox.settings.backlog_limit,
-        "max_attempts": mailbox.max_attempts,
-        "retry_delay_seconds": mailbox.retry_delay_seconds,
-        "dead_letter": mailbox.keeps_dead_letters,
-        "needs": mailbox.needs,
+        "backlog_limit": queue.settings.backlog_limit,
+        "max_attempts": queue.max_attempts,
+        "retry_delay_seconds": queue.retry_delay_seconds,
+        "dead_letter": queue.keeps_dead_letters,
+        "needs": queue.needs,
     }
-    if "needs" in wanted and (wanted["needs"].refines(mailbox.needs) or mailbox.needs.refines(wanted["needs"])):
+    if "needs" in wanted and (wanted["needs"].refines(queue.needs) or queue.needs.refines(wanted["needs"])):
         has["needs"] = wanted["needs"]
     return {
         SETTINGS[name]: (has[name], wanted[name]) for name in SETTINGS if name in wanted and wanted[name] != has[name]
     }
 
 
-def _require_same(mailbox: Queue, differing: dict[str, tuple[Any, Any]]) -> None:
+def _require_same(queue: Queue, differing: dict[str, tuple[Any, Any]]) -> None:
     if differing:
-        said = ", ".join(
-            "requirements are others"
+        remedy = f"omit them or update the queue with PATCH /mailboxes/{queue.id}"
+        if "mode" in differing:
+            remedy = "the mode cannot be changed, so use another name"
+        details = ", ".join(
+            "requirements differ"
             if name == "requirements"
             else f"{name} is {_format_value(has)}, not {_format_value(wanted)}"
             for name, (has, wanted) in differing.items()
         )
-        text = f"mailbox {mailbox.name!r} exists with other settings: {said}"
+        text = f"queue {queue.name!r} already exists with different settings: {details}; {remedy}"
         raise ApiError(CONFLICT, text, differs=list(differing))
 
 
@@ -263,33 +278,36 @@ def _create_queue(context: Context, name: str, mode: str, wanted: dict[str, Any]
     return _settings(context, made)
 
 
-# ---------------------------------------------------------------------- looking
+# ---------------------------------------------------------------------- queries
 
 
 @query("mailboxes.list", "GET /mailboxes")
 def list_all(view: View, request: ListQueues) -> MailboxList:
-    """All mailboxes, oldest first; there are at most 10,000."""
+    """List all queues, oldest first.
+
+    The list is not paginated. A space has at most 10,000 queues.
+    """
     return MailboxList([_settings(view, one) for one in view.rows(QUEUES).ordered(queues.IN_SPACE, view.space)])
 
 
 @query("mailboxes.get", "GET /mailboxes/{mailboxId}", errors=(NOT_FOUND,))
 def get(view: View, request: GetQueue) -> MailboxView:
-    """One mailbox, with what lies in it."""
-    mailbox = queues.find(view, request.mailbox_id)
-    now = counts(view, mailbox)
-    settings = msgspec.structs.asdict(_settings(view, mailbox))
+    """Get a queue with its message counts."""
+    queue = queues.find(view, request.mailbox_id)
+    now = counts(view, queue)
+    settings = msgspec.structs.asdict(_settings(view, queue))
     return MailboxView(**settings, ready=now.ready, delayed=now.delayed, leased=now.leased, dead=now.dead)
 
 
-def _settings(view: View, mailbox: Queue) -> MailboxSettings:
+def _settings(view: View, queue: Queue) -> MailboxSettings:
     return MailboxSettings(
-        id=mailbox.id,
-        name=mailbox.name,
-        mode=mailbox.mode,
-        backlog_limit=mailbox.settings.backlog_limit,
-        max_attempts=mailbox.max_attempts,
-        retry_delay_seconds=mailbox.retry_delay_seconds,
-        dead_letter=mailbox.keeps_dead_letters,
-        requirements=None if mailbox.needs == NO_REQUIREMENTS else requirements.requirements_view(view, mailbox.needs),
-        created_at=time_text(mailbox.created_at_ms),
+        id=queue.id,
+        name=queue.name,
+        mode=queue.mode,
+        backlog_limit=queue.settings.backlog_limit,
+        max_attempts=queue.max_attempts,
+        retry_delay_seconds=queue.retry_delay_seconds,
+        dead_letter=queue.keeps_dead_letters,
+        requirements=None if queue.needs == NO_REQUIREMENTS else requirements.requirements_view(view, queue.needs),
+        created_at=time_text(queue.created_at_ms),
     )

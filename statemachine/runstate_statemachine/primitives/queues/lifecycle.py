@@ -1,16 +1,16 @@
-"""Messages and tasks: what becomes of one from the moment it is sent to its end. How they come is in
-`arrivals`, how they are worked on in `deliveries`, who gets which one in `selection`.
+"""State transitions of messages and tasks, from creation to purging.
 
-    READY <-> LEASED -> an end        READY, DELAYED -> CANCELLED, EXPIRED
-    READY <- DELAYED <- LEASED        LEASED -> DEAD -> READY, DISCARDED
+    READY <-> LEASED -> final state     READY, DELAYED -> CANCELLED, EXPIRED
+    READY <- DELAYED <- LEASED          LEASED -> DEAD -> READY, DISCARDED
 
-One that somebody works on is leased to that one, and what came with the delivery lives as long as the lease. An end is
-reached once, in `finish`, which refuses a second. Deadlines of messages are wall time, delays and leases lease time.
+`finish` is the only transition to a final state, and asserts that it happens once. Message deadlines use wall time.
+Delays and leases use lease time. Resources acquired with a delivery are held for as long as its lease.
 
-A run that ended hands out nothing more: what is pending there is cancelled, at once for every reader (`seen`), and in
-bounded steps as records. What is leased there can still be handed back; what is not comes to the same end.
+An ended run delivers nothing more. Readers see its pending messages as cancelled immediately (`effective_status`), and
+the sweep updates the records in bounded steps. A worker can still complete a message that it holds there. If the
+delivery ends in any other way, the message is cancelled.
 
-How messages and tasks come into a mailbox: sent, submitted, or sent through it once more.
+`deliveries` starts and ends deliveries, and `dispatch` selects the next message.
 """
 
 from __future__ import annotations
@@ -66,33 +66,34 @@ from runstate_statemachine.schema.errors import NOT_FOUND, ApiError
 from runstate_statemachine.store.tables import Due, Table, Topic
 from runstate_statemachine.tenancy.spaces import USES_NOTED_MS, key_retention_ms
 
-RETENTION_MS = 5 * 60_000  # wall time for which a plain message without a key is known after its end
-PURGE_GRANULARITY_MS = 10_000  # what ends within it is forgotten at one time, and so stands in one slot of what is due
+RETENTION_MS = 5 * 60_000  # wall time for which an ended message without a key is retained
+PURGE_GRANULARITY_MS = 10_000  # purge times are rounded up to this, so that many share a deadline index slot
 
-GROUP_FINALIZED_EVENTS = ("group.finalized", "scope.completed")  # what a decision tells
+GROUP_FINALIZED_EVENTS = ("group.finalized", "scope.completed")
+# Events that the end of a task can cause in its groups.
 TASK_END_GROUP_EVENTS = (
     "group.rejected",
     *GROUP_FINALIZED_EVENTS,
-)  # what the end of a task may bring about in its groups
+)
 
 TaskEndedHook = Callable[[Context, Message], None]
-# Replicas must agree on this order: the hook of groups branches on how many records the entry has changed so far.
+# Replicas must agree on this order: the group hook branches on how many records the entry has changed so far.
 TASK_ENDED_ORDER = ("subscriptions", "groups")
 _TASK_ENDED_HOOKS: dict[str, TaskEndedHook] = {}
 
 
 def on_task_ended(name: str, hook: TaskEndedHook) -> None:
-    """Register a hook that runs in the operation that ends a task. name: its position in TASK_ENDED_ORDER."""
+    """Register a hook that runs in the operation that ends a task. `name` must be listed in TASK_ENDED_ORDER."""
     assert name in TASK_ENDED_ORDER, name
     assert name not in _TASK_ENDED_HOOKS, name
     _TASK_ENDED_HOOKS[name] = hook
 
 
-# ---------------------------------------------------------------------- what becomes of a delivery that ends
+# ---------------------------------------------------------------------- unsuccessful deliveries
 
 
 def _expire_lease(context: Context, message: Message) -> None:
-    """A delivery was not renewed in time: the next attempt may begin, if there is one."""
+    """End a delivery whose lease expired. The message becomes ready if its run is active and attempts remain."""
     assert message.state == LEASED, message
     emit(context, LEASE_EXPIRED, message)
     if (pending := cancellation_reason(context, message)) is not None:
@@ -104,7 +105,7 @@ def _expire_lease(context: Context, message: Message) -> None:
 
 
 def put_back(context: Context, message: Message, delay_ms: int, **changes: Any) -> Message:
-    """Put it back into its old place, from which it can be handed out after the delay."""
+    """End the delivery and return the message to its original queue position, to be redelivered after the delay."""
     _end_delivery(context, message)
     state, due_ms = (DELAYED, context.lease_now_ms + delay_ms) if delay_ms else (READY, 0)
     return context.rows(MESSAGES).put(
@@ -113,7 +114,7 @@ def put_back(context: Context, message: Message, delay_ms: int, **changes: Any) 
 
 
 def give_up(context: Context, message: Message, reason: str, **changes: Any) -> Message:
-    """There is no further attempt: a task has failed, a plain message is dead, or dropped where nobody wants those."""
+    """Stop retrying. A task fails. A plain message becomes a dead letter, or is discarded if the queue keeps none."""
     if message.task:
         return finish(context, message, FAILED, reason, **changes)
     if not context.rows(QUEUES)[message.mailbox_id].keeps_dead_letters:
@@ -135,47 +136,47 @@ def give_up(context: Context, message: Message, reason: str, **changes: Any) -> 
     return dead
 
 
-# ---------------------------------------------------------------------- ending
+# ---------------------------------------------------------------------- final states
 
 
 def cancel(context: Context, message: Message, reason: str) -> Message:
-    """End what has not ended, whether or not somebody works on it."""
+    """Cancel an unsettled message, even if it is leased."""
     return finish(context, message, CANCELLED, reason)
 
 
 def expire(context: Context, message: Message) -> Message:
-    """End what has not ended by its deadline."""
+    """End an unsettled message whose deadline has passed."""
     return finish(context, message, EXPIRED, DEADLINE)
 
 
 def discard(context: Context, message: Message) -> Message:
-    """Drop a dead message."""
+    """Discard a dead letter."""
     assert message.state == DEAD, message
     return finish(context, message, DISCARDED, message.reason)
 
 
 def catch_up(context: Context, message: Message) -> Message:
-    """The message as it is by now, also as a record: what time and its run have done to it is done."""
-    ending = effective_status(context, message)
-    if ending.state == message.state:
+    """Bring the stored record up to date with its effective status, and return it."""
+    status = effective_status(context, message)
+    if status.state == message.state:
         return message
-    if ending.state == EXPIRED:
+    if status.state == EXPIRED:
         return expire(context, message)
     if message.state == LEASED:
         _expire_lease(context, message)
         return context.rows(MESSAGES)[message.id]
-    if ending.state == CANCELLED:
-        return cancel(context, message, ending.reason)
-    assert ending.state == READY, (message, ending)
+    if status.state == CANCELLED:
+        return cancel(context, message, status.reason)
+    assert status.state == READY, (message, status)
     return _make_ready(context, message)
 
 
 def finish(context: Context, message: Message, state: str, reason: str, **changes: Any) -> Message:
-    """Move a message into the state in which it stays; the only place where one ends."""
+    """Move a message to a final state. This is the only function that does so."""
     assert message.state in UNSETTLED or message.state == DEAD, message
     assert state in (TASK_FINAL_STATES if message.task else MESSAGE_FINAL_STATES), state
     if state in (CANCELLED, EXPIRED):
-        changes.setdefault("returned", b"")  # a hand-back that it ends otherwise than is not to be repeated any more
+        changes.setdefault("returned", b"")  # a retry of an earlier nack must now fail with STALE_CLAIM
     _end_delivery(context, message, succeeded=state in (COMPLETED, SUCCEEDED))
     if message.slot:
         work_limits.free(context, message.task_id)
@@ -202,7 +203,7 @@ def finish(context: Context, message: Message, state: str, reason: str, **change
 
 
 def _end_delivery(context: Context, message: Message, *, succeeded: bool = False) -> None:
-    """A delivery, if there is one, is over: what came with it is free, and how long it took is noted."""
+    """Release the resources of the current delivery, if there is one, and record queue activity."""
     queue_resources.release(context, message.grants, message.reservations)
     if message.state == LEASED and message.lease is not None:
         length_ms = context.lease_now_ms - message.lease.acquired_at_ms if succeeded else None
@@ -210,21 +211,21 @@ def _end_delivery(context: Context, message: Message, *, succeeded: bool = False
 
 
 def _retained_until_ms(context: Context, message: Message, dead: bool = False) -> int | None:
-    """Wall time until which a message that ends now is known; None for as long as its run.
+    """Return the wall time at which to purge a message that ends now, or None to purge it with its run.
 
-    What has a key is known as long as its run, for the key is taken that long, and so is what is dead, for somebody is
-    to look at it; in a run that never ends, as long as the space keeps results.
+    A keyed message is kept as long as its run, because the key deduplicates for that long. So is a dead letter, which
+    an operator needs to inspect. If no run on the path has a deadline, the space's result retention applies instead.
     """
     if not message.key and not dead:
         return context.wall_now_ms + RETENTION_MS
     rows = context.rows(RUNS)
-    if any(scope is not None and scope.deadline_ms is not None for scope in map(rows.get, message.path)):
+    if any(run is not None and run.deadline_ms is not None for run in map(rows.get, message.path)):
         return None
     return -(-(context.wall_now_ms + key_retention_ms(context)) // PURGE_GRANULARITY_MS) * PURGE_GRANULARITY_MS
 
 
 def extend_retention(context: Context, message: Message) -> None:
-    """Note that the key of a message that ended was asked for, at most once an hour, so that it is kept for longer."""
+    """Extend the retention of an ended message whose key was used again. Writes at most once an hour."""
     if message.key and message.forget_at_ms is not None:
         forget_at_ms = _retained_until_ms(context, message)
         if forget_at_ms is None or forget_at_ms - message.forget_at_ms >= USES_NOTED_MS:
@@ -233,7 +234,7 @@ def extend_retention(context: Context, message: Message) -> None:
 
 
 def _on_lease_deadline(context: Context, message: Message) -> None:
-    """What lease time does to a message: it is ready, or its delivery lapses; unless it has ended before."""
+    """Handle the end of a delay or lease, unless the message has already expired or been cancelled."""
     catch_up(context, message)
 
 
@@ -243,43 +244,45 @@ def _make_ready(context: Context, message: Message) -> Message:
 
 
 def _on_wall_deadline(context: Context, message: Message) -> None:
-    """What wall time does to a message: its deadline passes, and once ended it is forgotten."""
+    """Expire an unsettled message at its deadline, or purge an ended one after its retention period."""
     if message.state in UNSETTLED:
         catch_up(context, message)
     else:
         context.rows(MESSAGES).delete(message.id)
 
 
-# ---------------------------------------------------------------------- looking
+# ---------------------------------------------------------------------- lookups
 
 
 def find(view: View, message_id: str) -> Message:
-    """The message of that id in the request's space, also one that is a task. Raises NOT_FOUND."""
+    """Return the message or task with this message ID in the request's space. Raises NOT_FOUND."""
     message = view.rows(MESSAGES).get(message_id)
     if message is None or message.space != view.space:
-        raise ApiError(NOT_FOUND, f"there is no message {message_id!r} in this space, or it is known no more")
+        raise ApiError(
+            NOT_FOUND, f"message {message_id!r} not found in this space; it may be past its retention period"
+        )
     return message
 
 
 def find_task(view: View, task_id: str) -> Message:
-    """The task of that id in the request's space. Raises NOT_FOUND."""
+    """Return the task with this ID in the request's space. Raises NOT_FOUND."""
     message = view.rows(MESSAGES).get(message_id_of(task_id))
     if message is None or message.space != view.space or not message.task:
-        raise ApiError(NOT_FOUND, f"there is no task {task_id!r} in this space, or it is known no more")
+        raise ApiError(NOT_FOUND, f"task {task_id!r} not found in this space; it may be past its retention period")
     return message
 
 
 def topic(message_id: str) -> Topic:
-    """What is touched when anything becomes of the message."""
+    """Return the topic that is notified on every change to the message."""
     return (MESSAGES.name, message_id)
 
 
 def subtree_topic(mailbox_id: str, scope_id: str) -> Topic:
-    """What is touched when something in the mailbox may be handed out that could not be before, in the run or below."""
+    """Return the topic that is notified when a message may have become deliverable in the run or its descendants."""
     return (MESSAGES.name, subtree_partition(mailbox_id, scope_id))
 
 
-# ---------------------------------------------------------------------- the table
+# ---------------------------------------------------------------------- table and cleanup
 
 
 def _lease_due(message: Message) -> int:
@@ -317,7 +320,7 @@ def _cancel_pending(context: Context, scope_id: str, budget: int) -> int:
 
 
 def _remove(context: Context, scope_id: str, budget: int) -> int:
-    """Delete what is in a run that is forgotten. What somebody still works on there ends first."""
+    """Delete up to `budget` messages of a run that is being purged, cancelling unsettled ones first."""
     rows = context.rows(MESSAGES)
     found = list(islice(rows.ordered(IN_RUN, scope_id), budget))
     for message in found:
@@ -330,9 +333,12 @@ def _remove(context: Context, scope_id: str, budget: int) -> int:
 cleanup_hooks.register_run("messages", end=_cancel_pending, remove=_remove)
 
 
+# ---------------------------------------------------------------------- enqueueing
+
+
 def add(
     context: Context,
-    mailbox: Queue,
+    queue: Queue,
     scope: Run,
     *,
     task: bool,
@@ -344,21 +350,21 @@ def add(
     wanted: ResourceRequirements | None = None,
     limit_id: str = "",
 ) -> Message:
-    """Put a message or a task into a mailbox. key: "" for none, else one that the run has not yet."""
+    """Add a message or task to a queue. `key` is "" or a key that the run does not have yet."""
     number = context.number()
     ready_ms = context.lease_now_ms + delay_seconds * 1000
     message = context.rows(MESSAGES).put(
         Message(
             id=id_of(number),
             space=context.space,
-            mailbox_id=mailbox.id,
+            mailbox_id=queue.id,
             path=tuple(run.id for run in reversed(list(runs.lineage(context, scope)))),
             number=number,
             task=task,
             key=key,
             priority=priority,
             ready_ms=ready_ms,
-            inbox=mailbox.mode == INBOX,
+            inbox=queue.mode == INBOX,
             state=DELAYED if delay_seconds else READY,
             payload=payload,
             created_at_ms=context.wall_now_ms,
@@ -373,7 +379,7 @@ def add(
 
 
 def requeue(context: Context, message: Message) -> Message:
-    """Let a dead message go through its mailbox again, at the end of the line, as if it had never been delivered."""
+    """Move a dead letter to the back of its queue and reset its attempt count."""
     assert message.state == DEAD, message
     again = context.rows(MESSAGES).put(
         msgspec.structs.replace(

@@ -1,12 +1,10 @@
-"""The calls of the API on messages: send one, and what is done with a delivery by its token. The rules are in
-`messages` and `deliveries`; receiving is in `receive`, looking in `message_views`, what needs no token in
-`dead_letters` and `task_calls`.
+"""API operations that send and read messages, and that complete (ack), nack or renew a delivery.
 
-A hand-back that is repeated with the same token and content gets the first answer until the message is delivered again;
-any other call with a token that is not the current one is STALE_CLAIM, and so is every call once the message was
-cancelled or its deadline passed. An ended run refuses to send and to renew; what is held there can be handed back.
+An ack or nack is idempotent: a retry with the same token and content gets the same response until the message is
+redelivered. Any other request with an outdated token fails with STALE_CLAIM, as does any request after the message was
+cancelled or expired. An ended run rejects sends and renewals, but still accepts acks and nacks.
 
-Messages as they are shown, judged by now. Never a token: that is for the one who received it alone.
+Reads never return a token. Only the worker that received the delivery has it.
 """
 
 from __future__ import annotations
@@ -66,8 +64,10 @@ class GetMessage(Request, frozen=True):
 
 
 class MessageView(Response, frozen=True):
-    """attempt: of the present or the last delivery. payload: until it ended. reason: why it ended. error: what was said
-    at the last failed attempt.
+    """A message or task.
+
+    `attempt` is the number of the current or last delivery. `payload` is present until the message reaches a final
+    state. `reason` says why it ended. `error` is the error reported for the last failed attempt.
     """
 
     id: str
@@ -91,17 +91,20 @@ class MessageView(Response, frozen=True):
 
 @query("messages.get", "GET /messages/{messageId}", errors=(NOT_FOUND,))
 def get(view: View, request: GetMessage) -> MessageView:
-    """One message, also one that is a task; a while after its end it is known no more."""
+    """Get a message or task by its message ID.
+
+    Fails with NOT_FOUND once an ended message is past its retention period.
+    """
     return message_view(view, lifecycle.find(view, request.message_id))
 
 
 def public_state(message: Message, now: MessageStatus) -> str:
-    """The state that callers are told of a message or task that stands so."""
+    """Return the state name that the API reports. Tasks use PENDING and RUNNING for the unsettled states."""
     return TASK_STATE_NAMES.get(now.state, now.state) if message.task else now.state
 
 
 def message_view(view: View, message: Message) -> MessageView:
-    """A message as readers see it."""
+    """Return the API representation of a message."""
     now, lease = effective_status(view, message), message.lease
     held = now.state == LEASED and lease is not None
     return MessageView(
@@ -125,17 +128,13 @@ def message_view(view: View, message: Message) -> MessageView:
     )
 
 
-ERROR_LENGTH_MAX = 4_096  # characters; what is longer is cut
+ERROR_LENGTH_MAX = 4_096  # characters; longer errors are truncated
 
-# What the end of a delivery may bring about beside its own event: what came with it is free.
+# Events that releasing a delivery's resources can emit.
 RELEASE_EVENTS = ("grant.released", "grant.lapsed", "permit.waiter-signaled")
 
 
 class SendMessage(Request, frozen=True):
-    """work_key: the same one in the same run and mailbox is the same message. priority: the highest first; 0 in an
-    INBOX.
-    """
-
     mailbox_id: Id
     scope_id: Id
     payload: Payload
@@ -146,24 +145,18 @@ class SendMessage(Request, frozen=True):
 
 
 class MessageResult(Request, frozen=True):
-    """payload: what becomes the outcome of a task."""
+    """The result of a task. `payload` becomes the task's `outcome`."""
 
     payload: Payload
 
 
 class CompleteMessage(Request, frozen=True):
-    """result: of a task; of a plain message it is ignored."""
-
     message_id: Id
     token: Token
     result: MessageResult | None = None
 
 
 class NackMessage(Request, frozen=True):
-    """retry: whether there is to be another attempt. error: cut at 4,096 characters. delay_seconds: until that attempt;
-    what the mailbox says when absent.
-    """
-
     message_id: Id
     token: Token
     retry: bool
@@ -172,15 +165,13 @@ class NackMessage(Request, frozen=True):
 
 
 class RenewMessage(Request, frozen=True):
-    """lease_seconds: from now on; as many as were last asked for when absent."""
-
     message_id: Id
     token: Token
     lease_seconds: LeaseSeconds | None = None
 
 
 class MessageSent(Response, frozen=True):
-    """created: false for one that was there."""
+    """A sent message. `created` is false if the work key matched an existing message."""
 
     message_id: str
     state: str
@@ -188,7 +179,7 @@ class MessageSent(Response, frozen=True):
 
 
 class MessageSettled(Response, frozen=True):
-    """task_id, state: of a task."""
+    """An acknowledged delivery. `taskId` and `state` are present if the message is a task."""
 
     message_id: str
     task_id: str | UnsetType = UNSET
@@ -210,23 +201,24 @@ class MessageRenewed(Response, frozen=True):
     events=("message.sent", *backlog.SWEPT_EVENTS),
 )
 def send(context: Context, request: SendMessage) -> MessageSent:
-    """Put a message into a mailbox, in a run. One that has the work key already is answered as it is.
+    """Send a message to a queue, in a run.
 
-    BACKLOG_FULL: the mailbox has as many unsettled messages and tasks as it takes.
+    If the run already has a message with this `workKey` in the queue, the response is that message. A higher `priority`
+    is delivered first; in an INBOX it must be 0. Fails with BACKLOG_FULL if the queue has reached its `backlogLimit`.
     """
-    scope = runs.require_active(context, request.scope_id)
-    mailbox = queues.find(context, request.mailbox_id)
+    run = runs.require_active(context, request.scope_id)
+    queue = queues.find(context, request.mailbox_id)
     if request.work_key is not None:
-        context.keyed = None  # the work key does for a repeat what an idempotency record would
-        found = context.rows(MESSAGES).find(BY_KEY, (scope.id, mailbox.id, request.work_key))
+        context.keyed = None  # the work key deduplicates retries, so no idempotency record is needed
+        found = context.rows(MESSAGES).find(BY_KEY, (run.id, queue.id, request.work_key))
         if found is not None:
             lifecycle.extend_retention(context, found)
             return MessageSent(found.id, effective_status(context, found).state, created=False)
-    backlog.require_capacity_in_run(context, mailbox, scope, request.priority)
+    backlog.require_capacity_in_run(context, queue, run, request.priority)
     message = lifecycle.add(
         context,
-        mailbox,
-        scope,
+        queue,
+        run,
         task=False,
         key=request.work_key or "",
         payload=bytes(request.payload),
@@ -250,13 +242,16 @@ def send(context: Context, request: SendMessage) -> MessageSent:
     events=("message.completed", "task.succeeded", *RELEASE_EVENTS, *TASK_END_GROUP_EVENTS),
 )
 def complete(context: Context, request: CompleteMessage) -> MessageSettled:
-    """Hand a message or task back as done. A task's outcome is `result.payload`."""
+    """Acknowledge a message or task as successfully processed.
+
+    For a task, `result.payload` becomes the outcome. For a plain message, `result` is ignored.
+    """
     outcome = None if request.result is None else bytes(request.result.payload)
-    said = _digest("complete", outcome)
+    digest = _digest("complete", outcome)
     message = _find_by_token(context, request)
-    if not _is_retry(context, message, said):
+    if not _is_retry(context, message, digest):
         message = deliveries.complete(
-            context, _require_leased(context, message), outcome if message.task else None, said
+            context, _require_leased(context, message), outcome if message.task else None, digest
         )
     return _settled_response(message)
 
@@ -280,21 +275,23 @@ def complete(context: Context, request: CompleteMessage) -> MessageSettled:
     ),
 )
 def nack(context: Context, request: NackMessage) -> MessageSettled:
-    """Hand a message or task back as not done: it is tried again, or it has failed for good.
+    """Report that processing a message or task failed.
 
-    The last attempt that the mailbox allows, or `retry: false`, is the end of a task (FAILED); a plain message is dead.
+    With `retry: true`, the message is redelivered after `delaySeconds`, which defaults to the queue's backoff. With
+    `retry: false`, or after the last attempt, a task becomes FAILED and a plain message becomes a dead letter. `error`
+    is truncated to 4,096 characters.
     """
     error = None if request.error is None else request.error[:ERROR_LENGTH_MAX]
-    said = _digest("nack", request.retry, error, request.delay_seconds)
+    digest = _digest("nack", request.retry, error, request.delay_seconds)
     message = _find_by_token(context, request)
-    if not _is_retry(context, message, said):
+    if not _is_retry(context, message, digest):
         message = deliveries.fail(
             context,
             _require_leased(context, message),
             retry=request.retry,
             error=error,
             delay_seconds=request.delay_seconds,
-            returned=said,
+            returned=digest,
         )
     return _settled_response(message)
 
@@ -307,15 +304,16 @@ def nack(context: Context, request: NackMessage) -> MessageSettled:
     errors=(STALE_CLAIM, SCOPE_CANCELLED, DEADLINE_EXCEEDED, LEASE_RENEWALS_EXHAUSTED),
 )
 def renew(context: Context, request: RenewMessage) -> MessageRenewed:
-    """Keep a delivery, and the units of pools that came with it.
+    """Renew the lease of a delivery and of its pool units.
 
-    Refused with SCOPE_CANCELLED or DEADLINE_EXCEEDED once the run that it was taken through has ended, with STALE_CLAIM
-    if only the message's own has; it can still be handed back then.
+    `leaseSeconds` counts from now and defaults to the previous duration. Fails with SCOPE_CANCELLED or
+    DEADLINE_EXCEEDED if the run that the worker polled has ended, and with STALE_CLAIM if only the message's own run
+    has. In both cases the worker can still complete or nack the message until the lease expires.
     """
     message = _require_leased(context, _find_by_token(context, request))
     runs.require_active(context, message.through)
     if cancellation_reason(context, message) is not None:
-        text = "the message's own run has ended: its delivery is not renewed, and can be handed back until it lapses"
+        text = "failed to renew the lease: the message's run has ended; complete or nack it before the lease expires"
         raise ApiError(STALE_CLAIM, text)
     lease = deliveries.renew(context, message, request.lease_seconds).lease
     assert lease is not None
@@ -323,7 +321,7 @@ def renew(context: Context, request: RenewMessage) -> MessageRenewed:
 
 
 def _find_by_token(view: View, request: CompleteMessage | NackMessage | RenewMessage) -> Message:
-    """The message, if the token is that of its last delivery; whether it still holds is not yet said."""
+    """Return the message if the token is that of its last delivery, which may have ended. Raises STALE_CLAIM."""
     message = view.rows(MESSAGES).get(request.message_id)
     if message is None or message.space != view.space or message.lease is None or message.lease.token != request.token:
         raise leases.stale()
@@ -331,15 +329,15 @@ def _find_by_token(view: View, request: CompleteMessage | NackMessage | RenewMes
 
 
 def _require_leased(view: View, message: Message) -> Message:
-    """The message, if its last delivery is still held. Raises STALE_CLAIM."""
+    """Return the message if its last delivery is still leased. Raises STALE_CLAIM."""
     if effective_status(view, message).state != LEASED:
         raise leases.stale()
     return message
 
 
-def _is_retry(view: View, message: Message, said: bytes) -> bool:
-    """Whether the call was made before, and nothing has become of the message since but what it brought about."""
-    if message.returned != said:
+def _is_retry(view: View, message: Message, digest: bytes) -> bool:
+    """Return whether the request repeats the last ack or nack, with no cancellation or expiry since then."""
+    if message.returned != digest:
         return False
     return message.state == effective_status(view, message).state or effective_status(view, message).state not in (
         CANCELLED,
@@ -347,8 +345,8 @@ def _is_retry(view: View, message: Message, said: bytes) -> bool:
     )
 
 
-def _digest(*said: object) -> bytes:
-    return blake2b(msgspec.msgpack.encode(said), digest_size=16).digest()
+def _digest(*digest: object) -> bytes:
+    return blake2b(msgspec.msgpack.encode(digest), digest_size=16).digest()
 
 
 def _settled_response(message: Message) -> MessageSettled:

@@ -1,18 +1,16 @@
-"""Receiving from a mailbox: the next message or task, whatever it needs, leased to the one who asks.
+"""API operations that receive a message from a queue, and that roll back a delivery.
 
-Who asks through a run gets what is in that run, or also what is below it. When there is nothing, nothing is changed;
-whoever wants to wait for something is kept at its node (`declare.Park`). The answer to the one who received is the only
-way by which a token leaves. Renewing and handing back is in `message_calls`.
+A receive leases the next message or task of a run, or of its subtree, regardless of requirements. An empty receive
+changes nothing. Long polls wait on their node, outside the replicated state (see `Park`). Only the response to the
+receiving worker contains the token.
 
-Taking back what was handed out, as if it had never been: to somebody who had gone before the answer could leave, or
-to a worker that is ended in the midst of it, which says nothing about the work.
+A rollback undoes a delivery whose client disconnected before the response, or whose worker is shutting down. The
+message returns to its original position immediately and uses no attempt. Its pool units and budget reservations are
+released. Quota units stay consumed, because a quota does not track who consumed them. A task keeps its work limit slot,
+as after any other delivery.
 
-The delivery counts as none. The message is back in its old place at once instead of lying for a lease, with no attempt
-counted, its units free and its money released. Quota units are spent, for a window keeps no names; a slot of a work
-limit stays with the task, as after any other delivery.
-
-That the client has gone is known to the node if the client asked without an idempotency key. One with a key might come
-back for its answer, perhaps to another node; so it says itself when it will not, and withdraws what it asked for.
+The node itself rolls back a delivery to a disconnected client only if the request had no idempotency key. A client with
+a key may retry, possibly on another node, so it must withdraw the request explicitly.
 """
 
 from __future__ import annotations
@@ -69,7 +67,7 @@ class TakenBack(Response, frozen=True):
 
 
 class Withdraw(Request, frozen=True):
-    """idempotency_key: of the call that received or admitted."""
+    """Request to withdraw the receive or admit request that was sent with `idempotency_key`."""
 
     idempotency_key: Annotated[str, Meta(min_length=1, max_length=255)]
 
@@ -79,8 +77,9 @@ class _MessageRef(msgspec.Struct, frozen=True):
 
 
 class _StoredDelivery(msgspec.Struct, frozen=True, rename="camel"):
-    """What is read of the kept answer of a call that handed something out. Never the payload, which is text that need
-    not be a value here: a number in it may be beyond every range.
+    """The fields that a withdrawal reads from a stored receive or admit response.
+
+    The payload is deliberately left undecoded, because it can contain numbers outside the decoder's range.
     """
 
     token: str
@@ -89,7 +88,7 @@ class _StoredDelivery(msgspec.Struct, frozen=True, rename="camel"):
 
 
 class Withdrawn(Response, frozen=True):
-    """message_id: of what is back in its place; null when nothing was handed out."""
+    """The result of a withdrawal. `messageId` is the message whose delivery was rolled back, or null."""
 
     message_id: str | None
 
@@ -114,9 +113,10 @@ ROLLBACK_EVENTS = (
     events=ROLLBACK_EVENTS,
 )
 def roll_back(context: Context, request: RollBackDelivery) -> TakenBack:
-    """Undo a delivery whose worker ends before its work does: no attempt is counted, and another one may have it.
+    """Roll back a delivery without counting an attempt.
 
-    What came with it is free again. If the work itself went wrong, hand it back with `nack`.
+    Use this when a worker shuts down before it finishes. The message can be redelivered immediately, and its pool units
+    and budget reservations are released. If processing failed, use `nack` instead.
     """
     if not _roll_back_delivery(context, request.message_id, request.token):
         raise leases.stale()
@@ -125,34 +125,35 @@ def roll_back(context: Context, request: RollBackDelivery) -> TakenBack:
 
 @operation("messages.withdraw", "POST /messages/withdraw", repeatable=True, urgent=True, events=ROLLBACK_EVENTS)
 def withdraw(context: Context, request: Withdraw) -> Withdrawn:
-    """Withdraw a call that received or admitted, of which nobody will read the answer any more.
+    """Withdraw a receive or admit request whose response the client will not read.
 
-    What it was handed is back in its place as if it had never been delivered: no attempt is counted. If the call itself
-    comes later than this one, it is refused with IDEMPOTENCY_CONFLICT. Other calls cannot be withdrawn.
+    `idempotencyKey` identifies that request. If it delivered a message, the delivery is rolled back and no attempt is
+    counted. If it arrives after the withdrawal, it fails with IDEMPOTENCY_CONFLICT. Other requests cannot be withdrawn.
     """
-    answered = context.rows(idempotency.RESPONSES).get((context.space, request.idempotency_key))
-    delivery = None if answered is None or not answered.body else _parse_delivery(answered.body)
-    if answered is not None and delivery is None:
+    stored = context.rows(idempotency.RESPONSES).get((context.space, request.idempotency_key))
+    delivery = None if stored is None or not stored.body else _parse_delivery(stored.body)
+    if stored is not None and delivery is None:
         return Withdrawn(None)
     idempotency.drop(context, request.idempotency_key)
-    if spaces.full_error(context) is None:  # a hand-back is never refused, and so must not fill what is full
+    # A withdrawal succeeds even if the space is full, so it must not add a record in that case.
+    if spaces.full_error(context) is None:
         idempotency.block_key(context, request.idempotency_key)
     undone = delivery is not None and _roll_back_delivery(context, *delivery)
     return Withdrawn(delivery[0] if delivery is not None and undone else None)
 
 
 def _parse_delivery(body: bytes) -> tuple[str, str] | None:
-    """Message and token in the answer of a call that handed one out."""
+    """Return the message ID and token from a stored response, or None if it is not a delivery."""
     try:
-        answer = msgspec.json.decode(body, type=_StoredDelivery)
+        response = msgspec.json.decode(body, type=_StoredDelivery)
     except msgspec.ValidationError:
         return None
-    message_id = answer.message_id if answer.message is None else answer.message.id
-    return None if message_id is None else (message_id, answer.token)
+    message_id = response.message_id if response.message is None else response.message.id
+    return None if message_id is None else (message_id, response.token)
 
 
 def _roll_back_delivery(context: Context, message_id: str, token: str) -> bool:
-    """Whether there was a delivery to undo."""
+    """Roll back the delivery with this token. Return whether it was still leased."""
     message = context.rows(MESSAGES).get(message_id)
     if message is None or message.space != context.space or message.lease is None:
         return False
@@ -171,8 +172,6 @@ def _roll_back_delivery(context: Context, message_id: str, token: str) -> bool:
 
 
 class Receive(Request, frozen=True):
-    """wait_ms: for how long to wait when there is nothing. include_descendants: also from the runs below."""
-
     mailbox_id: Id
     scope_id: Id
     holder: Name
@@ -183,7 +182,10 @@ class Receive(Request, frozen=True):
 
 
 class ReceivedMessage(Response, frozen=True):
-    """attempt: how often it was delivered, this time included. task_id, task_key: of a task."""
+    """A delivered message.
+
+    `attempt` counts its deliveries, including this one. `taskId` and `taskKey` are present if it is a task.
+    """
 
     id: str
     payload: Raw
@@ -196,7 +198,7 @@ class ReceivedMessage(Response, frozen=True):
 
 
 class Received(Response, frozen=True):
-    """generation: rises with every delivery of the message."""
+    """A delivery and its lease. `generation` increases with every delivery of the message."""
 
     message: ReceivedMessage
     token: str
@@ -205,9 +207,9 @@ class Received(Response, frozen=True):
 
 
 def _offer(view: View, request: Receive) -> Offer:
-    scope = dispatch.require_run(view, request.scope_id)
-    mailbox = queues.find(view, request.mailbox_id)
-    offer = dispatch.offer(view, mailbox, scope.id, descendants=request.include_descendants, admission=False)
+    run = dispatch.require_run(view, request.scope_id)
+    queue = queues.find(view, request.mailbox_id)
+    offer = dispatch.offer(view, queue, run.id, descendants=request.include_descendants, admission=False)
     if offer.count:
         agent_limit.require_capacity(view, request.holder, request.holder_session)
     return offer
@@ -229,20 +231,21 @@ def _rollback_request(received: Received) -> RollBackDelivery:
     park=Park(offer=_offer, group=_waiter_group_key, rollback="messages.take-back", undo=_rollback_request),
 )
 def receive(context: Context, request: Receive) -> Received | None:
-    """Get the next message or task of a run to work on, or 204 when there is none.
+    """Receive the next message or task of a run.
 
-    What a task requires is neither looked at nor taken. SCOPE_CANCELLED: the run has ended, in whichever way.
+    Waits up to `waitMs`, and returns 204 if there is none. `includeDescendants` also receives from descendant runs.
+    Task requirements are neither checked nor acquired. Fails with SCOPE_CANCELLED if the run has ended for any reason.
     """
-    scope = dispatch.require_run(context, request.scope_id)
-    mailbox = queues.find(context, request.mailbox_id)
+    run = dispatch.require_run(context, request.scope_id)
+    queue = queues.find(context, request.mailbox_id)
     descendants = request.include_descendants
-    message = dispatch.next_message(context, mailbox, scope.id, descendants=descendants, admission=False)
+    message = dispatch.next_message(context, queue, run.id, descendants=descendants, admission=False)
     if message is None:
         return None
     leased = deliveries.deliver(
         context,
         message,
-        through=scope.id,
+        through=run.id,
         holder=request.holder,
         session=request.holder_session,
         seconds=request.lease_seconds or LEASE_SECONDS_DEFAULT,

@@ -1,11 +1,10 @@
-"""The record of what lies in a mailbox, a plain message or a task, and the indexes that it is found by.
+"""The record shared by messages and tasks, with its indexes, effective status and events.
 
-A task is a message with a key of its own in its run and a result. Its two ids, `msg_…` and `tsk_…`, differ in the
-prefix alone. The rules are in `messages`.
+A task is a message that has a key, unique in its run, and a result. Its two IDs, `msg_…` and `tsk_…`, differ only in
+the prefix. State transitions are in `lifecycle` and `deliveries`.
 
-How a message or task stands by now, whether or not the sweep came by, and the events that tell what became of it.
-
-A run that ended hands out nothing more: what is pending there is cancelled at once for every reader.
+The stored state can lag behind deadlines and ended runs, because the sweep does bounded work per log entry. Readers use
+`effective_status`, which does not depend on the sweep's progress.
 """
 
 from __future__ import annotations
@@ -23,15 +22,15 @@ from runstate_statemachine.schema.types import PAYLOAD_BYTES_MAX, Record
 from runstate_statemachine.store.dispatch_index import Placement
 from runstate_statemachine.store.tables import AgentLeases, Counts, Dispatch, Ordered, Sum, Unique
 
-READY = "READY"  # may be handed out
-DELAYED = "DELAYED"  # will be ready by itself
-LEASED = "LEASED"  # somebody works on it
-DEAD = "DEAD"  # a plain message that could not be handled; it can be requeued or discarded
+READY = "READY"  # can be delivered
+DELAYED = "DELAYED"  # becomes ready at `due_ms`
+LEASED = "LEASED"  # held by a worker
+DEAD = "DEAD"  # a dead letter: a failed plain message that can be requeued or discarded
 UNSETTLED = frozenset({READY, DELAYED, LEASED})
 
-COMPLETED = "COMPLETED"  # the ends of a plain message, with CANCELLED and EXPIRED
+COMPLETED = "COMPLETED"  # final states of a plain message, with CANCELLED and EXPIRED
 DISCARDED = "DISCARDED"
-SUCCEEDED = "SUCCEEDED"  # the ends of a task
+SUCCEEDED = "SUCCEEDED"  # final states of a task
 FAILED = "FAILED"
 CANCELLED = "CANCELLED"
 EXPIRED = "EXPIRED"
@@ -40,31 +39,43 @@ MESSAGE_FINAL_STATES = frozenset({COMPLETED, DISCARDED, CANCELLED, EXPIRED})
 
 PENDING = "PENDING"
 RUNNING = "RUNNING"
-TASK_STATE_NAMES = {READY: PENDING, DELAYED: PENDING, LEASED: RUNNING}  # other states are shown as they are
+TASK_STATE_NAMES = {READY: PENDING, DELAYED: PENDING, LEASED: RUNNING}  # other states keep their names
 
-RESULT_BYTES = 4_096  # that every unsettled task counts for beside its own, since a result may come
+RESULT_BYTES = 4_096  # extra storage charged to each unsettled task, for its future result
 
-PLAIN = ""  # what a plain message wants in an admission: it is none
-UNDELIVERED = b"undelivered"  # stands for the call that handed back a delivery of which nobody was told
+PLAIN = ""  # bucket key of plain messages, which admission skips
+UNDELIVERED = b"undelivered"  # value of `Message.returned` after a rollback
 
 
 class Message(Record, frozen=True):
-    """One message or task.
+    """A message or task. The attribute names are persisted.
 
-    path: the runs from the root down to its own. number: rises with every one. key: its task key or work key, "" for
-    none. priority: the highest first. ready_ms: lease time at which it first was, or will be, ready; its place in
-    line. inbox: whether its mailbox is strictly in order. payload: JSON; empty once it has ended. needs: of a task that
-    brings its own; None for those of the mailbox. limit_id: of the work limit of a task, "" for none. slot: it has a
-    slot there.
-
-    attempt: of the present or the last delivery; 0 before the first. lease: of that delivery. through: the run through
-    which that one was taken. grants, reservations: what came with it. due_ms: lease time at which a delayed one is
-    ready. deadline_ms: wall time. error: what was said at the last failed attempt. returned: digest of the call that
-    handed the last delivery back, empty while none did.
-
-    outcome: of a task that succeeded, JSON; None for none. reason: why it ended. ended_at_ms, forget_at_ms: wall time;
-    None while it has not ended, and the latter also of what goes with its run. place: of one that was requeued, what
-    stands for its number in line, so that it comes after all that were there; 0 of others.
+    Attributes:
+        path: IDs of the runs from the root down to the message's own run.
+        number: Sequence number, increasing with each new message.
+        key: Task key or work key, or "".
+        priority: Higher priorities are delivered first.
+        ready_ms: Lease time at which the message first becomes ready. It determines FIFO order.
+        inbox: Whether the queue's mode is INBOX.
+        payload: JSON. Cleared when the message reaches a final state.
+        deadline_ms: Wall time at which the message expires.
+        needs: The task's own resource requirements, or None to use the queue's.
+        limit_id: ID of the task's work limit, or "".
+        slot: Whether the task holds a slot of that work limit.
+        attempt: Number of the current or last delivery, or 0 before the first.
+        lease: Lease of that delivery.
+        through: ID of the run that the worker named when it received that delivery.
+        grants: IDs of the pool grants acquired with the delivery.
+        reservations: IDs of the budget reservations made with the delivery.
+        due_ms: Lease time at which a delayed message becomes ready.
+        error: Error reported for the last failed attempt.
+        returned: Digest of the ack or nack that ended the last delivery, UNDELIVERED after a rollback, otherwise empty.
+        outcome: JSON result of a task that succeeded, or None.
+        reason: Why the message ended.
+        ended_at_ms: Wall time at which the message ended, or None.
+        forget_at_ms: Wall time at which the record is purged. None if the message is unsettled or is purged with its
+            run.
+        place: For a requeued message, a new number that sorts it after the existing messages. Otherwise 0.
     """
 
     id: str
@@ -104,13 +115,13 @@ class Message(Record, frozen=True):
 
     @property
     def task_id(self) -> str:
-        """The id of the task that it is."""
+        """The `tsk_…` form of the ID. Only valid for a task."""
         assert self.task, self
         return task_id_of(self.id)
 
 
 def id_of(number: int) -> str:
-    """The id of the message of that number; ids sort as numbers do."""
+    """Return the message ID for a sequence number. IDs sort in the same order as their numbers."""
     return f"msg_{number:020x}"
 
 
@@ -119,7 +130,7 @@ def task_id_of(message_id: str) -> str:
 
 
 def message_id_of(task_id: str) -> str:
-    """The id of the message that the task of that id is, if it is one of a task."""
+    """Return the message ID for a task ID, or "" if the argument is not a task ID."""
     return "msg" + task_id[3:] if task_id.startswith("tsk_") else ""
 
 
@@ -127,17 +138,17 @@ def message_id_of(task_id: str) -> str:
 
 
 def subtree_partition(mailbox_id: str, scope_id: str) -> tuple[str, str]:
-    """The place of what is ready in a mailbox, in a run and below it."""
+    """Return the dispatch partition of a queue's ready messages in a run and its descendants."""
     return mailbox_id, scope_id
 
 
 def run_partition(mailbox_id: str, scope_id: str) -> tuple[str, str, None]:
-    """The place of what is ready in a mailbox, in exactly that run."""
+    """Return the dispatch partition of a queue's ready messages in exactly one run."""
     return mailbox_id, scope_id, None
 
 
 def tree_partition(mailbox_id: str, root_id: str) -> tuple[str, str]:
-    """Where the different needs of a mailbox's tasks are counted: in a whole tree of runs."""
+    """Return the partition in which a queue's distinct task requirements are counted: a whole run tree."""
     return mailbox_id, root_id
 
 
@@ -154,7 +165,7 @@ def _lane(message: Message) -> tuple[object, ...] | None:
 
 
 def _order(message: Message) -> tuple[int, int, int]:
-    """The place among all that want to be handed out."""
+    """Return the sort key that determines delivery order."""
     number = message.place or message.number
     return (0, 0, number) if message.inbox else (-message.priority, message.ready_ms, number)
 
@@ -179,7 +190,10 @@ def _runs_and_state(message: Message) -> tuple[tuple[str, str], ...]:
 
 
 def bucket_key(message: Message) -> str | tuple[ResourceRequirements | None, str]:
-    """What must be there to admit it: PLAIN, or needs (None for those of the mailbox) and the id of a work limit."""
+    """Return what admission requires: PLAIN for a plain message, otherwise (requirements, work limit ID).
+
+    The requirements are None if the queue's apply. The ID is "" if the task has no work limit or already holds a slot.
+    """
     if not message.task:
         return PLAIN
     return message.needs, "" if message.slot else message.limit_id
@@ -191,7 +205,7 @@ DISPATCH: Dispatch[Message] = Dispatch(
 )
 
 BY_KEY: Unique[Message] = Unique(
-    # Of tasks in their run, of messages in their run and mailbox.
+    # A task key is unique in its run. A work key is unique in its run and queue.
     by=lambda m: ((m.path[-1], m.key) if m.task else (m.path[-1], m.mailbox_id, m.key)) if m.key else None,
     fixed=True,
     many=True,
@@ -200,7 +214,7 @@ IN_RUN: Ordered[Message] = Ordered(group=lambda m: m.path[-1], order=lambda m: m
 PENDING_IN_RUN: Ordered[Message] = Ordered(
     group=lambda m: m.path[-1], order=lambda m: m.number, states=(READY, DELAYED), fixed=True, key=_key
 )
-# By run, so that whoever counts goes from one run to the next.
+# Sorted by run, so that a count can skip from one run to the next.
 UNSETTLED_IN_QUEUE: Ordered[Message] = Ordered(
     group=lambda m: m.mailbox_id, order=lambda m: (m.path[-1], m.number), states=UNSETTLED, fixed=True
 )
@@ -219,7 +233,7 @@ TASKS_IN_SPACE: Ordered[Message] = Ordered(
 HELD_IN_RUN: Ordered[Message] = Ordered(
     group=lambda m: m.path[-1], order=lambda m: m.number, states=(LEASED,), fixed=True, key=_key
 )
-# What is worked on: the longest attempt of a mailbox first; and how much somebody works on.
+# Leased messages: by queue with the longest running attempt first, and by holder.
 LEASED_IN_QUEUE: Ordered[Message] = Ordered(
     group=lambda m: m.mailbox_id,
     order=lambda m: (0 if m.lease is None else m.lease.acquired_at_ms, m.number),
@@ -228,7 +242,7 @@ LEASED_IN_QUEUE: Ordered[Message] = Ordered(
 HELD_BY: AgentLeases[Message] = AgentLeases(
     by=lambda m: None if m.lease is None else (m.space, m.lease.holder, m.lease.session), states=(LEASED,)
 )
-# What has not ended by mailbox, run and state, and by mailbox and state; tasks by each of their runs and state.
+# Unsettled messages by (queue, run, state) and by (queue, state). Tasks by each run on their path and state.
 RUN_COUNTS: Sum[Message] = Sum(group=lambda m: (m.mailbox_id, m.path[-1], m.state), states=UNSETTLED)
 STATE_COUNTS: Sum[Message] = Sum(group=lambda m: (m.mailbox_id, m.state), states=UNSETTLED)
 TASK_COUNTS: Counts[Message] = Counts(groups=_runs_and_state)
@@ -253,14 +267,14 @@ INDEXES = (
 
 
 def weight(message: Message) -> int:
-    """Its size in bytes for the space's bound, roughly."""
+    """Return the approximate size in bytes that counts against the space's storage limit."""
     size = 1_024 + len(message.key) + len(message.payload) + len(message.error or "")
     size += len(message.outcome or b"") + 24 * len(message.path)
     return size + (RESULT_BYTES if message.task and message.state in UNSETTLED else 0)
 
 
 def dispatch_topics(message: Message) -> list[tuple[str, str]]:
-    """Its mailbox with each of its runs, if something there may be handed out now that could not be before."""
+    """Return the (queue, run) topics to notify if this change may have made a message deliverable."""
     if message.state in (READY, CANCELLED, EXPIRED) or message.inbox:
         return [subtree_partition(message.mailbox_id, scope_id) for scope_id in message.path]
     return []
@@ -269,30 +283,30 @@ def dispatch_topics(message: Message) -> list[tuple[str, str]]:
 assert RESULT_BYTES <= PAYLOAD_BYTES_MAX
 
 
-DEADLINE = "deadline"  # reasons of ends
+DEADLINE = "deadline"  # reasons for ending
 ATTEMPTS = "attempts_exhausted"
 REJECTED = "rejected"
 
 event_types(
-    message_sent="a message was put into a mailbox",
-    message_delivered="somebody got a message to work on; attempt: how often it was delivered; previousHolder and "
-    "previousEnd: who had it before, and whether that one RETURNED it or it LAPSED",
-    message_retried="a message was handed back to be tried again",
-    message_lapsed="a delivery of a message was not renewed in time",
-    message_completed="a message was handled",
-    message_dead="a message could not be handled and is kept; reason: why",
-    message_requeued="a dead message goes through its mailbox again",
-    message_discarded="a message that could not be handled was dropped",
-    message_cancelled="a pending message was cancelled with its run",
+    message_sent="a message was sent to a queue",
+    message_delivered="a message was delivered to a worker; `attempt` counts its deliveries. On a redelivery, "
+    "`previousHolder` is the previous worker and `previousEnd` is RETURNED (nack) or LAPSED (lease expired)",
+    message_retried="a message was returned to its queue for redelivery, by a nack or a rollback",
+    message_lapsed="a worker's lease on a message expired",
+    message_completed="a worker acknowledged a message as processed",
+    message_dead="a message became a dead letter; `reason` says why",
+    message_requeued="a dead letter was requeued",
+    message_discarded="a dead letter was discarded, or a message failed in a queue that keeps no dead letters",
+    message_cancelled="a message was cancelled because its run ended",
     message_expired="a message's deadline passed",
     task_submitted="a task was submitted",
-    task_started="somebody got a task to work on; attempt: how often it was delivered; previousHolder and "
-    "previousEnd: who had it before, and whether that one RETURNED it or it LAPSED",
-    task_retried="a task was handed back to be tried again",
-    task_lapsed="a delivery of a task was not renewed in time",
-    task_succeeded="a task ended with its result",
-    task_failed="a task ended without a result; reason: why",
-    task_cancelled="a task was cancelled; reason: why",
+    task_started="a task was delivered to a worker; `attempt` counts its deliveries. On a redelivery, "
+    "`previousHolder` is the previous worker and `previousEnd` is RETURNED (nack) or LAPSED (lease expired)",
+    task_retried="a task was returned to its queue for redelivery, by a nack or a rollback",
+    task_lapsed="a worker's lease on a task expired",
+    task_succeeded="a worker completed a task",
+    task_failed="a task failed and will not be retried; `reason` says why",
+    task_cancelled="a task was cancelled; `reason` says why",
     task_expired="a task's deadline passed",
 )
 
@@ -323,18 +337,19 @@ TASK_EVENTS = {
 
 
 class MessageStatus(Record, frozen=True):
-    """How a message stands by now. reason: why it ended, "" for nothing to say."""
+    """The effective state of a message, and the reason why it ended ("" if there is none)."""
 
     state: str
     reason: str = ""
 
 
 def effective_status(view: View, message: Message) -> MessageStatus:
-    """How the message stands by now, whether or not the sweep came by.
+    """Return the current status of a message, including expiry and cancellation that the sweep has not yet recorded.
 
-    What ended it first is how it stands for good: of a pending one its deadline, or the end of its run before that.
-    One whose delivery has lapsed is pending until the sweep comes by; what it comes to then depends on its run and its
-    mailbox, which may change before, so nobody is told of an end that may not be its own.
+    A final status never changes. For a pending message, the earlier of its deadline and the end of its run decides.
+
+    A message whose lease has expired is reported as READY until the sweep processes it. Its next state depends on its
+    run and on the queue's settings, which can still change, so a final state reported earlier could turn out wrong.
     """
     if message.state not in UNSETTLED:
         return MessageStatus(message.state, message.reason)
@@ -354,35 +369,37 @@ def effective_status(view: View, message: Message) -> MessageStatus:
 
 
 def cancellation_reason(view: View, message: Message) -> str | None:
-    """Why the message is cancelled if nobody works on it; None while its run is active."""
+    """Return the reason for cancelling the message when it is not leased, or None while its run is active."""
     return _end_of_run(view, message)[0]
 
 
 def _end_of_run(view: View, message: Message) -> tuple[str | None, int]:
-    """Why the message is cancelled if nobody works on it, and since which wall time; None while its run is active."""
-    scope = view.rows(RUNS).get(message.scope_id)
-    if scope is None:
+    """Return the cancellation reason and the wall time at which the run ended, or (None, 0) while the run is active."""
+    run = view.rows(RUNS).get(message.scope_id)
+    if run is None:
         return runs.ENDED_REASON, 0
-    end = runs.first_end(view, scope)
+    end = runs.first_end(view, run)
     if end is None:
         return None, 0
     return end.cancels_as or runs.ENDED_REASON, runs.ended_at_ms(view, end) or 0
 
 
 def emit(context: Context, what: str, message: Message, *, held: bool = True, **facts: Any) -> None:
-    """Tell what became of a message. what: a key of MESSAGE_EVENTS, and of TASK_EVENTS for a task.
+    """Emit a message or task event.
 
-    held: whether it became of a delivery, so that it is told whose.
+    Args:
+        what: A key of TASK_EVENTS for a task, otherwise of MESSAGE_EVENTS.
+        held: Whether the event concerns a delivery. If so, the payload names the holder.
     """
-    told: dict[str, Any] = {"mailboxId": message.mailbox_id, "attempt": message.attempt}
+    payload: dict[str, Any] = {"mailboxId": message.mailbox_id, "attempt": message.attempt}
     if held and message.lease is not None:
-        told["holder"] = message.lease.holder
+        payload["holder"] = message.lease.holder
     if message.task:
         type_, aggregate = TASK_EVENTS[what], ("task", message.task_id)
-        told["taskKey"] = message.key
+        payload["taskKey"] = message.key
     else:
         type_, aggregate = MESSAGE_EVENTS[what], ("message", message.id)
         if message.key:
-            told["workKey"] = message.key
-    told.update(facts)
-    context.emit_payload(type_, aggregate, message.path[-1], told)
+            payload["workKey"] = message.key
+    payload.update(facts)
+    context.emit_payload(type_, aggregate, message.path[-1], payload)

@@ -1,7 +1,4 @@
-"""How a caller says what a task needs, by names, and what that means: see `needs`.
-
-What a task needs, as callers are told it: by names, as they say it themselves. See `requirements`.
-"""
+"""Task requirements in the API: convert between the resource names that clients use and the IDs that are stored."""
 
 from __future__ import annotations
 
@@ -20,21 +17,21 @@ from runstate_statemachine.schema.types import COUNT_MAX, Exact, Minor, Name, Re
 
 Units: TypeAlias = Annotated[int, Meta(ge=1, le=COUNT_MAX)]
 
-LATER_FIELDS = {"requirements.budgets.reserve": 2}  # of every operation that takes requirements
+LATER_FIELDS = {"requirements.budgets.reserve": 2}  # applies to every operation that takes requirements
 
 
 class NeededUnits(Request, frozen=True):
-    """Units of a pool, held while the delivery lives, or of a quota, spent at admission."""
+    """Units that a task requires. Pool units are held during the delivery. Quota units are consumed at admission."""
 
     name: Name
     units: Units = 1
 
 
 class NeededMoney(Request, frozen=True):
-    """reserve_minor: what is reserved of a budget at admission. reserve: the same, exact and in major units.
+    """An amount to reserve from a budget at admission.
 
-    If both are given, `reserveMinor` must be `reserve` rounded up or down. A declaration that gives only that
-    `reserveMinor` then counts as the same.
+    `reserveMinor` is in minor units. `reserve` is the exact amount in major units. If both are given, `reserveMinor`
+    must be `reserve` rounded up or down. A declaration that gives only that `reserveMinor` then counts as equal.
     """
 
     name: Name
@@ -46,7 +43,7 @@ class NeededMoney(Request, frozen=True):
 
 
 class Requirements(Request, frozen=True):
-    """What has to be there, all of it at once, for a task to be admitted."""
+    """Resources that must all be available at the same time for a task to be admitted."""
 
     pools: Annotated[tuple[NeededUnits, ...], Meta(max_length=4)] = ()
     quotas: Annotated[tuple[NeededUnits, ...], Meta(max_length=4)] = ()
@@ -54,7 +51,7 @@ class Requirements(Request, frozen=True):
 
 
 def resolve(view: View, requirements: Requirements) -> ResourceRequirements:
-    """What is meant. Raises NOT_FOUND for an unknown name, VALIDATION_FAILED for what can never be there."""
+    """Resolve resource names to IDs. Raises NOT_FOUND, or VALIDATION_FAILED for requirements that cannot be met."""
     pools: dict[str, int] = {}
     quotas: dict[str, int] = {}
     money: dict[str, int] = {}
@@ -64,17 +61,17 @@ def resolve(view: View, requirements: Requirements) -> ResourceRequirements:
         if pool is None:
             raise _not_found_error("pools", "pool", needed.name)
         if needed.units > pool.units:
-            raise _too_large_error("pools", needed, pool.units, "units in all")
+            raise _too_large_error("pools", needed, pool.units, "in total")
         _reject_duplicate("pools", needed.name, pool.id, pools)
         pools[pool.id] = needed.units
     for needed in requirements.quotas:
-        allowance = quota_state.find_by_name(view, needed.name)
-        if allowance is None:
+        quota = quota_state.find_by_name(view, needed.name)
+        if quota is None:
             raise _not_found_error("quotas", "quota", needed.name)
-        if needed.units > allowance.rate.limit:
-            raise _too_large_error("quotas", needed, allowance.rate.limit, "units a window")
-        _reject_duplicate("quotas", needed.name, allowance.id, quotas)
-        quotas[allowance.id] = needed.units
+        if needed.units > quota.rate.limit:
+            raise _too_large_error("quotas", needed, quota.rate.limit, "per window")
+        _reject_duplicate("quotas", needed.name, quota.id, quotas)
+        quotas[quota.id] = needed.units
     for reserved in requirements.budgets:
         budget = budgets.find_by_name(view, reserved.name)
         if budget is None:
@@ -106,26 +103,31 @@ def _amounts(needed: NeededMoney, scale: int) -> tuple[int, int]:
 
 
 def _not_found_error(field: str, kind: str, name: str) -> ApiError:
-    return ApiError(NOT_FOUND, f"requirements.{field}: there is no {kind} {name!r} in this space")
+    return ApiError(NOT_FOUND, f"requirements.{field}: {kind} {name!r} not found in this space; create it first")
 
 
 def _too_large_error(field: str, needed: NeededUnits, most: int, what: str) -> ApiError:
-    text = f"requirements.{field}: {needed.units} units of {needed.name!r} are asked for, it has {most} {what}"
+    text = f"requirements.{field}: {needed.units} units of {needed.name!r} requested, but it has only {most} {what}"
     return ApiError(VALIDATION_FAILED, text)
 
 
 def _reject_duplicate(field: str, name: str, id_: str, named: dict[str, int]) -> None:
     if id_ in named:
-        raise ApiError(VALIDATION_FAILED, f"requirements.{field}: {name!r} is named twice")
+        raise ApiError(VALIDATION_FAILED, f"requirements.{field}: {name!r} is listed more than once")
 
 
 class UnitsNeeded(Response, frozen=True):
+    """Units of a pool or quota that a task requires."""
+
     name: str
     units: int
 
 
 class MoneyNeeded(Response, frozen=True):
-    """reserve: the exact amount in major units, present if `reserveMinor` is rounded."""
+    """An amount that a task reserves from a budget.
+
+    `reserve` is the exact amount in major units. It is present if `reserveMinor` is rounded.
+    """
 
     name: str
     reserve_minor: str
@@ -133,7 +135,7 @@ class MoneyNeeded(Response, frozen=True):
 
 
 class RequirementsView(Response, frozen=True):
-    """pools, quotas: units. budgets: minor units that are reserved."""
+    """The pool units, quota units and budget reservations that a task requires."""
 
     pools: list[UnitsNeeded]
     quotas: list[UnitsNeeded]
@@ -141,7 +143,7 @@ class RequirementsView(Response, frozen=True):
 
 
 def requirements_view(view: View, needs: ResourceRequirements) -> RequirementsView:
-    """The needs by the names of what is needed."""
+    """Return the API representation of stored requirements."""
     return RequirementsView(
         pools=[UnitsNeeded(view.rows(pool_state.POOLS)[id_].name, units) for id_, units in needs.pools],
         quotas=[UnitsNeeded(view.rows(quota_state.QUOTAS)[id_].name, units) for id_, units in needs.quotas],

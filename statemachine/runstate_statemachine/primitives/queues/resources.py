@@ -1,8 +1,8 @@
-"""What a task needs before it may start: units of pools and quotas, money of budgets, a slot of a work limit.
+"""Check and acquire the resources that a task requires: pool and quota units, budget money and a work limit slot.
 
-All of it is taken in one operation, or nothing. A pool or quota in whose line somebody waits gives nothing to a task,
-nor does a quota that cools down. `shortage` says what is missing, by the same sums that decide; whoever asked it in the
-same operation and heard of nothing may call `take`.
+Admission acquires all of them in one operation, or none. A pool or quota that has waiters admits no task, and neither
+does a quota in cooldown. `shortage` uses the same sums as acquisition. If it returns None, `take` succeeds in the same
+operation.
 """
 
 from __future__ import annotations
@@ -26,14 +26,18 @@ from runstate_statemachine.runs import state as runs
 from runstate_statemachine.schema.types import Record
 from runstate_statemachine.store.tables import Topic
 
-RESERVED_AFTER_MS = 3_600_000  # wall time for which money stays reserved once the delivery it came with has ended
+RESERVED_AFTER_MS = 3_600_000  # wall time for which a budget reservation outlives its delivery
 
 
 class ResourceRequirements(Record, frozen=True):
-    """Each in the order of the ids, and every id once. pools, quotas: units. budgets: minor units to reserve.
+    """Resolved requirements of a task. Each tuple is sorted by ID and lists an ID once.
 
-    exact: minor units and fraction for each of `budgets`, set if any has a fraction. `budgets` then holds the rounded
-    amounts by which clients without exact amounts declare the same requirements.
+    Attributes:
+        pools: (pool ID, units) pairs.
+        quotas: (quota ID, units) pairs.
+        budgets: (budget ID, minor units to reserve) pairs.
+        exact: (minor units, fraction) for each entry of `budgets`, set if any amount has a fraction. `budgets` then
+            holds the rounded amounts, which clients without exact amounts use to declare the same requirements.
     """
 
     pools: tuple[tuple[str, int], ...] = ()
@@ -57,7 +61,7 @@ NO_REQUIREMENTS = ResourceRequirements()
 
 @dataclass(frozen=True, slots=True)
 class AcquiredResources:
-    """What was taken with a delivery: ids of grants, of consumptions and of reservations."""
+    """IDs of the pool grants, quota consumptions and budget reservations acquired with a delivery."""
 
     grants: tuple[str, ...] = ()
     consumptions: tuple[str, ...] = ()
@@ -66,11 +70,14 @@ class AcquiredResources:
 
 @dataclass(frozen=True, slots=True)
 class Shortage:
-    """One thing that is short.
+    """An unavailable resource that blocks a task.
 
-    kind: permit, allowance, budget or work-limit. topics: what is touched when it may be there. again_at_ms: wall time
-    at which it may be there although nothing is touched; None if there is no such time, as when more is needed than
-    there is in all.
+    Attributes:
+        kind: "permit" (pool), "allowance" (quota), "budget" or "work-limit".
+        message: A clause for users, without a final period. Diagnostics embed it in sentences.
+        topics: Notified when the resource may have become available.
+        again_at_ms: Wall time at which it may become available without a notification. None if there is no such time,
+            for example if the task needs more than the total capacity.
     """
 
     kind: str
@@ -81,25 +88,25 @@ class Shortage:
     again_at_ms: int | None = None
 
 
-ShortageCache: TypeAlias = dict[tuple[str, int], Shortage | None]  # by id and how much of it
+ShortageCache: TypeAlias = dict[tuple[str, int], Shortage | None]  # keyed by (resource ID, amount)
 ShortageCheck: TypeAlias = Callable[[View, str, int], Shortage | None]
 
 
 def shortage(
     view: View, needs: ResourceRequirements, limit_id: str, known: ShortageCache | None = None
 ) -> Shortage | None:
-    """The first thing that is short. limit_id: of the work limit that a slot is needed of, "" for none."""
+    """Return the first shortage, or None. `limit_id` is the work limit in which a slot is needed, or ""."""
     return next(shortages(view, needs, limit_id, known), None)
 
 
 def shortages(
     view: View, needs: ResourceRequirements, limit_id: str, known: ShortageCache | None = None
 ) -> Iterator[Shortage]:
-    """Everything that is short. known: what was found out so far by one look, during which nothing changes."""
+    """Yield every shortage. `known` caches results, and is valid only while the state does not change."""
     known = {} if known is None else known
-    for judge, id_, amount in _checks(needs, limit_id):
+    for check, id_, amount in _checks(needs, limit_id):
         if (id_, amount) not in known:
-            known[id_, amount] = judge(view, id_, amount)
+            known[id_, amount] = check(view, id_, amount)
         found = known[id_, amount]
         if found is not None:
             yield found
@@ -110,20 +117,20 @@ def _checks(needs: ResourceRequirements, limit_id: str) -> Iterator[tuple[Shorta
         yield _check_work_limit, limit_id, 1
     for pool_id, units in needs.pools:
         yield _check_pool, pool_id, units
-    for allowance_id, units in needs.quotas:
-        yield _check_quota, allowance_id, units
+    for quota_id, units in needs.quotas:
+        yield _check_quota, quota_id, units
     for budget_id, amount in needs.money():
         yield _check_budget, budget_id, amount
 
 
 def _check_work_limit(view: View, limit_id: str, slots: int) -> Shortage | None:
     limit = view.rows(work_limits.LIMITS).get(limit_id)
-    if limit is None:  # it went with its run, and then the task's run has ended as well
-        return Shortage("work-limit", limit_id, "", "the work limit is gone with its run", ())
+    if limit is None:  # it was purged with its run, so the task's run has ended too
+        return Shortage("work-limit", limit_id, "", "the work limit was deleted with its run", ())
     taken = work_limits.outstanding(view, limit)
     if taken + slots <= limit.max_outstanding:
         return None
-    text = f"{taken} of {limit.max_outstanding} slots of the work limit {limit.name!r} are taken"
+    text = f"the work limit {limit.name!r} has {taken} of {limit.max_outstanding} slots in use"
     topics = (work_limits.topic(limit_id), (work_limits.LIMITS.name, limit_id))
     return Shortage("work-limit", limit_id, limit.name, text, topics)
 
@@ -135,54 +142,54 @@ def _check_pool(view: View, pool_id: str, units: int) -> Shortage | None:
         return None
     text = f"the pool {pool.name!r} has {free} of {pool.units} units free, {units} needed"
     if units > pool.units:
-        text = f"the pool {pool.name!r} has {pool.units} units in all, {units} needed"
+        text = f"the pool {pool.name!r} has a total size of {pool.units}, {units} needed"
     elif pools.has_waiters(view, pool):
-        text = f"others wait in line for the pool {pool.name!r}"
+        text = f"other clients are already waiting for the pool {pool.name!r}"
     topics = (*pools.topics(pool_id), *_head_waiter_topics(view, pools.WAIT_QUEUE_KIND, pool_id, unsignalled=True))
     return Shortage("permit", pool_id, pool.name, text, topics)
 
 
-def _check_quota(view: View, allowance_id: str, units: int) -> Shortage | None:
-    allowance = view.rows(quotas.QUOTAS)[allowance_id]
-    refused = quotas.shortage(view, allowance, units)
-    if refused is None:
+def _check_quota(view: View, quota_id: str, units: int) -> Shortage | None:
+    quota = view.rows(quotas.QUOTAS)[quota_id]
+    error = quotas.shortage(view, quota, units)
+    if error is None:
         return None
-    text, again_at_ms = refused.message, None
-    topics = (*quotas.topics(allowance_id), *_head_waiter_topics(view, quotas.WAIT_QUEUE_KIND, allowance_id))
-    if units > allowance.rate.limit:
-        text = f"the quota {allowance.name!r} has a unitsLimit of {allowance.rate.limit}, {units} needed"
+    text, again_at_ms = error.message, None
+    topics = (*quotas.topics(quota_id), *_head_waiter_topics(view, quotas.WAIT_QUEUE_KIND, quota_id))
+    if units > quota.rate.limit:
+        text = f"the quota {quota.name!r} has a unitsLimit of {quota.rate.limit}, {units} needed"
     else:
-        again_at_ms = quotas.available_at(view, allowance, units)
-    return Shortage("allowance", allowance_id, allowance.name, text, topics, again_at_ms)
+        again_at_ms = quotas.available_at(view, quota, units)
+    return Shortage("allowance", quota_id, quota.name, text, topics, again_at_ms)
 
 
 def _check_budget(view: View, budget_id: str, amount: int) -> Shortage | None:
     budget = view.rows(budgets.BUDGETS)[budget_id]
-    refused = reservations.shortage(view, budget, amount)
-    if refused is None:
+    error = reservations.shortage(view, budget, amount)
+    if error is None:
         return None
-    # When it starts afresh that is due work, and touches it; so does whatever else makes money free.
-    return Shortage("budget", budget_id, budget.name, refused.message, reservations.topics(budget_id))
+    # No retry time is needed: a period reset notifies these topics, as does every other change that frees money.
+    return Shortage("budget", budget_id, budget.name, error.message, reservations.topics(budget_id))
 
 
 def _head_waiter_topics(view: View, kind: str, line: str, *, unsignalled: bool = False) -> list[Topic]:
-    """What is touched when the run of the first in line ends, which stands there no longer from that entry on."""
+    """Return the topics notified when the first waiter's run ends, which removes that waiter from the wait queue."""
     head = wait_queue.head(view, kind, line, unsignalled=unsignalled)
     return [] if head is None else runs.lineage_topics(view, head.scope_id)
 
 
 def admission_capacity(view: View, needs: ResourceRequirements, limit_id: str) -> dict[Topic, int]:
-    """How often each thing is there now that is needed, by a topic that stands for it, when nothing is short."""
+    """Return how many such tasks each resource could admit now, keyed by the resource's topic. Assumes no shortage."""
     found: dict[Topic, int] = {}
     if limit_id:
         limit = view.rows(work_limits.LIMITS)[limit_id]
         found[work_limits.topic(limit_id)] = limit.max_outstanding - work_limits.outstanding(view, limit)
     for pool_id, units in needs.pools:
         found[pools.topics(pool_id)[0]] = pools.free_units(view, view.rows(pools.POOLS)[pool_id]) // units
-    for allowance_id, units in needs.quotas:
-        allowance = view.rows(quotas.QUOTAS)[allowance_id]
-        left = algorithms.left(allowance.rate, allowance.meter, view.wall_now_ms)
-        found[quotas.topics(allowance_id)[0]] = left // units
+    for quota_id, units in needs.quotas:
+        quota = view.rows(quotas.QUOTAS)[quota_id]
+        left = algorithms.left(quota.rate, quota.meter, view.wall_now_ms)
+        found[quotas.topics(quota_id)[0]] = left // units
     for budget_id, amount in needs.money():
         if amount:
             available = reservations.available(view, view.rows(budgets.BUDGETS)[budget_id])
@@ -193,9 +200,11 @@ def admission_capacity(view: View, needs: ResourceRequirements, limit_id: str) -
 def take(
     context: Context, needs: ResourceRequirements, *, scope_id: str, holder: str, session: str, seconds: int
 ) -> AcquiredResources:
-    """Take all of it but the slot, for a caller to whom `shortage` had nothing to say.
+    """Acquire everything except the work limit slot. `shortage` must have returned None in this operation.
 
-    scope_id: the run that grants and reservations belong to. seconds: how long the units are held.
+    Args:
+        scope_id: The run that will own the grants and reservations.
+        seconds: Lease duration of the pool grants.
     """
     grants, consumptions, reserved = [], [], []
     for pool_id, units in needs.pools:
@@ -203,9 +212,9 @@ def take(
         grant = pools.take(context, pool, units, scope_id, holder, session, seconds)
         assert grant is not None, (needs, pool)
         grants.append(grant.id)
-    for allowance_id, units in needs.quotas:
-        allowance = context.rows(quotas.QUOTAS)[allowance_id]
-        consumptions.append(quotas.take(context, allowance, units, scope_id, holder))
+    for quota_id, units in needs.quotas:
+        quota = context.rows(quotas.QUOTAS)[quota_id]
+        consumptions.append(quotas.take(context, quota, units, scope_id, holder))
     for budget_id, amount in needs.money():
         budget = context.rows(budgets.BUDGETS)[budget_id]
         reserved.append(reservations.reserve(context, budget, scope_id, holder, amount).id)
@@ -213,7 +222,7 @@ def take(
 
 
 def renew(context: Context, grants: tuple[str, ...], seconds: int) -> None:
-    """Hold the units that came with a delivery for as long as it is held now."""
+    """Extend the pool grants of a delivery to match its renewed lease."""
     for grant_id in grants:
         grant = context.rows(pools.GRANTS).get(grant_id)
         if grant is not None and pools.is_held(context, grant):
@@ -221,7 +230,7 @@ def renew(context: Context, grants: tuple[str, ...], seconds: int) -> None:
 
 
 def release(context: Context, grants: tuple[str, ...], reserved: tuple[str, ...]) -> None:
-    """A delivery has ended: its units are free, and its money will be if nobody settles it within an hour."""
+    """Release a delivery's pool units. Its budget reservations are released too unless settled within an hour."""
     for grant_id in grants:
         pools.release(context, grant_id)
     for reservation_id in reserved:

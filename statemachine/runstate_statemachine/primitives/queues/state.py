@@ -1,8 +1,8 @@
-"""Mailboxes: named places of a space in which messages and tasks wait for whoever works on them. Settings alone; what
-is in them is in `messages`, the calls of the API in `mailbox_calls`.
+"""The queue record and its settings. The HTTP API calls a queue a mailbox.
 
-Settings may be declared late and by anybody who uses the mailbox: one that nobody has declared yet takes the first
-declaration, and has its default until then; one that was declared changes only on purpose. The mode never changes.
+A queue belongs to a space and holds messages and tasks (see `records`). Settings can be declared after the queue is
+created. An undeclared setting has its default value until the first declaration, and after that only an explicit update
+changes it. The mode never changes.
 """
 
 from __future__ import annotations
@@ -22,20 +22,23 @@ from runstate_statemachine.store.tables import Ordered, Table, Topic, Unique
 WORK = "WORK"
 INBOX = "INBOX"
 ATTEMPTS_DEFAULT = 5
-QUEUES_MAX = 10_000  # in one space, for the list has no pages
+QUEUES_MAX = 10_000  # per space; the list is not paginated
 
 event_types(
-    mailbox_created="a mailbox was created",
-    mailbox_changed="settings of a mailbox were declared for the first time, or changed on purpose",
+    mailbox_created="a queue was created",
+    mailbox_changed="a queue setting was declared for the first time or updated",
 )
 
 
 class Settings(Record, frozen=True):
-    """What is declared of a mailbox; None is what nobody has declared.
+    """The declared settings of a queue. None means undeclared.
 
-    backlog_limit: how many unsettled messages and tasks it takes. max_attempts: deliveries of each.
-    retry_delay_seconds: from a failed first attempt to the next one; it doubles with each. dead_letter: whether plain
-    messages that could not be handled are kept. needs: of its tasks that bring none.
+    Attributes:
+        backlog_limit: Maximum number of unsettled messages and tasks.
+        max_attempts: Maximum number of deliveries of each message.
+        retry_delay_seconds: Backoff after the first failed attempt. It doubles with each further attempt.
+        dead_letter: Whether failed plain messages are kept as dead letters.
+        needs: Resource requirements of tasks that have none of their own.
     """
 
     backlog_limit: int | None = None
@@ -46,7 +49,7 @@ class Settings(Record, frozen=True):
 
 
 class Queue(Record, frozen=True):
-    """mode: WORK (competing consumers) or INBOX (strictly one after the other in each run)."""
+    """A named queue. `mode` is WORK (competing consumers) or INBOX (strict FIFO, one message at a time per run)."""
 
     id: str
     space: str
@@ -76,56 +79,59 @@ class Queue(Record, frozen=True):
 
 
 def create(context: Context, name: str, mode: str, settings: Settings) -> Queue:
-    """Add a mailbox to a space that has none of that name. Raises RESOURCE_EXHAUSTED."""
+    """Create a queue. The name must be unused in the space. Raises RESOURCE_EXHAUSTED."""
     rows = context.rows(QUEUES)
     if rows.count(IN_SPACE, context.space) >= QUEUES_MAX:
-        raise ApiError(RESOURCE_EXHAUSTED, f"the space has its maximum of {QUEUES_MAX} mailboxes")
-    made = rows.put(Queue(context.new_id("mbx"), context.space, name, mode, settings, context.wall_now_ms))
-    context.emit("mailbox.created", ("mailbox", made.id), name=name, mode=mode, **event_fields(settings))
-    return made
+        raise ApiError(
+            RESOURCE_EXHAUSTED,
+            f"failed to create queue {name!r}: the space has reached the limit of {QUEUES_MAX} queues",
+        )
+    queue = rows.put(Queue(context.new_id("mbx"), context.space, name, mode, settings, context.wall_now_ms))
+    context.emit("mailbox.created", ("mailbox", queue.id), name=name, mode=mode, **event_fields(settings))
+    return queue
 
 
-def change(context: Context, mailbox: Queue, settings: Settings) -> Queue:
-    """Go on with other settings."""
-    changed = context.rows(QUEUES).put(msgspec.structs.replace(mailbox, settings=settings))
-    context.emit("mailbox.changed", ("mailbox", mailbox.id), name=mailbox.name, **event_fields(settings))
+def change(context: Context, queue: Queue, settings: Settings) -> Queue:
+    """Replace the settings of a queue."""
+    changed = context.rows(QUEUES).put(msgspec.structs.replace(queue, settings=settings))
+    context.emit("mailbox.changed", ("mailbox", queue.id), name=queue.name, **event_fields(settings))
     return changed
 
 
-# ---------------------------------------------------------------------- looking
+# ---------------------------------------------------------------------- lookups
 
 
 def find(view: View, mailbox_id: str) -> Queue:
-    """The mailbox of that id in the request's space. Raises NOT_FOUND."""
-    mailbox = view.rows(QUEUES).get(mailbox_id)
-    if mailbox is None or mailbox.space != view.space:
-        raise ApiError(NOT_FOUND, f"there is no mailbox {mailbox_id!r} in this space")
-    return mailbox
+    """Return the queue with this ID in the request's space. Raises NOT_FOUND."""
+    queue = view.rows(QUEUES).get(mailbox_id)
+    if queue is None or queue.space != view.space:
+        raise ApiError(NOT_FOUND, f"queue {mailbox_id!r} not found in this space")
+    return queue
 
 
 def find_by_name(view: View, name: str) -> Queue | None:
-    """The mailbox of that name in the request's space."""
+    """Return the queue with this name in the request's space, or None."""
     return view.rows(QUEUES).find(BY_NAME, (view.space, name))
 
 
 def topic(mailbox_id: str) -> Topic:
-    """What is touched when settings change."""
+    """Return the topic that is notified when the queue's settings change."""
     return (QUEUES.name, mailbox_id)
 
 
 def event_fields(settings: Settings) -> dict[str, Any]:
-    """The declared settings as an event tells them."""
-    told = {
+    """Return the declared settings as fields of an event payload."""
+    fields = {
         "backlogLimit": settings.backlog_limit,
         "maxAttempts": settings.max_attempts,
         "retryDelaySeconds": settings.retry_delay_seconds,
         "deadLetter": settings.dead_letter,
         "hasRequirements": None if settings.needs is None else settings.needs != NO_REQUIREMENTS,
     }
-    return {name: value for name, value in told.items() if value is not None}
+    return {name: value for name, value in fields.items() if value is not None}
 
 
-# ---------------------------------------------------------------------- the table
+# ---------------------------------------------------------------------- table
 
 BY_NAME: Unique[Queue] = Unique(by=lambda m: (m.space, m.name))
 IN_SPACE: Ordered[Queue] = Ordered(group=lambda m: m.space, order=lambda m: m.id)

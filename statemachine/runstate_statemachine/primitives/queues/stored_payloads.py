@@ -33,10 +33,10 @@ def keep(context: Context, key: str, fingerprint: bytes, status: int, body: byte
 
 def recall(view: View, key: str, fingerprint: bytes) -> StoredResponse | None:
     """Return a stored response as `idempotency.recall` does, with its payload restored."""
-    answered = idempotency.recall(view, key, fingerprint)
-    if answered is None or answered.message_id is UNSET:
-        return answered
-    message = view.rows(MESSAGES).get(answered.message_id)
+    stored = idempotency.recall(view, key, fingerprint)
+    if stored is None or stored.message_id is UNSET:
+        return stored
+    message = view.rows(MESSAGES).get(stored.message_id)
     if message is None or not message.payload:
-        return msgspec.structs.replace(answered, status=204, body=b"")
-    return msgspec.structs.replace(answered, body=answered.body.replace(_PLACEHOLDER, _FIELD + message.payload, 1))
+        return msgspec.structs.replace(stored, status=204, body=b"")
+    return msgspec.structs.replace(stored, body=stored.body.replace(_PLACEHOLDER, _FIELD + message.payload, 1))

@@ -1,8 +1,8 @@
-"""Admission: somebody who has room asks for a task, and gets the first one that can start now, with all that it needs.
+"""Task admission: deliver the first task whose resource requirements can be met.
 
-The delivery, units of pools and quotas, reserved money and the slot of a work limit are taken in one operation, or
-nothing is. What was taken belongs to the run that was named. Who waits for a task waits at its node; in the log there
-is an answer or none.
+One operation acquires the lease, pool and quota units, budget reservations and the work limit slot, or none of them.
+Grants and reservations belong to the run that the worker named. Long polls wait on their node, outside the replicated
+state.
 """
 
 from __future__ import annotations
@@ -32,8 +32,6 @@ from runstate_statemachine.tenancy import agent_limit
 
 
 class AdmitTask(Request, frozen=True):
-    """include_descendants: also tasks of the runs below. wait_ms: how long to wait for one that can start."""
-
     scope_id: Id
     mailbox_id: Id
     holder: Name
@@ -44,7 +42,11 @@ class AdmitTask(Request, frozen=True):
 
 
 class TaskAdmitted(Response, frozen=True):
-    """scope_id, deadline: of the task. grants, consumptions, reservations: ids of what came with it."""
+    """An admitted task and its lease.
+
+    `scopeId` and `deadline` are those of the task. `grants`, `consumptions` and `reservations` are the IDs of the pool
+    grants, quota consumptions and budget reservations acquired with it.
+    """
 
     task_id: str
     task_key: str
@@ -61,9 +63,9 @@ class TaskAdmitted(Response, frozen=True):
 
 
 def _offer(view: View, request: AdmitTask) -> Offer:
-    scope = dispatch.require_run(view, request.scope_id)
-    mailbox = queues.find(view, request.mailbox_id)
-    offer = dispatch.offer(view, mailbox, scope.id, descendants=request.include_descendants, admission=True)
+    run = dispatch.require_run(view, request.scope_id)
+    queue = queues.find(view, request.mailbox_id)
+    offer = dispatch.offer(view, queue, run.id, descendants=request.include_descendants, admission=True)
     if offer.count:
         agent_limit.require_capacity(view, request.holder, request.holder_session)
     return offer
@@ -94,23 +96,24 @@ def _rollback_request(admitted: TaskAdmitted) -> RollBackDelivery:
     park=Park(offer=_offer, group=_waiter_group_key, rollback="messages.take-back", undo=_rollback_request),
 )
 def admit(context: Context, request: AdmitTask) -> TaskAdmitted | None:
-    """Get the first task in order that can start now, with all that it needs; nothing if there is none.
+    """Lease the first task that can start now, together with the resources that it requires.
 
-    SCOPE_CANCELLED: the run has ended in any way.
+    Waits up to `waitMs`, and returns 204 if no task can start. `includeDescendants` also admits tasks of descendant
+    runs. Fails with SCOPE_CANCELLED if the run has ended for any reason.
     """
-    scope = dispatch.require_run(context, request.scope_id)
-    mailbox = queues.find(context, request.mailbox_id)
-    task = dispatch.next_message(context, mailbox, scope.id, descendants=request.include_descendants, admission=True)
+    run = dispatch.require_run(context, request.scope_id)
+    queue = queues.find(context, request.mailbox_id)
+    task = dispatch.next_message(context, queue, run.id, descendants=request.include_descendants, admission=True)
     if task is None:
         return None
     seconds = request.lease_seconds or LEASE_SECONDS_DEFAULT
-    wanted, _ = dispatch.bucket_requirements(mailbox, (task.needs, task.limit_id))
+    wanted, _ = dispatch.bucket_requirements(queue, (task.needs, task.limit_id))
     holder, session = request.holder, request.holder_session
-    taken = queue_resources.take(context, wanted, scope_id=scope.id, holder=holder, session=session, seconds=seconds)
+    taken = queue_resources.take(context, wanted, scope_id=run.id, holder=holder, session=session, seconds=seconds)
     if task.limit_id and not task.slot:
         task = deliveries.take_slot(context, task)
     task = deliveries.deliver(
-        context, task, through=scope.id, holder=holder, session=session, seconds=seconds, taken=taken
+        context, task, through=run.id, holder=holder, session=session, seconds=seconds, taken=taken
     )
     assert task.lease is not None
     return TaskAdmitted(

@@ -1,7 +1,7 @@
-"""How many tasks there are in a run and all below it, by state, right at once after a subtree with any number ended.
+"""Count the tasks of a run and its descendants by state, without scanning them.
 
-Kept are sums by state for each run and all those above it. What is pending in an ended run is cancelled, whether or not
-the bookkeeping came by; as many ended runs that it has yet to go through are judged as UNSWEPT_MAX.
+An index counts each task under its run and every ancestor. Pending tasks of ended runs are reported as cancelled even
+before the sweep updates them. This correction covers at most UNSWEPT_MAX ended runs.
 """
 
 from __future__ import annotations
@@ -32,25 +32,25 @@ ENDS = (SUCCEEDED, FAILED, CANCELLED, EXPIRED)
 assert TASK_FINAL_STATES.issuperset(ENDS)
 
 
-def counts(view: View, scope: Run) -> dict[str, int]:
-    """Tasks of the run and of all below it, by the state that is shown of them; every state is there."""
+def counts(view: View, run: Run) -> dict[str, int]:
+    """Return the number of tasks in the subtree for every API state, including states with no tasks."""
     rows = view.rows(MESSAGES)
 
     def pending(scope_id: str) -> int:
         return rows.total(TASK_COUNTS, (scope_id, READY)) + rows.total(TASK_COUNTS, (scope_id, DELAYED))
 
-    if runs.effective(view, scope) == ACTIVE:
-        gone = sum(map(pending, _unswept_below(view, scope.id)))
+    if runs.effective(view, run) == ACTIVE:
+        gone = sum(map(pending, _unswept_below(view, run.id)))
     else:
-        gone = pending(scope.id)
-    found = {PENDING: pending(scope.id) - gone, RUNNING: rows.total(TASK_COUNTS, (scope.id, LEASED))}
-    found |= {state: rows.total(TASK_COUNTS, (scope.id, state)) for state in ENDS}
+        gone = pending(run.id)
+    found = {PENDING: pending(run.id) - gone, RUNNING: rows.total(TASK_COUNTS, (run.id, LEASED))}
+    found |= {state: rows.total(TASK_COUNTS, (run.id, state)) for state in ENDS}
     found[CANCELLED] += gone
     return found
 
 
 def _unswept_below(view: View, root_id: str) -> list[str]:
-    """The ended runs of a subtree through which the bookkeeping has not gone, and of those the uppermost ones."""
+    """Return the topmost ended runs in a subtree that the sweep has not finished."""
     teardowns, found = view.rows(TEARDOWNS), []
     for teardown in islice(teardowns.ordered(ENDED_IN_SPACE, view.space), UNSWEPT_MAX):
         scope = view.rows(RUNS).get(teardown.scope_id)

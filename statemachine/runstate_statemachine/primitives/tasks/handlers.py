@@ -1,5 +1,7 @@
-"""The calls of the API on tasks: submit, look, wait, cancel, join, detach. How one is admitted is in `task_admission`,
-how it is worked on in `message_calls`, for a task that runs is a message that is delivered. The rules: `messages`.
+"""API operations that submit, read, cancel and subscribe to tasks.
+
+Workers get tasks through `admission`. A running task is a delivered message, so they renew, complete and nack it
+through `queues.message_handlers`.
 """
 
 from __future__ import annotations
@@ -58,14 +60,10 @@ from runstate_statemachine.store.pagination import page
 from runstate_statemachine.store.tables import Topic
 
 CANCELLED_BY_CALLER = "cancelled"  # the reason when none is given
-RESERVED_REASONS = ("scope_cancelled", "group_finalized")  # of the cluster itself; clients act on them
+RESERVED_REASONS = ("scope_cancelled", "group_finalized")  # set only by the cluster; clients act on them
 
 
 class SubmitTask(Request, frozen=True):
-    """task_key: one task each key and run. requirements: those of the mailbox when absent. work_limit: the name of one
-    of the run or of one above it. subscriber_id: whom to subscribe to the task.
-    """
-
     scope_id: Id
     mailbox_id: Id
     task_key: Key
@@ -79,16 +77,12 @@ class SubmitTask(Request, frozen=True):
 
 
 class GetTask(Request, frozen=True):
-    """wait_ms: how long to wait until it has ended. started: or until somebody works on it."""
-
     task_id: Id
     wait_ms: WaitMs = 0
     started: bool = False
 
 
 class ListTasks(Request, frozen=True):
-    """scope_id: of exactly that run."""
-
     scope_id: Id | None = None
     mailbox_id: Id | None = None
     state: State | None = None
@@ -102,8 +96,6 @@ class CancelTask(Request, frozen=True):
 
 
 class JoinTask(Request, frozen=True):
-    """scope_id: the subscriber's run; the subscription goes with it."""
-
     task_id: Id
     subscriber_id: Key
     scope_id: Id
@@ -115,7 +107,7 @@ class DetachTask(Request, frozen=True):
 
 
 class TaskSubmitted(Response, frozen=True):
-    """created: false for a key that the run had already. state: as it is by now."""
+    """A submitted task and its current state. `created` is false if the run already had a task with this key."""
 
     task_id: str
     state: State
@@ -139,19 +131,23 @@ class Tasks(Response, frozen=True):
     later_fields=LATER_FIELDS,
 )
 def submit(context: Context, request: SubmitTask) -> TaskSubmitted:
-    """Submit a task, or join the one of that key, whatever became of it.
+    """Submit a task, or return the existing task with the same key.
 
-    CONFLICT: the run has a task of that key in another mailbox. NOT_FOUND: also of a resource or work limit by name.
+    A `taskKey` identifies one task in its run, whatever that task's state. `requirements` default to those of the
+    queue. `workLimit` names a work limit of the run or an ancestor. `subscriberId` also subscribes to the task.
+
+    Fails with CONFLICT if the key belongs to a task in another queue, and with NOT_FOUND if the run, the queue, a
+    required resource or the work limit does not exist.
     """
-    scope = runs.require_active(context, request.scope_id)
-    mailbox = queues.find(context, request.mailbox_id)
-    task = task_submission.find_existing(context, scope, mailbox, request.task_key)
+    run = runs.require_active(context, request.scope_id)
+    queue = queues.find(context, request.mailbox_id)
+    task = task_submission.find_existing(context, run, queue, request.task_key)
     created = task is None
     if task is None:
         task = task_submission.submit(
             context,
-            scope,
-            mailbox,
+            run,
+            queue,
             request.task_key,
             bytes(request.input),
             deadline_ms=None if request.deadline is None else time_ms(request.deadline),
@@ -162,11 +158,11 @@ def submit(context: Context, request: SubmitTask) -> TaskSubmitted:
         )
         context.mark_created()
     if request.subscriber_id is not None:
-        subscriptions.subscribe(context, task, request.subscriber_id, scope, submitted=created)
+        subscriptions.subscribe(context, task, request.subscriber_id, run, submitted=created)
     return TaskSubmitted(task.task_id, state_of(context, task), created)
 
 
-# ---------------------------------------------------------------------- what a caller does to one
+# ---------------------------------------------------------------------- cancellation and subscriptions
 
 
 @operation(
@@ -178,9 +174,15 @@ def submit(context: Context, request: SubmitTask) -> TaskSubmitted:
     events=task_submission.ENDED_EVENTS,
 )
 def cancel(context: Context, request: CancelTask) -> TaskView:
-    """Cancel a task, at once also while somebody works on it. One that has ended stays as it is."""
+    """Cancel a task immediately, even if it is running.
+
+    A task that has already ended is unchanged.
+    """
     if request.reason in RESERVED_REASONS:
-        raise ApiError(VALIDATION_FAILED, f"reason: {request.reason!r} is reserved for what the cluster cancels itself")
+        raise ApiError(
+            VALIDATION_FAILED,
+            f"reason: {request.reason!r} is reserved for cancellations by the cluster; use another reason",
+        )
     task = lifecycle.catch_up(context, lifecycle.find_task(context, request.task_id))
     if task.state in UNSETTLED:
         task = lifecycle.cancel(context, task, request.reason or CANCELLED_BY_CALLER)
@@ -195,11 +197,15 @@ def cancel(context: Context, request: CancelTask) -> TaskView:
     events=("task.subscribed",),
 )
 def join(context: Context, request: JoinTask) -> TaskView:
-    """Subscribe to a task, whatever became of it. A subscriber counts once, and may be of any run of the space."""
-    scope = runs.require_active(context, request.scope_id)
+    """Subscribe to a task in any state.
+
+    Each `subscriberId` counts once. `scopeId` is the subscriber's run, which can be any active run of the space. The
+    subscription is deleted with that run.
+    """
+    run = runs.require_active(context, request.scope_id)
     task = lifecycle.find_task(context, request.task_id)
     lifecycle.extend_retention(context, task)
-    subscriptions.subscribe(context, task, request.subscriber_id, scope)
+    subscriptions.subscribe(context, task, request.subscriber_id, run)
     return task_view(context, task)
 
 
@@ -212,13 +218,16 @@ def join(context: Context, request: JoinTask) -> TaskView:
     events=("task.unsubscribed",),
 )
 def detach(context: Context, request: DetachTask) -> TaskView:
-    """Take back a subscription, if there is one. A task without subscribers goes on."""
+    """Remove a subscription, if it exists.
+
+    A task continues to run without subscribers.
+    """
     task = lifecycle.find_task(context, request.task_id)
     subscriptions.unsubscribe(context, task, request.subscriber_id)
     return task_view(context, task)
 
 
-# ---------------------------------------------------------------------- looking
+# ---------------------------------------------------------------------- queries
 
 
 def _topics(view: View, request: GetTask) -> Sequence[Topic]:
@@ -232,10 +241,13 @@ def _topics(view: View, request: GetTask) -> Sequence[Topic]:
     "GET /tasks/{taskId}",
     errors=(NOT_FOUND,),
     topics=_topics,
-    settled=lambda answer: not isinstance(answer, TaskAwaited),
+    settled=lambda response: not isinstance(response, TaskAwaited),
 )
 def get(view: View, request: GetTask) -> TaskView:
-    """A task as it is by now. Waits until it has ended, or has started if that is asked for."""
+    """Get a task, optionally waiting for it to end.
+
+    Waits up to `waitMs`. With `started`, the wait also ends when the task is running.
+    """
     task = lifecycle.find_task(view, request.task_id)
     state = state_of(view, task)
     over = state in TASK_FINAL_STATES or (request.started and state == RUNNING)
@@ -244,7 +256,10 @@ def get(view: View, request: GetTask) -> TaskView:
 
 @query("tasks.list", "GET /tasks", errors=(NOT_FOUND,))
 def list_tasks(view: View, request: ListTasks) -> Tasks:
-    """Tasks, oldest first: of the space, of one run, of one mailbox, or of one run in one mailbox."""
+    """List tasks, oldest first.
+
+    Filter by run (`scopeId`, without its descendants), by queue (`mailboxId`) and by `state`.
+    """
     mailbox_id = request.mailbox_id
     if mailbox_id is not None:
         queues.find(view, mailbox_id)
@@ -253,17 +268,17 @@ def list_tasks(view: View, request: ListTasks) -> Tasks:
         index, group = TASKS_IN_RUN, runs.find(view, request.scope_id).id
     elif mailbox_id is not None:
         index, group = TASKS_IN_QUEUE, mailbox_id
-    stands_so = _state_filter(view, request.state)
+    in_state = _state_filter(view, request.state)
 
     def matches(task: Message) -> bool:
-        return mailbox_id in (None, task.mailbox_id) and stands_so(task)
+        return mailbox_id in (None, task.mailbox_id) and in_state(task)
 
     found, cursor = page(view.rows(MESSAGES), index, group, request.limit, request.cursor, matches)
     return Tasks([task_view(view, task) for task in found], cursor)
 
 
 def _state_filter(view: View, state: State | None) -> Callable[[Message], bool]:
-    """Whether a task stands so by now; a state of which the record shows that it cannot be costs no more look."""
+    """Return a predicate for tasks in this API state. It computes the effective status only where that can match."""
     if state is None:
         return lambda _: True
 

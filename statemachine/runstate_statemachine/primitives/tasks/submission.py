@@ -1,7 +1,7 @@
-"""Submitting a task: once for each key of a run, whoever asks and however often. What becomes of it is in `messages`.
+"""Idempotent task submission, shared by the task and group handlers.
 
-A key that the run has already is that task, whatever became of it: it is joined, and nothing is checked that would only
-matter for a new one. The calls of the API are in `task_calls`, those of groups in `group_calls`.
+A key identifies one task in its run. Submitting an existing key returns that task in any state, and skips the checks
+that apply only to new tasks.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from runstate_statemachine.primitives.work_limits import state as work_limits
 from runstate_statemachine.runs.state import Run
 from runstate_statemachine.schema.errors import CONFLICT, ApiError
 
-ENDED_EVENTS = (  # of what may come with the end of a task by its caller's will
+ENDED_EVENTS = (  # events that a request can emit when it ends a task
     "task.cancelled",
     "task.expired",
     "task.failed",
@@ -28,21 +28,22 @@ ENDED_EVENTS = (  # of what may come with the end of a task by its caller's will
 )
 
 
-def find_existing(context: Context, scope: Run, mailbox: Queue, key: str) -> Message | None:
-    """The task that the run has of that key. Raises CONFLICT for one in another mailbox."""
-    found = context.rows(MESSAGES).find(BY_KEY, (scope.id, key))
+def find_existing(context: Context, run: Run, queue: Queue, key: str) -> Message | None:
+    """Return the run's task with this key, and extend its retention. Raises CONFLICT if it is in another queue."""
+    found = context.rows(MESSAGES).find(BY_KEY, (run.id, key))
     if found is None:
         return None
-    if found.mailbox_id != mailbox.id:
-        raise ApiError(CONFLICT, f"taskKey {key!r} is a task of another mailbox in this run", taskId=found.task_id)
+    if found.mailbox_id != queue.id:
+        text = f"taskKey {key!r} is already used in this run by a task in another queue; use a different key"
+        raise ApiError(CONFLICT, text, taskId=found.task_id)
     lifecycle.extend_retention(context, found)
     return found
 
 
 def submit(
     context: Context,
-    scope: Run,
-    mailbox: Queue,
+    run: Run,
+    queue: Queue,
     key: str,
     payload: bytes,
     *,
@@ -52,17 +53,18 @@ def submit(
     priority: int = 0,
     delay_seconds: int = 0,
 ) -> Message:
-    """A task of an active run that has none of that key. wanted: None for what the mailbox says.
+    """Create a task in an active run that does not have the key yet. If `wanted` is None, the queue's requirements
+    apply.
 
-    Raises NOT_FOUND, VALIDATION_FAILED, BACKLOG_FULL or RESOURCE_EXHAUSTED, and as `make_room`.
+    Raises NOT_FOUND, VALIDATION_FAILED, BACKLOG_FULL, RESOURCE_EXHAUSTED, SCOPE_CANCELLED or DEADLINE_EXCEEDED.
     """
     needs = None if wanted is None else requirements.resolve(context, wanted)
-    limit_id = "" if work_limit is None else work_limits.find_nearest(context, scope, work_limit).id
-    backlog.require_capacity_in_run(context, mailbox, scope, priority)
+    limit_id = "" if work_limit is None else work_limits.find_nearest(context, run, work_limit).id
+    backlog.require_capacity_in_run(context, queue, run, priority)
     task = lifecycle.add(
         context,
-        mailbox,
-        scope,
+        queue,
+        run,
         task=True,
         key=key,
         payload=payload,
@@ -72,5 +74,5 @@ def submit(
         wanted=needs,
         limit_id=limit_id,
     )
-    dispatch.check_bucket_limit(context, mailbox, task.path[0])
+    dispatch.check_bucket_limit(context, queue, task.path[0])
     return task

@@ -1,9 +1,9 @@
-"""Subscriptions: who takes an interest in a task. They are counted and told; nothing depends on them, and a task that
-nobody has subscribed to goes on like any other.
+"""Task subscriptions, which record the clients that are interested in a task.
 
-A subscription is of one task and one subscriber, whose id is the caller's own. It goes with the run that it was made
-through, with the task's run, and with the task itself, in bounded steps: a task that is forgotten before its run leaves
-a `Clearing` behind.
+Subscriptions are counted and reported, but do not affect the task. The client chooses the subscriber ID.
+
+A subscription is deleted with the subscriber's run, the task's run or the task, in bounded steps. If the task is purged
+before its run, a `SubscriptionCleanup` schedules the deletion.
 """
 
 from __future__ import annotations
@@ -23,18 +23,24 @@ from runstate_statemachine.schema.errors import RESOURCE_EXHAUSTED, ApiError
 from runstate_statemachine.schema.types import Record
 from runstate_statemachine.store.tables import Due, Ordered, Table
 
-SUBSCRIBERS_MAX = 10_000  # of one task
+SUBSCRIBERS_MAX = 10_000  # per task
 DAY_MS = 86_400_000
-STEP_RECORDS = 256  # subscriptions that one step of forgetting deletes
+STEP_RECORDS = 256  # subscriptions deleted per cleanup step
 
 event_types(
-    task_subscribed="somebody takes an interest in a task that was there",
-    task_unsubscribed="somebody takes no interest in a task any more",
+    task_subscribed="a client subscribed to an existing task",
+    task_unsubscribed="a client unsubscribed from a task",
 )
 
 
 class Subscription(Record, frozen=True):
-    """message_id: of the task, in the run task_scope_id. scope_id: the run through which it was made."""
+    """One subscriber of one task.
+
+    Attributes:
+        message_id: Message ID of the task.
+        scope_id: The subscriber's run.
+        task_scope_id: The task's run.
+    """
 
     message_id: str
     subscriber_id: str
@@ -44,7 +50,12 @@ class Subscription(Record, frozen=True):
 
 
 class SubscriptionCleanup(Record, frozen=True):
-    """The subscriptions of a task go when the task does. scope_id: its run. at_ms: wall time of the next look."""
+    """A job that deletes a task's subscriptions once the task is purged.
+
+    Attributes:
+        scope_id: The task's run.
+        at_ms: Wall time at which the job next runs.
+    """
 
     message_id: str
     space: str
@@ -55,18 +66,20 @@ class SubscriptionCleanup(Record, frozen=True):
 # ---------------------------------------------------------------------- changes
 
 
-def subscribe(context: Context, task: Message, subscriber_id: str, scope: Run, *, submitted: bool = False) -> None:
-    """Note the subscriber of a task, or that it comes through another run now. Raises RESOURCE_EXHAUSTED.
+def subscribe(context: Context, task: Message, subscriber_id: str, run: Run, *, submitted: bool = False) -> None:
+    """Add a subscriber, or move an existing one to another run. Raises RESOURCE_EXHAUSTED.
 
-    submitted: by the same call, whose event tells of both.
+    `submitted` means that the same request created the task. `task.submitted` is then the only event.
     """
     rows = context.rows(SUBSCRIPTIONS)
-    wanted = Subscription(task.id, subscriber_id, task.space, scope.id, task.scope_id)
+    wanted = Subscription(task.id, subscriber_id, task.space, run.id, task.scope_id)
     old = rows.get((task.id, subscriber_id))
     if old == wanted:
         return
     if old is None and count(context, task) >= SUBSCRIBERS_MAX:
-        raise ApiError(RESOURCE_EXHAUSTED, f"task {task.task_id} has its maximum of {SUBSCRIBERS_MAX} subscribers")
+        raise ApiError(
+            RESOURCE_EXHAUSTED, f"task {task.task_id} has reached the limit of {SUBSCRIBERS_MAX} subscribers"
+        )
     rows.put(wanted)
     if not submitted:
         _emit(context, "task.subscribed", task, subscriber_id)
@@ -75,7 +88,7 @@ def subscribe(context: Context, task: Message, subscriber_id: str, scope: Run, *
 
 
 def unsubscribe(context: Context, task: Message, subscriber_id: str) -> None:
-    """Forget a subscriber, if it is one."""
+    """Remove a subscriber, if it exists."""
     if (task.id, subscriber_id) in context.rows(SUBSCRIPTIONS):
         context.rows(SUBSCRIPTIONS).delete((task.id, subscriber_id))
         _emit(context, "task.unsubscribed", task, subscriber_id)
@@ -87,31 +100,31 @@ def _emit(context: Context, type_: str, task: Message, subscriber_id: str) -> No
 
 
 def _schedule_cleanup(context: Context, task: Message) -> None:
-    """Have what is left of the subscriptions removed when a task that ended is forgotten earlier than its run."""
+    """Schedule the deletion of an ended task's subscriptions, if the task will be purged before its run."""
     if task.forget_at_ms is not None and count(context, task):
         context.rows(CLEANUPS).put(SubscriptionCleanup(task.id, task.space, task.scope_id, task.forget_at_ms))
 
 
-def _run_cleanup(context: Context, clearing: SubscriptionCleanup) -> None:
-    """Delete subscriptions of a task that is gone, a bounded number; look again later while it is still known."""
+def _run_cleanup(context: Context, cleanup: SubscriptionCleanup) -> None:
+    """Delete one batch of a purged task's subscriptions, or reschedule the job if the task still exists."""
     rows, now_ms = context.rows(CLEANUPS), context.wall_now_ms
-    task = context.rows(MESSAGES).get(clearing.message_id)
+    task = context.rows(MESSAGES).get(cleanup.message_id)
     at_ms = None
     if task is not None:
         at_ms = now_ms + DAY_MS if task.forget_at_ms is None else max(task.forget_at_ms, now_ms) + 1
-    elif _delete(context, clearing.message_id, STEP_RECORDS) == STEP_RECORDS:
+    elif _delete(context, cleanup.message_id, STEP_RECORDS) == STEP_RECORDS:
         at_ms = now_ms + 1
     if at_ms is None:
-        rows.delete(clearing.message_id)
+        rows.delete(cleanup.message_id)
     else:
-        rows.put(msgspec.structs.replace(clearing, at_ms=at_ms))
+        rows.put(msgspec.structs.replace(cleanup, at_ms=at_ms))
 
 
-# ---------------------------------------------------------------------- looking
+# ---------------------------------------------------------------------- lookups
 
 
 def count(view: View, task: Message) -> int:
-    """How many have subscribed to a task."""
+    """Return the number of subscribers of a task."""
     return view.rows(SUBSCRIPTIONS).count(OF_TASK, task.id)
 
 

@@ -1,4 +1,4 @@
-"""Tasks as they are shown, judged by now. The rules are in `messages`; nothing is decided by what is shown."""
+"""The API representation of tasks, based on their effective status."""
 
 from __future__ import annotations
 
@@ -27,12 +27,18 @@ State: TypeAlias = Literal["PENDING", "RUNNING", "SUCCEEDED", "FAILED", "CANCELL
 
 
 class TaskView(Response, frozen=True):
-    """attempt: of the present or the last delivery; 0 before the first. holder, lease_expires_at: while it is RUNNING.
+    """A task.
 
-    outcome: of one that SUCCEEDED, what its worker handed back, null for nothing. outcome_reason: why it ended in any
-    other way. last_error: what was said at the last attempt that failed. delayed_until: while it must not be handed out
-    yet. work_limit: the name of the limit that it takes a slot of. requirements: absent of one that needs what its
-    mailbox says. subscribers: how many there are. ended_at: when its end was written down.
+    `attempt` is the number of the current or last delivery, or 0 before the first.
+    `holder` and `leaseExpiresAt` are present while the task is RUNNING.
+    `outcome` is the result of a task that SUCCEEDED, or null if the worker returned none.
+    `outcomeReason` says why a task ended in any other state.
+    `lastError` is the error reported for the last failed attempt.
+    `delayedUntil` is present while delivery is delayed.
+    `workLimit` names the work limit in which the task takes a slot.
+    `requirements` is absent if the queue's requirements apply.
+    `subscribers` is the number of subscribers.
+    `endedAt` is when the final state was recorded.
     """
 
     id: str
@@ -58,25 +64,25 @@ class TaskView(Response, frozen=True):
 
 
 class TaskAwaited(TaskView, frozen=True):
-    """The same, of a task that has yet to do what the reader waits for."""
+    """A task view that does not end a long poll: the task has not reached the awaited state."""
 
 
 def state_of(view: View, task: Message) -> State:
-    """The state of a task as it is shown."""
+    """Return the current API state of a task."""
     return public_state(effective_status(view, task))
 
 
-def public_state(ending: MessageStatus) -> State:
-    """The state that is shown of a task that stands so."""
-    return TASK_STATE_NAMES.get(ending.state, ending.state)  # type: ignore[return-value]
+def public_state(status: MessageStatus) -> State:
+    """Map a message status to a task's API state."""
+    return TASK_STATE_NAMES.get(status.state, status.state)  # type: ignore[return-value]
 
 
 def task_view(view: View, task: Message, into: type[TaskView] = TaskView) -> TaskView:
-    """A task by now."""
-    ending = effective_status(view, task)
-    running = task.lease if ending.state == LEASED else None
+    """Return the API representation of a task."""
+    status = effective_status(view, task)
+    running = task.lease if status.state == LEASED else None
     limit = view.rows(work_limits.LIMITS).get(task.limit_id)
-    ended = ending.state in TASK_FINAL_STATES
+    ended = status.state in TASK_FINAL_STATES
     succeeded = NULL if task.outcome is None else Raw(task.outcome)
     return into(
         id=task.task_id,
@@ -84,7 +90,7 @@ def task_view(view: View, task: Message, into: type[TaskView] = TaskView) -> Tas
         scope_id=task.scope_id,
         mailbox_id=task.mailbox_id,
         message_id=task.id,
-        state=public_state(ending),
+        state=public_state(status),
         attempt=task.attempt,
         priority=task.priority,
         subscribers=subscriptions.count(view, task),
@@ -92,11 +98,11 @@ def task_view(view: View, task: Message, into: type[TaskView] = TaskView) -> Tas
         deadline=None if task.deadline_ms is None else time_text(task.deadline_ms),
         holder=UNSET if running is None else running.holder,
         lease_expires_at=UNSET if running is None else view.lease_text(running.deadline_ms),
-        delayed_until=view.lease_text(task.due_ms) if ending.state == DELAYED else UNSET,
+        delayed_until=view.lease_text(task.due_ms) if status.state == DELAYED else UNSET,
         work_limit=UNSET if limit is None else limit.name,
         requirements=UNSET if task.needs is None else requirements.requirements_view(view, task.needs),
-        outcome=succeeded if ending.state == SUCCEEDED else UNSET,
-        outcome_reason=ending.reason if ended and ending.reason else UNSET,
+        outcome=succeeded if status.state == SUCCEEDED else UNSET,
+        outcome_reason=status.reason if ended and status.reason else UNSET,
         last_error=UNSET if task.error is None else task.error,
         ended_at=UNSET if task.ended_at_ms is None else time_text(task.ended_at_ms),
     )

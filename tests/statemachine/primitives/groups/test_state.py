@@ -1,4 +1,4 @@
-"""Task groups: the one decision, whom it wakes, what every reader sees before the sweep came by, and bounded work."""
+"""Task groups: a single outcome, wakeups, what readers see before the sweep, and bounded work per entry."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What lies in a mailbox: right at once after a run with much in it has ended, and by records behind many runs."""
+"""Queue counts: correct immediately after a large run ends, and based on stored states beyond the run limit."""
 
 from __future__ import annotations
 

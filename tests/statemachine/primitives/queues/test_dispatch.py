@@ -1,4 +1,4 @@
-"""Who is handed out next: in order, without a scan however many stand there that cannot start, and what is offered."""
+"""Dispatch: delivery order, cost that is independent of the number of blocked tasks, and offers to long polls."""
 
 from __future__ import annotations
 
@@ -153,7 +153,7 @@ def looks(yard: Yard, monkeypatch: pytest.MonkeyPatch) -> Iterator[Looks]:
         return lambda *given, **named: seen.counted(plain(*given, **named))
 
     with monkeypatch.context() as patch:
-        for name in ("__getitem__", "find", "first", "count", "tally"):
+        for name in ("__getitem__", "find", "first", "count", "total"):
             patch.setattr(Rows, name, one(getattr(Rows, name)))
         patch.setattr(Rows, "ordered", many(Rows.ordered))
         patch.setattr(DispatchIndex, "buckets", many(DispatchIndex.buckets))
@@ -323,7 +323,7 @@ def test_different_needs_are_bounded_in_a_tree_of_runs(yard: Yard, given: dict[s
         [submit(BUCKETS_MAX, below), submit(3, below), submit(BUCKETS_MAX, yard.new_run())]
     )
     assert refused.code == "RESOURCE_EXHAUSTED"
-    assert f"have {BUCKETS_MAX} different requirements" in refused.message
+    assert f"the limit of {BUCKETS_MAX} distinct requirements" in refused.message
     assert (same.status, other.status) == (201, 201)
     # One that ends makes room.
     (task,) = driver.ask("tasks.list", scope_id=yard.root, limit=1)["tasks"]

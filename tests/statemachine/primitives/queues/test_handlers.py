@@ -1,4 +1,4 @@
-"""Mailboxes by name: look-ups that are no entry, and how many there may be."""
+"""Declaring queues by name: lookups that need no log entry, and the limit on the number of queues."""
 
 from __future__ import annotations
 

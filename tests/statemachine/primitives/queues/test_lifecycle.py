@@ -1,4 +1,4 @@
-"""Messages in runs and spaces that go: nothing is left behind, whatever state it is in."""
+"""Purging a run or deleting a space removes its messages in every state."""
 
 from __future__ import annotations
 

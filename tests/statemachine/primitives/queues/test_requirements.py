@@ -1,4 +1,4 @@
-"""What a task says that it needs, by names: what is meant by it, and what can never be there."""
+"""Task requirements: resolving resource names, and rejecting requirements that cannot be met."""
 
 from __future__ import annotations
 
@@ -70,27 +70,35 @@ def test_nothing_and_what_the_mailbox_says_are_different_things(space: Space) ->
 @pytest.mark.parametrize(
     ("requirements", "code", "text"),
     [
-        ({"pools": [{"name": "c"}]}, "NOT_FOUND", "requirements.pools: there is no pool 'c' in this space"),
-        ({"quotas": [{"name": "c"}]}, "NOT_FOUND", "requirements.quotas: there is no quota 'c' in this space"),
+        (
+            {"pools": [{"name": "c"}]},
+            "NOT_FOUND",
+            "requirements.pools: pool 'c' not found in this space; create it first",
+        ),
+        (
+            {"quotas": [{"name": "c"}]},
+            "NOT_FOUND",
+            "requirements.quotas: quota 'c' not found in this space; create it first",
+        ),
         (
             {"budgets": [{"name": "c", "reserveMinor": "1"}]},
             "NOT_FOUND",
-            "requirements.budgets: there is no budget 'c' in this space",
+            "requirements.budgets: budget 'c' not found in this space; create it first",
         ),
         (
             {"pools": [{"name": "a", "units": 5}]},
             "VALIDATION_FAILED",
-            "requirements.pools: 5 units of 'a' are asked for, it has 4 units in all",
+            "requirements.pools: 5 units of 'a' requested, but it has only 4 in total",
         ),
         (
             {"quotas": [{"name": "a", "units": 4}]},
             "VALIDATION_FAILED",
-            "requirements.quotas: 4 units of 'a' are asked for, it has 3 units a window",
+            "requirements.quotas: 4 units of 'a' requested, but it has only 3 per window",
         ),
         (
             {"quotas": [{"name": "a"}, {"name": "a"}]},
             "VALIDATION_FAILED",
-            "requirements.quotas: 'a' is named twice",
+            "requirements.quotas: 'a' is listed more than once",
         ),
         (
             {"budgets": [{"name": "a", "reserveMinor": str(MINOR_MAX + 1)}]},

@@ -1,4 +1,4 @@
-"""What a task needs: what is short, when it is there again, and that who waits for it is told so."""
+"""Resource shortages: what blocks a task, when the resource becomes available, and how waiting workers are woken."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ def test_how_often_it_is_there(resources: Resources) -> None:
 def test_more_than_there_is_in_all_is_waited_for_at_no_time(resources: Resources) -> None:
     resources.driver.do("permits.resize", permit_id=resources.pool, units=1)
     (pool,) = resources.short(resources.needs(units=2))
-    assert pool.message == "the pool 'gpu' has 1 units in all, 2 needed"
+    assert pool.message == "the pool 'gpu' has a total size of 1, 2 needed"
     for mode in ("FIXED", "SLIDING", "TOKEN_BUCKET"):
         resources.driver.do("allowances.change", allowance_id=resources.quota, mode=mode, units_limit=1)
         (quota,) = resources.short(resources.needs(quota=2))

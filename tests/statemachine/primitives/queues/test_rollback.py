@@ -1,4 +1,4 @@
-"""What was handed out to somebody who will not read the answer: the cases that scripts cannot write."""
+"""Rolling back deliveries whose response is never read: the cases that golden scripts cannot express."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""An end that anybody was told of stays: of tasks, messages and groups, whatever happens before it is written down.
+"""A final state of a task, message or group never changes once it has been reported, even before it is recorded.
 
-Random walks of a machine that works off one due item an entry, so that most of what has ended is not written yet when
-the next thing happens to it: its run ends, its deadline passes, the settings of its mailbox change.
+These random walks limit the sweep to one scheduled action per entry. Most final states are therefore still unrecorded
+when the next change happens: a run ends, a deadline passes or the queue's settings change.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""How many tasks are told of a run and all below it: held against what is told of each, at every moment."""
+"""The task counts of a run tree always agree with the states reported for the individual tasks."""
 
 from __future__ import annotations
 

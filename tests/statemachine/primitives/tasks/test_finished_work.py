@@ -1,4 +1,4 @@
-"""Work that comes and goes: what is finished does not pile up, and of what is under way only what lapsed comes back."""
+"""Finished tasks do not accumulate, and a running task is redelivered only if its lease expires."""
 
 from __future__ import annotations
 

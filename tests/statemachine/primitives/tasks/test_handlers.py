@@ -1,4 +1,4 @@
-"""The calls on tasks as a caller waits on them: when a long poll is asked again, and when it has its answer."""
+"""Long polls on a task: when they are re-evaluated and when they return."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ def test_what_an_offer_refuses_is_what_the_operation_would(desk: Desk) -> None:
     driver = desk.driver
     asked = {"scope_id": desk.run, "mailbox_id": desk.box, **LEASE}
     driver.do("scopes.complete", scope_id=desk.run)
-    with pytest.raises(Exception, match="is COMPLETED and hands out nothing"):
+    with pytest.raises(Exception, match="is COMPLETED and delivers no more messages or tasks"):
         driver.first.offer("tasks.admit", AdmitTask(**asked), driver.space, driver.actor)
     assert driver.do("tasks.admit", **asked).code == "SCOPE_CANCELLED"
 

@@ -1,4 +1,4 @@
-"""How tasks end: once, the same for every reader and for good, however many are left to the bookkeeping."""
+"""A task ends once, and all readers see the same final state, however far the sweep lags."""
 
 from __future__ import annotations
 

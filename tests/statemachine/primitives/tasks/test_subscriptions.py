@@ -1,4 +1,4 @@
-"""Subscriptions of tasks: counted once each, bounded, and gone with the run, the task's run, or the task."""
+"""Task subscriptions: counting, the limit, and deletion with the subscriber's run, the task's run or the task."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_as_many_as_there_may_be(desk: Desk, monkeypatch: pytest.MonkeyPatch) ->
     desk.join(3)
     refused = desk.join(1, prefix="one more")
     assert (refused.code, desk.count()) == ("RESOURCE_EXHAUSTED", 3)
-    assert f"task {desk.task} has its maximum of 3 subscribers" in refused.message
+    assert f"task {desk.task} has reached the limit of 3 subscribers" in refused.message
     assert desk.join(3)["subscribers"] == 3, "those that there are may ask again"
     assert desk.submit("a", subscriber_id="one more").code == "RESOURCE_EXHAUSTED"
     desk.driver.do("tasks.detach", task_id=desk.task, subscriber_id="s0")
