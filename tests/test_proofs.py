@@ -1,6 +1,4 @@
-"""What must have a proof has one: every fault of the Raft library, every failpoint, every rule that is asserted, every
-behaviour and fault in PROOFS.md.
-"""
+"""Every PySyncObj fault, failpoint and row of PROOFS.md has a test, and every listed invariant has a check."""
 
 import ast
 import functools
@@ -22,7 +20,7 @@ from tests.source_files import parse
 
 TESTS = Path(__file__).resolve().parent
 ROOT = TESTS.parent
-STOPS_THE_NODE = {"self._tell_and_end", "self._end_for_ever"}
+STOPS_THE_NODE = {"self._report_and_exit", "self._send_and_exit", "self._condemn_and_exit"}
 MODULES = [
     importlib.import_module(found.name)
     for found in pkgutil.walk_packages(runstate_cluster.__path__, "runstate_cluster.")
@@ -106,7 +104,7 @@ def rows(document: str, heading: str) -> Iterator[list[tuple[str, str]]]:
 
 
 def test_every_rule_that_is_asserted_is_asserted_where_the_table_says() -> None:
-    places = [place for row in rows("cluster/DESIGN.md", "What is asserted while running") for place in row]
+    places = [place for row in rows("cluster/INVARIANTS.md", "What is asserted while running") for place in row]
     assert len(places) > 30
     assert [(file, function) for file, function in places if not _has_check(parse(Path(file)), function)] == []
 
