@@ -1,1 +1,1 @@
-"""Replication: all input and output, clocks and entropy of the core."""
+"""Raft replication and storage. All I/O, clocks and randomness that the state machine depends on live here."""

@@ -1,7 +1,7 @@
-"""One replica as the layers above see it: propose, read, subscribe, status, start and stop.
+"""`Replica`, the interface of one node to the HTTP layer: propose, read, subscribe, status, start and stop.
 
-Everything here runs on one asyncio loop, in one thread. Deadlines are readings of `loop.time()`, in seconds. Outcomes
-and the machine's state are always those of this node's own log.
+Everything runs on one asyncio event loop. Deadlines are `loop.time()` values in seconds. Outcomes and state always come
+from this node's own state machine.
 """
 
 import asyncio
@@ -44,7 +44,7 @@ log = logging.getLogger("cluster.node")
 
 
 class Resources(Protocol):
-    """What a node stands on: its journal, its connections and who it is."""
+    """A node's WAL, snapshots, transport, disk and identity. `NodeResources` is the real implementation."""
 
     @property
     def wal(self) -> WalPort: ...
@@ -62,21 +62,27 @@ class Resources(Protocol):
 
 
 class Replica:
-    """One node of the cluster. `start` it once, `stop` it once; in between everything may be called at any time.
+    """One node of the cluster. Call `start` and `stop` once each. Other methods may be called at any time in between.
 
-    ground: opens journal and connections, waiting until the cluster was bootstrapped. clocks, rng, end: replaced in
-    simulations, see `runstate_cluster.runtime.interfaces` and `runstate_cluster.runtime.fatal`.
+    The simulation replaces the keyword arguments.
+
+    Args:
+        resources: Opens the node's resources, and waits until the cluster is bootstrapped.
+        clocks: The monotonic and wall clocks.
+        rng: The source of timeouts, nonces and the session ID.
+        entropy: Returns 16 random bytes for a log entry.
+        fatal: Stops the node after an unrecoverable error.
     """
 
     def __init__(
         self,
         config: NodeConfig,
         *,
-        ground: Callable[[NodeConfig, Fatal], Awaitable[Resources]] = open_resources,
+        resources: Callable[[NodeConfig, Fatal], Awaitable[Resources]] = open_resources,
         clocks: Clocks | None = None,
         rng: random.Random | None = None,
         entropy: Callable[[], bytes] = lambda: secrets.token_bytes(16),
-        end: Fatal = fatal,
+        fatal: Fatal = fatal,
     ) -> None:
         self.config = config
         self.node_id = config.id
@@ -84,11 +90,11 @@ class Replica:
         self.machine.on_internal_error = InternalErrorLog(log).report
         self.metrics = Metrics()
         self.draining = False
-        self._open_resources = ground
+        self._open_resources = resources
         self._clocks = clocks or SystemClocks(config.clock_skew_ms, Failpoints(config.failpoints))
         self._rng = rng or random.Random(secrets.randbits(128))
         self._entropy = entropy
-        self._fatal = end
+        self._fatal = fatal
         self._subscribers: list[Callable[[int, ApplyResult], None]] = []
         self._snapshot_subscribers: list[Callable[[int], None]] = []
         self._resources: Resources | None = None
@@ -97,29 +103,29 @@ class Replica:
         self._backups: asyncio.Task[None] | None = None
         self._started = asyncio.Event()
 
-    # ------------------------------------------------------------------ life
+    # ------------------------------------------------------------------ lifecycle
 
     async def start(self) -> None:
-        """Open the data directory, restore the state from its image, join the others and begin to apply the log.
+        """Open the data directory, load the snapshot, connect to the peers and start the Raft loop.
 
-        Returns once this node takes part, which may be long before it is `ready`; before the cluster is bootstrapped it
-        waits. Raises what opening the data directory raises, and ImageError.
+        Waits until the cluster is bootstrapped. The node may become `ready` long after this returns. Raises
+        SnapshotError and the errors of `open_resources`.
         """
-        self._resources = ground = await self._open_resources(self.config, self._fatal)
-        image = await recover(ground.wal, ground.snapshots, self.machine)
+        self._resources = resources = await self._open_resources(self.config, self._fatal)
+        snapshot = await recover(resources.wal, resources.snapshots, self.machine)
         if self.config.journal_archive is not None:
             self._archive = Archive(self.config.journal_archive, self.node_id)
         dependencies = Dependencies(
             config=self.config,
             machine=self.machine,
             metrics=self.metrics,
-            wal=ground.wal,
-            syncer=ground.syncer,
-            disk=ground.disk,
-            transport=ground.transport,
-            snapshot_resources=ground.snapshots,
-            snapshot=image,
-            incarnation=ground.incarnation,
+            wal=resources.wal,
+            syncer=resources.syncer,
+            disk=resources.disk,
+            transport=resources.transport,
+            snapshot_resources=resources.snapshots,
+            snapshot=snapshot,
+            incarnation=resources.incarnation,
             session=self._rng.getrandbits(63),
             clocks=self._clocks,
             rng=self._rng,
@@ -129,103 +135,111 @@ class Replica:
             snapshot_subscribers=self._snapshot_subscribers,
             archive=self._archive,
         )
-        self._raft = core = RaftLoop(dependencies)
-        self.machine.read_wall_ms = lambda: core.wall_clock.now_ms(self._clocks.monotonic())
-        core.start()
-        await ground.transport.start()
+        self._raft = raft = RaftLoop(dependencies)
+        self.machine.read_wall_ms = lambda: raft.wall_clock.now_ms(self._clocks.monotonic())
+        raft.start()
+        await resources.transport.start()
         self._started.set()
         if self.config.backup_directory is not None:
             self._backups = asyncio.create_task(BackupScheduler(self).run(), name="backups")
 
     async def stop(self, drain_seconds: float) -> None:
-        """Hand leadership over, let what is under way end, then close. Takes little longer than drain_seconds."""
+        """Transfer leadership, wait for requests in flight, and close. Takes little longer than `drain_seconds`."""
         self.draining = True
         if self._backups is not None:
             self._backups.cancel()
-            await asyncio.wait((self._backups,), timeout=1.0)  # its directory may hang
-        core, ground = self._raft, self._resources
-        if core is not None:
+            await asyncio.wait((self._backups,), timeout=1.0)  # the backup directory may hang
+        raft, resources = self._raft, self._resources
+        if raft is not None:
             ends_at = self._clocks.monotonic() + drain_seconds
-            while await self._try_transfer(core, ends_at):
+            while await self._try_transfer(raft, ends_at):
                 pass
-            under_way: list[asyncio.Future[Any]] = [*core.proposer.futures(), *core.reads.futures()]
-            if under_way:
-                await asyncio.wait(under_way, timeout=max(0.0, ends_at - self._clocks.monotonic()))
-            core.close()
-            core.snapshots.finish()
-        if ground is not None:
-            await ground.close()
+            in_flight: list[asyncio.Future[Any]] = [*raft.proposer.futures(), *raft.reads.futures()]
+            if in_flight:
+                await asyncio.wait(in_flight, timeout=max(0.0, ends_at - self._clocks.monotonic()))
+            raft.close()
+            raft.snapshots.finish()
+        if resources is not None:
+            await resources.close()
         if self._archive is not None:
             self._archive.close()
 
-    async def _try_transfer(self, core: RaftLoop, ends_at: float) -> bool:
-        """One attempt. Returns whether another one makes sense."""
+    async def _try_transfer(self, raft: RaftLoop, ends_at: float) -> bool:
+        """Attempt one leadership transfer. Returns whether to check again."""
         with contextlib.suppress(TimeoutError):
-            # Who follows is not known while their answers wait in line.
-            await asyncio.wait_for(core.sync_policy.wait(), max(ends_at - self._clocks.monotonic(), 0.0))
+            # The followers' progress is stale while the inbox holds their responses.
+            await asyncio.wait_for(raft.sync_policy.wait(), max(ends_at - self._clocks.monotonic(), 0.0))
         now = self._clocks.monotonic()
-        if not core.state.is_leader or not core.state.peer_ids or now >= ends_at:
+        if not raft.state.is_leader or not raft.state.peer_ids or now >= ends_at:
             return False
         ended = asyncio.get_running_loop().create_future()
-        if not core.transfer.begin(now, ended.set_result):
+        if not raft.transfer.begin(now, ended.set_result):
             return False
-        core.schedule()
+        raft.schedule()
         await ended
         return True
 
     def crash(self) -> None:
-        """For simulations: end as a killed process does, without a farewell to anybody."""
+        """Stop like a killed process, without notifying peers. For simulations."""
         if self._raft is not None:
             self._raft.close()
 
-    # ------------------------------------------------------------------ work
+    # ------------------------------------------------------------------ requests
 
     async def propose(self, operation: bytes, *, urgent: bool, deadline: float) -> Outcome:
-        """Have one operation applied, and return the outcome that this node's own machine computed.
+        """Replicate and apply one operation, and return its outcome. The write is then visible on this node.
 
-        operation: of `runstate_statemachine.schema.log_entry.encode_operation`. urgent: it goes before others (renewals, hand-backs).
-        deadline: `loop.time()` until which it is retried while it is known to be unapplied. When this returns, this
-        node's state has the write. Raises Unavailable (definitely not applied), OutcomeUnknown (the deadline passed
-        while it was on its way: it may yet be applied), ValueError (over 2 MiB). Exhausted is an Unavailable.
+        Args:
+            operation: The result of `runstate_statemachine.schema.log_entry.encode_operation`.
+            urgent: Whether it goes ahead of new work, as renewals and releases do.
+            deadline: Until this time, the operation is retried whenever it is known not to be in the log.
+
+        Raises:
+            Unavailable: The operation was not applied. The subclass DiskExhausted means a lack of disk space.
+            OutcomeUnknown: The operation may have been applied, or may still be.
+            ValueError: The operation is larger than 2 MiB.
         """
-        core, deadline = await self._wait_started(deadline)
-        future = core.proposer.submit(operation, urgent, deadline)
-        core.schedule()
+        raft, deadline = await self._wait_started(deadline)
+        future = raft.proposer.submit(operation, urgent, deadline)
+        raft.schedule()
         return await future
 
     async def transfer(self, node_id: str | None, deadline: float) -> str:
-        """Have the leader hand leadership over to this member, or to the one that is furthest. Returns who leads then.
+        """Transfer leadership to `node_id`, or to the most up-to-date follower. Returns the new leader's ID.
 
-        deadline: `loop.time()`. Nothing is lost: what is asked meanwhile waits. Raises HandoverRefused (there is nobody
-        to hand over to, or it is under way) and Unavailable (the other one did not take over, or not in time).
+        Writes wait during the transfer, and none is lost.
+
+        Raises:
+            TransferRejected: There is no eligible target, or a transfer is already in progress.
+            Unavailable: The target did not take over in time.
         """
-        core, deadline = await self._wait_started(deadline)
-        future = core.transfer_requests.submit(node_id, deadline)
-        core.schedule()
+        raft, deadline = await self._wait_started(deadline)
+        future = raft.transfer_requests.submit(node_id, deadline)
+        raft.schedule()
         return await future
 
     async def read(self, deadline: float) -> int:
-        """Wait until this node's state is at least as new as the moment of the call; return its applied index.
+        """Wait until this node has applied every write committed before the call, and return its applied index.
 
-        deadline: `loop.time()`. Raises Unavailable when no leader confirmed it in time.
+        Raises Unavailable if no leader confirms the read before the deadline.
         """
-        core, deadline = await self._wait_started(deadline)
-        future = core.reads.submit(deadline)
-        core.schedule()
+        raft, deadline = await self._wait_started(deadline)
+        future = raft.reads.submit(deadline)
+        raft.schedule()
         return await future
 
     async def backup(self, deadline: float) -> AsyncGenerator[bytes, None]:
-        """A backup of the state at least as new as the moment of the call (`runstate_cluster.backup.create`); to be closed.
+        """Return a backup stream that includes every write committed before the call. The caller must close it.
 
-        deadline: `loop.time()`, until which this node must have come so far. Raises Unavailable.
+        Raises Unavailable if this node has not caught up by the deadline.
         """
-        core, _ = await self._wait_started(deadline)
+        raft, _ = await self._wait_started(deadline)
         index = await self.read(deadline)
         assert self._resources is not None
-        return back_up(core.snapshots, self._resources.snapshots, index, self.node_id, self.machine.read_wall_ms())
+        return back_up(raft.snapshots, self._resources.snapshots, index, self.node_id, self.machine.read_wall_ms())
 
     async def _wait_started(self, deadline: float) -> tuple[RaftLoop, float]:
-        """The core, once there is one, and the deadline by the core's clock."""
+        """Wait for `start`. Returns the Raft loop, and the deadline converted to its clock."""
         seconds = deadline - asyncio.get_running_loop().time()
         if self._raft is None:
             try:
@@ -237,44 +251,44 @@ class Replica:
         return self._raft, self._clocks.monotonic() + seconds
 
     def subscribe(self, callback: Callable[[int, ApplyResult], None]) -> None:
-        """Call back after every applied entry, with its index; on the loop, so it must be quick. It must not raise."""
+        """Call `callback(index, applied)` on the event loop after each entry. It must be fast and must not raise."""
         self._subscribers.append(callback)
 
     def subscribe_jumps(self, callback: Callable[[int], None]) -> None:
-        """Call back with the index when an image from the leader took the place of this node's state.
+        """Call `callback(index)` whenever a snapshot from the leader replaces this node's state.
 
-        The entries up to there were not applied one by one: whatever a reader waits for may have happened.
+        Subscribers do not see the entries that the snapshot covers, so waiters must check their conditions again.
         """
         self._snapshot_subscribers.append(callback)
 
     # ------------------------------------------------------------------ state
 
     def lease_now_ms(self) -> int:
-        """Lease time as well as this node knows it, for the deadlines of operations."""
+        """Return this node's estimate of lease time, for the deadlines of operations."""
         if self._raft is None:
             return 0
         return max(self.machine.lease_now_ms, self._raft.lease_clock.now_ms(self._clocks.monotonic()))
 
     @property
     def cluster_id(self) -> str:
-        """Empty as long as this node knows of none."""
+        """The cluster ID, or an empty string until it is known."""
         return self.machine.cluster_id
 
     @property
     def ready(self) -> bool:
-        """Whether this node can serve: there is a leader, and it has applied what was committed when it joined."""
+        """Whether this node can serve: it has a leader, has caught up since joining and is not draining."""
         return self._raft is not None and not self.draining and self._raft.is_ready()
 
     def set_peer_addresses(self, addresses: Mapping[str, str]) -> None:
-        """Look for the members there from now on: one of them was moved. Only once this node takes part.
+        """Replace the "host:port" addresses of all members, by node ID. Call only after `start`.
 
-        addresses: node id to "host:port" of all members. Raises TransportError, and then nothing has changed.
+        Raises TransportError, and then changes nothing.
         """
         assert self._resources is not None
         self._resources.transport.set_addresses(addresses)
 
     def incarnation_of(self, node_id: str) -> int | None:
-        """The incarnation of a member's disk as it is connected now, listed or not; None when it is not connected."""
+        """Return the incarnation of a connected voter or learner, or None if it is not connected."""
         if self._resources is None:
             return None
         if node_id == self.node_id:
@@ -283,7 +297,7 @@ class Replica:
         return None if info is None else info.incarnation
 
     def status(self) -> NodeStatus:
-        """What this node sees of the cluster now."""
+        """Return this node's current view of the cluster."""
         if self._raft is None:
             return status.initial_status(self.node_id)
         assert self._resources is not None

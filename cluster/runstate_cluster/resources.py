@@ -1,7 +1,6 @@
-"""What a running node stands on: its data directory, journal, images and connections, opened in the right order.
+"""Open and close a node's data directory, WAL, snapshots and transport in the right order.
 
-The directory is locked before anything in it is read and given up only after the journal is closed. A node whose
-cluster was not begun yet waits here for its genesis.
+The directory is locked before anything in it is read, and unlocked only after the WAL is closed.
 """
 
 import os
@@ -30,7 +29,7 @@ from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 
 @dataclass
 class NodeResources:
-    """Made by `open_ground`; closed once, last of all."""
+    """The resources that `open_resources` opened. Close them once, after the Raft loop."""
 
     directory: DataDirectory
     disk: LocalDisk
@@ -46,7 +45,7 @@ class NodeResources:
 
     async def close(self) -> None:
         await self.transport.close()
-        self.syncer.close()  # watched to the end: the disk may hang
+        self.syncer.close()  # before the watchdog stops, because the disk may hang
         self.sync_watchdog.stop()
         self.snapshots.worker.close()
         self.wal.close()
@@ -54,37 +53,42 @@ class NodeResources:
 
 
 async def open_resources(config: NodeConfig, end: Fatal = fatal) -> NodeResources:
-    """Open everything; wait for genesis when there is none yet. The transport is not started.
+    """Open all resources, first waiting for bootstrap if there is no WAL yet. Does not start the transport.
 
-    end: ends the node when something underneath it fails for good.
-    Raises CertificateError, DataDirectoryError (NoDiskSpace is one), JournalError and, while it waits, TransportError.
+    `end` stops the node if a resource later fails permanently.
+
+    Raises:
+        CertificateError: The peer certificates are invalid.
+        DataDirectoryError: The data directory is unusable, or has too little space (NoDiskSpace).
+        WalError: The WAL cannot be opened.
+        TransportError: The node cannot listen for peers while it waits for bootstrap.
     """
     certificates = certificates_of(config)
     directory = open_data_directory(config.data, config.id)
-    marks = DiskThresholds.from_config(config)
-    disk = LocalDisk(directory.path, marks.size)
+    thresholds = DiskThresholds.from_config(config)
+    disk = LocalDisk(directory.path, thresholds.size)
     try:
-        prepare_disk(disk, marks)
+        prepare_disk(disk, thresholds)
         if not directory.has_wal:
             await await_genesis(config, directory, certificates=certificates)
         points = Failpoints(config.failpoints)
-        life, lives = directory.record_boot()
-        journal = directory.open_wal(points)
+        boot_id, boot_ids = directory.record_boot()
+        wal = directory.open_wal(points)
         folder = SnapshotDirectory(directory.path / SNAPSHOT_FOLDER)
     except BaseException:
         directory.close()
         raise
     me = PeerInfo(
         PROTOCOL,
-        journal.identity.cluster_id,
+        wal.identity.cluster_id,
         config.id,
         directory.incarnation,
         FORMAT,
         FEATURE_LEVEL,
         config.advertise,
         os.getpid() if config.local else None,
-        life,
-        lives,
+        boot_id,
+        boot_ids,
         release=release(),
     )
     transport = PeerTransport(
@@ -94,13 +98,13 @@ async def open_resources(config: NodeConfig, end: Fatal = fatal) -> NodeResource
         heartbeat_ms=config.heartbeat_ms,
         certificates=certificates,
         allow_plaintext=config.allow_plaintext_peers,
-        answer_stranger=BootstrapResponder(directory, config.peers.keys(), journal.genesis),
-        lives=BootHistory(directory.path, lambda: journal.durable_term, directory.condemn),
+        answer_stranger=BootstrapResponder(directory, config.peers.keys(), wal.genesis),
+        lives=BootHistory(directory.path, lambda: wal.durable_term, directory.condemn),
         end=end,
     )
-    limits = SnapshotSettings(kept_entries=config.log_kept_entries)
-    images = SnapshotResources(folder, DiskThread(end), journal.identity, limits, points, directory.condemn)
-    sync_watch = SyncWatchdog(end)
-    sync_watch.start()
-    syncs = WalSyncer(journal, sync_watch, DiskThread(end, "journal"), points)
-    return NodeResources(directory, disk, journal, images, transport, sync_watch, syncs)
+    settings = SnapshotSettings(kept_entries=config.log_kept_entries)
+    snapshots = SnapshotResources(folder, DiskThread(end), wal.identity, settings, points, directory.condemn)
+    sync_watchdog = SyncWatchdog(end)
+    sync_watchdog.start()
+    syncer = WalSyncer(wal, sync_watchdog, DiskThread(end, "WAL"), points)
+    return NodeResources(directory, disk, wal, snapshots, transport, sync_watchdog, syncer)

@@ -1,4 +1,4 @@
-"""A replica as the layers above see it."""
+"""`Replica`, through the interface that the HTTP layer uses."""
 
 import asyncio
 

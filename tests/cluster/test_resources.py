@@ -1,4 +1,4 @@
-"""A node on a real disk and real sockets: LMDB, loopback, both loops."""
+"""A node on a real disk and loopback sockets, on both asyncio and uvloop."""
 
 import asyncio
 import os
@@ -142,7 +142,7 @@ def test_a_disk_that_hangs_in_a_flush_ends_a_node_that_stops(tmp_path: Path) -> 
 
     async def work() -> None:
         (config,) = configs(tmp_path, 1)
-        replica = Replica(config, end=end)
+        replica = Replica(config, fatal=end)
         await begin([replica])
         ground, core = replica._resources, replica._raft
         assert isinstance(ground, NodeResources)
@@ -156,4 +156,4 @@ def test_a_disk_that_hangs_in_a_flush_ends_a_node_that_stops(tmp_path: Path) -> 
         assert all(isinstance(answer, OutcomeUnknown | Unavailable) for answer in answers)
 
     run(AsyncioLoop, work())
-    assert reasons == ["a journal sync hangs for 0 s: the disk does not answer"]
+    assert reasons == ["a WAL sync has hung for 0 s: the disk is not responding"]

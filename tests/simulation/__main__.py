@@ -1,4 +1,4 @@
-"""`make simulate`: many seeds over several processes, what happened in them, and how to see a failing one again."""
+"""`make simulate`: run many seeds in parallel, summarize their faults, and show how to replay a failure."""
 
 from __future__ import annotations
 

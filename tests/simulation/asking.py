@@ -1,4 +1,4 @@
-"""Requests to a simulated cluster as the HTTP layer makes them, in one space and one run of its own."""
+"""Send requests to a simulated cluster as the HTTP layer would, in a dedicated space and run."""
 
 from __future__ import annotations
 

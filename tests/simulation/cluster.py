@@ -1,6 +1,7 @@
-"""Several real nodes in one process, over a simulated network, disks and clocks, with the invariants watched.
+"""Several real nodes in one process, on a simulated network, disks and clocks, with invariant checks.
 
-Everything follows from the seed. A node is a whole `Replica`; only what `runstate_cluster.runtime.interfaces` names is simulated.
+The seed determines everything. Each node is a complete `Replica`; only the interfaces in
+`runstate_cluster.runtime.interfaces` are simulated.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""A disk that keeps exactly what LMDB promises: after a crash, the last synced transaction and nothing else."""
+"""A simulated disk and WAL. A crash preserves everything up to the last sync, and nothing after it."""
 
 from __future__ import annotations
 

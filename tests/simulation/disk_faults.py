@@ -1,7 +1,7 @@
-"""Disks that are not what they were: one that is lost for good, and one that is an older copy of itself.
+"""Faults that replace a node's disk with an empty one, or roll it back to an older copy.
 
-Whoever got an empty one is admitted, as an operator does it; an older copy is told by whoever met a later life of it,
-and then replaced by an empty one too.
+A node with an empty disk is admitted as an operator would do it. A rolled-back disk is detected by a peer that saw a
+later boot, and is then replaced with an empty one.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ class Replacement(Faults):
     def put_back(self) -> bool:
         """Copies a disk, or puts a copy back that all others can tell: they have met a later life of its node.
 
-        What nobody has met nobody can tell; that limit is stated in `cluster/runstate_cluster/transport/rollback_detection.py`.
+        A rollback is detected only if a peer saw a later boot (`runstate_cluster.transport.rollback_detection`).
         """
         if not self.idle:
             return False

@@ -1,7 +1,7 @@
-"""What can go wrong with processes, links, disks and clocks: each kind by its name, and the end of all of it.
+"""Named faults of processes, links, disks and clocks.
 
-A kind is a function that makes it happen once, at a place of its choice, or returns False when there was none. What
-ends by itself is timed here; the rest lasts until `over`.
+Each kind of fault is a function that injects it once at a random target, or returns False if there is no target.
+Transient faults heal on a timer. The others last until `over` is called.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ STILL_S = ((0.1, 0.6), (0.4, 3.0), (3.0, 15.0))
 DISK_FULL = os.strerror(errno.ENOSPC)
 DISK_BROKEN = os.strerror(errno.EIO)
 # Why a node may end by itself while there is trouble.
-ENDS = (DISK_FULL, DISK_BROKEN, "an earlier sync failed", "a journal sync hangs", "disk_stop_mib", "older copy")
+ENDS = (DISK_FULL, DISK_BROKEN, "an earlier sync failed", "a WAL sync has hung", "disk_stop_mib", "was rolled back")
 
 
 class Faults:

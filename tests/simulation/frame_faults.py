@@ -1,4 +1,4 @@
-"""Single frames that are lost, come twice or come late, whatever they are, although their connection lives on."""
+"""Drop, duplicate or delay individual frames of any type while their connection stays open."""
 
 from __future__ import annotations
 

@@ -1,9 +1,8 @@
-"""What callers were told, against the one log that all nodes applied.
+"""Check the responses that callers received against the log.
 
-The log is replayed through a machine of its own: every answer stands where it says it was decided, and is what the log
-comes to there. So whoever is told the outcome of another operation, of one that is in no log, or of one that came to
-something else, is found, whatever the operation is. Order is judged as it happens: what was asked after an answer was
-there is decided behind it.
+The log is replayed on a separate state machine. Each response must match the outcome at the index that it reports. For
+any operation, this detects a response that belongs to another operation, is in no log or has the wrong content. Order
+is checked during the run: a request sent after a response must be applied after it.
 """
 
 from __future__ import annotations

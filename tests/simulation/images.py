@@ -1,7 +1,7 @@
-"""Images on a simulated disk, and the thread that writes them, in virtual time.
+"""Snapshots on a simulated disk, and the thread that writes them, in virtual time.
 
-A transaction is there after a crash once it was committed; of a draft only what was flushed, and its directory. The
-thread does one job after the other, each takes a while, and a process that stands still or is gone does none.
+A committed transaction survives a crash. Of a draft, only its directory and the flushed data survive. The thread runs
+jobs in order, each takes some time, and none runs while the process is paused or dead.
 """
 
 from __future__ import annotations
@@ -122,8 +122,11 @@ class _Reader:
 
 
 class SimulatedThread:
-    """`runstate_cluster.runtime.interfaces.Worker`. takes_s: bounds of the time that a job takes. when_awake: calls at once, or when the
-    process does not stand still any more.
+    """Implements `Worker` in virtual time.
+
+    Args:
+        takes_s: The shortest and longest duration of a job.
+        when_awake: Calls its argument now, or when the paused process resumes.
     """
 
     def __init__(
@@ -172,7 +175,7 @@ class SimulatedThread:
             self._done = False
             if self._jobs:
                 self._later()
-            guarded(self._end, "a result of the image thread", done)(result)
+            guarded(self._end, "handling a result of the snapshot thread", done)(result)
 
     async def run(self, job: Callable[[], T]) -> T:
         future: asyncio.Future[T] = self._loop.create_future()

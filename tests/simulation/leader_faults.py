@@ -1,6 +1,4 @@
-"""What can happen to a leader: it dies at the worst moments of its first entry, hands over, or is followed by others
-within a second.
-"""
+"""Leader faults: a crash around the first entry of a term, a transfer, and several leaders within a second."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One real node whose peers are played by the test: frames in, frames out, turn by turn."""
+"""One real node whose peers are scripted by the test, one frame and one iteration at a time."""
 
 import asyncio
 import contextlib
@@ -92,7 +92,7 @@ class ScriptedTransport(Transport):  # type: ignore[misc]
 
 
 class ScriptedSyncs:
-    """`runstate_cluster.runtime.interfaces.SyncPort` without a wait. behind: flush behind the loop whenever asked to, until `finish`."""
+    """Implements `SyncPort` without delay. If `behind` is set, background syncs stay in progress until `finish`."""
 
     def __init__(self, journal: SimulatedWal, guard: Callable[[Callable[[], None]], None]) -> None:
         self._journal = journal
@@ -173,11 +173,11 @@ class LoneNode:
         )
         self.replica = Replica(
             config,
-            ground=self._ground,
+            resources=self._ground,
             clocks=self.clocks,
             rng=rng,
             entropy=lambda: rng.randbytes(16),
-            end=self._end,
+            fatal=self._end,
         )
         await self.replica.start()
 
@@ -189,7 +189,7 @@ class LoneNode:
             SimulatedSnapshotStore(self.disk), self.thread, owner, self.limits, condemn=self.disk.condemn
         )
         journal = SimulatedWal(self.disk)
-        self.syncs = ScriptedSyncs(journal, guarded(self._end, "a journal sync", lambda act: act()))
+        self.syncs = ScriptedSyncs(journal, guarded(self._end, "a WAL sync", lambda act: act()))
         return _Resources(journal, SimulatedSpace(self.disk), images, self.transport, incarnation, self.syncs)
 
     def _end(self, reason: str, error: BaseException | None = None) -> NoReturn:

@@ -1,7 +1,7 @@
-"""Rules of the core, broken on purpose, one at a time: what proves a rule must fail without it.
+"""Mutants that each break one Raft rule, to show that the tests detect the violation.
 
-`test_mutants.py` holds that each is noticed by the test that is named there. `python -m tests.simulation.mutants NAME
---seeds 200` tells after how many random seeds the simulation notices one by itself; `--list` names them all.
+`test_mutants.py` names the test that must fail for each. `python -m tests.simulation.mutants NAME --seeds 200` reports
+how many random seeds the simulation needs to detect one. `--help` lists the names.
 """
 
 from __future__ import annotations

@@ -1,10 +1,9 @@
-"""A network that behaves like TCP between nodes in one process, in virtual time.
+"""A TCP-like network between nodes in one process, in virtual time.
 
-On one connection messages arrive in order or not at all. Connections break, are dialled again, and what an old one
-still carries arrives after what a new one brought, or never; the receiver knows which connection a message came on, as
-the real transport does, and drops those of a replaced one. A blocked direction holds everything back until it is
-unblocked, as retransmission does; a dead connection carries nothing more, and nobody is told; who hears nothing for a
-while closes and dials again.
+Messages on a connection arrive in order or not at all. Connections break and are redialed, and an old connection's
+messages may arrive after the new one's. Like the real transport, the receiver drops messages from a replaced
+connection. A blocked direction delays all messages until it is unblocked, as retransmission does. A dead connection
+silently carries nothing, until a node's idle timeout closes it and redials.
 """
 
 from __future__ import annotations

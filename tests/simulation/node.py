@@ -1,4 +1,4 @@
-"""A machine with a disk and clocks, on which a whole `Replica` runs, or not; and what can happen to it."""
+"""A simulated machine with a disk and clocks, on which a `Replica` can be started, paused and killed."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ class SimulatedSyncs:
                 self.journal.end_sync()
             except OSError as error:
                 node._end(f"a journal sync failed: {error}", error)
-            guarded(node._end, "a journal sync", done)(seconds)
+            guarded(node._end, "a WAL sync", done)(seconds)
 
         self.ends_at = node.cluster.loop.now + seconds
         node.cluster.loop.call_later(seconds, node.cluster.network.when_awake, node.id, end)
@@ -196,11 +196,11 @@ class SimulatedNode:
         rng = random.Random(f"{self.cluster.seed} {self.id} {self.starts}")
         self.replica = replica = Replica(
             self.cluster.config(self.id),
-            ground=self._ground,
+            resources=self._ground,
             clocks=self.clocks,
             rng=rng,
             entropy=lambda: rng.randbytes(16),
-            end=self._end,
+            fatal=self._end,
         )
         self.cluster.watch(self)
         await self._work(self._start(replica))
@@ -343,4 +343,4 @@ class SimulatedNode:
         if self._hangs and self.starts == starts:
             self._hangs = False
             with contextlib.suppress(NodeEnded):
-                self._end("a journal sync hangs: the disk does not answer")
+                self._end("a WAL sync has hung: the disk is not responding")

@@ -1,7 +1,7 @@
-"""Clients of a mailbox: they submit tasks, are admitted to them while a pool has units, and hand them back, or do not.
+"""Queue clients that submit tasks, receive them while a pool has capacity, and ack, nack or abandon them.
 
-Judged is what each was told, in true time: no task is in two hands at once, its attempts are counted up, it has one
-result and one end, a key is one task, and the pool never gives more than it has.
+Responses are checked in real time order: a task has one holder at a time, rising attempt numbers, one result and one
+final state. A key identifies one task, and the pool never exceeds its capacity.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""One seed from its start to its verdict: clients at all nodes in trouble, then all heals and work must go on."""
+"""Run one seed: clients use all nodes during faults, then the faults heal and work must resume."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A node whose disk was lost counts for nothing until it is admitted, and in full from then on."""
+"""A node that lost its disk is a learner until it is admitted, and a voter afterwards."""
 
 import asyncio
 import json

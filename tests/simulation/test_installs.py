@@ -1,4 +1,4 @@
-"""Followers that are too far behind for the log get an image, whatever happens meanwhile, and nothing is lost by it."""
+"""A follower that lags behind the compacted log catches up from a snapshot, despite faults and without data loss."""
 
 from __future__ import annotations
 

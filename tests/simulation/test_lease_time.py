@@ -1,5 +1,6 @@
-"""Lease time over many failovers: what is renewed is never lost, and what is not ends by its length plus the outages
-plus a second for each of them.
+"""Lease time across many failovers.
+
+A renewed lease never expires. Any other expires within its duration, plus the outages, plus a second per outage.
 """
 
 import asyncio

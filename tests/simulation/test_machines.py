@@ -1,4 +1,4 @@
-"""The simulation's machines do what real ones do: what a scenario relies on when it stops, suspends and starts them."""
+"""Simulated machines stop, suspend and restart like real ones."""
 
 import asyncio
 

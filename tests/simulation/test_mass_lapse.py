@@ -1,5 +1,7 @@
-"""Thousands of leases lapse in one second while others are renewed: none of either is lost, and no entry does
-more than its share, so that nobody waits for the others. (`make bench` does it with twenty thousand on real nodes.)
+"""Thousands of leases expire within a second while others are renewed.
+
+No expiry or renewal is lost, and each entry does a bounded amount of work, so other requests are not delayed. `make
+bench` runs this with 20,000 leases on real nodes.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Each rule of the core that is broken on purpose is noticed, by the test that is named for it here."""
+"""Each mutant in `mutants.py` makes the test named here fail."""
 
 from collections.abc import Callable
 

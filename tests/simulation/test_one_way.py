@@ -1,5 +1,6 @@
-"""Links that are gone for a minute in one direction, or between two nodes alone: whoever else is a majority goes on
-without a pause and without election after election, and the node comes back in.
+"""A link fails for a minute, in one direction or between two nodes only.
+
+The remaining majority continues without a pause or repeated elections, and the affected node rejoins.
 """
 
 import asyncio

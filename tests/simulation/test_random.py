@@ -1,4 +1,4 @@
-"""Everything at once, by seed. A short sweep: `make simulate SEEDS=1000` looks further."""
+"""A short sweep of random seeds. `make simulate SEEDS=1000` runs a longer one."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""One node's side of the simulated network, and what it remembers of its peers' disks."""
+"""One node's end of the simulated network, and the boot history of its peers."""
 
 from __future__ import annotations
 

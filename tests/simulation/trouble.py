@@ -1,6 +1,6 @@
-"""Trouble by seed: which kinds of it, how often, and then the end of all of it.
+"""Choose a seed's kinds and rates of faults, inject them, and finally heal them all.
 
-Each seed has some of the kinds only, because what happens all the time hides what comes of the others.
+Each seed uses only some kinds, because a frequent fault hides the effects of the others.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""An asyncio loop whose time is virtual: it never waits, it jumps to the next timer. Nothing on it may do real I/O."""
+"""An asyncio event loop on virtual time, which jumps to the next timer instead of waiting. It allows no real I/O."""
 
 import asyncio
 import selectors

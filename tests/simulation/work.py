@@ -1,7 +1,7 @@
-"""Clients that use primitives: keys that are owned, keys that are run once, tasks, requests that are repeated.
+"""Clients that use claims, `once`, tasks and idempotent retries.
 
-Each judges what it was told by what the primitive promises, in true time, and knows nothing of how it is kept. That the
-answers are those of the log is judged for all of them in `history`.
+Each client checks its responses against the primitive's guarantees in real time order, without knowledge of the
+implementation. `history` checks all responses against the log.
 """
 
 from __future__ import annotations

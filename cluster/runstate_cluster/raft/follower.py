@@ -17,41 +17,44 @@ from runstate_cluster.runtime.interfaces import Clocks
 
 
 class AppendHandler:
-    """on_news: called after a frame of the current leader was taken in, with its digest. free_bytes: on this node's
-    disk, as it looked last.
+    """The follower's side of log replication.
+
+    Args:
+        on_leader_message: Called after each AppendEntries from the current leader has been processed.
+        free_bytes: Returns the latest reading of free disk space, which every response carries.
     """
 
     def __init__(
         self,
-        engine: RaftState,
+        state: RaftState,
         outbox: Outbox,
         quorum: Quorum,
         clocks: Clocks,
         election: Election,
         lease_clock: LeaseClock,
         wall_clock: WallClock,
-        on_news: Callable[[str, AppendEntries], None],
+        on_leader_message: Callable[[str, AppendEntries], None],
         free_bytes: Callable[[], int],
     ) -> None:
-        self._state = engine
+        self._state = state
         self._outbox = outbox
         self._quorum = quorum
         self._clocks = clocks
         self._election = election
         self._lease_clock = lease_clock
         self._wall_clock = wall_clock
-        self._on_leader_message = on_news
+        self._on_leader_message = on_leader_message
         self._free_bytes = free_bytes
-        self._acknowledged = (0, 0)  # (term, the highest match told to its leader)
+        self._acknowledged = (0, 0)  # (term, highest match index reported to its leader)
 
     @property
     def acknowledged_index(self) -> int:
-        """The highest match told to the leader of the current term."""
+        """The highest match index reported to the leader of the current term."""
         term, match_index = self._acknowledged
         return match_index if term == self._state.term else 0
 
     def accept_leader(self, node_id: str, term: int, now: float) -> bool:
-        """A leader's frame arrived. Returns whether it leads the current term; then this node follows it."""
+        """Follow the sender of a leader's message. Returns False, and changes nothing, if its term is stale."""
         if term < self._state.term:
             return False
         self._election.observe_term(term, now)
@@ -60,19 +63,19 @@ class AppendHandler:
         return True
 
     def on_append_entries(self, node_id: str, frame: AppendEntries, now: float) -> None:
-        engine = self._state
+        state = self._state
         if not self.accept_leader(node_id, frame.term, now):
-            # Of an earlier term, and rounds count within a term: the sender may lead a later one by now.
+            # Do not echo the round: rounds restart in each term, and the sender may lead a later term by now.
             self._respond(node_id, 0, success=False, match_index=0, hint=0)
             return
         self._lease_clock.on_heartbeat(frame.lease_now_ms, now)
         self._wall_clock.on_heartbeat(frame.wall_now_ms, now)
         acknowledged = self.acknowledged_index
-        if engine.last_index < acknowledged:
+        if state.last_index < acknowledged:
             raise InvariantViolation(
-                f"the log ends at {engine.last_index}, but {acknowledged} was acknowledged in term {engine.term}"
+                f"the log ends at {state.last_index}, but {acknowledged} was acknowledged in term {state.term}"
             )
-        success, next_index = engine.consensus.append_entries(node_id, frame)
+        success, next_index = state.consensus.append_entries(node_id, frame)
         if not success:
             self._respond(node_id, frame.round, success=False, match_index=0, hint=self._retry_index(next_index))
         elif not frame.quiet:
@@ -81,33 +84,30 @@ class AppendHandler:
 
     def _retry_index(self, index: int) -> int:
         """Extend PySyncObj's back-off from one conflicting entry to its whole term (paper, end of 5.3)."""
-        engine = self._state
-        if index <= engine.last_index:
-            term = engine.term_at(index)
-            while index - 1 > engine.commit_index and engine.term_at(index - 1) == term:
+        state = self._state
+        if index <= state.last_index:
+            term = state.term_at(index)
+            while index - 1 > state.commit_index and state.term_at(index - 1) == term:
                 index -= 1
         return index
 
     def acknowledge(self, node_id: str, round_: int, match_index: int) -> None:
-        """Tell the leader that the log agrees with its own up to match_index, once that is durable.
-
-        round_: of the leader's frame that this answers.
-        """
+        """Acknowledge the log up to `match_index` after the next WAL sync. `round_` is that of the leader's request."""
         self._acknowledged = (self._state.term, max(match_index, self.acknowledged_index))
         self._respond(node_id, round_, success=True, match_index=match_index, hint=match_index + 1)
 
     def _respond(self, node_id: str, round_: int, success: bool, match_index: int, hint: int) -> None:
-        engine = self._state
+        state = self._state
         self._outbox.put(
             node_id,
             AppendResponse(
-                engine.term,
+                state.term,
                 round_,
                 self._quorum.incarnation,
                 success,
                 match_index,
                 hint,
-                engine.last_index,
+                state.last_index,
                 self._clocks.wall_ms(),
                 self._free_bytes(),
             ),

@@ -1,13 +1,12 @@
-"""Leadership handed over, at the leader that gives it up (thesis 3.10).
+"""Transfer leadership to a follower (thesis 3.10).
 
-While it is under way no new operation is appended; they wait. Once the target holds the whole log it is asked, once, to
-stand for election at once. If it does not lead within one election timeout the handover is undone and work goes on.
+`LeadershipTransfer` runs on the leader. It pauses the proposal queue, waits until the target has the whole log, and
+then sends it one `TimeoutNow`. If the target has not taken over within one election timeout, the leader aborts the
+transfer and resumes.
 
-An operator's wish that somebody else leads: taken at any node, granted by the leader, settled by who leads then.
-
-The node that was asked tells the leader, once. The leader begins (`runstate_cluster.raft.leadership_transfer`) or says why not; success is not
-answered, because the node sees by itself who leads. Nothing is decided here: a wish that is lost is a wish that ends at
-its deadline, with whoever leads leading on.
+`TransferRequests` accepts an operator's request on any node and forwards it to the leader once. The leader responds
+only on failure, because the requesting node sees the new leader by itself. If the request is lost, it times out and the
+current leader stays.
 """
 
 import asyncio
@@ -27,50 +26,52 @@ log = logging.getLogger("cluster.handover")
 
 
 class LeadershipTransfer:
+    """The leader's side of a transfer. At most one is in progress."""
+
     def __init__(
         self,
-        engine: RaftState,
+        state: RaftState,
         outbox: Outbox,
         replication: Replication,
-        intake: ProposalQueue,
+        queue: ProposalQueue,
         rng: random.Random,
-        longest_s: float,
+        max_timeout_s: float,
     ) -> None:
-        self._state = engine
+        self._state = state
         self._outbox = outbox
         self._replication = replication
-        self._queue = intake
+        self._queue = queue
         self._rng = rng
-        self._max_timeout_s = longest_s
+        self._max_timeout_s = max_timeout_s
         self._target: str | None = None
-        self.abort_reason = ""  # why the last one was
+        self.abort_reason = ""  # why the last transfer was aborted
         self._sent = False
         self._deadline = 0.0
         self._on_end: Callable[[bool], None] = lambda _: None
 
     def rejection_reason(self, now: float, target: str | None = None) -> str | None:
-        """Why there is none to this follower (None: to any); None when it can begin."""
+        """Return why a transfer to `target` (any follower if None) cannot start, or None if it can."""
         if not self._state.is_leader:
-            return f"{self._state.node_id} does not lead"
+            return f"{self._state.node_id} is not the leader"
         if self._target is not None:
-            return f"leadership is being handed over to {self._target} already"
+            return f"a leadership transfer to {self._target} is already in progress"
         candidates = self._candidates(now)
         if target is None:
-            return None if candidates else "no other member that counts follows at the moment"
+            return None if candidates else "no other voter is currently following the leader"
         if target not in candidates:
-            return f"{target} does not follow at the moment, or does not count"
+            return f"{target} is not a voter, or is not currently following the leader"
         return None
 
     def _candidates(self, now: float) -> list[str]:
-        """The listed followers that answer, the one with the longest log last."""
+        """Return the responsive voting followers, with the most up-to-date one last."""
         match_index = {node: progress.match_index for node, progress in self._replication.progress.items()}
-        answering = self._replication.responded_since(now - self._max_timeout_s)
-        return sorted(filter(self._state.is_connected, answering), key=lambda node: (match_index[node], node))
+        responsive = self._replication.responded_since(now - self._max_timeout_s)
+        return sorted(filter(self._state.is_connected, responsive), key=lambda node: (match_index[node], node))
 
     def begin(self, now: float, on_end: Callable[[bool], None], target: str | None = None) -> bool:
-        """Hand over to this follower (None: to the one that is furthest). Returns whether that can begin (`refusal`).
+        """Start a transfer to `target`, or to the most up-to-date follower. Returns False if it is rejected.
 
-        on_end: then called once, with whether leadership was given up.
+        If it starts, `on_end` is called once, with whether this node stepped down.
         """
         if self.rejection_reason(now, target) is not None:
             return False
@@ -79,43 +80,43 @@ class LeadershipTransfer:
         self._deadline = now + self._max_timeout_s
         self._on_end = on_end
         self._queue.paused = True
-        log.info("handing leadership over to %s", self._target)
+        log.info("transferring leadership to %s", self._target)
         return True
 
     def step(self) -> None:
-        """Ask the target once it has everything."""
+        """Send `TimeoutNow` once the target has caught up."""
         target = self._target
         if target is not None and not self._sent and self._replication.is_caught_up(target):
             self._sent = True
-            engine = self._state
-            self._outbox.put(target, TimeoutNow(engine.term, self._rng.getrandbits(62) | 1, engine.last_index))
+            state = self._state
+            self._outbox.put(target, TimeoutNow(state.term, self._rng.getrandbits(62) | 1, state.last_index))
 
     def tick(self, now: float) -> None:
-        """Undo a handover that takes too long, or whose target is gone."""
+        """Abort the transfer if it has timed out or the target has disconnected."""
         target = self._target
         if target is not None and (now >= self._deadline or not self._state.is_connected(target)):
-            self.abort_reason = f"{target} did not take over in time; {self._state.node_id} leads on"
+            self.abort_reason = f"{target} did not take over in time; {self._state.node_id} remains the leader"
             log.warning("%s", self.abort_reason)
             self._queue.paused = False
             self._end(False)
 
     def stop(self) -> None:
-        """This node leads no more."""
+        """Complete the transfer, if any, because this node has stepped down."""
         if self._target is not None:
             self._end(True)
 
-    def _end(self, given_up: bool) -> None:
+    def _end(self, stepped_down: bool) -> None:
         self._target = None
-        self._on_end(given_up)
+        self._on_end(stepped_down)
 
 
 class TransferRejected(Exception):
-    """Leadership cannot be handed over, or not to that member. The message says why."""
+    """Leadership cannot be transferred now, or not to the requested member. The message gives the reason."""
 
 
 @dataclass
 class _Request:
-    """asked_term: of the leader that was told; 0 before."""
+    """An operator's request. `sent_term` is the term of the leader that it was sent to, or 0 if it is unsent."""
 
     target: str | None
     deadline: float
@@ -128,17 +129,23 @@ class _Request:
 
 
 class TransferRequests:
-    def __init__(self, engine: RaftState, outbox: Outbox, handover: LeadershipTransfer) -> None:
-        self._state = engine
+    """Operators' transfer requests on this node, and the leader's handling of forwarded ones."""
+
+    def __init__(self, state: RaftState, outbox: Outbox, transfer: LeadershipTransfer) -> None:
+        self._state = state
         self._outbox = outbox
-        self._transfer = handover
+        self._transfer = transfer
         self._requests: dict[int, _Request] = {}
         self._number = 0
 
     def submit(self, target: str | None, deadline: float) -> asyncio.Future[str]:
-        """target: who shall lead; None for the follower that is furthest. deadline: by the monotonic clock.
+        """Request a transfer, and return a future of the new leader's ID.
 
-        Returns the future leader's id. Its exceptions: HandoverRefused, and Unavailable when nobody took over in time.
+        The future fails with TransferRejected, or with Unavailable if the target did not take over in time.
+
+        Args:
+            target: The member that should lead, or None for the most up-to-date follower.
+            deadline: A monotonic time.
         """
         future: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self._number += 1
@@ -146,65 +153,67 @@ class TransferRequests:
         return future
 
     def tick(self, now: float) -> None:
-        """Called several times a second."""
-        for number, wish in list(self._requests.items()):
-            if not wish.future.done():
-                self._advance(number, wish, now)
-            if wish.future.done():
+        """Send, complete or time out each request. Called several times a second."""
+        for number, request in list(self._requests.items()):
+            if not request.future.done():
+                self._advance(number, request, now)
+            if request.future.done():
                 del self._requests[number]
 
-    def _advance(self, number: int, wish: _Request, now: float) -> None:
-        engine = self._state
-        leader_id = engine.leader_id
-        if leader_id is not None and wish.target == leader_id:
-            wish.future.set_result(leader_id)
-        elif leader_id is not None and engine.term > wish.sent_term > 0:
-            if wish.target is None:
-                wish.future.set_result(leader_id)
+    def _advance(self, number: int, request: _Request, now: float) -> None:
+        state = self._state
+        leader_id = state.leader_id
+        if leader_id is not None and request.target == leader_id:
+            request.future.set_result(leader_id)
+        elif leader_id is not None and state.term > request.sent_term > 0:
+            if request.target is None:
+                request.future.set_result(leader_id)
             else:
-                wish.fail(Unavailable(f"{leader_id} leads now, and not {wish.target}"))
-        elif now >= wish.deadline:
-            wish.fail(Unavailable("nobody took leadership over in time"))
-        elif leader_id == engine.node_id and not wish.sent_term:
-            wish.sent_term = engine.term
-            refusal = self._transfer.rejection_reason(now, wish.target)
-            if refusal is not None:
-                wish.fail(TransferRejected(refusal))
-            self._transfer.begin(now, lambda given_up: self._on_transfer_end(number, given_up), wish.target)
-        elif leader_id is not None and not wish.sent_term and engine.is_connected(leader_id):
-            wish.sent_term = engine.term
-            self._outbox.put(leader_id, TransferRequest(engine.term, number, wish.target))
+                request.fail(Unavailable(f"{leader_id} became the leader instead of {request.target}"))
+        elif now >= request.deadline:
+            request.fail(Unavailable("no member took over leadership in time"))
+        elif leader_id == state.node_id and not request.sent_term:
+            request.sent_term = state.term
+            rejection = self._transfer.rejection_reason(now, request.target)
+            if rejection is not None:
+                request.fail(TransferRejected(rejection))
+            self._transfer.begin(now, lambda stepped_down: self._on_transfer_end(number, stepped_down), request.target)
+        elif leader_id is not None and not request.sent_term and state.is_connected(leader_id):
+            request.sent_term = state.term
+            self._outbox.put(leader_id, TransferRequest(state.term, number, request.target))
 
-    def _on_transfer_end(self, number: int, given_up: bool) -> None:
-        if not given_up and number in self._requests:
+    def _on_transfer_end(self, number: int, stepped_down: bool) -> None:
+        if not stepped_down and number in self._requests:
             self._requests[number].fail(Unavailable(self._transfer.abort_reason))
 
-    # ------------------------------------------------------------------ frames
+    # ------------------------------------------------------------------ messages
 
     def on_request(self, node_id: str, frame: TransferRequest, now: float) -> None:
-        """At the leader: a node passes an operator's wish on."""
-        engine = self._state
+        """Handle a request that another node forwarded to this leader."""
+        state = self._state
 
-        def answer(reason: str, final: bool) -> None:
-            self._outbox.put(node_id, TransferFailure(engine.term, frame.number, reason, final))
+        def report_failure(reason: str, final: bool) -> None:
+            self._outbox.put(node_id, TransferFailure(state.term, frame.number, reason, final))
 
-        if not engine.is_leader or frame.term != engine.term:
-            answer(f"{engine.node_id} does not lead", False)
+        if not state.is_leader or frame.term != state.term:
+            report_failure(f"{state.node_id} is not the leader", False)
             return
-        refusal = self._transfer.rejection_reason(now, frame.target)
-        if refusal is not None:
-            answer(refusal, True)
+        rejection = self._transfer.rejection_reason(now, frame.target)
+        if rejection is not None:
+            report_failure(rejection, True)
         self._transfer.begin(
-            now, lambda given_up: None if given_up else answer(self._transfer.abort_reason, False), frame.target
+            now,
+            lambda stepped_down: None if stepped_down else report_failure(self._transfer.abort_reason, False),
+            frame.target,
         )
 
     def on_failure(self, frame: TransferFailure) -> None:
-        wish = self._requests.get(frame.number)
-        if wish is not None:
-            wish.fail(TransferRejected(frame.reason) if frame.final else Unavailable(frame.reason))
+        request = self._requests.get(frame.number)
+        if request is not None:
+            request.fail(TransferRejected(frame.reason) if frame.final else Unavailable(frame.reason))
 
     def close(self) -> None:
-        """The node stops."""
-        for wish in self._requests.values():
-            wish.fail(Unavailable("the node stops"))
+        """Fail all requests, because the node is shutting down."""
+        for request in self._requests.values():
+            request.fail(Unavailable("the node is shutting down"))
         self._requests.clear()

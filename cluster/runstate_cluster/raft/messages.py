@@ -1,8 +1,10 @@
-"""What the Raft core of one node says to another's: every message, typed, with what its fields mean.
+"""The peer messages (frames) of the Raft protocol.
 
-A frame travels as a dict with "type"; `decode` checks every field, so that a handler never sees a malformed one.
-Names and meanings follow figure 2 of the Raft paper (Ongaro and Ousterhout, 2014) and sections 3.10, 4.2.3, 6.4 and
-9.6 of Ongaro's thesis. Every answer tells the answerer's own term, so that a sender that fell behind learns of it.
+A frame is sent as a dict with a "type" tag. `decode` validates every field, so handlers never see a malformed frame.
+Tags and field names are part of the wire format and must not change.
+
+The messages follow figure 2 of the Raft paper (Ongaro and Ousterhout, 2014) and sections 3.10, 4.2.3, 6.4 and 9.6 of
+Ongaro's thesis. Every response carries the responder's term, so that a stale sender learns of a newer one.
 """
 
 from collections.abc import Callable
@@ -12,24 +14,28 @@ import msgspec
 
 from runstate_cluster.runtime.interfaces import Message
 
-# (sender, frame, monotonic reading) -> whether that changed nothing that a turn would act upon
+# (sender, frame, monotonic time) -> True if the frame needs no iteration of the Raft loop
 Handler: TypeAlias = Callable[[str, Any, float], bool | None]
 
 
 class Frame(msgspec.Struct, frozen=True, tag_field="type", gc=False):
-    """term: the sender's current term (of PreVote: the term that it would stand for)."""
+    """Base class of peer messages. `term` is the sender's current term, except in `PreVote`."""
 
     term: int
 
 
 class AppendEntries(Frame, frozen=True, tag="append_entries"):
-    """From the leader: entries that follow prev_index, or none as a heartbeat.
+    """Leader to follower: the entries after `prev_index`, or none for a heartbeat.
 
-    round: rises with every frame that this leader sends in this term, whoever gets it. entries: (term, command).
-    lease_now_ms, wall_now_ms: the leader's clocks. digest: (applied index, chain digest there). quiet: only news of the
-    commit index, an answer is wanted only if it does not fit. members: now and then, of every member how much of the
-    log it has durably, the free bytes on its disk, and by how many ms its clock is ahead of the cluster's time.
-    exhausted: with members, why the leader takes no new work, if it takes none for want of disk space.
+    Attributes:
+        round: A sequence number over all frames that the leader sends in this term, to any follower.
+        entries: (term, command) pairs.
+        lease_now_ms: The leader's lease time.
+        wall_now_ms: The cluster's wall time.
+        digest: The leader's applied index, and its chain digest at that index.
+        quiet: The frame only announces the commit index. The follower responds only if its log does not match.
+        members: Sent once a second. Each member's match index, free disk bytes and clock offset in milliseconds.
+        exhausted: Sent with `members`. Why the leader rejects new work for lack of disk space, if it does.
     """
 
     round: int
@@ -46,11 +52,15 @@ class AppendEntries(Frame, frozen=True, tag="append_entries"):
 
 
 class AppendResponse(Frame, frozen=True, tag="appended"):
-    """Answer to AppendEntries.
+    """The response to `AppendEntries`.
 
-    round: of the frame that is answered. success: the log agrees with the leader's up to match_index, durably. If not,
-    hint is the next index worth trying. last_index: the end of the answerer's log. wall_ms: its clock. free_bytes: on
-    its disk, as it looked last.
+    Attributes:
+        round: The round of the request.
+        success: The follower's log durably matches the leader's up to `match_index`.
+        hint: The next index that the leader should try after a rejection.
+        last_index: The end of the follower's log.
+        wall_ms: The follower's system clock.
+        free_bytes: The follower's latest reading of free disk space.
     """
 
     round: int
@@ -64,7 +74,10 @@ class AppendResponse(Frame, frozen=True, tag="appended"):
 
 
 class PreVote(Frame, frozen=True, tag="pre_vote"):
-    """Would you vote for me in this term? Changes no state anywhere. nonce: of this attempt."""
+    """Asks whether the receiver would vote for the sender in `term`. Changes no state.
+
+    `nonce` identifies the attempt.
+    """
 
     nonce: int
     last_index: int
@@ -79,7 +92,10 @@ class PreVoteResponse(Frame, frozen=True, tag="pre_vote_answer"):
 
 
 class RequestVote(Frame, frozen=True, tag="request_vote"):
-    """transfer: nonce of the Transfer that asks for this election, else 0; it passes the voters' stickiness."""
+    """Requests a vote.
+
+    `transfer` is the nonce of the `TimeoutNow` that caused the election, or 0. A nonce overrides leader stickiness.
+    """
 
     last_index: int
     last_term: int
@@ -94,15 +110,18 @@ class Vote(Frame, frozen=True, tag="vote"):
 
 
 class TimeoutNow(Frame, frozen=True, tag="transfer"):
-    """From the leader: stand for election at once; your log reaches last_index, the end of mine."""
+    """Leader to transfer target: campaign immediately. `last_index` is the end of the leader's log."""
 
     nonce: int
     last_index: int
 
 
 class TransferRequest(Frame, frozen=True, tag="hand_over"):
-    """To the leader: an operator wants you to hand leadership over. number: of the asker, to tell its wishes apart.
-    target: to whom; None to anybody.
+    """Forwards an operator's request for a leadership transfer to the leader.
+
+    Attributes:
+        number: Identifies the request on the sender.
+        target: The member that should lead, or None for any.
     """
 
     number: int
@@ -110,7 +129,7 @@ class TransferRequest(Frame, frozen=True, tag="hand_over"):
 
 
 class TransferFailure(Frame, frozen=True, tag="not_handed_over"):
-    """Answer to HandOver, when it came to nothing. final: it cannot be, as things are; otherwise it did not succeed."""
+    """The response to a failed `TransferRequest`. `final` is true if it was rejected, false if it did not complete."""
 
     number: int
     reason: str
@@ -118,9 +137,12 @@ class TransferFailure(Frame, frozen=True, tag="not_handed_over"):
 
 
 class Propose(Frame, frozen=True, tag="propose"):
-    """Operations for the leader of exactly this term. operations: (sequence, urgent, bytes), sequences rising.
+    """Forwards operations to the leader of exactly this term.
 
-    session: of the proposing process. floor: every sequence of it below this is settled.
+    Attributes:
+        session: The random ID of the proposing process.
+        floor: All lower sequence numbers of this session are resolved.
+        operations: (sequence number, urgent, encoded operation), in ascending order.
     """
 
     session: int
@@ -129,9 +151,10 @@ class Propose(Frame, frozen=True, tag="propose"):
 
 
 class ProposalRejection(Frame, frozen=True, tag="refused"):
-    """These sequences were definitely not appended under proposed_term, and never will be.
+    """These operations were not appended in `proposed_term`, and never will be.
 
-    exhausted: for want of disk space, which does not pass soon: the callers are told the reason.
+    `exhausted` means that the cause is a lack of disk space. The proposer then fails them with `reason` instead of
+    retrying.
     """
 
     proposed_term: int
@@ -142,38 +165,44 @@ class ProposalRejection(Frame, frozen=True, tag="refused"):
 
 
 class ReadIndex(Frame, frozen=True, tag="read_index"):
-    """Which index is at least as new as now? number: of the asker, to tell its questions apart."""
+    """Asks the leader for a read index. `number` identifies the request on the sender."""
 
     number: int
 
 
 class ReadIndexResponse(Frame, frozen=True, tag="read_answer"):
-    """index: state applied up to here is as new as the question; 0: ask the leader, that is not me."""
+    """The response to `ReadIndex`: the index to apply before reading, or 0 if the responder is not the leader."""
 
     number: int
     index: int
 
 
 class Expulsion(Frame, frozen=True, tag="expelled"):
-    """From the leader: you reported less than you acknowledged in this term; your disk lost what you promised."""
+    """Leader to follower: the follower's disk has lost entries that it acknowledged in this term."""
 
     reason: str
 
 
 class DivergenceReport(Frame, frozen=True, tag="diverged"):
-    """From a follower: after the entry at index my chain digest is this, not the leader's."""
+    """Follower to leader: the follower's chain digest at `index` is `chain`, which differs from the leader's."""
 
     index: int
     chain: bytes
 
 
 class InstallSnapshot(Frame, frozen=True, tag="install"):
-    """From the leader: you need more of the log than there is; here is an image instead.
+    """Leader to follower: offers a snapshot, because the entries that the follower needs have been compacted.
 
-    Answered by InstallProgress, or by Appended when the receiver has as much already.
+    The response is `InstallProgress`, or `AppendResponse` if the follower does not need the snapshot.
 
-    transfer: number of this transfer. round: as of AppendEntries. index, entry_term, command: the entry that the image
-    ends with. meta: what the image is (`image_records.encode_meta`). commit_index: the leader's.
+    Attributes:
+        transfer: Identifies the snapshot transfer.
+        round: As in `AppendEntries`.
+        index: The index of the snapshot's last entry.
+        entry_term: The term of that entry.
+        command: The command of that entry.
+        meta: The snapshot's metadata, encoded by `storage.snapshot_format.encode_meta`.
+        commit_index: The leader's commit index.
     """
 
     transfer: int
@@ -186,7 +215,7 @@ class InstallSnapshot(Frame, frozen=True, tag="install"):
 
 
 class InstallChunk(Frame, frozen=True, tag="install_chunk"):
-    """Part of the image. number: counts from 0. records: an array of (name, stored record). last: no more follow."""
+    """One chunk of a snapshot, numbered from 0. `records` encodes an array of (key, stored record)."""
 
     transfer: int
     number: int
@@ -195,7 +224,12 @@ class InstallChunk(Frame, frozen=True, tag="install_chunk"):
 
 
 class InstallProgress(Frame, frozen=True, tag="install_progress"):
-    """received: so many chunks are put away; -1: the transfer is of no use. loaded: so many records are objects."""
+    """Follower to leader: the progress of a snapshot transfer.
+
+    Attributes:
+        received: The number of chunks stored, or -1 to abort the transfer.
+        loaded: The number of records loaded into memory.
+    """
 
     transfer: int
     received: int
@@ -203,7 +237,7 @@ class InstallProgress(Frame, frozen=True, tag="install_progress"):
 
 
 class HashReport(Frame, frozen=True, tag="content"):
-    """To the leader: the content digest of my image behind the mark at index."""
+    """Follower to leader: the content digest of the follower's snapshot at the checkpoint entry `index`."""
 
     index: int
     digest: bytes
@@ -211,7 +245,10 @@ class HashReport(Frame, frozen=True, tag="content"):
 
 
 class HashMismatch(Frame, frozen=True, tag="differs"):
-    """From the leader: your digest behind the mark at index is not the majority's; right: that one, empty for none."""
+    """Leader to follower: the follower's content digest at checkpoint `index` is not the majority's.
+
+    `right` is the majority's digest, or empty if there is no majority.
+    """
 
     index: int
     right: bytes
@@ -240,27 +277,27 @@ AnyFrame: TypeAlias = (
     | HashMismatch
 )
 
-# A union is taken apart anew at every conversion, which takes twenty times as long as the conversion.
+# Look up the type by tag: msgspec analyzes a union on every call, which takes 20 times as long as the conversion.
 _KINDS: dict[object, type[Frame]] = {str(kind.__struct_config__.tag): kind for kind in AnyFrame.__args__}
 
-# These may leave before the journal is synced: they promise nothing about what is durable here.
+# These make no claim about this node's durable state, so they may be sent before the WAL is synced.
 SENT_BEFORE_SYNC = frozenset({"append_entries", "pre_vote", "pre_vote_answer"})
 
 
 class MalformedFrame(Exception):
-    """A message that is none of ours. It is dropped; its sender is of another version, or broken."""
+    """A message has an unknown type or invalid fields. Its sender runs another version or is faulty."""
 
 
 def encode(frame: AnyFrame) -> Message:
-    """The dict that travels."""
+    """Convert a frame to the dict that the transport sends."""
     return cast(Message, msgspec.to_builtins(frame, builtin_types=(bytes,)))
 
 
 def decode(message: Message) -> AnyFrame:
-    """The typed frame. Raises MalformedFrame."""
+    """Validate a received dict and convert it to a frame. Raises MalformedFrame."""
     kind = _KINDS.get(message.get("type"))
     if kind is None:
-        raise MalformedFrame(f"there is no type {message.get('type')!r:.80}")
+        raise MalformedFrame(f"unknown message type {message.get('type')!r:.80}")
     try:
         return cast(AnyFrame, msgspec.convert(message, kind, builtin_types=(bytes,)))
     except msgspec.ValidationError as error:

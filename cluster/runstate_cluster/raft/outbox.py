@@ -1,11 +1,10 @@
-"""What leaves a node, and when: the durability barrier.
+"""The durability barrier: hold outgoing messages until the WAL is synced.
 
-Messages that promise something (votes, acknowledgements, requests for votes, and all others that are not in
-`frames.UNBOUND`) wait here until the journal is synced at the end of the turn. Append-entries leave at once, before the
-leader's own sync, so that disks work in parallel.
+Votes, vote requests, acknowledgements and all other types outside `messages.SENT_BEFORE_SYNC` wait here for the sync at
+the end of the iteration. AppendEntries is sent before the leader's own sync, so that all disks write in parallel.
 
-Invariant, checked at every send: a vote or an acknowledgement never says more than is durable here. A promise of an
-earlier term that was still waiting when the term rose is dropped; a lost message is always safe.
+Invariant, checked on every send: a vote or an acknowledgement never claims more than is durable. One that was queued in
+an earlier term is dropped, which is safe because Raft tolerates message loss.
 """
 
 from msgspec import structs
@@ -18,63 +17,65 @@ from runstate_cluster.runtime.interfaces import Message
 
 
 class Outbox:
-    def __init__(self, engine: RaftState) -> None:
-        self._state = engine
+    """Messages that wait for the next WAL sync."""
+
+    def __init__(self, state: RaftState) -> None:
+        self._state = state
         self._waiting: list[tuple[str, AnyFrame]] = []
 
     def __len__(self) -> int:
         return len(self._waiting)
 
     def send_now(self, node_id: str, frame: AnyFrame) -> bool:
-        """For frames that need no barrier. Returns whether it is on its way."""
+        """Send a frame without waiting for a sync. Returns whether the transport accepted it."""
         return self._state.send(node_id, messages.encode(frame))
 
     def put(self, node_id: str, frame: AnyFrame) -> None:
-        """Send after the sync of this turn."""
+        """Queue a frame until this iteration's sync."""
         if isinstance(frame, AppendResponse) and frame.success:
             self._replace_acknowledgement(node_id, frame)
         else:
             self._waiting.append((node_id, frame))
 
     def _replace_acknowledgement(self, node_id: str, frame: AppendResponse) -> None:
-        """The last of several acknowledgements in one turn says what all of them said."""
-        for place in range(len(self._waiting) - 1, -1, -1):
-            to, waiting = self._waiting[place]
+        """Merge consecutive acknowledgements to the same leader into one."""
+        for position in range(len(self._waiting) - 1, -1, -1):
+            to, waiting = self._waiting[position]
             if to == node_id:
                 if isinstance(waiting, AppendResponse) and waiting.success and waiting.term == frame.term:
-                    if waiting.match_index > frame.match_index:  # a heartbeat behind the end of an install
+                    if waiting.match_index > frame.match_index:  # a heartbeat right after a snapshot install
                         frame = structs.replace(frame, match_index=waiting.match_index, hint=waiting.hint)
-                    self._waiting[place] = (node_id, frame)
+                    self._waiting[position] = (node_id, frame)
                     return
                 break
         self._waiting.append((node_id, frame))
 
     def flush(self) -> None:
-        """Send what waits. The journal must be synced."""
+        """Send the queued frames. The WAL must be synced."""
         waiting, self._waiting = self._waiting, []
         for node_id, frame in waiting:
             if self._may_send(node_id, frame):
                 self._state.send(node_id, messages.encode(frame))
 
     def _may_send(self, node_id: str, frame: AnyFrame) -> bool:
-        """Whether the frame may leave. Raises InvariantBroken if it says more than is durable."""
+        """Return False for a stale frame. Raises InvariantViolation if it claims more than is durable."""
         if not isinstance(frame, AppendResponse | Vote | RequestVote):
             return True
         if frame.term != self._state.term:
             return False
-        journal = self._state.wal
+        wal = self._state.wal
         if isinstance(frame, AppendResponse):
-            kept = not frame.success or journal.durable_index >= frame.match_index
+            durable = not frame.success or wal.durable_index >= frame.match_index
         elif isinstance(frame, Vote):
-            kept = not frame.granted or journal.durable_vote == node_id
+            durable = not frame.granted or wal.durable_vote == node_id
         else:
-            kept = journal.durable_vote == self._state.node_id
-        if journal.durable_term != frame.term or not kept:
-            raise InvariantViolation(f"{frame} would promise more than is durable")
+            durable = wal.durable_vote == self._state.node_id
+        if wal.durable_term != frame.term or not durable:
+            raise InvariantViolation(f"cannot send {frame}: it claims more than is durable")
         return True
 
 
-def check_barrier(engine: RaftState, message: Message) -> None:
-    """The last check before a message leaves, whoever sends it: given to the transport as its `before_send`."""
-    if engine.wal.dirty and message["type"] not in messages.SENT_BEFORE_SYNC:
-        raise InvariantViolation(f"a {message['type']} frame would leave before the journal is synced")
+def check_barrier(state: RaftState, message: Message) -> None:
+    """Stop any message that bypasses the barrier. Installed as the transport's `before_send` hook."""
+    if state.wal.dirty and message["type"] not in messages.SENT_BEFORE_SYNC:
+        raise InvariantViolation(f"cannot send {message['type']} before the WAL is synced")

@@ -1,12 +1,15 @@
-"""What waits at the leader to become log entries: acceptance in order, bounds, group commit.
+"""The leader's proposal queue: deduplication, backpressure and group commit.
 
-Everything that waits in one turn becomes one entry, urgent operations first: at most ENTRY_OPERATIONS operations or
-ENTRY_BYTES, a larger operation alone, and at most IN_FLIGHT entries not yet committed. What waits is bounded; a third
-of the room is kept for urgent operations, so that renewals pass when new work does not.
+The operations queued during one iteration become one log entry, urgent ones first. An entry holds at most
+MAX_ENTRY_OPERATIONS operations or MAX_ENTRY_BYTES; a larger operation gets an entry of its own. The queue appends only
+while fewer than MAX_IN_FLIGHT entries are uncommitted. It is bounded, and reserves a third of its capacity for urgent
+operations, so that lease renewals succeed under overload.
 
-Invariants: an operation that was proposed for a term is appended in that term or never; one (node, session, sequence)
-is appended at most once in a term, however often it is sent; what is refused was never appended and never will be
-under that term, also if it is sent again.
+Invariants:
+
+- An operation proposed for a term is appended in that term or never.
+- Each (node, session, sequence number) is appended at most once per term, however often it is sent.
+- A rejected operation has not been appended in that term and never will be, even if it is sent again.
 """
 
 from collections import deque
@@ -27,20 +30,20 @@ MAX_IN_FLIGHT = 2
 MAX_QUEUED_OPERATIONS = 32_768
 MAX_QUEUED_BYTES = 64 << 20
 
-NOT_LEADER = "not the leader of that term"
-QUEUE_FULL = "too much waits at the leader"
+NOT_LEADER = "not the leader of that term"  # part of the wire format: peers compare this text
+QUEUE_FULL = "the leader's proposal queue is full"
 
 
 @dataclass
 class _Session:
-    """What this leader had from one proposing process in this term."""
+    """The deduplication state of one proposing process in this term."""
 
-    highest: int = -1  # sequences arrive in order; up to here all were accepted or refused
+    highest: int = -1  # sequence numbers arrive in order; all up to this one were accepted or rejected
     rejected: set[int] = field(default_factory=set)
 
 
 class Capacity:
-    """A bound on count and bytes, a third of each kept for urgent operations."""
+    """A limit on the number and total size of operations. A third of each is reserved for urgent operations."""
 
     def __init__(self, operations: int, size_bytes: int) -> None:
         self._operations = operations
@@ -49,20 +52,20 @@ class Capacity:
         self.bytes = 0
 
     def fits(self, size_bytes: int, urgent: bool) -> bool:
-        """Whether there is room; what is alone always has it."""
+        """Return whether an operation fits. Any operation fits when there is no other."""
         share = 3 if urgent else 2
         full = 3 * self.operations >= share * self._operations or 3 * (self.bytes + size_bytes) > share * self._bytes
         return not full or not self.operations
 
     def try_add(self, size_bytes: int, urgent: bool) -> bool:
-        """Returns whether there was room; then it is taken."""
+        """Count an operation if it fits, and return whether it did."""
         fits = self.fits(size_bytes, urgent)
         if fits:
             self.add(size_bytes)
         return fits
 
     def add(self, size_bytes: int) -> None:
-        """Take it, whether there is room or not."""
+        """Count an operation without checking the limit."""
         self.operations += 1
         self.bytes += size_bytes
 
@@ -72,15 +75,20 @@ class Capacity:
 
 
 class ProposalQueue:
-    """give_back: called with the sequences of this node's own operations that end here unappended.
+    """Operations that wait on the leader to be appended to the log.
 
-    entropy: 16 random bytes for an entry. await_applied: called with a node and the index of an entry that has
-    operations of it, so that it hears at once when that is committed.
+    Args:
+        session: The random ID of this process.
+        entropy: Returns 16 random bytes for an entry.
+        return_unappended: Called on step-down with the sequence numbers of this node's operations that are still
+            queued.
+        await_applied: Called with a node ID and the index of an entry that contains its operations, so that the node is
+            notified as soon as the entry commits.
     """
 
     def __init__(
         self,
-        engine: RaftState,
+        state: RaftState,
         outbox: Outbox,
         clocks: Clocks,
         lease_clock: LeaseClock,
@@ -89,10 +97,10 @@ class ProposalQueue:
         *,
         session: int,
         entropy: Callable[[], bytes],
-        give_back: Callable[[list[int]], None],
+        return_unappended: Callable[[list[int]], None],
         await_applied: Callable[[str, int], None],
     ) -> None:
-        self._state = engine
+        self._state = state
         self._outbox = outbox
         self._clocks = clocks
         self._lease_clock = lease_clock
@@ -100,33 +108,33 @@ class ProposalQueue:
         self._metrics = metrics
         self._session = session
         self._entropy = entropy
-        self._return_unappended = give_back
+        self._return_unappended = return_unappended
         self._await_applied = await_applied
         self._urgent: deque[tuple[Origin, bytes]] = deque()
         self._normal: deque[tuple[Origin, bytes]] = deque()
         self._capacity = Capacity(MAX_QUEUED_OPERATIONS, MAX_QUEUED_BYTES)
         self._sessions: dict[tuple[str, int], _Session] = {}
         self._in_flight: deque[tuple[int, float]] = deque()  # (index, appended at)
-        self.paused = False  # while leadership is being handed over
-        self.exhausted: str | None = None  # why no new work is taken: there is too little disk space
+        self.paused = False  # during a leadership transfer
+        self.exhausted: str | None = None  # why new work is rejected for lack of disk space, if it is
 
-    # ------------------------------------------------------------------ acceptance
+    # ------------------------------------------------------------------ enqueueing
 
     def offer(self, sequence: int, urgent: bool, operation: bytes) -> bool:
-        """An operation of this node itself, which leads. Returns False when there is no room."""
+        """Enqueue one of the leader's own operations. Returns False if the queue is full."""
         return self._accept((self._state.node_id, self._session, sequence), urgent, operation)
 
     def on_propose(self, node_id: str, frame: Propose) -> None:
-        """Operations of another node: taken in if this node leads their very term, else refused."""
-        engine = self._state
-        if not engine.is_leader or frame.term != engine.term:
+        """Enqueue forwarded operations. Rejects them unless this node leads exactly their term."""
+        state = self._state
+        if not state.is_leader or frame.term != state.term:
             sequences = [sequence for sequence, _, _ in frame.operations]
             self._reject(node_id, frame.term, frame.session, sequences, NOT_LEADER)
             return
         session = self._sessions.setdefault((node_id, frame.session), _Session())
         if session.rejected:
             session.rejected = {sequence for sequence in session.rejected if sequence >= frame.floor}
-        refused: list[int] = []
+        rejected: list[int] = []
         exhausted: list[int] = []
         for sequence, urgent, operation in frame.operations:
             barred = self.exhausted is not None and not urgent
@@ -135,10 +143,10 @@ class ProposalQueue:
                 if barred or not self._accept((node_id, frame.session, sequence), urgent, operation):
                     session.rejected.add(sequence)
             if sequence in session.rejected:
-                (exhausted if barred else refused).append(sequence)
-        if refused:
-            self._metrics.operations_refused += len(refused)
-            self._reject(node_id, frame.term, frame.session, refused, QUEUE_FULL)
+                (exhausted if barred else rejected).append(sequence)
+        if rejected:
+            self._metrics.operations_refused += len(rejected)
+            self._reject(node_id, frame.term, frame.session, rejected, QUEUE_FULL)
         if exhausted:
             self._reject(node_id, frame.term, frame.session, exhausted, self.exhausted or "", exhausted=True)
 
@@ -157,17 +165,16 @@ class ProposalQueue:
 
     @property
     def is_idle(self) -> bool:
-        """Whether nothing waits and nothing is on its way."""
+        """Whether the queue is empty and all its entries are committed."""
         return not self._in_flight and not self._capacity.operations
 
     def start_leading(self) -> None:
-        """A leadership of this node begins."""
         self._sessions.clear()
         self._in_flight.clear()
         self.paused = False
 
     def stop_leading(self, term: int) -> None:
-        """The leadership of `term` ended: what still waits was not appended and is given back."""
+        """Return all queued operations to their proposers, because the leadership of `term` has ended."""
         waiting = [*self._urgent, *self._normal]
         self._urgent.clear()
         self._normal.clear()
@@ -183,45 +190,45 @@ class ProposalQueue:
         self.start_leading()
 
     def withdraw(self, sequences: set[int]) -> set[int]:
-        """Take back operations of this node. Returns which were still here, so that they never are appended."""
+        """Remove operations of this node from the queue. Returns those found, which will never be appended."""
         found: set[int] = set()
-        for line in (self._urgent, self._normal) if sequences else ():
+        for lane in (self._urgent, self._normal) if sequences else ():
             kept = []
-            for origin, operation in line:
+            for origin, operation in lane:
                 if origin[0] == self._state.node_id and origin[2] in sequences:
                     found.add(origin[2])
                     self._capacity.remove(len(operation))
                 else:
                     kept.append((origin, operation))
-            line.clear()
-            line.extend(kept)
+            lane.clear()
+            lane.extend(kept)
         return found
 
     def append(self) -> None:
-        """Make entries of what waits, as far as the bound on entries in flight allows."""
+        """Batch queued operations into log entries, up to the limit on uncommitted entries."""
         while self._capacity.operations and len(self._in_flight) < MAX_IN_FLIGHT and not self.paused:
             taken: list[tuple[Origin, bytes]] = []
             size = 0
-            for line in (self._urgent, self._normal):
-                while line and len(taken) < MAX_ENTRY_OPERATIONS:
-                    length = len(line[0][1])
+            for lane in (self._urgent, self._normal):
+                while lane and len(taken) < MAX_ENTRY_OPERATIONS:
+                    length = len(lane[0][1])
                     if taken and size + length > MAX_ENTRY_BYTES:
                         break
-                    taken.append(line.popleft())
+                    taken.append(lane.popleft())
                     size += length
                     self._capacity.remove(length)
             self._append([operation for _, operation in taken], [origin for origin, _ in taken])
 
     def append_empty(self) -> None:
-        """An entry without operations, for due work."""
+        """Append an entry without operations, so that the state machine processes its expired deadlines."""
         self._append([], [])
 
     def append_alone(self, operation: bytes) -> None:
-        """An entry of one operation of the cluster itself, which nobody waits for."""
+        """Append an entry with one internal operation."""
         self.append_internal([operation])
 
     def append_internal(self, operations: list[bytes]) -> int:
-        """An entry of operations of the cluster itself, which nobody waits for. Returns its index."""
+        """Append an entry of internal operations, which have no waiting caller. Returns its index."""
         return self._append(operations, [("", 0, 0)] * len(operations))
 
     def _append(self, operations: list[bytes], origins: list[Origin]) -> int:
@@ -236,7 +243,7 @@ class ProposalQueue:
         return index
 
     def on_commit(self, now: float) -> None:
-        """The commit index rose: room for further entries."""
+        """Stop counting newly committed entries as in flight."""
         commit_index = self._state.commit_index
         while self._in_flight and self._in_flight[0][0] <= commit_index:
             self._metrics.commit_seconds.observe(now - self._in_flight.popleft()[1])

@@ -1,19 +1,23 @@
-"""What this node proposes for its callers, and how each of them learns the outcome.
+"""Propose operations on behalf of this node's callers, and deliver each outcome.
 
-An operation goes to the leader of the term that this node knows, tagged with that term and with this process's session
-and the next sequence number. There is no answer frame for success: every node applies every entry, so the caller's
-outcome is the one that this node's own machine computes when it applies the entry.
+An operation is sent to the current leader, tagged with the term, this process's session and a sequence number. The
+leader does not respond on success. Every node applies every entry, so the caller gets the outcome that this node's own
+state machine computes.
 
-Why an operation is never executed twice nor reported wrongly: an operation tagged with term T is appended by the
-leader of T in T, or never, and at most once (`runstate_cluster.raft.proposal_queue`); terms in the log never go down. So once this node has
-applied an entry of a later term without having met the operation, it is in no log that will ever be committed, and may
-be proposed again under a new tag. The no-op of the next leader is enough for that.
+Retries are safe. An operation tagged with term T is appended at most once, by the leader of T and in T
+(`proposal_queue`), and terms never decrease along the log. Once this node has applied an entry of a later term without
+seeing the operation, no log that contains it can ever commit. It is then proposed again with a new tag. The next
+leader's no-op entry is enough to trigger this.
 
-Renewals and hand-backs wait in a line of their own, so that no new work stands before them, and only so much is on its
-way that a leader has room for it from every node and a connection can carry all of it again after it broke.
+Urgent operations (renewals, releases, acks and nacks) have their own queue, so that they never wait for new work. The
+limit on pending operations lets the leader queue those of every node, and lets a connection buffer them all again after
+a reconnect.
 
-Invariants: every caller gets exactly one of outcome, Unavailable (definitely not applied), OutcomeUnknown (may yet be
-applied); none waits past its deadline by more than a tick; what is held is bounded.
+Invariants:
+
+- Every caller gets exactly one of an outcome, Unavailable (not applied) or OutcomeUnknown (possibly applied).
+- No caller waits more than one tick past its deadline.
+- Memory use is bounded.
 """
 
 import asyncio
@@ -32,25 +36,21 @@ from runstate_statemachine.schema.log_entry import Origin
 MAX_OPERATION_BYTES = 2 << 20
 MAX_HELD_OPERATIONS = 16_384
 MAX_HELD_BYTES = 64 << 20
-MAX_PENDING_OPERATIONS = (
-    9_000  # on their way to the leader; three nodes' fit into `runstate_cluster.raft.proposal_queue`
-)
-MAX_PENDING_BYTES = 18 << 20  # and with their frames into what a connection may hold
-MAX_FRAME_BYTES = 4 << 20  # of operations in one frame to the leader
+MAX_PENDING_OPERATIONS = 9_000  # sent and unresolved; three nodes' worth fits in the leader's queue
+MAX_PENDING_BYTES = 18 << 20  # including framing, this fits in a connection's send buffer
+MAX_FRAME_BYTES = 4 << 20  # total size of the operations in one Propose
 
 
 class Unavailable(Exception):
-    """The operation was definitely not applied: there is no leader, no room, or not enough time."""
+    """The operation was not applied: there is no leader, a queue is full, or the deadline passed."""
 
 
 class DiskExhausted(Unavailable):
-    """It was definitely not applied, and a repeat is refused as well until there is more disk space. The message says
-    where.
-    """
+    """The operation was not applied, and retries fail until disk space is freed. The message names the nodes."""
 
 
 class OutcomeUnknown(Exception):
-    """The deadline passed while the operation was on its way: it may have been applied, or may yet be."""
+    """The operation may have reached the log, so it may have been applied or may still be."""
 
 
 class _Proposal:
@@ -63,7 +63,7 @@ class _Proposal:
         self.future = future
         self.sequence = -1
         self.term = -1
-        self.sent = 0  # times, under this sequence
+        self.sent = 0  # how often it was sent with this sequence number
 
     def fail(self, error: Exception) -> None:
         if not self.future.done():
@@ -71,34 +71,40 @@ class _Proposal:
 
 
 class Proposer:
-    """session: random number of this process. kick: takes a turn soon."""
+    """Tracks this node's operations from submission to outcome.
+
+    Args:
+        session: The random ID of this process.
+        schedule: Schedules an iteration of the Raft loop.
+        local_queue: Returns this node's own proposal queue, which is used while it is the leader.
+    """
 
     def __init__(
         self,
-        engine: RaftState,
+        state: RaftState,
         outbox: Outbox,
         metrics: Metrics,
         *,
         session: int,
-        kick: Callable[[], None],
+        schedule: Callable[[], None],
         local_queue: Callable[[], ProposalQueue],
     ) -> None:
-        self._state = engine
+        self._state = state
         self._outbox = outbox
         self._metrics = metrics
         self._session = session
-        self._schedule = kick
+        self._schedule = schedule
         self._local_queue = local_queue
         self._held_capacity = Capacity(MAX_HELD_OPERATIONS, MAX_HELD_BYTES)
-        self._pending_capacity = Capacity(MAX_PENDING_OPERATIONS, MAX_PENDING_BYTES)  # what is pending
-        self._urgent: deque[_Proposal] = deque()  # these two wait, not tagged: definitely in no log
+        self._pending_capacity = Capacity(MAX_PENDING_OPERATIONS, MAX_PENDING_BYTES)
+        self._urgent: deque[_Proposal] = deque()  # proposals in these two queues are untagged and in no log
         self._normal: deque[_Proposal] = deque()
-        self._pending: dict[int, _Proposal] = {}  # tagged, by sequence, in rising order
-        self._reconnected: set[str] = set()  # nodes to which what was sent before may be lost
+        self._pending: dict[int, _Proposal] = {}  # tagged proposals in ascending sequence order
+        self._reconnected: set[str] = set()  # nodes that may have missed earlier messages
         self._next_sequence = 0
         self._applied_term = 0
-        self._deposed_term = -1  # this term's leader is one no more; wait for the next
-        self._paused = False  # the leader had no room; wait for the next tick
+        self._deposed_term = -1  # the leader of this term has stepped down; wait for the next term
+        self._paused = False  # the leader's queue was full; wait for the next tick
         self._earliest_deadline = float("inf")
         self._closed = False
 
@@ -106,28 +112,30 @@ class Proposer:
 
     @property
     def held(self) -> int:
-        """How many callers wait."""
+        """The number of waiting callers."""
         return self._held_capacity.operations
 
     def submit(self, operation: bytes, urgent: bool, deadline: float) -> asyncio.Future[Outcome]:
-        """Returns the future outcome.
+        """Queue an operation, and return a future of its outcome.
 
-        Raises Unavailable when too much is held or the node stops, ValueError over OPERATION_BYTES.
+        Raises:
+            Unavailable: The queue is full, or the node is shutting down.
+            ValueError: The operation exceeds MAX_OPERATION_BYTES.
         """
         if self._closed:
-            raise Unavailable("the node stops")
+            raise Unavailable("the node is shutting down")
         if len(operation) > MAX_OPERATION_BYTES:
-            raise ValueError(f"an operation has at most {MAX_OPERATION_BYTES} bytes, not {len(operation)}")
+            raise ValueError(f"an operation must be at most {MAX_OPERATION_BYTES} bytes, not {len(operation)}")
         if not self._held_capacity.try_add(len(operation), urgent):
             self._metrics.operations_refused += 1
-            raise Unavailable("too much waits at this node")
+            raise Unavailable("the node is overloaded: its proposal queue is full")
         future: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
         (self._urgent if urgent else self._normal).append(_Proposal(operation, urgent, deadline, future))
         self._earliest_deadline = min(self._earliest_deadline, deadline)
         return future
 
     def futures(self) -> list[asyncio.Future[Outcome]]:
-        """Of everybody who waits."""
+        """Return the futures of all waiting callers."""
         return [proposal.future for proposal in chain(self._urgent, self._normal, self._pending.values())]
 
     def _release(self, proposal: _Proposal) -> None:
@@ -138,28 +146,28 @@ class Proposer:
         self._release(proposal)
         proposal.fail(DiskExhausted(reason))
 
-    # ------------------------------------------------------------------ on the way
+    # ------------------------------------------------------------------ sending
 
     def step(self) -> None:
-        """Send what waits to the leader, if there is one."""
-        engine = self._state
-        leader_id = engine.leader_id
-        if leader_id is None or self._deposed_term == engine.term or self._paused:
+        """Send queued proposals to the leader, if there is one."""
+        state = self._state
+        leader_id = state.leader_id
+        if leader_id is None or self._deposed_term == state.term or self._paused:
             return
-        if leader_id == engine.node_id:
+        if leader_id == state.node_id:
             self._offer()
-        elif (self._urgent or self._normal or leader_id in self._reconnected) and engine.is_connected(leader_id):
+        elif (self._urgent or self._normal or leader_id in self._reconnected) and state.is_connected(leader_id):
             self._forward(leader_id)
 
-    def _peek(self, line: deque[_Proposal]) -> _Proposal | None:
-        """Who is next in the line, if there is room for it on the way."""
-        while line and line[0].future.done():
-            self._release(line.popleft())
-        return line[0] if line and self._pending_capacity.fits(len(line[0].operation), line[0].urgent) else None
+    def _peek(self, lane: deque[_Proposal]) -> _Proposal | None:
+        """Return the next live proposal in a queue, if it fits within the limit on pending operations."""
+        while lane and lane[0].future.done():
+            self._release(lane.popleft())
+        return lane[0] if lane and self._pending_capacity.fits(len(lane[0].operation), lane[0].urgent) else None
 
-    def _tag(self, line: deque[_Proposal]) -> _Proposal:
-        """Put the first one of the line on its way, as `_first` gave it."""
-        proposal = line.popleft()
+    def _tag(self, lane: deque[_Proposal]) -> _Proposal:
+        """Tag the proposal that `_peek` returned and make it pending."""
+        proposal = lane.popleft()
         self._pending_capacity.add(len(proposal.operation))
         proposal.sequence = self._next_sequence
         proposal.term = self._state.term
@@ -178,23 +186,23 @@ class Proposer:
         if (reason := queue.exhausted) is not None:
             while self._normal:
                 self._fail_exhausted(self._normal.popleft(), reason)
-        for line in (self._urgent, self._normal):
-            while (proposal := self._peek(line)) is not None:
+        for lane in (self._urgent, self._normal):
+            while (proposal := self._peek(lane)) is not None:
                 if not queue.offer(self._next_sequence, proposal.urgent, proposal.operation):
                     self._paused = True
                     break
-                self._tag(line)
+                self._tag(lane)
 
     def _forward(self, leader_id: str) -> None:
-        """Send to the leader what waits; after a reconnection also what was sent before, it knows doubles."""
+        """Send queued proposals to the leader. After a reconnect, also resend pending ones; the leader deduplicates."""
         term = self._state.term
         unsent: list[_Proposal] = []
         if leader_id in self._reconnected:
             self._reconnected.remove(leader_id)
             unsent = [proposal for proposal in self._pending.values() if proposal.term == term]
-        for line in (self._urgent, self._normal):
-            while self._peek(line) is not None:
-                unsent.append(self._tag(line))
+        for lane in (self._urgent, self._normal):
+            while self._peek(lane) is not None:
+                unsent.append(self._tag(lane))
         floor = next(iter(self._pending), self._next_sequence)
         operations: list[tuple[int, bool, bytes]] = []
         size = 0
@@ -209,14 +217,14 @@ class Proposer:
             self._outbox.put(leader_id, Propose(term, self._session, floor, operations))
 
     def on_connected(self, node_id: str) -> None:
-        """A new connection: what was sent to that node before may be lost."""
+        """Note a new connection. Messages sent on the previous one may have been lost."""
         self._reconnected.add(node_id)
 
     def on_rejection(self, node_id: str, frame: ProposalRejection) -> None:
-        """These are in no log: they wait again, for the next tick or the next leader.
+        """Requeue rejected proposals for the next tick or the next leader.
 
-        Not so a proposal that was sent twice and refused by one who leads no more: while it still led it may have
-        taken the first copy, and it refused only the second. An entry of a later term will tell.
+        A proposal that was sent twice stays pending if the rejection is NOT_LEADER. The sender may have accepted the
+        first copy while it was still the leader. An entry of a later term resolves that case.
         """
         if frame.session != self._session:
             return
@@ -226,20 +234,20 @@ class Proposer:
                 if sequence in self._pending and self._pending[sequence].term == term:
                     self._fail_exhausted(self._untag(sequence), frame.reason)
             return
-        refused = [self._pending[s] for s in frame.sequences if s in self._pending and self._pending[s].term == term]
+        rejected = [self._pending[s] for s in frame.sequences if s in self._pending and self._pending[s].term == term]
         if frame.reason == NOT_LEADER:
             self._deposed_term = max(self._deposed_term, term)
-            refused = [proposal for proposal in refused if proposal.sent == 1]
+            rejected = [proposal for proposal in rejected if proposal.sent == 1]
         else:
             self._paused = True
-        self._requeue([proposal.sequence for proposal in refused])
+        self._requeue([proposal.sequence for proposal in rejected])
 
     def on_returned(self, sequences: Sequence[int]) -> None:
-        """This node's leadership ended before it appended these."""
+        """Requeue proposals that this node had not appended when it stepped down."""
         self._requeue([sequence for sequence in sequences if sequence in self._pending])
 
     def _requeue(self, sequences: Sequence[int]) -> None:
-        """Proposals that are in no log wait, before all others and in their order."""
+        """Move proposals that are in no log to the front of their queues, in their original order."""
         again = [self._untag(sequence) for sequence in reversed(sequences)]
         self._urgent.extendleft(proposal for proposal in again if proposal.urgent)
         self._normal.extendleft(proposal for proposal in again if not proposal.urgent)
@@ -247,7 +255,7 @@ class Proposer:
     # ------------------------------------------------------------------ outcomes
 
     def on_applied(self, term: int, origins: Sequence[Origin], outcomes: Sequence[Outcome]) -> None:
-        """This node applied an entry of this log term."""
+        """Deliver the outcomes of an applied entry, and retry pending proposals of earlier terms."""
         if self._pending and origins:
             me, session, pending = self._state.node_id, self._session, self._pending
             for (node_id, of_session, sequence), outcome in zip(origins, outcomes, strict=True):
@@ -260,53 +268,53 @@ class Proposer:
             self._applied_term = term
             self._requeue([s for s, proposal in self._pending.items() if proposal.term < term])
         if self._urgent or self._normal:
-            self._schedule()  # there may be room for them now
+            self._schedule()  # queued proposals may fit now
 
     def on_snapshot_installed(self, term: int) -> None:
-        """An image took the place of entries up to this log term: what may be among them has an unknown outcome."""
+        """Fail the pending proposals that a snapshot ending in `term` may contain: their outcomes are unknown."""
         for proposal in [p for p in self._pending.values() if p.term <= term]:
             self._release(self._untag(proposal.sequence))
-            proposal.fail(OutcomeUnknown("this node was brought up to date by an image, which tells no outcomes"))
+            proposal.fail(OutcomeUnknown("the node caught up from a snapshot, which does not record outcomes"))
         self._applied_term = max(self._applied_term, term)
 
     # ------------------------------------------------------------------ deadlines
 
     def tick(self, now: float) -> None:
-        """End what has run out of time."""
+        """Fail proposals whose deadline has passed."""
         self._paused = False
         if now < self._earliest_deadline:
             return
         self._urgent = self._drop_expired(self._urgent, now)
         self._normal = self._drop_expired(self._normal, now)
         expired = [proposal for proposal in self._pending.values() if proposal.deadline <= now]
-        taken_back = self._local_queue().withdraw({proposal.sequence for proposal in expired})
+        withdrawn = self._local_queue().withdraw({proposal.sequence for proposal in expired})
         for proposal in expired:
             self._release(self._untag(proposal.sequence))
-            if proposal.sequence in taken_back:
-                proposal.fail(Unavailable("the operation waited at the leader until its deadline"))
+            if proposal.sequence in withdrawn:
+                proposal.fail(Unavailable("the operation timed out in the leader's queue"))
             else:
-                proposal.fail(OutcomeUnknown("the deadline passed while the operation was on its way"))
+                proposal.fail(OutcomeUnknown("timed out waiting for the operation to commit"))
         held = [p.deadline for p in chain(self._urgent, self._normal, self._pending.values())]
         self._earliest_deadline = min(held, default=float("inf"))
 
-    def _drop_expired(self, line: deque[_Proposal], now: float) -> deque[_Proposal]:
-        """Those of a line who have time left; the others are told."""
+    def _drop_expired(self, lane: deque[_Proposal], now: float) -> deque[_Proposal]:
+        """Fail the expired proposals in a queue, and return the rest."""
         kept: deque[_Proposal] = deque()
-        for proposal in line:
+        for proposal in lane:
             if proposal.deadline > now and not proposal.future.done():
                 kept.append(proposal)
             else:
-                proposal.fail(Unavailable("no leader took the operation before its deadline"))
+                proposal.fail(Unavailable("timed out waiting for a leader to accept the operation"))
                 self._release(proposal)
         return kept
 
     def close(self) -> None:
-        """The node stops: nobody waits any longer."""
+        """Fail all proposals, because the node is shutting down."""
         self._closed = True
         for proposal in chain(self._urgent, self._normal):
-            proposal.fail(Unavailable("the node stops"))
+            proposal.fail(Unavailable("the node is shutting down"))
         for proposal in self._pending.values():
-            proposal.fail(OutcomeUnknown("the node stops while the operation is on its way"))
+            proposal.fail(OutcomeUnknown("the node is shutting down and the operation is still in flight"))
         self._urgent.clear()
         self._normal.clear()
         self._pending.clear()

@@ -1,17 +1,20 @@
-"""Who counts: the members that the replicated state lists, by node id and incarnation.
+"""Count majorities among the voters, which the replicated state lists by node ID and incarnation.
 
-A majority is always a set of listed node ids that spoke with their listed incarnation; what any other node says counts
-for nothing. A node whose disk was lost comes back with a new incarnation, so a promise that the old disk held cannot
-be given twice.
+An incarnation is the random ID of a data directory. A message counts towards a majority only if the sender's
+incarnation is the listed one. A node that lost its disk returns with a new incarnation, so it cannot contradict a vote
+or an acknowledgement that only the old disk recorded.
 """
 
 from collections.abc import Callable, Iterable, Mapping
 
 
 class Quorum:
-    """Answers by the list of the state as it is applied at the moment of the question.
+    """Majority checks against the most recently applied member list.
 
-    members: node id to listed incarnation. node_id, incarnation: of this node.
+    Args:
+        members: Returns the listed incarnation of each node ID.
+        node_id: This node's ID.
+        incarnation: This node's incarnation.
     """
 
     def __init__(self, members: Callable[[], Mapping[str, int]], node_id: str, incarnation: int) -> None:
@@ -25,7 +28,7 @@ class Quorum:
 
     @property
     def size(self) -> int:
-        """How many nodes make a majority of the listed ones."""
+        """The number of voters that form a majority."""
         return len(self._members()) // 2 + 1
 
     @property
@@ -36,11 +39,11 @@ class Quorum:
         return self._members().get(node_id) == incarnation
 
     def is_majority(self, node_ids: Iterable[str]) -> bool:
-        """node_ids: a set of nodes that spoke with their listed incarnation."""
+        """Return whether these nodes form a majority. The caller must have checked their incarnations."""
         members = self._members()
         return len({node for node in node_ids if node in members}) >= len(members) // 2 + 1
 
     def reached_by_majority(self, values: Mapping[str, int]) -> int:
-        """The largest value that a majority of the listed nodes has reached; 0 for a node that is not in values."""
+        """Return the largest value that a majority of voters has reached. A missing voter counts as 0."""
         ranked = sorted((values.get(node, 0) for node in self._members()), reverse=True)
         return ranked[self.size - 1] if ranked else 0

@@ -1,15 +1,15 @@
-"""Reads that are as new as the moment they were asked: the read index (thesis 6.4).
+"""Linearizable reads with ReadIndex (thesis 6.4).
 
-A leader remembers its commit index when the question comes, waits until a majority has answered a round of
-append-entries that left after it, and answers that index. Until its own no-op is committed it does not know the commit
-index of earlier terms, so the no-op's index is the least it answers. All questions of a turn share a round, and while a
-round is out the next ones gather for the following.
+The leader records its commit index for a request, and returns it once a quorum has responded to an AppendEntries round
+sent after the request arrived. A new leader does not know the commit index of earlier terms until its no-op entry
+commits, so it never returns less than the no-op's index. Requests of one iteration share a round. Those that arrive
+while a round is in flight share the next one.
 
-A follower asks the leader once a turn for all its waiting readers, then waits until it has applied that far. What was
-asked before a change of leader or a reconnection is asked again. The leader may still answer what a process asked that
-has ended since; so the numbers of questions begin somewhere else in each process, or an old answer would pass for new.
+A follower sends one request per iteration for all its new readers, and then waits until it has applied the returned
+index. It repeats unresolved requests after a leader change or a reconnect. Request numbers start at a random value in
+each process, so that a late response to a previous process cannot match a new request.
 
-A leader that was cut off never answers, because no majority answers its rounds. Clocks play no part.
+A partitioned leader never responds, because no quorum confirms its rounds. Safety does not depend on clocks.
 """
 
 import asyncio
@@ -28,86 +28,86 @@ RETRY_S = 0.5
 
 @dataclass
 class _Request:
-    """Readers who share one answer. answer: called once with an index that is new enough for all of them."""
+    """A read index request on the leader. `respond` is called once, with the index."""
 
     respond: Callable[[int], None]
-    round: int = 0  # 0: no round has left yet
+    round: int = 0  # 0 until a round is assigned
     index: int = 0
 
 
 class LeaderReads:
-    """Questions at the leader, of its own readers and of followers."""
+    """The leader's side: confirms read indexes for local readers and for followers."""
 
-    def __init__(self, engine: RaftState, replication: Replication, metrics: Metrics) -> None:
-        self._state = engine
+    def __init__(self, state: RaftState, replication: Replication, metrics: Metrics) -> None:
+        self._state = state
         self._replication = replication
         self._metrics = metrics
         self._requests: list[_Request] = []
 
     @property
     def has_pending(self) -> bool:
-        """Whether somebody waits for an answer."""
+        """Whether any request is waiting."""
         return bool(self._requests)
 
-    def request(self, answer: Callable[[int], None]) -> None:
-        self._requests.append(_Request(answer))
+    def request(self, respond: Callable[[int], None]) -> None:
+        self._requests.append(_Request(respond))
 
-    def request_for(self, node_id: str, answer: Callable[[int], None]) -> None:
-        """For readers of another node, which then wait until it has applied the index."""
+    def request_for(self, node_id: str, respond: Callable[[int], None]) -> None:
+        """Queue a follower's request, and make sure that the follower learns promptly when the index commits."""
 
-        def tell(index: int) -> None:
+        def on_confirmed(index: int) -> None:
             self._replication.await_applied(node_id, index)
-            answer(index)
+            respond(index)
 
-        self.request(tell)
+        self.request(on_confirmed)
 
     def start_round(self) -> bool:
-        """Give new questions the next round, and say whether that must leave in this turn."""
+        """Assign the next round to new requests. Returns whether this iteration must send that round."""
         if not self._requests or self._requests[0].round:
-            return False  # nobody asks, or a round is out
-        for question in self._requests:
-            question.round = self._replication.round + 1
-            question.index = max(self._state.commit_index, self._state.no_op_index)
+            return False  # no requests, or a round is in flight
+        for request in self._requests:
+            request.round = self._replication.round + 1
+            request.index = max(self._state.commit_index, self._state.no_op_index)
         self._metrics.read_rounds += 1
         return True
 
     def respond_confirmed(self) -> bool:
-        """Answer what a majority has confirmed. Returns whether something was answered."""
+        """Respond to the requests whose round a quorum has confirmed. Returns whether there were any."""
         if not self._requests or not self._requests[0].round:
             return False
         confirmed = self._replication.confirmed_round()
-        answered = [q for q in self._requests if 0 < q.round <= confirmed]
-        if not answered:
+        ready = [r for r in self._requests if 0 < r.round <= confirmed]
+        if not ready:
             return False
-        self._requests = [q for q in self._requests if not 0 < q.round <= confirmed]
-        for question in answered:
-            question.respond(question.index)
+        self._requests = [r for r in self._requests if not 0 < r.round <= confirmed]
+        for request in ready:
+            request.respond(request.index)
         return True
 
     def stop(self) -> None:
-        """This node leads no more; 0 sends everybody to the next leader."""
-        questions, self._requests = self._requests, []
-        for question in questions:
-            question.respond(0)
+        """Respond with 0 on step-down, so that all requests are retried on the next leader."""
+        requests, self._requests = self._requests, []
+        for request in requests:
+            request.respond(0)
 
 
 @dataclass
 class _Batch:
-    """Those who began to wait in one turn. index: what they must see applied; 0: not known yet."""
+    """The readers that arrived in one iteration. `index` is their read index, or 0 until it is known."""
 
     waiting: list[tuple[float, asyncio.Future[int]]] = field(default_factory=list)
     index: int = 0
-    numbers: set[int] = field(default_factory=set)  # of the questions asked for them; any answer will do
+    numbers: set[int] = field(default_factory=set)  # requests sent for this batch; a response to any is valid
     requested: tuple[int, str, float] | None = None  # (term, leader, when)
 
 
 class ReadQueue:
-    """Readers of this node, whoever leads. session: random number of this process."""
+    """This node's waiting readers, on a leader or a follower. `session` is the random ID of this process."""
 
     def __init__(
-        self, engine: RaftState, outbox: Outbox, leader_reads: LeaderReads, metrics: Metrics, *, session: int
+        self, state: RaftState, outbox: Outbox, leader_reads: LeaderReads, metrics: Metrics, *, session: int
     ) -> None:
-        self._state = engine
+        self._state = state
         self._outbox = outbox
         self._leader_reads = leader_reads
         self._metrics = metrics
@@ -118,45 +118,48 @@ class ReadQueue:
         self._closed = False
 
     def futures(self) -> list[asyncio.Future[int]]:
-        """Of everybody who waits."""
-        return [future for group in (self._new, *self._batches) for _, future in group.waiting]
+        """Return the futures of all waiting readers."""
+        return [future for batch in (self._new, *self._batches) for _, future in batch.waiting]
 
     def submit(self, deadline: float) -> asyncio.Future[int]:
-        """The future index; this node's state reaches it before the future is done. Raises Unavailable after close."""
+        """Return a future that completes with the applied index once a read is linearizable.
+
+        Raises Unavailable after `close`.
+        """
         if self._closed:
-            raise Unavailable("the node stops")
+            raise Unavailable("the node is shutting down")
         future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         self._new.waiting.append((deadline, future))
         self._metrics.reads += 1
         return future
 
-    # ------------------------------------------------------------------ asking
+    # ------------------------------------------------------------------ requests
 
     def step(self, now: float) -> None:
-        """Ask for the index of those who have none, once for all who began to wait since the last turn."""
+        """Batch the new readers, and request a read index for each batch that needs one."""
         if self._new.waiting:
             self._batches.append(self._new)
             self._new = _Batch()
         leader_id = self._state.leader_id
         if leader_id is None:
             return
-        for group in self._batches:
-            if group.index == 0 and self._needs_request(group, leader_id, now):
-                self._request_index(group, leader_id, now)
+        for batch in self._batches:
+            if batch.index == 0 and self._needs_request(batch, leader_id, now):
+                self._request_index(batch, leader_id, now)
         self._reconnected = False
 
-    def _needs_request(self, group: _Batch, leader_id: str, now: float) -> bool:
-        if group.requested is None:
+    def _needs_request(self, batch: _Batch, leader_id: str, now: float) -> bool:
+        if batch.requested is None:
             return True
-        term, asked_id, asked_at = group.requested
-        changed = (term, asked_id) != (self._state.term, leader_id) or self._reconnected
-        return changed or now - asked_at > RETRY_S
+        term, requested_from, requested_at = batch.requested
+        changed = (term, requested_from) != (self._state.term, leader_id) or self._reconnected
+        return changed or now - requested_at > RETRY_S
 
-    def _request_index(self, group: _Batch, leader_id: str, now: float) -> None:
+    def _request_index(self, batch: _Batch, leader_id: str, now: float) -> None:
         number = self._next_number
         self._next_number += 1
-        group.numbers.add(number)
-        group.requested = (self._state.term, leader_id, now)
+        batch.numbers.add(number)
+        batch.requested = (self._state.term, leader_id, now)
         if leader_id == self._state.node_id:
             self._leader_reads.request(lambda index: self._on_index(number, index))
         else:
@@ -165,10 +168,10 @@ class ReadQueue:
     def on_connected(self) -> None:
         self._reconnected = True
 
-    # ------------------------------------------------------------------ answering
+    # ------------------------------------------------------------------ responses
 
     def on_read_index(self, node_id: str, frame: ReadIndex) -> None:
-        """Another node's question."""
+        """Handle a follower's request."""
         term, number = self._state.term, frame.number
         if self._state.is_leader and frame.term == term:
             self._leader_reads.request_for(
@@ -181,38 +184,38 @@ class ReadQueue:
         self._on_index(frame.number, frame.index)
 
     def _on_index(self, number: int, index: int) -> None:
-        for group in self._batches:
-            if number in group.numbers and index > 0:
-                group.index = index
+        for batch in self._batches:
+            if number in batch.numbers and index > 0:
+                batch.index = index
 
     def wake_ready(self) -> None:
-        """Wake those whose index is applied."""
+        """Wake the readers whose read index has been applied."""
         applied_index = self._state.applied_index
-        ready = [group for group in self._batches if 0 < group.index <= applied_index]
+        ready = [batch for batch in self._batches if 0 < batch.index <= applied_index]
         if ready:
-            self._batches = [group for group in self._batches if not 0 < group.index <= applied_index]
-            for group in ready:
-                for _, future in group.waiting:
+            self._batches = [batch for batch in self._batches if not 0 < batch.index <= applied_index]
+            for batch in ready:
+                for _, future in batch.waiting:
                     if not future.done():
                         future.set_result(applied_index)
 
     def tick(self, now: float) -> None:
-        """End what has run out of time."""
-        for group in (self._new, *self._batches):
+        """Fail reads whose deadline has passed."""
+        for batch in (self._new, *self._batches):
             kept = []
-            for deadline, future in group.waiting:
+            for deadline, future in batch.waiting:
                 if deadline > now and not future.done():
                     kept.append((deadline, future))
                 elif not future.done():
-                    future.set_exception(Unavailable("no leader confirmed the read before its deadline"))
-            group.waiting = kept
-        self._batches = [group for group in self._batches if group.waiting]
+                    future.set_exception(Unavailable("timed out waiting for a leader to confirm the read"))
+            batch.waiting = kept
+        self._batches = [batch for batch in self._batches if batch.waiting]
 
     def close(self) -> None:
-        """The node stops: nobody waits any longer."""
+        """Fail all reads, because the node is shutting down."""
         self._closed = True
-        for group in (self._new, *self._batches):
-            for _, future in group.waiting:
+        for batch in (self._new, *self._batches):
+            for _, future in batch.waiting:
                 if not future.done():
-                    future.set_exception(Unavailable("the node stops"))
+                    future.set_exception(Unavailable("the node is shutting down"))
         self._new, self._batches = _Batch(), []

@@ -1,16 +1,21 @@
-"""Send the leader's log to the followers, with flow control.
+"""Send the leader's log to the followers, with flow control (Raft paper, sections 5.3 and 5.4.2).
 
 PySyncObj keeps the match indexes and applies the commit rule (`syncobj/consensus.py`).
-Raft paper, sections 5.3 and 5.4.2. Entries are sent ahead of their acknowledgements, at most WINDOW_BYTES and
-WINDOW_FRAMES a follower; beyond that only empty heartbeats go out, so that a slow follower costs no memory. After a
-refusal one frame at a time probes where the logs agree.
 
-Every frame to anybody has the next round number. An answer to round r proves that its follower still followed this
-leader when r left; reads and check-quorum count on that.
+Entries are pipelined, up to WINDOW_BYTES and WINDOW_FRAMES per follower. A follower with a full window gets only
+heartbeats, so a slow follower costs no extra memory. After a rejection, the leader probes with one frame at a time
+until the logs match.
 
-Invariants: match only rises within a term, next > match; only entries of the own term are committed by counting, over
-the listed incarnations; this node counts with what is durable. An answer below match that is older than the one that
-made match is late and ignored; a younger one means that the follower's disk lost what it had promised.
+Every frame, to any follower, carries the next round number. A response to round r proves that the follower still
+accepted this leader after r was sent. ReadIndex and check-quorum rely on this.
+
+Invariants:
+
+- A match index only rises within a term, and is lower than the next index.
+- Only entries of the current term are committed by counting replicas. Only voters count, and the leader counts only its
+  durable entries.
+- A rejection below the match index is ignored if it is older than the response that set the match index. If it is
+  newer, the follower's disk has lost acknowledged entries, and the leader expels the follower.
 """
 
 import logging
@@ -27,40 +32,40 @@ from runstate_cluster.raft.syncobj.consensus import Consensus
 from runstate_cluster.runtime import failpoints
 from runstate_cluster.runtime.fatal import InvariantViolation
 
-SENT = failpoints.declare("leader.sent", "entries have left for one follower, not for the others")
+SENT = failpoints.declare("leader.sent", "entries were sent to one follower but not to the others")
 
 WINDOW_BYTES = 4 << 20
 WINDOW_FRAMES = 64
 MAX_FRAME_ENTRIES = 4096
-COMMIT_NOTICE_DELAY_S = 0.005  # so long the news of a commit may wait for entries to travel with
-MAX_FRAME_BYTES = 1 << 20  # of entries in one frame; an entry above it goes alone
+COMMIT_NOTICE_DELAY_S = 0.005  # how long a commit notification waits for an entry to piggyback on
+MAX_FRAME_BYTES = 1 << 20  # a larger entry is sent in a frame of its own
 
 log = logging.getLogger("cluster.replication")
 
 
-# Of all members, and why no new work is taken; see AppendEntries.
+# The `members` and `exhausted` fields of AppendEntries.
 ClusterReport: TypeAlias = tuple[dict[str, tuple[int, int | None, int | None]] | None, str | None]
 NO_REPORT: ClusterReport = (None, None)
 
 
 @dataclass
 class Progress:
-    """What the leader of this term knows of one follower."""
+    """The leader's replication state for one follower in the current term."""
 
     consensus: Consensus
     node_id: str
     next_index: int
-    match_round: int = 0  # of the answer that made match
+    match_round: int = 0  # round of the response that set the match index
     incarnation: int | None = None
     responded_round: int = 0
     responded_at: float = float("-inf")
     probing: bool = True
-    expelled: bool = False  # it lost what it had acknowledged: it counts for nothing until it starts anew
-    ignored_round: int = 0  # refusals of rounds up to here are known already
+    expelled: bool = False  # it lost acknowledged entries, and does not count until its disk is replaced
+    ignored_round: int = 0  # rejections up to this round are stale
     sent_at: float = float("-inf")
     sent_commit: int = 0
-    free_bytes: int | None = None  # on its disk, as it told last
-    awaited_index: int = 0  # somebody at that node waits until it has applied this entry
+    free_bytes: int | None = None  # as last reported
+    awaited_index: int = 0  # a caller on the follower is waiting for this entry
     in_flight: deque[tuple[int, int]] = field(default_factory=deque)  # (round, bytes) of frames with entries
     in_flight_bytes: int = 0
 
@@ -74,11 +79,18 @@ class Progress:
 
 
 class Replication:
-    """stamp: lease time, wall time and digest for a frame. heartbeat_s: longest silence towards a follower."""
+    """The leader's side of log replication.
+
+    Args:
+        stamp: Returns the lease time, wall time and digest for a frame.
+        heartbeat_s: The longest interval between frames to a follower.
+        cluster_report: Returns the report on all members for the next frame to a follower.
+        on_snapshot_needed: Called for a follower whose next entry has been compacted.
+    """
 
     def __init__(
         self,
-        engine: RaftState,
+        state: RaftState,
         outbox: Outbox,
         quorum: Quorum,
         stamp: Callable[[], tuple[int, int, tuple[int, bytes] | None]],
@@ -88,24 +100,24 @@ class Replication:
         cluster_report: Callable[[str, float], ClusterReport],
         on_snapshot_needed: Callable[[str, float], None],
     ) -> None:
-        self._state = engine
+        self._state = state
         self._outbox = outbox
         self._quorum = quorum
         self._stamp = stamp
         self._failpoints = points
         self._cluster_report = cluster_report
         self.on_snapshot_needed = on_snapshot_needed
-        self._heartbeat_due_s = 0.9 * heartbeat_s  # the timer rings at heartbeats, a little early or late
+        self._heartbeat_due_s = 0.9 * heartbeat_s  # the tick can fire slightly early
         self.round = 0
-        self.committed_at = float("-inf")  # when the commit index rose last
-        # When `tell_commit` has something to tell if nothing else is sent before; infinity when all had heard.
+        self.committed_at = float("-inf")  # when the commit index last rose
+        # When `notify_commit` is next due, or infinity if all followers know the commit index.
         self.commit_notice_at = float("inf")
         self.progress: dict[str, Progress] = {}
 
-    # ------------------------------------------------------------------ begin and end
+    # ------------------------------------------------------------------ leadership
 
     def start_leading(self) -> None:
-        """This node leads from now on; its no-op is in the log."""
+        """Reset the progress of all followers. The no-op entry must already be in the log."""
         self.round = 0
         self.progress = {peer: self._new_progress(peer, self._state.no_op_index) for peer in self._state.peer_ids}
 
@@ -118,7 +130,7 @@ class Replication:
         self.commit_notice_at = float("inf")
 
     def on_connection_reset(self, node_id: str) -> None:
-        """What was on its way may be lost: begin again behind what is known."""
+        """Probe again from the last known match, because frames in flight may have been lost."""
         progress = self.progress.get(node_id)
         if progress is not None:
             self._probe_from(progress, progress.match_index + 1 if progress.match_index else progress.next_index)
@@ -132,49 +144,49 @@ class Replication:
 
     # ------------------------------------------------------------------ sending
 
-    def send(self, now: float, everyone: bool = False) -> None:
-        """Send what followers lack, as far as their windows allow; a heartbeat to those who heard nothing for long.
+    def send(self, now: float, broadcast: bool = False) -> None:
+        """Send missing entries within each follower's window, and any heartbeats that are due.
 
-        everyone: a frame to each of them in any case, to begin a round.
+        With `broadcast`, every connected follower gets a frame, which starts a ReadIndex round.
         """
         for node_id, progress in self.progress.items():
             if not self._state.is_connected(node_id):
                 continue
             sent = False
-            if progress.incarnation is not None and self.needs_snapshot(node_id):  # it has answered in this term
+            if progress.incarnation is not None and self.needs_snapshot(node_id):  # it has responded in this term
                 self.on_snapshot_needed(node_id, now)
             while self._has_more(progress) and self._has_window(progress):
                 if not self._send_entries(node_id, progress, now):
                     break
                 sent = True
-            if not sent and (everyone or now - progress.sent_at >= self._heartbeat_due_s):
+            if not sent and (broadcast or now - progress.sent_at >= self._heartbeat_due_s):
                 self._send_empty(node_id, progress, now, quiet=False)
 
     def await_applied(self, node_id: str, index: int) -> None:
-        """Somebody at that node, if it is another one, waits until it has applied this entry."""
+        """Note that a caller on a follower is waiting for the entry at `index`."""
         progress = self.progress.get(node_id)
         if progress is not None:
             progress.awaited_index = max(progress.awaited_index, index)
 
     def notify_commit(self, now: float) -> None:
-        """Tell those who have not heard of the latest commit, so that they apply without waiting for a heartbeat.
+        """Send the new commit index to followers, so that they apply entries without waiting for a heartbeat.
 
-        At once where somebody waits for it, else NEWS_S after both the commit and the last frame. The next entries
-        carry the news if they come before; a frame of its own costs every node a turn while a lone caller waits for its
-        answer, or makes its next request.
+        A follower with a waiting caller is notified immediately. Others are notified COMMIT_NOTICE_DELAY_S after both
+        the commit and their last frame, unless new entries carry the index first. A separate frame costs every node an
+        iteration, which adds latency for a single sequential client.
         """
         commit_index, self.commit_notice_at = self._state.commit_index, float("inf")
         for node_id, progress in self.progress.items():
             if progress.sent_commit >= commit_index or progress.probing or not self._state.is_connected(node_id):
                 continue
-            news_at = max(progress.sent_at, self.committed_at) + COMMIT_NOTICE_DELAY_S
-            if progress.awaited_index > progress.sent_commit or now >= news_at:
+            notice_at = max(progress.sent_at, self.committed_at) + COMMIT_NOTICE_DELAY_S
+            if progress.awaited_index > progress.sent_commit or now >= notice_at:
                 self._send_empty(node_id, progress, now, quiet=True)
             else:
-                self.commit_notice_at = min(self.commit_notice_at, news_at)
+                self.commit_notice_at = min(self.commit_notice_at, notice_at)
 
     def needs_snapshot(self, node_id: str) -> bool:
-        """Whether the entry before the follower's next one is gone from the log, so that no entries can follow it."""
+        """Return whether the entry before the follower's next index has been compacted."""
         progress = self.progress.get(node_id)
         return progress is not None and GENESIS_INDEX < progress.next_index <= self._state.first_index
 
@@ -187,7 +199,7 @@ class Replication:
         return len(progress.in_flight) < WINDOW_FRAMES and progress.in_flight_bytes < WINDOW_BYTES
 
     def next_round(self) -> int:
-        """The number of the next frame to anybody."""
+        """Allocate the round number of the next frame."""
         self.round += 1
         return self.round
 
@@ -209,27 +221,27 @@ class Replication:
     def _send(
         self, node_id: str, progress: Progress, entries: list[tuple[int, bytes]], now: float, quiet: bool
     ) -> bool:
-        engine = self._state
+        state = self._state
         self.next_round()
         lease_now_ms, wall_now_ms, digest = self._stamp()
         previous = progress.next_index - 1
         if previous < progress.match_index:
             raise InvariantViolation(
-                f"{node_id} has {progress.match_index}, but would be sent {progress.next_index} again"
+                f"cannot resend entry {progress.next_index} to {node_id}: its match index is {progress.match_index}"
             )
         previous_term = 0
-        if previous < engine.first_index:
-            previous = 0  # it waits for an image: this agrees with any log and says only who leads
+        if previous < state.first_index:
+            previous = 0  # it needs a snapshot; index 0 matches any log and only asserts leadership
         else:
-            previous_term = engine.term_at(previous)
+            previous_term = state.term_at(previous)
         members, exhausted = NO_REPORT if quiet else self._cluster_report(node_id, now)
         frame = AppendEntries(
-            engine.term,
+            state.term,
             self.round,
             previous,
             previous_term,
             entries,
-            engine.commit_index,
+            state.commit_index,
             lease_now_ms,
             wall_now_ms,
             None if quiet else digest,
@@ -239,19 +251,19 @@ class Replication:
         )
         if not self._outbox.send_now(node_id, frame):
             return False
-        progress.sent_commit = engine.commit_index
+        progress.sent_commit = state.commit_index
         if not quiet:
             progress.sent_at = now
         return True
 
-    # ------------------------------------------------------------------ answers
+    # ------------------------------------------------------------------ responses
 
     def on_append_response(self, node_id: str, frame: AppendResponse, now: float) -> bool:
-        """An answer of the current term to this leader. Returns whether the follower has all, and was in step."""
+        """Handle a response of the current term. Returns whether the follower is caught up and was not being probed."""
         progress = self.progress[node_id]
         if progress.incarnation != frame.incarnation:
             if progress.incarnation is not None:
-                log.warning("node %s came back with another disk", node_id)
+                log.warning("node %s reconnected with a different data directory", node_id)
                 next_index = min(progress.next_index, frame.last_index + 1)
                 self.progress[node_id] = progress = self._new_progress(node_id, next_index)
             progress.incarnation = frame.incarnation
@@ -283,22 +295,22 @@ class Replication:
             if frame.round > progress.match_round:
                 reason = (
                     f"{node_id} reports a log up to {frame.last_index}, but acknowledged {progress.match_index} in "
-                    f"term {frame.term}: its disk lost what it had promised"
+                    f"term {frame.term}: its disk lost acknowledged entries"
                 )
-                log.error("%s; it counts no more", reason)
+                log.error("%s; excluding it from the quorum", reason)
                 progress.expelled = True
                 self._outbox.put(node_id, Expulsion(frame.term, reason))
             return
-        # Every log has the entry of genesis, or had it: nothing is to be found below.
+        # All logs share the genesis entry, so probing never goes below it.
         lowest = max(progress.match_index, GENESIS_INDEX) + 1
         self._probe_from(progress, max(min(frame.hint, progress.next_index - 1), lowest))
 
-    def responded_since(self, moment: float) -> set[str]:
-        """The listed followers that answered since then."""
-        return {node for node, p in self._voters() if p.responded_at >= moment}
+    def responded_since(self, since: float) -> set[str]:
+        """Return the voting followers that have responded since a monotonic time."""
+        return {node for node, p in self._voters() if p.responded_at >= since}
 
     def incarnation_at(self, node_id: str, index: int) -> int | None:
-        """The incarnation of a follower, listed or not, that has the log durably up to index; None when it has not."""
+        """Return the incarnation of a voter or learner if it durably has the log up to `index`, otherwise None."""
         progress = self.progress.get(node_id)
         if progress is None or progress.expelled or progress.match_index < index:
             return None
@@ -315,27 +327,27 @@ class Replication:
     # ------------------------------------------------------------------ commit and rounds
 
     def advance_commit(self) -> bool:
-        """Commit what a majority holds durably. Returns whether the commit index rose."""
-        engine, commit_index = self._state, self._state.commit_index
-        if commit_index == engine.last_index:
+        """Commit the entries that are durable on a quorum. Returns whether the commit index rose."""
+        state, commit_index = self._state, self._state.commit_index
+        if commit_index == state.last_index:
             return False
         if self._quorum.size > 1 and all(p.match_index <= commit_index for p in self.progress.values()):
-            return False  # as after every append, until the first answer
-        return engine.consensus.advance_commit([node for node, _ in self._voters()])
+            return False  # fast path: no follower has acknowledged a new entry yet
+        return state.consensus.advance_commit([node for node, _ in self._voters()])
 
     def confirmed_round(self) -> int:
-        """The latest round whose answers prove that a majority still followed this leader when it left."""
+        """Return the latest round that a quorum has responded to."""
         reached = {node: p.responded_round for node, p in self._voters()}
         if self._quorum.self_is_voter:
             reached[self._state.node_id] = self.round + 1
         return self._quorum.reached_by_majority(reached)
 
     def lag(self) -> dict[str, int]:
-        """Node id to entries that it is known to be behind."""
+        """Return the number of entries that each follower has not acknowledged."""
         return {node: self._state.last_index - p.match_index for node, p in self.progress.items()}
 
     def free_bytes(self) -> dict[str, int]:
-        """Node id to what is free on its disk, of those that told."""
+        """Return the free disk space of each follower that has reported it."""
         return {node: p.free_bytes for node, p in self.progress.items() if p.free_bytes is not None}
 
     def is_caught_up(self, node_id: str) -> bool:

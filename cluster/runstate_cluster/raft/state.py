@@ -1,10 +1,12 @@
 """This node's Raft state and log, as the rest of the package uses them.
 
-PySyncObj holds the term, vote, role, leader and commit index, and `Engine.consensus` asks it for decisions. The engine
-adds the role changes that timeouts and snapshots cause, the apply loop, and the connection to the transport.
+PySyncObj holds the term, vote, role, leader and commit index, and `RaftState.consensus` asks it for decisions.
+`RaftState` adds the role changes that timeouts and snapshots cause, the apply loop, and the link to the transport.
 
-A broken invariant stops the node: the term never falls; applied <= commit <= last, and the first two never fall; a term
-has one leader.
+Invariants, whose violation stops the node:
+
+- The term never decreases, and each term has at most one leader.
+- applied index <= commit index <= last index, and the first two never decrease.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -21,17 +23,17 @@ from runstate_cluster.runtime.fatal import InvariantViolation
 from runstate_cluster.runtime.interfaces import LogRecord, Message, TransportPort, WalPort
 from runstate_cluster.runtime.metrics import Metrics
 
-NO_OP = 0x01  # PySyncObj's own command type: the first entry of a leadership
-ENTRY = 0x20  # our only command type, for ever: what follows is an entry of statemachine.entry
+NO_OP = 0x01  # PySyncObj's command type for a leader's first entry
+ENTRY = 0x20  # the only other command type; `runstate_statemachine.schema.log_entry` defines the payload
 GENESIS_INDEX = 1
-READ_ENTRIES = 64  # read from the journal at a time, to apply them
+READ_ENTRIES = 64  # batch size for reading committed entries from the WAL
 READ_BYTES = 1 << 20
 
 _ROLES = tuple(Role)
 
 
 class Listener(Protocol):
-    """Whom the engine tells of the network."""
+    """Receives connection events and messages from the transport."""
 
     def on_message(self, node_id: str, message: Message) -> None: ...
     def on_connected(self, node_id: str) -> None: ...
@@ -45,32 +47,34 @@ class RaftState:
         self,
         quorum: Quorum,
         peer_ids: Sequence[str],
-        journal: WalPort,
+        wal: WalPort,
         transport: TransportPort,
         listener: Listener,
         applied_index: int = 0,
     ) -> None:
-        """journal: holds at least one entry. Its commit index is a hint from an earlier life and is believed.
+        """Load the state from the WAL.
 
-        applied_index: of the entry that the machine's image ends with, which the log holds; 0 for a new machine.
+        Args:
+            wal: Must hold at least one entry. Its stored commit index is trusted.
+            applied_index: The last index of the loaded snapshot, which the log must contain, or 0 without a snapshot.
         """
-        if not len(journal):
-            raise InvariantViolation("the journal is empty: it must begin with genesis or the entry of an image")
-        if applied_index and not journal.first_index <= applied_index <= journal.last_index:
-            raise InvariantViolation(f"the state is that of entry {applied_index}, which is not in the log")
+        if not len(wal):
+            raise InvariantViolation("the WAL is empty: it must start with genesis or the last entry of a snapshot")
+        if applied_index and not wal.first_index <= applied_index <= wal.last_index:
+            raise InvariantViolation(f"the snapshot ends with entry {applied_index}, which is not in the log")
         self.node_id = quorum.node_id
-        self.wal = journal
+        self.wal = wal
         self.applied_index = applied_index
         self._peers = {peer: Node(peer) for peer in peer_ids if peer != self.node_id}
         self.peer_ids: tuple[str, ...] = tuple(sorted(self._peers))
-        commit_index = min(max(journal.getRaftCommitIndex(), applied_index, GENESIS_INDEX), journal.last_index)
-        self._raft = RaftNode(self.node_id, LogView(journal, commit_index))
+        commit_index = min(max(wal.getRaftCommitIndex(), applied_index, GENESIS_INDEX), wal.last_index)
+        self._raft = RaftNode(self.node_id, LogView(wal, commit_index))
         self.consensus = Consensus(self._raft, quorum)
         self._transport = transport
         self._connected: set[str] = set()
         self._listen(listener)
-        self._leaders: tuple[int, str | None] = (self.term, None)  # the latest term and who leads it
-        self._order = self.applied_index, self.commit_index  # as it was checked last
+        self._leaders: tuple[int, str | None] = (self.term, None)  # the latest term and its leader
+        self._order = self.applied_index, self.commit_index  # at the last `check_order`
 
     # ------------------------------------------------------------------ state
 
@@ -101,7 +105,7 @@ class RaftState:
 
     @property
     def no_op_index(self) -> int:
-        """Where this node's latest leadership began; what it commits counts from here."""
+        """The index of the first entry of this node's latest leadership."""
         return self._raft.no_op_index or 0
 
     def is_connected(self, node_id: str) -> bool:
@@ -110,31 +114,31 @@ class RaftState:
     # ------------------------------------------------------------------ term, vote and role
 
     def adopt_term(self, term: int) -> None:
-        """A higher term was seen: follow it, without a leader or a vote yet."""
+        """Become a follower in a higher term, with no vote and no known leader."""
         if term <= self.term:
-            raise InvariantViolation(f"term {self.term} would fall to {term}")
+            raise InvariantViolation(f"cannot adopt term {term}: the current term is {self.term}")
         self._raft.set_term(term)
         self.step_down()
 
     def step_down(self) -> None:
-        """Be a follower that knows no leader."""
+        """Become a follower with no known leader."""
         self._raft.role = Role.FOLLOWER
         self._raft.leader = None
 
     def follow(self, leader_id: str) -> None:
-        """leader_id: who sent append-entries of the current term."""
+        """Become a follower of the leader of the current term."""
         self._record_leader(leader_id)
         self._raft.role = Role.FOLLOWER
         self._raft.leader = Peer(leader_id)
 
     def clear_leader(self) -> None:
-        """Nothing was heard from the leader for too long."""
+        """Clear the known leader after an election timeout."""
         self._raft.leader = None
 
     def become_leader(self) -> None:
-        """Begin a leadership: the no-op entry is appended, so that earlier terms' entries can be committed."""
+        """Take the leader role and append the no-op entry, which lets entries of earlier terms commit."""
         if self.role is not Role.CANDIDATE or self.wal.durable_term != self.term:
-            raise InvariantViolation(f"leadership of term {self.term} without a durable candidacy")
+            raise InvariantViolation(f"cannot lead term {self.term} without a durable candidacy")
         self._record_leader(self.node_id)
         self._raft.become_leader()
 
@@ -162,37 +166,37 @@ class RaftState:
         return self.wal.term_at(index)
 
     def records(self, index: int, count: int, max_bytes: int) -> list[LogRecord]:
-        """Log entries from index on: at most count, and once there is one, at most max_bytes of commands."""
+        """Return up to `count` entries from `index`, limited to `max_bytes` of commands but at least one entry."""
         return self.wal.entries(index, count, max_bytes)
 
     def append(self, entry: bytes) -> int:
-        """Add one entry of this leadership to the log. Returns its index."""
+        """Append an entry as the leader, and return its index."""
         if not self.is_leader:
-            raise InvariantViolation("a node that does not lead would append to the log")
+            raise InvariantViolation("cannot append to the log: this node is not the leader")
         index = self.last_index + 1
         self.wal.add(bytes((ENTRY,)) + entry, index, self.term)
         return index
 
     def compact_to(self, index: int) -> None:
-        """Remove what is before index from the log. It must be in a durable image."""
+        """Remove the entries before `index`. A durable snapshot must cover them."""
         if not self.first_index <= index <= self.applied_index:
             raise InvariantViolation(
-                f"the log from {self.first_index} on would be trimmed to {index}, {self.applied_index} is applied"
+                f"cannot compact the log to {index}: first index {self.first_index}, applied {self.applied_index}"
             )
         self.wal.deleteEntriesTo(index - self.wal.first_index)
 
     def advance_to_snapshot(self, index: int) -> None:
-        """The state is that of the entry at index now, by an image. The log holds that entry."""
+        """Set the commit and applied indexes to those of an installed snapshot. The log must contain that entry."""
         if index <= self.commit_index or not self.first_index <= index <= self.last_index:
             raise InvariantViolation(
-                f"an image of entry {index} would follow {self.commit_index}, the log has {self.first_index} to "
-                f"{self.last_index}"
+                f"cannot install a snapshot at index {index}: the commit index is {self.commit_index} and "
+                f"the log has entries {self.first_index} to {self.last_index}"
             )
         self._raft.set_commit_index(index)
         self.applied_index = index
 
     def last_entry(self) -> bytes | None:
-        """The last entry that is not applied yet, without its command byte; None if there is none but no-ops."""
+        """Return the last unapplied entry that is not a no-op, without its command byte, or None."""
         for index in range(self.last_index, self.applied_index, -1):
             command = self.records(index, 1, READ_BYTES)[0][0]
             if command[0] == ENTRY:
@@ -202,12 +206,11 @@ class RaftState:
     # ------------------------------------------------------------------ commit and apply
 
     def update_metrics(self, metrics: Metrics) -> None:
-        """Say where this node is."""
         metrics.term, metrics.is_leader, metrics.last_index = self.term, int(self.is_leader), self.last_index
         metrics.commit_index, metrics.applied_index = self.commit_index, self.applied_index
 
     def check_order(self) -> None:
-        """Once a turn."""
+        """Check the invariants on the applied, commit and last indexes. Called in every iteration."""
         before, now = self._order, (self.applied_index, self.commit_index)
         if not (before[0] <= now[0] <= now[1] <= self.last_index and before[1] <= now[1]):
             raise InvariantViolation(
@@ -215,12 +218,12 @@ class RaftState:
             )
         self._order = now
 
-    def apply_committed(self, apply: Callable[[int, int, bytes], None], go_on: Callable[[], bool]) -> None:
-        """Call apply(index, term, command) for committed entries, in order, once each, while go_on() is true."""
+    def apply_committed(self, apply: Callable[[int, int, bytes], None], should_continue: Callable[[], bool]) -> None:
+        """Call `apply(index, term, command)` once for each committed entry, in order, while `should_continue()`."""
         for command, index, term in self._committed():
             apply(index, term, command)
             self.applied_index = index
-            if not go_on():
+            if not should_continue():
                 return
 
     def _committed(self) -> Iterator[LogRecord]:
@@ -244,5 +247,5 @@ class RaftState:
         self._transport.setOnMessageReceivedCallback(lambda node, message: listener.on_message(node.id, message))
 
     def send(self, node_id: str, message: Message) -> bool:
-        """Returns whether the message is on its way; False when there is no connection."""
+        """Send a message. Returns False if the peer is not connected."""
         return self._transport.send(self._peers[node_id], message)

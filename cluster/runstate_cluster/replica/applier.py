@@ -1,7 +1,7 @@
-"""Committed commands, in log order, to the machine, and its outcomes to whoever waits for them.
+"""Apply committed entries to the state machine in log order, and deliver their outcomes.
 
-A slice at a time, so that a long log does not keep the loop from answering. An exception of the machine or of a
-subscriber ends the node before anything else leaves it; the command is applied again, once, after the restart.
+Entries are applied in time slices, so that a long backlog does not block the event loop. An exception from the state
+machine or a subscriber stops the node before it sends anything else. The entry is applied again after the restart.
 """
 
 from collections.abc import Callable, Sequence
@@ -20,22 +20,28 @@ from runstate_statemachine.membership.genesis import CHECKPOINT
 from runstate_statemachine.schema.log_entry import decode_entry
 
 BEFORE_APPLY = failpoints.declare("apply.before", "a committed entry is about to be applied")
-AFTER_APPLY = failpoints.declare("apply.after", "an entry is applied, its callers have not been told")
+AFTER_APPLY = failpoints.declare("apply.after", "an entry is applied but its callers have no outcome yet")
 
 SLICE_S = 0.02
-_IMAGE_HERE = [CHECKPOINT]
+_CHECKPOINT = [CHECKPOINT]
 
 
 class Applier:
-    """subscribers: called after each entry with its index and what it did. archive: gets every command, if given."""
+    """Feeds committed entries to the state machine.
+
+    Args:
+        subscribers: Called after each entry with its index and its effects.
+        archive: If given, receives a copy of every command.
+        on_applied: Called after each command with its index, term and size, and whether it is a checkpoint.
+    """
 
     def __init__(
         self,
-        engine: RaftState,
+        state: RaftState,
         machine: Machine,
         proposer: Proposer,
-        duties: DeadlineProposer,
-        digests: DivergenceCheck,
+        deadline_proposer: DeadlineProposer,
+        divergence_check: DivergenceCheck,
         clocks: Clocks,
         metrics: Metrics,
         subscribers: Sequence[Callable[[int, ApplyResult], None]],
@@ -44,11 +50,11 @@ class Applier:
         *,
         on_applied: Callable[[int, int, int, bool], None],
     ) -> None:
-        self._state = engine
+        self._state = state
         self._machine = machine
         self._proposer = proposer
-        self._deadline_proposer = duties
-        self._divergence_check = digests
+        self._deadline_proposer = deadline_proposer
+        self._divergence_check = divergence_check
         self._clocks = clocks
         self._metrics = metrics
         self._subscribers = subscribers
@@ -58,13 +64,13 @@ class Applier:
         self._closed = False
 
     def apply_genesis(self) -> None:
-        """Genesis, which every cluster's log begins with, when the state comes from no image."""
+        """Apply the first entry of the log, unless the state was loaded from a snapshot."""
         if self._state.applied_index:
             return
         self._state.apply_committed(self._apply, lambda: False)
 
     def apply_slice(self) -> bool:
-        """Apply for a while. Returns whether there is more."""
+        """Apply entries for about SLICE_S at most. Returns whether committed entries remain."""
         if self._state.applied_index == self._state.commit_index:
             return False
         ends_at = self._clocks.monotonic() + SLICE_S
@@ -72,28 +78,28 @@ class Applier:
         return self._state.applied_index < self._state.commit_index
 
     def close(self) -> None:
-        """Apply nothing more."""
+        """Stop the current slice after the entry that is being applied."""
         self._closed = True
 
     def _apply(self, index: int, term: int, command: bytes) -> None:
         if self._archive is not None:
             self._archive.add(index, term, command)
-        kind, marked = command[0], False
+        kind, is_checkpoint = command[0], False
         if kind == ENTRY:
-            marked = self._apply_entry(index, term, command)
+            is_checkpoint = self._apply_entry(index, term, command)
         elif kind == NO_OP:
             self._proposer.on_applied(term, (), ())
         else:
-            raise InvariantViolation(f"entry {index} holds a command of type {kind}, which this build does not know")
-        self._on_applied(index, term, len(command), marked)
+            raise InvariantViolation(f"failed to apply entry {index}: this build does not support command type {kind}")
+        self._on_applied(index, term, len(command), is_checkpoint)
 
     def _apply_entry(self, index: int, term: int, command: bytes) -> bool:
-        """Returns whether the entry says "image here"."""
+        """Apply one entry, and return whether it is a checkpoint for the state hash check."""
         entry = decode_entry(memoryview(command)[1:])
         self._failpoints.reach(BEFORE_APPLY)
-        begun = self._clocks.monotonic()
+        started_at = self._clocks.monotonic()
         applied = self._machine.apply(index, entry)
-        self._metrics.apply_seconds.observe(self._clocks.monotonic() - begun)
+        self._metrics.apply_seconds.observe(self._clocks.monotonic() - started_at)
         self._failpoints.reach(AFTER_APPLY)
         self._metrics.operations_applied += len(applied.outcomes)
         self._divergence_check.on_applied(index, self._machine.chain)
@@ -101,4 +107,4 @@ class Applier:
         self._deadline_proposer.on_applied(applied, self._clocks.monotonic())
         for subscriber in self._subscribers:
             subscriber(index, applied)
-        return entry.operations == _IMAGE_HERE
+        return entry.operations == _CHECKPOINT

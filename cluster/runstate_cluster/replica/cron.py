@@ -1,13 +1,14 @@
-"""When a cron line comes next, by the clocks of a time zone. For nodes alone: the answer goes through the log.
+"""Compute the next firing time of a cron expression in a time zone.
 
-A line has five fields (minute, hour, day of month, month, day of week), as Debian's cron reads them. Where a zone's
-clocks are set, what is meant for certain times of a day happens once: in the hour that is left out as soon as it is
-over, in the one that comes twice the first time. What is meant for every minute or hour goes on as time does.
+This runs outside the state machine, and the result is replicated through the log.
 
-The library (cronsim) is told nothing but what was checked here, and its answers are looked at: in the hour that comes
-twice it can give a time that has passed. Names of zones are those of the IANA database as the package tzdata lists
-them, so that no name reaches the file system; what a zone's clocks do is read from the machine, if it knows, and from
-that package otherwise.
+An expression has five fields (minute, hour, day of month, month, day of week), interpreted as by Debian's cron. Across
+a daylight saving change, a fixed time of day fires once: right after a skipped hour, or in the first pass of a repeated
+hour. Expressions that fire every minute or every hour follow elapsed time.
+
+cronsim gets only validated input. Its results are checked too, because in a repeated hour it can return a past time.
+Zone names must be in the tzdata package's list, so arbitrary names never reach the file system. Zone rules come from
+the operating system if it has them, and from tzdata otherwise.
 """
 
 from datetime import UTC, datetime, timedelta
@@ -23,27 +24,24 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 class CronError(Exception):
-    """A line, or a time zone, that cannot be used. field: its name in a request. The message says why."""
+    """A cron expression or time zone is invalid. `field` is the name of the request field."""
 
-    def __init__(self, field: str, why: str) -> None:
-        super().__init__(f"{field}: {why}")
+    def __init__(self, field: str, reason: str) -> None:
+        super().__init__(f"{field}: {reason}")
         self.field = field
 
 
 def validate(cron: str, time_zone: str, now_ms: int) -> None:
-    """Raises CronError for a line that cannot be read or never comes, and for a time zone that is none.
-
-    now_ms: wall time in milliseconds since 1970.
-    """
+    """Raise CronError if the expression is invalid or never fires after `now_ms`, or the time zone is unknown."""
     if next_ms(cron, time_zone, now_ms) is None:
-        raise CronError("cron", "has no time within fifty years")
+        raise CronError("cron", "does not fire within the next fifty years")
 
 
-@lru_cache(maxsize=1024)  # many timers of one line fire at the same moment
+@lru_cache(maxsize=1024)  # timers that share an expression fire together
 def next_ms(cron: str, time_zone: str, after_ms: int) -> int | None:
-    """The first time behind after_ms, None when there is none within fifty years. Both are wall time in milliseconds.
+    """Return the first firing time after `after_ms`, or None if there is none within fifty years.
 
-    Raises CronError.
+    Times are Unix milliseconds. Raises CronError.
     """
     if len(cron.split()) != FIELDS:
         raise CronError("cron", f"must have {FIELDS} fields: minute, hour, day of month, month and day of week")
@@ -55,9 +53,9 @@ def next_ms(cron: str, time_zone: str, after_ms: int) -> int | None:
             if at_ms > after_ms:
                 return at_ms
     except CronSimError as error:
-        raise CronError("cron", f"cannot be read: {str(error).lower()}") from None
+        raise CronError("cron", f"invalid expression: {str(error).lower()}") from None
     except OverflowError:
-        pass  # behind the last year that can be written
+        pass  # beyond the last year that datetime supports
     return None
 
 

@@ -1,11 +1,11 @@
-"""The leader's part in timers with a cron line: it works out when they come next and says so in the log.
+"""On the leader, compute the next firing times of cron timers and append them to the log.
 
-Which timers ask is in the machine's state (`runstate_statemachine.primitives.timers.cron_scheduling`), so a new leader sees what the one before did not
-say. At most one entry of next times is on its way, and each answer names the question: what two leaders say, or one
-says twice, counts once. A few at a time, for the work is done on the loop.
+The state machine records which timers need a time (`runstate_statemachine.primitives.timers.cron_scheduling`), so a new
+leader continues where the previous one stopped. At most one such entry is in flight. Each operation identifies the
+firing that it follows, so duplicates take effect once. Batches are small because the work runs on the event loop.
 
-A line that this node cannot read was read by the node that took it, of another release or with other zone data. The
-timer goes on asking, and is looked at again now and then and by the next leader.
+This node may fail to parse an expression that a node with another release or other zone data accepted. That timer keeps
+waiting, and is retried after RETRY_S and by the next leader.
 """
 
 import logging
@@ -17,18 +17,18 @@ from runstate_cluster.runtime import failpoints
 from runstate_statemachine.machine import Machine
 from runstate_statemachine.primitives.timers.cron_scheduling import awaiting_schedule, schedule_operation
 
-BATCH_SIZE = 32  # next times in one entry; each takes some 0.1 ms to work out, a line of rare days 10 ms
-RETRY_S = 60.0  # until a line that could not be read is looked at again
+BATCH_SIZE = 32  # firing times per entry; each takes about 0.1 ms to compute, or 10 ms for rare dates
+RETRY_S = 60.0  # delay before retrying an expression that failed to parse
 
 SCHEDULE_APPENDED = failpoints.declare(
-    "leader.schedule", "the leader has put next times of timers into its log, unsynced and unsent"
+    "leader.schedule", "the leader has appended cron firing times, but not synced or sent them"
 )
 
 log = logging.getLogger("cluster.schedules")
 
 
 class EntryAppender(Protocol):
-    """What `runstate_cluster.raft.proposal_queue.Intake` is to this."""
+    """The part of `ProposalQueue` that the scheduler uses."""
 
     paused: bool
 
@@ -36,29 +36,31 @@ class EntryAppender(Protocol):
 
 
 class CronScheduler:
-    def __init__(self, machine: Machine, intake: EntryAppender, points: failpoints.Failpoints) -> None:
+    """Supplies firing times to the cron timers that are waiting for one."""
+
+    def __init__(self, machine: Machine, queue: EntryAppender, points: failpoints.Failpoints) -> None:
         self._machine = machine
-        self._queue = intake
+        self._queue = queue
         self._failpoints = points
-        self._proposed_index = 0  # of the latest entry of next times
-        self._retry_at: dict[str, float] = {}  # timer to when it is looked at again
-        self._cached_index = -1  # at the state of which entry `due_at` looked, and what it found there
+        self._proposed_index = 0  # the latest entry of firing times
+        self._retry_at: dict[str, float] = {}  # timer ID -> monotonic time of the next attempt
+        self._cached_index = -1  # the applied index for which `_cached_due_at` is valid
         self._cached_due_at = float("inf")
 
     def due_at(self) -> float:
-        """At the leader: the monotonic reading at which there is something to say; infinity for not before an entry."""
+        """Return the monotonic time at which `step` has work, or infinity if it has none until the next entry."""
         index = self._machine.index
         if self._proposed_index > index:
             return float("inf")
         if self._cached_index != index:
             self._cached_index = index
-            asked = islice(awaiting_schedule(self._machine.store), len(self._retry_at) + 1)
-            times = (self._retry_at.get(timer.id, float("-inf")) for timer in asked)
+            waiting = islice(awaiting_schedule(self._machine.store), len(self._retry_at) + 1)
+            times = (self._retry_at.get(timer.id, float("-inf")) for timer in waiting)
             self._cached_due_at = min(times, default=float("inf"))
         return self._cached_due_at
 
     def step(self, now: float) -> None:
-        """Only at a leader that has applied everything of the terms before."""
+        """Append one batch of firing times. Call only on a leader that has applied its no-op entry."""
         if self._queue.paused or self.due_at() > now:
             return
         operations: list[bytes] = []
@@ -67,11 +69,11 @@ class CronScheduler:
                 continue
             assert timer.recurrence is not None, timer
             assert timer.after_ms is not None, timer
-            line, zone = timer.recurrence.cron or "", timer.recurrence.time_zone or ""
+            expression, zone = timer.recurrence.cron or "", timer.recurrence.time_zone or ""
             try:
-                operations.append(schedule_operation(timer, cron.next_ms(line, zone, timer.after_ms)))
+                operations.append(schedule_operation(timer, cron.next_ms(expression, zone, timer.after_ms)))
             except cron.CronError as error:
-                log.error("timer %s has no next time, because this node cannot work it out: %s", timer.id, error)
+                log.error("failed to compute the next firing time of timer %s, will retry: %s", timer.id, error)
                 self._retry_at[timer.id] = now + RETRY_S
                 self._cached_index = -1
         if operations:
@@ -79,7 +81,7 @@ class CronScheduler:
             self._failpoints.reach(SCHEDULE_APPENDED)
 
     def reset(self) -> None:
-        """This node leads no more, or anew."""
+        """Clear the state when this node gains or loses leadership."""
         self._proposed_index = 0
         self._retry_at.clear()
         self._cached_index = -1

@@ -1,9 +1,8 @@
-"""What the leader does without being asked: it proposes an entry when the machine has due work, and next times of
-timers when some ask for them (`runstate_cluster.replica.cron_scheduler`).
+"""On the leader, propose entries when deadlines pass and when cron timers need a firing time (`cron_scheduler`).
 
-The machine works off what is due at every entry; when nothing else is on its way, the leader proposes an empty one at
-the moment the earliest item is reached. At most one such entry is outstanding. If one changed nothing although work was
-due, a defect stands in the way: the pause doubles up to a second, and an alarm is counted.
+The state machine processes expired deadlines with every entry. If no other entry is in flight when the earliest
+deadline passes, the leader proposes an empty one. At most one such entry is outstanding. If it changes nothing, an
+internal error is blocking progress: the leader backs off exponentially up to a second, and counts `due_stalls`.
 """
 
 from collections.abc import Callable
@@ -20,31 +19,35 @@ MAX_BACKOFF_S = 1.0
 
 
 class DeadlineProposer:
-    """is_leader: whether this node leads and has applied the no-op of its leadership."""
+    """Keeps time moving in the state machine while the cluster is idle.
+
+    Args:
+        is_active_leader: Whether this node is the leader and has applied its no-op entry.
+    """
 
     def __init__(
         self,
         machine: Machine,
-        intake: ProposalQueue,
+        queue: ProposalQueue,
         lease_clock: LeaseClock,
         wall_clock: WallClock,
         metrics: Metrics,
-        leads: Callable[[], bool],
+        is_active_leader: Callable[[], bool],
         points: Failpoints,
     ) -> None:
         self._machine = machine
-        self._queue = intake
+        self._queue = queue
         self._lease_clock = lease_clock
         self._wall_clock = wall_clock
         self._metrics = metrics
-        self._cron = CronScheduler(machine, intake, points)
-        self._is_active_leader = leads
+        self._cron = CronScheduler(machine, queue, points)
+        self._is_active_leader = is_active_leader
         self._not_before = float("-inf")
         self._backoff_s = 0.0
         self._outstanding = False
 
     def due_at(self) -> float:
-        """The monotonic reading at which an entry should be proposed; infinity when nothing is due or not by us."""
+        """Return the monotonic time at which to propose an entry, or infinity on a follower or if nothing is due."""
         return min(self._next_deadline_at(), self._cron.due_at()) if self._is_active_leader() else float("inf")
 
     def _is_due(self, now: float) -> bool:
@@ -53,7 +56,7 @@ class DeadlineProposer:
         )
 
     def _next_deadline_at(self) -> float:
-        """The same of due work alone, at the leader. It may be too early, and nothing is due then (`is_due`)."""
+        """Return a lower bound on the monotonic time of the next deadline. `_is_due` makes the exact check."""
         if self._outstanding:
             return float("inf")
         lease_ms, wall_ms = self._machine.not_due_before_ms
@@ -65,7 +68,7 @@ class DeadlineProposer:
         return max(at, self._not_before)
 
     def step(self, now: float) -> None:
-        """Propose next times if some are asked for, and an empty entry if work is due and no other one will do it."""
+        """Propose any cron firing times, and an empty entry if a deadline has passed and the queue is idle."""
         if not self._is_active_leader():
             return
         self._cron.step(now)
@@ -74,11 +77,11 @@ class DeadlineProposer:
             self._queue.append_empty()
 
     def on_applied(self, applied: ApplyResult, now: float) -> None:
-        """An entry was applied here."""
+        """Update the backoff once the outstanding empty entry has been applied."""
         if not self._outstanding:
             return
         if applied.outcomes:
-            return  # another entry; ours follows
+            return  # not the empty entry, which comes later
         self._outstanding = False
         if applied.touched:
             self._backoff_s, self._not_before = 0.0, now
@@ -88,7 +91,7 @@ class DeadlineProposer:
         self._metrics.due_stalls += 1
 
     def reset(self) -> None:
-        """This node leads no more, or anew."""
+        """Clear the state when this node gains or loses leadership."""
         self._outstanding = False
         self._cron.reset()
         self._backoff_s, self._not_before = 0.0, float("-inf")

@@ -1,6 +1,6 @@
-"""What arrives from the other nodes, and which part of this one it is for.
+"""Route peer messages and connection events to the components that handle them.
 
-Handlers only change state in memory and leave answers in the outbox; the turn that follows does the rest.
+Handlers only change in-memory state and queue responses in the outbox. The next iteration syncs and sends.
 """
 
 from collections.abc import Callable
@@ -45,16 +45,16 @@ class Components(Protocol):
 
 
 class Dispatcher:
-    """parts: the parts to whom messages go. Made once they all are."""
+    """Builds the handler table, and handles the events that concern several components."""
 
-    def __init__(self, parts: Components, clocks: Clocks, lives: BootHistoryPort, end: Fatal) -> None:
+    def __init__(self, parts: Components, clocks: Clocks, boot_history: BootHistoryPort, fatal: Fatal) -> None:
         self._parts = parts
         self._clocks = clocks
-        self._boot_history = lives
-        self._fatal = end
+        self._boot_history = boot_history
+        self._fatal = fatal
 
     def handlers(self) -> dict[type[messages.Frame], Handler]:
-        """One for every type of message."""
+        """Return the handler of every message type."""
         parts = self._parts
         return {
             messages.AppendEntries: parts.append_handler.on_append_entries,
@@ -88,8 +88,10 @@ class Dispatcher:
         self._parts.snapshots.on_disconnected(node_id)
 
     def _on_append_response(self, node_id: str, frame: messages.AppendResponse, now: float) -> bool:
-        """True for an acknowledgement that comes when all is committed and nobody waits for another one: every second
-        one, if there are three nodes.
+        """Handle an acknowledgement or a rejection. Returns True if it needs no iteration.
+
+        That is the case if everything is already committed and no read or transfer is waiting. With three nodes, it
+        applies to the second acknowledgement of each entry.
         """
         parts = self._parts
         parts.wall_clock.record_sample(node_id, frame.wall_ms, now)
@@ -99,16 +101,22 @@ class Dispatcher:
         # Guard: PySyncObj's acknowledgements have no term, so it would count one for an earlier leader's entry.
         if not parts.state.is_leader or frame.term != parts.state.term:
             return False
-        in_step = parts.replication.on_append_response(node_id, frame, now)
+        caught_up = parts.replication.on_append_response(node_id, frame, now)
         is_voter = parts.quorum.is_voter(node_id, frame.incarnation)
-        done = parts.state.commit_index == parts.state.last_index
-        return in_step and is_voter and done and not parts.leader_reads.has_pending and not parts.proposal_queue.paused
+        all_committed = parts.state.commit_index == parts.state.last_index
+        return (
+            caught_up
+            and is_voter
+            and all_committed
+            and not parts.leader_reads.has_pending
+            and not parts.proposal_queue.paused
+        )
 
     def _on_expulsion(self, node_id: str, frame: messages.Expulsion) -> None:
-        engine = self._parts.state
-        if frame.term == engine.term and node_id == engine.leader_id:
-            # For ever: a leader of a later term would not know what this disk has lost, and would count it.
-            self._fatal(self._boot_history.on_rejected(node_id, f"{frame.reason}. {REPLACE_DISK_ADVICE}"))
+        state = self._parts.state
+        if frame.term == state.term and node_id == state.leader_id:
+            # Record this on disk: a later leader would not know about the lost entries, and would count this node.
+            self._fatal(self._boot_history.on_rejected(node_id, f"{frame.reason}; {REPLACE_DISK_ADVICE}"))
 
     def _on_divergence(self, node_id: str, frame: messages.DivergenceReport) -> None:
         if self._parts.state.is_leader:

@@ -1,9 +1,11 @@
-"""Do all replicas compute the same? The leader tells its chain digest with the index it belongs to; followers compare.
+"""Detect replicas that compute different outcomes from the same log.
 
-A follower whose digest differs at the same index has computed something else, and neither can know who is right by
-itself. It tells the leader what it has and stops, loudly and with its files; a leader that hears the same other digest
-from a majority stops itself. What was computed wrongly since the last image is computed anew by a restart; what an
-image has already kept is found again, and the disk has to be replaced.
+The leader sends its applied index and chain digest (a running hash of all outcomes) with AppendEntries. A follower
+whose digest differs at that index cannot know which node is right. It reports its digest to the leader and exits,
+leaving its files for inspection. A leader exits if a majority reports the same digest and it differs from its own.
+
+A restart recomputes the entries after the last snapshot. If the error is already in the snapshot, it is detected again
+and the data directory must be replaced.
 """
 
 from collections.abc import Callable
@@ -13,24 +15,28 @@ from runstate_cluster.raft.quorum import Quorum
 from runstate_cluster.runtime.fatal import Fatal
 from runstate_cluster.runtime.metrics import Metrics
 
-HISTORY_ENTRIES = 1024  # applied entries whose digests a follower can still compare
+HISTORY_ENTRIES = 1024  # how many recent digests are kept for comparison
 
 
 class DivergenceCheck:
-    """end: ends this node now, as leader. tell_and_end: tells the leader (leader, index, digest here), serves nobody
-    any more and ends this node for the reason, once the message has left.
+    """Compares this node's chain digests with those of its peers.
+
+    Args:
+        fatal: Stops this node immediately. Used on the leader.
+        report_and_exit: Called on a follower with (leader ID, index, own digest, reason). It stops serving, sends the
+            report and then stops the node.
     """
 
     def __init__(
-        self, quorum: Quorum, metrics: Metrics, end: Fatal, tell_and_end: Callable[[str, int, bytes, str], None]
+        self, quorum: Quorum, metrics: Metrics, fatal: Fatal, report_and_exit: Callable[[str, int, bytes, str], None]
     ) -> None:
         self._quorum = quorum
         self._metrics = metrics
-        self._fatal = end
-        self._report_and_exit = tell_and_end
-        self._known: dict[int, bytes] = {}  # index to digest, in rising order
-        self._pending: tuple[str, int, bytes] | None = None  # of the leader, ahead of what is applied here
-        self._reports: dict[tuple[int, bytes], set[str]] = {}  # at the leader
+        self._fatal = fatal
+        self._report_and_exit = report_and_exit
+        self._known: dict[int, bytes] = {}  # index -> digest, in ascending order
+        self._pending: tuple[str, int, bytes] | None = None  # the leader's digest for an unapplied index
+        self._reports: dict[tuple[int, bytes], set[str]] = {}  # on the leader: (index, digest) -> reporters
         self.latest: tuple[int, bytes] | None = None
 
     def on_applied(self, index: int, chain: bytes) -> None:
@@ -44,12 +50,12 @@ class DivergenceCheck:
             self._compare(leader_id, awaited_index, awaited_chain)
 
     def on_restored(self, index: int, chain: bytes) -> None:
-        """The state is one of an image now; digests of entries before it are not known."""
+        """Restart the history from a loaded snapshot."""
         self._known.clear()
         self.on_applied(index, chain)
 
     def on_leader_digest(self, leader_id: str, index: int, chain: bytes) -> None:
-        """The leader's digest after the entry at index."""
+        """Compare the leader's digest at `index`, now or once that entry is applied."""
         if self.latest is not None and index <= self.latest[0]:
             self._compare(leader_id, index, chain)
         elif self._pending is None or self._pending[0] != leader_id:
@@ -65,11 +71,11 @@ class DivergenceCheck:
                 index,
                 mine,
                 f"this node and the leader {leader_id} differ after entry {index}: "
-                f"{mine.hex()[:16]} here, {chain.hex()[:16]} there; the data directory is left as it is",
+                f"{mine.hex()[:16]} here, {chain.hex()[:16]} there; keep the data directory for a bug report",
             )
 
     def on_report(self, node_id: str, frame: DivergenceReport) -> None:
-        """At the leader: a follower differs and stops."""
+        """Record a follower's report on the leader, and exit if a majority agrees against this node."""
         if self._known.get(frame.index) == frame.chain:
             return
         reporters = self._reports.setdefault((frame.index, frame.chain), set())
@@ -77,5 +83,5 @@ class DivergenceCheck:
         if self._quorum.is_majority(reporters):
             self._fatal(
                 f"the nodes {', '.join(sorted(reporters))} agree after entry {frame.index} and this leader differs; "
-                "the data directory is left as it is"
+                "keep the data directory for a bug report"
             )

@@ -1,4 +1,4 @@
-"""The end of a node that still has a last word to say."""
+"""Sync the WAL and send a final message to peers before a fatal exit."""
 
 import asyncio
 from collections.abc import Callable, Sequence
@@ -10,24 +10,29 @@ from runstate_cluster.raft.state import RaftState
 from runstate_cluster.replica.sync_policy import SyncPolicy
 from runstate_cluster.runtime.fatal import Fatal
 
-EXIT_DELAY_S = 0.1  # for the last word to leave before the node ends
+EXIT_DELAY_S = 0.1  # time for the transport to send the message
 
 
 class FinalMessage:
-    """close: takes no further turn. end: ends the node."""
+    """Stops the node after notifying its peers.
+
+    Args:
+        close: Stops the Raft loop.
+        fatal: Stops the process.
+    """
 
     def __init__(
-        self, engine: RaftState, outbox: Outbox, durability: SyncPolicy, close: Callable[[], None], end: Fatal
+        self, state: RaftState, outbox: Outbox, sync_policy: SyncPolicy, close: Callable[[], None], fatal: Fatal
     ) -> None:
         self._loop = asyncio.get_running_loop()
-        self._state = engine
+        self._state = state
         self._outbox = outbox
-        self._sync_policy = durability
+        self._sync_policy = sync_policy
         self._close = close
-        self._fatal = end
+        self._fatal = fatal
 
     def send_and_exit(self, node_ids: Sequence[str], frame: AnyFrame, reason: str) -> None:
-        """Tell these nodes, as soon as the journal is synced, then end. Nobody is served meanwhile."""
+        """Send a frame as soon as the WAL is synced, stop serving, and exit after EXIT_DELAY_S."""
         self._sync_policy.when_idle(partial(self._send_and_exit, node_ids, frame, reason))
 
     def _send_and_exit(self, node_ids: Sequence[str], frame: AnyFrame, reason: str) -> None:
@@ -38,5 +43,5 @@ class FinalMessage:
         self._loop.call_later(EXIT_DELAY_S, self._fatal, reason)
 
     def report_divergence(self, leader_id: str, index: int, chain: bytes, reason: str) -> None:
-        """This node has computed something else than its leader behind the entry at index."""
+        """Report to the leader that this node's digest at `index` differs, and exit."""
         self.send_and_exit([leader_id], DivergenceReport(self._state.term, index, chain), reason)

@@ -1,9 +1,9 @@
-"""What arrives from the other members: connections that come and go, and frames, each to the part that it concerns.
+"""Receive connection events and messages from peers, decode them and call their handlers.
 
-A malformed message is dropped and counted, because its sender may be of another version; an exception out of a handler
-ends the node. Nothing is handled after `close`.
+A malformed message is counted and dropped, because its sender may run another version. An exception in a handler stops
+the node. Nothing is handled after `close`.
 
-While a turn waits for the disk (`runstate_cluster.replica.sync_policy`) all of it waits in one line, in its order and within a bound.
+During a background WAL sync (`sync_policy`), all events are held in one bounded FIFO queue.
 """
 
 import asyncio
@@ -19,13 +19,13 @@ from runstate_cluster.runtime.fatal import Fatal, guarded
 from runstate_cluster.runtime.interfaces import Clocks, Message
 from runstate_cluster.runtime.metrics import Metrics
 
-MAX_HELD_BYTES = 32 << 20  # as much as may wait to be sent to a node
-HELD_FRAME_BYTES = 1 << 10  # what a frame costs beside what it carries, about
-HELD_VALUE_BYTES = 128  # and each entry or operation in it
-LATE_S = 1.0  # after what was sent later, and after a change of leader
+MAX_HELD_BYTES = 32 << 20  # the same as a connection's send buffer
+HELD_FRAME_BYTES = 1 << 10  # estimated memory overhead per frame
+HELD_VALUE_BYTES = 128  # estimated memory overhead per entry or operation
+LATE_S = 1.0  # delay of the "late" failpoint action; long enough to span a leader change
 
 RECEIVED = {
-    kind: failpoints.declare(f"received.{kind}", f"a frame {kind} has arrived; it can be dropped, doubled or late")
+    kind: failpoints.declare(f"received.{kind}", f"a {kind} frame has arrived; supports drop, double and late")
     for kind in sorted(str(frame.__struct_config__.tag) for frame in messages.AnyFrame.__args__)
 }
 
@@ -34,28 +34,32 @@ log = logging.getLogger("cluster.reception")
 
 
 class Inbox:
-    """The engine's listener. got_input: called after each frame, with whether it asks for a turn. connected,
-    disconnected: called with a node id.
+    """The `Listener` of `RaftState`.
+
+    Args:
+        on_input: Called after each frame, with whether it needs an iteration.
+        connected: Called with the ID of a peer that has connected.
+        disconnected: Called with the ID of a peer that has disconnected.
     """
 
     def __init__(
         self,
         clocks: Clocks,
         metrics: Metrics,
-        end: Fatal,
+        fatal: Fatal,
         points: failpoints.Failpoints,
         *,
-        got_input: Callable[[bool], None],
+        on_input: Callable[[bool], None],
         connected: Callable[[str], None],
         disconnected: Callable[[str], None],
     ) -> None:
         self._clocks = clocks
         self._metrics = metrics
         self._failpoints = points
-        self._on_input = got_input
-        self._handle = guarded(end, "a received frame", self._dispatch)
-        self._connected = guarded(end, "a new connection", connected)
-        self._disconnected = guarded(end, "a lost connection", disconnected)
+        self._on_input = on_input
+        self._handle = guarded(fatal, "handling a peer message", self._dispatch)
+        self._connected = guarded(fatal, "handling a new connection", connected)
+        self._disconnected = guarded(fatal, "handling a lost connection", disconnected)
         self._handlers: Mapping[type[Frame], Handler] = {}
         self._closed = False
         self._held: deque[Callable[[], None]] | None = None
@@ -63,23 +67,25 @@ class Inbox:
         self._on_full: Callable[[], None] = lambda: None
 
     def open(self, handlers: Mapping[type[Frame], Handler]) -> None:
-        """handlers: for every kind of frame."""
+        """Set the handlers, one for each frame type."""
         self._handlers = handlers
 
     def close(self) -> None:
         self._closed = True
 
-    def hold(self, full: Callable[[], None]) -> None:
-        """Let what arrives wait in line. full: called when that is HELD_BYTES, and at every message from then on; until
-        it returns nothing more is read, so that what is sent waits where it is.
+    def hold(self, on_full: Callable[[], None]) -> None:
+        """Queue incoming events until `release`.
+
+        `on_full` is called for each message once the queue exceeds MAX_HELD_BYTES. No socket is read while it blocks,
+        which applies backpressure to the senders.
         """
-        self._held, self._held_bytes, self._on_full = deque(), 0, full
+        self._held, self._held_bytes, self._on_full = deque(), 0, on_full
 
     def release(self) -> None:
-        """Handle what has waited, in its order."""
+        """Handle the queued events in order."""
         held, self._held = self._held, None
-        for arrival in held or ():
-            arrival()
+        for event in held or ():
+            event()
 
     def on_connected(self, node_id: str) -> None:
         self._run_or_hold(lambda: self._connected(node_id))
@@ -94,20 +100,20 @@ class Inbox:
             if self._held_bytes > MAX_HELD_BYTES:
                 self._on_full()
 
-    def _run_or_hold(self, arrival: Callable[[], None]) -> None:
+    def _run_or_hold(self, event: Callable[[], None]) -> None:
         if self._closed:
             return
         if self._held is None:
-            arrival()
+            event()
         else:
-            self._held.append(lambda: None if self._closed else arrival())
+            self._held.append(lambda: None if self._closed else event())
 
     def _on_message(self, node_id: str, message: Message) -> None:
         try:
             frame = messages.decode(message)
         except messages.MalformedFrame as error:
             self._metrics.malformed_frames += 1
-            log.warning("a message of %s is dropped: %s", node_id, error)
+            log.warning("dropped a malformed message from %s: %s", node_id, error)
             return
         if self._failpoints.enabled:
             self._handle_with_failpoints(node_id, frame, message["type"])
@@ -118,13 +124,13 @@ class Inbox:
     def _handle_with_failpoints(self, node_id: str, frame: AnyFrame, kind: str) -> None:
         match self._failpoints.reach(RECEIVED[kind]):
             case "drop":
-                log.warning("failpoint: a frame %s of %s is lost", kind, node_id)
+                log.warning("failpoint: dropping frame %s from %s", kind, node_id)
             case "double":
-                log.warning("failpoint: a frame %s of %s comes twice", kind, node_id)
+                log.warning("failpoint: duplicating frame %s from %s", kind, node_id)
                 self._handle(node_id, frame)
                 self._handle(node_id, frame)
             case "late":
-                log.warning("failpoint: a frame %s of %s comes late", kind, node_id)
+                log.warning("failpoint: delaying frame %s from %s", kind, node_id)
                 late = partial(self._handle_late, node_id, frame)
                 asyncio.get_running_loop().call_later(LATE_S, self._run_or_hold, late)
             case _:
@@ -139,7 +145,7 @@ class Inbox:
 
 
 def _carried_bytes(values: Iterable[object]) -> int:
-    """Of the operations, entries and records among the values of a message."""
+    """Estimate the memory that the operations, entries and records of a message use."""
     size = 0
     for value in values:
         if isinstance(value, bytes):

@@ -1,7 +1,7 @@
-"""What begins and ends with a leadership of this node.
+"""Start and stop the leader-only components when this node gains or loses leadership.
 
-Everything that a leader keeps belongs to one leadership and is forgotten with it. What waits is not lost: operations
-go back to who proposed them, readers are sent to the next leader.
+Leader state is valid for one term and is discarded on step-down. Queued operations return to their proposers, and
+pending reads are retried on the next leader.
 """
 
 from collections.abc import Callable
@@ -19,44 +19,44 @@ from runstate_statemachine.machine import Machine
 from runstate_statemachine.schema.log_entry import decode_entry
 
 LEADERSHIP_STARTED = failpoints.declare(
-    "leader.begun", "the first entry of a term is in the leader's log, unsynced and unsent"
+    "leader.begun", "the leader has appended its no-op entry, but not synced or sent it"
 )
 
 
 class Leadership:
-    """kick: takes a turn soon."""
+    """The transitions into and out of the leader role. `schedule` schedules an iteration of the Raft loop."""
 
     def __init__(
         self,
-        engine: RaftState,
+        state: RaftState,
         machine: Machine,
         clocks: Clocks,
         lease_clock: LeaseClock,
         wall_clock: WallClock,
         replication: Replication,
-        intake: ProposalQueue,
+        queue: ProposalQueue,
         leader_reads: LeaderReads,
-        duties: DeadlineProposer,
-        handover: LeadershipTransfer,
+        deadline_proposer: DeadlineProposer,
+        transfer: LeadershipTransfer,
         points: failpoints.Failpoints,
-        kick: Callable[[], None],
+        schedule: Callable[[], None],
     ) -> None:
-        self._state = engine
+        self._state = state
         self._machine = machine
         self._clocks = clocks
         self._lease_clock = lease_clock
         self._wall_clock = wall_clock
         self._replication = replication
-        self._queue = intake
+        self._queue = queue
         self._leader_reads = leader_reads
-        self._deadline_proposer = duties
-        self._transfer = handover
+        self._deadline_proposer = deadline_proposer
+        self._transfer = transfer
         self._failpoints = points
-        self._schedule = kick
+        self._schedule = schedule
         self._term = 0
 
     def begin(self, now: float) -> None:
-        """This node leads; its no-op is in the log. Both clocks go on from the last entry of the log."""
+        """Start leading. The no-op entry is already appended. Both clocks continue from the last entry in the log."""
         self._failpoints.reach(LEADERSHIP_STARTED)
         lease_ms, wall_ms = self._machine.lease_now_ms, self._machine.wall_now_ms
         last = self._state.last_entry()
@@ -72,7 +72,7 @@ class Leadership:
         self._schedule()
 
     def end(self) -> None:
-        """This node leads no more; its term may have risen already."""
+        """Stop leading. The current term may already be higher than the one that this node led."""
         self._queue.stop_leading(self._term)
         self._leader_reads.stop()
         self._replication.stop_leading()

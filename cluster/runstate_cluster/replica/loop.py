@@ -1,9 +1,16 @@
-"""One node's Raft core put together: what a turn does, and in which order.
+"""The Raft loop: builds one node's components and runs them in a fixed order.
 
-Received frames only change state in memory and leave their answers in the outbox. A turn then does the rest once for
-all of them: commit, gather proposals, send entries, one journal sync, answers, apply, news of the commit.
+Message handlers only change in-memory state and queue responses in the outbox. One iteration then does the rest for all
+input received so far:
 
-Invariant: nothing that promises durability leaves between a change and its sync. Any exception ends the node.
+1. Advance the commit index.
+2. Batch proposals into entries, and send them to the followers.
+3. Sync the WAL once.
+4. Send the queued responses, and commit what the sync has made durable.
+5. Apply committed entries and wake readers.
+6. Notify the followers of the commit index.
+
+Invariant: no message that claims durability is sent between a change and its sync. Any exception stops the node.
 """
 
 import logging
@@ -47,8 +54,8 @@ from runstate_cluster.storage.snapshot_format import SnapshotMeta
 from runstate_cluster.wal.archive import Archive
 from runstate_statemachine.machine import ApplyResult, Machine
 
-ITERATION = failpoints.declare("loop.turn", "a turn is about to begin")
-COMMITTED = failpoints.declare("leader.committed", "the leader has committed an entry and told nobody")
+ITERATION = failpoints.declare("loop.turn", "an iteration of the Raft loop is about to start")
+COMMITTED = failpoints.declare("leader.committed", "the leader has committed an entry but not announced it")
 
 SLOW_ITERATION_S = 0.1
 
@@ -127,7 +134,7 @@ class RaftLoop:
             self._iterate,
             self._tick,
             self._next_tick_at,
-            put_off_to=lambda: self.replication.commit_notice_at,
+            deferred_at=lambda: self.replication.commit_notice_at,
             busy=lambda: self.sync_policy.in_progress,
         )
         self.schedule: Callable[[], None] = self._ticker.schedule
@@ -136,7 +143,7 @@ class RaftLoop:
             deps.metrics,
             deps.fatal,
             self._failpoints,
-            got_input=self._ticker.on_input,
+            on_input=self._ticker.on_input,
             connected=lambda node_id: self._dispatcher.on_connected(node_id),
             disconnected=lambda node_id: self._dispatcher.on_disconnected(node_id),
         )
@@ -173,7 +180,7 @@ class RaftLoop:
             self.outbox,
             deps.metrics,
             session=deps.session,
-            kick=self.schedule,
+            schedule=self.schedule,
             local_queue=lambda: self.proposal_queue,
         )
         self.proposal_queue: ProposalQueue = ProposalQueue(
@@ -185,7 +192,7 @@ class RaftLoop:
             deps.metrics,
             session=deps.session,
             entropy=deps.entropy,
-            give_back=self.proposer.on_returned,
+            return_unappended=self.proposer.on_returned,
             await_applied=self.replication.await_applied,
         )
         self.leader_reads = LeaderReads(self.state, self.replication, deps.metrics)
@@ -262,10 +269,10 @@ class RaftLoop:
             deps.clocks,
             deps.rng,
             deps.metrics,
-            shortest_s=self._min_timeout_s,
-            longest_s=self._max_timeout_s,
-            wall_is_off=lambda now: self.wall_clock.is_skewed(self._clocks.wall_ms(), now),
-            answered_since=self.replication.responded_since,
+            min_timeout_s=self._min_timeout_s,
+            max_timeout_s=self._max_timeout_s,
+            is_clock_skewed=lambda now: self.wall_clock.is_skewed(self._clocks.wall_ms(), now),
+            responded_since=self.replication.responded_since,
             on_elected=self.leadership.begin,
             on_deposed=self._on_deposed,
             on_clock=self.wall_clock.record_sample,
@@ -312,15 +319,15 @@ class RaftLoop:
         self._inbox.open(self._dispatcher.handlers())
         deps.transport.before_send = lambda message: check_barrier(self.state, message)
 
-    # ------------------------------------------------------------------ life
+    # ------------------------------------------------------------------ lifecycle
 
     def start(self) -> None:
-        """Begin to take turns. Without an image genesis is applied at once, so that this node knows the members."""
+        """Start the loop. Without a snapshot, apply the genesis entry first, so that the members are known."""
         self.applier.apply_genesis()
         self._ticker.start()
 
     def close(self) -> None:
-        """Take no further turn; whoever waits is told."""
+        """Stop the loop and fail all waiting callers."""
         self._inbox.close()
         self.sync_policy.close()
         self._ticker.close()
@@ -331,17 +338,17 @@ class RaftLoop:
         self.reads.close()
 
     def is_ready(self) -> bool:
-        """Whether there is a leader and this node is as far as the others were when it joined."""
+        """Return whether there is a leader and this node has applied what was committed when it joined."""
         if self.state.is_leader:
             return self.is_active_leader()
-        engine, at = self.state, self._joined_at_index
-        return engine.leader_id is not None and at is not None and engine.applied_index >= at
+        state, at = self.state, self._joined_at_index
+        return state.leader_id is not None and at is not None and state.applied_index >= at
 
     def is_active_leader(self) -> bool:
-        """Whether this node leads and its state has everything of the terms before."""
+        """Return whether this node is the leader and has applied all entries of earlier terms."""
         return self.state.is_leader and self.state.applied_index >= self.state.no_op_index
 
-    # ------------------------------------------------------------------ time
+    # ------------------------------------------------------------------ ticks
 
     def _next_tick_at(self, now: float) -> float:
         at = min(now + self._heartbeat_s, self.deadline_proposer.due_at())
@@ -363,43 +370,43 @@ class RaftLoop:
         self.member_progress.update_metrics(self._metrics)
         self.proposer.update_metrics()
 
-    # ------------------------------------------------------------------ a turn
+    # ------------------------------------------------------------------ one iteration
 
     def _iterate(self) -> None:
         self._failpoints.reach(ITERATION)
-        now, engine = self._clocks.monotonic(), self.state
+        now, state = self._clocks.monotonic(), self.state
         self.lease_clock.skip_stall(now)
         self._commit(now)
         self.proposer.step()
         self.reads.step(now)
-        if engine.is_leader:
+        if state.is_leader:
             self.proposal_queue.append()
             self.deadline_proposer.step(now)
             if self.is_active_leader():
                 self.member_promotion.step()
             self.snapshots.hash_check.propose_if_due(now)
-            self.replication.send(now, everyone=self.leader_reads.start_round())
+            self.replication.send(now, broadcast=self.leader_reads.start_round())
             self.transfer.step()
         self.snapshots.before_sync()
-        if engine.is_leader and self.sync_policy.start_background(self.proposer.held):
-            self._apply()  # what is committed by now is durable here since an earlier turn
+        if state.is_leader and self.sync_policy.start_background(self.proposer.held):
+            self._apply()  # everything committed so far was synced in an earlier iteration
             self._record_duration(now)
         else:
             self.sync_policy.sync()
             self._finish_iteration(now)
 
     def _resume(self) -> None:
-        """What the turn wrote was flushed behind the loop."""
+        """Finish the iteration after its background sync."""
         self._finish_iteration(self._clocks.monotonic())
         self._ticker.resume()
 
     def _finish_iteration(self, now: float) -> None:
-        engine = self.state
+        state = self.state
         self.outbox.flush()
         self._commit(now)
         self._apply()
         self.snapshots.after_apply(now)
-        if engine.is_leader:
+        if state.is_leader:
             self.replication.notify_commit(now)
         self.outbox.flush()
         if self.election.after_sync(now):
@@ -410,16 +417,16 @@ class RaftLoop:
         if self.applier.apply_slice():
             self.schedule()
         if self.leader_reads.respond_confirmed() and self.leader_reads.has_pending:
-            self.schedule()  # those who came while the round was out need one of their own
+            self.schedule()  # reads that arrived during the round need a new one
         self.reads.wake_ready()
         self.state.check_order()
 
     def _record_duration(self, now: float) -> None:
-        took = self._clocks.monotonic() - now
-        self._metrics.turn_seconds.observe(took)
-        if took > SLOW_ITERATION_S:
+        duration_s = self._clocks.monotonic() - now
+        self._metrics.turn_seconds.observe(duration_s)
+        if duration_s > SLOW_ITERATION_S:
             self._metrics.long_turns += 1
-            log.warning("a turn took %.0f ms", took * 1000)
+            log.warning("a Raft loop iteration took %.0f ms", duration_s * 1000)
 
     def _commit(self, now: float) -> None:
         if self.state.is_leader and self.replication.advance_commit():
@@ -429,7 +436,7 @@ class RaftLoop:
             if not self.proposal_queue.is_idle:
                 self.schedule()
 
-    # ------------------------------------------------------------------ what the leader says
+    # ------------------------------------------------------------------ callbacks
 
     def _on_leader_message(self, leader_id: str, frame: messages.AppendEntries) -> None:
         if self._joined_at_index is None:
@@ -438,18 +445,18 @@ class RaftLoop:
         if frame.digest is not None:
             self.divergence_check.on_leader_digest(leader_id, *frame.digest)
 
-    # ------------------------------------------------------------------ images
+    # ------------------------------------------------------------------
 
     def _on_snapshot_offered(self, leader_commit_index: int) -> None:
-        """An image is on its way: until this node has it, it is not ready."""
+        """Report not ready until this node has caught up with the leader that is sending a snapshot."""
         self._joined_at_index = leader_commit_index
 
     def _on_installed(self, meta: SnapshotMeta) -> None:
-        """The state is that of an image from the leader; entries were jumped over."""
+        """Notify the components that a snapshot from the leader has replaced the state."""
         self.divergence_check.on_restored(self._machine.index, self._machine.chain)
         self.proposer.on_snapshot_installed(meta.term)
-        for jumped in self._snapshot_subscribers:
-            jumped(meta.index)
+        for subscriber in self._snapshot_subscribers:
+            subscriber(meta.index)
         self.schedule()
 
     def _on_deposed(self) -> None:

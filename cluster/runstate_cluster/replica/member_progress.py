@@ -1,7 +1,7 @@
-"""How far each member is, how much room its disk has, how wrong its clock is, and whether new work is taken.
+"""Share each member's replication progress, free disk space and clock offset with all nodes.
 
-The leader knows it, and tells everybody once a second, with a frame that goes out anyway, so that any node can be asked
-how the cluster does. It is for people: nothing is decided by it.
+The leader adds this report to an AppendEntries once a second, together with whether it rejects new work. Any node can
+then serve the cluster's status. The report is informational, and no decision depends on it.
 """
 
 from typing import NamedTuple
@@ -18,8 +18,12 @@ REPORT_INTERVAL_S = 1.0
 
 
 class MemberReport(NamedTuple):
-    """match_index: how much of the leader's log a member has durably. free_bytes: on its disk. clock_offset_ms: by how
-    much its wall clock is ahead of the cluster's time. None of what it has not told lately.
+    """One member's state as the leader sees it. A value is None if the member has not reported it recently.
+
+    Attributes:
+        match_index: The last entry of the leader's log that is durable on the member.
+        free_bytes: The member's free disk space.
+        clock_offset_ms: How far the member's clock is ahead of the cluster's time.
     """
 
     match_index: int
@@ -28,47 +32,47 @@ class MemberReport(NamedTuple):
 
 
 class MemberProgress:
-    """clocks: of this node."""
+    """Builds the report on the leader, and stores the latest one on a follower."""
 
     def __init__(
         self,
-        engine: RaftState,
+        state: RaftState,
         replication: Replication,
-        disk_space: DiskMonitor,
+        disk_monitor: DiskMonitor,
         wall_clock: WallClock,
         clocks: Clocks,
     ) -> None:
-        self._state = engine
+        self._state = state
         self._wall_clock = wall_clock
         self._clocks = clocks
         self._replication = replication
-        self._disk_monitor = disk_space
+        self._disk_monitor = disk_monitor
         self._reported_at: dict[str, float] = {}
-        self._received: tuple[int, dict[str, MemberReport], str | None] = (0, {}, None)  # (term, what its leader told)
+        self._received: tuple[int, dict[str, MemberReport], str | None] = (0, {}, None)  # (term, reports, exhausted)
 
     def report_for(self, node_id: str, now: float) -> ClusterReport:
-        """At the leader: what the next frame to this follower says of all; nothing when it was told just now."""
+        """Return the report for the next frame to a follower, or NO_REPORT if it received one recently."""
         if now < self._reported_at.get(node_id, float("-inf")) + REPORT_INTERVAL_S:
             return NO_REPORT
         self._reported_at[node_id] = now
-        standings = {member: (match, free, offset) for member, (match, free, offset) in self._collect().items()}
-        return standings, self._disk_monitor.exhausted
+        reports = {member: (match, free, offset) for member, (match, free, offset) in self._collect().items()}
+        return reports, self._disk_monitor.exhausted
 
     def on_leader_message(self, frame: AppendEntries) -> None:
-        """At a follower: a frame of the current leader came."""
+        """Store the report in a frame from the current leader, if it has one."""
         if frame.members is not None:
-            standings = {member: MemberReport(*told) for member, told in frame.members.items()}
-            self._received = frame.term, standings, frame.exhausted
+            reports = {member: MemberReport(*fields) for member, fields in frame.members.items()}
+            self._received = frame.term, reports, frame.exhausted
 
     def reports(self) -> dict[str, MemberReport]:
-        """By node id; of nobody when there is no leader, or it has told nothing yet."""
+        """Return the reports by node ID. Empty if there is no leader or it has not reported yet."""
         if self._state.is_leader:
             return self._collect()
         return self._received[1] if self._is_report_current else {}
 
     @property
     def exhausted(self) -> str | None:
-        """Why the leader takes no new work; None when it does, or there is none, or it has told nothing yet."""
+        """Why the leader rejects new work, or None if it accepts work or its state is unknown."""
         if self._state.is_leader:
             return self._disk_monitor.exhausted
         return self._received[2] if self._is_report_current else None
@@ -78,7 +82,7 @@ class MemberProgress:
         return self._received[0] == self._state.term and self._state.leader_id is not None
 
     def update_metrics(self, metrics: Metrics) -> None:
-        """At the leader: how the others do; nothing elsewhere."""
+        """Set the per-member gauges, which are empty on a follower."""
         metrics.follower_lag = self._replication.lag()
         metrics.follower_free_bytes = self._replication.free_bytes()
         offsets_ms = self._clock_offsets_ms() if self._state.is_leader else {}
@@ -89,9 +93,9 @@ class MemberProgress:
 
     def _collect(self) -> dict[str, MemberReport]:
         me, offsets = self._state.node_id, self._clock_offsets_ms()
-        standings = {
+        reports = {
             node_id: MemberReport(progress.match_index, progress.free_bytes, offsets.get(node_id))
             for node_id, progress in self._replication.progress.items()
         }
-        standings[me] = MemberReport(self._state.last_index, self._disk_monitor.free_bytes, offsets.get(me))
-        return standings
+        reports[me] = MemberReport(self._state.last_index, self._disk_monitor.free_bytes, offsets.get(me))
+        return reports

@@ -1,9 +1,9 @@
-"""The leader's part in counting a member again: it lists an awaited one once that has what the others had committed.
+"""On the leader, promote an admitted learner to voter once it has caught up.
 
-Why in two entries, and why the second one only here, is said in `runstate_statemachine.membership.replacement`. What makes it safe is that
-whoever has the second entry knows that the first is committed: this leader has applied the first, so its commit index,
-which every frame with the second entry carries, covers it, and a follower keeps both in one transaction. A node that
-knows it stands for election only after it has applied it (`runstate_cluster.raft.election`).
+Replacing a member takes two entries: the admission and the promotion. `runstate_statemachine.membership.replacement`
+explains why. It is safe because any node that has the second entry knows that the first is committed. The leader has
+applied the first, so every frame that carries the second has a commit index that covers it, and a follower stores both
+in one WAL transaction. A node campaigns only after applying what it knows to be committed (`raft.election`).
 """
 
 import logging
@@ -18,26 +18,28 @@ log = logging.getLogger("cluster.admission")
 
 
 class MemberPromotion:
-    def __init__(self, engine: RaftState, machine: Machine, replication: Replication, intake: ProposalQueue) -> None:
-        self._state = engine
+    """Appends at most one promotion entry at a time."""
+
+    def __init__(self, state: RaftState, machine: Machine, replication: Replication, queue: ProposalQueue) -> None:
+        self._state = state
         self._machine = machine
         self._replication = replication
-        self._queue = intake
-        self._proposed_index = 0  # of the latest entry by which this leader lists a member
+        self._queue = queue
+        self._proposed_index = 0  # this leader's latest promotion entry
 
     def step(self) -> None:
-        """Only at a leader that has applied everything of the terms before."""
-        awaited = self._machine.learners()
-        if not awaited or self._queue.paused or self._proposed_index > self._state.applied_index:
+        """Promote a learner that has caught up. Call only on a leader that has applied its no-op entry."""
+        learners = self._machine.learners()
+        if not learners or self._queue.paused or self._proposed_index > self._state.applied_index:
             return
-        for node_id, wanted in awaited.items():
-            incarnation = self._replication.incarnation_at(node_id, wanted.index)
-            if incarnation is not None and wanted.incarnation in (0, incarnation):
-                log.info("%s has what the others have: it counts from now on, incarnation %d", node_id, incarnation)
+        for node_id, learner in learners.items():
+            incarnation = self._replication.incarnation_at(node_id, learner.index)
+            if incarnation is not None and learner.incarnation in (0, incarnation):
+                log.info("%s has caught up: promoting it to voter with incarnation %d", node_id, incarnation)
                 self._queue.append_alone(promote_operation(node_id, incarnation))
                 self._proposed_index = self._state.last_index
                 return
 
     def reset(self) -> None:
-        """This node leads no more, or anew."""
+        """Clear the state when this node loses leadership."""
         self._proposed_index = 0

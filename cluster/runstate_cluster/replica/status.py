@@ -1,7 +1,7 @@
-"""What one node sees of the cluster: itself, who leads, and how far each member is.
+"""One node's view of the cluster: its own state, the leader, and each member's progress.
 
-A leader knows the others from their acknowledgements, and tells every follower once a second what it knows; so any node
-can be asked, and what it says of others is a second old at most, or nothing when it has no leader.
+The leader learns about followers from their acknowledgements and shares that once a second (`member_progress`). A
+follower's view of other members is therefore up to a second old, and empty if it has no leader.
 """
 
 import os
@@ -25,12 +25,17 @@ _ROLES: dict[Role, RoleName] = {Role.LEADER: "leader", Role.FOLLOWER: "follower"
 
 @dataclass(frozen=True)
 class MemberStatus:
-    """match_index, lag: how much of the leader's log the member has durably, and how many entries are missing.
-    free_bytes: on its disk. clock_offset_ms: by how much its wall clock is ahead of the cluster's time. All None where
-    nobody could tell. counts: whether its votes and acknowledgements do, with
-    the disk that it has now; None when it is not connected. certificate_ends_at: in Unix seconds; None without TLS, or
-    when it is not connected. feature_level, release: the highest level that its build knows, and that build's version;
-    None when it is not connected.
+    """One member as this node sees it. A value is None if it is unknown or the member is not connected.
+
+    Attributes:
+        match_index: The last entry of the leader's log that is durable on the member.
+        lag: The number of entries that the member is missing.
+        free_bytes: The member's free disk space.
+        clock_offset_ms: How far the member's clock is ahead of the cluster's time.
+        counts: Whether the member is a voter with its current data directory.
+        certificate_ends_at: When its certificate expires, in Unix seconds. None without TLS.
+        feature_level: The highest feature level that its build supports.
+        release: The version of its build.
     """
 
     id: str
@@ -48,7 +53,7 @@ class MemberStatus:
 
 @dataclass(frozen=True)
 class NodeStatus:
-    """exhausted: why the leader takes no new work; None when it does, or when nobody could tell."""
+    """This node's Raft state and its view of the members. `exhausted` is why the leader rejects new work, if known."""
 
     node_id: str
     role: RoleName
@@ -64,43 +69,43 @@ class NodeStatus:
 
 
 def initial_status(node_id: str) -> NodeStatus:
-    """Of a node that has not started."""
+    """Return the status of a node that has not started."""
     return NodeStatus(node_id, "follower", None, None, None, 0, 0, 0, 0, None, [])
 
 
 def collect_status(
-    core: RaftLoop,
+    raft: RaftLoop,
     machine: Machine,
     config: NodeConfig,
     transport: TransportPort,
     incarnation_of: Callable[[str], int | None],
 ) -> NodeStatus:
-    """incarnation_of: of a member's disk as it is connected now."""
-    engine, me = core.state, config.id
-    leader_id = engine.leader_id
+    """Return the status of a running node. `incarnation_of` returns a connected member's incarnation."""
+    state, me = raft.state, config.id
+    leader_id = state.leader_id
     leader_url, leader_pid = None, None
     if leader_id == me:
         leader_url, leader_pid = config.advertise, os.getpid() if config.local else None
     elif leader_id is not None and (info := transport.peer_info(leader_id)) is not None:
         leader_url, leader_pid = info.http_url, info.pid
-    standings: dict[str, MemberReport] = core.member_progress.reports()
-    end = standings[leader_id].match_index if leader_id in standings else 0
+    reports: dict[str, MemberReport] = raft.member_progress.reports()
+    leader_last_index = reports[leader_id].match_index if leader_id in reports else 0
     certificates = transport.certificate_expiries()
     members = []
     for node_id in machine.member_ids():
         info, incarnation = transport.peer_info(node_id), incarnation_of(node_id)
-        standing = standings.get(node_id)
-        free_bytes = None if standing is None else standing.free_bytes
+        report = reports.get(node_id)
+        free_bytes = None if report is None else report.free_bytes
         members.append(
             MemberStatus(
                 node_id,
-                None if standing is None else standing.match_index,
-                None if standing is None else max(0, end - standing.match_index),
-                core.disk_monitor.free_bytes if node_id == me else free_bytes,
-                None if standing is None else standing.clock_offset_ms,
+                None if report is None else report.match_index,
+                None if report is None else max(0, leader_last_index - report.match_index),
+                raft.disk_monitor.free_bytes if node_id == me else free_bytes,
+                None if report is None else report.clock_offset_ms,
                 incarnation is not None,
                 config.advertise if node_id == me else None if info is None else info.http_url,
-                None if incarnation is None else core.quorum.is_voter(node_id, incarnation),
+                None if incarnation is None else raft.quorum.is_voter(node_id, incarnation),
                 certificates.get(node_id),
                 FEATURE_LEVEL if node_id == me else None if info is None else info.feature_level,
                 release() if node_id == me else None if info is None else info.release,
@@ -108,14 +113,14 @@ def collect_status(
         )
     return NodeStatus(
         me,
-        _ROLES[engine.role],
+        _ROLES[state.role],
         leader_id,
         leader_url,
         leader_pid,
-        engine.term,
-        engine.commit_index,
-        engine.applied_index,
-        engine.last_index,
-        core.member_progress.exhausted,
+        state.term,
+        state.commit_index,
+        state.applied_index,
+        state.last_index,
+        raft.member_progress.exhausted,
         members,
     )

@@ -1,9 +1,9 @@
-"""When the journal is synced: at the end of every turn, once for all that the turn changed.
+"""Decide whether an iteration's single WAL sync blocks the event loop or runs in the background.
 
-As a rule the loop stands still for it. At a leader with enough to do meanwhile (callers to read from and to answer), or
-whose disk is slow for those there are, the journal is flushed behind the loop: callers are served, but nothing reaches
-the core. What arrives from other nodes waits in line, and no turn begins, until the flush has ended and the turn goes
-on. So the core sees what it would see of a loop that stands still, and everything that holds for that holds for this.
+Normally the sync blocks the loop. A leader syncs in the background if it has many waiting callers, or if its disk is
+slow for the number that it has. The HTTP layer keeps serving during that time, but no input reaches the Raft
+components: the inbox holds peer messages, and no iteration starts until the current one has resumed. The components
+therefore see the same order of events as with a blocking sync, and the same safety argument applies.
 """
 
 import asyncio
@@ -13,39 +13,39 @@ from runstate_cluster.replica.inbox import Inbox
 from runstate_cluster.runtime.interfaces import SyncPort, WalPort
 from runstate_cluster.runtime.metrics import Metrics
 
-BUSY_CALLERS = 8  # an exchange with the kernel costs about as much as two of them
-MAX_BLOCKED_S = 0.004  # that all callers together may lose
-_WEIGHT = 1 / 8  # of the latest sync in the mean
+BUSY_CALLERS = 8  # handing a sync to a thread costs about as much as serving two callers
+MAX_BLOCKED_S = 0.004  # the most time that a blocking sync may cost all callers combined
+_WEIGHT = 1 / 8  # weight of the latest sync in the moving average
 
 
 class SyncPolicy:
-    """go_on: the rest of a turn whose flush has ended."""
+    """Runs the WAL syncs of the Raft loop. `resume` finishes an iteration after its background sync."""
 
     def __init__(
         self,
-        journal: WalPort,
-        syncs: SyncPort,
+        wal: WalPort,
+        syncer: SyncPort,
         metrics: Metrics,
-        reception: Inbox,
-        go_on: Callable[[], None],
+        inbox: Inbox,
+        resume: Callable[[], None],
     ) -> None:
-        self._wal = journal
-        self._syncer = syncs
+        self._wal = wal
+        self._syncer = syncer
         self._metrics = metrics
-        self._inbox = reception
-        self._resume = go_on
+        self._inbox = inbox
+        self._resume = resume
         self._mean_s = 0.0
         self._closed = False
         self._callbacks: list[Callable[[], None]] = []
         self.in_progress = False
 
     def sync(self) -> None:
-        """Make everything durable, now."""
+        """Sync the WAL now, blocking the event loop."""
         if self._wal.dirty:
             self._record_duration(self._syncer.run())
 
     def start_background(self, callers: int) -> bool:
-        """Returns whether a flush is under way now, so that the turn ends here. callers: that wait at this node."""
+        """Start a background sync if it is worthwhile for this many waiting callers. Returns whether it started."""
         if not self._wal.dirty or (callers < BUSY_CALLERS and max(callers, 1) * self._mean_s < MAX_BLOCKED_S):
             return False
         self.in_progress = self._syncer.begin(self._on_synced)
@@ -53,15 +53,15 @@ class SyncPolicy:
             self._inbox.hold(self._syncer.wait)
         return self.in_progress
 
-    def when_idle(self, act: Callable[[], None]) -> None:
-        """Call this as soon as no flush is under way, before anything else happens; at once if none is."""
+    def when_idle(self, callback: Callable[[], None]) -> None:
+        """Call `callback` now, or first thing after the background sync if one is in progress."""
         if self.in_progress:
-            self._callbacks.append(act)
+            self._callbacks.append(callback)
         else:
-            act()
+            callback()
 
     async def wait(self) -> None:
-        """Wait until what is under way, if anything, has ended and what arrived meanwhile was handled."""
+        """Wait until any background sync has finished and the held messages have been handled."""
         ended = asyncio.Event()
         self.when_idle(ended.set)
         await ended.wait()
@@ -71,10 +71,10 @@ class SyncPolicy:
             return
         self._record_duration(seconds)
         self.in_progress = False
-        self.sync()  # the log's head may have been removed meanwhile
-        acts, self._callbacks = self._callbacks, []
-        for act in acts:
-            act()
+        self.sync()  # the log may have been compacted in the meantime
+        callbacks, self._callbacks = self._callbacks, []
+        for callback in callbacks:
+            callback()
         if not self._closed:
             self._resume()
             self._inbox.release()
@@ -85,5 +85,5 @@ class SyncPolicy:
         self._metrics.syncs += 1
 
     def close(self) -> None:
-        """No turn goes on any more."""
+        """Do not resume the iteration when a background sync finishes."""
         self._closed = True

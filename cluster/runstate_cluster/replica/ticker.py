@@ -1,11 +1,11 @@
-"""When a node acts: turns when something happened, and one timer for everything that time brings.
+"""Schedule the Raft loop: an iteration after each input, and one timer for all timeouts.
 
-Timeouts are judged only after the loop has read all input that had arrived. A loop that stood still (a long garbage
-collection, a suspended machine) finds its timers late and its sockets full; who judged first would take its own absence
-for everybody else's silence, and start an election.
+A tick checks timeouts only after the event loop has read all pending input. After a stall (a long garbage collection, a
+suspended machine), timers are overdue and sockets are full. Checking first would mistake this node's own stall for the
+leader's silence, and start an election.
 
-While a turn waits for the disk nothing begins. What the timer brings is due right after that, before the next turn: at
-a busy leader one turn follows the other, and each may wait for the disk.
+Nothing starts during a background WAL sync. A tick that became due runs right after the sync and before the next
+iteration. Otherwise a busy leader, whose syncs run back to back, would never tick.
 """
 
 import asyncio
@@ -14,43 +14,45 @@ from collections.abc import Callable
 from runstate_cluster.runtime.fatal import Fatal, guarded
 from runstate_cluster.runtime.interfaces import Clocks
 
-MIN_PASSES = 3  # of the loop between the timer and the judgement
-MAX_PASSES = 10  # however much still arrives
-SLOW_PASS_S = 0.1  # a pass that took longer stood still itself: look again, a few times
+MIN_PASSES = 3  # event loop passes between the timer and the tick
+MAX_PASSES = 10  # tick after this many even if input keeps arriving
+SLOW_PASS_S = 0.1  # a slower pass was itself a stall, so the count restarts
 MAX_RESTARTS = 3
 MIN_DELAY_S = 0.001
 
 
 class Ticker:
-    """turn: what to do when kicked. tick: what to do when the timer rang, a turn included. next_at: when the timer
-    must ring at the latest, by the monotonic clock. put_off_to: when there must be a turn for what was put off, because
-    other turns usually do it before; infinity for never. busy: whether a turn waits for the disk; `go_on` says when it
-    does no more. A turn or tick that raises ends the node.
+    """Runs iterations and ticks on the event loop. An exception in either stops the node.
+
+    Args:
+        iterate: Runs one iteration.
+        tick: Checks timeouts and runs one iteration.
+        next_at: Given the current monotonic time, returns that of the next tick.
+        deferred_at: Returns when deferred work needs an iteration if none runs sooner, or infinity.
+        busy: Whether an iteration is waiting for a background sync. Call `resume` when it has finished.
     """
 
     def __init__(
         self,
         clocks: Clocks,
-        end: Fatal,
-        turn: Callable[[], None],
+        fatal: Fatal,
+        iterate: Callable[[], None],
         tick: Callable[[], None],
         next_at: Callable[[float], float],
-        put_off_to: Callable[[], float] = lambda: float("inf"),
+        deferred_at: Callable[[], float] = lambda: float("inf"),
         busy: Callable[[], bool] = lambda: False,
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._clocks = clocks
-        self._iterate = guarded(end, "a turn", turn)
-        self._tick = guarded(end, "a timer", tick)
+        self._iterate = guarded(fatal, "a Raft loop iteration", iterate)
+        self._tick = guarded(fatal, "a Raft loop tick", tick)
         self._next_at = next_at
-        self._deferred_at = put_off_to
+        self._deferred_at = deferred_at
         self._busy = busy
-        self._tick_pending = False  # until nobody is busy
-        self._deferred_timer: asyncio.TimerHandle | None = (
-            None  # asks again when it rings: putting off anew costs no timer
-        )
+        self._tick_pending = False  # a tick is waiting for the background sync
+        self._deferred_timer: asyncio.TimerHandle | None = None  # rechecks on firing, so deferring needs no new timer
         self._scheduled = False
-        self._missed = False  # a turn that was asked for while the disk was waited for
+        self._missed = False  # an iteration was requested during a background sync
         self._input = 0
         self._restarts = 0
         self._timer: asyncio.TimerHandle | None = None
@@ -67,19 +69,19 @@ class Ticker:
                 timer.cancel()
 
     def schedule(self) -> None:
-        """Take a turn soon."""
+        """Schedule an iteration, unless one is already scheduled."""
         if not self._scheduled and not self._closed:
             self._scheduled = True
             self._loop.call_soon(self._run_iteration)
 
-    def on_input(self, turn: bool) -> None:
-        """A message was received: there may be more behind it. turn: whether it asks for one."""
+    def on_input(self, needs_iteration: bool) -> None:
+        """Note a received message. More may follow, so a tick that is due waits another pass."""
         self._input += 1
-        if turn:
+        if needs_iteration:
             self.schedule()
 
     def resume(self) -> None:
-        """The turn that waited for the disk has ended."""
+        """Run the tick or iteration that the background sync delayed."""
         if self._tick_pending:
             self._fire()
         elif self._missed:
@@ -105,7 +107,7 @@ class Ticker:
     def _fire_deferred(self) -> None:
         self._deferred_timer = None
         if self._busy():
-            return  # the next turn reminds
+            return  # the next iteration rearms this timer
         if self._deferred_at() <= self._clocks.monotonic():
             self.schedule()
         else:

@@ -1,7 +1,4 @@
-"""Work of a node that goes on over several passes of the loop, and ends with the node.
-
-An exception out of it ends the node, like one out of a turn.
-"""
+"""Asyncio tasks that run alongside the Raft loop and are cancelled when the node stops."""
 
 import asyncio
 from collections.abc import Callable, Coroutine
@@ -11,10 +8,10 @@ from runstate_cluster.runtime.fatal import Fatal
 
 
 class BackgroundTasks:
-    """what: names the work in the log line of a failure."""
+    """A group of tasks. An exception in any of them stops the node, and `what` names them in that log message."""
 
-    def __init__(self, end: Fatal, what: str) -> None:
-        self._fatal = end
+    def __init__(self, fatal: Fatal, what: str) -> None:
+        self._fatal = fatal
         self._what = what
         self._running: set[asyncio.Task[None]] = set()
 
@@ -33,6 +30,5 @@ class BackgroundTasks:
             self._fatal(f"{self._what} failed: {type(error).__name__}: {error}", error)
 
     def cancel(self) -> None:
-        """The node ends."""
         for task in self._running:
             task.cancel()

@@ -1,9 +1,9 @@
-"""A thread for what is too slow for the loop: one job after the other, in the order in which they were asked for.
+"""A worker thread for disk I/O that would block the event loop.
 
-A job is a function of immutable values and of what only this thread touches; its result comes back on the loop. One
-thread and one order, so that a file is never closed under a reader and an image is never written by two.
+Jobs run one at a time in FIFO order, so a file is never closed under a reader and a snapshot never has two writers. A
+job may use only immutable values and objects that this thread owns. Its result is delivered on the event loop.
 
-An exception out of a job, and a job that does not end, end the node: nobody could say what is on the disk.
+A job that raises or hangs stops the node, because the state of the disk is then unknown.
 """
 
 import asyncio
@@ -16,37 +16,35 @@ from runstate_cluster.runtime.fatal import Fatal, guarded
 
 T = TypeVar("T")
 
-HANG_TIMEOUT_S = (
-    300.0  # a large image may well take a minute to sync; a disk that hangs is seen by the journal's sync first
-)
-MAX_CHECK_CREDIT_S = 0.5  # what one look counts at most: a process that slept has not waited
+HANG_TIMEOUT_S = 300.0  # syncing a large snapshot can take a minute; the WAL watchdog detects a hung disk sooner
+MAX_CHECK_CREDIT_S = 0.5  # the most that one check adds to a job's run time, in case the process was suspended
 
 _Job = tuple[Callable[[], Any], Callable[[Any], None]]
 
 
 class DiskThread:
-    """`runstate_cluster.runtime.interfaces.Worker` by a thread. Made on the loop. name: of what it works on."""
+    """Implements `interfaces.Worker` with a thread. Create it on the event loop. `name` appears in log messages."""
 
-    def __init__(self, end: Fatal, name: str = "image", hangs_s: float = HANG_TIMEOUT_S) -> None:
+    def __init__(self, fatal: Fatal, name: str = "snapshot", hangs_s: float = HANG_TIMEOUT_S) -> None:
         self._loop = asyncio.get_running_loop()
-        self._fatal = end
+        self._fatal = fatal
         self._name = name
         self._hang_timeout_s = hangs_s
         self._jobs: queue.SimpleQueue[_Job | None] = queue.SimpleQueue()
         self._submitted = self._finished = 0
-        self._watched: tuple[int, float] = (0, 0.0)  # (jobs finished at the last look, for how long no more were)
+        self._watched: tuple[int, float] = (0, 0.0)  # (jobs finished at the last check, seconds without progress)
         self._closed = False
         self._thread = threading.Thread(target=self._work, name=name, daemon=True)
         self._thread.start()
 
     def submit(self, job: Callable[[], T], done: Callable[[T], None] = lambda _: None) -> None:
-        """Run the job in the thread, then `done` with its result on the loop."""
+        """Run a job in the thread, then call `done` with its result on the event loop."""
         assert not self._closed
         self._submitted += 1
         self._jobs.put((job, done))
 
     async def run(self, job: Callable[[], T]) -> T:
-        """Wait for a job; what it raises is raised here, and the node goes on."""
+        """Run a job and await its result. An exception propagates to the caller and does not stop the node."""
         result: asyncio.Future[T] = self._loop.create_future()
 
         def tried() -> Callable[[], None]:
@@ -56,22 +54,22 @@ class DiskThread:
                 return lambda error=error: result.set_exception(error)  # type: ignore[misc]
             return lambda: result.set_result(value)
 
-        self.submit(tried, lambda tell: None if result.done() else tell())
+        self.submit(tried, lambda deliver: None if result.done() else deliver())
         return await result
 
-    def check_hang(self, passed_s: float) -> None:
-        """Ends the node when one job hangs. Called on the loop now and then; passed_s: since the last time."""
+    def check_hang(self, elapsed_s: float) -> None:
+        """Stop the node if a job hangs. Call periodically on the event loop, with the time since the last call."""
         finished, waited_s = self._watched
         if self._submitted == self._finished or finished != self._finished:
             self._watched = (self._finished, 0.0)
             return
-        waited_s += min(passed_s, MAX_CHECK_CREDIT_S)
+        waited_s += min(elapsed_s, MAX_CHECK_CREDIT_S)
         self._watched = (finished, waited_s)
         if waited_s >= self._hang_timeout_s:
-            self._fatal(f"the {self._name} thread hangs for {waited_s:.0f} s: the disk does not answer")
+            self._fatal(f"the {self._name} thread has hung for {waited_s:.0f} s: the disk is not responding")
 
     def close(self) -> None:
-        """Do what was asked for and end; results reach nobody any more. Waits for it."""
+        """Wait for the queued jobs, discard their results and end the thread."""
         if not self._closed:
             self._closed = True
             self._jobs.put(None)
@@ -98,4 +96,4 @@ class DiskThread:
     def _done(self, done: Callable[[Any], None], result: Any) -> None:
         self._finished += 1
         if not self._closed:
-            guarded(self._fatal, f"a result of the {self._name} thread", done)(result)
+            guarded(self._fatal, f"handling a result of the {self._name} thread", done)(result)

@@ -1,11 +1,10 @@
-"""Named faults at named points of the program, so that tests can fail, hang or kill a node at an exact step.
+"""Failpoints: named places at which a test can make a node fail, hang or die.
 
-A point is declared by the module that passes it; `tests/test_proofs.py` holds that each has a test. Nothing is switched
-on unless a test or the `failpoints` option says so, and a point that is off costs one look into an empty dict. Points
-stand where a real fault can strike (a disk, a clock, a network, a crash), and what they do is what the real fault does:
-an OSError, a call that never returns, a SIGKILL, a message that is lost.
+Each module declares its own failpoints, and `tests/test_proofs.py` checks that every one has a test. They are off
+unless a test or the `failpoints` option enables them. A disabled failpoint costs one check of an empty dict.
 
-It must never be a way to change what a node does when nothing fails.
+A failpoint marks a place where a real disk, clock, network or process fault can occur, and imitates that fault: an
+OSError, a call that never returns, a SIGKILL or a lost message. Never use one to change fault-free behavior.
 """
 
 import errno
@@ -17,7 +16,7 @@ import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
-POINTS: dict[str, str] = {}  # name of every declared point -> what is about to happen there
+POINTS: dict[str, str] = {}  # failpoint name -> description
 
 Action = Callable[[str], object]
 
@@ -25,7 +24,7 @@ log = logging.getLogger("cluster.failpoints")
 
 
 def declare(name: str, meaning: str) -> str:
-    """Declare a point and return its name. Called once, at import, by the module that passes it."""
+    """Declare a failpoint and return its name. Call once, at import time."""
     assert name not in POINTS, f"failpoint {name} is declared twice"
     POINTS[name] = meaning
     return name
@@ -48,14 +47,14 @@ def _kill(point: str) -> None:
 
 def _stall(seconds: float) -> Action:
     def act(point: str) -> None:
-        log.warning("failpoint %s: stands still for %g s", point, seconds)
+        log.warning("failpoint %s: stalling for %g s", point, seconds)
         time.sleep(seconds)
 
     return act
 
 
 def _returning(what: object) -> Action:
-    """For points whose passer does it itself, because it is about a value or a message."""
+    """Make an action that returns a value, for faults that the calling code must carry out itself."""
     return lambda point: what
 
 
@@ -67,19 +66,19 @@ ACTIONS: dict[str, Action] = {
     "interrupt": _raising(KeyboardInterrupt),
     "hang": _hang,
     "kill": _kill,
-    "drop": _returning("drop"),  # of a message: it is lost,
-    "double": _returning("double"),  # comes twice,
-    "late": _returning("late"),  # or comes after others that were sent later
+    "drop": _returning("drop"),  # the message is lost
+    "double": _returning("double"),  # the message is delivered twice
+    "late": _returning("late"),  # the message is delivered after later ones
 }
-NUMERIC_ACTIONS: dict[str, tuple[str, Callable[[float], Action]]] = {  # action:number, what the number is
+NUMERIC_ACTIONS: dict[str, tuple[str, Callable[[float], Action]]] = {  # name -> (unit, action factory)
     "stall": ("seconds", _stall),
-    "step": ("milliseconds", lambda ms: _returning(int(ms))),  # of a clock
+    "step": ("milliseconds", lambda ms: _returning(int(ms))),  # steps a clock
 }
 
 
 @dataclass
 class _Trigger:
-    """Acts from the first-th to the last-th time that the point is passed, counted from when it was armed."""
+    """Runs an action from the `first` to the `last` hit of a failpoint, counted from when it was armed."""
 
     action: Action
     first: int
@@ -88,45 +87,47 @@ class _Trigger:
 
 
 class Failpoints:
-    """The points that are switched on in one node."""
+    """The failpoints that are enabled in one node."""
 
     def __init__(self, specs: Iterable[str] = ()) -> None:
-        """specs: `point=action`, for measured actions `point=action:number`; `…@n` acts the n-th time that the point is
-        passed (default: the first), `…@n-m` each time from the n-th to the m-th.
+        """Arm failpoints from specifications of the form `point=action` or `point=action:number`.
 
-        Raises ValueError for an unknown point or action.
+        An action runs on the first hit by default. The suffix `@n` selects the n-th hit, and `@n-m` hits n to m.
+
+        Raises ValueError for an unknown failpoint or action.
         """
         self._armed: dict[str, list[_Trigger]] = {}
         for spec in specs:
             point, _, rest = spec.partition("=")
-            word, _, turns = rest.partition("@")
-            first, _, last = (turns or "1").partition("-")
+            word, _, hits = rest.partition("@")
+            first, _, last = (hits or "1").partition("-")
             action = _parse_action(word)
             if action is None or not first.isdecimal() or not (last or first).isdecimal():
                 known = ", ".join([*ACTIONS, *(f"{name}:{unit}" for name, (unit, _) in NUMERIC_ACTIONS.items())])
-                raise ValueError(f"failpoint {spec!r} is not point=action, …@n or …@n-m with an action of {known}")
+                raise ValueError(f"failpoint {spec!r} must be point=action[@n[-m]] with an action of {known}")
             self.arm(point, action, int(first), int(last or first))
 
-    def arm(self, point: str, action: Action, turn: int = 1, last: int | None = None) -> None:
-        """Call `action(point)` the turn-th time that the point is passed from now on, and until the last-th (default:
-        that once). A point may be armed several times.
+    def arm(self, point: str, action: Action, first: int = 1, last: int | None = None) -> None:
+        """Call `action(point)` on hits `first` to `last` from now on. `last` defaults to `first`.
+
+        A failpoint can be armed several times.
         """
         if point not in POINTS:
-            raise ValueError(f"failpoint {point!r} is unknown; there are {', '.join(sorted(POINTS))}")
-        self._armed.setdefault(point, []).append(_Trigger(action, turn, last or turn))
+            raise ValueError(f"failpoint {point!r} is unknown; choose from {', '.join(sorted(POINTS))}")
+        self._armed.setdefault(point, []).append(_Trigger(action, first, last or first))
 
     @property
     def enabled(self) -> bool:
-        """Whether any is."""
+        """Whether any failpoint is armed."""
         return bool(self._armed)
 
     def disarm(self, point: str) -> None:
         self._armed.pop(point, None)
 
     def reach(self, point: str) -> object:
-        """Pass a point: does nothing, and returns None, unless it is switched on.
+        """Hit a failpoint, and run its action if one is due.
 
-        What the passer itself has to do is returned: a word about a message, or a number.
+        Returns None, or a value that the caller must act on: "drop", "double", "late" or a clock step.
         """
         if not self._armed or point not in self._armed:
             return None

@@ -1,9 +1,9 @@
-"""The end of a node that can no longer be sure: one function that logs why and leaves the process at once.
+"""Stop the process immediately after an unrecoverable error.
 
-A node that continues after an unexpected error may apply an entry twice, or answer for a write that is not durable.
-So any exception out of a turn, a received message or a timer ends the process before anything else leaves it; the
-supervisor starts it again and it recovers from its journal. Nothing here may clean up, flush buffers to peers, or
-raise.
+A node that continued could apply an entry twice or acknowledge a write that is not durable. Any exception in an
+iteration, a message handler or a tick therefore exits the process before it sends anything else. The supervisor
+restarts the node, which recovers from its snapshot and WAL. Code on this path must not clean up, flush buffers to peers
+or raise.
 """
 
 import logging
@@ -23,17 +23,17 @@ log = logging.getLogger("cluster.fatal")
 
 
 class InvariantViolation(Exception):
-    """Something that the proof of safety relies on does not hold. It must reach `fatal`, never be handled."""
+    """A safety invariant does not hold. Never catch this exception: it must reach `fatal`."""
 
 
 class Fatal(Protocol):
-    """Ends the node. Tests inject one that raises, so that several nodes can live in one process."""
+    """Stops the node. Tests inject an implementation that raises, so that several nodes can share a process."""
 
     def __call__(self, reason: str, error: BaseException | None = None) -> NoReturn: ...
 
 
 def fatal(reason: str, error: BaseException | None = None) -> NoReturn:
-    """Log the reason and end the process with EXIT_STATUS. reason: one line for the operator, what was seen."""
+    """Log a one-line reason for the operator and exit with EXIT_STATUS."""
     try:
         log.critical("this node stops: %s", reason, exc_info=error)
         for handler in logging.getLogger().handlers:
@@ -43,7 +43,7 @@ def fatal(reason: str, error: BaseException | None = None) -> NoReturn:
 
 
 def guarded(end: Fatal, what: str, function: Callable[P, T]) -> Callable[P, T]:
-    """The function, with any exception out of it ending the node. what: names the place in the log line."""
+    """Wrap a function so that any exception stops the node. `what` names the activity in the log message."""
 
     def call(*args: P.args, **kwargs: P.kwargs) -> T:
         try:
@@ -55,10 +55,10 @@ def guarded(end: Fatal, what: str, function: Callable[P, T]) -> Callable[P, T]:
 
 
 class SyncWatchdog:
-    """Ends the node when one journal sync hangs: a disk that does not answer would stall it without a sign.
+    """Stops the node if a WAL sync hangs, which would otherwise stall it silently.
 
-    Looks from a thread of its own, because the loop may stand still while it syncs. Counts looks and not time, so that
-    a process which slept (SIGSTOP, a suspended machine) in the middle of a sync is not ended when it wakes.
+    It polls from its own thread, because a sync can block the event loop. It counts polls instead of elapsed time, so a
+    process that is suspended during a sync (SIGSTOP, a paused VM) survives when it resumes.
     """
 
     def __init__(self, end: Fatal, hangs_s: float = SYNC_TIMEOUT_S, look_s: float = 0.25) -> None:
@@ -77,26 +77,26 @@ class SyncWatchdog:
         self._stopped.set()
 
     def run(self, sync: Callable[[], None]) -> float:
-        """Run one sync under the watch. Returns the seconds that it took."""
+        """Run one sync under the watchdog, and return its duration in seconds."""
         self.begin()
         sync()
         return self.end()
 
     def begin(self) -> None:
-        """A sync begins; one at a time."""
+        """Mark the start of a sync. Only one may run at a time."""
         self._began_at = time.perf_counter()
         self._begun += 1
 
     def end(self) -> float:
-        """It ended. Returns the seconds that it took."""
+        """Mark the end of the sync, and return its duration in seconds."""
         self._ended = self._begun
         return time.perf_counter() - self._began_at
 
     def _watch(self) -> None:
-        seen, looks = 0, 0
+        seen, polls = 0, 0
         while not self._stopped.wait(self._poll_s):
             begun = self._begun
-            looks = looks + 1 if begun == seen and self._ended != begun else 0
+            polls = polls + 1 if begun == seen and self._ended != begun else 0
             seen = begun
-            if looks >= self._max_polls:
-                self._fatal(f"a journal sync hangs for {looks * self._poll_s:.0f} s: the disk does not answer")
+            if polls >= self._max_polls:
+                self._fatal(f"a WAL sync has hung for {polls * self._poll_s:.0f} s: the disk is not responding")

@@ -1,7 +1,7 @@
-"""Files that a node goes by while it runs, such as certificates and keys: replaced ones are taken up without a restart.
+"""Reload files such as certificates and keys when they are replaced, without a restart.
 
-Invariant: what is in use was read whole and could be used. Files that cannot be used are complained of and change
-nothing, so a half-done replacement shuts nobody out.
+Invariant: the contents in use were read completely and are valid. Invalid files are logged and ignored, so a partial
+replacement locks out no client or peer.
 """
 
 import logging
@@ -16,24 +16,29 @@ _Stamp = tuple[tuple[int, int, int] | None, ...]
 
 
 class FileWatcher:
-    """Files that are used together."""
+    """Watches a set of files that are loaded together."""
 
     def __init__(
-        self, what: str, files: Sequence[Path], read: Callable[[], None], refused: type[Exception] = ValueError
+        self, what: str, files: Sequence[Path], load: Callable[[], None], error_type: type[Exception] = ValueError
     ) -> None:
-        """Read them. what: their plural, for people. read: takes them up, or raises `refused` and changes nothing."""
+        """Load the files for the first time.
+
+        Args:
+            what: A plural noun for the files, used in log messages.
+            load: Loads the files, or raises `error_type` and changes nothing.
+        """
         self._what = what
         self._files = files
-        self._load = read
-        self._error_type = refused
+        self._load = load
+        self._error_type = error_type
         self._stamp = self._polled_stamp = self._logged_stamp = self._stamp_now()
-        read()
+        load()
 
     def poll(self) -> bool:
-        """Take up files that have changed. Returns whether that was done.
+        """Reload the files if they have changed, and return whether they were reloaded.
 
-        Files that cannot be used are complained of once they have stood like that from one look to the next: they are
-        replaced one after the other, and between two of them they do not fit.
+        A failure is logged only if the files are unchanged since the previous poll. Files are replaced one at a time,
+        so a brief mismatch is normal.
         """
         stamp, before = self._stamp_now(), self._polled_stamp
         self._polled_stamp = stamp
@@ -44,13 +49,13 @@ class FileWatcher:
         except self._error_type as error:
             if stamp == before and stamp != self._logged_stamp:
                 self._logged_stamp = stamp
-                log.error("the new %s are not used, the old ones stay: %s", self._what, error)
+                log.error("failed to reload the %s, keeping the previous ones: %s", self._what, error)
             return False
         self._stamp = stamp
         return True
 
     def _stamp_now(self) -> _Stamp:
-        """What tells replaced files from the ones before: also when a link was turned to another file."""
+        """Return the inode, modification time and size of each file. This also detects a changed symlink target."""
         stamp: list[tuple[int, int, int] | None] = []
         for path in self._files:
             try:

@@ -1,18 +1,18 @@
-"""Python's cyclic garbage collector, kept off the hot path.
+"""Keep Python's cyclic garbage collector from stalling the node.
 
-A full collection walks every object there is: with a few million records it stops the loop for seconds, long enough to
-lose a leadership. What the node keeps is not cyclic, so the oldest generation is never collected by itself; the young
-ones still are, and they hold what a request leaves behind.
+A full collection visits every object. With a few million records it blocks the event loop for seconds, long enough to
+lose leadership. The node's long-lived state has no cycles, so automatic full collections are disabled. The young
+generations, which hold the garbage of requests, are still collected.
 """
 
 import gc
 
-# Young collections are cheap and rare; the third number counts middle collections until a full one, which never comes.
+# Young collections are cheap and rare. The third threshold is so high that a full collection never runs.
 THRESHOLDS = (20_000, 20, 1 << 30)
 
 
 def tune_gc() -> None:
-    """Collect once, set aside what exists, and end full collections for this process. For a process that is a node."""
+    """Collect once, freeze the surviving objects and disable full collections. Affects the whole process."""
     gc.collect()
     gc.freeze()
     gc.set_threshold(*THRESHOLDS)

@@ -1,8 +1,8 @@
-"""The small interfaces through which the Raft core reaches disk, network and clocks.
+"""The interfaces through which the Raft loop uses the disk, the network and the clocks.
 
-The core knows nothing else of the outside, so a simulation that implements these owns everything a node can suffer:
-power loss, partitions, clocks that jump. The running node puts `runstate_cluster.wal.log`, `runstate_cluster.storage.snapshot_directory`,
-`runstate_cluster.runtime.disk_thread`, `runstate_cluster.transport.peers` and `SystemClocks` behind them.
+The loop has no other access to the outside, so the simulation can inject power loss, partitions and clock jumps by
+implementing these. A real node uses `wal.log`, `storage.snapshot_directory`, `runtime.disk_thread`, `transport.peers`
+and `SystemClocks`. The camelCase method names are PySyncObj's.
 """
 
 import logging
@@ -16,15 +16,19 @@ import msgspec
 from runstate_cluster.runtime import failpoints
 
 T = TypeVar("T")
-LogRecord: TypeAlias = tuple[bytes, int, int]  # (command, index, term), as the Raft library has it
+LogRecord: TypeAlias = tuple[bytes, int, int]  # (command, index, term), as in PySyncObj
 Message: TypeAlias = dict[str, Any]
 
 
 class InstallMark(msgspec.Struct, frozen=True, array_like=True):
-    """An image from the leader is being installed: which one, and what the log begins with once it is.
+    """Records in the WAL that a snapshot from the leader is being installed.
 
-    index, term, command: the entry that the image ends with. content: the content digest of the image. folder: the
-    name of the directory that it is put into.
+    Attributes:
+        index: The index of the snapshot's last entry, with which the log starts after the install.
+        term: The term of that entry.
+        command: The command of that entry.
+        content: The snapshot's content digest.
+        folder: The name of the directory that receives the snapshot.
     """
 
     index: int
@@ -35,7 +39,7 @@ class InstallMark(msgspec.Struct, frozen=True, array_like=True):
 
 
 class WalPort(Protocol):
-    """The durable log with term and vote. Everything is buffered until `sync`, one transaction."""
+    """The durable log, term and vote. Changes are buffered until `sync`, which writes them atomically."""
 
     @property
     def first_index(self) -> int: ...
@@ -71,45 +75,46 @@ class WalPort(Protocol):
 
 
 class SyncPort(Protocol):
-    """Makes the journal durable."""
+    """Syncs the WAL, either on the event loop or in the background."""
 
     def run(self) -> float:
-        """Stand still until it is. Returns the seconds that it took."""
+        """Block until the WAL is durable, and return the duration in seconds."""
 
     def begin(self, done: Callable[[float], None]) -> bool:
-        """Begin, and call `done` on the loop with the seconds that it took. Returns False when that cannot be done now.
+        """Start a background sync, or return False if that is not possible now.
 
-        Until then nothing may change in the journal but that its head is removed.
+        `done` is called on the event loop with the duration in seconds. Until then, compaction is the only change
+        allowed to the WAL.
         """
 
     def wait(self) -> None:
-        """Stand still until the disk is done with what was begun. `done` is called soon after, not before."""
+        """Block until the background sync has finished. `done` is called soon after this returns."""
 
 
 class SnapshotTransaction(Protocol):
-    """Changes of an image that become durable together, or not at all."""
+    """Changes to a snapshot that become durable atomically."""
 
     def replace(self, key: bytes, value: bytes) -> bytes | None:
-        """Put; returns what was there."""
+        """Store a value, and return the previous one."""
 
     def pop(self, key: bytes) -> bytes | None:
-        """Remove; returns what was there."""
+        """Remove a key, and return its value."""
 
 
 class SnapshotReader(Protocol):
-    """An image as it was when the snapshot was taken, whatever is written meanwhile."""
+    """A consistent view of a snapshot, unaffected by later writes."""
 
     def meta(self) -> bytes | None:
-        """What is stored under `image_records.META_KEY`."""
+        """Return the value stored under `snapshot_format.META_KEY`."""
 
     def after(self, name: bytes | None, max_bytes: int) -> list[tuple[bytes, bytes]]:
-        """Records behind this name (None: from the first on) in order, so many that the last one reaches max_bytes."""
+        """Return the records after the key `name` (from the start if None), in order, until they reach `max_bytes`."""
 
     def close(self) -> None: ...
 
 
 class SnapshotFile(Protocol):
-    """One image on a disk. A draft's transactions are durable only after `flush`. Raises ImageError."""
+    """One snapshot on disk. If opened as a draft, it is durable only after `flush`. Methods raise SnapshotError."""
 
     def transaction(self) -> AbstractContextManager[SnapshotTransaction]: ...
     def reader(self) -> SnapshotReader: ...
@@ -118,41 +123,41 @@ class SnapshotFile(Protocol):
 
 
 class SnapshotStore(Protocol):
-    """The images of a node: the current one, and those that are being filled or were replaced. Raises ImageError."""
+    """A node's snapshots: the current one, and any that are incomplete or replaced. Methods raise SnapshotError."""
 
     def current(self) -> str | None:
-        """The name of the current one; None when there was never one."""
+        """Return the name of the current snapshot, or None if there has never been one."""
 
     def names(self) -> list[str]: ...
     def open(self, name: str, *, draft: bool = False) -> SnapshotFile: ...
 
     def switch(self, name: str) -> None:
-        """Make it the current one, durably. Its file must have been flushed."""
+        """Durably make a snapshot the current one. Its file must have been flushed."""
 
     def remove(self, name: str) -> None:
-        """Delete one that is closed and not the current one."""
+        """Delete a snapshot that is closed and not current."""
 
 
 class Worker(Protocol):
-    """A thread that does slow things in the order in which they were asked for."""
+    """A thread that runs blocking jobs in FIFO order."""
 
     def submit(self, job: Callable[[], T], done: Callable[[T], None] = ...) -> None:
-        """Run the job in the thread, then `done` with its result on the loop. What either raises ends the node."""
+        """Run a job, then call `done` with its result on the event loop. An exception in either stops the node."""
 
     async def run(self, job: Callable[[], T]) -> T:
-        """Wait for a job. What it raises is raised here, and the node goes on."""
+        """Run a job and await its result. An exception propagates to the caller and does not stop the node."""
 
-    def check_hang(self, passed_s: float) -> None:
-        """End the node when a job hangs. Called now and then; passed_s: since the last time."""
+    def check_hang(self, elapsed_s: float) -> None:
+        """Stop the node if a job hangs. Call periodically, with the time since the last call."""
 
     def close(self) -> None:
-        """Do what was asked for, and end. Results reach nobody any more."""
+        """Wait for the queued jobs, discard their results and end the thread."""
 
 
 class DiskPort(Protocol):
-    """The room that a node has on its disk, and a ballast: a file that holds some of it back. Raises OSError.
+    """A node's free disk space and its ballast, a file that reserves space for emergencies.
 
-    As text it says where that is.
+    Methods raise OSError. `str()` returns the location, for messages.
     """
 
     def free_bytes(self) -> int: ...
@@ -163,7 +168,7 @@ class DiskPort(Protocol):
 
 
 class PeerInfo(Protocol):
-    """What a connected peer said of itself in its hello."""
+    """What a connected peer reported about itself in the handshake."""
 
     @property
     def incarnation(self) -> int: ...
@@ -178,16 +183,16 @@ class PeerInfo(Protocol):
 
 
 class BootHistoryPort(Protocol):
-    """What is known of older copies of disks (`runstate_cluster.transport.rollback_detection`)."""
+    """Detects rolled-back data directories. See `transport.rollback_detection`."""
 
     def on_rejected(self, node_id: str, reason: str) -> str:
-        """That peer knows that this node's disk is an older copy: it starts no more. Returns why the node ends."""
+        """Mark the data directory as unusable because a peer found it rolled back. Returns the fatal error message."""
 
 
 class TransportPort(Protocol):
-    """Connections to the other members, at most one each; messages on one arrive in order or not at all."""
+    """At most one connection to each peer. Messages on a connection arrive in order or not at all."""
 
-    before_send: Callable[[Message], None]  # called before a message leaves
+    before_send: Callable[[Message], None]  # called before each message is sent
 
     @property
     def boot_history(self) -> BootHistoryPort: ...
@@ -205,20 +210,22 @@ class TransportPort(Protocol):
 
 log = logging.getLogger("cluster.ports")
 
-WALL_CLOCK = failpoints.declare("clock.wall", "the wall clock is about to be read; it can be stepped")
+WALL_CLOCK = failpoints.declare("clock.wall", "the wall clock is about to be read; supports the step action")
 
 
 class Clocks(Protocol):
-    """The two clocks of a machine. One monotonic clock judges every timeout; wall time is only ever compared."""
+    """A machine's clocks. All timeouts use the monotonic clock. The wall clock is only a sample of cluster time."""
 
     def monotonic(self) -> float: ...
     def wall_ms(self) -> int: ...
 
 
 class SystemClocks:
-    """The clocks of the machine that we run on.
+    """The operating system's clocks.
 
-    skew_ms: added to the wall clock, so that tests can give each node its own. points: may step it.
+    Args:
+        skew_ms: An offset for the wall clock, so that tests can give each node a different time.
+        points: Failpoints, which can step the wall clock.
     """
 
     def __init__(self, skew_ms: int = 0, points: failpoints.Failpoints | None = None) -> None:

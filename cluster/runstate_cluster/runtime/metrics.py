@@ -1,6 +1,6 @@
-"""Plain counters and gauges of the Raft core. The HTTP layer exports them; nothing here formats or labels.
+"""Counters, gauges and histograms of the Raft loop. The HTTP layer formats and exports them.
 
-Everything is a number that one thread, the loop's, changes; a reader may see it between two changes of one turn.
+Only the event loop's thread writes them. A reader may see an iteration's updates partly applied.
 """
 
 from bisect import bisect_left
@@ -10,7 +10,7 @@ SECONDS = (0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.25, 0.5
 
 
 class Histogram:
-    """Observations in seconds, counted by upper bound. buckets[i] counts those <= bounds[i]; the last one the rest."""
+    """Durations in seconds. `buckets[i]` counts those in (bounds[i-1], bounds[i]], and the last bucket the rest."""
 
     def __init__(self, bounds: tuple[float, ...] = SECONDS) -> None:
         self.bounds = bounds
@@ -28,49 +28,54 @@ class Histogram:
 
 @dataclass
 class Metrics:
-    """Counters rise for the life of the process; gauges are as of the last turn.
+    """The metrics of one node. Counters cover the life of the process, and gauges are refreshed on each tick.
 
-    follower_lag: node id to entries that it is behind, at the leader only. follower_free_bytes: of its disk, likewise.
-    member_clock_offset_seconds: by how much a member's wall clock is ahead of the cluster's time, likewise.
+    Each attribute is exported as `runstate_raft_<attribute>`, so the names must not change. In them, "image" means
+    snapshot and "turn" means an iteration of the Raft loop.
+
+    Attributes:
+        follower_lag: The number of entries that each follower is missing. Leader only.
+        follower_free_bytes: Each follower's free disk space. Leader only.
+        member_clock_offset_seconds: How far each member's clock is ahead of the cluster's time. Leader only.
     """
 
-    elections: int = 0  # candidacies of this node
+    elections: int = 0  # elections that this node started
     leaderships: int = 0  # elections that it won
     term: int = 0
     is_leader: int = 0
     commit_index: int = 0
     applied_index: int = 0
     last_index: int = 0
-    entries_proposed: int = 0  # appended to the log by this node as leader, its no-ops not counted
+    entries_proposed: int = 0  # appended by this node as the leader, excluding no-ops
     operations_proposed: int = 0
     operations_applied: int = 0
-    operations_waiting: int = 0  # at this node, not yet on their way
-    operations_pending: int = 0  # of this node, on their way, outcome not known yet
-    operations_refused: int = 0  # for want of room
-    operations_exhausted: int = 0  # of this node's callers, for want of disk space
+    operations_waiting: int = 0  # queued on this node, not yet sent to the leader
+    operations_pending: int = 0  # sent to the leader, outcome not yet known
+    operations_refused: int = 0  # rejected because a queue was full
+    operations_exhausted: int = 0  # operations of this node rejected for lack of disk space
     disk_free_bytes: int = 0
     disk_low_mark_bytes: int = 0
-    disk_ballast: int = 0  # 1: it is there
-    disk_exhausted: int = 0  # 1: this leader takes no new work
-    backup_every_seconds: int = 0  # 0: this node has no directory for backups
-    backup_seconds: float = 0  # Unix time of the newest one there, 0 without one
+    disk_ballast: int = 0  # 1 if the ballast file exists
+    disk_exhausted: int = 0  # 1 if this leader rejects new work
+    backup_every_seconds: int = 0  # 0 without a backup directory
+    backup_seconds: float = 0  # Unix time of the newest backup in that directory, or 0
     reads: int = 0
     read_rounds: int = 0
     syncs: int = 0
-    long_turns: int = 0  # over 100 ms
+    long_turns: int = 0  # iterations that took over 100 ms
     malformed_frames: int = 0
-    due_stalls: int = 0  # due work that made no progress
-    wall_clock_alarm: int = 0  # 1: no majority of clocks agrees, wall time runs on by the monotonic clock
-    digest_index: int = 0  # up to which this node's outcomes were compared with the leader's, and were the same
-    images: int = 0  # written
-    image_records: int = 0  # changed records in them
-    image_index: int = 0  # of the last durable one
-    installs: int = 0  # images taken from a leader
-    commit_seconds: Histogram = field(default_factory=Histogram)  # from append at the leader to commit
-    apply_seconds: Histogram = field(default_factory=Histogram)  # of one entry to this node's state
+    due_stalls: int = 0  # entries proposed for a deadline that changed nothing
+    wall_clock_alarm: int = 0  # 1 if no majority of clocks agrees, so wall time follows the monotonic clock
+    digest_index: int = 0  # last index at which this node's chain digest matched the leader's
+    images: int = 0  # snapshots written
+    image_records: int = 0  # changed records in those snapshots
+    image_index: int = 0  # index of the last durable snapshot
+    installs: int = 0  # snapshots installed from a leader
+    commit_seconds: Histogram = field(default_factory=Histogram)  # from append to commit, on the leader
+    apply_seconds: Histogram = field(default_factory=Histogram)  # per entry
     sync_seconds: Histogram = field(default_factory=Histogram)
     turn_seconds: Histogram = field(default_factory=Histogram)
-    image_seconds: Histogram = field(default_factory=Histogram)  # from freeze to durable
+    image_seconds: Histogram = field(default_factory=Histogram)  # from capturing the changes until they are durable
     follower_lag: dict[str, int] = field(default_factory=dict)
     follower_free_bytes: dict[str, int] = field(default_factory=dict)
     member_clock_offset_seconds: dict[str, float] = field(default_factory=dict)

@@ -1,4 +1,4 @@
-"""Which release this build is, as its nodes tell it to the others and to people. Nothing is decided by it."""
+"""The release version, as reported to peers and operators. It is informational only."""
 
 from functools import cache
 from importlib.metadata import PackageNotFoundError, version
@@ -6,7 +6,7 @@ from importlib.metadata import PackageNotFoundError, version
 
 @cache
 def release() -> str:
-    """The version of the installed package, "" when it runs without being installed."""
+    """Return the version of the installed package, or "" if it is not installed."""
     try:
         return version("runstate-cluster")
     except PackageNotFoundError:

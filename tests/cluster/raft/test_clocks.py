@@ -1,4 +1,4 @@
-"""Lease time stands still without a leader and never falls; wall time follows a majority, never one bad clock."""
+"""Lease time stops without a leader and never decreases. Wall time follows a majority of clocks."""
 
 import pytest
 from hypothesis import given

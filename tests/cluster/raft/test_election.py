@@ -1,4 +1,4 @@
-"""Elections: nobody who was cut off disturbs, nobody votes twice, a leader without a majority gives up."""
+"""Elections: pre-vote, leader stickiness, one vote per term and check-quorum."""
 
 import asyncio
 
@@ -222,7 +222,7 @@ def test_a_node_whose_disk_is_not_listed_follows_and_counts_for_nothing() -> Non
         await cluster.until(cluster.settled)
         cluster["n2"].crash()
         begun = cluster.loop.now
-        with pytest.raises(Exception, match="deadline"):
+        with pytest.raises(Exception, match="timed out"):
             await cluster.write("n1", b"no majority", seconds=5.0)
         assert cluster.loop.now > begun + 4.9
         assert not cluster["n3"].core.is_active_leader()

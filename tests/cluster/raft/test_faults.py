@@ -1,7 +1,7 @@
-"""The faults of the Raft library that must not reach us, one named test each (or a few).
+"""Scenarios that trigger PySyncObj's known faults (F1 to F14), none of which may affect a node.
 
-F2, F3, F14 and the part of F4 that is about snapshots are in `test_faults_images`, F9 is the transport's, F13 the
-bootstrap's.
+F2, F3, F14 and the snapshot part of F4 are in `tests/cluster/snapshotting/test_faults.py`. F9 is in the transport's
+tests, and F13 in the bootstrap tests.
 """
 
 import asyncio
@@ -198,7 +198,7 @@ def test_f5_a_conflict_with_what_is_committed_ends_the_node() -> None:
         await node.tell("n2", node.append(3, (1, 1), [(3, command(f"o{n}")) for n in range(9)], commit=8))
         assert await node.tell("n3", node.append(5, (4, 3), [(5, command("x"))])) == []
         assert node.ended is not None
-        assert "entry 5 would be cut off, but 8 is committed" in node.ended
+        assert "cannot truncate the log at entry 5: 8 is committed" in node.ended
         assert node.disk.records[-1][1] == 10
 
     alone(scenario, may_end=True)
@@ -382,7 +382,7 @@ def test_f8_the_log_has_one_command_type_of_ours_and_an_unknown_one_ends_the_nod
         assert node.core.state.applied_index == 3
         await node.tell("n2", node.append(3, (3, 3), [(3, b"\x00" + b"a pickle")], commit=4))
         assert node.ended is not None
-        assert "command of type 0" in node.ended
+        assert "command type 0" in node.ended
 
     alone(scenario, may_end=True)
 

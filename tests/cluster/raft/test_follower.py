@@ -1,4 +1,4 @@
-"""Append-entries at the receiver, by figure 2 of the paper. Truncation and conflicts: tests/cluster/raft/test_faults.py."""
+"""AppendEntries on a follower (Raft paper, figure 2). `test_faults.py` covers truncation and conflicts."""
 
 from dataclasses import dataclass
 

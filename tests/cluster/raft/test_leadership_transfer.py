@@ -1,4 +1,4 @@
-"""Leadership is handed over without a pause that clients would notice, or taken back."""
+"""A leadership transfer either completes without a noticeable pause or is aborted."""
 
 import asyncio
 

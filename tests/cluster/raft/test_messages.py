@@ -1,4 +1,4 @@
-"""Every frame survives the way over the wire; what is malformed never reaches a handler."""
+"""Every peer message survives encoding and decoding, and malformed ones are rejected."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""Nothing that promises durability leaves before it is durable, and no promise of a term that has passed."""
+"""Votes and acknowledgements are sent only once durable, and never for a past term."""
 
 import pytest
 

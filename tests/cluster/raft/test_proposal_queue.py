@@ -1,4 +1,4 @@
-"""What waits at the leader: one entry a turn, bounded, urgent first, every operation appended once or never."""
+"""The leader's proposal queue: batching, limits, priority and deduplication."""
 
 import asyncio
 

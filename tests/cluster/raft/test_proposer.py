@@ -1,4 +1,4 @@
-"""Every caller learns the outcome that its own node computed, or that there is none, or that it cannot be known."""
+"""Every caller gets its own node's outcome, Unavailable or OutcomeUnknown."""
 
 import asyncio
 from typing import Any
@@ -282,7 +282,7 @@ def test_many_that_expire_together_at_the_leader_are_taken_back_in_one_go() -> N
         assert node.core.proposer._pending
         withdraw = node.core.proposal_queue.withdraw = Mock(wraps=node.core.proposal_queue.withdraw)
         await asyncio.wait(waiting)
-        assert {str(task.exception()) for task in waiting} == {"the operation waited at the leader until its deadline"}
+        assert {str(task.exception()) for task in waiting} == {"the operation timed out in the leader's queue"}
         assert node.core.proposal_queue._capacity.operations == 19_000
         assert [len(call.args[0]) for call in withdraw.call_args_list if call.args[0]] == [2000]
 

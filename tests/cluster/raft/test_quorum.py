@@ -1,4 +1,4 @@
-"""Who counts is a set of listed nodes with their listed incarnations, never a number of answers."""
+"""A majority is a set of voters with their listed incarnations, not a count of responses."""
 
 from runstate_cluster.raft.quorum import Quorum
 

@@ -1,4 +1,4 @@
-"""Reads are as new as the moment they were asked, through any node, or are not answered."""
+"""A read through any node is linearizable, or fails."""
 
 import asyncio
 

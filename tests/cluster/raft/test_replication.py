@@ -1,4 +1,4 @@
-"""The leader's side: what is on its way is bounded, what is committed is on a majority's disks, losses are noticed."""
+"""Replication on the leader: flow control, the commit rule and detection of lost entries."""
 
 import asyncio
 
@@ -178,14 +178,14 @@ def test_an_expelled_node_stops_and_says_why() -> None:
         cluster.may_end = {follower.id}
         await follower.start()
         await cluster.until(lambda: follower.ended is not None)
-        assert "its disk lost what it had promised" in (follower.ended or "")
+        assert "its disk lost acknowledged entries" in (follower.ended or "")
         await cluster.write(leader.id, b"the others go on")
 
         # The leader of a later term would not know of it, and would elect and commit with such a disk.
         leader.crash()
         await follower.start()
         assert follower.replica is None
-        assert "its disk lost what it had promised" in (follower.disk.condemned or "")
+        assert "its disk lost acknowledged entries" in (follower.disk.condemned or "")
 
     simulate(scenario)
 

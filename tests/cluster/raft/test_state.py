@@ -1,4 +1,4 @@
-"""The engine refuses what Raft forbids, and the library behind it is the one that was reviewed."""
+"""`RaftState` rejects what Raft forbids, and the installed PySyncObj is the reviewed version."""
 
 import hashlib
 from collections.abc import Callable
@@ -133,7 +133,7 @@ def test_a_node_goes_on_behind_the_entry_of_its_image() -> None:
     engine.compact_to(7)
     assert (engine.first_index, engine.last_index) == (7, 9)
     engine.compact_to(7)
-    with pytest.raises(InvariantViolation, match="would be trimmed to 6"):
+    with pytest.raises(InvariantViolation, match="cannot compact the log to 6"):
         engine.compact_to(6)
     engine.advance_to_snapshot(9)
     assert (engine.applied_index, engine.commit_index) == (9, 9)

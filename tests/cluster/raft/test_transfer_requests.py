@@ -1,4 +1,4 @@
-"""Leadership is handed over because an operator says so, at whatever node; or stays where it is, and that is told."""
+"""An operator's transfer request on any node moves leadership, or fails with a reason."""
 
 import asyncio
 
@@ -77,7 +77,7 @@ def test_it_is_refused_at_once_where_it_cannot_be() -> None:
         await asyncio.sleep(1.0)
         for asked in (leader, other):
             begun = cluster.loop.now
-            with pytest.raises(TransferRejected, match=f"{gone.id} does not follow at the moment"):
+            with pytest.raises(TransferRejected, match=f"{gone.id} is not a voter, or is not currently following"):
                 await transfer(cluster, asked, gone.id)
             assert cluster.loop.now - begun < 0.2
         assert leader.core.is_active_leader()
@@ -89,7 +89,7 @@ def test_it_is_refused_at_once_where_it_cannot_be() -> None:
 def test_a_cluster_of_one_has_nobody_to_hand_over_to() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
-        with pytest.raises(TransferRejected, match="no other member"):
+        with pytest.raises(TransferRejected, match="no other voter"):
             await transfer(cluster, leader, None)
 
     simulate(scenario, size=1)
@@ -109,7 +109,7 @@ def test_one_that_is_undone_is_told_and_work_goes_on() -> None:
             wish = asyncio.ensure_future(transfer(cluster, asked, target.id))
             await asyncio.sleep(0.1)
             write = write or asyncio.ensure_future(cluster.write(leader.id, b"meanwhile"))
-            with pytest.raises(Unavailable, match=r"in time|leads now"):
+            with pytest.raises(Unavailable, match=r"in time|became the leader instead"):
                 await wish
             await cluster.elected()
             if not leader.core.state.is_leader:
@@ -151,7 +151,7 @@ def test_a_node_that_stops_keeps_nobody_waiting() -> None:
         wish = asyncio.ensure_future(transfer(cluster, one, None))
         await asyncio.sleep(0.1)
         await one.stop()
-        with pytest.raises(Unavailable, match="the node stops"):
+        with pytest.raises(Unavailable, match="the node is shutting down"):
             await wish
 
     simulate(scenario)
@@ -161,7 +161,7 @@ def test_the_leader_answers_only_where_it_comes_to_nothing() -> None:
     async def scenario(node: LoneNode) -> None:
         frame = TransferRequest(1, 5, None)
         answer = await node.answer("n3", frame, TransferFailure)
-        assert (answer.number, answer.reason, answer.final) == (5, "n1 does not lead", False)
+        assert (answer.number, answer.reason, answer.final) == (5, "n1 is not the leader", False)
         term = await node.lead()
         answer = await node.answer("n3", TransferRequest(term, 6, "n3"), TransferFailure)  # it has never answered
         assert (answer.number, answer.final) == (6, True)
@@ -169,7 +169,7 @@ def test_the_leader_answers_only_where_it_comes_to_nothing() -> None:
         assert any(isinstance(frame, TimeoutNow) for frame in sent)
         assert not any(isinstance(frame, TransferFailure) for frame in sent)
         answer = await node.answer("n3", TransferRequest(term, 8, None), TransferFailure)
-        assert (answer.reason, answer.final) == ("leadership is being handed over to n2 already", True)
+        assert (answer.reason, answer.final) == ("a leadership transfer to n2 is already in progress", True)
         node.take()
         undone: list[TransferFailure] = []
         while not undone:
@@ -177,7 +177,7 @@ def test_the_leader_answers_only_where_it_comes_to_nothing() -> None:
             await asyncio.sleep(0.01)
             undone = [frame for to, frame in node.take() if to == "n3" and isinstance(frame, TransferFailure)]
         assert [(frame.number, frame.reason, frame.final) for frame in undone] == [
-            (7, "n2 did not take over in time; n1 leads on", False)
+            (7, "n2 did not take over in time; n1 remains the leader", False)
         ]
 
     alone(scenario)

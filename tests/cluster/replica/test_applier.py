@@ -1,4 +1,4 @@
-"""Committed commands reach the machine in order and in slices."""
+"""Committed entries are applied in order and in time slices."""
 
 import asyncio
 from itertools import pairwise

@@ -1,4 +1,4 @@
-"""When a cron line comes next, above all where a zone's clocks are set; and every damage to a line is told by name."""
+"""Next firing times of cron expressions, including daylight saving changes, and errors for invalid expressions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Next times of timers, told by leaders that come and go: each time fires once and none is left out."""
+"""A cron timer fires exactly once for each scheduled time, across leader changes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The leader proposes due work at its time, one entry at once, and backs off when nothing comes of it."""
+"""The leader proposes one entry when a deadline passes, and backs off if it makes no progress."""
 
 import asyncio
 from typing import Any

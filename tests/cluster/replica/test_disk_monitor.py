@@ -1,4 +1,4 @@
-"""Free disk space: who refuses what below which mark, and that nothing refused was written."""
+"""What happens below each disk space threshold. Rejected operations never reach the log."""
 
 import asyncio
 import logging
@@ -140,7 +140,7 @@ def test_the_ballast_is_made_given_up_and_made_again(caplog: pytest.LogCaptureFi
         await asyncio.sleep(POLL_S + 0.1)
         assert (node.disk.ballast_bytes, node.disk.free_bytes) == (0, MARKS.ballast - 1 + MARKS.size)
         assert node.running.metrics.disk_ballast == 0
-        assert "the ballast is given up" in caplog.text
+        assert "deleting the ballast file" in caplog.text
         node.disk.free_bytes = MARKS.low + MARKS.size - 1  # with a ballast it would be low again
         await asyncio.sleep(70)
         assert node.disk.ballast_bytes == 0
@@ -249,4 +249,4 @@ def test_a_start_without_room_for_the_ballast_goes_on(caplog: pytest.LogCaptureF
             raise OSError(28, "No space left on device")
 
     prepare_disk(Broken(Disk(free_bytes=PLENTY)), MARKS)
-    assert "no ballast" in caplog.text
+    assert "failed to create the ballast" in caplog.text

@@ -1,4 +1,4 @@
-"""Replicas that computed something else are found within a heartbeat, and stop."""
+"""A replica that computes different outcomes is detected within a heartbeat and stops."""
 
 from typing import NoReturn
 

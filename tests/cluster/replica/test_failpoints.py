@@ -1,5 +1,6 @@
-"""The core's failpoints, one by one, in clusters that work on: a leader that dies at the worst moments, errors in one
-replica's apply, frames that are lost, doubled and late.
+"""The cluster survives each failpoint of the Raft loop.
+
+The faults are leader crashes at critical steps, errors during apply, and lost, duplicated or delayed frames.
 """
 
 import asyncio
@@ -218,6 +219,6 @@ def test_a_turn_that_fails_ends_the_node() -> None:
         cluster.may_end.add(leader.id)
         leader.core._failpoints.arm(ITERATION, ACTIONS["fail"])
         await cluster.until(lambda: leader.replica is None)
-        assert leader.ended == "a turn failed: OSError: [Errno 5] failpoint loop.turn"
+        assert leader.ended == "a Raft loop iteration failed: OSError: [Errno 5] failpoint loop.turn"
 
     simulate(scenario)

@@ -1,4 +1,4 @@
-"""Every kind of frame has a handler; what is malformed reaches none, and nothing does after the end."""
+"""Every frame type has a handler. Malformed frames, and frames received after `close`, are dropped."""
 
 import asyncio
 from typing import Any, NoReturn
@@ -33,7 +33,7 @@ class Desk:
             self.metrics,
             _end,
             Failpoints(specs),
-            got_input=lambda turn: self.seen.append("input" if turn else "nothing new"),
+            on_input=lambda turn: self.seen.append("input" if turn else "nothing new"),
             connected=lambda node_id: self.seen.append(("up", node_id)),
             disconnected=lambda node_id: self.seen.append(("down", node_id)),
         )

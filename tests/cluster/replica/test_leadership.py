@@ -1,4 +1,4 @@
-"""What a leader keeps is forgotten with its leadership, and its clocks go on from the log."""
+"""Leader state is discarded on step-down, and a new leader's clocks continue from the log."""
 
 import asyncio
 

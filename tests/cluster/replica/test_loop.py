@@ -1,4 +1,4 @@
-"""What a turn does and in which order; what is dropped; what is counted."""
+"""The steps of a Raft loop iteration, their order and their metrics."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""A disk that was lost is replaced in two steps: at no moment can its old and its new one both help to a majority."""
+"""A lost disk is replaced in two steps, so the old and the new disk never both count towards a quorum."""
 
 import asyncio
 import json

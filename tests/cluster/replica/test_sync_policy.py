@@ -1,4 +1,4 @@
-"""The journal flushed behind the loop of a busy leader: callers are served, and nothing else happens until it ends."""
+"""During a busy leader's background WAL sync, callers are served and all Raft input is held."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A loop that stood still judges no timeout before it has read what came meanwhile."""
+"""After a stall, the node reads pending input before it checks timeouts."""
 
 import asyncio
 from typing import NoReturn

@@ -1,4 +1,4 @@
-"""Work over several passes of the loop ends with the node, and ends the node when it fails."""
+"""Background tasks are cancelled with the node, and stop the node if they fail."""
 
 from __future__ import annotations
 

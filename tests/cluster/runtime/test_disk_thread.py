@@ -1,4 +1,4 @@
-"""The image thread: jobs in order, results on the loop, and an end of the node when it cannot go on."""
+"""The disk thread runs jobs in order, delivers results on the event loop, and stops the node on failure."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_a_job_that_fails_ends_the_node() -> None:
         worker.submit(lambda: None, lambda _: pytest.fail("it went on"))
         await asyncio.sleep(0.05)
 
-    assert worked(scenario) == ["the image thread failed: [Errno 28] No space left on device"]
+    assert worked(scenario) == ["the snapshot thread failed: [Errno 28] No space left on device"]
 
 
 def test_a_result_that_cannot_be_taken_ends_the_node() -> None:
@@ -76,7 +76,7 @@ def test_a_result_that_cannot_be_taken_ends_the_node() -> None:
         worker.submit(lambda: None, take)
         await worker.run(lambda: None)
 
-    assert worked(scenario) == ["a result of the image thread failed: KeyError: 'place'"]
+    assert worked(scenario) == ["handling a result of the snapshot thread failed: KeyError: 'place'"]
 
 
 def test_who_waits_for_a_job_gets_what_it_raises_and_the_node_goes_on() -> None:
@@ -119,7 +119,7 @@ def test_a_job_that_hangs_ends_the_node_but_not_time_in_which_nothing_ran() -> N
         finally:
             go_on.set()
 
-    assert worked(scenario, hangs_s=4.0) == ["the image thread hangs for 4 s: the disk does not answer"]
+    assert worked(scenario, hangs_s=4.0) == ["the snapshot thread has hung for 4 s: the disk is not responding"]
 
 
 def test_a_slow_thread_that_goes_on_is_not_ended() -> None:

@@ -1,4 +1,4 @@
-"""Failpoints: off by default, exact when on."""
+"""Failpoints are off by default, and act on exactly the configured hits."""
 
 import errno
 import subprocess
@@ -76,7 +76,7 @@ def test_a_stall_keeps_the_caller_for_so_long() -> None:
 
 
 def test_an_unknown_point_is_refused_with_the_known_ones() -> None:
-    with pytest.raises(ValueError, match=r"unknown; there are .*journal\.after_commit"):
+    with pytest.raises(ValueError, match=r"unknown; choose from .*journal\.after_commit"):
         Failpoints(["journal.never=fail"])
 
 
@@ -87,5 +87,6 @@ def test_two_points_cannot_have_one_name() -> None:
 
 
 def test_kill_ends_the_process_like_a_power_loss() -> None:
-    code = f"from runstate_cluster.wal.store import *; failpoints.Failpoints(['{BEFORE_COMMIT}=kill']).reach(BEFORE_COMMIT)"
+    reach = f"failpoints.Failpoints(['{BEFORE_COMMIT}=kill']).reach(BEFORE_COMMIT)"
+    code = f"from runstate_cluster.wal.store import *; {reach}"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == -SIGKILL

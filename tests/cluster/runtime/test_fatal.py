@@ -1,4 +1,4 @@
-"""A node that cannot be sure ends at once: with a reason, before anything else."""
+"""A fatal error or a hung sync logs a reason and exits immediately."""
 
 import contextlib
 import subprocess
@@ -68,7 +68,7 @@ def test_a_sync_that_hangs_ends_the_node() -> None:
     stuck = threading.Thread(target=watch.run, args=(hang.wait,), daemon=True)
     stuck.start()
     assert end.called.wait(10)
-    assert "the disk does not answer" in end.reasons[0]
+    assert "the disk is not responding" in end.reasons[0]
     hang.set()
     stuck.join()
 

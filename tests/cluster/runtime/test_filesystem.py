@@ -1,4 +1,4 @@
-"""Durable small files, and disks that are not local."""
+"""Durable file writes, and detection of network file systems."""
 
 from pathlib import Path
 

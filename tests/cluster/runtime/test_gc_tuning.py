@@ -1,4 +1,4 @@
-"""A calmed process collects what is young and never walks everything."""
+"""After tuning, the garbage collector runs only on the young generations."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""What the running node puts behind the interfaces, and what the simulation does, are the same to the core."""
+"""The real and the simulated implementations of the I/O interfaces behave alike."""
 
 import time
 from typing import get_type_hints

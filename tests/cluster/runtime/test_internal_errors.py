@@ -1,4 +1,4 @@
-"""Defects of the machine in the log of a node."""
+"""Logging of internal errors in the state machine."""
 
 import logging
 

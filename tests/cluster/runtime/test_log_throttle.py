@@ -1,4 +1,4 @@
-"""One line a minute about one trouble."""
+"""Each connection failure is logged at most once a minute."""
 
 import logging
 
@@ -54,7 +54,7 @@ def test_nobody_fills_the_log_with_ever_new_reasons(caplog: pytest.LogCaptureFix
         complaints.warn("10.0.0.9", f"it belongs to cluster {number}")
         now[0] += 0.01
     assert len(caplog.records) == MAX_LINES_PER_PEER
-    assert "more about it is not told" in caplog.records[-1].getMessage()
+    assert "suppressing further warnings" in caplog.records[-1].getMessage()
     complaints.warn("n2", "no answer")
     assert len(caplog.records) == MAX_LINES_PER_PEER + 1, "others are heard meanwhile"
     for number in range(1_000):

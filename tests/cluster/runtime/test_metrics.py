@@ -1,4 +1,4 @@
-"""Histograms count what they are given, by upper bound."""
+"""Histograms count observations by upper bound."""
 
 from runstate_cluster.runtime.metrics import Histogram, Metrics
 

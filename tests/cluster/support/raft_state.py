@@ -1,4 +1,4 @@
-"""An `Engine` on a simulated WAL, without the rest of a node."""
+"""A `RaftState` on a simulated WAL, without the rest of a node."""
 
 from unittest.mock import Mock
 

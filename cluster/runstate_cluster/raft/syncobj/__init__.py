@@ -1,1 +1,1 @@
-"""The PySyncObj adapter. Start with `consensus.py`; the section "PySyncObj" of cluster/DESIGN.md has the overview."""
+"""The PySyncObj adapter. Start with DESIGN.md in this directory, then `consensus.py`."""

@@ -1,7 +1,7 @@
 """The WAL as PySyncObj sees it.
 
 Every change that the library makes to the log, term, vote or commit index passes through here. A change that Raft
-forbids raises `InvariantBroken`, which stops the node.
+forbids raises `InvariantViolation`, which stops the node.
 """
 
 from pysyncobj.journal import Journal
@@ -43,7 +43,7 @@ class LogView(Journal):  # type: ignore[misc]
             return
         index = self.wal.first_index + position
         if index <= self.commit_index:
-            raise InvariantViolation(f"entry {index} would be cut off, but {self.commit_index} is committed")
+            raise InvariantViolation(f"cannot truncate the log at entry {index}: {self.commit_index} is committed")
         self.wal.deleteEntriesFrom(position)
 
     def setCurrentTerm(self, term: int, vote: str | None) -> None:  # noqa: N802

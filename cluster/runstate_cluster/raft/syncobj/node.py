@@ -118,12 +118,12 @@ class RaftNode(SyncObj):  # type: ignore[misc]
     def _skip(self) -> None:
         """Leave out a step of the tick."""
 
-    # Guard: PySyncObj unpickles commands when it applies them. `Engine.apply_committed` applies them instead.
+    # Guard: PySyncObj unpickles commands when it applies them. `RaftState.apply_committed` applies them instead.
     _SyncObj__applyLogEntries = _skip
     # The library has no connections, queued commands or applied entries, so these steps have nothing to do.
     _SyncObj__sendAppendEntries = _checkCommandsToApply = _SyncObj__tryLogCompaction = _skip  # noqa: N815
 
     def _refuse(self, *_: object) -> NoReturn:
-        raise RuntimeError("this PySyncObj method bypasses the guards; use cluster.syncobj.consensus")
+        raise RuntimeError("this PySyncObj method bypasses the guards; use the Consensus class")
 
     doTick = _applyCommand = _refuse  # noqa: N815
