@@ -1,10 +1,11 @@
-"""Barriers of a run: everybody who has arrived goes on together, once as many are there as the barrier is for.
+"""A barrier blocks workers until a given number of them have arrived, and then releases them all.
 
+Each arrival has a key and counts once. Resetting a released barrier opens it for another round, called an epoch.
+
+Example:
     barrier = await run.barriers.create(target=3)
-    there = await barrier.arrive(key="worker-1")
-    await barrier.wait(epoch=there["epoch"])
-
-Each arrival has a key, and counts once. A released barrier can be reset for the next meeting, its next epoch.
+    status = await barrier.arrive(key="worker-1")
+    await barrier.wait(epoch=status["epoch"])
 """
 
 from __future__ import annotations
@@ -30,14 +31,21 @@ class _BarrierFields(TypedDict):
 
 
 class BarrierStatus(_BarrierFields, total=False):
-    """arrived: of target, in the present epoch; the first one is 1. state: OPEN, RELEASED, or CANCELLED by the end of
-    the run."""
+    """The state of a barrier.
+
+    Attributes:
+        target: The number of arrivals that releases the barrier.
+        arrived: The number of arrivals in the current epoch.
+        epoch: The current round, starting at 1.
+        state: `OPEN`, `RELEASED`, or `CANCELLED` if the run ended first.
+        name: Present only if the barrier has a name.
+    """
 
     name: str
 
 
 class _Handle:
-    """What both colours of a barrier do. id: opaque."""
+    """Shared implementation of the async and blocking barrier handles."""
 
     def __init__(self, space: Space, barrier_id: str) -> None:
         self._space = space
@@ -66,85 +74,115 @@ def _as_status(barrier: Barrier) -> BarrierStatus:
 
 
 class BarrierHandle(_Handle):
-    """One barrier, for asynchronous code."""
+    """A handle for one barrier.
+
+    Attributes:
+        id: The barrier's ID.
+    """
 
     async def arrive(self, *, key: str, epoch: int | None = None) -> BarrierStatus:
-        """Be there. key: who has arrived; again with the same one counts no second time.
+        """Record an arrival and return the barrier's status, without waiting for the release.
 
-        epoch: the meeting that it is for; the present one by default.
-        Raises ConflictError, code BARRIER_RELEASED, when the others have gone on, and BarrierCancelledError.
+        Args:
+            key: Identifies the participant. Arriving again with the same key does not count twice.
+            epoch: The epoch to arrive in. Defaults to the current one.
+
+        Raises:
+            ConflictError: The barrier was already released (code `BARRIER_RELEASED`).
+            BarrierCancelledError: The run has ended.
         """
         return await run_async(self._arrive(key, epoch))
 
     async def wait(self, *, timeout_ms: float = TIMEOUT_MS, epoch: int | None = None) -> BarrierStatus:
-        """Wait until all have arrived.
+        """Wait until the barrier is released, and return its status.
 
-        epoch: in the meeting that `arrive` told of, which may be over by now; by default in the present one.
-        Raises WaitTimeoutError, and BarrierCancelledError when the run ends before.
+        Args:
+            timeout_ms: The maximum time to wait, in milliseconds.
+            epoch: The epoch to wait for, as returned by `arrive`. If it has already ended, the call returns
+                immediately. Defaults to the current epoch.
+
+        Raises:
+            TimeoutError: The barrier was not released within `timeout_ms`.
+            BarrierCancelledError: The run ended before the release.
         """
         return await run_async(self._wait(timeout_ms, epoch))
 
     async def status(self) -> BarrierStatus:
-        """The barrier as it is now."""
+        """Return the barrier's current status."""
         return await run_async(self._fetch_status())
 
     async def reset(self, *, epoch: int | None = None) -> BarrierStatus:
-        """Begin the next meeting, with nobody there. epoch: the one to end; with it, only the first call does.
+        """Reopen a released barrier in a new epoch with no arrivals, and return its status.
 
-        Raises ConflictError while the barrier is open.
+        Args:
+            epoch: The epoch to end. If several workers pass the same epoch, only the first call resets the barrier.
+
+        Raises:
+            ConflictError: The barrier is still open.
         """
         return await run_async(self._reset(epoch))
 
 
 class BlockingBarrierHandle(_Handle):
-    """One barrier, for blocking code."""
+    """Blocking version of `BarrierHandle`."""
 
     def arrive(self, *, key: str, epoch: int | None = None) -> BarrierStatus:
-        """As `BarrierHandle.arrive`."""
+        """Record an arrival and return the barrier's status, without waiting for the release.
+
+        See `BarrierHandle.arrive`.
+        """
         return run_sync(self._arrive(key, epoch))
 
     def wait(self, *, timeout_ms: float = TIMEOUT_MS, epoch: int | None = None) -> BarrierStatus:
-        """As `BarrierHandle.wait`."""
+        """Wait until the barrier is released. See `BarrierHandle.wait`."""
         return run_sync(self._wait(timeout_ms, epoch))
 
     def status(self) -> BarrierStatus:
-        """As `BarrierHandle.status`."""
+        """Return the barrier's current status. See `BarrierHandle.status`."""
         return run_sync(self._fetch_status())
 
     def reset(self, *, epoch: int | None = None) -> BarrierStatus:
-        """As `BarrierHandle.reset`."""
+        """Reopen a released barrier in a new epoch with no arrivals. See `BarrierHandle.reset`."""
         return run_sync(self._reset(epoch))
 
 
 class BarriersAPI:
-    """Makes and finds barriers of a run, for asynchronous code."""
+    """Creates and looks up the barriers of a run. Available as `run.barriers`."""
 
     def __init__(self, space: Space, scope_id: str) -> None:
         self._space = space
         self.scope_id = scope_id
 
     async def create(self, *, target: int, name: str | None = None) -> BarrierHandle:
-        """A barrier for so many. name: unique in the run; who comes later gets the barrier that there is."""
+        """Create a barrier, or return the existing one with the same name.
+
+        Args:
+            target: The number of arrivals that releases the barrier, from 1 to 100,000.
+            name: A name that is unique in the run. Without one, every call creates a new barrier.
+
+        Raises:
+            ConflictError: A barrier with this name exists with a different `target`.
+        """
         barrier = await run_async(create_barrier(self._space, self.scope_id, name, target))
         return BarrierHandle(self._space, barrier["id"])
 
     def get(self, barrier_id: str) -> BarrierHandle:
-        """The barrier of that id. Sends nothing."""
+        """Return a handle for the barrier with this ID, without sending a request."""
         return BarrierHandle(self._space, barrier_id)
 
 
 class BlockingBarriersAPI:
-    """Makes and finds barriers of a run, for blocking code."""
+    """Blocking version of `BarriersAPI`."""
 
     def __init__(self, space: Space, scope_id: str) -> None:
         self._space = space
         self.scope_id = scope_id
 
     def create(self, *, target: int, name: str | None = None) -> BlockingBarrierHandle:
-        """As `BarriersAPI.create`."""
+        """Create a barrier, or return the existing one with the same name. See `BarriersAPI.create`."""
         barrier = run_sync(create_barrier(self._space, self.scope_id, name, target))
         return BlockingBarrierHandle(self._space, barrier["id"])
 
     def get(self, barrier_id: str) -> BlockingBarrierHandle:
-        """As `BarriersAPI.get`."""
+        """Return a handle for the barrier with this ID, without sending a request. See `BarriersAPI.get`."""
         return BlockingBarrierHandle(self._space, barrier_id)

@@ -1,12 +1,13 @@
-"""Budgets: a ceiling of money for everybody in a space, from which work reserves before it spends.
+"""A budget is a spending limit shared by all runs in a space. Workers reserve money before they spend it.
 
+Amounts are in major units, such as dollars, and are exact to 12 decimal places. A budget's `scale` defines the minor
+unit of its limit and of the `*Minor` fields: at scale 2, "31" means 0.31.
+
+Example:
     await rs.budgets.ensure("llm", currency="USD", scale=2, limit="50.00")
-    held = await run.budget("llm").reserve(amount="0.40")
-    await held.settle(amount="0.31", usage_key="call-7")
-    await held.void(usage_key="call-7")                    # what is left is free again
-
-Amounts are in major units and exact to 12 decimal places. The budget's `scale` defines the minor unit of its limit and
-of the `*Minor` fields: 31 is 0.31 at scale 2.
+    reservation = await run.budget("llm").reserve(amount="0.40")
+    await reservation.settle(amount="0.31", usage_key="call-7")
+    await reservation.void(usage_key="call-7")  # releases the remaining 0.09
 """
 
 from __future__ import annotations
@@ -31,7 +32,13 @@ SCALE_MAX = 9
 
 
 class BudgetSettings(TypedDict):
-    """scale: decimal places of the minor unit. limitMinor: in minor units, digits."""
+    """The settings of a budget.
+
+    Attributes:
+        currency: A three-letter code, such as `USD`.
+        scale: The number of decimal places of the minor unit.
+        limitMinor: The limit in minor units, as a string of digits.
+    """
 
     id: str
     name: str
@@ -41,7 +48,15 @@ class BudgetSettings(TypedDict):
 
 
 class ReservationStatus(TypedDict):
-    """reservedMinor: what is left of it. state: ACTIVE, SETTLED, VOIDED or RELEASED. settleBy: RFC 3339."""
+    """A reservation, as listed in a budget's status.
+
+    Attributes:
+        holder: The worker that made the reservation.
+        reserved, spent: The exact amounts still reserved and already charged, in major units.
+        reservedMinor, spentMinor: The same amounts in minor units.
+        state: `ACTIVE`, `SETTLED`, `VOIDED`, or `RELEASED` if it expired.
+        settleBy: When the reservation expires (RFC 3339), or `None`.
+    """
 
     id: str
     scopeId: str
@@ -55,9 +70,14 @@ class ReservationStatus(TypedDict):
 
 
 class BudgetStatus(BudgetSettings):
-    """limit, spent, reserved, available: exact, in major units. `spentMinor` is rounded up and `availableMinor` down.
+    """The settings and balance of a budget.
 
-    reservations: the active ones, and the latest of those that ended.
+    Attributes:
+        limit, spent, reserved, available: Exact amounts in major units.
+        spentMinor: The spending in minor units, rounded up, excluding any overdraft.
+        availableMinor: The available amount in minor units, rounded down.
+        reservedMinor: The remainder of the limit, in minor units.
+        reservations: The active reservations and the most recently ended ones.
     """
 
     spentMinor: str
@@ -71,10 +91,10 @@ class BudgetStatus(BudgetSettings):
 
 
 def budget_settings(currency: str, scale: int, limit: Amount) -> dict[str, Any]:
-    """By their names on the wire. Raises ConfigError."""
+    """Validate a budget's settings and return them as request fields. Raises ConfigError."""
     check_count(scale, "scale", 0, SCALE_MAX)
     if not isinstance(currency, str) or re.fullmatch("[A-Za-z]{3}", currency) is None:
-        raise ConfigError(f"currency: must be three letters, such as USD, not {currency!r:.80}")
+        raise ConfigError(f"currency: must be three letters, such as 'USD', not {currency!r:.80}")
     minor = to_minor(limit, scale, "limit")
     rounded = int(minor) * money.minor_unit(scale)
     if rounded > money.parse(limit, "limit"):  # only a warning: existing budgets were declared with the rounded limit
@@ -88,36 +108,44 @@ async def _ensure(space: Space, name: str, settings: Mapping[str, Any]) -> Budge
 
 
 class BudgetsAPI:
-    """Makes and checks budgets of the space, for asynchronous code."""
+    """Declares the budgets of a space. Available as `rs.budgets`."""
 
     def __init__(self, space: Space) -> None:
         self._space = space
 
     async def ensure(self, name: str, *, currency: str, scale: int, limit: Amount) -> BudgetSettings:
-        """Make the budget, or check the one that there is.
+        """Create a budget if it does not exist, and return its settings. An existing budget is never changed.
 
-        scale: decimal places, 0 to 9; 2 for cents. limit: in major units, "50.00".
-        Raises ConflictError, whose `details["differs"]` says in what it differs.
+        Args:
+            name: The budget's name, unique in the space.
+            currency: A three-letter code, such as `"USD"`.
+            scale: The number of decimal places of the minor unit, from 0 to 9. Use 2 for cents.
+            limit: The spending limit in major units, such as `"50.00"`. A string must fit the scale exactly. A number
+                is rounded to the nearest minor unit, with a warning if that raises the limit.
+
+        Raises:
+            ConfigError: An argument is invalid.
+            ConflictError: The budget exists with different settings. `details["differs"]` lists them.
         """
         return await run_async(_ensure(self._space, name, budget_settings(currency, scale, limit)))
 
 
 class BlockingBudgetsAPI:
-    """Makes and checks budgets of the space, for blocking code."""
+    """Blocking version of `BudgetsAPI`."""
 
     def __init__(self, space: Space) -> None:
         self._space = space
 
     def ensure(self, name: str, *, currency: str, scale: int, limit: Amount) -> BudgetSettings:
-        """As `BudgetsAPI.ensure`."""
+        """Create a budget if it does not exist, and return its settings. See `BudgetsAPI.ensure`."""
         return run_sync(_ensure(self._space, name, budget_settings(currency, scale, limit)))
 
 
-_ReserveResult = tuple[Mapping[str, Any], Mapping[str, Any]]  # the budget, and the answer
+_ReserveResult = tuple[Mapping[str, Any], Mapping[str, Any]]  # the budget and the reserve response
 
 
 class _Budget:
-    """A budget, as work of one run sees it."""
+    """Shared implementation of the async and blocking budget handles."""
 
     def __init__(self, space: Space, scope_id: str, name: str) -> None:
         self._space = space
@@ -131,8 +159,8 @@ class _Budget:
         return budget, await budgets.reserve(self._space, budget, self.scope_id, exact, by)
 
     def _void_abandoned(self, reserved: _ReserveResult) -> None:
-        budget, answer = reserved
-        private_loop().spawn(budgets.void(self._space, budget, answer["reservationId"]))
+        budget, response = reserved
+        private_loop().spawn(budgets.void(self._space, budget, response["reservationId"]))
 
     async def _status(self) -> BudgetStatus:
         budget = await get_by_name(self._space, "budgets", self.name)
@@ -149,37 +177,49 @@ class _Budget:
 
 
 class BudgetRef(_Budget):
-    """A budget, for asynchronous code. Making it sends nothing."""
+    """A handle for using a budget from one run. Returned by `run.budget(name)`."""
 
     async def reserve(self, *, amount: Amount, settle_by: Moment | None = None) -> BudgetReservation:
-        """Hold money before it is spent.
+        """Reserve money before spending it.
 
-        settle_by: when what is not settled is free again by itself, RFC 3339 or a datetime with time zone. Without it
-        the reservation stays until somebody ends it.
-        Raises BudgetExceededError when the budget does not cover it, NotFoundError when there is no such budget.
+        Args:
+            amount: The amount in major units.
+            settle_by: When the unsettled remainder is released automatically, as an RFC 3339 string or a timezone-aware
+                `datetime`. By default, the reservation lasts until it is settled or voided, or its run is deleted.
+
+        Raises:
+            BudgetExceededError: The available amount is less than `amount`.
+            NotFoundError: The budget does not exist.
         """
         return BudgetReservation(self._space, *await run_async(self._reserve(amount, settle_by), self._void_abandoned))
 
     async def reservation(self, reservation_id: str) -> BudgetReservation:
-        """Look up a reservation, such as one in the `resources` of an admitted task. Raises NotFoundError."""
+        """Look up a reservation by ID, such as one from the `resources` of an admitted task.
+
+        Raises:
+            NotFoundError: The budget does not exist, or does not list this reservation.
+        """
         return BudgetReservation(self._space, *await run_async(self._reservation(reservation_id)))
 
     async def status(self) -> BudgetStatus:
-        """The budget as it is now."""
+        """Return the budget's current balance and reservations."""
         return await run_async(self._status())
 
 
 class BlockingBudgetRef(_Budget):
-    """A budget, for blocking code. Making it sends nothing."""
+    """Blocking version of `BudgetRef`."""
 
     def reserve(self, *, amount: Amount, settle_by: Moment | None = None) -> BlockingBudgetReservation:
-        """As `BudgetRef.reserve`."""
+        """Reserve money before spending it. See `BudgetRef.reserve`."""
         return BlockingBudgetReservation(self._space, *run_sync(self._reserve(amount, settle_by), self._void_abandoned))
 
     def reservation(self, reservation_id: str) -> BlockingBudgetReservation:
-        """As `BudgetRef.reservation`."""
+        """Look up a reservation by ID, such as one from the `resources` of an admitted task.
+
+        See `BudgetRef.reservation`.
+        """
         return BlockingBudgetReservation(self._space, *run_sync(self._reservation(reservation_id)))
 
     def status(self) -> BudgetStatus:
-        """As `BudgetRef.status`."""
+        """Return the budget's current balance and reservations. See `BudgetRef.status`."""
         return run_sync(self._status())

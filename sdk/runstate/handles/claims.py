@@ -1,10 +1,12 @@
-"""Claims: exclusive ownership of a key within a run, leased, renewed by the client, with a fencing number.
+"""A claim is a distributed lock: exclusive ownership of a key within a run, under a lease that the client renews.
 
+A lease's `generation` is a fencing number that increases by one with each new owner of the key. To protect an external
+system from an owner that has lost its lease, send the generation with each write, and reject any that is lower than the
+highest seen.
+
+Example:
     async with run.claim("file:report.md") as lease:
         write_report(fence=lease.generation)
-
-`generation` rises by one with every owner of the key. A system outside that remembers the highest it has seen, and
-refuses lower ones, cannot be written to by an owner that was lost without knowing it.
 """
 
 from __future__ import annotations
@@ -36,46 +38,55 @@ TIMEOUT_MS = 30_000
 
 
 def _claim_target(space: Space, scope_id: str, key: str) -> AcquireRequest:
-    async def listed() -> list[tuple[Identity, Mapping[str, Any]]]:
+    async def list_holders() -> list[tuple[Identity, Mapping[str, Any]]]:
         rows = (await space.request("GET", "/claims", query={"scopeId": scope_id, "key": key})).body["claims"]
         return [((row["claimId"], row["generation"]), row) for row in rows if row["state"] == "HELD"]
 
-    def place(answer: Mapping[str, Any]) -> tuple[str, Identity]:
-        return f"/claims/{quote_segment(key)}", (answer["claimId"], answer["generation"])
+    def locate(response: Mapping[str, Any]) -> tuple[str, Identity]:
+        return f"/claims/{quote_segment(key)}", (response["claimId"], response["generation"])
 
-    return AcquireRequest(f"claim {key!r}", "/claims", {"key": key, "scopeId": scope_id}, "CLAIM_HELD", place, listed)
+    return AcquireRequest(
+        f"claim {key!r}", "/claims", {"key": key, "scopeId": scope_id}, "CLAIM_HELD", locate, list_holders
+    )
 
 
 class Busy(TypedDict):
-    """Somebody else owns the key."""
+    """The result of `ClaimRef.try_acquire` when the key already has an owner."""
 
     kind: Literal["busy"]
 
 
 class Acquired(TypedDict):
-    """The key is ours."""
+    """The result of `ClaimRef.try_acquire` when the claim was acquired."""
 
     kind: Literal["acquired"]
     lease: ClaimLease
 
 
 class BlockingAcquired(TypedDict):
-    """The key is ours."""
+    """Blocking version of `Acquired`."""
 
     kind: Literal["acquired"]
     lease: BlockingClaimLease
 
 
 class ClaimLease(AsyncLease):
-    """A claim that is held, for asynchronous code."""
+    """The lease on an acquired claim.
 
-    def __init__(self, held: Acquisition) -> None:
-        super().__init__(held)
-        self.key: str = held.response["key"]
+    Attributes:
+        key: The claimed key.
+    """
+
+    def __init__(self, acquisition: Acquisition) -> None:
+        super().__init__(acquisition)
+        self.key: str = acquisition.response["key"]
 
 
 class ClaimRef:
-    """A key of a run that can be owned, for asynchronous code. `async with` it is `acquire()`, without waiting."""
+    """A handle for one key in a run. Returned by `run.claim(key)`.
+
+    As an async context manager, it acquires the claim without waiting and releases it at the end of the block.
+    """
 
     def __init__(self, space: Space, scope_id: str, key: str) -> None:
         self._space = space
@@ -86,20 +97,34 @@ class ClaimRef:
     async def acquire(
         self, *, lease_seconds: int = LEASE_SECONDS, wait: bool = False, timeout_ms: float = TIMEOUT_MS
     ) -> ClaimLease:
-        """Own the key.
+        """Acquire the claim. The client renews the lease in the background until it is released.
 
-        lease_seconds: 1 to 3600, after which it is free if this process dies; it is renewed until it is released.
-        wait: stand in the key's line, first come, first served, for at most timeout_ms.
-        Raises ConflictError (code CLAIM_HELD) when somebody owns it, WaitTimeoutError when the wait runs out.
+        Args:
+            lease_seconds: The lease duration, from 1 to 3600. If this process dies, the key becomes free when the lease
+                expires.
+            wait: Whether to join the key's FIFO wait queue if it has an owner.
+            timeout_ms: The maximum time to wait, in milliseconds. Used only with `wait=True`.
+
+        Raises:
+            ConflictError: The key has an owner and `wait` is false (code `CLAIM_HELD`).
+            TimeoutError: The key did not become free within `timeout_ms`.
+            StoppedError: The run has ended.
         """
-        wanted = _claim_target(self._space, self.scope_id, self.key)
-        call = acquire(self._space, wanted, lease_seconds=lease_seconds, wait=wait, timeout_ms=timeout_ms)
+        request = _claim_target(self._space, self.scope_id, self.key)
+        call = acquire(self._space, request, lease_seconds=lease_seconds, wait=wait, timeout_ms=timeout_ms)
         return ClaimLease(await run_async(call, release_in_background))
 
     async def try_acquire(
         self, *, lease_seconds: int = LEASE_SECONDS, wait: bool = False, timeout_ms: float = TIMEOUT_MS
     ) -> Acquired | Busy:
-        """As `acquire`, but that somebody owns the key is a result: `{"kind": "busy"}`."""
+        """Acquire the claim like `acquire`, but return a result instead of raising `ConflictError` if it is held.
+
+        Returns:
+            `{"kind": "acquired", "lease": lease}` or `{"kind": "busy"}`.
+
+        Raises:
+            TimeoutError: `wait` is true and the key did not become free within `timeout_ms`.
+        """
         try:
             lease = await self.acquire(lease_seconds=lease_seconds, wait=wait, timeout_ms=timeout_ms)
         except ConflictError as error:
@@ -131,10 +156,14 @@ class ClaimRef:
         wait: bool = False,
         timeout_ms: float = TIMEOUT_MS,
     ) -> Any:
-        """Own the key while `fn(lease)` runs, and give what it returns. A plain function runs in a thread.
+        """Call `fn(lease)` while holding the claim, and return its result.
 
-        Raises as `acquire` does, what `fn` raises, and LeaseLostError when the claim is lost: `fn` is cancelled then,
-        and a plain function sees `lease.signal`.
+        A synchronous function runs in a thread. The other arguments and errors are those of `acquire`. Exceptions from
+        `fn` propagate.
+
+        Raises:
+            LeaseLostError: The lease was lost during the call. An async function is cancelled. A synchronous one must
+                check `lease.signal`.
         """
         async with await self.acquire(lease_seconds=lease_seconds, wait=wait, timeout_ms=timeout_ms) as lease:
             return await invoke(fn, lease)
@@ -152,15 +181,15 @@ class ClaimRef:
 
 
 class BlockingClaimLease(BlockingLease):
-    """A claim that is held, for blocking code."""
+    """Blocking version of `ClaimLease`."""
 
-    def __init__(self, held: Acquisition) -> None:
-        super().__init__(held)
-        self.key: str = held.response["key"]
+    def __init__(self, acquisition: Acquisition) -> None:
+        super().__init__(acquisition)
+        self.key: str = acquisition.response["key"]
 
 
 class BlockingClaimRef:
-    """A key of a run that can be owned, for blocking code. `with` it is `acquire()`, without waiting."""
+    """Blocking version of `ClaimRef`. As a context manager, it acquires the claim without waiting."""
 
     def __init__(self, space: Space, scope_id: str, key: str) -> None:
         self._space = space
@@ -171,15 +200,18 @@ class BlockingClaimRef:
     def acquire(
         self, *, lease_seconds: int = LEASE_SECONDS, wait: bool = False, timeout_ms: float = TIMEOUT_MS
     ) -> BlockingClaimLease:
-        """As `ClaimRef.acquire`."""
-        wanted = _claim_target(self._space, self.scope_id, self.key)
-        call = acquire(self._space, wanted, lease_seconds=lease_seconds, wait=wait, timeout_ms=timeout_ms)
+        """Acquire the claim. See `ClaimRef.acquire`."""
+        request = _claim_target(self._space, self.scope_id, self.key)
+        call = acquire(self._space, request, lease_seconds=lease_seconds, wait=wait, timeout_ms=timeout_ms)
         return BlockingClaimLease(run_sync(call, release_in_background))
 
     def try_acquire(
         self, *, lease_seconds: int = LEASE_SECONDS, wait: bool = False, timeout_ms: float = TIMEOUT_MS
     ) -> BlockingAcquired | Busy:
-        """As `ClaimRef.try_acquire`."""
+        """Acquire the claim like `acquire`, but return a result instead of raising `ConflictError` if it is held.
+
+        See `ClaimRef.try_acquire`.
+        """
         try:
             lease = self.acquire(lease_seconds=lease_seconds, wait=wait, timeout_ms=timeout_ms)
         except ConflictError as error:
@@ -196,10 +228,13 @@ class BlockingClaimRef:
         wait: bool = False,
         timeout_ms: float = TIMEOUT_MS,
     ) -> T:
-        """Own the key while `fn(lease)` runs, in this thread, and give what it returns.
+        """Call `fn(lease)` in this thread while holding the claim, and return its result.
 
-        Raises as `acquire` does, what `fn` raises, and LeaseLostError when it returns after the claim was lost. An
-        `async def` function runs in a loop of its own, as with `ClaimRef.run`, and its result is given.
+        An async function runs on a new event loop, as with `ClaimRef.run`. The other arguments and errors are those of
+        `acquire`. Exceptions from `fn` propagate.
+
+        Raises:
+            LeaseLostError: The lease was lost before `fn` returned.
         """
         if is_async(fn):
             ref, function = ClaimRef(self._space, self.scope_id, self.key), cast(Callable[[Any], Awaitable[T]], fn)

@@ -1,12 +1,14 @@
-"""The entrances: one client of one space, for asynchronous and for blocking code.
+"""A client connects to one space and gives access to its resources.
 
+`AsyncRunstate` is for async code and `Runstate` for synchronous code. A client closes its connections at the end of a
+`with` block, or when it is garbage-collected.
+
+Example:
     async with AsyncRunstate() as rs:
         run = await rs.scopes.create()
 
     with Runstate() as rs:
         run = rs.scopes.create()
-
-Leaving the block closes the connections. A client that is forgotten closes them, too.
 """
 
 from __future__ import annotations
@@ -33,10 +35,23 @@ B = TypeVar("B", bound="BlockingHandles")
 
 
 class AsyncRunstate:
-    """A client for asynchronous code, on any event loop. Making it sends nothing.
+    """A client for async code. It works on any event loop, and sends no request until it is used.
 
-    What is not passed comes from the environment, see `runstate.config`; the options are those of its `Options`.
-    Raises ConfigError when there is no key or no space, or an option does not fit.
+    Arguments that are omitted come from the environment or a default. See `Options` for their meaning.
+
+    Attributes:
+        space_id: The ID of the client's space.
+        scopes: Creates and joins runs (`ScopesAPI`).
+        quotas: Declares rate limits (`QuotasAPI`).
+        pools: Declares pools (`PoolsAPI`).
+        budgets: Declares budgets (`BudgetsAPI`).
+        mailboxes: Declares queues (`MailboxesAPI`).
+        work_limits: Declares work limits (`WorkLimitsAPI`).
+        events: Reads the event log (`EventsAPI`).
+        diagnostics: Lists workers and waiters (`DiagnosticsAPI`).
+
+    Raises:
+        ConfigError: The API key or the space ID is missing, or an option is invalid.
     """
 
     def __init__(
@@ -80,20 +95,23 @@ class AsyncRunstate:
 
     @property
     def holder(self) -> str:
-        """The name of this worker."""
+        """The name of this worker, which the cluster shows as the holder of its leases."""
         return self._space.session.holder
 
     def scope(self, scope_id: str) -> ScopeHandle:
-        """The run with that id. Sends nothing."""
+        """Return a handle for the run with this ID, without sending a request."""
         return ScopeHandle(self._space, scope_id)
 
     def with_space(self: C, space_id: str) -> C:
-        """The same client in another space: same identity, same connections, which this client still has to close."""
+        """Return a client for another space that shares this client's identity and connections.
+
+        Closing the returned client has no effect. Close the original client to close the connections.
+        """
         return self._from_space(Space(self._space.session, space_id))
 
     @classmethod
     def _from_space(cls: type[C], space: Space) -> C:
-        """A client of that space, through connections that others close."""
+        """Return a client for the space that does not own its connections."""
         view = cls.__new__(cls)
         view._bind(space, owner=False)
         return view
@@ -102,7 +120,10 @@ class AsyncRunstate:
         return self._from_space, (self._space,)
 
     async def aclose(self) -> None:
-        """Close the connections. What is still held is renewed no more, its signals are set, and it lapses."""
+        """Close the connections and stop renewing leases.
+
+        Leases that are still held are not released. The client sets their signals, and they expire on the cluster.
+        """
         if self._owner:
             await run_async(self._space.session.close())
 
@@ -116,7 +137,7 @@ class AsyncRunstate:
 
 
 class BlockingHandles:
-    """The handles of a client for blocking code; `Runstate` adds the verbs."""
+    """The handles of a blocking client. `Runstate` extends this class with the decorators."""
 
     def __init__(self, options: Options) -> None:
         self._bind(Space(Session(options)), owner=True)
@@ -134,30 +155,43 @@ class BlockingHandles:
 
     @property
     def space_id(self) -> str:
-        """The id of its space. Raises ConfigError."""
+        """The ID of the client's space. Raises ConfigError if the settings are missing or invalid."""
         return self._space.id
 
     @property
     def holder(self) -> str:
-        """The name of this worker. Raises ConfigError."""
+        """The name of this worker. Raises ConfigError if the settings are missing or invalid."""
         return self._space.session.holder
 
     def scope(self, scope_id: str) -> BlockingScopeHandle:
-        """The run with that id. Sends nothing."""
+        """Return a handle for the run with this ID, without sending a request."""
         return BlockingScopeHandle(self._space, scope_id)
 
     def with_space(self: B, space_id: str) -> B:
-        """As `AsyncRunstate.with_space`."""
+        """Return a client for another space that shares this client's identity and connections.
+
+        See `AsyncRunstate.with_space`.
+        """
         view = type(self).__new__(type(self))
         view._bind(Space(self._space.session, space_id), owner=False)
         return view
 
     def configure(self, **options: Any) -> None:
-        """Replace options (`runstate.config.Options`); those that are not passed stay. Raises ConfigError."""
+        """Change the client's options. Leases that are already held keep their original settings.
+
+        Args:
+            **options: Fields of `Options`. An option that is omitted or `None` keeps its value.
+
+        Raises:
+            ConfigError: An option name is unknown.
+        """
         self._space.session.configure(**options)
 
     def close(self) -> None:
-        """Close the connections. What is still held is renewed no more, its signals are set, and it lapses."""
+        """Close the connections and stop renewing leases.
+
+        Leases that are still held are not released. The client sets their signals, and they expire on the cluster.
+        """
         if self._owner:
             run_sync(self._space.session.close())
 

@@ -1,8 +1,11 @@
-"""Consumers: a mailbox is asked for work while there is room for it, and each delivery is held until its handler ends.
+"""The consumer loop: poll a queue while there is spare concurrency, and hold each delivery until its handler ends.
 
-One request at a time waits at the cluster, however many handlers there may be. A consumer that is told to stop takes
-nothing more and lets its handlers end; what is left after a while is handed back for others, and so is everything when
-the consumer is cancelled. That counts as no attempt.
+A consumer has at most one long poll open, whatever its concurrency. When asked to stop, it takes no new deliveries and
+waits for running handlers. Deliveries that outlast the shutdown timeout go back to the queue without using an attempt.
+So do all deliveries of a consumer that is cancelled.
+
+A "refusal" is an error from a `budget`, `limit` or `slots` decorator that kept the handler from starting. See
+`runstate._operations.refusals`.
 """
 
 from __future__ import annotations
@@ -31,9 +34,9 @@ from runstate.units import check_count
 
 T = TypeVar("T")
 
-MIN_POLL_INTERVAL_SECONDS = 0.25  # between two questions in vain, at least
-CANCEL_GRACE_SECONDS = 5.0  # for which a handler that was cancelled may tidy up
-CHARGE_WAIT_SECONDS = 1.0  # for which a shutdown waits for the charges of unfinished work
+MIN_POLL_INTERVAL_SECONDS = 0.25  # between polls that return nothing
+CANCEL_GRACE_SECONDS = 5.0  # for a cancelled handler to clean up
+CHARGE_WAIT_SECONDS = 1.0  # how long a shutdown waits for the budget charges of unfinished work
 
 OnError = Callable[[BaseException, Any], object]
 
@@ -41,9 +44,9 @@ logger = logging.getLogger("runstate")
 
 
 async def next_delivery(receive: Callable[[], Coroutine[Any, Any, LeasedMessage | None]]) -> LeasedMessage | None:
-    """Ask until there is one; None once the run has ended. On the private loop.
+    """Poll until there is a delivery, or return None if the run has ended. Runs on the private loop.
 
-    Raises what does not pass by itself, such as AuthError.
+    Transient errors are retried. Others, such as AuthError, are raised.
     """
     time = asyncio.get_running_loop().time
     while True:
@@ -58,7 +61,7 @@ async def next_delivery(receive: Callable[[], Coroutine[Any, Any, LeasedMessage 
 
 
 def return_abandoned(received: LeasedMessage | None) -> None:
-    """On the private loop: who asked for it has gone."""
+    """Return a delivery to its queue because the caller was cancelled. Runs on the private loop."""
     if received is not None:
         private_loop().spawn(received.withdraw())
 
@@ -71,7 +74,15 @@ async def consume(
     shutdown_timeout: float,
     stop_event: Event | None,
 ) -> None:
-    """Until `stop_event` is set or the run has ended. work: does one, and raises only cancellations and refusals."""
+    """Process deliveries until `stop_event` is set or the run ends.
+
+    Args:
+        receive: Polls once for a delivery, on the private loop.
+        work: Processes one delivery. It may raise only cancellations and refusals.
+        concurrency: The maximum number of concurrent `work` calls.
+        shutdown_timeout: Seconds to wait for running calls after polling has stopped.
+        stop_event: Requests a graceful shutdown.
+    """
     check_count(concurrency, "concurrency")
     loop, stop = asyncio.get_running_loop(), Flag()
     working: dict[asyncio.Task[None], LeasedMessage] = {}
@@ -117,14 +128,14 @@ async def consume(
         for received in left.values():
             received.interrupt()
         try:
-            if unpaid:  # first, because taking a job back frees its reservation for other workers
+            if unpaid:  # charge first: returning a job frees its reservation for other workers
                 taking.cancel()
                 paying = loop.create_task(run_async(charges.pay_unfinished(unpaid), insist=True))
                 await asyncio.wait([paying], timeout=CHARGE_WAIT_SECONDS)
                 paying.cancel()  # the charges continue on the private loop
         finally:
             await _cancel_and_wait([taking, *left])
-        for received in left.values():  # also of those that had not begun yet, or do not heed that they are cancelled
+        for received in left.values():  # includes handlers that never started or that ignore cancellation
             await run_async(received.give_up(asyncio.CancelledError()), insist=True)
     if fatal:
         raise fatal[0]
@@ -141,7 +152,7 @@ async def _cancel_and_wait(tasks: Iterable[asyncio.Task[None]]) -> None:
 
 
 async def handle(received: LeasedMessage, handler: Callable[..., Any], on_error: OnError | None) -> None:
-    """One delivery in the hands of a handler of asynchronous code. A failure belongs to it, not to the consumer."""
+    """Run the handler of an async consumer on one delivery. A handler error fails only that delivery."""
     delivery, received.from_consumer = Delivery(received), True
     try:
         async with delivery:
@@ -158,7 +169,7 @@ async def handle(received: LeasedMessage, handler: Callable[..., Any], on_error:
 
 
 async def handle_in_thread(received: LeasedMessage, handler: Callable[..., Any], on_error: OnError | None) -> None:
-    """As `handle`, for a handler of blocking code. What it gives to await is awaited here."""
+    """Like `handle`, but run a blocking handler in a thread. An awaitable result is awaited on this loop."""
     loop = asyncio.get_running_loop()
 
     def work() -> None:
@@ -196,7 +207,7 @@ def _track_handler(handler: Callable[..., Any], received: LeasedMessage) -> Iter
 
 @contextmanager
 def _guard_on_error(error: Exception) -> Iterator[None]:
-    """Surround `on_error`, whose own exception must neither hide a refusal nor count as one."""
+    """Guard a call of `on_error`, whose own exception must neither hide a refusal nor count as one."""
     refused = is_refusal(error)
     try:
         yield
@@ -204,11 +215,11 @@ def _guard_on_error(error: Exception) -> Iterator[None]:
         if not refused:
             with call_tracking.RUNNING:
                 raise
-        logger.warning("on_error failed", exc_info=True)
+        logger.warning("the on_error callback raised an exception", exc_info=True)
 
 
 def _log_or_raise(delivery: DeliveryView, error: Exception) -> None:
     if is_refusal(error):
         raise error
-    if not delivery.is_lost:  # of which the leases tell
+    if not delivery.is_lost:  # the lease renewer logs lost leases
         logger.warning("%r failed: %s: %s", delivery, type(error).__name__, error, exc_info=True)

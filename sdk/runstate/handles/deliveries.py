@@ -1,13 +1,13 @@
-"""Deliveries: a message or task that this worker has for a while, and hands back with a result, or for another attempt.
+"""A delivery is one attempt at a message or task. The worker holds it under a lease, then completes or fails it.
 
+A delivery is renewed automatically only inside `async with` or `consume`. Otherwise call `renew` before the lease
+expires. At the end of an `async with` block, the delivery is completed, or retried if the block raised.
+
+Example:
     work = await run.mailbox("pages").admit(lease_seconds=60)
-    await work.delivery.complete(result={"payload": {"bytes": 512}})
-
-It is leased, and renewed only when asked to be. As a context manager it is renewed by itself, and handed back at the
-end of the block: done, or for another attempt if the block raises.
-
-    async with work.delivery:
-        await work.delivery.complete(result={"payload": await render(work.delivery.data["url"])})
+    if work is not None:
+        async with work.delivery as delivery:
+            await delivery.complete(result={"payload": await render(delivery.data["url"])})
 """
 
 from __future__ import annotations
@@ -29,10 +29,13 @@ B = TypeVar("B", bound="BlockingDelivery")
 
 
 class Resources(TypedDict):
-    """What came with an admitted task: ids of grants of pools, of units taken of quotas, of reserved money.
+    """The resources that the cluster acquired for an admitted task.
 
-    Grants live as long as the delivery. Units are spent. Money stays reserved until it is settled or voided, at most
-    for an hour after the delivery.
+    Attributes:
+        grants: IDs of pool grants, which last as long as the delivery.
+        consumptions: IDs of quota consumptions, which are never refunded.
+        reservations: IDs of budget reservations. Each lasts until it is settled or voided, and expires at most an hour
+            after the delivery.
     """
 
     grants: list[str]
@@ -41,11 +44,16 @@ class Resources(TypedDict):
 
 
 class DeliveryView(HoldView):
-    """What both colours of a delivery tell of it.
+    """The attributes of a delivery, shared by the async and blocking forms.
 
-    data: what was sent or submitted. attempt: how often it was delivered, this time included. scope_id: of the run that
-    it belongs to. deadline: when it expires, RFC 3339. task_id, task_key: None for a plain message.
-    resources: of an admitted task; empty lists for what was received.
+    Attributes:
+        id: The message's ID.
+        data: The message's payload or the task's input.
+        attempt: The attempt number, starting at 1.
+        scope_id: The ID of the run that the message belongs to.
+        deadline: When the message expires (RFC 3339), or `None`.
+        task_id, task_key: The task's ID and key, or `None` for a plain message.
+        resources: The resources of an admitted task. The lists are empty for a delivery from `receive`.
     """
 
     def __init__(self, received: LeasedMessage) -> None:
@@ -70,41 +78,59 @@ class DeliveryView(HoldView):
 
 
 class Delivery(DeliveryView):
-    """A message or task to work on, for asynchronous code."""
+    """A message or task that this worker holds under a lease."""
 
     async def complete(self, result: Mapping[str, Any] | None = None) -> None:
-        """Hand it back as done. result: of a task, `{"payload": <any JSON value, at most 64 KiB>}`.
+        """Mark the delivery as successful. Does nothing if it was already completed, retried or rejected.
 
-        Raises LeaseLostError when somebody else may have it by now: the result was not recorded. What was handed back
-        already stays as it is.
+        Args:
+            result: The task's result, as `{"payload": value}`. The value must be JSON of at most 64 KiB.
+
+        Raises:
+            LeaseLostError: The lease was lost, so another worker may have the delivery. The result was not recorded.
         """
         await run_async(self._received.complete(result), insist=True)
 
     async def retry(self, delay_seconds: int | None = None, error: BaseException | str | None = None) -> None:
-        """Leave it to another attempt; after the last one that the mailbox allows, a task has failed.
+        """Fail this attempt and return the message or task to the queue.
 
-        delay_seconds: until then; by default what the mailbox says. error: why, for those who look at the task.
-        Of one that was lost or handed back already: nothing.
+        After the queue's last attempt, a task becomes `FAILED` and a message becomes a dead letter. Does nothing if the
+        lease was lost or the delivery has already ended.
+
+        Args:
+            delay_seconds: The delay before the next attempt. Defaults to the queue's retry delay.
+            error: The cause, which the cluster records as the last error.
         """
-        said = None if error is None else format_error(error)
-        await run_async(self._received.retry(delaySeconds=delay_seconds, error=said), insist=True)
+        text = None if error is None else format_error(error)
+        await run_async(self._received.retry(delaySeconds=delay_seconds, error=text), insist=True)
 
     async def reject(self, error: BaseException | str | None = None) -> None:
-        """Let it fail for good, with no other attempt. error: why. Raises LeaseLostError."""
-        said = None if error is None else format_error(error)
-        await run_async(self._received.finish("nack", retry=False, error=said), insist=True)
+        """Fail permanently, without another attempt. A task becomes `FAILED` and a message becomes a dead letter.
+
+        Args:
+            error: The cause, which the cluster records in the failure reason.
+
+        Raises:
+            LeaseLostError: The lease was lost.
+        """
+        text = None if error is None else format_error(error)
+        await run_async(self._received.finish("nack", retry=False, error=text), insist=True)
 
     async def renew(self, lease_seconds: int | None = None) -> None:
-        """Keep it for as long again from now on, or for lease_seconds, with the slots that came with it.
+        """Extend the lease, and that of any slots admitted with the task.
 
-        Raises LeaseLostError.
+        Args:
+            lease_seconds: The new duration, counted from now. Defaults to the current duration.
+
+        Raises:
+            LeaseLostError: The lease was lost.
         """
         await run_async(self._received.renew(lease_seconds))
 
     async def __aenter__(self: D) -> D:
         try:
             await run_async(self._received.start_renewing())
-        except asyncio.CancelledError as error:  # there will be no __aexit__
+        except asyncio.CancelledError as error:  # __aexit__ will not run
             await run_async(self._received.give_up(error), insist=True)
             raise
         self._block = LeaseGuard(self._lease)
@@ -126,24 +152,24 @@ class Delivery(DeliveryView):
 
 
 class BlockingDelivery(DeliveryView):
-    """A message or task to work on, for blocking code, which has to look at `signal` in long work."""
+    """Blocking version of `Delivery`. A thread cannot be cancelled, so long-running work must check `signal`."""
 
     def complete(self, result: Mapping[str, Any] | None = None) -> None:
-        """As `Delivery.complete`."""
+        """Mark the delivery as successful. See `Delivery.complete`."""
         run_sync(self._received.complete(result), insist=True)
 
     def retry(self, delay_seconds: int | None = None, error: BaseException | str | None = None) -> None:
-        """As `Delivery.retry`."""
-        said = None if error is None else format_error(error)
-        run_sync(self._received.retry(delaySeconds=delay_seconds, error=said), insist=True)
+        """Fail this attempt and return the message or task to the queue. See `Delivery.retry`."""
+        text = None if error is None else format_error(error)
+        run_sync(self._received.retry(delaySeconds=delay_seconds, error=text), insist=True)
 
     def reject(self, error: BaseException | str | None = None) -> None:
-        """As `Delivery.reject`."""
-        said = None if error is None else format_error(error)
-        run_sync(self._received.finish("nack", retry=False, error=said), insist=True)
+        """Fail permanently, without another attempt. See `Delivery.reject`."""
+        text = None if error is None else format_error(error)
+        run_sync(self._received.finish("nack", retry=False, error=text), insist=True)
 
     def renew(self, lease_seconds: int | None = None) -> None:
-        """As `Delivery.renew`."""
+        """Extend the lease, and that of any slots admitted with the task. See `Delivery.renew`."""
         run_sync(self._received.renew(lease_seconds))
 
     def __enter__(self: B) -> B:
@@ -151,7 +177,7 @@ class BlockingDelivery(DeliveryView):
             run_sync(self._received.start_renewing())
         except Exception:
             raise
-        except BaseException as error:  # Ctrl-C, and there will be no __exit__
+        except BaseException as error:  # Ctrl-C; __exit__ will not run
             run_sync(self._received.give_up(error), insist=True)
             raise
         return self
@@ -171,35 +197,40 @@ class BlockingDelivery(DeliveryView):
 
 @dataclass(frozen=True)
 class AdmittedWork:
-    """A task with all that it needs. task: as its producer sees it."""
+    """A task that was admitted together with the resources it requires. Returned by `MailboxRef.admit`.
+
+    Attributes:
+        task: A handle for the task, as its producer has.
+        delivery: This worker's attempt at the task.
+    """
 
     task: TaskTicket
     delivery: Delivery
 
     @property
     def attempt(self) -> int:
-        """How often it was delivered, this time included."""
+        """The attempt number, starting at 1."""
         return self.delivery.attempt
 
     @property
     def resources(self) -> Resources:
-        """What came with it."""
+        """The resources that the cluster acquired for the task."""
         return self.delivery.resources
 
 
 @dataclass(frozen=True)
 class BlockingAdmittedWork:
-    """As `AdmittedWork`, for blocking code."""
+    """Blocking version of `AdmittedWork`."""
 
     task: BlockingTaskTicket
     delivery: BlockingDelivery
 
     @property
     def attempt(self) -> int:
-        """As `AdmittedWork.attempt`."""
+        """The attempt number, starting at 1."""
         return self.delivery.attempt
 
     @property
     def resources(self) -> Resources:
-        """As `AdmittedWork.resources`."""
+        """The resources that the cluster acquired for the task."""
         return self.delivery.resources

@@ -1,4 +1,8 @@
-"""Who works, who waits, and what keeps somebody waiting: for people and for tools. Nothing should be decided by it."""
+"""Diagnostics show which workers hold leases, which clients are waiting, and why.
+
+The results are for monitoring and debugging. They can be out of date when they arrive, so do not use them to
+coordinate.
+"""
 
 from __future__ import annotations
 
@@ -12,9 +16,13 @@ from runstate.handles.scopes import ScopeStatus
 
 
 class Worker(TypedDict):
-    """keys: of all that it holds; holds: the same in detail, with kind, id, name and leaseExpiresAt.
+    """A worker and the leases it holds.
 
-    earliestLeaseExpiry: RFC 3339, of what lapses first if it is not renewed.
+    Attributes:
+        holder: The worker's name.
+        keys: One key for each lease.
+        holds: The same leases in detail, each with `kind`, `id`, `name` and `leaseExpiresAt`.
+        earliestLeaseExpiry: When the first lease expires unless it is renewed (RFC 3339).
     """
 
     holder: str
@@ -24,7 +32,13 @@ class Worker(TypedDict):
 
 
 class Waits(TypedDict):
-    """Who waits: for units of pools, of quotas, and for claims. Each has waiterId, scopeId, holder and since."""
+    """The clients in wait queues. Each entry includes `waiterId`, `scopeId`, `holder` and `since`.
+
+    Attributes:
+        waiting: Waiters for pool slots.
+        waitingAllowances: Waiters for quota units.
+        waitingClaims: Waiters for claims.
+    """
 
     waiting: list[dict[str, Any]]
     waitingAllowances: list[dict[str, Any]]
@@ -32,7 +46,13 @@ class Waits(TypedDict):
 
 
 class RunDetails(Waits):
-    """A run and all below it. tasks: how many, by state."""
+    """The workers, waiters and tasks of a run and its descendants. Includes the fields of `Waits`.
+
+    Attributes:
+        run: The run's status.
+        workers: The workers that hold leases.
+        tasks: The number of tasks in each state.
+    """
 
     run: ScopeStatus
     workers: list[Worker]
@@ -40,7 +60,12 @@ class RunDetails(Waits):
 
 
 class Explanation(TypedDict):
-    """position: in its line, from 1 on. reasons: each with `code` and `message`, what keeps it waiting now."""
+    """Why a task, message or waiter is waiting.
+
+    Attributes:
+        position: The position in its queue, starting at 1.
+        reasons: The current causes, each with a `code` and a `message`.
+    """
 
     id: str
     kind: str
@@ -58,14 +83,14 @@ _WAITER_FIELDS = ("waiting", "waitingAllowances", "waitingClaims")
 
 
 async def fetch_run_details(space: Space, scope_id: str) -> RunDetails:
-    """The whole run, of however many pages."""
+    """Fetch all pages of a run's diagnostics and merge them."""
     pages = await _fetch_pages(space, f"/ops/runs/{quote_segment(scope_id)}")
     workers: dict[str, Worker] = {}
     for worker in (worker for page in pages for worker in page["workers"]):
-        known = workers.setdefault(worker["holder"], {**worker, "keys": [], "holds": []})  # type: ignore[typeddict-item]
-        known["keys"] += worker["keys"]
-        known["holds"] += worker["holds"]
-        known["earliestLeaseExpiry"] = min(known["earliestLeaseExpiry"], worker["earliestLeaseExpiry"])
+        merged = workers.setdefault(worker["holder"], {**worker, "keys": [], "holds": []})  # type: ignore[typeddict-item]
+        merged["keys"] += worker["keys"]
+        merged["holds"] += worker["holds"]
+        merged["earliestLeaseExpiry"] = min(merged["earliestLeaseExpiry"], worker["earliestLeaseExpiry"])
     last = {"run": pages[-1]["run"], "tasks": pages[-1]["tasks"]}
     return cast(RunDetails, {**last, "workers": list(workers.values()), **_merge_waiters(pages)})
 
@@ -86,50 +111,60 @@ async def _fetch_pages(space: Space, path: str) -> Sequence[Mapping[str, Any]]:
 
 
 def _merge_waiters(pages: Sequence[Mapping[str, Any]]) -> dict[str, list[Any]]:
-    return {line: [place for page in pages for place in page[line]] for line in _WAITER_FIELDS}
+    return {field: [waiter for page in pages for waiter in page[field]] for field in _WAITER_FIELDS}
 
 
 class DiagnosticsAPI:
-    """Looks at a space, for asynchronous code. Its key needs the permission `read`."""
+    """Inspects a space. Available as `rs.diagnostics`. Requires an API key with the `read` permission."""
 
     def __init__(self, space: Space) -> None:
         self._space = space
 
     async def run(self, scope_id: str) -> RunDetails:
-        """Who holds what in a run and below it, and who waits there for what."""
+        """Return the workers, waiters and task counts of the run with this ID and its descendants."""
         return await run_async(fetch_run_details(self._space, scope_id))
 
     async def workers(self, scope_id: str) -> list[Worker]:
-        """Those who hold something in a run or below it."""
+        """Return the workers that hold leases in the run with this ID or its descendants."""
         return (await self.run(scope_id))["workers"]
 
     async def waits(self) -> Waits:
-        """All who wait in the space, longest first."""
+        """Return all waiters in the space, longest-waiting first."""
         return await run_async(_waits(self._space))
 
     async def explain(self, thing_id: str) -> Explanation:
-        """What keeps a task or somebody in a line waiting. thing_id: a task's, message's or waiter's."""
+        """Explain why a task, message or waiter is waiting.
+
+        Args:
+            thing_id: The ID of the task, message or waiter.
+        """
         return await run_async(_explain(self._space, thing_id))
 
 
 class BlockingDiagnosticsAPI:
-    """Looks at a space, for blocking code. Its key needs the permission `read`."""
+    """Blocking version of `DiagnosticsAPI`."""
 
     def __init__(self, space: Space) -> None:
         self._space = space
 
     def run(self, scope_id: str) -> RunDetails:
-        """As `DiagnosticsAPI.run`."""
+        """Return the workers, waiters and task counts of the run with this ID and its descendants.
+
+        See `DiagnosticsAPI.run`.
+        """
         return run_sync(fetch_run_details(self._space, scope_id))
 
     def workers(self, scope_id: str) -> list[Worker]:
-        """As `DiagnosticsAPI.workers`."""
+        """Return the workers that hold leases in the run with this ID or its descendants.
+
+        See `DiagnosticsAPI.workers`.
+        """
         return self.run(scope_id)["workers"]
 
     def waits(self) -> Waits:
-        """As `DiagnosticsAPI.waits`."""
+        """Return all waiters in the space, longest-waiting first. See `DiagnosticsAPI.waits`."""
         return run_sync(_waits(self._space))
 
     def explain(self, thing_id: str) -> Explanation:
-        """As `DiagnosticsAPI.explain`."""
+        """Explain why a task, message or waiter is waiting. See `DiagnosticsAPI.explain`."""
         return run_sync(_explain(self._space, thing_id))

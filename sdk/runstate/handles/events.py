@@ -1,10 +1,11 @@
-"""What happens in a space, told as it happens or afterwards: who took what, what lapsed, what was decided.
+"""Each space has an ordered event log that records state changes, such as an acquired claim or a failed task.
 
+To resume after a restart, store the `cursor` of the last event that you processed and pass it to `watch`. This works as
+long as the cluster retains the events that follow it. The manual's "Event types" page lists the types.
+
+Example:
     async for event in rs.events.watch(types=["claim.lapsed"]):
         print(event["aggregate"]["id"], event["payload"])
-
-Which types there are is in the server's documentation. A program that remembers the `cursor` of the last event that it
-has dealt with goes on there after a restart, for as long as the events are kept.
 """
 
 from __future__ import annotations
@@ -28,7 +29,13 @@ from runstate.errors import ConfigError
 
 
 class EventPage(TypedDict, total=False):
-    """events: without `cursor`. nextCursor: to go on behind them. more: True when there are more already."""
+    """One page of the event log.
+
+    Attributes:
+        events: The events, oldest first. Unlike watched events, they have no `cursor` field.
+        nextCursor: The cursor for the next page.
+        more: Whether further events are already available.
+    """
 
     events: list[dict[str, Any]]
     nextCursor: str
@@ -49,9 +56,9 @@ def _page_fetcher(
     wait_seconds: int | None,
     stop: Event | None,
 ) -> FetchPage:
-    """Raises ConfigError."""
+    """Return a function that fetches the page after a cursor. Raises ConfigError for an invalid `aggregate`."""
     if aggregate is not None and not {"type", "id"} <= set(aggregate):
-        raise ConfigError(f"aggregate: must have a type and an id, not {dict(aggregate)!r:.80}")
+        raise ConfigError(f"aggregate: must have the keys 'type' and 'id', not {dict(aggregate)!r:.80}")
     about = None if aggregate is None else f"{aggregate['type']}:{aggregate['id']}"
     query = drop_none(types=join_types(types), aggregate=about, scopeId=scope_id, limit=limit)
     seconds = WAIT_SECONDS if wait_seconds is None else wait_seconds
@@ -59,7 +66,7 @@ def _page_fetcher(
 
 
 def join_types(types: str | Iterable[str] | None) -> str | None:
-    """As the server reads them: separated by commas, None for all."""
+    """Return event types as a comma-separated query parameter, or None for all types."""
     return types if isinstance(types, str) or types is None else ",".join(types) or None
 
 
@@ -68,15 +75,20 @@ def _identity(event: WatchedEvent) -> WatchedEvent:
 
 
 class EventsAPI:
-    """The events of a space, for asynchronous code."""
+    """Reads the event log of a space. Available as `rs.events`."""
 
     def __init__(self, space: Space) -> None:
         self._space = space
 
     async def list(self, *, cursor: str | None = None, limit: int | None = None) -> EventPage:
-        """Events that have happened: those behind a cursor, or the oldest that are kept. limit: 1 to 1000, or 100.
+        """Return one page of past events.
 
-        Raises CursorExpiredError when the next events are kept no more.
+        Args:
+            cursor: Return the events after this cursor. By default, start at the oldest retained event.
+            limit: The maximum number of events, from 1 to 1000. Defaults to 100.
+
+        Raises:
+            CursorExpiredError: The events after `cursor` are no longer retained.
         """
         return await run_async(_list(self._space, cursor, limit))
 
@@ -91,27 +103,33 @@ class EventsAPI:
         wait_seconds: int | None = None,
         stop_event: Event | None = None,
     ) -> AsyncEvents[WatchedEvent]:
-        """Events as they happen, each once and in order, also while nodes come and go; it ends with `stop_event`.
+        """Iterate over events as they happen, in order and without gaps or duplicates, even across node failures.
 
-        cursor: go on behind that event; without, with what happens after the first event is asked for.
-        types: such as "claim.lapsed". aggregate: the thing they are about, {"type": "claim", "id": key}.
-        scope_id: of a run, with all below it. limit: of events in one answer, 1 to 1000.
-        wait_seconds: for which the server holds a question while nothing happens, 1 to 30.
+        Args:
+            cursor: Resume after this event. By default, start with the events that follow the first iteration step.
+            types: Only events of these types, such as `"claim.lapsed"`.
+            aggregate: Only events about this object, such as `{"type": "claim", "id": key}`.
+            scope_id: Only events of this run and its descendants.
+            limit: The maximum number of events per request, from 1 to 1000.
+            wait_seconds: The duration of each long poll, from 1 to 30.
+            stop_event: An `asyncio.Event` or `threading.Event` that ends the iteration.
 
-        Raises CursorExpiredError when events that should come next are kept no more, so that none is missed unseen.
+        Raises:
+            ConfigError: `aggregate` lacks `type` or `id`.
+            CursorExpiredError: The reader fell so far behind that the next events are no longer retained.
         """
         ask = _page_fetcher(self._space, types, aggregate, scope_id, limit, wait_seconds, stop_event)
         return AsyncEvents(ask, _identity, cursor)
 
 
 class BlockingEventsAPI:
-    """The events of a space, for blocking code."""
+    """Blocking version of `EventsAPI`."""
 
     def __init__(self, space: Space) -> None:
         self._space = space
 
     def list(self, *, cursor: str | None = None, limit: int | None = None) -> EventPage:
-        """As `EventsAPI.list`."""
+        """Return one page of past events. See `EventsAPI.list`."""
         return run_sync(_list(self._space, cursor, limit))
 
     def watch(
@@ -125,6 +143,6 @@ class BlockingEventsAPI:
         wait_seconds: int | None = None,
         stop_event: Event | None = None,
     ) -> BlockingEvents[WatchedEvent]:
-        """As `EventsAPI.watch`, but without a cursor it begins with what happens after this call."""
+        """Blocking version of `EventsAPI.watch`. Without a cursor, it starts with the events that follow this call."""
         ask = _page_fetcher(self._space, types, aggregate, scope_id, limit, wait_seconds, stop_event)
         return BlockingEvents(ask, _identity, cursor)

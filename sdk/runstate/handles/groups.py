@@ -1,13 +1,17 @@
-"""Task groups: a set of tasks whose end is decided once, when enough of them are accepted or all have ended.
+"""A task group is a set of tasks with a completion condition: enough results are accepted, or all tasks have ended.
 
-    group = await run.groups.create(mailbox="drafts", condition="N_ACCEPTED", threshold=2)
-    for angle in angles:
-        await group.submit({"angle": angle}, key=angle)
+A group is finalized once. The cluster then cancels its pending tasks and delivers no more of them.
+
+Each group has its own child run. Workers receive its tasks from the group's queue, either through an ancestor run with
+`include_descendants=True`, or through the group's run (`scopeId` in its status).
+
+Example:
+    group = await run.groups.create(mailbox="drafts", condition="FIRST_ACCEPTED")
+    ticket = await group.submit({"angle": "history"}, key="history")
     await group.close()
-    decided = await group.wait(timeout_ms=120_000)
-
-In the step that decides, what is pending is cancelled and nothing more is handed out. Workers get the tasks from the
-mailbox, through a run above the group (`include_descendants`) or through the group's own (`scope_id` of `status()`).
+    if (await ticket.result())["state"] == "SUCCEEDED":
+        await group.accept(ticket.id)
+    decision = await group.wait(timeout_ms=120_000)
 """
 
 from __future__ import annotations
@@ -30,7 +34,12 @@ Condition = Literal["FIRST_ACCEPTED", "N_ACCEPTED", "ALL_TERMINAL"]
 
 
 class GroupDecision(TypedDict):
-    """outcome: SUCCEEDED or FAILED. outcomeReason: accepted, unreachable, all_terminal, deadline or scope_cancelled."""
+    """The outcome of a task group. Both fields are `None` until the group is finalized.
+
+    Attributes:
+        outcome: `SUCCEEDED` or `FAILED`.
+        outcomeReason: `accepted`, `unreachable`, `all_terminal`, `deadline` or `scope_cancelled`.
+    """
 
     outcome: str | None
     outcomeReason: str | None
@@ -53,17 +62,23 @@ class _GroupFields(GroupDecision):
 
 
 class GroupStatus(_GroupFields, total=False):
-    """state: OPEN, SEALED (it takes no more members) or FINALIZED. scopeId: of the run that its tasks are in.
+    """The state of a task group. Times are in RFC 3339 format.
 
-    accepted, rejected: members; rejected are also those that ended without success. pending: members that have not
-    ended, until it is decided. Times are RFC 3339.
+    Attributes:
+        scopeId: The ID of the group's own run, which contains its tasks.
+        state: `OPEN`, `SEALED` (closed to new tasks) or `FINALIZED`.
+        members: The number of tasks in the group.
+        accepted: The number of accepted tasks.
+        rejected: The number of tasks that were rejected or ended without success.
+        pending: The number of tasks that have not ended. Absent once the group is finalized.
+        outcome, outcomeReason: See `GroupDecision`.
     """
 
     pending: int
 
 
 class _Groups:
-    """The groups below one run."""
+    """Shared implementation of `GroupsAPI` and `BlockingGroupsAPI`."""
 
     def __init__(self, space: Space, scope_id: str) -> None:
         self._space = space
@@ -90,7 +105,7 @@ class _Groups:
 
 
 class _Group:
-    """id: of the group, which finds it again after a restart."""
+    """Shared implementation of the async and blocking group handles."""
 
     def __init__(self, space: Space, group_id: str) -> None:
         self._space = space
@@ -104,8 +119,8 @@ class _Group:
         }
         return str((await self._space.request("POST", f"{self._path}/tasks", body)).body["taskId"])
 
-    async def _post(self, how: str, **body: Any) -> GroupStatus:
-        return cast(GroupStatus, (await self._space.request("POST", f"{self._path}/{how}", body)).body)
+    async def _post(self, action: str, **body: Any) -> GroupStatus:
+        return cast(GroupStatus, (await self._space.request("POST", f"{self._path}/{action}", body)).body)
 
     async def _record_verdict(self, task_id: str, verdict: str) -> GroupStatus:
         return await self._post(f"tasks/{quote_segment(task_id)}/{verdict}")
@@ -117,7 +132,8 @@ class _Group:
         until = asyncio.get_running_loop().time() + timeout_ms / 1000
         found = await poll_while(self._space, self._path, lambda group: group["state"] != "FINALIZED", until)
         if found["state"] != "FINALIZED":
-            raise TimeoutError(f"group {self.id} is not decided within {timeout_ms:g} ms", code="WAIT_TIMEOUT")
+            text = f"group {self.id} was not finalized within {timeout_ms:g} ms; wait again or raise timeout_ms="
+            raise TimeoutError(text, code="WAIT_TIMEOUT")
         return {"outcome": found["outcome"], "outcomeReason": found["outcomeReason"]}
 
     @property
@@ -132,7 +148,7 @@ class _Group:
 
 
 class GroupsAPI(_Groups):
-    """Makes and finds task groups, for asynchronous code."""
+    """Creates and looks up task groups. Available as `run.groups`."""
 
     async def create(
         self,
@@ -144,23 +160,37 @@ class GroupsAPI(_Groups):
         deadline: Moment | None = None,
         parent_scope_id: str | None = None,
     ) -> GroupHandle:
-        """A new group, whose tasks go through the mailbox of that name.
+        """Create a task group.
 
-        condition: FIRST_ACCEPTED, N_ACCEPTED (`threshold` of them), or ALL_TERMINAL, when all have ended. The last one,
-        and that too few are left, can only be decided once the group is closed: by `close`, or when it has
-        expected_members. deadline: after which it has failed. parent_scope_id: of the run above it, by default this.
-        Raises NotFoundError when there is no such mailbox.
+        The cluster can decide that all tasks have ended, or that too few remain to reach the threshold, only after the
+        group is closed. A group is closed by `GroupHandle.close`, or when it has `expected_members` tasks.
+
+        Args:
+            mailbox: The name of the queue that delivers the group's tasks.
+            condition: When the group is finalized: `FIRST_ACCEPTED` (one result is accepted), `N_ACCEPTED` (`threshold`
+                results are accepted) or `ALL_TERMINAL` (all tasks have ended).
+            threshold: The number of accepted results that `N_ACCEPTED` requires.
+            expected_members: The number of tasks at which the group closes automatically.
+            deadline: When the group fails unless it is finalized, as an RFC 3339 string or a timezone-aware `datetime`.
+            parent_scope_id: The parent of the group's run. Defaults to this run.
+
+        Raises:
+            NotFoundError: The queue does not exist.
         """
         call = self._create(mailbox, condition, threshold, expected_members, deadline, parent_scope_id)
         return GroupHandle(self._space, await run_async(call))
 
     def by_id(self, group_id: str) -> GroupHandle:
-        """The group with that id. Sends nothing."""
+        """Return a handle for the group with this ID, without sending a request."""
         return GroupHandle(self._space, group_id)
 
 
 class GroupHandle(_Group):
-    """One group, for asynchronous code."""
+    """A handle for one task group.
+
+    Attributes:
+        id: The group's ID. Pass it to `run.groups.by_id` to get the handle again after a restart.
+    """
 
     async def submit(
         self,
@@ -173,9 +203,12 @@ class GroupHandle(_Group):
         priority: int | None = None,
         delay_seconds: int | None = None,
     ) -> TaskTicket:
-        """A task that is a member, once a key. Arguments as of `MailboxRef.submit`.
+        """Submit a task to the group. Submitting the same `key` again returns the existing task.
 
-        Raises ConflictError when the group takes no more members.
+        The arguments are those of `MailboxRef.submit`.
+
+        Raises:
+            ConflictError: The group is closed.
         """
         more = {
             "requirements": requirements,
@@ -186,36 +219,55 @@ class GroupHandle(_Group):
         return TaskTicket(self._space, await run_async(self._submit(input, key, deadline, **more)))
 
     async def accept(self, task_id: str) -> GroupStatus:
-        """Count a member that succeeded as a good one. Raises ConflictError for one that did not, or was rejected."""
+        """Accept a task's result, so that it counts towards the group's condition, and return the group's status.
+
+        Raises:
+            ConflictError: The task has not succeeded, or was already rejected.
+        """
         return await run_async(self._record_verdict(task_id, "accept"))
 
     async def reject(self, task_id: str) -> GroupStatus:
-        """Count a member that has ended as a bad one. Raises ConflictError for one that has not, or was accepted."""
+        """Reject a task's result, and return the group's status.
+
+        Raises:
+            ConflictError: The task has not ended, or was already accepted.
+        """
         return await run_async(self._record_verdict(task_id, "reject"))
 
     async def join_task(self, task_id: str) -> GroupStatus:
-        """Make a task from elsewhere a member. It is left alone when the group is decided."""
+        """Add an existing task to the group, and return the group's status. Finalizing the group does not cancel it."""
         return await run_async(self._post("join-task", taskId=task_id))
 
     async def close(self) -> GroupStatus:
-        """Take no more members. Of one that takes none already: no change."""
+        """Close the group to new tasks, and return its status. Does nothing if it is already closed or finalized."""
         return await run_async(self._post("close"), insist=True)
 
     async def seal(self) -> GroupStatus:
-        """As `close`, but raises ConflictError when the group is decided already."""
+        """Close the group like `close`, but fail if it is already finalized.
+
+        Raises:
+            ConflictError: The group is already finalized.
+        """
         return await run_async(self._post("seal"))
 
     async def status(self) -> GroupStatus:
-        """The group as it is now."""
+        """Return the group's current status."""
         return await run_async(self._fetch_status())
 
     async def wait(self, *, timeout_ms: float = TIMEOUT_MS) -> GroupDecision:
-        """Wait until it is decided. Raises WaitTimeoutError; the group goes on all the same."""
+        """Wait until the group is finalized, and return its outcome.
+
+        Args:
+            timeout_ms: The maximum time to wait, in milliseconds.
+
+        Raises:
+            TimeoutError: The group was not finalized within `timeout_ms`. Its tasks continue.
+        """
         return await run_async(self._wait(timeout_ms))
 
 
 class BlockingGroupsAPI(_Groups):
-    """Makes and finds task groups, for blocking code."""
+    """Blocking version of `GroupsAPI`."""
 
     def create(
         self,
@@ -227,17 +279,17 @@ class BlockingGroupsAPI(_Groups):
         deadline: Moment | None = None,
         parent_scope_id: str | None = None,
     ) -> BlockingGroupHandle:
-        """As `GroupsAPI.create`."""
+        """Create a task group. See `GroupsAPI.create`."""
         call = self._create(mailbox, condition, threshold, expected_members, deadline, parent_scope_id)
         return BlockingGroupHandle(self._space, run_sync(call))
 
     def by_id(self, group_id: str) -> BlockingGroupHandle:
-        """As `GroupsAPI.by_id`."""
+        """Return a handle for the group with this ID, without sending a request. See `GroupsAPI.by_id`."""
         return BlockingGroupHandle(self._space, group_id)
 
 
 class BlockingGroupHandle(_Group):
-    """One group, for blocking code."""
+    """Blocking version of `GroupHandle`."""
 
     def submit(
         self,
@@ -250,7 +302,7 @@ class BlockingGroupHandle(_Group):
         priority: int | None = None,
         delay_seconds: int | None = None,
     ) -> BlockingTaskTicket:
-        """As `GroupHandle.submit`."""
+        """Submit a task to the group. See `GroupHandle.submit`."""
         more = {
             "requirements": requirements,
             "workLimit": work_limit,
@@ -260,29 +312,29 @@ class BlockingGroupHandle(_Group):
         return BlockingTaskTicket(self._space, run_sync(self._submit(input, key, deadline, **more)))
 
     def accept(self, task_id: str) -> GroupStatus:
-        """As `GroupHandle.accept`."""
+        """Accept a task's result, so that it counts towards the group's condition. See `GroupHandle.accept`."""
         return run_sync(self._record_verdict(task_id, "accept"))
 
     def reject(self, task_id: str) -> GroupStatus:
-        """As `GroupHandle.reject`."""
+        """Reject a task's result. See `GroupHandle.reject`."""
         return run_sync(self._record_verdict(task_id, "reject"))
 
     def join_task(self, task_id: str) -> GroupStatus:
-        """As `GroupHandle.join_task`."""
+        """Add an existing task to the group. See `GroupHandle.join_task`."""
         return run_sync(self._post("join-task", taskId=task_id))
 
     def close(self) -> GroupStatus:
-        """As `GroupHandle.close`."""
+        """Close the group to new tasks. See `GroupHandle.close`."""
         return run_sync(self._post("close"), insist=True)
 
     def seal(self) -> GroupStatus:
-        """As `GroupHandle.seal`."""
+        """Close the group like `close`, but fail if it is already finalized. See `GroupHandle.seal`."""
         return run_sync(self._post("seal"))
 
     def status(self) -> GroupStatus:
-        """As `GroupHandle.status`."""
+        """Return the group's current status. See `GroupHandle.status`."""
         return run_sync(self._fetch_status())
 
     def wait(self, *, timeout_ms: float = TIMEOUT_MS) -> GroupDecision:
-        """As `GroupHandle.wait`."""
+        """Wait until the group is finalized, and return its outcome. See `GroupHandle.wait`."""
         return run_sync(self._wait(timeout_ms))

@@ -1,4 +1,4 @@
-"""The mailboxes of a space: made once, and found by name afterwards. What goes through them is in `mailboxes`."""
+"""Declare the queues of a space. `runstate.handles.mailboxes` sends and receives through them."""
 
 from __future__ import annotations
 
@@ -14,7 +14,16 @@ Mode = Literal["WORK", "INBOX"]
 
 
 class MailboxSettings(TypedDict):
-    """maxAttempts: deliveries of each message. deadLetter: whether those that failed for good are kept to look at."""
+    """The settings of a queue.
+
+    Attributes:
+        mode: `WORK` or `INBOX`.
+        backlogLimit: The maximum number of unfinished messages and tasks, or `None`.
+        maxAttempts: The maximum number of attempts for each message or task.
+        retryDelaySeconds: The delay before the second attempt.
+        deadLetter: Whether messages that fail permanently are kept as dead letters.
+        requirements: The requirements of tasks that specify none of their own.
+    """
 
     id: str
     name: str
@@ -28,7 +37,14 @@ class MailboxSettings(TypedDict):
 
 
 class MailboxStatus(MailboxSettings):
-    """How many messages and tasks it has: ready for somebody, not yet to be handed out, with somebody, and failed."""
+    """The settings of a queue, and its message and task counts across all runs.
+
+    Attributes:
+        ready: Available for delivery.
+        delayed: Waiting for a delay to pass.
+        leased: Held by a worker.
+        dead: Dead letters.
+    """
 
     ready: int
     delayed: int
@@ -40,13 +56,16 @@ async def _ensure(space: Space, name: str, mode: str | None, **settings: Any) ->
     reply = await space.request("PUT", f"/mailboxes/by-name/{quote_segment(name)}", drop_none(mode=mode, **settings))
     found = cast(MailboxSettings, reply.body)
     if mode is not None and found["mode"] != mode.upper():
-        text = f"mailbox {name!r} exists with mode {found['mode']}, which cannot be changed"
+        text = (
+            f"queue {name!r} already exists with mode={found['mode']!r}, not {mode!r}. "
+            "A queue's mode cannot be changed; use another name."
+        )
         raise ConflictError(text, status=409, details={"differs": ["mode"]})
     return found
 
 
 class MailboxesAPI:
-    """The mailboxes of a space, for asynchronous code."""
+    """Declares the queues of a space. Available as `rs.mailboxes`."""
 
     def __init__(self, space: Space) -> None:
         self._space = space
@@ -62,12 +81,23 @@ class MailboxesAPI:
         dead_letter: bool | None = None,
         requirements: TaskRequirements | None = None,
     ) -> MailboxSettings:
-        """Create a mailbox, or check that the one of that name has these settings; those that are None may be any.
+        """Create a queue if it does not exist, and return its settings.
 
-        mode: WORK (the default) for workers that compete, INBOX for one after the other in the order of arrival.
-        backlog_limit: how many messages and tasks it holds that are not done. max_attempts: of each, 5 by default.
-        retry_delay_seconds: until the second attempt; longer before each further one. requirements: of tasks that bring
-        none of their own. Raises ConflictError, which says what differs.
+        For an existing queue, settings that are `None` are not checked.
+
+        Args:
+            name: The queue's name, unique in the space.
+            mode: `WORK` (the default) for competing workers, or `INBOX` for one delivery at a time in each run, in FIFO
+                order.
+            backlog_limit: The maximum number of unfinished messages and tasks.
+            max_attempts: The maximum number of attempts for each message or task, from 1 to 1000. Defaults to 5.
+            retry_delay_seconds: The delay before the second attempt. It doubles with each further attempt, up to an
+                hour. By default, retries are immediate.
+            dead_letter: Whether to keep messages that fail permanently as dead letters. They are kept by default.
+            requirements: The requirements of tasks that specify none of their own.
+
+        Raises:
+            ConflictError: The queue exists with different settings. `details["differs"]` lists them.
         """
         call = _ensure(
             self._space,
@@ -83,7 +113,7 @@ class MailboxesAPI:
 
 
 class BlockingMailboxesAPI:
-    """The mailboxes of a space, for blocking code."""
+    """Blocking version of `MailboxesAPI`."""
 
     def __init__(self, space: Space) -> None:
         self._space = space
@@ -99,7 +129,7 @@ class BlockingMailboxesAPI:
         dead_letter: bool | None = None,
         requirements: TaskRequirements | None = None,
     ) -> MailboxSettings:
-        """As `MailboxesAPI.ensure`."""
+        """Create a queue if it does not exist, and return its settings. See `MailboxesAPI.ensure`."""
         call = _ensure(
             self._space,
             name,

@@ -1,5 +1,11 @@
-"""Mailboxes as a run uses them: durable queues of messages and tasks, which producers fill and workers empty.
+"""A queue (`mailbox` in the API) delivers messages and tasks to workers at least once.
 
+A task has a key and a stored result. A message has no result.
+
+`receive` returns the next message or task and ignores resource requirements. `admit` returns only tasks, and acquires
+their resources atomically. Do not use both on the same queue.
+
+Example:
     await rs.mailboxes.ensure("pages")
     await run.mailbox("pages").submit({"url": url}, key=f"page:{url}")
 
@@ -7,9 +13,6 @@
         await delivery.complete(result={"payload": await page(data["url"])})
 
     await run.mailbox("pages").consume(render, concurrency=4)
-
-`receive` hands out whatever is next. `admit` hands out only tasks, each with all that it needs: do not use both on one
-mailbox.
 """
 
 from __future__ import annotations
@@ -34,12 +37,16 @@ from runstate.handles.mailbox_settings import MailboxStatus
 from runstate.handles.requirements import TaskRequirements
 from runstate.handles.tasks import BlockingTaskTicket, TaskTicket
 
-WAIT_MS = 20_000  # for which a consumer lets the cluster hold a question in vain
+WAIT_MS = 20_000  # default duration of a consumer's long poll
 SHUTDOWN_SECONDS = 30.0
 
 
 class Sent(TypedDict):
-    """created: false when there was one with the same work key."""
+    """The result of `MailboxRef.send`.
+
+    Attributes:
+        created: False if a message with the same `work_key` already existed.
+    """
 
     messageId: str
     state: str
@@ -47,10 +54,10 @@ class Sent(TypedDict):
 
 
 class _Mailbox:
-    """What both colours ask for, on the private loop."""
+    """Shared implementation of the async and blocking queue handles. Its coroutines run on the private loop."""
 
     def __init__(self, space: Space, scope_id: str, name: str | None = None, mailbox_id: str | None = None) -> None:
-        """One of name and mailbox_id."""
+        """Pass either `name` or `mailbox_id`."""
         self._space = space
         self._name = name
         self._id = mailbox_id
@@ -100,7 +107,10 @@ class _Mailbox:
 
 
 class MailboxRef(_Mailbox):
-    """A mailbox as one run uses it, for asynchronous code."""
+    """A handle for using a queue from one run. Returned by `run.mailbox(name)`.
+
+    Its methods raise `NotFoundError` if the queue does not exist. Create it with `MailboxesAPI.ensure`.
+    """
 
     async def send(
         self,
@@ -111,11 +121,19 @@ class MailboxRef(_Mailbox):
         priority: int | None = None,
         delay_seconds: int | None = None,
     ) -> Sent:
-        """Put in a message, of which nobody awaits a result. data: any JSON value, at most 64 KiB.
+        """Send a message. To get a result back, use `submit`.
 
-        work_key: the same one in this run is the same message. deadline: after which nobody gets it.
-        priority: the highest goes first; 0 by default. delay_seconds: until somebody can get it.
-        Raises ConflictError (code BACKLOG_FULL) when the mailbox takes no more now, StoppedError when the run is over.
+        Args:
+            data: The payload: JSON of at most 64 KiB.
+            work_key: A deduplication key. Sending the same key again in this run returns the existing message.
+            deadline: When the message expires and is no longer delivered, as an RFC 3339 string or a timezone-aware
+                `datetime`.
+            priority: Higher priorities are delivered first. Defaults to 0.
+            delay_seconds: The delay before the message can be delivered.
+
+        Raises:
+            ConflictError: The queue has reached its backlog limit (code `BACKLOG_FULL`).
+            StoppedError: The run has ended.
         """
         call = self._send(data, deadline, workKey=work_key, priority=priority, delaySeconds=delay_seconds)
         return await run_async(call)
@@ -132,11 +150,22 @@ class MailboxRef(_Mailbox):
         priority: int | None = None,
         delay_seconds: int | None = None,
     ) -> TaskTicket:
-        """Put in a task, which has one durable result. key: the same one in this run is the same task, also a done one.
+        """Submit a task, and return a handle for reading its result.
 
-        input: any JSON value, at most 64 KiB. subscriber_id: of who wants the result, to be told apart from others.
-        requirements: what it takes before it begins, if workers `admit`; by default what the mailbox says.
-        work_limit: name of one in this run or above it. The rest, and what it raises, is as of `send`.
+        Args:
+            input: The task's input: JSON of at most 64 KiB.
+            key: Identifies the task in this run. Submitting the same key again returns the existing task, even if it
+                has ended.
+            deadline: When the task expires, as an RFC 3339 string or a timezone-aware `datetime`.
+            subscriber_id: Registers the caller as a subscriber of the task under this ID.
+            requirements: The resources that `admit` acquires before the task starts. Defaults to those of the queue.
+            work_limit: The name of a work limit in this run or an ancestor.
+            priority: Higher priorities are delivered first. Defaults to 0.
+            delay_seconds: The delay before the task can be delivered.
+
+        Raises:
+            ConflictError: The queue has reached its backlog limit (code `BACKLOG_FULL`).
+            StoppedError: The run has ended.
         """
         call = self._submit(
             input,
@@ -151,17 +180,24 @@ class MailboxRef(_Mailbox):
         return TaskTicket(self._space, await run_async(call))
 
     async def status(self) -> MailboxStatus:
-        """The mailbox as it is now, with what it holds of all runs."""
+        """Return the queue's settings and its counts across all runs."""
         return await run_async(self._fetch_status())
 
     async def receive(
         self, *, wait_ms: float = 0, lease_seconds: int = LEASE_SECONDS, include_descendants: bool = False
     ) -> Delivery | None:
-        """The next message or task of this run, or None when there is none.
+        """Lease the next message or task of this run.
 
-        wait_ms: for how long to wait for one, at most 30,000. lease_seconds: 1 to 3600, after which somebody else gets
-        it unless it is renewed. include_descendants: also from the runs below this one.
-        Raises StoppedError when the run has ended.
+        Args:
+            wait_ms: How long to wait if none is ready, in milliseconds. Capped at 30,000.
+            lease_seconds: The lease duration, from 1 to 3600. If the lease expires, the cluster redelivers the item.
+            include_descendants: Whether to receive from this run's descendants too.
+
+        Returns:
+            The delivery, or `None` if nothing was ready within `wait_ms`.
+
+        Raises:
+            StoppedError: The run has ended.
         """
         call = self._receive(False, lease_seconds, wait_ms, include_descendants)
         received = await run_async(call, return_abandoned)
@@ -170,8 +206,13 @@ class MailboxRef(_Mailbox):
     async def admit(
         self, *, lease_seconds: int = LEASE_SECONDS, wait_ms: float = 0, include_descendants: bool = False
     ) -> AdmittedWork | None:
-        """The first task that can begin now, with all that it needs; None when there is none. Arguments as of
-        `receive`."""
+        """Lease the next task whose required resources are available, and acquire them atomically.
+
+        The arguments and errors are those of `receive`.
+
+        Returns:
+            The task and its delivery, or `None` if no task could start within `wait_ms`.
+        """
         call = self._receive(True, lease_seconds, wait_ms, include_descendants)
         received = await run_async(call, return_abandoned)
         if received is None:
@@ -191,13 +232,29 @@ class MailboxRef(_Mailbox):
         admit: bool = False,
         include_descendants: bool = False,
     ) -> None:
-        """Call `handler(data, delivery)` for one message or task after the other, until the run ends.
+        """Call `handler(data, delivery)` for each message or task, until the run ends or `stop_event` is set.
 
-        Each is renewed while its handler runs, and done when that returns; with a result, if the handler has completed
-        it with one. When the handler raises it is left to another attempt, after `on_error(error, delivery)`, which may
-        reject it instead. When it is lost the handler is cancelled. A plain function runs in a thread.
-        concurrency: how many at once. stop_event: an event of asyncio or threading that ends it: handlers then have
-        shutdown_timeout seconds, and what is left is handed back. admit: take only tasks, each with what it needs.
+        The client renews each lease while its handler runs, and completes the delivery when the handler returns. The
+        return value is ignored: to record a result, call `delivery.complete` in the handler. If the handler raises, the
+        delivery is retried. If the lease is lost, an async handler is cancelled.
+
+        Args:
+            handler: An async function, or a synchronous function, which runs in a thread.
+            concurrency: The maximum number of handlers that run at once.
+            lease_seconds: The lease duration, from 1 to 3600.
+            wait_ms: The duration of each long poll, in milliseconds. Capped at 30,000.
+            shutdown_timeout: Seconds to wait for running handlers when stopping. Unfinished deliveries then return to
+                the queue without using an attempt.
+            stop_event: An `asyncio.Event` or `threading.Event` that stops the consumer.
+            on_error: Called as `on_error(error, delivery)` when the handler raises. It can call `delivery.reject` to
+                prevent the retry.
+            admit: Whether to use `admit` instead of `receive`.
+            include_descendants: Whether to consume from this run's descendants too.
+
+        Raises:
+            ConfigError: `concurrency` is not a positive integer.
+            RunstateError: Polling failed permanently, for example with `AuthError`, or a `budget`, `limit` or `slots`
+                decorator on the handler is misconfigured.
         """
         await consume(
             lambda: self._receive(admit, lease_seconds, wait_ms, include_descendants),
@@ -209,7 +266,7 @@ class MailboxRef(_Mailbox):
 
 
 class BlockingMailboxRef(_Mailbox):
-    """A mailbox as one run uses it, for blocking code."""
+    """Blocking version of `MailboxRef`."""
 
     def send(
         self,
@@ -220,7 +277,7 @@ class BlockingMailboxRef(_Mailbox):
         priority: int | None = None,
         delay_seconds: int | None = None,
     ) -> Sent:
-        """As `MailboxRef.send`."""
+        """Send a message. See `MailboxRef.send`."""
         return run_sync(self._send(data, deadline, workKey=work_key, priority=priority, delaySeconds=delay_seconds))
 
     def submit(
@@ -235,7 +292,7 @@ class BlockingMailboxRef(_Mailbox):
         priority: int | None = None,
         delay_seconds: int | None = None,
     ) -> BlockingTaskTicket:
-        """As `MailboxRef.submit`."""
+        """Submit a task, and return a handle for reading its result. See `MailboxRef.submit`."""
         call = self._submit(
             input,
             key,
@@ -249,20 +306,23 @@ class BlockingMailboxRef(_Mailbox):
         return BlockingTaskTicket(self._space, run_sync(call))
 
     def status(self) -> MailboxStatus:
-        """As `MailboxRef.status`."""
+        """Return the queue's settings and its counts across all runs. See `MailboxRef.status`."""
         return run_sync(self._fetch_status())
 
     def receive(
         self, *, wait_ms: float = 0, lease_seconds: int = LEASE_SECONDS, include_descendants: bool = False
     ) -> BlockingDelivery | None:
-        """As `MailboxRef.receive`."""
+        """Lease the next message or task of this run. See `MailboxRef.receive`."""
         received = run_sync(self._receive(False, lease_seconds, wait_ms, include_descendants), return_abandoned)
         return None if received is None else BlockingDelivery(received)
 
     def admit(
         self, *, lease_seconds: int = LEASE_SECONDS, wait_ms: float = 0, include_descendants: bool = False
     ) -> BlockingAdmittedWork | None:
-        """As `MailboxRef.admit`."""
+        """Lease the next task whose required resources are available, and acquire them atomically.
+
+        See `MailboxRef.admit`.
+        """
         received = run_sync(self._receive(True, lease_seconds, wait_ms, include_descendants), return_abandoned)
         if received is None:
             return None
@@ -282,11 +342,11 @@ class BlockingMailboxRef(_Mailbox):
         admit: bool = False,
         include_descendants: bool = False,
     ) -> None:
-        """As `MailboxRef.consume`, with each call of the handler in a thread of its own.
+        """Blocking version of `MailboxRef.consume`.
 
-        The handler gets a BlockingDelivery and has to look at its `signal`, since it cannot be cancelled. An
-        `async def` handler runs in a loop of this thread and gets a Delivery. What a plain one gives to await, as a
-        lambda around a coroutine function does, is awaited in that loop too.
+        A synchronous handler runs in its own thread and receives a `BlockingDelivery`. It cannot be cancelled, so it
+        must check `delivery.signal`. An async handler runs on an event loop in this thread and receives a `Delivery`.
+        If a synchronous handler returns an awaitable, as a lambda around an async function does, that loop awaits it.
         """
         work: Callable[[LeasedMessage], Coroutine[Any, Any, None]]
         if is_async(handler):

@@ -1,11 +1,12 @@
-"""Pools: slots that are held while work runs, so many at once for all workers of a space.
+"""A pool (`permit` in the HTTP API) is a distributed semaphore, shared by all workers in a space.
 
+When the pool is full, callers wait in a FIFO queue. The slots of a process that dies become free when its lease
+expires.
+
+Example:
     await rs.pools.ensure("browser", capacity=5)
     async with run.pool("browser") as lease:
         await render()
-
-Who finds a pool full stands in its line, first come, first served. The slots of a process that dies come back when its
-lease lapses.
 """
 
 from __future__ import annotations
@@ -29,53 +30,64 @@ TIMEOUT_MS = 60_000
 
 
 class Full(TypedDict):
-    """As many slots are not free, or others wait for some."""
+    """The result of `PoolRef.try_acquire` when too few slots are free, or other clients are already waiting."""
 
     kind: Literal["capacity-unavailable"]
 
 
 class Acquired(TypedDict):
-    """The slots are ours."""
+    """The result of `PoolRef.try_acquire` when the slots were acquired."""
 
     kind: Literal["acquired"]
     lease: PoolLease
 
 
 class BlockingAcquired(TypedDict):
-    """The slots are ours."""
+    """Blocking version of `Acquired`."""
 
     kind: Literal["acquired"]
     lease: BlockingPoolLease
 
 
-# ---------------------------------------------------------------------- for asynchronous code
-
-
 class PoolsAPI:
-    """The pools of a space, for asynchronous code."""
+    """Declares the pools of a space. Available as `rs.pools`."""
 
     def __init__(self, space: Space) -> None:
         self._space = space
 
     async def ensure(self, name: str, *, capacity: int) -> PoolSettings:
-        """Create a pool of so many slots, or check that the one of that name has as many.
+        """Create a pool if it does not exist, and return its settings. An existing pool is never changed.
 
-        Raises ConflictError, which says what differs. Only creating one needs a key that may configure resources.
+        Args:
+            name: The pool's name, unique in the space.
+            capacity: The number of slots.
+
+        Raises:
+            ConflictError: The pool exists with a different capacity.
+            AuthError: The pool does not exist, and the API key lacks the `resource_config` permission.
         """
         return await run_async(ensure_pool(self._space, name, capacity))
 
 
 class PoolLease(AsyncLease):
-    """Slots that are held, for asynchronous code."""
+    """The lease on acquired slots.
 
-    def __init__(self, held: Acquisition) -> None:
-        super().__init__(held)
-        self.grant_id: str = held.response["grantId"]
-        self.units: int = held.response["units"]
+    Attributes:
+        grant_id: The ID of the grant, as listed in the pool's status.
+        units: The number of slots held.
+    """
+
+    def __init__(self, acquisition: Acquisition) -> None:
+        super().__init__(acquisition)
+        self.grant_id: str = acquisition.response["grantId"]
+        self.units: int = acquisition.response["units"]
 
 
 class PoolRef:
-    """A pool as one run uses it, for asynchronous code. `async with` it is `acquire()`."""
+    """A handle for using a pool from one run. Returned by `run.pool(name)`.
+
+    As an async context manager, it waits for one slot and releases it at the end of the block.
+    """
 
     def __init__(self, space: Space, scope_id: str, pool: ResourceRef) -> None:
         self._space = space
@@ -91,12 +103,21 @@ class PoolRef:
         wait: bool = True,
         timeout_ms: float = TIMEOUT_MS,
     ) -> PoolLease:
-        """Hold slots, all `units` of them or none.
+        """Acquire slots. The client renews the lease in the background until it is released.
 
-        lease_seconds: 1 to 3600, after which they are free if this process dies; renewed until they are released.
-        wait: stand in the pool's line, for at most timeout_ms.
-        Raises ConflictError (code CAPACITY_UNAVAILABLE) when they are not free, WaitTimeoutError when the wait runs
-        out, ValidationError for more units than the pool has, NotFoundError when there is no such pool.
+        Args:
+            units: The number of slots, which are acquired atomically.
+            lease_seconds: The lease duration, from 1 to 3600. If this process dies, the slots become free when the
+                lease expires.
+            wait: Whether to join the pool's FIFO wait queue if the slots are not available.
+            timeout_ms: The maximum time to wait, in milliseconds.
+
+        Raises:
+            ConflictError: The slots are not available and `wait` is false (code `CAPACITY_UNAVAILABLE`).
+            TimeoutError: The slots did not become available within `timeout_ms`.
+            ValidationError: `units` exceeds the pool's capacity.
+            NotFoundError: The pool does not exist.
+            StoppedError: The run has ended.
         """
         call = acquire_slots(
             self._space,
@@ -110,7 +131,11 @@ class PoolRef:
         return PoolLease(await run_async(call, release_in_background))
 
     async def try_acquire(self, *, units: int = 1, lease_seconds: int = LEASE_SECONDS) -> Acquired | Full:
-        """As `acquire` without waiting, but that they are not free is a result: `{"kind": "capacity-unavailable"}`."""
+        """Acquire slots if they are available now. The arguments are those of `acquire`.
+
+        Returns:
+            `{"kind": "acquired", "lease": lease}` or `{"kind": "capacity-unavailable"}`.
+        """
         try:
             lease = await self.acquire(units=units, lease_seconds=lease_seconds, wait=False)
         except ConflictError as error:
@@ -150,10 +175,14 @@ class PoolRef:
         wait: bool = True,
         timeout_ms: float = TIMEOUT_MS,
     ) -> Any:
-        """Hold slots while `fn(lease)` runs, and give what it returns. A plain function runs in a thread.
+        """Call `fn(lease)` while holding slots, and return its result.
 
-        Raises as `acquire` does, what `fn` raises, and LeaseLostError when the slots are lost: `fn` is cancelled then,
-        and a plain function sees `lease.signal`.
+        A synchronous function runs in a thread. The other arguments and errors are those of `acquire`. Exceptions from
+        `fn` propagate.
+
+        Raises:
+            LeaseLostError: The lease was lost during the call. An async function is cancelled. A synchronous one must
+                check `lease.signal`.
         """
         async with await self.acquire(
             units=units, lease_seconds=lease_seconds, wait=wait, timeout_ms=timeout_ms
@@ -161,7 +190,7 @@ class PoolRef:
             return await invoke(fn, lease)
 
     async def status(self) -> PoolStatus:
-        """The pool as it is now, and who holds its slots."""
+        """Return the pool's capacity, usage and current holders."""
         return await run_async(pool_status(self._space, self._pool))
 
     async def __aenter__(self) -> PoolLease:
@@ -176,31 +205,28 @@ class PoolRef:
         return type(self), (self._space, self.scope_id, self._pool)
 
 
-# ---------------------------------------------------------------------- for blocking code
-
-
 class BlockingPoolsAPI:
-    """The pools of a space, for blocking code."""
+    """Blocking version of `PoolsAPI`."""
 
     def __init__(self, space: Space) -> None:
         self._space = space
 
     def ensure(self, name: str, *, capacity: int) -> PoolSettings:
-        """As `PoolsAPI.ensure`."""
+        """Create a pool if it does not exist, and return its settings. See `PoolsAPI.ensure`."""
         return run_sync(ensure_pool(self._space, name, capacity))
 
 
 class BlockingPoolLease(BlockingLease):
-    """Slots that are held, for blocking code."""
+    """Blocking version of `PoolLease`."""
 
-    def __init__(self, held: Acquisition) -> None:
-        super().__init__(held)
-        self.grant_id: str = held.response["grantId"]
-        self.units: int = held.response["units"]
+    def __init__(self, acquisition: Acquisition) -> None:
+        super().__init__(acquisition)
+        self.grant_id: str = acquisition.response["grantId"]
+        self.units: int = acquisition.response["units"]
 
 
 class BlockingPoolRef:
-    """A pool as one run uses it, for blocking code. `with` it is `acquire()`."""
+    """Blocking version of `PoolRef`. As a context manager, it waits for one slot."""
 
     def __init__(self, space: Space, scope_id: str, pool: ResourceRef) -> None:
         self._space = space
@@ -216,7 +242,7 @@ class BlockingPoolRef:
         wait: bool = True,
         timeout_ms: float = TIMEOUT_MS,
     ) -> BlockingPoolLease:
-        """As `PoolRef.acquire`."""
+        """Acquire slots. See `PoolRef.acquire`."""
         call = acquire_slots(
             self._space,
             self.scope_id,
@@ -229,7 +255,7 @@ class BlockingPoolRef:
         return BlockingPoolLease(run_sync(call, release_in_background))
 
     def try_acquire(self, *, units: int = 1, lease_seconds: int = LEASE_SECONDS) -> BlockingAcquired | Full:
-        """As `PoolRef.try_acquire`."""
+        """Acquire slots if they are available now. See `PoolRef.try_acquire`."""
         try:
             lease = self.acquire(units=units, lease_seconds=lease_seconds, wait=False)
         except ConflictError as error:
@@ -247,10 +273,13 @@ class BlockingPoolRef:
         wait: bool = True,
         timeout_ms: float = TIMEOUT_MS,
     ) -> T:
-        """Hold slots while `fn(lease)` runs, in this thread, and give what it returns.
+        """Call `fn(lease)` in this thread while holding slots, and return its result.
 
-        Raises as `acquire` does, what `fn` raises, and LeaseLostError when it returns after the slots were lost. An
-        `async def` function runs in a loop of its own, as with `PoolRef.run`, and its result is given.
+        An async function runs on a new event loop, as with `PoolRef.run`. The other arguments and errors are those of
+        `acquire`. Exceptions from `fn` propagate.
+
+        Raises:
+            LeaseLostError: The lease was lost before `fn` returned.
         """
         if is_async(fn):
             ref, function = PoolRef(self._space, self.scope_id, self._pool), cast(Callable[[Any], Awaitable[T]], fn)
@@ -260,7 +289,7 @@ class BlockingPoolRef:
             return cast(T, resolve_awaitable(fn(lease)))
 
     def status(self) -> PoolStatus:
-        """As `PoolRef.status`."""
+        """Return the pool's capacity, usage and current holders. See `PoolRef.status`."""
         return run_sync(pool_status(self._space, self._pool))
 
     def __enter__(self) -> BlockingPoolLease:

@@ -1,9 +1,10 @@
-"""Quotas: so many units in each window of time, for all workers of a space.
+"""A quota (`allowance` in the API) is a rate limit shared by all workers in a space.
 
+When the quota is exhausted, callers wait in a FIFO queue. Units are never refunded.
+
+Example:
     await rs.quotas.ensure("search-api", units_per_window=100, window_seconds=60)
     await run.quota("search-api").take()
-
-Who finds a window used up stands in the quota's line, first come, first served. What was taken is spent.
 """
 
 from __future__ import annotations
@@ -28,7 +29,13 @@ logger = logging.getLogger("runstate")
 
 
 class QuotaSettings(TypedDict):
-    """mode: FIXED windows one after the other, a SLIDING one, or a TOKEN_BUCKET that fills all the time."""
+    """The settings of a quota.
+
+    Attributes:
+        unitsLimit: The number of units per window.
+        windowSeconds: The length of the window.
+        mode: `FIXED` (consecutive windows), `SLIDING` (a sliding window) or `TOKEN_BUCKET` (continuous refill).
+    """
 
     id: str
     name: str
@@ -38,8 +45,14 @@ class QuotaSettings(TypedDict):
 
 
 class QuotaStatus(QuotaSettings):
-    """windowStart: since when `consumed` is counted. cooldownUntil: None when it does not cool down. waiting: how many
-    stand in line. Times are RFC 3339."""
+    """The settings and usage of a quota. Times are in RFC 3339 format.
+
+    Attributes:
+        windowStart: The time from which `consumed` is counted.
+        consumed, remaining: The units used and left in the window.
+        cooldownUntil: The end of the current cooldown, or `None`.
+        waiting: The number of clients in the wait queue.
+    """
 
     windowStart: str
     consumed: int
@@ -50,25 +63,26 @@ class QuotaStatus(QuotaSettings):
 
 
 class Cooldown(TypedDict):
-    """cooldownUntil: RFC 3339."""
+    """The result of `AllowanceRef.cooldown`.
+
+    Attributes:
+        cooldownUntil: The end of the cooldown (RFC 3339).
+    """
 
     cooldownUntil: str
 
 
 class Consumed(TypedDict):
-    """The units were taken."""
+    """The result of `AllowanceRef.try_take` when the units were taken."""
 
     kind: Literal["consumed"]
     consumption: Consumption
 
 
 class Exhausted(TypedDict):
-    """The window is used up, others wait for units, or the quota cools down."""
+    """The result of `AllowanceRef.try_take` when the quota is exhausted, has waiters or is in a cooldown."""
 
     kind: Literal["exhausted"]
-
-
-# ---------------------------------------------------------------------- on the private loop
 
 
 async def _ensure(space: Space, name: str, units: int, seconds: int, mode: Mode | None) -> QuotaSettings:
@@ -77,7 +91,7 @@ async def _ensure(space: Space, name: str, units: int, seconds: int, mode: Mode 
 
 
 class _Quota:
-    """What both colours of a quota ask for."""
+    """Shared implementation of the async and blocking quota handles. Its coroutines run on the private loop."""
 
     def __init__(self, space: Space, scope_id: str, quota: ResourceRef) -> None:
         self._space = space
@@ -94,14 +108,15 @@ class _Quota:
         tried = await self._try_take(units)
         if tried["kind"] == "consumed":
             return tried["consumption"]
-        line = await self._wait_queue()
+        wait_queue = await self._wait_queue()
         if not wait:
-            raise TimeoutError(f"{line.label}: {units} of its units are not there now", code="WAIT_TIMEOUT")
-        consumption_id = await wait_and_take(line, units, (until - time()) * 1000)
+            text = f"{wait_queue.label}: units={units} is not available now; retry later or pass wait=True"
+            raise TimeoutError(text, code="WAIT_TIMEOUT")
+        consumption_id = await wait_and_take(wait_queue, units, (until - time()) * 1000)
         try:
             found = await self._status()
-        except RunstateError as error:  # the units are taken all the same
-            logger.info("%s: what remains is not known: %s", line.label, error)
+        except RunstateError as error:  # the units were taken, so the call must succeed
+            logger.info("%s: took the units, but failed to read how many remain: %s", wait_queue.label, error)
             return {"consumptionId": consumption_id, "units": units, "windowStart": "", "remaining": 0}
         return {
             "consumptionId": consumption_id,
@@ -130,11 +145,8 @@ class _Quota:
         return type(self), (self._space, self.scope_id, self._quota)
 
 
-# ---------------------------------------------------------------------- for callers
-
-
 class QuotasAPI:
-    """The quotas of a space, for asynchronous code."""
+    """Declares the quotas of a space. Available as `rs.quotas`."""
 
     def __init__(self, space: Space) -> None:
         self._space = space
@@ -142,44 +154,68 @@ class QuotasAPI:
     async def ensure(
         self, name: str, *, units_per_window: int, window_seconds: int, mode: Mode | None = None
     ) -> QuotaSettings:
-        """Create a quota, or check that the one of that name has these settings.
+        """Create a quota if it does not exist, and return its settings. An existing quota is never changed.
 
-        window_seconds: 1 to 86,400. mode: as of `QuotaSettings`; FIXED for a new one, and not checked, when None.
-        Raises ConflictError, which says what differs. Only creating one needs a key that may configure resources.
+        Args:
+            name: The quota's name, unique in the space.
+            units_per_window: The number of units per window.
+            window_seconds: The length of the window, from 1 to 86,400.
+            mode: `FIXED`, `SLIDING` or `TOKEN_BUCKET`. If omitted, a new quota is `FIXED` and an existing one may have
+                any mode.
+
+        Raises:
+            ConflictError: The quota exists with different settings. `details["differs"]` lists them.
+            AuthError: The quota does not exist, and the API key lacks the `resource_config` permission.
         """
         return await run_async(_ensure(self._space, name, units_per_window, window_seconds, mode))
 
 
 class AllowanceRef(_Quota):
-    """A quota as one run uses it, for asynchronous code."""
+    """A handle for using a quota from one run. Returned by `run.quota(name)`."""
 
     async def take(self, *, units: int = 1, wait: bool = True, timeout_ms: float = TIMEOUT_MS) -> Consumption:
-        """Take units, which are spent then.
+        """Take units from the quota.
 
-        wait: stand in the quota's line, for at most timeout_ms.
-        Raises WaitTimeoutError when they do not come in time, or are not there and `wait` is False; ValidationError for
-        more units than a window has, NotFoundError when there is no such quota.
+        Args:
+            units: The number of units.
+            wait: Whether to join the quota's FIFO wait queue if the units are not available.
+            timeout_ms: The maximum time to wait, in milliseconds.
+
+        Returns:
+            A dictionary with `consumptionId`, `units`, `windowStart` and the units `remaining` in the window.
+
+        Raises:
+            TimeoutError: The units were not granted within `timeout_ms`, or are not available and `wait` is false.
+            ValidationError: `units` exceeds the quota's limit.
+            NotFoundError: The quota does not exist.
+            StoppedError: The run has ended.
         """
         return await run_async(self._take(units, wait, timeout_ms))
 
     async def try_take(self, *, units: int = 1) -> Consumed | Exhausted:
-        """As `take` without waiting, but that units are not there is a result: `{"kind": "exhausted"}`."""
+        """Take units if they are available now.
+
+        Returns:
+            `{"kind": "consumed", "consumption": consumption}` or `{"kind": "exhausted"}`.
+        """
         return await run_async(self._try_take(units))
 
     async def cooldown(self, seconds: int, reason: str | None = None) -> Cooldown:
-        """Let nobody take units for so long, 1 to 3600 seconds: for when the provider says that it is too much.
+        """Stop granting units to all workers for a time, for example after the provider returns 429.
 
-        One that lasts longer already stays. reason: for people.
+        Args:
+            seconds: The duration, from 1 to 3600. A longer cooldown that is already active is not shortened.
+            reason: A note for operators.
         """
         return await run_async(self._cool_down(seconds, reason))
 
     async def status(self) -> QuotaStatus:
-        """The quota as it is now."""
+        """Return the quota's settings and current usage."""
         return await run_async(self._status())
 
 
 class BlockingQuotasAPI:
-    """The quotas of a space, for blocking code."""
+    """Blocking version of `QuotasAPI`."""
 
     def __init__(self, space: Space) -> None:
         self._space = space
@@ -187,25 +223,28 @@ class BlockingQuotasAPI:
     def ensure(
         self, name: str, *, units_per_window: int, window_seconds: int, mode: Mode | None = None
     ) -> QuotaSettings:
-        """As `QuotasAPI.ensure`."""
+        """Create a quota if it does not exist, and return its settings. See `QuotasAPI.ensure`."""
         return run_sync(_ensure(self._space, name, units_per_window, window_seconds, mode))
 
 
 class BlockingAllowanceRef(_Quota):
-    """A quota as one run uses it, for blocking code."""
+    """Blocking version of `AllowanceRef`."""
 
     def take(self, *, units: int = 1, wait: bool = True, timeout_ms: float = TIMEOUT_MS) -> Consumption:
-        """As `AllowanceRef.take`."""
+        """Take units from the quota. See `AllowanceRef.take`."""
         return run_sync(self._take(units, wait, timeout_ms))
 
     def try_take(self, *, units: int = 1) -> Consumed | Exhausted:
-        """As `AllowanceRef.try_take`."""
+        """Take units if they are available now. See `AllowanceRef.try_take`."""
         return run_sync(self._try_take(units))
 
     def cooldown(self, seconds: int, reason: str | None = None) -> Cooldown:
-        """As `AllowanceRef.cooldown`."""
+        """Stop granting units to all workers for a time, for example after the provider returns 429.
+
+        See `AllowanceRef.cooldown`.
+        """
         return run_sync(self._cool_down(seconds, reason))
 
     def status(self) -> QuotaStatus:
-        """As `AllowanceRef.status`."""
+        """Return the quota's settings and current usage. See `AllowanceRef.status`."""
         return run_sync(self._status())

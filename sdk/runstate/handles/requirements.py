@@ -1,4 +1,4 @@
-"""What a task takes before it begins, as callers write it: the keys are those of the HTTP API."""
+"""Types for the resource requirements of a task. Their keys are the field names of the HTTP API."""
 
 from __future__ import annotations
 
@@ -6,7 +6,12 @@ from typing import TypedDict
 
 
 class UnitsRequirement(TypedDict):
-    """Units of a pool or a quota, by its name."""
+    """A requirement for slots of a pool or units of a quota.
+
+    Attributes:
+        name: The name of the pool or quota.
+        units: The number of slots or units.
+    """
 
     name: str
     units: int
@@ -17,9 +22,12 @@ class _Named(TypedDict):
 
 
 class BudgetRequirement(_Named, total=False):
-    """Money of a budget, by its `name`, with one of two amounts.
+    """A requirement for a budget reservation. Set either `reserve` or `reserveMinor`.
 
-    reserve: exact major units, such as "0.004"; needs feature level 2. reserveMinor: "250" for 2.50 at scale 2.
+    Attributes:
+        name: The budget's name.
+        reserve: The exact amount in major units, such as `"0.004"`. Requires feature level 2.
+        reserveMinor: The amount in minor units, such as `"250"` for 2.50 at scale 2.
     """
 
     reserve: str
@@ -27,10 +35,12 @@ class BudgetRequirement(_Named, total=False):
 
 
 class TaskRequirements(TypedDict, total=False):
-    """All of it is taken together with the task when somebody admits it, or the task waits.
+    """The resources that admission acquires atomically with a task. The task waits until all are available.
 
-    pools: up to 4, whose slots are held for as long as the delivery. quotas: up to 4, whose units are spent then.
-    budgets: up to 2, from which money is reserved then.
+    Attributes:
+        pools: Up to 4 pools, whose slots are held for the duration of the delivery.
+        quotas: Up to 4 quotas, whose units are consumed at admission.
+        budgets: Up to 2 budgets, from which money is reserved at admission.
     """
 
     pools: list[UnitsRequirement]

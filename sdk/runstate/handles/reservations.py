@@ -1,4 +1,4 @@
-"""Reservations: money of a budget that somebody holds for work, charges as it is used, and gives back."""
+"""Handles for budget reservations: settle what was spent and release the rest."""
 
 from __future__ import annotations
 
@@ -13,7 +13,16 @@ from runstate.units import Amount, from_minor
 
 
 class Settled(TypedDict):
-    """charged, uncharged: of the amount. remaining: still reserved. Exact, in major units; `*Minor` is rounded up."""
+    """The result of `BudgetReservation.settle`.
+
+    Amounts are exact and in major units. The `*Minor` fields give them in minor units, rounded up.
+
+    Attributes:
+        state: The reservation's new state.
+        charged: The part of the amount that was charged.
+        uncharged: The part that was not charged, because it exceeded the budget's limit.
+        remaining: The amount that is still reserved.
+    """
 
     reservationId: str
     state: str
@@ -26,7 +35,12 @@ class Settled(TypedDict):
 
 
 class Voided(TypedDict):
-    """released: what is free again. Exact, in major units; `releasedMinor` is rounded up."""
+    """The result of `BudgetReservation.void`.
+
+    Attributes:
+        released: The exact amount that became available again, in major units.
+        releasedMinor: The same amount in minor units, rounded up.
+    """
 
     reservationId: str
     state: str
@@ -35,23 +49,19 @@ class Voided(TypedDict):
 
 
 class _Reservation:
-    """What both colours of a reservation know and do.
+    """Shared implementation of the async and blocking reservation handles."""
 
-    id: opaque. reserved_minor: what is left of it, in minor units, as this handle has last heard. state: ACTIVE until
-    it is SETTLED, VOIDED or, past its time, RELEASED.
-    """
-
-    def __init__(self, space: Space, budget: Mapping[str, Any], answer: Mapping[str, Any]) -> None:
+    def __init__(self, space: Space, budget: Mapping[str, Any], response: Mapping[str, Any]) -> None:
         self._space = space.pin()
         self._budget = budget
-        self.id: str = answer["reservationId"]
-        self.reserved_minor: str = answer["reservedMinor"]
-        self._reserved: str = money.with_exact(answer, budget["scale"])["reserved"]
-        self.state: str = answer["state"]
+        self.id: str = response["reservationId"]
+        self.reserved_minor: str = response["reservedMinor"]
+        self._reserved: str = money.with_exact(response, budget["scale"])["reserved"]
+        self.state: str = response["state"]
 
     @property
     def reserved(self) -> str:
-        """What is left of it, exact and in major units."""
+        """The exact amount that is still reserved, in major units, as of this handle's last request."""
         return self._reserved
 
     async def _settle(self, amount: Amount, usage_key: str, allow_overrun: bool, final: bool) -> Settled:
@@ -70,44 +80,63 @@ class _Reservation:
         self.reserved_minor, self._reserved = "0", from_minor("0", self._budget["scale"])
         return cast(Voided, voided)
 
-    async def _post(self, how: str, body: Mapping[str, Any]) -> Mapping[str, Any]:
-        path = f"/budgets/{self._budget['id']}/{how}"
-        answer = (await self._space.request("POST", path, {"reservationId": self.id, **body})).body
-        self.state = answer["state"]
-        return money.with_exact(answer, self._budget["scale"])
+    async def _post(self, action: str, body: Mapping[str, Any]) -> Mapping[str, Any]:
+        path = f"/budgets/{self._budget['id']}/{action}"
+        response = (await self._space.request("POST", path, {"reservationId": self.id, **body})).body
+        self.state = response["state"]
+        return money.with_exact(response, self._budget["scale"])
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.id} of {self._budget['name']!r}: {self.reserved} {self.state.lower()}>"
 
 
 class BudgetReservation(_Reservation):
-    """Money that is held for work, for asynchronous code."""
+    """Money reserved from a budget. The attributes reflect this handle's last request.
+
+    Attributes:
+        id: The reservation's ID.
+        reserved_minor: The amount that is still reserved, in minor units.
+        state: `ACTIVE`, `SETTLED`, `VOIDED`, or `RELEASED` if it expired.
+    """
 
     async def settle(
         self, *, amount: Amount, usage_key: str, allow_overrun: bool = False, final: bool = False
     ) -> Settled:
-        """Charge what was used. A part leaves the rest reserved; all of it ends the reservation.
+        """Charge an amount to the reservation. Any remainder stays reserved, unless `final` is true.
 
-        usage_key: names this use, so that telling it again charges nothing more.
-        allow_overrun: charge more than is reserved, as far as the budget covers it.
-        final: the work is over. Charge the amount in full, even above the limit or after the reservation has expired,
-        and free the rest. Needs feature level 2.
-        Raises ConflictError when the reservation has ended, or the amount is more than is left of it.
+        Args:
+            amount: The cost in major units. Charging the whole reserved amount ends the reservation.
+            usage_key: An idempotency key for this charge. Settling again with the same key charges nothing more.
+            allow_overrun: Whether to charge more than is reserved, up to the budget's limit.
+            final: Charge the full amount and release the remainder. This works even above the limit or after the
+                reservation has expired. Requires feature level 2.
+
+        Raises:
+            ConflictError: The reservation has ended, or `amount` exceeds what is reserved, and the options do not allow
+                that.
+            ConfigError: `amount` is invalid, or `final` is used at feature level 1.
         """
         return await run_async(self._settle(amount, usage_key, allow_overrun, final), insist=True)
 
     async def void(self, *, usage_key: str) -> Voided:
-        """Give back what is left. usage_key: as of `settle`. Raises ConflictError when the reservation has ended."""
+        """Release the amount that is still reserved, and end the reservation.
+
+        Args:
+            usage_key: An idempotency key for this release.
+
+        Raises:
+            ConflictError: The reservation has already ended.
+        """
         return await run_async(self._void(usage_key), insist=True)
 
 
 class BlockingBudgetReservation(_Reservation):
-    """Money that is held for work, for blocking code."""
+    """Blocking version of `BudgetReservation`."""
 
     def settle(self, *, amount: Amount, usage_key: str, allow_overrun: bool = False, final: bool = False) -> Settled:
-        """As `BudgetReservation.settle`."""
+        """Charge an amount to the reservation. See `BudgetReservation.settle`."""
         return run_sync(self._settle(amount, usage_key, allow_overrun, final), insist=True)
 
     def void(self, *, usage_key: str) -> Voided:
-        """As `BudgetReservation.void`."""
+        """Release the amount that is still reserved, and end the reservation. See `BudgetReservation.void`."""
         return run_sync(self._void(usage_key), insist=True)

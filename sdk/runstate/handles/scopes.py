@@ -1,10 +1,12 @@
-"""Scopes, the runs of a swarm: a tree of executions, through whose handles everything is asked for.
+"""A run (`scope` in the API) is one execution of a swarm. Its handle gives access to all other primitives.
 
+Runs form a tree, and ending a run also ends its descendants. Processes share a run by passing its ID, or by joining it
+by name with `rs.scopes.join(name)`, as the decorators do.
+
+Example:
     run = await rs.scopes.create(name="nightly")
-    part = await run.child(name="crawl")
-    await run.cancel()  # from now on nothing new starts in it, nor in `part`
-
-Processes meet in a run by its id, or by a name: `rs.scopes.join(name)`, which is what verbs do.
+    crawl = await run.child(name="crawl")
+    await run.cancel()  # no new work starts in `run` or `crawl`
 """
 
 from __future__ import annotations
@@ -28,8 +30,12 @@ from runstate.handles.timers import BlockingTimersAPI, TimersAPI
 
 
 class ScopeStatus(TypedDict):
-    """storedState: ACTIVE, CANCELLED, COMPLETED or EXPIRED, of itself. effective: ACTIVE, or how it or the nearest
-    above it ended. deadline, createdAt: RFC 3339."""
+    """The state of a run. Times are in RFC 3339 format.
+
+    Attributes:
+        storedState: The run's own state: `ACTIVE`, `CANCELLED`, `COMPLETED` or `EXPIRED`.
+        effective: The state that applies: that of the run or of its nearest ancestor that has ended, or else `ACTIVE`.
+    """
 
     id: str
     name: str | None
@@ -59,7 +65,7 @@ async def _request_status(space: Space, method: str, path: str) -> ScopeStatus:
 
 
 class ScopesAPI:
-    """Makes and finds runs, for asynchronous code."""
+    """Creates and joins runs. Available as `rs.scopes`."""
 
     def __init__(self, space: Space) -> None:
         self._space = space
@@ -72,25 +78,42 @@ class ScopesAPI:
         deadline: Moment | None = None,
         child_limit: int | None = None,
     ) -> ScopeHandle:
-        """A new run.
+        """Create a new run.
 
-        name: a label for people, by which nothing is found. parent_id: makes it a part of that run.
-        deadline: when it ends by itself, RFC 3339 or a datetime with time zone.
-        child_limit: of live runs right below it.
+        Args:
+            name: A label for display. `join` does not find the run by this name.
+            parent_id: The ID of the parent run. The new run ends when its parent ends.
+            deadline: When the run expires, as an RFC 3339 string or a timezone-aware `datetime`.
+            child_limit: The maximum number of active direct children.
+
+        Raises:
+            StoppedError: The parent run has ended.
         """
         call = _create(self._space, name, parent_id, deadline, child_limit)
         return ScopeHandle(self._space, await run_async(call))
 
     async def join(self, name: str, *, deadline: Moment | None = None) -> ScopeHandle:
-        """The run of that name: all processes that join it share one. One that has ended gives its name to a fresh run.
+        """Return the active run with this name, creating it if there is none.
 
-        deadline: of a run that this call creates; the first one stands.
+        All processes that join the same name share one run. After that run ends, joining creates a new, empty one.
+
+        Args:
+            name: The run's name.
+            deadline: When the run expires, as an RFC 3339 string or a timezone-aware `datetime`. Ignored if the run
+                already exists.
         """
         return ScopeHandle(self._space, await run_async(_join(self._space, name, deadline)))
 
 
 class ScopeHandle:
-    """One run, for asynchronous code. Making it sends nothing."""
+    """A handle for one run. The methods that are not async return handles without sending a request.
+
+    Attributes:
+        id: The run's ID.
+        timers: The run's timers (`TimersAPI`).
+        barriers: The run's barriers (`BarriersAPI`).
+        groups: The run's task groups (`GroupsAPI`).
+    """
 
     def __init__(self, space: Space, scope_id: str) -> None:
         self._space = space
@@ -100,58 +123,61 @@ class ScopeHandle:
         self.groups = GroupsAPI(space, scope_id)
 
     async def status(self) -> ScopeStatus:
-        """The run as it is now."""
+        """Return the run's current status."""
         return await run_async(_request_status(self._space, "GET", f"/scopes/{quote_segment(self.id)}"))
 
     async def child(
         self, *, name: str | None = None, deadline: Moment | None = None, child_limit: int | None = None
     ) -> ScopeHandle:
-        """A new run below it, which ends with it. Arguments as of `ScopesAPI.create`."""
+        """Create a child run, which ends when this run ends. The arguments are those of `ScopesAPI.create`."""
         call = _create(self._space, name, self.id, deadline, child_limit)
         return ScopeHandle(self._space, await run_async(call))
 
     async def cancel(self) -> ScopeStatus:
-        """Let nothing new start in it or below; what is held can be handed back. Of one that has ended: no change."""
+        """End the run as `CANCELLED`, and return its status. Does nothing if it has already ended.
+
+        No new work starts in the run or its descendants. Workers can still release their leases and record results.
+        """
         return await run_async(_request_status(self._space, "POST", f"/scopes/{quote_segment(self.id)}/cancel"))
 
     async def complete(self) -> ScopeStatus:
-        """As `cancel`, and say that it is done."""
+        """End the run as `COMPLETED`, and return its status. Otherwise the same as `cancel`."""
         return await run_async(_request_status(self._space, "POST", f"/scopes/{quote_segment(self.id)}/complete"))
 
     def claim(self, key: str) -> ClaimRef:
-        """Ownership of a key in this run, to be acquired."""
+        """Return a handle for claiming a key in this run."""
         return ClaimRef(self._space, self.id, key)
 
     def mailbox(self, name: str) -> MailboxRef:
-        """The mailbox of that name, as this run uses it."""
+        """Return a handle for the queue with this name."""
         return MailboxRef(self._space, self.id, name=name)
 
     def mailbox_by_id(self, mailbox_id: str) -> MailboxRef:
-        """As `mailbox`, by its id."""
+        """Return a handle for the queue with this ID."""
         return MailboxRef(self._space, self.id, mailbox_id=mailbox_id)
 
     def task(self, task_id: str) -> TaskTicket:
-        """The task with that id, of whichever run. Sends nothing."""
+        """Return a handle for the task with this ID, which may belong to any run in the space."""
         return TaskTicket(self._space, task_id)
 
     def pool(self, name: str) -> PoolRef:
-        """The pool of that name, whose slots this run can hold."""
+        """Return a handle for the pool with this name."""
         return PoolRef(self._space, self.id, ResourceRef("permits", name=name))
 
     def pool_by_id(self, permit_id: str) -> PoolRef:
-        """As `pool`, by its id."""
+        """Return a handle for the pool with this ID."""
         return PoolRef(self._space, self.id, ResourceRef("permits", id=permit_id))
 
     def quota(self, name: str) -> AllowanceRef:
-        """The quota of that name, whose units this run can take."""
+        """Return a handle for the quota with this name."""
         return AllowanceRef(self._space, self.id, ResourceRef("allowances", name=name))
 
     def quota_by_id(self, allowance_id: str) -> AllowanceRef:
-        """As `quota`, by its id."""
+        """Return a handle for the quota with this ID."""
         return AllowanceRef(self._space, self.id, ResourceRef("allowances", id=allowance_id))
 
     def budget(self, name: str) -> BudgetRef:
-        """The budget of that name, from which work of this run can reserve."""
+        """Return a handle for the budget with this name."""
         return BudgetRef(self._space, self.id, name)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -162,7 +188,7 @@ class ScopeHandle:
 
 
 class BlockingScopesAPI:
-    """Makes and finds runs, for blocking code."""
+    """Blocking version of `ScopesAPI`."""
 
     def __init__(self, space: Space) -> None:
         self._space = space
@@ -175,17 +201,17 @@ class BlockingScopesAPI:
         deadline: Moment | None = None,
         child_limit: int | None = None,
     ) -> BlockingScopeHandle:
-        """As `ScopesAPI.create`."""
+        """Create a new run. See `ScopesAPI.create`."""
         call = _create(self._space, name, parent_id, deadline, child_limit)
         return BlockingScopeHandle(self._space, run_sync(call))
 
     def join(self, name: str, *, deadline: Moment | None = None) -> BlockingScopeHandle:
-        """As `ScopesAPI.join`."""
+        """Return the active run with this name, creating it if there is none. See `ScopesAPI.join`."""
         return BlockingScopeHandle(self._space, run_sync(_join(self._space, name, deadline)))
 
 
 class BlockingScopeHandle:
-    """One run, for blocking code. Making it sends nothing."""
+    """Blocking version of `ScopeHandle`."""
 
     def __init__(self, space: Space, scope_id: str) -> None:
         self._space = space
@@ -195,57 +221,60 @@ class BlockingScopeHandle:
         self.groups = BlockingGroupsAPI(space, scope_id)
 
     def status(self) -> ScopeStatus:
-        """As `ScopeHandle.status`."""
+        """Return the run's current status. See `ScopeHandle.status`."""
         return run_sync(_request_status(self._space, "GET", f"/scopes/{quote_segment(self.id)}"))
 
     def child(
         self, *, name: str | None = None, deadline: Moment | None = None, child_limit: int | None = None
     ) -> BlockingScopeHandle:
-        """As `ScopeHandle.child`."""
+        """Create a child run, which ends when this run ends. See `ScopeHandle.child`."""
         return BlockingScopeHandle(self._space, run_sync(_create(self._space, name, self.id, deadline, child_limit)))
 
     def cancel(self) -> ScopeStatus:
-        """As `ScopeHandle.cancel`."""
+        """End the run as `CANCELLED`. See `ScopeHandle.cancel`."""
         return run_sync(_request_status(self._space, "POST", f"/scopes/{quote_segment(self.id)}/cancel"))
 
     def complete(self) -> ScopeStatus:
-        """As `ScopeHandle.complete`."""
+        """End the run as `COMPLETED`. See `ScopeHandle.complete`."""
         return run_sync(_request_status(self._space, "POST", f"/scopes/{quote_segment(self.id)}/complete"))
 
     def claim(self, key: str) -> BlockingClaimRef:
-        """As `ScopeHandle.claim`."""
+        """Return a handle for claiming a key in this run. See `ScopeHandle.claim`."""
         return BlockingClaimRef(self._space, self.id, key)
 
     def mailbox(self, name: str) -> BlockingMailboxRef:
-        """As `ScopeHandle.mailbox`."""
+        """Return a handle for the queue with this name. See `ScopeHandle.mailbox`."""
         return BlockingMailboxRef(self._space, self.id, name=name)
 
     def mailbox_by_id(self, mailbox_id: str) -> BlockingMailboxRef:
-        """As `ScopeHandle.mailbox_by_id`."""
+        """Return a handle for the queue with this ID. See `ScopeHandle.mailbox_by_id`."""
         return BlockingMailboxRef(self._space, self.id, mailbox_id=mailbox_id)
 
     def task(self, task_id: str) -> BlockingTaskTicket:
-        """As `ScopeHandle.task`."""
+        """Return a handle for the task with this ID, which may belong to any run in the space.
+
+        See `ScopeHandle.task`.
+        """
         return BlockingTaskTicket(self._space, task_id)
 
     def pool(self, name: str) -> BlockingPoolRef:
-        """As `ScopeHandle.pool`."""
+        """Return a handle for the pool with this name. See `ScopeHandle.pool`."""
         return BlockingPoolRef(self._space, self.id, ResourceRef("permits", name=name))
 
     def pool_by_id(self, permit_id: str) -> BlockingPoolRef:
-        """As `ScopeHandle.pool_by_id`."""
+        """Return a handle for the pool with this ID. See `ScopeHandle.pool_by_id`."""
         return BlockingPoolRef(self._space, self.id, ResourceRef("permits", id=permit_id))
 
     def quota(self, name: str) -> BlockingAllowanceRef:
-        """As `ScopeHandle.quota`."""
+        """Return a handle for the quota with this name. See `ScopeHandle.quota`."""
         return BlockingAllowanceRef(self._space, self.id, ResourceRef("allowances", name=name))
 
     def quota_by_id(self, allowance_id: str) -> BlockingAllowanceRef:
-        """As `ScopeHandle.quota_by_id`."""
+        """Return a handle for the quota with this ID. See `ScopeHandle.quota_by_id`."""
         return BlockingAllowanceRef(self._space, self.id, ResourceRef("allowances", id=allowance_id))
 
     def budget(self, name: str) -> BlockingBudgetRef:
-        """As `ScopeHandle.budget`."""
+        """Return a handle for the budget with this name. See `ScopeHandle.budget`."""
         return BlockingBudgetRef(self._space, self.id, name)
 
     def __reduce__(self) -> tuple[Any, ...]:

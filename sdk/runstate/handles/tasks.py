@@ -1,9 +1,10 @@
-"""Tasks as their producers see them: one durable result each, whoever does the work, and however often it is begun.
+"""A task has one stored result, however many attempts it takes. A ticket is a handle for reading that result.
 
+A ticket holds only the task's ID, so `run.task(id)` recreates it after a restart or in another process.
+
+Example:
     ticket = await run.mailbox("pages").submit({"url": url}, key=f"page:{url}")
-    found = await ticket.result(timeout_ms=60_000)
-
-A ticket is no more than the id of its task: `run.task(id)` is the same one after a restart, or in another process.
+    result = await ticket.result(timeout_ms=60_000)
 """
 
 from __future__ import annotations
@@ -24,8 +25,13 @@ _UNFINISHED = ("PENDING", "RUNNING")
 
 
 class TaskResult(TypedDict):
-    """How a task ended. state: SUCCEEDED, FAILED, CANCELLED or EXPIRED. outcome: what its worker handed back, None for
-    nothing. reason: why it ended in any other way than SUCCEEDED."""
+    """The final state of a task.
+
+    Attributes:
+        state: `SUCCEEDED`, `FAILED`, `CANCELLED` or `EXPIRED`.
+        outcome: The payload that the worker recorded, or `None`.
+        reason: Why the task ended, if it did not succeed.
+    """
 
     state: str
     outcome: Any
@@ -47,10 +53,16 @@ class _TaskFields(TypedDict):
 
 
 class TaskStatus(_TaskFields, total=False):
-    """state: PENDING, RUNNING, or as of `TaskResult`. attempt: of the present or last delivery, 0 before the first.
+    """The state of a task. Times are in RFC 3339 format.
 
-    holder, leaseExpiresAt: of one that is RUNNING. delayedUntil: while it must not begin. lastError: of the last
-    attempt that failed. outcome, outcomeReason, endedAt: of one that has ended. Times are RFC 3339.
+    Attributes:
+        state: `PENDING`, `RUNNING`, or one of the final states of `TaskResult`.
+        attempt: The number of the current or last attempt, or 0 before the first.
+        holder, leaseExpiresAt: The worker and the expiry of its lease. Present while the task is `RUNNING`.
+        delayedUntil: The earliest start. Present while the task is delayed.
+        lastError: The error of the last failed attempt.
+        outcome, outcomeReason, endedAt: The result, or the reason for having none, and the time. Set when the task
+            ends.
     """
 
     holder: str
@@ -65,7 +77,7 @@ class TaskStatus(_TaskFields, total=False):
 
 
 class _Ticket:
-    """id: of the task."""
+    """Shared implementation of the async and blocking task handles."""
 
     def __init__(self, space: Space, task_id: str) -> None:
         self._space = space
@@ -74,8 +86,8 @@ class _Ticket:
     async def _fetch_status(self) -> TaskStatus:
         return cast(TaskStatus, (await self._space.request("GET", f"/tasks/{quote_segment(self.id)}")).body)
 
-    async def _post(self, how: str, **body: Any) -> TaskStatus:
-        reply = await self._space.request("POST", f"/tasks/{quote_segment(self.id)}/{how}", drop_none(**body))
+    async def _post(self, action: str, **body: Any) -> TaskStatus:
+        reply = await self._space.request("POST", f"/tasks/{quote_segment(self.id)}/{action}", drop_none(**body))
         return cast(TaskStatus, reply.body)
 
     async def _wait(
@@ -84,7 +96,11 @@ class _Ticket:
         until = asyncio.get_running_loop().time() + timeout_ms / 1000
         found = await poll_while(self._space, f"/tasks/{quote_segment(self.id)}", waits, until, **query)
         if waits(found):
-            raise TimeoutError(f"task {self.id} has not {what} within {timeout_ms:g} ms", code="WAIT_TIMEOUT")
+            text = (
+                f"task {self.id} has not {what} within {timeout_ms:g} ms. "
+                "Check that a worker consumes its queue, then wait again or raise timeout_ms=."
+            )
+            raise TimeoutError(text, code="WAIT_TIMEOUT")
         return cast(TaskStatus, found)
 
     async def _result(self, timeout_ms: float) -> TaskResult:
@@ -102,56 +118,85 @@ class _Ticket:
 
 
 class TaskTicket(_Ticket):
-    """One task, for asynchronous code."""
+    """A handle for one task.
+
+    Attributes:
+        id: The task's ID.
+    """
 
     async def status(self) -> TaskStatus:
-        """The task as it is now."""
+        """Return the task's current status."""
         return await run_async(self._fetch_status())
 
     async def result(self, *, timeout_ms: float = TIMEOUT_MS) -> TaskResult:
-        """Wait until it has ended, in whichever way. Raises WaitTimeoutError; the task goes on all the same."""
+        """Wait until the task ends, and return its final state. A failed task is returned, not raised.
+
+        Args:
+            timeout_ms: The maximum time to wait, in milliseconds.
+
+        Raises:
+            TimeoutError: The task did not end within `timeout_ms`. It is not cancelled.
+        """
         return await run_async(self._result(timeout_ms))
 
     async def await_admission(self, *, timeout_ms: float = TIMEOUT_MS) -> TaskStatus:
-        """Wait until somebody works on it, or it has ended. Raises WaitTimeoutError."""
+        """Wait until a worker starts the task or it ends, and return its status.
+
+        Args:
+            timeout_ms: The maximum time to wait, in milliseconds.
+
+        Raises:
+            TimeoutError: The task is still pending after `timeout_ms`.
+        """
         return await run_async(self._admission(timeout_ms))
 
     async def cancel(self, reason: str | None = None) -> TaskStatus:
-        """End it now: whoever works on it loses it. One that has ended stays as it is."""
+        """Cancel the task, and return its status. Does nothing if it has already ended.
+
+        A worker that is running the task loses its lease.
+
+        Args:
+            reason: The reason to record.
+        """
         return await run_async(self._post("cancel", reason=reason), insist=True)
 
     async def join(self, subscriber_id: str, scope_id: str) -> TaskStatus:
-        """Subscribe to the task, from a run. Once for each subscriber_id."""
+        """Subscribe to the task, and return its status.
+
+        Args:
+            subscriber_id: Identifies the subscriber. Joining again with the same ID does not count twice.
+            scope_id: The ID of the subscriber's run.
+        """
         return await run_async(self._post("join", subscriberId=subscriber_id, scopeId=scope_id))
 
     async def detach(self, subscriber_id: str) -> TaskStatus:
-        """Take a subscription back. A task without subscribers goes on."""
+        """Remove a subscriber, and return the task's status. The task continues even without subscribers."""
         return await run_async(self._post("detach", subscriberId=subscriber_id), insist=True)
 
 
 class BlockingTaskTicket(_Ticket):
-    """One task, for blocking code."""
+    """Blocking version of `TaskTicket`."""
 
     def status(self) -> TaskStatus:
-        """As `TaskTicket.status`."""
+        """Return the task's current status. See `TaskTicket.status`."""
         return run_sync(self._fetch_status())
 
     def result(self, *, timeout_ms: float = TIMEOUT_MS) -> TaskResult:
-        """As `TaskTicket.result`."""
+        """Wait until the task ends, and return its final state. See `TaskTicket.result`."""
         return run_sync(self._result(timeout_ms))
 
     def await_admission(self, *, timeout_ms: float = TIMEOUT_MS) -> TaskStatus:
-        """As `TaskTicket.await_admission`."""
+        """Wait until a worker starts the task or it ends. See `TaskTicket.await_admission`."""
         return run_sync(self._admission(timeout_ms))
 
     def cancel(self, reason: str | None = None) -> TaskStatus:
-        """As `TaskTicket.cancel`."""
+        """Cancel the task. See `TaskTicket.cancel`."""
         return run_sync(self._post("cancel", reason=reason), insist=True)
 
     def join(self, subscriber_id: str, scope_id: str) -> TaskStatus:
-        """As `TaskTicket.join`."""
+        """Subscribe to the task. See `TaskTicket.join`."""
         return run_sync(self._post("join", subscriberId=subscriber_id, scopeId=scope_id))
 
     def detach(self, subscriber_id: str) -> TaskStatus:
-        """As `TaskTicket.detach`."""
+        """Remove a subscriber. See `TaskTicket.detach`."""
         return run_sync(self._post("detach", subscriberId=subscriber_id), insist=True)

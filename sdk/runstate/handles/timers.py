@@ -1,11 +1,12 @@
-"""Timers of a run: durable wake-ups, once or again and again, that fire with no client asking.
+"""A timer is a durable wake-up in a run. It fires once or on a schedule, even if no client is connected.
 
+A firing stays pending until a client acknowledges it, which `wait` does. A one-off timer wakes all waiters, including
+later ones. Each firing of a recurring timer wakes the first waiter, and any others that see it before it is
+acknowledged. If only one process should act on a firing, use a claim.
+
+Example:
     timer = await run.timers.create(after_seconds=3600)
     await timer.wait(timeout_ms=4_000_000)
-
-What has fired waits for somebody to take it, which `wait` does. One that fires once wakes everybody who waits for it,
-also those who come later. Of one that recurs each firing wakes whoever is first, and all who see it in that moment: a
-timer is no lease.
 """
 
 from __future__ import annotations
@@ -27,7 +28,11 @@ Missed = Literal["SKIP", "CATCH_UP"]
 
 
 class Fired(TypedDict):
-    """fired_at: when it did, by the cluster's clock."""
+    """The result of `TimerHandle.wait`.
+
+    Attributes:
+        fired_at: When the timer fired, by the cluster's clock.
+    """
 
     fired_at: datetime
 
@@ -41,9 +46,13 @@ class _TimerFields(TypedDict):
 
 
 class TimerStatus(_TimerFields, total=False):
-    """state: ARMED, FIRED (and nobody took it yet), ACKED (taken), CANCELLED, or EXPIRED (nobody took it for days).
+    """The state of a timer. Times are in RFC 3339 format.
 
-    Times are RFC 3339; now: the cluster's clock. everySeconds to nextFireAt: of a timer that recurs.
+    Attributes:
+        state: `ARMED`, `FIRED` (not yet acknowledged), `ACKED`, `CANCELLED`, or `EXPIRED` (not acknowledged within 7
+            days).
+        now: The cluster's current time.
+        everySeconds, cron, timeZone, missed, nextFireAt: The schedule. Present only for a recurring timer.
     """
 
     name: str
@@ -69,7 +78,7 @@ async def _cancel(space: Space, timer_id: str) -> TimerStatus:
 
 
 class _Handle:
-    """fire_at: for when it was armed, at first; None if that was not looked up."""
+    """Shared implementation of the async and blocking timer handles."""
 
     def __init__(self, space: Space, timer_id: str, fire_at: datetime | None = None) -> None:
         self._space = space
@@ -81,42 +90,53 @@ class _Handle:
 
 
 class TimerHandle(_Handle):
-    """One timer, for asynchronous code."""
+    """A handle for one timer.
+
+    Attributes:
+        id: The timer's ID.
+        fire_at: The scheduled time as returned by `TimersAPI.create`, or `None` for a handle from `TimersAPI.get`.
+    """
 
     async def wait(self, *, timeout_ms: float = TIMEOUT_MS) -> Fired:
-        """Wait until it fires, and take that.
+        """Wait until the timer fires, and acknowledge the firing.
 
-        Raises WaitTimeoutError, StoppedError when the run ends before, ConflictError when it is cancelled.
+        Args:
+            timeout_ms: The maximum time to wait, in milliseconds.
+
+        Raises:
+            TimeoutError: The timer did not fire within `timeout_ms`.
+            StoppedError: The run ended first.
+            ConflictError: The timer was cancelled.
         """
         return await run_async(_wait(self._space, self.id, timeout_ms))
 
     async def cancel(self) -> TimerStatus:
-        """Let it fire no more, and nobody take what it fired. One that was taken stays as it is."""
+        """Cancel the timer and any pending firing, and return its status. Does nothing if the timer is `ACKED`."""
         return await run_async(_cancel(self._space, self.id), insist=True)
 
     async def status(self) -> TimerStatus:
-        """The timer as it is now."""
+        """Return the timer's current status."""
         return await run_async(_status(self._space, self.id))
 
 
 class BlockingTimerHandle(_Handle):
-    """One timer, for blocking code."""
+    """Blocking version of `TimerHandle`."""
 
     def wait(self, *, timeout_ms: float = TIMEOUT_MS) -> Fired:
-        """As `TimerHandle.wait`."""
+        """Wait until the timer fires, and acknowledge the firing. See `TimerHandle.wait`."""
         return run_sync(_wait(self._space, self.id, timeout_ms))
 
     def cancel(self) -> TimerStatus:
-        """As `TimerHandle.cancel`."""
+        """Cancel the timer and any pending firing. See `TimerHandle.cancel`."""
         return run_sync(_cancel(self._space, self.id), insist=True)
 
     def status(self) -> TimerStatus:
-        """As `TimerHandle.status`."""
+        """Return the timer's current status. See `TimerHandle.status`."""
         return run_sync(_status(self._space, self.id))
 
 
 class _Timers:
-    """The timers of one run."""
+    """Shared implementation of `TimersAPI` and `BlockingTimersAPI`."""
 
     def __init__(self, space: Space, scope_id: str) -> None:
         self._space = space
@@ -130,7 +150,7 @@ class _Timers:
 
 
 class TimersAPI(_Timers):
-    """Arms and finds timers of a run, for asynchronous code."""
+    """Creates and looks up the timers of a run. Available as `run.timers`."""
 
     async def create(
         self,
@@ -143,12 +163,21 @@ class TimersAPI(_Timers):
         time_zone: str | None = None,
         missed: Missed | None = None,
     ) -> TimerHandle:
-        """A timer that fires after so many seconds, or at a time, RFC 3339 or a datetime with time zone.
+        """Create a timer, or return the existing one with the same name.
 
-        name: unique in the run; who comes later gets the timer that there is, with the time that it has.
-        every_seconds: again and again, at first at the time given, or after as many seconds.
-        cron: at the times of a line of five fields, such as "0 9 * * 1-5", in time_zone ("Europe/Berlin"; UTC).
-        missed: what becomes of times at which nobody had taken the last firing: SKIP (the default) or CATCH_UP.
+        Args:
+            after_seconds: Fire after this delay.
+            at: Fire at this time, given as an RFC 3339 string or a timezone-aware `datetime`.
+            name: A name that is unique in the run. An existing timer keeps its original firing time.
+            every_seconds: Repeat at this interval. Without `after_seconds` or `at`, the first firing is after one
+                interval.
+            cron: Repeat on this five-field cron schedule, such as `"0 9 * * 1-5"`.
+            time_zone: The time zone for `cron`, such as `"Europe/Berlin"`. Defaults to UTC.
+            missed: The policy for scheduled times that pass while a firing is unacknowledged: `SKIP` (the default)
+                drops them, and `CATCH_UP` fires them late.
+
+        Raises:
+            ConflictError: A timer with this name exists with different recurrence settings.
         """
         call = self._arm(
             name,
@@ -163,12 +192,12 @@ class TimersAPI(_Timers):
         return TimerHandle(self._space, timer["id"], timestamps.from_rfc3339(timer["fireAt"]))
 
     def get(self, timer_id: str) -> TimerHandle:
-        """The timer of that id. Sends nothing."""
+        """Return a handle for the timer with this ID, without sending a request."""
         return TimerHandle(self._space, timer_id)
 
 
 class BlockingTimersAPI(_Timers):
-    """Arms and finds timers of a run, for blocking code."""
+    """Blocking version of `TimersAPI`."""
 
     def create(
         self,
@@ -181,7 +210,7 @@ class BlockingTimersAPI(_Timers):
         time_zone: str | None = None,
         missed: Missed | None = None,
     ) -> BlockingTimerHandle:
-        """As `TimersAPI.create`."""
+        """Create a timer, or return the existing one with the same name. See `TimersAPI.create`."""
         call = self._arm(
             name,
             at,

@@ -1,4 +1,7 @@
-"""Work limits: how many tasks that name one may be admitted and unfinished at once, in a run and those below it."""
+"""A work limit caps the number of admitted, unfinished tasks in a run and its descendants.
+
+It applies only to tasks that are submitted with its name as `work_limit`.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,12 @@ from runstate.errors import AuthError, ConflictError
 
 
 class WorkLimit(TypedDict):
-    """outstanding: tasks that were admitted and have not ended."""
+    """The settings and usage of a work limit.
+
+    Attributes:
+        maxOutstanding: The maximum number of outstanding tasks.
+        outstanding: The number of tasks that were admitted and have not ended.
+    """
 
     id: str
     name: str
@@ -26,7 +34,7 @@ async def _ensure(space: Space, name: str, scope_id: str, max_outstanding: int) 
     except AuthError as error:
         if error.code != "FORBIDDEN":
             raise
-        # The key may not make one, but use the one that there is.
+        # The API key cannot create a work limit, but it may use an existing one.
         for row in (await space.request("GET", "/work-limits")).body["workLimits"]:
             if (row["scopeId"], row["name"]) == (scope_id, name):
                 return _check_settings(cast(WorkLimit, row), max_outstanding)
@@ -35,9 +43,10 @@ async def _ensure(space: Space, name: str, scope_id: str, max_outstanding: int) 
 
 def _check_settings(found: WorkLimit, max_outstanding: int) -> WorkLimit:
     if found["maxOutstanding"] != max_outstanding:
-        text = f"maxOutstanding is {found['maxOutstanding']}, not {max_outstanding}"
+        existing = found["maxOutstanding"]
         raise ConflictError(
-            f"work limit {found['name']!r} exists with other settings: {text}",
+            f"work limit {found['name']!r} already exists with max_outstanding={existing}, not {max_outstanding}. "
+            f"Pass max_outstanding={existing}, or use another name.",
             status=409,
             details={"differs": ["maxOutstanding"]},
         )
@@ -45,25 +54,32 @@ def _check_settings(found: WorkLimit, max_outstanding: int) -> WorkLimit:
 
 
 class WorkLimitsAPI:
-    """The work limits of a space, for asynchronous code."""
+    """Declares work limits. Available as `rs.work_limits`."""
 
     def __init__(self, space: Space) -> None:
         self._space = space
 
     async def ensure(self, name: str, *, scope_id: str, max_outstanding: int) -> WorkLimit:
-        """Create a work limit in a run, for it and all runs below it, or check that the one there is lets as many.
+        """Create a work limit if it does not exist, and return it. An existing work limit is never changed.
 
-        Raises ConflictError, which says what differs. Only creating one needs a key that may configure resources.
+        Args:
+            name: The work limit's name, unique in the run.
+            scope_id: The ID of the run. The limit also covers its descendants.
+            max_outstanding: The maximum number of admitted, unfinished tasks.
+
+        Raises:
+            ConflictError: The work limit exists with a different `max_outstanding`.
+            AuthError: The work limit does not exist, and the API key lacks the `resource_config` permission.
         """
         return await run_async(_ensure(self._space, name, scope_id, max_outstanding))
 
 
 class BlockingWorkLimitsAPI:
-    """The work limits of a space, for blocking code."""
+    """Blocking version of `WorkLimitsAPI`."""
 
     def __init__(self, space: Space) -> None:
         self._space = space
 
     def ensure(self, name: str, *, scope_id: str, max_outstanding: int) -> WorkLimit:
-        """As `WorkLimitsAPI.ensure`."""
+        """Create a work limit if it does not exist, and return it. See `WorkLimitsAPI.ensure`."""
         return run_sync(_ensure(self._space, name, scope_id, max_outstanding))

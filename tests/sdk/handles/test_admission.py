@@ -1,4 +1,4 @@
-"""Admission as the guide shows it: tasks with needs, workers in processes of their own, some of which are killed."""
+"""Tests for admission of tasks with requirements, using worker processes, some of which are killed."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""Barriers in both colours, against a real cluster."""
+"""Tests for the async and blocking barrier handles, against a real cluster."""
 
 import asyncio
 import threading

@@ -1,4 +1,4 @@
-"""Budgets and reservations in both colours, against a real cluster."""
+"""Tests for the async and blocking budget and reservation handles, against a real cluster."""
 
 import asyncio
 import contextlib

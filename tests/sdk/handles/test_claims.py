@@ -1,4 +1,4 @@
-"""Claims in both colours, against a real cluster."""
+"""Tests for the async and blocking claim handles, against a real cluster."""
 
 import asyncio
 import contextlib

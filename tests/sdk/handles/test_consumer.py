@@ -1,4 +1,4 @@
-"""Consumers in both colours, against a real cluster: they take what they can do, and leave nothing behind."""
+"""Tests for async and blocking consumers against a real cluster: concurrency, errors and shutdown."""
 
 import asyncio
 import threading

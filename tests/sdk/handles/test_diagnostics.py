@@ -1,4 +1,4 @@
-"""Who works, who waits, and why: in both colours."""
+"""Tests for the async and blocking diagnostics API: workers, waiters and explanations."""
 
 import asyncio
 import threading

@@ -1,4 +1,4 @@
-"""Pools, quotas and work limits are made once and checked ever after; what the guide to them shows works as it is."""
+"""Tests for `ensure` on pools, quotas and work limits, and for the documented examples that use them."""
 
 import asyncio
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Events in both colours: each once and in order, whatever becomes of nodes and of those who read."""
+"""Tests that async and blocking readers get each event once and in order, despite node failures and cancellation."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""Task groups in both colours, against a real cluster: who decides, and what becomes of the others."""
+"""Tests for the async and blocking task group handles: completion conditions and cancellation of remaining tasks."""
 
 import asyncio
 from collections.abc import Iterator
@@ -48,7 +48,7 @@ def test_the_first_accepted_one_decides(client: Runstate) -> None:
     assert group.reject(tickets[0].id)["state"] == "OPEN"
     with pytest.raises(ConflictError):
         group.accept(tickets[0].id)
-    with pytest.raises(WaitTimeoutError, match="not decided"):
+    with pytest.raises(WaitTimeoutError, match="not finalized"):
         group.wait(timeout_ms=50)
     assert group.accept(tickets[1].id)["state"] == "FINALIZED"
     assert group.wait() == {"outcome": "SUCCEEDED", "outcomeReason": "accepted"}

@@ -1,4 +1,4 @@
-"""Mailboxes in both colours, against a real cluster: what is put in, handed out, handed back, and left by nobody."""
+"""Tests for the async and blocking queue handles against a real cluster: sending, receiving and ending deliveries."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""Pools in both colours, against a real cluster."""
+"""Tests for the async and blocking pool handles, against a real cluster."""
 
 import asyncio
 import contextlib

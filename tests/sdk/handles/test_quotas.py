@@ -1,4 +1,7 @@
-"""Quotas in both colours, against a real cluster. Windows of a day do not end during a test, unless it is midnight."""
+"""Tests for the async and blocking quota handles, against a real cluster.
+
+One-day windows keep a window from ending during a test, except at midnight.
+"""
 
 import asyncio
 import pickle  # noqa: TID251  users hand handles to other processes
@@ -79,7 +82,7 @@ def test_the_life_of_a_quota(shared_space: Space, quota: str) -> None:
         assert tried["kind"] == "consumed"
         assert tried["consumption"]["remaining"] == 0
         assert await calls.try_take() == {"kind": "exhausted"}
-        with pytest.raises(WaitTimeoutError, match="not there now"):
+        with pytest.raises(WaitTimeoutError, match="not available now"):
             await calls.take(wait=False)
         status = await run.quota_by_id((await calls.status())["id"]).status()
         assert (status["unitsLimit"], status["consumed"], status["remaining"]) == (3, 3, 0)

@@ -1,4 +1,4 @@
-"""Runs through the handles of both colours, against a real cluster."""
+"""Tests for the async and blocking run handles, against a real cluster."""
 
 import asyncio
 from datetime import UTC, datetime, timedelta

@@ -1,4 +1,4 @@
-"""Timers in both colours, against a real cluster."""
+"""Tests for the async and blocking timer handles, against a real cluster."""
 
 import asyncio
 import contextlib
