@@ -1,1 +1,1 @@
-"""The verbs: functions around the work of an agent, for `Runstate`."""
+"""Verbs: the high-level decorators and functions of `Runstate`, such as `once`, `limit` and `queue`."""

@@ -1,6 +1,6 @@
-"""`budget`: money is held before a function is called, and what the call cost is charged after it.
+"""The `budget` decorator: reserve money before each call, and charge the call's cost afterwards.
 
-All clients share the budget: a call that it cannot cover is not made. `bills` decides the charge.
+`runstate._operations.charges` decides the amount to charge.
 """
 
 from __future__ import annotations
@@ -10,24 +10,21 @@ from typing import Any, overload
 
 from runstate._operations.budgets import SETTLE_SECONDS, Charge, reserve
 from runstate._operations.charges import Bill
-from runstate._operations.lookup import get_by_name
 from runstate._runtime import money
 from runstate.errors import ConfigError
 from runstate.handles.budgets import budget_settings
 from runstate.keys import check_name
 from runstate.units import Amount
+from runstate.verbs.declarations import declare
 from runstate.verbs.runs import Run, Verbs
 from runstate.verbs.wrapper import CallHooks, F, check_function, wrap_function
 
 
 def declared_budget_settings(limit: Amount | None, currency: str | None, scale: int | None) -> dict[str, Any]:
-    """The settings of a budget that a verb declares, by their names on the wire; none without a limit.
-
-    Raises ConfigError.
-    """
+    """Return the request fields that declare a budget, or {} if `limit` is None. Raises ConfigError."""
     if limit is None:
         if currency is not None or scale is not None:
-            raise ConfigError("currency, scale: belong to a budget that is declared with limit=")
+            raise ConfigError("currency= and scale= require limit=; add it to declare the budget, or remove them")
         return {}
     settings = budget_settings("USD" if currency is None else currency, 2 if scale is None else scale, limit)
     if settings["limitMinor"] == "0":
@@ -36,6 +33,8 @@ def declared_budget_settings(limit: Amount | None, currency: str | None, scale: 
 
 
 class _BudgetHooks(CallHooks):
+    """Reserves money before one call and settles the reservation after it."""
+
     def __init__(
         self, run: Run, name: str, settings: Mapping[str, Any], amount: int, cost: Callable[[Any], Amount] | None
     ) -> None:
@@ -49,7 +48,7 @@ class _BudgetHooks(CallHooks):
         self.context = await self._run.context()
         space = self._run.space.pin()
         run = await self._run.join()
-        budget = await get_by_name(space, "budgets", self._name, self._settings)
+        budget = await declare(space, "budgets", self._name, self._settings)
         if not self._amount:
             raise ConfigError("reserve: must be more than 0")
         held = await reserve(space, budget, run.id, self._amount, await space.timestamp_after(SETTLE_SECONDS))
@@ -58,13 +57,13 @@ class _BudgetHooks(CallHooks):
         self.bills = [self._bill]
 
     def end(self, value: Any) -> Coroutine[Any, Any, Any]:
-        # Here it is still the thread of the caller, to whom `cost` belongs.
+        # Not a coroutine function, so that the user's `cost` runs in the caller's thread, not on the private loop.
         return self._end(value, *self._bill.price_result(value))
 
-    async def _end(self, value: Any, amount: int, wrong: ConfigError | None) -> Any:
+    async def _end(self, value: Any, amount: int, cost_error: ConfigError | None) -> Any:
         await self._bill.pay(amount)
-        if wrong is not None:
-            raise wrong
+        if cost_error is not None:
+            raise cost_error
         return value
 
     def fail(self, error: BaseException) -> Coroutine[Any, Any, None]:
@@ -72,7 +71,7 @@ class _BudgetHooks(CallHooks):
 
 
 class BudgetVerbs(Verbs):
-    """A part of `Runstate`."""
+    """Mixin that adds `budget` to `Runstate`."""
 
     @overload
     def budget(
@@ -111,20 +110,34 @@ class BudgetVerbs(Verbs):
         currency: str | None = None,
         scale: int | None = None,
     ) -> Any:
-        """Hold money before each call of a function, and charge what it cost after it.
+        """Reserve money from a shared budget before each call of a function, and charge its cost afterwards.
 
-            @runstate.budget("llm", reserve=0.40, cost=lambda answer: answer.usd, limit=50)
-            def ask(question: str) -> Answer: ...
+        Amounts are in major units, such as dollars. Pass them as `float`, `str` or `Decimal`. They are exact to 12
+        decimal places.
 
-        Amounts are in major units, as float, string or Decimal, and exact to 12 decimal places.
-        reserve: held while the function runs. cost: of what it gave; by default what was reserved. More than that is
-        charged too, even above the limit; of less, the rest is free again.
-        limit: declares the budget, which is made if there is none, and checked if there is. currency: three letters,
-        USD by default. scale: decimal places of the limit, 2 by default.
+        A cost below the reservation releases the difference. A higher cost is charged in full, even above the limit. A
+        call that is cancelled while running is charged its reservation. A call that raises is charged what it passed to
+        `report_cost`.
 
-        A cancelled call is charged its reservation. A function that raises is charged what it passed to `report_cost`.
+        Args:
+            name: The budget's name. All runs in the space share the budget.
+            fn: The function to wrap, synchronous or async. Omit it to get a decorator.
+            reserve: The amount to reserve for each call. Must be greater than 0.
+            cost: Computes the actual cost from the function's result. By default, a call costs what it passed to
+                `report_cost`, or else `reserve`.
+            limit: The spending limit. Creates the budget if it does not exist. If omitted, the budget must exist.
+            currency: A three-letter code. Defaults to `"USD"`. Requires `limit`.
+            scale: The number of decimal places of the limit, from 0 to 9. Defaults to 2. Requires `limit`.
 
-        Calls raise BudgetExceededError when the budget does not cover the reserve; the function is not called then.
+        Raises:
+            ConfigError: An argument is invalid, or `fn` is a generator function. Also raised by a call if `cost` fails.
+            BudgetExceededError: On a call, the budget does not cover `reserve`. The function does not run.
+            ConflictError: On a call, the budget exists with different settings.
+            NotFoundError: On a call, the budget does not exist and `limit` was omitted.
+
+        Example:
+            @runstate.budget("llm", reserve=0.40, cost=lambda response: response.usd, limit=50)
+            def ask(question: str) -> Response: ...
         """
         check_name(name, "budget")
         settings = declared_budget_settings(limit, currency, scale)

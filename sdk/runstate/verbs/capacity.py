@@ -1,9 +1,4 @@
-"""The verbs for what all workers share: `limit` and `take` for rates, `slots` for how many at once.
-
-`limit` and `take`: units of a shared quota, taken before the work, waited for in the quota's line.
-
-`slots`: so many at once, for all workers. A slot is held while a function or a block runs, and then given back.
-"""
+"""Verbs for shared capacity: `limit` and `take` use a quota (rate), and `slots` uses a pool (concurrency)."""
 
 from __future__ import annotations
 
@@ -15,7 +10,7 @@ from typing import Any, overload
 
 from runstate._operations.acquire import Acquisition, release_quietly
 from runstate._operations.lease_guard import ContextStack
-from runstate._operations.lookup import ResourceRef, get_by_name
+from runstate._operations.lookup import ResourceRef
 from runstate._operations.pools import acquire_slots
 from runstate._operations.quotas import quota_wait_queue, wait_and_take
 from runstate._runtime.loop import run_async, run_sync
@@ -25,6 +20,7 @@ from runstate.keys import check_name
 from runstate.signals import AnyOf
 from runstate.units import Duration, Per, check_count, parse_duration, parse_per
 from runstate.verbs.context import RunContext
+from runstate.verbs.declarations import declare
 from runstate.verbs.once import lease_seconds
 from runstate.verbs.runs import Run, Verbs
 from runstate.verbs.wrapper import (
@@ -41,17 +37,17 @@ TIMEOUT_SECONDS = 60.0
 
 
 def quota_settings(most: int | None, per: Per | None) -> dict[str, int]:
-    """Of a quota that is declared, {} of one that is only looked up. Raises ConfigError."""
+    """Return the request fields that declare a quota, or {} to look one up. Raises ConfigError."""
     if most is None and per is None:
         return {}
     if most is None or per is None:
-        raise ConfigError('a limit is declared with both max and per, such as max=60, per="minute"')
+        raise ConfigError('declaring a limit requires both max and per, such as max=60, per="minute"')
     return {"unitsLimit": check_count(most, "max"), "windowSeconds": parse_per(per)}
 
 
 @dataclass(frozen=True)
 class Limit:
-    """Units that are taken again and again: how many, of which quota, and how long each time may take."""
+    """The validated arguments of `limit` or `take`."""
 
     run: Run
     name: str
@@ -69,26 +65,30 @@ class Limit:
         most: int | None = None,
         per: Per | None = None,
     ) -> Limit:
-        """As callers write it. Raises ConfigError."""
+        """Validate the user's arguments and apply defaults. Raises ConfigError."""
         seconds = TIMEOUT_SECONDS if timeout is None else parse_duration(timeout, "timeout")
         count = check_count(1 if units is None else units, "units")
         return cls(run, check_name(name, "limit"), count, seconds, quota_settings(most, per))
 
     async def take(self) -> None:
-        """Once. On the private loop."""
+        """Wait for the units and take them. Runs on the private loop."""
         space, run = self.run.space, await self.run.join()
-        quota = await get_by_name(space, "allowances", self.name, self.settings)
-        line = quota_wait_queue(space, f"limit {self.name!r}", f"/allowances/{quote_segment(quota['id'])}", run.id)
-        await wait_and_take(line, self.units, self.timeout_seconds * 1000)
+        quota = await declare(space, "allowances", self.name, self.settings)
+        wait_queue = quota_wait_queue(
+            space, f"limit {self.name!r}", f"/allowances/{quote_segment(quota['id'])}", run.id
+        )
+        await wait_and_take(wait_queue, self.units, self.timeout_seconds * 1000)
 
     def wrap(self, function: F) -> F:
-        """The function, with units taken before each call."""
+        """Wrap a function so that each call first takes the units."""
         if not callable(function):
-            raise ConfigError(f"limit: wraps a function, not {function!r:.80}; `take` takes units without one")
+            raise ConfigError(f"limit: expected a function, not {function!r:.80}; to take units directly, call take()")
         return wrap_function(self.run, function, lambda args, kwargs: _LimitHooks(self), before=True)
 
 
 class _LimitHooks(CallHooks):
+    """Takes quota units before one call."""
+
     def __init__(self, limit: Limit) -> None:
         self._limit = limit
 
@@ -99,13 +99,15 @@ class _LimitHooks(CallHooks):
 
 
 def pool_settings(most: int | None) -> dict[str, int]:
-    """Of a pool that is declared, {} of one that is only looked up. Raises ConfigError."""
+    """Return the request fields that declare a pool, or {} to look one up. Raises ConfigError."""
     return {} if most is None else {"units": check_count(most, "max")}
 
 
 class Slots:
-    """Slots of a pool, held while work runs: a decorator for functions of both colours, and a `with` or `async with`
-    block, which gives the context of the work."""
+    """A decorator and context manager that holds slots of a pool. Returned by `Runstate.slots`.
+
+    It wraps synchronous and async functions. `with` and `async with` yield the `RunContext` of the block.
+    """
 
     def __init__(
         self,
@@ -116,7 +118,7 @@ class Slots:
         timeout: Duration | None = None,
         lease: Duration | None = None,
     ) -> None:
-        """As `Runstate.slots`. Raises ConfigError."""
+        """Validate the arguments of `Runstate.slots`. Raises ConfigError."""
         self.name = check_name(name, "slots")
         self._run = run
         self._settings = pool_settings(most)
@@ -127,9 +129,9 @@ class Slots:
         self._async_blocks = ContextStack[AbstractAsyncContextManager[RunContext]]()
 
     async def acquire(self) -> Acquisition:
-        """Once. On the private loop."""
+        """Wait for the slots and acquire them. Runs on the private loop."""
         space, run = self._run.space, await self._run.join()
-        pool = await get_by_name(space, "permits", self.name, self._settings)
+        pool = await declare(space, "permits", self.name, self._settings)
         return await acquire_slots(
             space,
             run.id,
@@ -141,7 +143,7 @@ class Slots:
         )
 
     def __call__(self, function: F) -> F:
-        """The function, with slots held during each call."""
+        """Wrap a function so that each call holds the slots."""
         check_function(function, "slots")
         return wrap_function(self._run, function, lambda args, kwargs: _SlotHooks(self._run, self))
 
@@ -173,6 +175,8 @@ class Slots:
 
 
 class _SlotHooks(CallHooks):
+    """Holds pool slots for the duration of one call or block."""
+
     _acquisition: Acquisition
 
     def __init__(self, run: Run, slots: Slots) -> None:
@@ -180,10 +184,10 @@ class _SlotHooks(CallHooks):
         self._slots = slots
 
     async def begin(self) -> StoredResult | None:
-        around = await self._run.context()
+        outer = await self._run.context()
         self._acquisition = await self._slots.acquire()
         self.lease = self._acquisition.lease
-        self.context = replace(around, signal=AnyOf([self.lease.signal, around.signal]))
+        self.context = replace(outer, signal=AnyOf([self.lease.signal, outer.signal]))
         return None
 
     async def end(self, value: Any) -> Any:
@@ -195,7 +199,7 @@ class _SlotHooks(CallHooks):
 
 
 class CapacityVerbs(Verbs):
-    """A part of `Runstate`."""
+    """Mixin that adds `limit`, `take` and `slots` to `Runstate`."""
 
     @overload
     def limit(
@@ -231,27 +235,51 @@ class CapacityVerbs(Verbs):
         units: int | None = None,
         timeout: Duration | None = None,
     ) -> Any:
-        """Take units of a shared quota before each call of a function.
+        """Rate-limit a function across all workers, by taking units from a shared quota before each call.
 
+        When the quota is exhausted, calls wait in a FIFO queue. Units are never refunded.
+
+        Args:
+            name: The quota's name. All runs in the space share the quota.
+            fn: The function to wrap, synchronous or async. Omit it to get a decorator.
+            max: The number of units per window. With `per`, creates the quota if it does not exist. If both are
+                omitted, the quota must exist.
+            per: The window: `"second"`, `"minute"`, `"hour"`, `"day"`, or a duration in whole seconds of up to a day,
+                such as `"10s"`.
+            units: The number of units that each call takes. Defaults to 1.
+            timeout: The maximum wait for each call, in seconds or as a string such as `"5m"`. Defaults to 60 seconds.
+
+        Raises:
+            ConfigError: An argument is invalid, or only one of `max` and `per` is given.
+            TimeoutError: On a call, the units were not granted within `timeout`. The function does not run.
+            ConflictError: On a call, the quota exists with a different `max` or `per`.
+            NotFoundError: On a call, the quota does not exist and was not declared.
+
+        Example:
             @runstate.limit("search", max=60, per="minute")
             def search(query: str) -> list: ...
-
-        max, per: declare the quota: so many units in each "second", "minute", "hour", "day" or duration of whole
-        seconds. Without them it must be there. ConflictError says what differs from the one that is there.
-        units: for each call, 1 by default.
-        timeout: for which a call waits in the quota's line, 60 s by default; then it raises TimeoutError.
         """
         limit = Limit.from_arguments(self._run, name, units, timeout, max, per)
         return limit.wrap if fn is None else limit.wrap(fn)
 
     def take(self, name: str, *, units: int | None = None, timeout: Duration | None = None) -> None:
-        """Take units of a quota that is there, without a function. Arguments as of `limit`."""
+        """Take units from an existing quota, waiting in its FIFO queue if necessary.
+
+        Args:
+            name: The quota's name.
+            units: The number of units. Defaults to 1.
+            timeout: The maximum wait, in seconds or as a string such as `"5m"`. Defaults to 60 seconds.
+
+        Raises:
+            TimeoutError: The units were not granted within `timeout`.
+            NotFoundError: The quota does not exist. Declare it with `setup` or `limit`.
+        """
         limit = Limit.from_arguments(self._run, name, units, timeout)
         with self._run.monitor():
             run_sync(limit.take())
 
     async def atake(self, name: str, *, units: int | None = None, timeout: Duration | None = None) -> None:
-        """As `take`."""
+        """Async version of `take`."""
         limit = Limit.from_arguments(self._run, name, units, timeout)
         with self._run.monitor():
             await run_async(limit.take())
@@ -290,19 +318,34 @@ class CapacityVerbs(Verbs):
         timeout: Duration | None = None,
         lease: Duration | None = None,
     ) -> Any:
-        """Hold a slot while a function or a block runs, so that at most `max` do at once, whoever runs them.
+        """Limit concurrency across all workers, by holding slots of a shared pool during a call or a block.
 
+        When the pool is full, callers wait in a FIFO queue. As a context manager (`with` or `async with`), it yields
+        the `RunContext` of the block.
+
+        Args:
+            name: The pool's name. All runs in the space share the pool.
+            fn: The function to wrap, synchronous or async. Omit it to get a decorator or context manager.
+            max: The pool's capacity. Creates the pool if it does not exist. If omitted, the pool must exist.
+            units: The number of slots that each call holds. Defaults to 1.
+            timeout: The maximum wait for each call, in seconds or as a string such as `"5m"`. Defaults to 60 seconds.
+            lease: How long the slots stay held if this process dies. Defaults to 30 seconds, and is clamped to between
+                5 and 600 seconds.
+
+        Raises:
+            ConfigError: An argument is invalid, or `fn` is a generator function.
+            TimeoutError: On a call, the slots did not become available within `timeout`.
+            LeaseLostError: The lease was lost during a call. Async code is cancelled. Synchronous code must check
+                `context().signal`.
+            ConflictError: On a call, the pool exists with a different `max`.
+            NotFoundError: On a call, the pool does not exist and `max` was omitted.
+
+        Example:
             @runstate.slots("browser", max=5)
             def render(url: str) -> str: ...
 
-            with runstate.slots("browser"): ...
-
-        max: declares the pool of slots. Without it the pool must be there. ConflictError: it has another number.
-        units: slots for each call, 1 by default.
-        timeout: for which a call waits in the pool's line, 60 s by default; then it raises TimeoutError.
-        lease: after which the slots of a process that died are free, 30 s by default.
-
-        When a slot is lost, `context().signal` is set, asynchronous work is cancelled, and LeaseLostError is raised.
+            with runstate.slots("browser"):
+                ...
         """
         slots = Slots(self._run, name, max, units, timeout, lease)
         return slots if fn is None else slots(fn)

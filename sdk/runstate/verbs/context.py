@@ -1,4 +1,4 @@
-"""What the work that runs right now can know of itself: its run, its signal, its attempt, its key."""
+"""Decorated functions and queue handlers call `context()` to get their run, attempt, key and cancellation signal."""
 
 from __future__ import annotations
 
@@ -13,7 +13,12 @@ from runstate.signals import Signal
 
 @dataclass(frozen=True)
 class RunInfo:
-    """id: opaque. name: by which processes join it; of a child run a label."""
+    """The identity of a run.
+
+    Attributes:
+        id: The run's ID.
+        name: The name by which processes join the run. For a child run, only a label.
+    """
 
     id: str
     name: str
@@ -21,10 +26,13 @@ class RunInfo:
 
 @dataclass(frozen=True)
 class RunContext:
-    """What a function under a verb, or the handler of a queue, runs under.
+    """The context of a decorated function or a queue handler.
 
-    signal: set when the run ends or what the work holds is lost; look at it in long work.
-    attempt: 1 for the first try, more after tries that failed. key: of the work, for `once` and queues.
+    Attributes:
+        run: The run that the work belongs to.
+        signal: Set when the run ends or the work loses its lease. Check it regularly in long-running code.
+        attempt: The attempt number, starting at 1.
+        key: The deduplication key under `once` or in a queue handler, and otherwise `None`.
     """
 
     run: RunInfo
@@ -34,11 +42,15 @@ class RunContext:
 
 
 class _Frame:
-    """A block of `working_in`, and the one around it, which counts again where this one was entered but not left."""
+    """One `use_context` block, linked to the enclosing one.
 
-    def __init__(self, context: RunContext, around: _Frame | None) -> None:
+    A block that exits in another `contextvars` context cannot reset the variable. It sets `exited_elsewhere` instead,
+    and lookups skip it.
+    """
+
+    def __init__(self, context: RunContext, parent: _Frame | None) -> None:
         self.context = context
-        self.parent = around
+        self.parent = parent
         self.exited_elsewhere = False
 
 
@@ -53,19 +65,19 @@ def _current_frame() -> _Frame | None:
 
 
 def context() -> RunContext | None:
-    """Of the work that calls this; None outside of any."""
+    """Return the context of the current decorated function, `slots` block or queue handler, or `None` outside one."""
     work = _current_frame()
     return None if work is None else work.context
 
 
 @contextmanager
 def use_context(context: RunContext) -> Iterator[None]:
-    """The block is work under that context."""
-    around = _current_frame()
-    if around is not None and context is around.context:
+    """Make `context` the current context for a block, and trace the block as a span."""
+    parent = _current_frame()
+    if parent is not None and context is parent.context:
         yield
         return
-    work = _Frame(context, around)
+    work = _Frame(context, parent)
     token = _innermost.set(work)
     try:
         with tracing.work_span(context.key or "", context.run.id, context.attempt):
@@ -73,5 +85,5 @@ def use_context(context: RunContext) -> Iterator[None]:
     finally:
         try:
             _innermost.reset(token)
-        except ValueError:  # in another context, such as of the task that closes a dropped generator
+        except ValueError:  # exited in another context, such as the task that closes a dropped generator
             work.exited_elsewhere = True

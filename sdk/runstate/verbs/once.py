@@ -1,7 +1,7 @@
-"""`once`: a function runs once a run for the same arguments, and everybody who calls it gets the result.
+"""The `once` decorator: run a function once per run for the same arguments, and share the result.
 
-Who calls it while another process runs it waits. Failed tries are repeated by the next caller; a process that dies, or
-gives up, leaves the work to another one. A call whose function never started uses no attempt.
+A caller waits while another process runs the function. After a failed attempt, the next caller runs it again. If the
+running process dies or is cancelled, another caller takes over. A call whose function never started uses no attempt.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from runstate.verbs.runs import Run
 from runstate.verbs.wrapper import CallHooks, F, StoredResult, check_function, wrap_function
 
 ATTEMPTS = 3
-WAIT_SECONDS = 25.0  # for which the server holds a question that has no answer yet
+WAIT_SECONDS = 25.0  # duration of each long poll for the result
 RESULT_BYTES = 65_536
 ERROR_CHARACTERS = 2_000
 LEASE_SECONDS = (5, 600)
@@ -52,11 +52,11 @@ def once(
     attempts: int | None = None,
     lease: Duration | None = None,
 ) -> F:
-    """As `Runstate.once`."""
+    """Wrap a function as described in `Runstate.once`."""
     check_function(function, "once")
     own = getattr(function, "__name__", "")
     if name is None and own in ("", "<lambda>"):
-        raise ConfigError('once: this function has no name of its own; write once(function, name="research")')
+        raise ConfigError('once: the function has no name to build a key from; pass one, such as name="research"')
     work = check_name(name or own, "once")
     tries = check_count(ATTEMPTS if attempts is None else attempts, "attempts", 1, 100)
     seconds = lease_seconds(lease)
@@ -78,13 +78,13 @@ def once(
 
 
 def lease_seconds(lease: Duration | None) -> int:
-    """Of work that is renewed by itself: 30 unless told otherwise, and always within what makes sense."""
+    """Convert a verb's `lease` argument to whole seconds: 30 by default, clamped to `LEASE_SECONDS`."""
     low, high = LEASE_SECONDS
     return min(max(round(parse_duration(30 if lease is None else lease, "lease")), low), high)
 
 
 def describe_error(error: BaseException) -> str:
-    """What the cluster is told of an error."""
+    """Format an exception for storage as a key's last error."""
     return f"{type(error).__name__}: {error}"[:ERROR_CHARACTERS]
 
 
@@ -98,17 +98,19 @@ def _signature(function: Callable[..., Any]) -> inspect.Signature | None:
 def _normalize_arguments(
     signature: inspect.Signature | None, args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """The arguments as the function declares them, so that f("a") and f(name="a") are the same work."""
+    """Bind keyword arguments to their positions, so that f("a") and f(name="a") get the same key."""
     if signature is None or not kwargs:
         return args, kwargs
     try:
         bound = signature.bind(*args, **kwargs)
     except TypeError:
-        return args, kwargs  # the function will say it better
+        return args, kwargs  # calling the function raises a clearer TypeError
     return bound.args, bound.kwargs
 
 
 class _OnceHooks(CallHooks):
+    """Acquires the key or fetches its stored result before one call, and records the outcome after it."""
+
     lease: Lease
 
     def __init__(self, run: Run, name: str, key: str, call: Fingerprint, attempts: int, seconds: int) -> None:
@@ -125,20 +127,20 @@ class _OnceHooks(CallHooks):
         run, self._space = await self._run.join(), self._run.space.pin()
         self._level = await self._space.feature_level()
         self._resolve_locally(run.id)
-        while (answer := await self._acquire({"scopeId": run.id, "key": self._key}))["state"] != "ACQUIRED":
-            if answer["state"] == "MISMATCH":
-                self._resolve(answer["fingerprint"])
+        while (response := await self._acquire({"scopeId": run.id, "key": self._key}))["state"] != "ACQUIRED":
+            if response["state"] == "MISMATCH":
+                self._resolve(response["fingerprint"])
                 continue
-            known = _stored_result(answer)
-            if known is None:
+            stored = _stored_result(response)
+            if stored is None:
                 query = {"scopeId": run.id, "key": self._key, "waitMs": round(WAIT_SECONDS * 1000)}
-                known = _stored_result(
+                stored = _stored_result(
                     (await self._space.request("GET", "/once", query=query, hold_seconds=WAIT_SECONDS)).body
                 )
-            if known is not None:
-                return known
+            if stored is not None:
+                return stored
         signal = AnyOf([self.lease.signal, self._run.signal])
-        self.context = RunContext(run, signal, answer["attempts"] - self._unstarted + 1, self._key)
+        self.context = RunContext(run, signal, response["attempts"] - self._unstarted + 1, self._key)
         return None
 
     def _resolve_locally(self, run_id: str) -> None:
@@ -172,19 +174,23 @@ class _OnceHooks(CallHooks):
                 stacklevel=1,  # the caller's frames are in another thread
             )
 
-    async def _acquire(self, place: dict[str, Any]) -> dict[str, Any]:
-        """Hold the work if nobody does. Whatever becomes of the caller, it is kept from others only by who does it."""
-        core, key = self._space.session, self._space.new_key()
-        body = {**place, "holder": core.holder, "holderSession": core.id, "leaseSeconds": self._seconds}
+    async def _acquire(self, target: dict[str, Any]) -> dict[str, Any]:
+        """Try to acquire the key, and return the response.
+
+        If the caller is cancelled or the outcome is unknown, the key is released in the background, so that it does not
+        block other callers.
+        """
+        session, key = self._space.session, self._space.new_key()
+        body = {**target, "holder": session.holder, "holderSession": session.id, "leaseSeconds": self._seconds}
         if self._level >= 2:
             body["fingerprint"] = self._fingerprint
         try:
             reply = await self._space.request("POST", "/once/acquire", body, idempotency_key=key)
             if reply.body["state"] == "ACQUIRED":
-                await self._count_unstarted(place, reply)
-                self.lease = await self._space.leases.begin_after_wait(self._build_lease(place, reply))
-        except LeaseLostError:  # it lapsed on its way here, and may be somebody else's by now
-            return await self._acquire(place)
+                await self._count_unstarted(target, reply)
+                self.lease = await self._space.leases.begin_after_wait(self._build_lease(target, reply))
+        except LeaseLostError:  # the lease expired in transit, and another caller may hold the key
+            return await self._acquire(target)
         except (asyncio.CancelledError, UnavailableError) as error:
             if not isinstance(error, UnavailableError) or error.outcome_unknown:
                 private_loop().spawn(self._release_orphan(body, key))
@@ -192,17 +198,19 @@ class _OnceHooks(CallHooks):
         self._space.acknowledge(key)
         return reply.body
 
-    async def _count_unstarted(self, place: dict[str, Any], acquired: Reply) -> None:
+    async def _count_unstarted(self, target: dict[str, Any], acquired: Reply) -> None:
         """Read the count from the key's last error, at any level: the key may date from level 1."""
         if acquired.body["attempts"]:
-            _, self._unstarted = once_fallback.last_error((await self._space.request("GET", "/once", query=place)).body)
+            _, self._unstarted = once_fallback.last_error(
+                (await self._space.request("GET", "/once", query=target)).body
+            )
 
-    def _build_lease(self, place: dict[str, Any], reply: Reply) -> Lease:
+    def _build_lease(self, target: dict[str, Any], reply: Reply) -> Lease:
         return Lease(
             f"once {self._key!r}",
             self._space.id,
             "/once/renew",
-            {**place, "token": reply.body["token"]},
+            {**target, "token": reply.body["token"]},
             self._seconds,
             reply.sent_at,
             reply.body["leaseExpiresAt"],
@@ -210,15 +218,15 @@ class _OnceHooks(CallHooks):
         )
 
     async def _release_orphan(self, body: dict[str, Any], key: str) -> None:
-        """A repeat gets the answer that nobody saw, and with it the token to give up with."""
+        """Repeat an acquire whose response was lost, to get its token, and release the key with it."""
         reply = await self._space.request("POST", "/once/acquire", body, idempotency_key=key)
         if reply.body["state"] == "ACQUIRED":
-            place = {"scopeId": body["scopeId"], "key": body["key"]}
-            await self._count_unstarted(place, reply)
-            await self._release({**place, "token": reply.body["token"]}, asyncio.CancelledError())
+            target = {"scopeId": body["scopeId"], "key": body["key"]}
+            await self._count_unstarted(target, reply)
+            await self._release({**target, "token": reply.body["token"]}, asyncio.CancelledError())
 
     async def end(self, value: Any) -> Any:
-        """Returns it as everybody else gets it, and its own caller the next time: a tuple is a list by then."""
+        """Store the result and return it after a JSON round trip, so that all callers get the same value."""
         try:
             result = json.loads(result_json(value))
         except RunstateError as problem:
@@ -229,7 +237,7 @@ class _OnceHooks(CallHooks):
 
     async def fail(self, error: BaseException) -> None:
         if self.lease.is_lost:
-            return  # nothing is ours to hand back
+            return  # this caller no longer holds the key
         if not isinstance(error, Exception):
             self._space.leases.end(self.lease)
             await self._shorten_lease(self.lease.body)
@@ -238,7 +246,7 @@ class _OnceHooks(CallHooks):
         try:
             failed = await self._finish("/once/fail", fields)
         except RunstateError as failure:
-            logger.warning("%s failed, and the cluster could not be told: %s", self._key, failure)
+            logger.warning("once: failed to record the failure of %s, so its lease will expire: %s", self._key, failure)
             return
         if failed["state"] == "FAILED" and not isinstance(error, (ConfigError, ResultTooLargeError)):
             raise OnceFailedError(describe_error(error), failed["attempts"] - self._unstarted) from error
@@ -260,33 +268,40 @@ class _OnceHooks(CallHooks):
             logger.debug("failed to release %s, so its lease will expire: %s", self._key, failure)
 
     async def _finish(self, path: str, more: dict[str, Any]) -> dict[str, Any]:
+        """Stop renewing the lease, and send the request that completes or fails the key."""
         self._space.leases.end(self.lease)
         return (await self._space.request("POST", path, {**self.lease.body, **more})).body
 
     async def _shorten_lease(self, owned: Mapping[str, Any]) -> None:
-        """Cancelled work has not failed: let it lapse, and soon, so that who waits takes over."""
+        """Let the lease expire in a second, so that a waiter takes over. Cancellation must not use an attempt."""
         try:
             await self._space.request("POST", "/once/renew", {**owned, "leaseSeconds": 1})
         except RunstateError as failure:
-            logger.debug("%s lapses by itself: %s", self._key, failure)
+            logger.debug(
+                "failed to shorten the lease of %s, so it will expire at its normal time: %s", self._key, failure
+            )
 
 
-def _stored_result(answer: dict[str, Any]) -> StoredResult | None:
-    """What an answer of the cluster says of the work. Raises OnceFailedError."""
-    if answer["state"] == "FAILED":
-        error, unstarted = once_fallback.last_error(answer)
-        raise OnceFailedError(error, answer["attempts"] - unstarted)
-    return StoredResult(answer["result"]) if answer["state"] == "DONE" else None
+def _stored_result(response: dict[str, Any]) -> StoredResult | None:
+    """Return the result in a response, or None if the key has none yet. Raises OnceFailedError if it has failed."""
+    if response["state"] == "FAILED":
+        error, unstarted = once_fallback.last_error(response)
+        raise OnceFailedError(error, response["attempts"] - unstarted)
+    return StoredResult(response["result"]) if response["state"] == "DONE" else None
 
 
 def result_json(value: Any) -> bytes:
-    """A result as all who ask for it get it. Raises what keeps the value from being one."""
+    """Serialize a result. Raises ConfigError if it is not JSON, and ResultTooLargeError above 64 KiB."""
     try:
         text = json.dumps(value, separators=(",", ":"), ensure_ascii=False, allow_nan=False).encode()
     except (TypeError, ValueError, RecursionError) as error:
-        raise ConfigError(f"the result is no JSON, so nobody else could have it: {error}") from None
+        raise ConfigError(
+            f"failed to store the result, which is not JSON-serializable: {error}. "
+            "Return only dicts, lists, strings, finite numbers, booleans and None."
+        ) from None
     if len(text) > RESULT_BYTES:
         raise ResultTooLargeError(
-            f"the result has {len(text)} bytes and exceeds {RESULT_BYTES} bytes: store it elsewhere, return a reference"
+            f"failed to store the result: its size of {len(text)} bytes exceeds {RESULT_BYTES} bytes. "
+            "Store it elsewhere and return a reference."
         )
     return text

@@ -1,8 +1,8 @@
-"""What `once` does at feature level 1, where the cluster stores no fingerprints and cannot release a key.
+"""Support for `once` at feature level 1, where the cluster stores no fingerprints and cannot release a key.
 
-Fingerprints are kept in this process instead. A key whose function never started is handed back as a failure that is
-never the last: letting the lease expire would delay waiters, and `maxLapses` expiries fail a key permanently. The
-number of such failures travels at the end of the key's last error, and callers subtract it from the attempts.
+This process keeps the fingerprints instead. A key whose function never started is reported as a non-final failure.
+Letting its lease expire would delay waiters, and `maxLapses` expiries fail a key permanently. The number of such
+failures is appended to the key's last error, and callers subtract it from the attempt count.
 """
 
 from __future__ import annotations
@@ -47,8 +47,8 @@ def failure(error: str, attempts: int, unstarted: int) -> dict[str, Any]:
     return {"error": error + note, "maxAttempts": min(attempts + unstarted, ATTEMPTS_MAX)}
 
 
-def last_error(answer: Mapping[str, Any]) -> tuple[str, int]:
+def last_error(response: Mapping[str, Any]) -> tuple[str, int]:
     """Return a key's last error and how many of its attempts never started."""
-    error = answer.get("lastError", "")
+    error = response.get("lastError", "")
     note = _UNSTARTED.search(error)
-    return (error, 0) if note is None else (error[: note.start()], min(int(note[1]), answer["attempts"]))
+    return (error, 0) if note is None else (error[: note.start()], min(int(note[1]), response["attempts"]))

@@ -1,4 +1,4 @@
-"""The verbs for work that is handed to other processes: `queue`, and `serve` in those that do it."""
+"""The `queue` decorator, which defines a job queue, and `serve`, which runs a worker."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ ATTEMPTS = 5
 
 
 class WorkVerbs(Verbs):
-    """A part of `Runstate`."""
+    """Mixin that adds `queue` and `serve` to `Runstate`."""
 
     @overload
     def queue(  # type: ignore[overload-overlap]
@@ -83,19 +83,32 @@ class WorkVerbs(Verbs):
         concurrency: int | None = None,
         key: Callable[[Any], str] | None = None,
     ) -> Any:
-        """A queue of jobs for the processes that serve it. A decorator for its handler, which producers then call.
+        """Define a job queue. Workers run its handler with `serve`, and producers call the returned `Queue`.
 
+        Delivery is at-least-once, so make the handler idempotent. The same input in the same run is one job with one
+        result. Inputs and results must be JSON of at most 64 KiB.
+
+        Args:
+            name: The queue's name.
+            handler: A synchronous or async function that takes one argument, the job's input. Omit it to get a queue
+                that works as a decorator, or that only sends jobs.
+            slots: The pool slots that each job holds: the name of an existing pool, or `{"name": ..., "units": ...}`.
+            limit: The quota units that each job takes: the name of an existing quota, or `{"name": ..., "units": ...}`.
+            budget: The existing budget that each job is charged to, as `{"name": ..., "reserve": ..., "cost": ...}`.
+                The keys work as in `budget`, and `cost` is optional.
+            attempts: The number of failed attempts after which a job fails, from 1 to 100. Defaults to 5.
+            lease: How long a job stays with a worker that has died. Defaults to 30 seconds, and is clamped to between 5
+                and 600 seconds.
+            concurrency: The number of jobs that each worker process runs at once. Defaults to 1.
+            key: Computes a job's deduplication key from its input. By default, the whole input is the key.
+
+        Raises:
+            ConfigError: An argument is invalid, or `handler` is a generator function.
+            ConflictError: On first use, the queue exists with different settings.
+
+        Example:
             @runstate.queue("review", slots="gpu", concurrency=4)
             def review(document: str) -> dict: ...
-
-        Without a handler it is for producers alone. Inputs and results are JSON of at most 64 KiB.
-        slots, limit: what each job holds and takes: the name of a pool or a quota, or {"name": ..., "units": ...}.
-        budget: {"name": ..., "reserve": ..., "cost": ...}, as in `budget`; the cost is optional.
-        attempts: after as many that failed the job has, 1 to 100, by default 5.
-        lease: after which another worker takes over when this one dies; 30 s by default.
-        concurrency: how many jobs a process does at once, by default 1.
-        key: gives what tells two jobs apart, instead of their whole input.
-        Raises ConfigError; calls raise ConflictError when the queue was declared with other settings.
         """
         tries = ATTEMPTS if attempts is None else check_count(attempts, "attempts", 1, 100)
         settings = Settings(
@@ -115,14 +128,23 @@ class WorkVerbs(Verbs):
         queues: Iterable[Queue[Any, Any]] | None = None,
         signal: Event | None = None,
     ) -> None:
-        """Do the jobs of queues until their runs end, `signal` is set, or the process gets SIGTERM or Ctrl-C.
+        """Run a worker until the run ends, `signal` is set, or the process receives SIGTERM or Ctrl-C.
 
-        What runs then is finished first. A second Ctrl-C hands it back for other workers and ends at once.
-        concurrency: how many jobs of each queue at once, instead of what the queues say.
-        queues: by default all that were defined with a handler through this client.
-        Raises ConfigError when there are none, and what keeps a queue from being served, such as AuthError. A handler
-        that fails is logged, and its job tried again. A job whose handler is refused by a `budget`, `limit` or `slots`
-        around it uses no attempt: the worker retries after a pause, or raises if it is misconfigured.
+        The worker finishes its current jobs before it returns. A second Ctrl-C returns them to the queue immediately.
+        In `aserve`, cancelling the task takes the place of SIGTERM and Ctrl-C.
+
+        If a handler raises, the worker logs the error to the `runstate` logger and the job is retried. A job uses no
+        attempt if a `budget`, `limit` or `slots` decorator on the handler keeps it from starting. The worker then backs
+        off and retries, or raises if the decorator is misconfigured.
+
+        Args:
+            concurrency: The number of jobs to run at once for each queue. Overrides the queues' own settings.
+            queues: The queues to serve. Defaults to all that were defined with a handler through this client.
+            signal: An `asyncio.Event` or `threading.Event` that stops the worker.
+
+        Raises:
+            ConfigError: There is no queue to serve, or one of `queues` has no handler.
+            RunstateError: A queue cannot be served, for example because of an `AuthError` or a `ConflictError`.
         """
         with handle_shutdown_signals() as asked:
             run_coroutine(self._serve(concurrency, queues, asked, signal))
@@ -134,8 +156,10 @@ class WorkVerbs(Verbs):
         queues: Iterable[Queue[Any, Any]] | None = None,
         signal: Event | None = None,
     ) -> None:
-        """As `serve`, but it is cancelled instead of being told by the process: once to finish what runs, and once more
-        to end at once."""
+        """Async version of `serve`, which installs no signal handlers.
+
+        Cancel it once to finish the current jobs and stop. Cancel it again to return them to the queue immediately.
+        """
         await self._serve(concurrency, queues, Flag(), signal)
 
     async def _serve(
@@ -146,7 +170,9 @@ class WorkVerbs(Verbs):
             raise ConfigError('serve: no queue has a handler; define one with @runstate.queue("name")')
         for queue in chosen:
             if not isinstance(queue, Queue) or queue.handler is None:
-                raise ConfigError(f"queues: {queue!r:.80} has no handler")
+                raise ConfigError(
+                    f"serve: {queue!r:.80} has no handler; queues= takes functions decorated with @runstate.queue"
+                )
             queue.run.raise_if_stopped()
         if concurrency is not None:
             check_count(concurrency, "concurrency")

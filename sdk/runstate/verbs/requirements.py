@@ -1,7 +1,7 @@
-"""What each job of a queue takes before it begins: slots of a pool, units of a quota, money of a budget.
+"""The `slots=`, `limit=` and `budget=` arguments of `queue`: the resources that each job requires.
 
-The cluster takes all of it together with the job, or the job waits. Slots are free again when the job ends, units are
-spent, and of the money the job is charged what it cost.
+The cluster acquires them atomically when it admits the job. Slots are released when the attempt ends, quota units are
+not refunded, and the budget is charged the job's cost.
 """
 
 from __future__ import annotations
@@ -24,7 +24,15 @@ Resource = Union[str, Mapping[str, Any]]  # noqa: UP007  evaluated on Python 3.1
 
 @dataclass(frozen=True)
 class JobRequirements:
-    """slots, limit: name and units. budget: its name. reserve: held while a job runs. cost: of its result."""
+    """The validated resource requirements of a queue's jobs.
+
+    Attributes:
+        slots: The pool's name and the number of units.
+        limit: The quota's name and the number of units.
+        budget: The budget's name.
+        reserve: The amount reserved while a job runs.
+        cost: Computes the cost from a job's result.
+    """
 
     slots: Mapping[str, Any] | None = None
     limit: Mapping[str, Any] | None = None
@@ -36,16 +44,16 @@ class JobRequirements:
     def from_arguments(
         cls, slots: Resource | None, limit: Resource | None, budget: Mapping[str, Any] | None
     ) -> JobRequirements:
-        """As `Runstate.queue` takes them. Raises ConfigError."""
+        """Validate the arguments of `Runstate.queue`. Raises ConfigError."""
         pool, quota = _units(slots, "slots"), _units(limit, "limit")
         if budget is None:
             return cls(pool, quota)
         spent = _fields(budget, "budget", ("name", "reserve", "cost"))
         name, reserve, cost = check_name(spent.get("name"), "budget"), spent.get("reserve"), spent.get("cost")
         if reserve is None or money.parse(reserve, "reserve") == 0:
-            raise ConfigError("budget: needs a reserve of more than 0, which is held while a job runs")
+            raise ConfigError('budget: "reserve" must be more than 0; set it to the expected cost of one job')
         if cost is not None and not callable(cost):
-            raise ConfigError(f"budget: cost must be a function of a job's result, not {cost!r:.80}")
+            raise ConfigError(f'budget: "cost" must be a function that takes the result, not {cost!r:.80}')
         return cls(pool, quota, name, reserve, cost)
 
     def reserve_minor(self, scale: int) -> int:
@@ -53,7 +61,7 @@ class JobRequirements:
         return int(to_minor(Decimal(self.reserve) if isinstance(self.reserve, str) else self.reserve, scale, "reserve"))
 
     async def to_wire(self, space: Space) -> dict[str, Any] | None:
-        """As the cluster takes them; None when there are none. Raises NotFoundError for a budget that is not there."""
+        """Return the `requirements` request field, or None. Raises NotFoundError if the budget does not exist."""
         budgets = None
         if self.budget is not None:
             scale = (await get_by_name(space, "budgets", self.budget))["scale"]
@@ -75,5 +83,5 @@ def _units(resource: Resource | None, what: str) -> dict[str, Any] | None:
 
 def _fields(value: Any, what: str, names: tuple[str, ...]) -> Mapping[str, Any]:
     if not isinstance(value, Mapping) or not set(value) <= set(names):
-        raise ConfigError(f"{what}: must have {', '.join(names)}, not {value!r:.80}")
+        raise ConfigError(f"{what}: must be a dict with only the keys {', '.join(names)}, not {value!r:.80}")
     return value

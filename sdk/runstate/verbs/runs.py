@@ -1,7 +1,8 @@
-"""The run that a client's verbs belong to: joined, or made, at the first use.
+"""The run in which a client's verbs operate. The client joins or creates it on first use.
 
-Once it has been seen to have ended it stays ended for that client: later calls raise StoppedError, and do not quietly
-begin in the next run of the same name. While work is under way the run is looked at, so that its signal is set.
+Once a client has seen its run end, later calls raise StoppedError. Otherwise a stopped worker would silently continue
+in the next run of the same name. While calls are in progress, the client polls the run and sets its signal when it
+ends.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ logger = logging.getLogger("runstate")
 
 
 class _CachedRun:
-    """What one client knows of a run."""
+    """The identity of a joined run, and the flag that is set when it ends."""
 
     def __init__(self) -> None:
         self.joined = SingleFlightCache()
@@ -39,7 +40,7 @@ class _CachedRun:
 
 
 class Run:
-    """One client's run. Coroutines are for the private loop; the rest may be used from any thread."""
+    """A client's reference to a run. Its coroutines run on the private loop; other methods are thread-safe."""
 
     def __init__(
         self,
@@ -47,52 +48,58 @@ class Run:
         name: str | None = None,
         deadline: Duration | None = None,
         parent: Run | None = None,
-        made: RunInfo | None = None,
+        existing: RunInfo | None = None,
     ) -> None:
-        """name: of a run that processes join; None is the one of the settings. deadline: of a run that this makes.
+        """Validate the arguments without sending a request. Raises ConfigError.
 
-        parent: makes a new run below that one, and the name is a label. made: one that was made so, elsewhere.
-        Raises ConfigError.
+        Args:
+            space: The client's space.
+            name: The name of the run to join, or None for the configured one. With `parent`, only a label.
+            deadline: The run's lifetime, if this object creates it.
+            parent: Create a new child of this run instead of joining by name.
+            existing: A child run that another process created. Used for unpickling.
         """
         self.space = space
         self.name = None if name is None else check_name(name, "run")
         self.deadline = None if deadline is None else parse_duration(deadline, "deadline")
         self.parent = parent
-        self._existing = made
+        self._existing = existing
         self._cache: dict[Hashable, _CachedRun] = {}
         self._lock = threading.Lock()
-        self._active_calls = Counter[PrivateLoop]()  # by process: a forked one has no part in its parent's work
+        self._active_calls = Counter[PrivateLoop]()  # per loop, so a fork ignores its parent's calls
         self._polling_loop: PrivateLoop | None = None
 
     def _cached(self) -> _CachedRun:
-        """What is known of the run that the settings name now: `configure` may name another one, elsewhere."""
+        """Return the cache entry for the current settings. `configure` can change the cluster, space and run name."""
         config = self.space.session.config
         return self._cache.setdefault((config.endpoints, self.space.id, config.run), _CachedRun())
 
     @property
     def signal(self) -> Signal:
-        """Set when the run is seen to have ended."""
+        """A signal that is set when the client sees the run end."""
         return self._cached().flag
 
     def raise_if_stopped(self) -> None:
-        """Raises StoppedError when the run is known to have ended."""
+        """Raise StoppedError if the client has seen the run end."""
         reason = self._cached().flag.reason
         if reason is not None:
-            raise StoppedError(f"the run has ended: {reason}") from reason
+            raise StoppedError(
+                f"the run has ended: {reason}; use runstate.run(name) to start or join another"
+            ) from reason
 
     def mark_stopped(self, reason: StoppedError) -> None:
-        """It has ended, as the cluster says."""
+        """Record that the cluster reported the end of the run."""
         self._cached().flag.set(reason)
 
     async def join(self) -> RunInfo:
-        """Which run it is. Raises StoppedError when it has ended."""
+        """Join or create the run on first use, and return its identity. Raises StoppedError if it has ended."""
         self.raise_if_stopped()
-        here = self._cached()
-        here.info = await here.joined.get("which", self._join)
-        return here.info
+        cached = self._cached()
+        cached.info = await cached.joined.get("which", self._join)
+        return cached.info
 
     async def info(self) -> RunInfo:
-        """As `join`, but also of one that has ended."""
+        """Like `join`, but also return the identity of a joined run that has ended."""
         return self._cached().info or await self.join()
 
     async def _join(self) -> RunInfo:
@@ -101,35 +108,33 @@ class Run:
         deadline = None if self.deadline is None else await self.space.timestamp_after(self.deadline)
         if self.parent is None:
             name = self.name or self.space.session.config.run
-            made = await self.space.request("PUT", f"/runs/{quote_segment(name)}", drop_none(deadline=deadline))
+            reply = await self.space.request("PUT", f"/runs/{quote_segment(name)}", drop_none(deadline=deadline))
         else:
             parent = (await self.parent.join()).id
-            made = await self.space.request(
+            reply = await self.space.request(
                 "POST", "/scopes", drop_none(name=self.name, parentId=parent, deadline=deadline)
             )
-        return RunInfo(made.body["id"], made.body["name"] or "")
+        return RunInfo(reply.body["id"], reply.body["name"] or "")
 
-    async def end(self, how: str) -> None:
-        """Let nothing new start in it. how: `cancel` or `complete`. Of one that has ended: nothing."""
-        here = self._cached()
-        if not here.flag.is_set():
-            await self.space.request("POST", f"/scopes/{(await self.join()).id}/{how}")
-            here.flag.set(StoppedError("this client has ended it"))
+    async def end(self, action: str) -> None:
+        """End the run, unless the client has already seen it end. `action` is "cancel" or "complete"."""
+        cached = self._cached()
+        if not cached.flag.is_set():
+            await self.space.request("POST", f"/scopes/{(await self.join()).id}/{action}")
+            cached.flag.set(StoppedError("this client stopped or finished it"))
 
     async def context(self) -> RunContext:
-        """For work that holds nothing of its own: that of the work around it, or a fresh one."""
+        """Return the context for a call that holds no lease: the enclosing context, or else a new one."""
         return context() or RunContext(await self.join(), self.signal)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """One below another is made by then, so that it is the same one in each process."""
-        made = self._existing if self.parent is None else run_sync(self.info())
-        return Run, (self.space, self.name, self.deadline, None, made)
-
-    # ------------------------------------------------------------------ while work is under way
+        """Create a child run before pickling it, so that all processes share the same child."""
+        existing = self._existing if self.parent is None else run_sync(self.info())
+        return Run, (self.space, self.name, self.deadline, None, existing)
 
     @contextmanager
     def monitor(self) -> Iterator[None]:
-        """The block belongs to the run, whose end is noticed meanwhile. From any thread."""
+        """Poll for the end of the run while the block executes. Thread-safe."""
         home = private_loop()
         with self._lock:
             self._active_calls[home] += 1
@@ -138,7 +143,7 @@ class Run:
             call_in(home.loop, lambda: home.spawn_daemon(self._poll()))
         try:
             yield
-        except StoppedError:  # of this run, or of another one that the work had to do with: the cluster knows
+        except StoppedError:  # may concern another run that the work used, so check with the cluster
             call_in(home.loop, lambda: home.spawn_daemon(self._refresh()))
             raise
         finally:
@@ -146,31 +151,31 @@ class Run:
                 self._active_calls[home] -= 1
 
     async def _poll(self) -> None:
-        """Until nobody works: ask now and then how the run is."""
+        """Refresh the run's state periodically, until it ends or no call is in progress."""
         while True:
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
-            here = self._cached()
+            cached = self._cached()
             with self._lock:
-                if not self._active_calls[private_loop()] or here.flag.is_set():
+                if not self._active_calls[private_loop()] or cached.flag.is_set():
                     self._polling_loop = None
                     return
             await self._refresh()
 
     async def _refresh(self) -> None:
-        """How the run is."""
-        here = self._cached()
-        if here.info is None or here.flag.is_set():
+        """Read the run's state, and set the signal if it has ended."""
+        cached = self._cached()
+        if cached.info is None or cached.flag.is_set():
             return
         try:
-            found = (await self.space.request("GET", f"/scopes/{here.info.id}")).body
+            found = (await self.space.request("GET", f"/scopes/{cached.info.id}")).body
         except RunstateError as error:
-            logger.debug("the run cannot be looked at: %s", error)
+            logger.debug("failed to read the run's state: %s", error)
         else:
             if found["effective"] != "ACTIVE":
                 self.mark_stopped(StoppedError(f"it is {found['effective'].lower()}"))
 
 
 class Verbs:
-    """What a group of verbs needs of the client that it is a part of."""
+    """Base class of the mixins that add verbs to `Runstate`."""
 
     _run: Run

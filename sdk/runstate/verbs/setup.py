@@ -1,4 +1,4 @@
-"""`setup`: what verbs draw from is declared in one place, for a space at once."""
+"""The `setup` verb: declare a space's quotas, pools and budgets in one place."""
 
 from __future__ import annotations
 
@@ -6,30 +6,30 @@ import asyncio
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from runstate._operations.lookup import get_by_name
 from runstate._runtime.loop import run_async, run_sync
 from runstate.errors import ConfigError
 from runstate.keys import check_name
 from runstate.units import Amount, Per
 from runstate.verbs.budget import declared_budget_settings
 from runstate.verbs.capacity import pool_settings, quota_settings
+from runstate.verbs.declarations import declare
 from runstate.verbs.runs import Verbs
 
-Settings = Mapping[str, Mapping[str, Any]]  # of each name
+Settings = Mapping[str, Mapping[str, Any]]  # by resource name
 
 
 def limits(max: int | None = None, per: Per | None = None) -> dict[str, Any]:
-    """Of a quota."""
+    """Return the request fields for one entry of `limits=`."""
     return quota_settings(max, per)
 
 
 def slots(max: int | None = None) -> dict[str, Any]:
-    """Of a pool."""
+    """Return the request fields for one entry of `slots=`."""
     return pool_settings(max)
 
 
 def budgets(limit: Amount | None = None, currency: str | None = None, scale: int | None = None) -> dict[str, Any]:
-    """Of a budget."""
+    """Return the request fields for one entry of `budgets=`."""
     return declared_budget_settings(limit, currency, scale)
 
 
@@ -41,46 +41,57 @@ KINDS: Mapping[str, tuple[str, Callable[..., dict[str, Any]]]] = {
 
 
 def _parse_declarations(groups: Mapping[str, Settings | None]) -> list[tuple[str, str, dict[str, Any]]]:
-    """Kind, name and settings of each thing, as the wire has them. Raises ConfigError, which names the thing."""
-    wanted = []
-    for group, things in groups.items():
+    """Return the URL segment, name and request fields of each resource. Raises a ConfigError that names it."""
+    declarations = []
+    for group, resources in groups.items():
         kind, read = KINDS[group]
-        for name, settings in (things or {}).items():
+        for name, settings in (resources or {}).items():
             check_name(name, group)
             try:
-                wanted.append((kind, name, read(**settings)))
+                declarations.append((kind, name, read(**settings)))
             except (TypeError, ConfigError) as error:
                 raise ConfigError(f"{group}[{name!r}]: {error}") from error
-    return wanted
+    return declarations
 
 
 class SetupVerbs(Verbs):
-    """A part of `Runstate`."""
+    """Mixin that adds `setup` to `Runstate`."""
 
     def setup(
         self, *, limits: Settings | None = None, slots: Settings | None = None, budgets: Settings | None = None
     ) -> None:
-        """Declare what the space has: made where there is none of that name, checked where there is.
+        """Create the quotas, pools and budgets that do not exist, and check the settings of those that do.
 
+        An existing resource is never changed, and no units or money are consumed. Empty settings (`{}`) only check that
+        the resource exists.
+
+        Args:
+            limits: Maps each quota's name to its `max` and `per`, as in `limit`.
+            slots: Maps each pool's name to its `max`, as in `slots`.
+            budgets: Maps each budget's name to its `limit`, `currency` and `scale`, as in `budget`.
+
+        Raises:
+            ConfigError: A setting is invalid. No request was sent.
+            ConflictError: A resource exists with different settings.
+            NotFoundError: A resource with empty settings does not exist.
+
+        Example:
             runstate.setup(
                 limits={"search": {"max": 60, "per": "minute"}},
                 slots={"browser": {"max": 5}},
                 budgets={"llm": {"limit": 50, "currency": "USD"}},
             )
-
-        An empty `{}` only checks that there is one. Takes and spends nothing, and sends nothing if a setting is wrong.
-        Raises ConflictError when one exists with other settings, which it names.
         """
         run_sync(self._declare({"limits": limits, "slots": slots, "budgets": budgets}))
 
     async def asetup(
         self, *, limits: Settings | None = None, slots: Settings | None = None, budgets: Settings | None = None
     ) -> None:
-        """As `setup`."""
+        """Async version of `setup`."""
         await run_async(self._declare({"limits": limits, "slots": slots, "budgets": budgets}))
 
     async def _declare(self, groups: Mapping[str, Settings | None]) -> None:
         space = self._run.space
         await asyncio.gather(
-            *[get_by_name(space, kind, name, settings) for kind, name, settings in _parse_declarations(groups)]
+            *[declare(space, kind, name, settings) for kind, name, settings in _parse_declarations(groups)]
         )

@@ -1,11 +1,10 @@
-"""`sleep` and `together`: waits that belong to the run, and outlast the process that waits.
+"""The `sleep` and `together` verbs: waits that belong to the run and survive a process restart.
 
-A sleep is a timer of the run with that name. Whoever sleeps under it, now or after a restart, wakes when it fires.
+`sleep` waits for a named timer of the run. `together` waits at a named barrier.
 
-`together` is a barrier of the run with that name. A worker arrives under its own name, so that one which comes again,
-also after a restart, counts once. Several calls at the same time in one process are as many workers: the first arrives
-under the worker's name, the others under that name and a number. A number is free again when its call ends, so one who
-gave up and comes again takes the place that it had.
+The arrival key at a barrier is the worker's name, so a worker with a stable name counts once even after a restart.
+Concurrent calls in one process count separately: the first uses the worker's name, and the others append a number. A
+number is reused when its call ends, so a call that times out and retries does not count twice.
 """
 
 from __future__ import annotations
@@ -27,17 +26,17 @@ from runstate.keys import check_name
 from runstate.units import Duration, check_count, parse_duration
 from runstate.verbs.runs import Run, Verbs
 
-_keys_in_use: set[tuple[int, str, str]] = set()  # process, barrier and arrival key of each call that is under way
+_keys_in_use: set[tuple[int, str, str]] = set()  # process ID, barrier ID and arrival key of each waiting call
 
 
 async def _sleep(run: Run, name: str, duration: Duration | None, until: datetime | None) -> None:
     check_name(name, "sleep")
     if (duration is None) == (until is None):
-        raise ConfigError("sleep: takes either a duration or until=")
+        raise ConfigError("sleep: pass exactly one of a duration and until=")
     if duration is not None:
         when: dict[str, Any] = {"afterSeconds": math.ceil(parse_duration(duration, "duration"))}
     elif isinstance(until, datetime):
-        when = {"at": until.astimezone(timezone.utc).isoformat()}  # one without time zone is in that of the machine
+        when = {"at": until.astimezone(timezone.utc).isoformat()}  # a naive datetime is in local time
     else:
         raise ConfigError(f"until: must be a datetime, not {until!r:.80}")
     timer = await arm(run.space, (await run.join()).id, name, when)
@@ -62,48 +61,64 @@ async def _together(run: Run, name: str, count: int, timeout: Duration | None) -
 
 @contextmanager
 def _arrival_key(barrier_id: str, worker: str) -> Iterator[str]:
-    """The key under which a call arrives: the first that no other call of this process has at that barrier now."""
+    """Yield the first arrival key that no other call in this process is using at the barrier."""
     for number in itertools.count(1):
         key = worker if number == 1 else f"{worker}#{number}"
-        place = (os.getpid(), barrier_id, key)  # a forked process has taken none
-        if place not in _keys_in_use:
+        entry = (os.getpid(), barrier_id, key)  # the PID makes a fork ignore its parent's keys
+        if entry not in _keys_in_use:
             break
-    _keys_in_use.add(place)
+    _keys_in_use.add(entry)
     try:
         yield key
     finally:
-        _keys_in_use.remove(place)
+        _keys_in_use.remove(entry)
 
 
 class TimingVerbs(Verbs):
-    """A part of `Runstate`."""
+    """Mixin that adds `sleep` and `together` to `Runstate`."""
 
     def sleep(self, name: str, duration: Duration | None = None, *, until: datetime | None = None) -> None:
-        """Sleep for a time that outlasts this process: one that restarts sleeps only for the rest.
+        """Sleep on a durable timer. After a restart, the same call sleeps only for the remaining time.
 
-        name: unique in the run; all who sleep under it wake together, and who comes later does not sleep at all.
-        duration: seconds, or a text such as "10m"; rounded up to whole seconds. until: instead of it.
-        Raises StoppedError when the run ends before.
+        Args:
+            name: The timer's name, unique in the run. All callers with this name wake together, and later calls return
+                immediately.
+            duration: The time to sleep, in seconds or as a string such as `"10m"`. Rounded up to whole seconds.
+            until: The time to wake, instead of `duration`. A naive `datetime` is in local time.
+
+        Raises:
+            ConfigError: An argument is invalid, or not exactly one of `duration` and `until` is given.
+            StoppedError: The run ended before the timer fired.
+            ConflictError: The timer was cancelled.
         """
         with self._run.monitor():
             run_sync(_sleep(self._run, name, duration, until))
 
     async def asleep(self, name: str, duration: Duration | None = None, *, until: datetime | None = None) -> None:
-        """As `sleep`."""
+        """Async version of `sleep`."""
         with self._run.monitor():
             await run_async(_sleep(self._run, name, duration, until))
 
     def together(self, name: str, count: int, *, timeout: Duration | None = None) -> None:
-        """Wait until `count` workers have come here, and go on with them. Who comes later goes on at once.
+        """Wait at a barrier until `count` workers have arrived. After the release, calls return immediately.
 
-        name: of the meeting, unique in the run. Each thread or task that waits at the same time counts.
-        timeout: for how long at most; by default for ever. Who gave up still counts as one who has come.
-        Raises TimeoutError, and StoppedError when the run ends before.
+        Each thread or task that waits concurrently counts as a worker. An arrival still counts after its call times
+        out.
+
+        Args:
+            name: The barrier's name, unique in the run.
+            count: The number of arrivals that releases the barrier.
+            timeout: The maximum wait, in seconds or as a string such as `"10m"`. By default, there is no limit.
+
+        Raises:
+            TimeoutError: The barrier was not released within `timeout`.
+            StoppedError: The run ended before the release.
+            ConflictError: The barrier exists with a different `count`.
         """
         with self._run.monitor():
             run_sync(_together(self._run, name, count, timeout))
 
     async def atogether(self, name: str, count: int, *, timeout: Duration | None = None) -> None:
-        """As `together`."""
+        """Async version of `together`."""
         with self._run.monitor():
             await run_async(_together(self._run, name, count, timeout))

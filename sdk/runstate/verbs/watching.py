@@ -1,8 +1,4 @@
-"""Watching a run: what happens in it, and how it stands.
-
-for event in runstate.events(types=["task.failed"]):
-    print(event.at, event.data)
-"""
+"""The `events` and `status` verbs: follow a run's events and read its current state."""
 
 from __future__ import annotations
 
@@ -34,7 +30,14 @@ _STATES = {"ACTIVE": "running", "CANCELLED": "stopped", "COMPLETED": "finished",
 
 @dataclass(frozen=True)
 class RunEvent:
-    """Something that happened. id: rises with time. type: such as "claim.lapsed". data: by type."""
+    """An event of a run, yielded by `runstate.events()`.
+
+    Attributes:
+        id: The event's ID. IDs increase over time.
+        type: The event type, such as `"task.failed"`.
+        at: When the event happened.
+        data: The payload, whose fields depend on the type.
+    """
 
     id: str
     type: str
@@ -44,7 +47,12 @@ class RunEvent:
 
 @dataclass(frozen=True)
 class RunState:
-    """state: "running", "stopped", "finished" or "expired"; a run ends with the one above it."""
+    """The state of a run.
+
+    Attributes:
+        state: `"running"`, `"stopped"`, `"finished"` or `"expired"`. A run also ends when an ancestor ends.
+        deadline: When the run expires, or `None`.
+    """
 
     id: str
     name: str
@@ -54,7 +62,13 @@ class RunState:
 
 @dataclass(frozen=True)
 class WorkerStatus:
-    """holding: how many things. lease_expires_at: of the first that lapses unless it is renewed."""
+    """A worker that holds leases in a run.
+
+    Attributes:
+        worker: The worker's name.
+        holding: The number of leases that it holds.
+        lease_expires_at: When its first lease expires unless it is renewed.
+    """
 
     worker: str
     holding: int
@@ -63,7 +77,13 @@ class WorkerStatus:
 
 @dataclass(frozen=True)
 class Waiting:
-    """Somebody in a line. kind: "slots", "limit" or "claim". name: of the pool, the quota or the key. units: of it."""
+    """A client in a wait queue.
+
+    Attributes:
+        kind: `"slots"`, `"limit"` or `"claim"`.
+        name: The name of the pool or quota, or the claim's key.
+        units: The number of units requested, or 1 for a claim.
+    """
 
     kind: str
     name: str
@@ -72,7 +92,13 @@ class Waiting:
 
 @dataclass(frozen=True)
 class RunStatus:
-    """workers: who hold something in the run. waiting: who wait there. Both are empty for a key that may not `read`."""
+    """The result of `runstate.status()`. Both lists are empty if the API key lacks the `read` permission.
+
+    Attributes:
+        run: The run's state.
+        workers: The workers that hold leases in the run or its descendants.
+        waiting: The clients that are waiting in the run or its descendants.
+    """
 
     run: RunState
     workers: list[WorkerStatus]
@@ -115,14 +141,14 @@ async def _status(run: Run) -> RunStatus:
 
 def _waiting(found: RunDetails) -> list[Waiting]:
     return [
-        *(Waiting("slots", place["permit"], place["units"]) for place in found["waiting"]),
-        *(Waiting("limit", place["allowance"], place["units"]) for place in found["waitingAllowances"]),
-        *(Waiting("claim", place["key"], 1) for place in found["waitingClaims"]),
+        *(Waiting("slots", waiter["permit"], waiter["units"]) for waiter in found["waiting"]),
+        *(Waiting("limit", waiter["allowance"], waiter["units"]) for waiter in found["waitingAllowances"]),
+        *(Waiting("claim", waiter["key"], 1) for waiter in found["waitingClaims"]),
     ]
 
 
 class RunEvents(BlockingEventsAPI):
-    """The events of the space, and when it is called, those of the run."""
+    """The value of `Runstate.events`. Call it for the run's events, or use `list` and `watch` for the space's."""
 
     def __init__(self, run: Run) -> None:
         super().__init__(run.space)
@@ -131,32 +157,43 @@ class RunEvents(BlockingEventsAPI):
     def __call__(
         self, *, types: str | Iterable[str] | None = None, signal: Event | None = None
     ) -> BlockingEvents[RunEvent]:
-        """What happens in the run and below it from now on, each event once and in order, until the signal is set.
+        """Iterate over new events of the run and its descendants, in order and without gaps or duplicates.
 
-        types: such as "task.failed"; all without. Raises CursorExpiredError when who reads is so late that the next
-        events are kept no more: call it again to go on with the present.
+        The iterator starts at the time of this call. That of `aevents` starts at its first iteration step.
+
+        Args:
+            types: Only events of these types, such as `"task.failed"`. Defaults to all.
+            signal: An `asyncio.Event` or `threading.Event` that ends the iteration.
+
+        Raises:
+            CursorExpiredError: The reader fell so far behind that the next events are no longer retained. Call
+                `events()` again to continue from the present.
+
+        Example:
+            for event in runstate.events(types=["task.failed"]):
+                print(event.at, event.data)
         """
         return BlockingEvents(_page_fetcher(self._run, types, signal), _event, None)
 
 
 class WatchVerbs(Verbs):
-    """What a client has to watch its run."""
+    """Mixin that adds `events` and `status` to `Runstate`."""
 
     @property
     def events(self) -> RunEvents:
-        """`events()` is what happens in the run from now on; `events.watch()` and `events.list()` are of the space."""
+        """Call `events()` to follow the run's events. `events.watch()` and `events.list()` cover the whole space."""
         return RunEvents(self._run)
 
     def aevents(
         self, *, types: str | Iterable[str] | None = None, signal: Event | None = None
     ) -> AsyncEvents[RunEvent]:
-        """As `events()`, for `async for`. It begins with the first event that is asked for."""
+        """Async version of `events()`, for `async for`. It starts at the first iteration step."""
         return AsyncEvents(_page_fetcher(self._run, types, signal), _event, None)
 
     def status(self) -> RunStatus:
-        """How the run stands, who works in it and who waits."""
+        """Return the run's state, its workers and its waiters. This also works after the run has ended."""
         return run_sync(_status(self._run))
 
     async def astatus(self) -> RunStatus:
-        """As `status`."""
+        """Async version of `status`."""
         return await run_async(_status(self._run))

@@ -1,13 +1,11 @@
-"""`serve`: workers. Each queue is asked for a job only while there is room to begin with it at once.
+"""The worker behind `serve`: admit jobs, run their handlers and record the outcomes.
 
-Handlers that are coroutine functions run on the loop of whom serves, plain ones in threads of their own. What runs when
-serving ends is finished first, as long as it still holds its job; whoever is in more of a hurry cancels that too, and
-the jobs are handed back for others.
+A worker polls a queue only while it can start a job immediately. Async handlers run on the worker's event loop, and
+each synchronous handler runs in its own thread. A graceful shutdown waits for handlers that still hold their lease. A
+forced shutdown cancels them and returns their jobs to the queue.
 
-One attempt at a job: its handler runs while the job is held, and what came of it is recorded once.
-
-A handler that raises leaves the job to another attempt. A result that nobody could record fails it for good. What a job
-costs is charged whether or not its result is recorded.
+If a handler raises, its job is retried. If its result cannot be stored, the job fails permanently. The budget is
+charged whether or not the result is recorded.
 """
 
 from __future__ import annotations
@@ -42,9 +40,13 @@ from runstate.verbs.once import result_json
 from runstate.verbs.queues import Queue
 from runstate.verbs.wrapper import CallHooks, call_with_hooks, call_with_hooks_async
 
+WAIT_MS = 25_000  # duration of each long poll for a job
+
+logger = logging.getLogger("runstate")
+
 
 class Attempt(CallHooks):
-    """At a job that this worker was given."""
+    """One attempt at a job: renews its lease while the handler runs, then charges budgets and records the outcome."""
 
     def __init__(self, queue: Queue[Any, Any], received: LeasedMessage) -> None:
         self.lease = received.lease
@@ -88,6 +90,7 @@ class Attempt(CallHooks):
         return list((task["requirements"] or {}).get("budgets", []))
 
     async def _bill_other(self, required: Mapping[str, Any]) -> Bill:
+        """Open the bill for a budget that the job requires but this worker's definition does not name."""
         space = self._received.space
         budget = await get_by_name(space, "budgets", required["name"])
         amount = money.parse(money.with_exact(required, budget["scale"])["reserve"], "reserve")
@@ -100,7 +103,7 @@ class Attempt(CallHooks):
         return self._end(value, {bill: bill.price_logged(value) for bill in self.bills})
 
     async def _end(self, value: Any, prices: Mapping[Bill, int]) -> None:
-        # Concurrent, so that a shutdown during the charge cannot take back a job that has a result.
+        # Concurrent, so that a shutdown during the charge cannot requeue a job that has a result.
         charges = [bill.pay(amount) for bill, amount in prices.items()]
         for outcome in await asyncio.gather(*charges, self._record(value), return_exceptions=True):
             if outcome is not None:
@@ -124,21 +127,21 @@ class Attempt(CallHooks):
             self._received.interrupt()
         await self._received.give_up(error)
         if isinstance(error, StoppedError) and not self._received.lease.is_lost:
-            # Of another run, with which the handler had to do: the one of this worker goes on.
+            # The error concerns another run that the handler used. This worker's run continues.
             raise TaskFailedError(format_error(error)) from error
 
 
-WAIT_MS = 25_000  # for which the server keeps a worker in line
-
-logger = logging.getLogger("runstate")
-
-
 async def serve(queues: Sequence[tuple[Queue[Any, Any], int]], stop: Flag) -> None:
-    """Until the runs of all queues have ended, or `stop` is set. queues: each with how many jobs at once.
+    """Serve queues until all their runs have ended or `stop` is set.
 
-    Raises what keeps a queue from being served. Cancelled, it ends as with `stop`; cancelled after that, at once.
+    The first cancellation acts like `stop`. Cancellation after that returns the running jobs immediately. An error that
+    keeps one queue from being served stops all of them and is raised.
+
+    Args:
+        queues: Each queue with its concurrency.
+        stop: Requests a graceful shutdown.
     """
-    serving = [asyncio.ensure_future(_serve(queue, room, stop)) for queue, room in queues]
+    serving = [asyncio.ensure_future(_serve(queue, concurrency, stop)) for queue, concurrency in queues]
     try:
         await asyncio.wait(serving, return_when=asyncio.FIRST_EXCEPTION)
         stop.set()
@@ -156,7 +159,7 @@ async def serve(queues: Sequence[tuple[Queue[Any, Any], int]], stop: Flag) -> No
         task.result()
 
 
-async def _serve(queue: Queue[Any, Any], room: int, stop: Signal) -> None:
+async def _serve(queue: Queue[Any, Any], concurrency: int, stop: Signal) -> None:
     run = queue.run
 
     async def next_job() -> LeasedMessage | None:
@@ -178,11 +181,11 @@ async def _serve(queue: Queue[Any, Any], room: int, stop: Signal) -> None:
     async def do(received: LeasedMessage) -> None:
         await _run_job(queue, received, AnyOf([stop, run.signal]))
 
-    await consume(next_job, do, concurrency=room, shutdown_timeout=math.inf, stop_event=stop)
+    await consume(next_job, do, concurrency=concurrency, shutdown_timeout=math.inf, stop_event=stop)
 
 
 async def _run_job(queue: Queue[Any, Any], received: LeasedMessage, ending: Signal) -> None:
-    """One job. A failure belongs to it, not to the worker; a refusal is raised to the consumer."""
+    """Run one job. A handler error is logged, and a refusal is raised to the consumer."""
     run, handler, input = queue.run, queue.handler, received.message["payload"]
     assert handler is not None
     attempt, loop = Attempt(queue, received), asyncio.get_running_loop()
@@ -203,26 +206,29 @@ async def _run_job(queue: Queue[Any, Any], received: LeasedMessage, ending: Sign
     except BaseException as error:
         if is_refusal(error):
             received.interrupt()
-        await run_async(received.give_up(error), insist=True)  # unless that was done
+        await run_async(received.give_up(error), insist=True)  # a no-op if the attempt has already ended
         if not isinstance(error, Exception) or is_refusal(error):
             raise
-        if not received.lease.is_lost:  # of which the leases tell
+        if not received.lease.is_lost:  # the lease renewer logs lost leases
             what = f"{received.lease.label} of queue {queue.name!r}, attempt {received.message['attempt']}"
             logger.warning("%s: %s: %s", what, type(error).__name__, error, exc_info=True)
 
 
 async def _wait_unless_lost(thread: Awaitable[None], received: LeasedMessage, ending: Signal) -> None:
-    """Wait for a handler in a thread. Nothing can end it, so one that has lost its job keeps no worker from ending."""
+    """Wait for a handler's thread, unless the worker is stopping and the job's lease is lost.
 
-    async def in_vain() -> None:
+    A thread cannot be cancelled, so a handler that has lost its job must not block the shutdown.
+    """
+
+    async def stopping_and_lost() -> None:
         await ending.wait()
         await received.lease.signal.wait()
 
-    working, hopeless = asyncio.ensure_future(thread), asyncio.ensure_future(in_vain())
+    working, lost = asyncio.ensure_future(thread), asyncio.ensure_future(stopping_and_lost())
     try:
-        await asyncio.wait([working, hopeless], return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait([working, lost], return_when=asyncio.FIRST_COMPLETED)
         if working.done():
             working.result()
     finally:
         working.cancel()
-        hopeless.cancel()
+        lost.cancel()

@@ -1,7 +1,7 @@
-"""A function under a verb: what happens before and after each call of it, in the colour that the function has.
+"""Run a verb's hooks before and after each call of a synchronous or async function.
 
-What a verb does around a call is written once, as a `Turn`, whose coroutines run on the private loop. The function runs
-where its caller is: in its task, or in its thread.
+Each verb implements its logic once, as a `CallHooks` subclass whose coroutines run on the private loop. The user's
+function runs in its caller's task or thread.
 """
 
 from __future__ import annotations
@@ -28,72 +28,81 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 @dataclass(frozen=True)
 class StoredResult:
-    """The result is there already, and the function need not run."""
+    """A result that already exists, so the function does not need to run."""
 
     value: Any
 
 
 class CallHooks:
-    """One call of a function. `begin` sets `context`, and `hold` if there is something that can be lost.
+    """The hooks of one verb for one call.
 
-    After `begin` there is exactly one `end`, `fail` or `abandon`, also when nobody waits for it any more.
+    If `begin` returns None, exactly one of `end`, `fail` and `abandon` follows, even if the caller has been cancelled.
+
+    Attributes:
+        context: The call's context. Set by `begin`.
+        lease: The lease that the call depends on, if any. Set by `begin`.
+        bills: The budget charges of the call, if any. Set by `begin`.
+        progress: Tracks whether the user's function ran. Set before `begin`, for functions but not for blocks.
     """
 
     context: RunContext
     lease: Lease | None = None
-    bills: Sequence[Bill] = ()  # set by `begin` if the call is charged to budgets
-    progress: call_tracking.Progress  # set before `begin`, for functions but not for blocks
+    bills: Sequence[Bill] = ()
+    progress: call_tracking.Progress
 
     async def begin(self) -> StoredResult | None:
-        """Take what the call needs."""
+        """Acquire what the call needs. Return a `StoredResult` to skip the function."""
         raise NotImplementedError
 
     async def end(self, value: Any) -> Any:
-        """The function gave that. Returns what its caller gets."""
+        """Handle the function's return value, and return the value that the caller receives."""
         return value
 
     async def fail(self, error: BaseException) -> None:
-        """It raised that, was cancelled, or lost what it held (`hold.is_lost`). The caller gets this error, unless
-        another one is raised here."""
+        """Handle an exception, a cancellation or a lost lease. The caller receives `error` unless this raises."""
 
     async def abandon(self, error: BaseException) -> None:
-        """Called instead of `fail` if the function never started: the caller left, or an inner verb raised."""
+        """Replace `fail` if the function never started, because the caller was cancelled or an inner verb raised."""
         await self.fail(error)
 
 
-def _stop(turn: CallHooks, error: BaseException) -> Coroutine[Any, Any, None]:
-    return turn.abandon(error) if call_tracking.never_started(error) else turn.fail(error)
+def _stop(hooks: CallHooks, error: BaseException) -> Coroutine[Any, Any, None]:
+    return hooks.abandon(error) if call_tracking.never_started(error) else hooks.fail(error)
 
 
 def check_function(function: Callable[..., Any], verb: str) -> None:
-    """Raises ConfigError for what is no function, and for one that does its work only after it has returned."""
+    """Raise ConfigError unless `function` is callable and not a generator function, which does its work later."""
     if not callable(function):
-        raise ConfigError(f"{verb}: wraps a function, not {function!r:.80}")
+        raise ConfigError(f"{verb}: expected a function, not {function!r:.80}")
     call = getattr(function, "__call__", None)  # noqa: B004
     if any(inspect.isgeneratorfunction(each) or inspect.isasyncgenfunction(each) for each in (function, call)):
-        what = f"{verb}: {function!r:.80} is a generator function, which does its work after the call"
-        raise ConfigError(f"{what}; wrap the functions that it calls")
+        what = f"{verb}: {function!r:.80} is a generator function, which runs only after the call returns"
+        raise ConfigError(f"{what}; decorate the functions that it calls instead")
 
 
 def _check_finished(value: Any) -> Any:
-    """What a plain function has returned. Raises ConfigError when that still has the work to do.
+    """Return a synchronous function's result. Raises ConfigError if it is an awaitable or a generator.
 
-    A turn that lasted until then would keep its place while others wait for it, and block the loop on which it ends.
+    Waiting for such a result would keep the lease while blocking the event loop that has to finish the work.
     """
     if inspect.isawaitable(value) or inspect.isgenerator(value) or inspect.isasyncgen(value):
         if inspect.iscoroutine(value):
             value.close()
-        what = f"a plain function returned a {type(value).__name__}, which still has the work to do"
-        raise ConfigError(f"{what}: wrap an `async def` that awaits it, or a function that returns the whole result")
+        what = f"the decorated function returned an unfinished {type(value).__name__}"
+        raise ConfigError(f"{what}; decorate an `async def` that awaits it, or return the complete result")
     return value
 
 
 def wrap_function(
     run: Run, function: F, make: Callable[[tuple[Any, ...], dict[str, Any]], CallHooks], *, before: bool = False
 ) -> F:
-    """The function, with a turn around each call. make: the turn for these arguments; may raise ConfigError.
+    """Wrap a function so that hooks run around each call.
 
-    before: the turn matters only until the function is called, which may work on after it has returned.
+    Args:
+        run: The run that the calls belong to.
+        function: The function to wrap, synchronous or async.
+        make: Creates the hooks from a call's arguments. May raise ConfigError.
+        before: Whether the hooks act only before the call, so that it may return an awaitable or a generator.
     """
     if is_async(function):
 
@@ -104,8 +113,8 @@ def wrap_function(
                     return returned(await function(*args, **kwargs))
 
             with call_tracking.PREPARING:
-                turn = make(args, kwargs)
-            return await call_with_hooks_async(run, turn, work)
+                hooks = make(args, kwargs)
+            return await call_with_hooks_async(run, hooks, work)
 
         return cast(F, call_tracking.mark_wrapper(call_async))
 
@@ -117,104 +126,105 @@ def wrap_function(
                 return returned(value if before else _check_finished(value))
 
         with call_tracking.PREPARING:
-            turn = make(args, kwargs)
-        return call_with_hooks(run, turn, work)
+            hooks = make(args, kwargs)
+        return call_with_hooks(run, hooks, work)
 
     return cast(F, call_tracking.mark_wrapper(call))
 
 
-async def call_with_hooks_async(run: Run, turn: CallHooks, call: Callable[[], Awaitable[Any]]) -> Any:
-    """One turn around an awaited call. Loses it what it holds, the call is cancelled."""
-    turn.progress = call_tracking.Progress()
+async def call_with_hooks_async(run: Run, hooks: CallHooks, call: Callable[[], Awaitable[Any]]) -> Any:
+    """Run the hooks around an async call. The call is cancelled if it loses its lease."""
+    hooks.progress = call_tracking.Progress()
     with run.monitor():
         with call_tracking.PREPARING:
-            known = await run_async(turn.begin(), lambda known: _abandon_in_background(turn, known))
-        if known is not None:
-            return known.value
-        async with _guard_async(turn):
-            with turn.progress.watching(turn.context.signal), reporting_to(turn.bills):
+            stored = await run_async(hooks.begin(), lambda stored: _abandon_in_background(hooks, stored))
+        if stored is not None:
+            return stored.value
+        async with _guard_async(hooks):
+            with hooks.progress.watching(hooks.context.signal), reporting_to(hooks.bills):
                 value = await call()
-        return await run_async(turn.end(value), insist=True)
+        return await run_async(hooks.end(value), insist=True)
 
 
 @asynccontextmanager
-async def block_with_hooks_async(run: Run, turn: CallHooks) -> AsyncIterator[RunContext]:
-    """One turn around a block, which has no result. For turns that take something each time."""
+async def block_with_hooks_async(run: Run, hooks: CallHooks) -> AsyncIterator[RunContext]:
+    """Run the hooks around an `async with` block. Their `begin` must not return a stored result."""
     with run.monitor():
-        await run_async(turn.begin(), lambda known: _abandon_in_background(turn, known))
-        async with _guard_async(turn):
+        await run_async(hooks.begin(), lambda stored: _abandon_in_background(hooks, stored))
+        async with _guard_async(hooks):
             with call_tracking.RUNNING:
-                yield turn.context
-        await run_async(turn.end(None), insist=True)
+                yield hooks.context
+        await run_async(hooks.end(None), insist=True)
 
 
 @asynccontextmanager
-async def _guard_async(turn: CallHooks) -> AsyncIterator[None]:
-    """The work itself. What ends it early is told to the turn."""
-    block = None if turn.lease is None else LeaseGuard(turn.lease)
+async def _guard_async(hooks: CallHooks) -> AsyncIterator[None]:
+    """Run user code in the hooks' context, and report an exception or a lost lease to them."""
+    block = None if hooks.lease is None else LeaseGuard(hooks.lease)
     try:
-        with use_context(turn.context):
+        with use_context(hooks.context):
             yield
     except BaseException as error:
         if block is not None and block.leave(type(error)):
-            await _raise_loss(turn)
-        await run_async(_stop(turn, error), insist=True)
+            await _raise_loss(hooks)
+        await run_async(_stop(hooks, error), insist=True)
         raise
     if block is not None and block.leave(None):
-        await _raise_loss(turn)
+        await _raise_loss(hooks)
 
 
-async def _raise_loss(turn: CallHooks) -> None:
-    loss = _loss_error(turn)
-    await run_async(turn.fail(loss), insist=True)
+async def _raise_loss(hooks: CallHooks) -> None:
+    loss = _loss_error(hooks)
+    await run_async(hooks.fail(loss), insist=True)
     raise loss from loss.__cause__
 
 
-def _loss_error(turn: CallHooks) -> RunstateError:
-    """Why the call has lost what it held: the end of the run, if it was that."""
-    assert turn.lease is not None
-    loss = turn.lease.lost_error()
+def _loss_error(hooks: CallHooks) -> RunstateError:
+    """Return the error for a lost lease: StoppedError if the run ended, and otherwise LeaseLostError."""
+    assert hooks.lease is not None
+    loss = hooks.lease.lost_error()
     return loss.__cause__ if isinstance(loss.__cause__, StoppedError) else loss
 
 
-def call_with_hooks(run: Run, turn: CallHooks, call: Callable[[], Any]) -> Any:
-    """One turn around a call in this thread."""
-    turn.progress = call_tracking.Progress()
+def call_with_hooks(run: Run, hooks: CallHooks, call: Callable[[], Any]) -> Any:
+    """Run the hooks around a synchronous call in this thread."""
+    hooks.progress = call_tracking.Progress()
     with run.monitor():
         with call_tracking.PREPARING:
-            known = run_sync(turn.begin(), lambda known: _abandon_in_background(turn, known))
-        if known is not None:
-            return known.value
-        with _guard(turn), turn.progress.watching(turn.context.signal), reporting_to(turn.bills):
+            stored = run_sync(hooks.begin(), lambda stored: _abandon_in_background(hooks, stored))
+        if stored is not None:
+            return stored.value
+        with _guard(hooks), hooks.progress.watching(hooks.context.signal), reporting_to(hooks.bills):
             value = call()
-        return run_sync(turn.end(value), insist=True)
+        return run_sync(hooks.end(value), insist=True)
 
 
 @contextmanager
-def block_with_hooks(run: Run, turn: CallHooks) -> Iterator[RunContext]:
-    """As `in_turn_async`, in this thread."""
+def block_with_hooks(run: Run, hooks: CallHooks) -> Iterator[RunContext]:
+    """Blocking version of `block_with_hooks_async`."""
     with run.monitor():
-        run_sync(turn.begin(), lambda known: _abandon_in_background(turn, known))
-        with _guard(turn), call_tracking.RUNNING:
-            yield turn.context
-        run_sync(turn.end(None), insist=True)
+        run_sync(hooks.begin(), lambda stored: _abandon_in_background(hooks, stored))
+        with _guard(hooks), call_tracking.RUNNING:
+            yield hooks.context
+        run_sync(hooks.end(None), insist=True)
 
 
 @contextmanager
-def _guard(turn: CallHooks) -> Iterator[None]:
+def _guard(hooks: CallHooks) -> Iterator[None]:
+    """Blocking version of `_guard_async`. It detects a lost lease only after the user code has returned."""
     try:
-        with use_context(turn.context):
+        with use_context(hooks.context):
             yield
     except BaseException as error:
-        run_sync(_stop(turn, error), insist=True)
+        run_sync(_stop(hooks, error), insist=True)
         raise
-    if turn.lease is not None and turn.lease.is_lost:
-        loss = _loss_error(turn)
-        run_sync(turn.fail(loss), insist=True)
+    if hooks.lease is not None and hooks.lease.is_lost:
+        loss = _loss_error(hooks)
+        run_sync(hooks.fail(loss), insist=True)
         raise loss from loss.__cause__
 
 
-def _abandon_in_background(turn: CallHooks, known: StoredResult | None) -> None:
-    """On the private loop: it has begun, and its caller has gone."""
-    if known is None:
-        private_loop().spawn(turn.abandon(asyncio.CancelledError()))
+def _abandon_in_background(hooks: CallHooks, stored: StoredResult | None) -> None:
+    """Undo a `begin` that completed after its caller was cancelled. Runs on the private loop."""
+    if stored is None:
+        private_loop().spawn(hooks.abandon(asyncio.CancelledError()))

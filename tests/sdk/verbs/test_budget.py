@@ -1,4 +1,4 @@
-"""`budget` in both colours: what calls cost, to the cent, whatever becomes of their callers."""
+"""Tests that `budget` charges sync and async calls exactly, even if their callers are cancelled or killed."""
 
 import asyncio
 import threading

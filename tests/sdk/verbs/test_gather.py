@@ -1,4 +1,4 @@
-"""`gather` in both colours: enough results, in order, in few requests, and nothing that is left over."""
+"""Tests for `gather` and `agather`: result order, request counts and cancellation of the remaining jobs."""
 
 import asyncio
 import io

@@ -1,4 +1,4 @@
-"""`limit` and `take` in both colours, within a process and between processes."""
+"""Tests for `limit` and `take` in sync and async code, within one process and across processes."""
 
 import asyncio
 import threading
@@ -85,12 +85,14 @@ def test_what_does_not_fit(client: Runstate, quota: str) -> None:
     ):
         with pytest.raises(ConfigError, match=fault):
             client.limit(quota, **wrong)  # type: ignore[call-overload]
-    with pytest.raises(ConfigError, match="wraps a function"):
+    with pytest.raises(ConfigError, match="expected a function"):
         client.limit(quota, 3)  # type: ignore[call-overload]
     client.limit(quota, len, max=3, per="day")("")
     with pytest.raises(ConflictError, match="unitsLimit is 3, not 4") as caught:
         client.limit(quota, len, max=4, per="hour")("")
     assert sorted(caught.value.details["differs"]) == ["unitsLimit", "windowSeconds"]
+    assert str(caught.value).startswith(f"failed to declare limit {quota!r} with this max= and per=: ")
+    assert (caught.value.code, caught.value.status) == ("CONFLICT", 409)
     with pytest.raises(ValidationError, match="units"):
         client.take(quota, units=4)
 

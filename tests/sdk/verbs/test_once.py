@@ -1,4 +1,4 @@
-"""`once` in both colours, within a process and between processes, against a real cluster."""
+"""Tests for `once` in sync and async code, within one process and across processes, against a real cluster."""
 
 import asyncio
 import threading
@@ -176,11 +176,11 @@ def test_a_cancelled_wait_for_the_work_keeps_it_from_nobody(client: Runstate) ->
 
 
 def test_results_that_nobody_else_could_have(client: Runstate) -> None:
-    with pytest.raises(ConfigError, match="no JSON"):
+    with pytest.raises(ConfigError, match="not JSON-serializable"):
         client.once(lambda: {1, 2}, name="a set")()
     with pytest.raises(ResultTooLargeError, match="exceeds 65536 bytes"):
         client.once(lambda: "x" * 65_536, name="long")()
-    with pytest.raises(ConfigError, match="no name of its own"):
+    with pytest.raises(ConfigError, match="has no name"):
         client.once(lambda: 1)
     with pytest.raises(ConfigError, match="attempts"):
         client.once(len, attempts=0)

@@ -1,4 +1,4 @@
-"""Queues and workers in both colours, within one process, against a real cluster."""
+"""Tests for queues with sync and async handlers, within one process, against a real cluster."""
 
 import asyncio
 import json
@@ -151,7 +151,7 @@ def test_a_result_that_nobody_could_record_is_not_tried_again(worker: Runstate, 
     with serving(worker):
         with pytest.raises(TaskFailedError, match="exceeds 65536 bytes"):
             make("long")
-        with pytest.raises(TaskFailedError, match="no JSON"):
+        with pytest.raises(TaskFailedError, match="not JSON-serializable"):
             make("a set")
         assert make("fits") == results["fits"]
     assert calls == ["long", "a set", "fits"]
@@ -225,7 +225,7 @@ def test_settings_that_do_not_fit(worker: Runstate, producer: Runstate, name: st
     worker.queue(name, len, attempts=2)
     with serving(worker):
         assert producer.queue(name)("abc") == 3
-        with pytest.raises(ConflictError) as caught:
+        with pytest.raises(ConflictError, match=r"failed to declare queue .* with this attempts=") as caught:
             producer.queue(name, attempts=3)("abc")
         assert caught.value.details["differs"]
     with pytest.raises(ConfigError, match="key="):

@@ -1,4 +1,4 @@
-"""`slots` as a decorator and as a block, in both colours, within a process and between processes."""
+"""Tests for `slots` as a decorator and a context manager, sync and async, within one process and across processes."""
 
 import asyncio
 import threading
@@ -334,7 +334,7 @@ def test_functions_that_work_after_they_have_returned_are_refused(client: Runsta
                 verb(function)
     for plain in (lambda: page(), lambda: pages(), lambda: later_pages()):
         for wrapped in (verbs[0](plain), verbs[2](plain), client.once(plain, name=f"{plain}")):
-            with pytest.raises(ConfigError, match="still has the work to do"):
+            with pytest.raises(ConfigError, match="returned an unfinished"):
                 wrapped()
     with client.slots(pool):
         pass  # all of them have given it back

@@ -1,4 +1,4 @@
-"""`sleep` and `together` in both colours, between threads, processes, and with the released client."""
+"""Tests for `sleep` and `together`, sync and async, across threads and processes, and with the released client."""
 
 import asyncio
 import threading

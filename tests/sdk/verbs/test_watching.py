@@ -1,4 +1,4 @@
-"""`events` and `status`, the verbs by which a run is watched."""
+"""Tests for the `events` and `status` verbs."""
 
 import asyncio
 import threading

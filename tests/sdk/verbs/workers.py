@@ -1,4 +1,4 @@
-"""A worker in a thread of the test."""
+"""Helper that runs a queue worker in a thread of the test process."""
 
 import threading
 from collections.abc import Iterator
