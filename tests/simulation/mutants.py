@@ -38,7 +38,7 @@ MUTANTS: dict[str, Mutant] = {}
 
 
 def mutant(break_it: Mutant) -> Mutant:
-    """Enter it under its name."""
+    """Register a mutant under its function's name."""
     MUTANTS[break_it.__name__.replace("_", "-")] = break_it
     return break_it
 
@@ -81,45 +81,45 @@ UNGUARDED = {
 MUTANTS |= {name: methodcaller("setattr", *change) for name, change in UNGUARDED.items()}
 
 
-# ---------------------------------------------------------------------- who counts, and who leads
+# ------------------------------------------------------------------ voters and elections
 
 
 @mutant
 def unlisted_disks_count(patch: pytest.MonkeyPatch) -> None:
-    """Votes and acknowledgements of a disk that nobody has admitted count like those of the one that was lost."""
+    """Votes and acknowledgements count even from a disk that was never admitted."""
     patch.setattr(Quorum, "is_voter", lambda quorum, node_id, incarnation: node_id in quorum.members)
 
 
 @mutant
 def stands_before_it_has_applied(patch: pytest.MonkeyPatch) -> None:
-    """A node judges by a list of members that may be an old one."""
+    """A node campaigns with a member list that may be outdated."""
     patch.setattr(Election, "_is_membership_current", lambda election: True)
 
 
 @mutant
 def no_sticky_leader(patch: pytest.MonkeyPatch) -> None:
-    """Whoever asks is supported, also while there is a leader."""
+    """A node grants votes even while it has an active leader."""
     patch.setattr(Election, "_is_sticky", lambda election, now: False)
 
 
 @mutant
 def no_check_quorum(patch: pytest.MonkeyPatch) -> None:
-    """A leader that nobody answers leads on."""
+    """A leader without a quorum does not step down."""
     patch.setattr(Election, "_check_quorum", lambda election, now: None)
 
 
 @mutant
 def hands_over_to_one_that_lags(patch: pytest.MonkeyPatch) -> None:
-    """The target is asked to stand before it has everything."""
+    """The target of a transfer campaigns before it has caught up."""
     patch.setattr(Replication, "is_caught_up", lambda replication, node_id: True)
 
 
-# ---------------------------------------------------------------------- what is committed
+# ------------------------------------------------------------------ the commit rule
 
 
 @mutant
 def commits_entries_of_earlier_terms(patch: pytest.MonkeyPatch) -> None:
-    """By counting alone (paper, figure 8)."""
+    """Entries of earlier terms are committed by counting replicas (paper, figure 8)."""
 
     def advance_commit(replication: Any) -> bool:
         engine = replication._state
@@ -137,7 +137,7 @@ def commits_entries_of_earlier_terms(patch: pytest.MonkeyPatch) -> None:
 
 @mutant
 def late_refusals_move_back(patch: pytest.MonkeyPatch) -> None:
-    """Whatever a refusal says is believed, however old it is, down to below what was acknowledged."""
+    """A stale rejection moves the next index below the match index."""
 
     def disagreed(replication: Any, node_id: str, progress: Progress, frame: Any) -> None:
         replication._probe_from(progress, max(frame.hint, 2))
@@ -147,7 +147,7 @@ def late_refusals_move_back(patch: pytest.MonkeyPatch) -> None:
 
 @mutant
 def late_refusals_expel(patch: pytest.MonkeyPatch) -> None:
-    """One below match is taken for a disk that lost something, although it is older than what made match."""
+    """A stale rejection below the match index is mistaken for lost entries."""
     disagreed = Replication._on_rejection
 
     def believed(replication: Any, node_id: str, progress: Progress, frame: Any) -> None:
@@ -159,7 +159,7 @@ def late_refusals_expel(patch: pytest.MonkeyPatch) -> None:
 
 @mutant
 def match_falls(patch: pytest.MonkeyPatch) -> None:
-    """The last acknowledgement counts and not the highest one."""
+    """The latest acknowledgement sets the match index, instead of the highest."""
 
     def agreed(replication: Any, node_id: str, progress: Progress, frame: Any) -> None:
         progress.probing = False
@@ -171,12 +171,12 @@ def match_falls(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Replication, "_on_success", agreed)
 
 
-# ---------------------------------------------------------------------- images
+# ------------------------------------------------------------------ snapshots
 
 
 @mutant
 def installs_below_what_is_committed(patch: pytest.MonkeyPatch) -> None:
-    """An image is taken whatever this node has already."""
+    """A snapshot is installed even if the node already has its entries."""
     on_install = snapshotting_installer.SnapshotInstaller.on_install
 
     def taken(installer: Any, node_id: str, frame: Any, now: float) -> None:
@@ -191,7 +191,7 @@ def installs_below_what_is_committed(patch: pytest.MonkeyPatch) -> None:
 
 @mutant
 def an_install_clears_a_log_that_holds_its_entry(patch: pytest.MonkeyPatch) -> None:
-    """What follows the image in the log goes too, and may have been acknowledged."""
+    """An install also deletes the entries after the snapshot, which may have been acknowledged."""
 
     def begin_log(journal: Any, mark: Any) -> None:
         journal.clear()
@@ -207,7 +207,7 @@ def an_install_clears_a_log_that_holds_its_entry(patch: pytest.MonkeyPatch) -> N
 
 @mutant
 def rounds_of_another_term_count(patch: pytest.MonkeyPatch) -> None:
-    """Who answers a leader of an earlier term tells it the round of the frame, and confirms one of the present."""
+    """A response to a stale request echoes its round, and so confirms a round of the current term."""
     answer = AppendHandler._respond
 
     def with_any_round(handler: Any, node_id: str, round_: int, *more: Any, **named: Any) -> None:
@@ -218,7 +218,7 @@ def rounds_of_another_term_count(patch: pytest.MonkeyPatch) -> None:
 
 @mutant
 def numbers_of_reads_begin_at_zero(patch: pytest.MonkeyPatch) -> None:
-    """In every process: the answer to one that has ended passes for a new one."""
+    """Read requests are numbered from 0, so a response to a previous process matches a new request."""
     make = ReadQueue.__init__
 
     def made(reads: Any, *parts: Any, session: int) -> None:
@@ -229,7 +229,7 @@ def numbers_of_reads_begin_at_zero(patch: pytest.MonkeyPatch) -> None:
 
 @mutant
 def a_replaced_connection_is_heard(patch: pytest.MonkeyPatch) -> None:
-    """What it still carries arrives after what the new one brought."""
+    """Messages from a replaced connection are delivered after those of the new one."""
 
     def receive(transport: Any, peer_id: str, connection: object, message: Any) -> None:
         transport._last[peer_id] = message
@@ -243,7 +243,7 @@ def a_replaced_connection_is_heard(patch: pytest.MonkeyPatch) -> None:
 
 @mutant
 def lease_time_begins_at_zero(patch: pytest.MonkeyPatch) -> None:
-    """A new leader goes on from its log alone, and not from what it heard of the last one."""
+    """A new leader resumes lease time from its log and ignores the last heartbeat."""
 
     def lead(clock: Any, logged_ms: int, now: float) -> None:
         clock._start_ms = clock._stamped_ms = logged_ms
@@ -254,7 +254,7 @@ def lease_time_begins_at_zero(patch: pytest.MonkeyPatch) -> None:
 
 @mutant
 def no_standstill(patch: pytest.MonkeyPatch) -> None:
-    """Lease time runs from the first moment of a leadership, before anybody could renew."""
+    """Lease time advances immediately after an election, before clients can renew."""
     patch.setattr("runstate_cluster.raft.clocks.LEASE_GRACE_S", 0.0)
 
 
@@ -264,7 +264,7 @@ def lease_time_runs_while_the_leader_sleeps(patch: pytest.MonkeyPatch) -> None:
 
 
 def main() -> int:
-    """Returns the exit status: 0 when the mutant was noticed."""
+    """Return exit status 0 if a seed detects the mutant."""
     parser = argparse.ArgumentParser(prog="python -m tests.simulation.mutants", description=__doc__)
     parser.add_argument("name", choices=MUTANTS)
     parser.add_argument("--seeds", type=int, default=200)

@@ -78,7 +78,7 @@ def test_the_barrier_stands_before_whoever_sends() -> None:
         check_barrier(engine, {"type": "append_entries"})
         check_barrier(engine, {"type": "pre_vote"})
         for kind in ("appended", "vote", "propose", "read_answer"):
-            with pytest.raises(InvariantViolation, match=f"a {kind} frame"):
+            with pytest.raises(InvariantViolation, match=f"cannot send {kind} before"):
                 check_barrier(engine, {"type": kind})
         node.wal.sync()
         check_barrier(engine, {"type": "vote"})
