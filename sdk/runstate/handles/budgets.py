@@ -1,7 +1,7 @@
 """A budget is a spending limit shared by all runs in a space. Workers reserve money before they spend it.
 
 Amounts are in major units, such as dollars, and are exact to 12 decimal places. A budget's `scale` defines the minor
-unit of its limit and of the `*Minor` fields: at scale 2, "31" means 0.31.
+unit of its limit and of the `*Minor` fields. At scale 2, "31" means 0.31.
 
 Example:
     await rs.budgets.ensure("llm", currency="USD", scale=2, limit="50.00")
