@@ -11,10 +11,9 @@ from runstate_api.auth.authorization import Authorizer
 from runstate_api.core.replica import Replica, TransferRejected
 from runstate_api.dispatch.not_found import placeholder_query
 from runstate_api.endpoints.cluster_health import state_of
-from runstate_api.http.endpoint import Page
 from runstate_api.http.node_endpoint import NodeEndpoint
 from runstate_api.http.request import Call
-from runstate_api.http.response import JSON
+from runstate_api.http.response import JSON, Page
 from runstate_api.validation.error_messages import bounds, decode_body
 from runstate_statemachine.core.declarations import Access
 from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, UNAVAILABLE, VALIDATION_FAILED, ApiError

@@ -14,9 +14,10 @@ from contextlib import aclosing
 from runstate_api.auth.authorization import Authorizer
 from runstate_api.core.replica import BackupError, Replica
 from runstate_api.dispatch.not_found import placeholder_query
-from runstate_api.http.endpoint import NoResponse, Page, Result
+from runstate_api.http.endpoint import NoResponse, Result
 from runstate_api.http.node_endpoint import NodeEndpoint
 from runstate_api.http.request import Call
+from runstate_api.http.response import Page
 from runstate_api.http.streaming import StreamedResponse
 from runstate_cluster.backup.create import STALLED_S
 from runstate_statemachine.core.declarations import Access

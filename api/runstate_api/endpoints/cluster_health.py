@@ -24,10 +24,9 @@ from runstate_api.auth.authorization import Authorizer
 from runstate_api.core.replica import MemberStatus, Replica, Status, Unavailable
 from runstate_api.dispatch.not_found import placeholder_query
 from runstate_api.dispatch.queries import QueryEndpoint
-from runstate_api.http.endpoint import Page
 from runstate_api.http.node_endpoint import NodeEndpoint
 from runstate_api.http.request import Call
-from runstate_api.http.response import JSON
+from runstate_api.http.response import JSON, Page
 from runstate_api.http.router import PREFIXES
 from runstate_statemachine.core.declarations import READ, Access
 from runstate_statemachine.diagnostics.alert_types import Trouble, pluralize

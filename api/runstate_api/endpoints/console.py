@@ -10,9 +10,9 @@ from __future__ import annotations
 from hashlib import blake2b
 from importlib.resources import files
 
-from runstate_api.http.endpoint import Page
 from runstate_api.http.node_endpoint import NodeEndpoint
 from runstate_api.http.request import Call
+from runstate_api.http.response import Page
 from runstate_statemachine.schema.errors import NOT_FOUND, ApiError
 
 PAGE = "index.html"

@@ -16,10 +16,10 @@ import msgspec
 from runstate_api.auth.authorization import Authorizer
 from runstate_api.core.error_mapping import to_api_error
 from runstate_api.core.replica import Replica
-from runstate_api.http.endpoint import NoResponse, Page, Result
+from runstate_api.http.endpoint import NoResponse, Result
 from runstate_api.http.node_endpoint import NodeEndpoint
 from runstate_api.http.request import Call
-from runstate_api.http.response import Responder, with_request_id
+from runstate_api.http.response import Page, Responder, with_request_id
 from runstate_api.http.router import PREFIXES
 from runstate_api.http.streaming import StreamedResponse
 from runstate_api.longpoll.client_presence import ClientPresence

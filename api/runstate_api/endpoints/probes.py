@@ -8,10 +8,9 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from runstate_api.core.replica import Replica
-from runstate_api.http.endpoint import Page
 from runstate_api.http.node_endpoint import NodeEndpoint
 from runstate_api.http.request import Call
-from runstate_api.http.response import JSON, with_request_id
+from runstate_api.http.response import JSON, Page, with_request_id
 from runstate_statemachine.machine import error_outcome
 from runstate_statemachine.schema.errors import UNAVAILABLE, ApiError
 

@@ -11,15 +11,21 @@ from __future__ import annotations
 import ipaddress
 import resource
 from collections import OrderedDict
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from runstate_api.core.limits import CONNECTIONS, TLS_HANDSHAKES
 from runstate_statemachine.schema.errors import SERVICE_RATE_LIMITED, ApiError
 
-if TYPE_CHECKING:
-    from runstate_api.http.connection import Connection
-
 RETRY_MS = 1_000
+
+
+class LimitedConnection(Protocol):
+    """What `ConnectionLimiter` needs of a connection."""
+
+    address: str
+    authenticated: bool
+
+    def drop(self) -> None: ...
 
 
 class ConnectionLimiter:
@@ -32,11 +38,11 @@ class ConnectionLimiter:
         self.limit_per_address = most_of_address
         self.evicted = 0  # strangers that made room
         self._per_address: dict[str, int] = {}
-        self._unauthenticated: OrderedDict[Connection, None] = (
+        self._unauthenticated: OrderedDict[LimitedConnection, None] = (
             OrderedDict()
         )  # oldest first; some have become known since
 
-    def add(self, connection: Connection) -> ApiError | None:
+    def add(self, connection: LimitedConnection) -> ApiError | None:
         """A connection was made; why it cannot stay, if so. It is counted until it leaves."""
         address, full = connection.address, self.count >= self.limit
         self.count += 1
@@ -50,7 +56,7 @@ class ConnectionLimiter:
         self._unauthenticated[connection] = None
         return None
 
-    def remove(self, connection: Connection) -> None:
+    def remove(self, connection: LimitedConnection) -> None:
         """It has ended."""
         self.count -= 1
         self._unauthenticated.pop(connection, None)

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Protocol, TypeAlias
 
 from runstate_api.http.request import Call
+from runstate_api.http.response import Page
 from runstate_api.http.streaming import StreamedResponse
 from runstate_statemachine.core.declarations import Access
 from runstate_statemachine.machine import Outcome
@@ -13,16 +13,6 @@ from runstate_statemachine.machine import Outcome
 
 class NoResponse(Exception):
     """The outcome is unknown and a repeat would not be safe: the connection is closed without an answer."""
-
-
-@dataclass(frozen=True, slots=True)
-class Page:
-    """An answer that the log has no part in. headers: further ones, each line with its end."""
-
-    status: int
-    content_type: str
-    body: bytes
-    headers: str = ""
 
 
 Result: TypeAlias = Outcome | Page | StreamedResponse  # the last one has been sent already

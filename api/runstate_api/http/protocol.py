@@ -9,15 +9,12 @@ import asyncio
 import logging
 import re
 from collections.abc import Awaitable
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from aiohttp import web
 
 from runstate_api.core import limits
 from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
-
-if TYPE_CHECKING:
-    from runstate_api.http.connection import Connection
 
 # The words with which a parser message starts. Quoted input follows a colon, or has other characters.
 _DESCRIPTION = re.compile(r"([A-Z][A-Za-z-]* [A-Za-z '`/,.-]+)(?::|$)")
@@ -31,6 +28,19 @@ def _omit_exception_text(record: logging.LogRecord) -> bool:
 
 _log = logging.getLogger("runstate.http.aiohttp")
 _log.addFilter(_omit_exception_text)
+
+
+class ProtocolOwner(Protocol):
+    """What `HttpProtocol` needs of the connection that owns it."""
+
+    @property
+    def lost(self) -> bool: ...
+
+    async def serve(self, request: web.BaseRequest) -> web.StreamResponse: ...
+
+    def reject(self, error: Exception) -> None: ...
+
+    def close_without_response(self) -> web.StreamResponse: ...
 
 
 def make_server() -> web.Server:
@@ -58,7 +68,7 @@ class HttpProtocol(web.RequestHandler):
 
     __slots__ = ("owner",)
 
-    def __init__(self, server: web.Server, owner: Connection) -> None:
+    def __init__(self, server: web.Server, owner: ProtocolOwner) -> None:
         super().__init__(
             server,
             loop=asyncio.get_running_loop(),

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import json
+from dataclasses import dataclass
 from email.utils import formatdate
 from http import HTTPStatus
 from typing import NamedTuple
 
 from runstate_api.core.limits import RETRY_AFTER_SECONDS
 from runstate_api.core.replica import Replica
-from runstate_api.http.endpoint import Page
 from runstate_statemachine.machine import Outcome, error_outcome
 from runstate_statemachine.schema.errors import METHOD_NOT_ALLOWED, ApiError
 
@@ -23,6 +23,16 @@ RETRY_AFTER_DEFAULT_MS = {429: 1_000, 503: 500}
 _REFRESH_SECONDS = 0.1
 
 _STATUS_LINES = {int(status): f"HTTP/1.1 {int(status)} {status.phrase}\r\n" for status in HTTPStatus}
+
+
+@dataclass(frozen=True, slots=True)
+class Page:
+    """An answer that the log has no part in. headers: further ones, each line with its end."""
+
+    status: int
+    content_type: str
+    body: bytes
+    headers: str = ""
 
 
 class RenderedResponse(NamedTuple):

@@ -8,12 +8,9 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from typing import TYPE_CHECKING
+from collections.abc import Hashable
 
 from runstate_api.core import limits
-
-if TYPE_CHECKING:
-    from runstate_api.http.connection import Connection
 
 
 class SlowClients:
@@ -22,9 +19,9 @@ class SlowClients:
     def __init__(self, bytes_max: int = limits.UNREAD_BYTES) -> None:
         self.bytes = 0
         self._bytes_max = bytes_max
-        self._slow: OrderedDict[Connection, tuple[asyncio.Transport, int, asyncio.TimerHandle]] = OrderedDict()
+        self._slow: OrderedDict[Hashable, tuple[asyncio.Transport, int, asyncio.TimerHandle]] = OrderedDict()
 
-    def add(self, connection: Connection, transport: asyncio.Transport) -> None:
+    def add(self, connection: Hashable, transport: asyncio.Transport) -> None:
         """It is written faster than it is read from now on."""
         left = transport.get_write_buffer_size()
         self.bytes += left
@@ -33,18 +30,18 @@ class SlowClients:
             slowest = next(iter(self._slow))
             self._drop(slowest)
 
-    def remove(self, connection: Connection) -> None:
+    def remove(self, connection: Hashable) -> None:
         """It has caught up, or has ended; may be said of any connection."""
         if connection in self._slow:
             _, left, timer = self._slow.pop(connection)
             self.bytes -= left
             timer.cancel()
 
-    def _schedule_check(self, connection: Connection, left: int) -> asyncio.TimerHandle:
+    def _schedule_check(self, connection: Hashable, left: int) -> asyncio.TimerHandle:
         loop = asyncio.get_running_loop()
         return loop.call_later(limits.READER_SECONDS, self._check_progress, connection, left)
 
-    def _check_progress(self, connection: Connection, before: int) -> None:
+    def _check_progress(self, connection: Hashable, before: int) -> None:
         """Nothing is added meanwhile, for whoever writes waits."""
         transport, counted, _ = self._slow[connection]
         left = transport.get_write_buffer_size()
@@ -53,7 +50,7 @@ class SlowClients:
         else:
             self._slow[connection] = transport, counted, self._schedule_check(connection, left)
 
-    def _drop(self, connection: Connection) -> None:
+    def _drop(self, connection: Hashable) -> None:
         transport, _, _ = self._slow[connection]
         self.remove(connection)
         transport.abort()  # also of a connection that is closing, which waits for its reader as well

@@ -20,9 +20,9 @@ from runstate_api.auth.authentication import Authenticator
 from runstate_api.auth.credentials import Credentials
 from runstate_api.core.counters import HttpCounters
 from runstate_api.core.replica import Replica
-from runstate_api.http.endpoint import Page
 from runstate_api.http.node_endpoint import NodeEndpoint
 from runstate_api.http.request import Call
+from runstate_api.http.response import Page
 from runstate_api.http.tls import HttpsCertificate
 from runstate_api.metrics.raft import buckets, histogram, raft_metrics
 from runstate_api.metrics.state_machine import MachineMetrics

@@ -13,10 +13,10 @@ from typing import Any
 
 from runstate_api.dispatch.operations import OperationEndpoint
 from runstate_api.dispatch.queries import QueryEndpoint
-from runstate_api.http.endpoint import Endpoint, Page
+from runstate_api.http.endpoint import Endpoint
 from runstate_api.http.node_endpoint import NodeEndpoint
 from runstate_api.http.request import Call
-from runstate_api.http.response import JSON
+from runstate_api.http.response import JSON, Page
 from runstate_api.http.router import fields_of
 from runstate_api.openapi.schemas import DescribedSchema, Schemas
 from runstate_api.openapi.yaml_writer import yaml_text

@@ -10,8 +10,7 @@ from typing import Any
 
 import pytest
 
-from runstate_api.http.endpoint import Page
-from runstate_api.http.response import Responder, with_request_id
+from runstate_api.http.response import Page, Responder, with_request_id
 from runstate_statemachine.machine import Outcome, error_outcome
 from runstate_statemachine.schema.errors import (
     CLAIM_HELD,
