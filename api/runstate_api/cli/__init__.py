@@ -1,8 +1,8 @@
-"""The `runstate` command: one file a group of commands, put together here.
+"""The `runstate` command.
 
-A command's module has `register(commands)`, which adds its parser and sets `run` to a function from the parsed
-arguments to an exit status. Nothing heavy is imported before a command runs, so that `--help` answers at once and a
-node watches its supervisor before it loads anything.
+Each command module has a `register(commands)` function. It adds the command's parser and sets `run` to a function that
+takes the parsed arguments and returns the exit status. Heavy dependencies are imported only when a command runs, so
+that `--help` is fast and a node starts watching its supervisor before it loads the server.
 """
 
 import argparse
@@ -21,14 +21,14 @@ from runstate_api.cli.spaces import commands as space_commands
 
 
 class _Parser(argparse.ArgumentParser):
-    # argparse would exit with 2, which is what `runstate status` says when there is no leader.
+    # argparse exits with 2 by default, which `runstate status` uses for "no leader".
     def error(self, message: str) -> NoReturn:
         self.print_usage(sys.stderr)
         self.exit(EXIT_USAGE, f"{self.prog}: {message}\n")
 
 
 class _Version(argparse.Action):
-    # Only who asks pays for it: looking it up takes a quarter of the time in which a command starts.
+    # Look the version up on demand, because the lookup takes a quarter of a command's startup time.
     def __call__(self, parser: argparse.ArgumentParser, *_: Any) -> NoReturn:
         from importlib.metadata import PackageNotFoundError, version
 
@@ -40,13 +40,13 @@ class _Version(argparse.Action):
 
 
 def parser() -> argparse.ArgumentParser:
-    """The whole command line; also what the reference in the documentation is generated from."""
+    """Build the parser for all commands. The command reference and shell completion are generated from it."""
     command: argparse.ArgumentParser = _Parser(
         prog="runstate",
         description="A self-hosted coordination cluster for agent swarms.",
-        epilog="`runstate up` starts a cluster on this machine. `runstate COMMAND --help` says more about a command.",
+        epilog="Run `runstate up` to start a local cluster, or `runstate COMMAND --help` for details of a command.",
     )
-    command.add_argument("--version", action=_Version, nargs=0, help="show program's version number and exit")
+    command.add_argument("--version", action=_Version, nargs=0, help="show the version and exit")
     commands = command.add_subparsers(metavar="COMMAND", required=True)
     for module in (up, demo, status, runs, tasks, queues, holders, waits, events, explain, tail, top):
         module.register(commands)
@@ -59,7 +59,7 @@ def parser() -> argparse.ArgumentParser:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run one command line and return its exit status; what went wrong is one message on standard error."""
+    """Run a command and return its exit status. A `CommandError` is printed to standard error."""
     arguments = parser().parse_args(argv)
     run: Callable[[argparse.Namespace], int] = arguments.run
     try:

@@ -1,4 +1,4 @@
-"""`python -m runstate_api.cli` is the `runstate` command."""
+"""Run the `runstate` command as `python -m runstate_api.cli`."""
 
 import sys
 

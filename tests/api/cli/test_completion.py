@@ -1,4 +1,4 @@
-"""`runstate completion`: what the shells offer, asked of the shells themselves."""
+"""`runstate completion`: load each script in its real shell and check the completions."""
 
 import shutil
 import subprocess
@@ -71,7 +71,7 @@ def test_zsh_reads_it(script: Path) -> None:
     load = f"autoload -Uz compinit; compinit -u -D; source {script}; print $_comps[runstate]; functions _runstate"
     said = ask("zsh", "-f", "-c", load)
     assert said[:2] == ["_runstate", "_runstate"]
-    assert "revoke:end" in " ".join(said)
+    assert "revoke:revoke" in " ".join(said)
 
 
 @pytest.mark.parametrize("script", ["bash", "zsh", "fish"], indirect=True)

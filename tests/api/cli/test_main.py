@@ -1,4 +1,4 @@
-"""The command line as a whole: help, exit statuses, what a person sees who typed something wrong."""
+"""The top-level command: help, exit statuses, usage errors and lazy imports."""
 
 import os
 import subprocess
@@ -40,8 +40,8 @@ def test_a_failure_is_a_sentence_and_an_exit_status(
         monkeypatch.delenv(name, raising=False)
     assert main(["status"]) == EXIT_USAGE
     assert capsys.readouterr().err == (
-        "runstate: which cluster? Give --endpoints, set RUNSTATE_ENDPOINTS, or run this where `runstate up` was "
-        "started (there is no .runstate/env)\n"
+        "runstate: no endpoints configured: pass --endpoints, set RUNSTATE_ENDPOINTS, or run this command in the "
+        "directory where you started `runstate up` (.runstate/env not found)\n"
     )
 
 

@@ -1,8 +1,7 @@
-"""`runstate backup` and `runstate verify`: a copy of everything that a cluster keeps, in one file that is known to be
-whole.
+"""`runstate backup` and `runstate verify`: take and check a backup of the whole cluster.
 
-What comes from the node is checked byte by byte, and put under the name that was asked for only when all of it is on
-the disk. So a file of that name is a whole backup or the one that was there before.
+A backup is verified while it downloads, and gets its final name only after it is fsynced. The destination therefore
+holds either a complete backup or its previous contents.
 """
 
 import argparse
@@ -23,22 +22,24 @@ if TYPE_CHECKING:
 def register(commands: "Commands") -> None:
     backup = commands.add_parser(
         "backup",
-        help="write everything that the cluster keeps into a file, while it works",
-        description="Has at least everything that was answered before it began. The file is replaced only by a whole "
-        "backup. `runstate restore` makes a new cluster of it.",
+        help="back up a running cluster to a file",
+        description="Back up a running cluster. The backup includes every write acknowledged before the command "
+        "started. An existing file is replaced only by a complete backup. Use `runstate restore` to create a new "
+        "cluster from it.",
     )
-    backup.add_argument("file", metavar="FILE", help="where to; - is standard output")
-    backup.add_argument("--json", action="store_true", help="print what is in it as JSON")
+    backup.add_argument("file", metavar="FILE", help="output file, or - for standard output")
+    backup.add_argument("--json", action="store_true", help="print the summary as JSON")
     add_connection_options(backup)
     backup.set_defaults(run=_backup)
 
     verify = commands.add_parser(
         "verify",
-        help="check every byte of a backup and say what is in it",
-        description="Exit status: 0 it is whole and this release can restore it, 1 it is not.",
+        help="check a backup's integrity and summarize its contents",
+        description="Check a backup's integrity and summarize its contents. Exit status: 0 if the backup is intact and "
+        "this release can restore it, 1 otherwise.",
     )
-    verify.add_argument("file", metavar="FILE", help="a backup; - is standard input")
-    verify.add_argument("--json", action="store_true", help="print what is in it as JSON")
+    verify.add_argument("file", metavar="FILE", help="backup file, or - for standard input")
+    verify.add_argument("--json", action="store_true", help="print the summary as JSON")
     verify.set_defaults(run=_verify)
 
 
@@ -46,15 +47,15 @@ def _backup(arguments: argparse.Namespace) -> int:
     connection = find_connection(arguments)
     if arguments.file == STDOUT:
         try:
-            contents = take_backup(connection, sys.stdout.buffer)
+            summary = take_backup(connection, sys.stdout.buffer)
             sys.stdout.buffer.flush()
         except OSError as error:
-            raise CommandError(f"standard output cannot be written: {error.strerror}") from None
-        print(_shown(contents), file=sys.stderr)
+            raise CommandError(f"failed to write to standard output: {error.strerror}") from None
+        print(_shown(summary), file=sys.stderr)
         return 0
     path = file_at(arguments.file)
-    contents = back_up_to(connection, path)
-    print(_as_json(contents) if arguments.json else f"{path} is whole.\n{_shown(contents)}")
+    summary = back_up_to(connection, path)
+    print(_as_json(summary) if arguments.json else f"Backup saved to {path}.\n{_shown(summary)}")
     return 0
 
 
@@ -64,32 +65,29 @@ def _verify(arguments: argparse.Namespace) -> int:
 
     with opened(arguments.file) as source:
         try:
-            contents = verify_backup(Reader(source))
+            summary = verify_backup(Reader(source))
         except BackupError as error:
-            raise CommandError(f"{arguments.file} is no whole backup: {error}", NOT_WHOLE) from None
+            raise CommandError(f"{arguments.file} is not a valid backup: {error}", NOT_WHOLE) from None
         except OSError as error:
-            raise CommandError(f"{arguments.file} cannot be read: {error.strerror}", NOT_WHOLE) from None
-    print(_as_json(contents) if arguments.json else f"{arguments.file} is whole.\n{_shown(contents)}")
+            raise CommandError(f"failed to read {arguments.file}: {error.strerror}", NOT_WHOLE) from None
+    print(_as_json(summary) if arguments.json else f"{arguments.file} is a valid backup.\n{_shown(summary)}")
     return 0
 
 
-# ---------------------------------------------------------------------- what is in it
-
-
-def _shown(contents: "BackupSummary") -> str:
-    head = contents.head
+def _shown(summary: "BackupSummary") -> str:
+    head = summary.head
     lines = [
         f"cluster {head.cluster_id} at {head.taken_at}, up to entry {head.index} of term {head.term}",
-        f"{head.records:,} records in {contents.bytes:,} bytes, {len(contents.spaces)} spaces",
+        f"{head.records:,} records in {summary.bytes:,} bytes, {len(summary.spaces)} spaces",
     ]
-    if contents.spaces:
-        rows = [(id_, space.name, space.records) for id_, space in contents.spaces.items()]
+    if summary.spaces:
+        rows = [(id_, space.name, space.records) for id_, space in summary.spaces.items()]
         lines.append(table(("SPACE", "NAME", "RECORDS"), rows))
     return "\n".join(lines)
 
 
-def _as_json(contents: "BackupSummary") -> str:
-    head = contents.head
+def _as_json(summary: "BackupSummary") -> str:
+    head = summary.head
     return json.dumps(
         {
             "clusterId": head.cluster_id,
@@ -97,11 +95,11 @@ def _as_json(contents: "BackupSummary") -> str:
             "index": head.index,
             "term": head.term,
             "featureLevel": head.feature_level,
-            "bytes": contents.bytes,
+            "bytes": summary.bytes,
             "records": head.records,
-            "tables": contents.tables,
+            "tables": summary.tables,
             "spaces": [
-                {"id": id_, "name": space.name, "records": space.records} for id_, space in contents.spaces.items()
+                {"id": id_, "name": space.name, "records": space.records} for id_, space in summary.spaces.items()
             ],
         },
         indent=2,

@@ -1,4 +1,4 @@
-"""`runstate cluster`: how the cluster does, who leads it, and what it may use of a new release."""
+"""`runstate cluster`: group the status, leadership transfer and feature level commands."""
 
 from typing import TYPE_CHECKING
 
@@ -9,7 +9,7 @@ if TYPE_CHECKING:
 
 
 def register(commands: "Commands") -> None:
-    cluster = commands.add_parser("cluster", help="look at a cluster, hand leadership over, use a new release")
+    cluster = commands.add_parser("cluster", help="show status, transfer leadership or raise the feature level")
     actions = cluster.add_subparsers(metavar="ACTION", required=True)
     for module in (status, transfer, feature_level):
         module.register(actions)

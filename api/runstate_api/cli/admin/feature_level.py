@@ -1,7 +1,7 @@
-"""`runstate cluster feature-level`: which release's features the cluster uses, and has it use those of a newer one.
+"""`runstate cluster feature-level`: show or raise the cluster's feature level.
 
-While nodes of two releases work together the cluster does what the older one does. Once all run the new release, an
-operator raises the level; the cluster refuses that while a member is older. There is no way back.
+During a rolling upgrade, the cluster behaves like the older release. The operator raises the level once every node runs
+the new release, and the cluster rejects the request until then. Raising the level is irreversible.
 """
 
 import argparse
@@ -19,11 +19,18 @@ if TYPE_CHECKING:
 def register(actions: "Commands") -> None:
     level = actions.add_parser(
         "feature-level",
-        help="show which release's features the cluster uses, or use those of a newer one",
-        description="While nodes of two releases work together, the cluster does what the older one does. When all run "
-        "the new release, raise the level. There is no way back: older releases can run none of the nodes then.",
+        help="show or raise the feature level",
+        description="Show or raise the cluster's feature level. During a rolling upgrade, the cluster behaves like "
+        "the older release. Raise the level once every node runs the new release. This is irreversible: older "
+        "releases then refuse to start on the data.",
     )
-    level.add_argument("level", metavar="LEVEL", nargs="?", type=int, help="use all up to this level from now on")
+    level.add_argument(
+        "level",
+        metavar="LEVEL",
+        nargs="?",
+        type=int,
+        help="level to raise the cluster to (default: show the current level)",
+    )
     calls_operator(level, _run)
 
 
@@ -48,21 +55,21 @@ def _run(arguments: argparse.Namespace) -> int:
 
 
 def upgrade_of(view: Mapping[str, Any]) -> str:
-    """What there is to know of an upgrade, "" when there is none. view: of the cluster, as the operator API has it."""
+    """Describe an unfinished upgrade, or return "" if there is none. `view` is the body of `GET /admin/v1/cluster`."""
     builds = {(member["featureLevel"], member["release"]) for member in view["members"]} - {(None, None)}
     if len(builds) > 1:
-        return "the nodes run different releases: `runstate cluster feature-level` tells which"
+        return "the nodes run different releases; run `runstate cluster feature-level` for details"
     return _last_step(view)
 
 
 def _last_step(view: Mapping[str, Any]) -> str:
-    """What is left to do once all nodes run a newer release."""
+    """Return advice to raise the feature level if every node supports a higher one, and "" otherwise."""
     levels = [member["featureLevel"] for member in view["members"]]
     if None in levels or min(levels) <= view["featureLevel"]:
         return ""
     return (
-        f"all nodes know feature level {min(levels)}, the cluster uses {view['featureLevel']}: "
-        f"`runstate cluster feature-level {min(levels)}` has it use what is new, for good"
+        f"all nodes support feature level {min(levels)}, but the cluster uses {view['featureLevel']}; "
+        f"run `runstate cluster feature-level {min(levels)}` to raise it (irreversible)"
     )
 
 
@@ -70,4 +77,4 @@ def _build(member: Mapping[str, Any]) -> str:
     if member["featureLevel"] is None:
         return "not connected"
     release = f"release {member['release']}, " if member["release"] else ""
-    return f"{release}knows levels up to {member['featureLevel']}"
+    return f"{release}supports levels up to {member['featureLevel']}"

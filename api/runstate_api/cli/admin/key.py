@@ -1,6 +1,6 @@
-"""`runstate key`: the API keys of a space, through the operator API.
+"""`runstate key`: manage a space's API keys through the operator API.
 
-A key's secret is shown once, by `create` or `rotate`, on standard output alone; nothing stores or logs it here.
+`create` and `rotate` print the secret once, to standard output. The command never stores or logs it.
 """
 
 import argparse
@@ -27,56 +27,61 @@ def register(commands: "Commands") -> None:
         metavar="ACTION", required=True
     )
 
-    create = key.add_parser("create", help="create a key and print its secret, once")
-    create.add_argument("--name", metavar="NAME", help="for people")
+    create = key.add_parser("create", help="create an API key and print its secret once")
+    create.add_argument("--name", metavar="NAME", help="display name of the key")
     create.add_argument(
         "--permissions",
         metavar="LIST",
-        help=f"of {', '.join(PERMISSIONS)} (default: all but admin)",
+        help=f"comma-separated list of {', '.join(PERMISSIONS)} (default: all but admin)",
     )
-    create.add_argument("--expires-at", metavar="TIME", help="RFC 3339, for example 2030-01-31T12:00:00Z")
+    create.add_argument(
+        "--expires-at", metavar="TIME", help="expiry time in RFC 3339 format, such as 2030-01-31T12:00:00Z"
+    )
     _finish(create, _create)
 
-    _finish(key.add_parser("list", help="list the keys of a space, without secrets"), _list)
+    _finish(key.add_parser("list", help="list a space's API keys, without their secrets"), _list)
 
     rotate = key.add_parser(
         "rotate",
-        help="create a key in place of another, which goes on for a while",
-        description="Prints the secret of the new key, once. Both work until the old one ends: give the new one to "
-        "everybody who has the old one before that.",
+        help="replace an API key, keeping the old one valid for a while",
+        description="Create a replacement for an API key and print its secret once. Both keys are valid during the "
+        "overlap. Deploy the new key to all clients before the old one expires.",
     )
-    rotate.add_argument("key_id", metavar="KEY_ID", help="of the old key, as `runstate key list` shows it")
+    rotate.add_argument("key_id", metavar="KEY_ID", help="ID of the old key, from `runstate key list`")
     rotate.add_argument(
         "--overlap",
         type=int,
         default=OVERLAP_SECONDS_DEFAULT,
         metavar="SECONDS",
-        help="for which the old key goes on (default: %(default)s, a day)",
+        help="how long the old key stays valid (default: %(default)s, one day)",
     )
-    rotate.add_argument("--expires-at", metavar="TIME", help="of the new key; needed if the old one has an end")
+    rotate.add_argument(
+        "--expires-at", metavar="TIME", help="expiry time of the new key; required if the old key has one"
+    )
     _finish(rotate, _rotate)
 
-    revoke = key.add_parser("revoke", help="end a key for good")
-    revoke.add_argument("key_id", metavar="KEY_ID", help="as `runstate key list` shows it; not the secret")
+    revoke = key.add_parser("revoke", help="revoke an API key permanently")
+    revoke.add_argument("key_id", metavar="KEY_ID", help="ID of the key (not its secret), from `runstate key list`")
     _finish(revoke, _revoke)
 
 
 def _finish(parser: argparse.ArgumentParser, run: object) -> None:
-    parser.add_argument("--space", metavar="ID", help="of this space [RUNSTATE_SPACE_ID]")
+    parser.add_argument("--space", metavar="ID", help="ID of the space [RUNSTATE_SPACE_ID]")
     calls_operator(parser, run)
 
 
 def _path(connection: Connection, key_id: str | None = None) -> str:
     if connection.space_id is None:
         raise CommandError(
-            "which space? Give --space or set RUNSTATE_SPACE_ID; `runstate space list` shows them", EXIT_USAGE
+            "no space selected: pass --space or set RUNSTATE_SPACE_ID; run `runstate space list` to see the IDs",
+            EXIT_USAGE,
         )
     path = f"/admin/v1/spaces/{_quoted(connection.space_id)}/keys"
     return path if key_id is None else f"{path}/{_quoted(key_id)}"
 
 
 def _quoted(id_: str) -> str:
-    # What the terminal gave that is no UTF-8 goes as it came: the node says what is wrong with it.
+    # Preserve bytes that are not valid UTF-8, so that the node reports the invalid ID.
     return quote(id_, safe="", errors="surrogateescape")
 
 
@@ -89,12 +94,15 @@ def _create(arguments: argparse.Namespace) -> int:
     if arguments.expires_at:
         body["expiresAt"] = arguments.expires_at
     connection = find_connection(arguments)
-    made = new_key(connection, _path(connection), body)
+    created = new_key(connection, _path(connection), body)
     if arguments.json:
-        print(json.dumps(made, indent=2))
+        print(json.dumps(created, indent=2))
         return 0
-    print(made["key"])
-    print(f"id {made['id']}, permissions {', '.join(made['permissions'])}; the key is not shown again", file=sys.stderr)
+    print(created["key"])
+    print(
+        f"id {created['id']}, permissions {', '.join(created['permissions'])}; the secret will not be shown again",
+        file=sys.stderr,
+    )
     return 0
 
 
@@ -103,13 +111,14 @@ def _rotate(arguments: argparse.Namespace) -> int:
     if arguments.expires_at:
         body["expiresAt"] = arguments.expires_at
     connection = find_connection(arguments)
-    made = new_key(connection, _path(connection, arguments.key_id) + "/rotate", body)
+    created = new_key(connection, _path(connection, arguments.key_id) + "/rotate", body)
     if arguments.json:
-        print(json.dumps(made, indent=2))
+        print(json.dumps(created, indent=2))
         return 0
-    print(made["key"])
+    print(created["key"])
     print(
-        f"id {made['id']}; the key is not shown again, and {made['replaces']} ends at {made['replacedExpiresAt']}",
+        f"id {created['id']}; the secret will not be shown again. {created['replaces']} expires at "
+        f"{created['replacedExpiresAt']}",
         file=sys.stderr,
     )
     return 0
@@ -128,16 +137,16 @@ def _list(arguments: argparse.Namespace) -> int:
             ",".join(key["permissions"]),
             key["createdAt"],
             key["expiresAt"],
-            key.get("lastUsedAt"),  # not told by an older node
+            key.get("lastUsedAt"),  # older nodes omit this field
         )
         for key in keys
     ]
-    print(table(("ID", "NAME", "PERMISSIONS", "CREATED", "EXPIRES", "USED"), rows))
+    print(table(("ID", "NAME", "PERMISSIONS", "CREATED", "EXPIRES", "LAST USED"), rows))
     return 0
 
 
 def _revoke(arguments: argparse.Namespace) -> int:
     connection = find_connection(arguments)
-    answer = operator_call(connection, "DELETE", _path(connection, arguments.key_id))
-    print(json.dumps(answer, indent=2) if arguments.json else f"{arguments.key_id} is revoked")
+    response = operator_call(connection, "DELETE", _path(connection, arguments.key_id))
+    print(json.dumps(response, indent=2) if arguments.json else f"{arguments.key_id} revoked")
     return 0

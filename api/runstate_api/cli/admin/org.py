@@ -1,4 +1,4 @@
-"""`runstate org`: organizations, their plans and what they use of them, through the operator API."""
+"""`runstate org`: manage organizations (tenants) and their plans through the operator API."""
 
 import argparse
 import json
@@ -14,50 +14,52 @@ if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
 
 PATH = "/admin/v1/organizations"
-# Flag to field of a plan, and what it bounds.
+# Maps each flag to its plan field and help text.
 BOUNDS = {
-    "operations": ("operationsPerMonth", "operations a month, of UTC"),
-    "agents": ("agentsAtOnce", "agents that hold something at the same time"),
+    "operations": ("operationsPerMonth", "operations per UTC month"),
+    "agents": ("agentsAtOnce", "agents holding a lease at the same time"),
     "spaces": ("spaces", "spaces"),
-    "retention-days": ("retentionDays", "days for which what has finished is kept"),
-    "payload-bytes": ("payloadBytes", "bytes of a payload, at most 65536"),
+    "retention-days": ("retentionDays", "days of retention for events and finished work"),
+    "payload-bytes": ("payloadBytes", "bytes per payload (up to 65536)"),
 }
 
 
 def register(commands: "Commands") -> None:
-    org = commands.add_parser("org", help="organizations, their plans and what they use").add_subparsers(
+    org = commands.add_parser("org", help="manage organizations (tenants) and their plans").add_subparsers(
         metavar="ACTION", required=True
     )
-    create = org.add_parser("create", help="create an organization and print its id")
-    create.add_argument("name", metavar="NAME", help="for people; 1 to 256 characters")
+    create = org.add_parser("create", help="create an organization and print its ID")
+    create.add_argument("name", metavar="NAME", help="display name, 1 to 256 characters")
     _add_bounds(create)
     calls_operator(create, _create)
 
-    calls_operator(org.add_parser("list", help="list all organizations with what they use of their plans"), _list)
+    calls_operator(org.add_parser("list", help="list organizations with their usage and limits"), _list)
 
-    show = org.add_parser("show", help="what the spaces of an organization use")
+    show = org.add_parser("show", help="show an organization's usage by space")
     calls_operator(_add_id(show), _show)
 
-    change = org.add_parser("change", help="change a plan or a name; bounds that are not given stay")
-    change.add_argument("--name", metavar="NAME", help="another name")
+    change = org.add_parser("change", help="change an organization's name or limits; omitted limits are unchanged")
+    change.add_argument("--name", metavar="NAME", help="new display name")
     _add_bounds(change)
     calls_operator(_add_id(change), _change)
 
     for word, suspended, help_ in (
-        ("suspend", True, "let nobody into any space of an organization"),
-        ("resume", False, "open the spaces of an organization again"),
+        ("suspend", True, "reject all requests to an organization's spaces"),
+        ("resume", False, "resume a suspended organization"),
     ):
         calls_operator(_add_id(org.add_parser(word, help=help_)), _change, suspended=suspended)
 
 
 def _add_id(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
-    parser.add_argument("id", metavar="ORGANIZATION_ID", help="as `runstate org list` shows it")
+    parser.add_argument("id", metavar="ORGANIZATION_ID", help="ID of the organization, from `runstate org list`")
     return parser
 
 
 def _add_bounds(parser: argparse.ArgumentParser) -> None:
     for flag, (field, what) in BOUNDS.items():
-        parser.add_argument(f"--{flag}", dest=field, metavar="N", type=_bound, help=f"at most N {what}; or none")
+        parser.add_argument(
+            f"--{flag}", dest=field, metavar="N", type=_bound, help=f"allow at most N {what}; `none` means unlimited"
+        )
 
 
 def _bound(text: str) -> int | str:
@@ -75,8 +77,8 @@ def _bounded(bounds: dict[str, Any]) -> dict[str, int]:
 
 def _create(arguments: argparse.Namespace) -> int:
     body = {"name": arguments.name, "plan": _bounded(_given(arguments))}
-    made = operator_call(find_connection(arguments), "POST", PATH, body)
-    print(json.dumps(made, indent=2) if arguments.json else made["id"])
+    created = operator_call(find_connection(arguments), "POST", PATH, body)
+    print(json.dumps(created, indent=2) if arguments.json else created["id"])
     return 0
 
 
@@ -90,9 +92,9 @@ def _change(arguments: argparse.Namespace) -> int:
     if given:
         body["bounds"] = given
     if not body:
-        raise CommandError("nothing to change: give --name or a bound, see --help", EXIT_USAGE)
+        raise CommandError("nothing to change: pass --name or a limit such as --agents", EXIT_USAGE)
     changed = operator_call(connection, "PATCH", _path(arguments), body)
-    plan = ", ".join(f"{field} {bound}" for field, bound in _bounded(changed["plan"]).items()) or "no bounds"
+    plan = ", ".join(f"{field} {bound}" for field, bound in _bounded(changed["plan"]).items()) or "no limits"
     state = " (suspended)" if changed["suspended"] else ""
     print(json.dumps(changed, indent=2) if arguments.json else f"{changed['id']}{state}: {plan}")
     return 0
@@ -121,7 +123,7 @@ def _path(arguments: argparse.Namespace) -> str:
 
 
 def usage_table(organizations: list[dict[str, Any]]) -> str:
-    """What each organization uses of its plan; operations are those of the month that ends at the time given."""
+    """Format each organization's usage and limits. The operation count covers the current month."""
     rows = [
         (
             one["id"],
@@ -132,7 +134,7 @@ def usage_table(organizations: list[dict[str, Any]]) -> str:
         )
         for one in organizations
     ]
-    return table(("ID", "NAME", "STATE", "OPERATIONS", "AGENTS", "SPACES", "MONTH ENDS"), rows)
+    return table(("ID", "NAME", "STATE", "OPERATIONS", "AGENTS", "SPACES", "RESETS"), rows)
 
 
 def _of(used: dict[str, Any]) -> str:

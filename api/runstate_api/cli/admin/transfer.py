@@ -1,8 +1,4 @@
-"""`runstate transfer`: has leadership handed over, before a machine is serviced or when the leader's disk is low.
-
-Requests wait for the moment that it takes; nothing is lost. When nobody takes over the old leader leads on, and the
-command says so.
-"""
+"""`runstate transfer`: transfer leadership, for example before maintenance or when the leader's disk is nearly full."""
 
 import argparse
 import json
@@ -18,21 +14,21 @@ if TYPE_CHECKING:
 def register(commands: "Commands") -> None:
     transfer = commands.add_parser(
         "transfer",
-        help="hand leadership over to another node",
-        description="Requests wait for the moment that it takes; nothing is lost. When nobody takes over, the old "
-        "leader leads on.",
+        help="transfer leadership to another node",
+        description="Transfer leadership to another node. Requests wait briefly during the transfer, and none are "
+        "lost. If the transfer fails, the current leader continues.",
     )
     transfer.add_argument(
-        "node_id", metavar="NODE", nargs="?", help="who shall lead (default: the follower that is furthest)"
+        "node_id", metavar="NODE", nargs="?", help="ID of the new leader (default: the most up-to-date follower)"
     )
     calls_operator(transfer, _run)
 
 
 def _run(arguments: argparse.Namespace) -> int:
     body = {} if arguments.node_id is None else {"nodeId": arguments.node_id}
-    led = operator_call(find_connection(arguments), "POST", "/admin/v1/cluster/transfer", body)
+    response = operator_call(find_connection(arguments), "POST", "/admin/v1/cluster/transfer", body)
     if arguments.json:
-        print(json.dumps(led, indent=2))
+        print(json.dumps(response, indent=2))
     else:
-        print(f"{led['leader']} leads, in term {led['term']}")
+        print(f"{response['leader']} is the leader in term {response['term']}")
     return 0

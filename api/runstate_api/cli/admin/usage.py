@@ -1,4 +1,4 @@
-"""`runstate usage`: what a space and its organization use of the plan, for whoever works there."""
+"""`runstate usage`: show a tenant its usage and plan limits, using an API key."""
 
 import argparse
 import json
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 def register(commands: "Commands") -> None:
-    parser = commands.add_parser("usage", help="what a space and its organization use of the plan")
+    parser = commands.add_parser("usage", help="show the usage and plan limits of a space and its organization")
     calls_operator(parser, _run)
 
 
@@ -23,5 +23,5 @@ def _run(arguments: argparse.Namespace) -> int:
         print(json.dumps(usage, indent=2))
         return 0
     print(usage_table([usage["organization"]]))
-    print(f"\noperations of this space: {usage['space']['operations']}")
+    print(f"\noperations in this space: {usage['space']['operations']}")
     return 0

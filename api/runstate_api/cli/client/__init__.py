@@ -1,1 +1,1 @@
-"""Finding and calling a cluster."""
+"""Connection settings and HTTP clients for the commands."""

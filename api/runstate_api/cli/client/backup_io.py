@@ -18,75 +18,77 @@ if TYPE_CHECKING:
     from runstate_cluster.backup.verify import BackupSummary
 
 STDOUT = "-"
-TIMEOUT_SECONDS = 45.0  # the node gives up what stands still for 30 s
+TIMEOUT_SECONDS = 45.0  # the node aborts a transfer that stalls for 30 s
 NOT_WHOLE = 1
 
 
 class _NotGivenError(Exception):
-    """This node gives none now; another one may."""
+    """A node failed to serve a backup. Another node may succeed."""
 
 
 def file_at(text: str) -> Path:
-    """The path of a file to be written. Raises CommandError for one that can be none."""
+    """Return the path of a regular file. Raises CommandError for a directory, device, pipe or invalid name."""
     path = Path(text)
     if not path.name or path.name == ".." or "\0" in text or path.is_dir():
-        raise CommandError(f"{text!r} names no file", EXIT_USAGE)
-    if path.exists() and not path.is_file():  # a file would take the place of /dev/null
-        raise CommandError(f"{text!r} is a device or a pipe, and no file", EXIT_USAGE)
+        raise CommandError(f"invalid file {text!r}: expected the path of a regular file", EXIT_USAGE)
+    if path.exists() and not path.is_file():  # the rename would replace a device such as /dev/null
+        raise CommandError(f"invalid file {text!r}: it is a device or a pipe; use a regular file", EXIT_USAGE)
     return path
 
 
 @contextmanager
 def whole_file(path: Path) -> Iterator[BinaryIO]:
-    """To be written into: a file that only its owner can read, and that gets this name when all of it is on the disk.
+    """Write a file atomically with mode 0600. It gets its final name only after it is complete and fsynced.
 
-    Where the name is a link, the file that it leads to is replaced: /dev/stdout is one.
+    If the path is a symbolic link, such as /dev/stdout, the link's target is replaced.
     """
     from runstate_cluster.runtime.filesystem import sync_directory
 
     path = Path(os.path.realpath(path))
-    draft = path.with_name(f".{path.name}.{os.getpid()}.new")
+    temporary = path.with_name(f".{path.name}.{os.getpid()}.new")
     with suppress(OSError):
-        draft.unlink()  # of a process that was killed
-    descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)  # it has the hashes of all keys
+        temporary.unlink()  # left by a killed process with the same PID
+    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)  # a backup contains API key hashes
     try:
         with os.fdopen(descriptor, "wb") as file:
             yield file
             file.flush()
             os.fsync(file.fileno())
-        draft.rename(path)
+        temporary.rename(path)
         sync_directory(path.parent)
     finally:
-        draft.unlink(missing_ok=True)
+        temporary.unlink(missing_ok=True)
 
 
 def opened(file: str) -> BinaryIO:
-    """The backup of that name, or standard input. Raises CommandError."""
+    """Open a backup file, or standard input for "-". Raises CommandError."""
     if file == STDOUT:
         return sys.stdin.buffer
     try:
         return open(file, "rb")
-    except (OSError, ValueError) as error:  # U+0000
-        why = error.strerror if isinstance(error, OSError) else error
-        raise CommandError(f"{file!r} cannot be read: {why}", NOT_WHOLE) from None
-
-
-# ---------------------------------------------------------------------- taking one
+    except (OSError, ValueError) as error:  # ValueError: a NUL character in the name
+        reason = error.strerror if isinstance(error, OSError) else error
+        raise CommandError(f"failed to read {file!r}: {reason}", NOT_WHOLE) from None
 
 
 def back_up_to(connection: Connection, path: Path) -> "BackupSummary":
-    """Put a whole backup under this name, durably, or leave what is there. Raises CommandError."""
+    """Write a verified backup to `path` atomically. On failure, keep any existing file and raise CommandError."""
     try:
         with whole_file(path) as file:
             return take_backup(connection, file)
     except OSError as error:
-        raise CommandError(f"{path} cannot be written: {error.strerror}") from None
+        raise CommandError(f"failed to write {path}: {error.strerror}") from None
 
 
 def take_backup(connection: Connection, sink: BinaryIO) -> "BackupSummary":
-    """Write a backup of the first node that gives a whole one. Raises CommandError, and OSError of the sink."""
+    """Download a backup into `sink` and verify it, trying each node in turn.
+
+    Raises:
+        CommandError: No node served a valid backup.
+        OSError: Writing to `sink` failed.
+    """
     if connection.operator_key is None:
-        raise CommandError("a backup needs the operator key: give --operator-key-file or set RUNSTATE_OPERATOR_KEY")
+        raise CommandError("a backup requires the operator key: pass --operator-key-file or set RUNSTATE_OPERATOR_KEY")
     failures = []
     for endpoint in connection.endpoints:
         try:
@@ -94,10 +96,10 @@ def take_backup(connection: Connection, sink: BinaryIO) -> "BackupSummary":
         except _NotGivenError as error:
             failures.append(f"{endpoint}: {error}")
             if not sink.seekable():
-                break  # what was written cannot be taken back
+                break  # a partial download cannot be removed from a pipe
             sink.seek(0)
             sink.truncate()
-    raise CommandError("\n  ".join(["no node gave a whole backup:", *failures]))
+    raise CommandError("\n  ".join(["failed to download a backup from any node:", *failures]))
 
 
 def _from(endpoint: str, key: str, sink: BinaryIO) -> "BackupSummary":
@@ -113,10 +115,10 @@ def _from(endpoint: str, key: str, sink: BinaryIO) -> "BackupSummary":
         except (OSError, http.client.HTTPException) as error:
             raise _NotGivenError(getattr(error, "strerror", None) or str(error) or type(error).__name__) from None
         if response.status != http.HTTPStatus.OK:
-            said = _refusal(response)
+            message = _refusal(response)
             if response.status in (401, 403):
-                raise CommandError(said)
-            raise _NotGivenError(said)
+                raise CommandError(message)
+            raise _NotGivenError(message)
         try:
             return verify_backup(Reader(_Coming(response), sink))
         except BackupError as error:
@@ -126,7 +128,7 @@ def _from(endpoint: str, key: str, sink: BinaryIO) -> "BackupSummary":
 
 
 class _Coming:
-    """The answer as a stream to read. What the network does is told apart from what the disk does."""
+    """A readable response body. It converts network errors so that callers do not mistake them for disk errors."""
 
     def __init__(self, response: http.client.HTTPResponse) -> None:
         self._response = response
@@ -135,13 +137,13 @@ class _Coming:
         try:
             return self._response.read(count)
         except (OSError, http.client.HTTPException) as error:
-            raise _NotGivenError(f"it was broken off: {error or type(error).__name__}") from None
+            raise _NotGivenError(f"the download was interrupted: {error or type(error).__name__}") from None
 
     def readline(self, limit: int) -> bytes:
         try:
             return self._response.readline(limit)
         except (OSError, http.client.HTTPException) as error:
-            raise _NotGivenError(f"it was broken off: {error or type(error).__name__}") from None
+            raise _NotGivenError(f"the download was interrupted: {error or type(error).__name__}") from None
 
 
 def _refusal(response: http.client.HTTPResponse) -> str:

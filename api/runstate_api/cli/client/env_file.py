@@ -1,7 +1,7 @@
-"""`DIR/env`: how programs and commands reach the local cluster of a directory.
+"""Read and write `DIR/env`, which holds the endpoints and keys of a local cluster.
 
-Lines of `NAME=value` that a shell can source and a container runtime can read as an env file. It holds secrets: it is
-only ever readable by its owner, and it is replaced as a whole, so that a reader never sees half of it.
+Its `NAME=value` lines can be sourced by a shell or used as a container's env file. The file contains secrets, so only
+its owner can read it. It is replaced atomically, so readers never see a partial file.
 """
 
 import os
@@ -14,13 +14,13 @@ ENDPOINTS = "RUNSTATE_ENDPOINTS"
 API_KEY = "RUNSTATE_API_KEY"
 SPACE_ID = "RUNSTATE_SPACE_ID"
 OPERATOR_KEY = "RUNSTATE_OPERATOR_KEY"
-CA_FILE = "RUNSTATE_CA_FILE"  # certificate of a private authority that signed what the nodes show
+CA_FILE = "RUNSTATE_CA_FILE"  # certificate of the private CA that signed the nodes' HTTPS certificates
 
 NAME = "env"
 
 
 def read_environment_file(path: Path) -> dict[str, str]:
-    """The variables of the file; empty when there is none. Raises OSError when it cannot be read."""
+    """Return the file's variables, or {} if it does not exist. Raises OSError if it is unreadable."""
     try:
         text = path.read_text(encoding="utf-8")
     except FileNotFoundError:
@@ -34,12 +34,12 @@ def read_environment_file(path: Path) -> dict[str, str]:
 
 
 def write_environment_file(path: Path, values: Mapping[str, str]) -> None:
-    """Replace the file. Of the values only a path may need quoting."""
+    """Replace the file. Values are shell-quoted, which only paths ever need."""
     write_private(path, "".join(f"{name}={shlex.quote(value)}\n" for name, value in values.items()))
 
 
 def write_private(path: Path, text: str) -> None:
-    """Replace a file by one that only its owner can read, durably and as a whole."""
+    """Replace a file atomically with one that is fsynced and has mode 0600."""
     new = path.with_name(path.name + ".new")
     descriptor = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     with os.fdopen(descriptor, "w", encoding="utf-8") as file:

@@ -1,11 +1,9 @@
-"""JSON over HTTP for the commands: plain `http.client`, no proxies, no redirects, one request a connection.
+"""JSON-over-HTTP clients for the commands, built on `http.client` without proxies or redirects.
 
-A command must work beside a broken node, so every call names its endpoint and a reason why it gave no answer. What
-changes something carries an idempotency key: a repeat through another node is the same operation.
+Commands must work while nodes are down, so calls fail over to the next endpoint, and errors name the endpoint and the
+cause. Writes carry an idempotency key, so a retry on another node is applied only once.
 
-Many calls of one space, one after the other, each until it is answered: through whichever node, over one connection.
-
-What a call changes it changes once, however often it is sent: each carries an idempotency key.
+`request` opens one connection per request. `RetryingClient` reuses one connection for a long series of calls.
 """
 
 import http.client
@@ -27,32 +25,37 @@ from runstate_api.cli.client.tls import tls_context
 from runstate_api.cli.core.errors import CommandError
 from runstate_cluster.tls.contexts import peer_certificate
 
-# A node without a leader holds a request for up to 8 s before it gives up; a command waits a little longer.
+# A node with no leader holds a request for up to 8 s, so the timeout must be longer than that.
 TIMEOUT_SECONDS = 12.0
 
-_UNKNOWN_AUTHORITY = (18, 19, 20, 21)  # codes of OpenSSL's verification
+_UNKNOWN_AUTHORITY = (18, 19, 20, 21)  # OpenSSL verification errors for an untrusted issuer
 
 
 class Unreachable(Exception):
-    """An endpoint gave no answer. The message is the reason in few words."""
+    """An endpoint did not respond. The message is a short reason, which is also `problem` in `status --json`."""
 
 
 class NobodyAnswered(CommandError):
-    """No endpoint gave an answer that says anything of what was asked."""
+    """Every endpoint was unreachable or unavailable."""
 
 
 class RefusedByCluster(CommandError):
-    """The cluster does not do what was asked. code: of the table of errors."""
+    """The cluster returned an error response. `code` is the API error code."""
 
-    def __init__(self, answer: "Answer") -> None:
-        super().__init__(answer.error)
-        error = answer.body.get("error")
+    def __init__(self, reply: "Answer") -> None:
+        super().__init__(reply.error)
+        error = reply.body.get("error")
         self.code = str(error.get("code")) if isinstance(error, dict) else ""
 
 
 class Answer(msgspec.Struct, frozen=True):
-    """What a node said: the HTTP status and the JSON object of the body. date: by its clock, as HTTP writes it.
-    certificate_ends_at: of what it showed over TLS, in Unix seconds."""
+    """A node's response.
+
+    Attributes:
+        body: The decoded JSON object.
+        date: The Date header, which gives the node's time.
+        certificate_ends_at: When the node's HTTPS certificate expires, in Unix seconds.
+    """
 
     endpoint: str
     status: int
@@ -62,7 +65,7 @@ class Answer(msgspec.Struct, frozen=True):
 
     @property
     def error(self) -> str:
-        """Code and message of an error answer, for people."""
+        """The code and message of an error response, formatted for display."""
         error = self.body.get("error")
         if not isinstance(error, dict):
             return f"HTTP {self.status}"
@@ -70,7 +73,7 @@ class Answer(msgspec.Struct, frozen=True):
 
 
 def connection_to(endpoint: str, timeout_seconds: float) -> http.client.HTTPConnection:
-    """Not opened yet. timeout_seconds: for each step of it."""
+    """Return an unopened connection. The timeout applies to each socket operation."""
     url = urlsplit(endpoint)
     host, port = url.hostname or "", url.port
     if url.scheme == "https":
@@ -88,7 +91,7 @@ def request(
     idempotency_key: str | None = None,
     timeout_seconds: float = TIMEOUT_SECONDS,
 ) -> Answer:
-    """One request to one node. Raises Unreachable when there is no JSON answer within the time."""
+    """Send one request to one node. Raises Unreachable if no JSON response arrives in time."""
     connection = connection_to(endpoint, timeout_seconds)
     headers = {"Accept": "application/json"}
     if key is not None:
@@ -101,7 +104,7 @@ def request(
         content = json.dumps(body).encode()
     try:
         connection.request(method, urlsplit(endpoint).path + path, body=content, headers=headers)
-        ends_at = peer_certificate(connection.sock).ends_at if isinstance(connection.sock, ssl.SSLSocket) else None
+        expires_at = peer_certificate(connection.sock).ends_at if isinstance(connection.sock, ssl.SSLSocket) else None
         response = connection.getresponse()
         text = response.read()
     except TimeoutError:
@@ -123,60 +126,62 @@ def request(
         parsed = None
     if not isinstance(parsed, dict):
         raise Unreachable(f"HTTP {response.status} that is no JSON object; is this a node of runstate?")
-    return Answer(endpoint, response.status, parsed, response.getheader("Date", ""), ends_at)
+    return Answer(endpoint, response.status, parsed, response.getheader("Date", ""), expires_at)
 
 
 def operator_call(connection: Connection, method: str, path: str, body: object = None) -> dict[str, Any]:
-    """One call of the operator API through the first node that can answer it; the body of a success.
+    """Call the operator API on the first available node and return the response body.
 
-    Raises CommandError with what the cluster said, or with what every endpoint failed with.
+    Raises CommandError with the cluster's error, or with the failure of each endpoint.
     """
     if connection.operator_key is None:
         raise CommandError(
-            "this needs the operator key: give --operator-key-file, set RUNSTATE_OPERATOR_KEY, or name the directory "
-            "of a local cluster with --data"
+            "this command requires the operator key: pass --operator-key-file, set RUNSTATE_OPERATOR_KEY, or pass "
+            "--data with the directory of a local cluster"
         )
     return first_answer(connection.endpoints, method, path, key=connection.operator_key, body=body).body
 
 
 def new_key(connection: Connection, path: str, body: dict[str, object]) -> dict[str, Any]:
-    """The answer to a call of the operator that makes a key. Raises CommandError.
+    """Create or rotate an API key and return the response, including the secret. Raises CommandError.
 
-    The first answer may be lost, and the repeat through another node comes without the secret. Then nobody has that
-    key, and it is replaced at once: the one before it may have ended already.
+    If the first response is lost, the retry returns the stored response, which omits the secret. The unusable key is
+    then rotated immediately, because the key that it replaced may already have expired.
     """
-    made = operator_call(connection, "POST", path, body)
-    if "key" in made:
-        return made
-    end = {} if made["expiresAt"] is None else {"expiresAt": made["expiresAt"]}
-    lost = f"/admin/v1/spaces/{made['spaceId']}/keys/{made['id']}"
+    created = operator_call(connection, "POST", path, body)
+    if "key" in created:
+        return created
+    end = {} if created["expiresAt"] is None else {"expiresAt": created["expiresAt"]}
+    lost = f"/admin/v1/spaces/{created['spaceId']}/keys/{created['id']}"
     again = new_key(connection, f"{lost}/rotate", {"overlapSeconds": 0, **end})
-    return made | {name: again[name] for name in ("id", "key", "createdAt")}
+    return created | {name: again[name] for name in ("id", "key", "createdAt")}
 
 
 def first_answer(endpoints: Sequence[str], method: str, path: str, *, key: str, body: object = None) -> Answer:
-    """The success of one call, through the first node that can answer it.
+    """Send a request to each endpoint in turn and return the first successful response.
 
-    Raises RefusedByCluster with what the cluster said, or NobodyAnswered with what every endpoint failed with.
+    Raises:
+        ApiResponseError: A node returned a 4xx response.
+        ClusterUnavailableError: Every endpoint was unreachable or returned a 5xx response.
     """
     idempotency_key = None if method == "GET" else uuid.uuid4().hex
     failures: list[str] = []
     for endpoint in endpoints:
         try:
-            answer = request(endpoint, method, path, body=body, key=key, idempotency_key=idempotency_key)
+            reply = request(endpoint, method, path, body=body, key=key, idempotency_key=idempotency_key)
         except Unreachable as error:
             failures.append(f"{endpoint}: {error}")
             continue
-        if answer.status < 400:
-            return answer
-        if answer.status < 500:
-            raise RefusedByCluster(answer)
-        failures.append(f"{endpoint}: {answer.error}")
+        if reply.status < 400:
+            return reply
+        if reply.status < 500:
+            raise RefusedByCluster(reply)
+        failures.append(f"{endpoint}: {reply.error}")
     raise NobodyAnswered(_nobody(endpoints, failures))
 
 
 def operator_list(connection: Connection, path: str, plural: str) -> list[dict[str, Any]]:
-    """All rows of a list of the operator API, however many pages it has. plural: the field that holds them."""
+    """Fetch all pages of an operator API list. `plural` is the response field that holds the rows."""
     rows: list[dict[str, Any]] = []
     cursor = None
     while True:
@@ -189,7 +194,7 @@ def operator_list(connection: Connection, path: str, plural: str) -> list[dict[s
 
 
 def _nobody(endpoints: Sequence[str], failures: Sequence[str]) -> str:
-    tried = "the node did not answer" if len(endpoints) == 1 else f"none of {len(endpoints)} nodes answered"
+    tried = "the node is unavailable" if len(endpoints) == 1 else f"all {len(endpoints)} nodes are unavailable"
     return "\n  ".join([tried + ":", *failures])
 
 
@@ -199,7 +204,7 @@ BUSY = (429, 502, 503, 504)
 
 
 class Calls:
-    """endpoints: of the nodes. path: that all calls begin with."""
+    """A client that reuses one connection and retries each call across the endpoints. `path` prefixes every call."""
 
     def __init__(self, endpoints: tuple[str, ...], key: str, path: str) -> None:
         self._endpoints = endpoints
@@ -209,27 +214,32 @@ class Calls:
         self._connection: http.client.HTTPConnection | None = None
 
     def call(self, method: str, path: str, body: object = None, of: object = None) -> dict[str, Any]:
-        """The answer, {} for one that has nothing in it. of: what the call is made for, so that the same call for the
-        same thing is a repeat also after this process has ended; else each call is one of its own.
+        """Send a request and return the response body, or {} if it is empty.
 
-        Raises RefusedByCluster, and NobodyAnswered after a minute.
+        Args:
+            of: A value from which to derive the idempotency key, so that the call is deduplicated even after a restart
+                of this process. By default the key is random.
+
+        Raises:
+            ApiResponseError: The cluster returned an error that is not retryable.
+            ClusterUnavailableError: The retries failed for a minute.
         """
         key = uuid.uuid4().hex if of is None else sha256(msgspec.json.encode([method, path, of])).hexdigest()
         data = None if body is None else msgspec.json.encode(body)
-        ends_at = time.monotonic() + UNANSWERED_SECONDS
+        deadline = time.monotonic() + UNANSWERED_SECONDS
         while True:
             try:
-                answer = self._ask(method, path, data, key)
-                failure = answer.error
-                if answer.status < 400:
-                    return answer.body
-                if answer.status not in BUSY:
-                    raise RefusedByCluster(answer)
+                reply = self._ask(method, path, data, key)
+                failure = reply.error
+                if reply.status < 400:
+                    return reply.body
+                if reply.status not in BUSY:
+                    raise RefusedByCluster(reply)
             except (OSError, http.client.HTTPException, ValueError) as error:
                 failure = str(error) or type(error).__name__
             self.close()
-            if time.monotonic() > ends_at:
-                raise NobodyAnswered(f"no node answered for {UNANSWERED_SECONDS:.0f} s; the last one: {failure}")
+            if time.monotonic() > deadline:
+                raise NobodyAnswered(f"no node was available for {UNANSWERED_SECONDS:.0f} s; last error: {failure}")
             self._place += 1
             time.sleep(AGAIN_SECONDS)
 

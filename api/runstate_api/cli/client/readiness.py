@@ -1,4 +1,4 @@
-"""What a node says about itself to anybody who asks: `/readyz`."""
+"""Query a node's `/readyz` endpoint, which needs no key."""
 
 from typing import Any
 
@@ -6,13 +6,18 @@ import msgspec
 
 from runstate_api.cli.client.http import Unreachable, request
 
-# The node answers from memory, so a longer wait would only mean that it hangs.
+# A node serves /readyz from memory, so a slower response means that it is hung.
 PROBE_SECONDS = 2.0
 
 
 class Probe(msgspec.Struct, frozen=True):
-    """One look at one node. `problem` says in few words why it is not ready; empty when it is. certificate_ends_at: of
-    what it showed over TLS, in Unix seconds."""
+    """The result of one readiness check.
+
+    Attributes:
+        problem: A short reason why the node is not ready, or "" if it is ready.
+        body: The response body, or {} if the node is unreachable.
+        certificate_ends_at: When the node's HTTPS certificate expires, in Unix seconds.
+    """
 
     endpoint: str
     reachable: bool
@@ -22,12 +27,12 @@ class Probe(msgspec.Struct, frozen=True):
 
 
 def probe(endpoint: str) -> Probe:
-    """Ask a node whether it is ready. Never raises for a node that is not there: that is an answer too."""
+    """Check whether a node is ready. An unreachable node is reported in the result, not as an exception."""
     try:
-        answer = request(endpoint, "GET", "/readyz", timeout_seconds=PROBE_SECONDS)
+        response = request(endpoint, "GET", "/readyz", timeout_seconds=PROBE_SECONDS)
     except Unreachable as error:
         return Probe(endpoint, reachable=False, problem=str(error), said={})
-    problem = "" if answer.status == 200 else str(answer.body.get("reason") or "not ready")
+    problem = "" if response.status == 200 else str(response.body.get("reason") or "not ready")
     return Probe(
-        endpoint, reachable=True, problem=problem, said=answer.body, certificate_ends_at=answer.certificate_ends_at
+        endpoint, reachable=True, problem=problem, said=response.body, certificate_ends_at=response.certificate_ends_at
     )

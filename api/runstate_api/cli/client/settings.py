@@ -1,8 +1,8 @@
-"""How a command finds a cluster, the key of its operator or of a space, and the space it works on.
+"""Resolve a command's endpoints, keys and space.
 
-They come from flags, the environment or `DIR/env`, in this order; `--data` is a flag, so a directory that was named
-wins over the environment. The keys of `DIR/env` are only ever sent to endpoints that stand in that same file: otherwise
-one cluster's secret would go to another's address.
+Flags take precedence over the environment, and the environment over `DIR/env`. A directory given with `--data` takes
+precedence over the environment. Keys from `DIR/env` are sent only to endpoints listed in that same file, so one
+cluster's secrets never reach another cluster.
 """
 
 import argparse
@@ -29,7 +29,7 @@ DEFAULT_DIRECTORY = ".runstate"
 
 
 class Connection(msgspec.Struct, frozen=True):
-    """Where a cluster is, the key of its operator API, the space at hand and a key of it; None is what nothing told."""
+    """The endpoints, keys and space that a command uses. A field is None if it is not configured."""
 
     endpoints: tuple[str, ...]
     operator_key: str | None = None
@@ -38,32 +38,35 @@ class Connection(msgspec.Struct, frozen=True):
 
 
 def add_connection_options(parser: argparse.ArgumentParser, *, of_space: bool = False) -> None:
-    """The flags that `find_connection` reads. of_space: for a command that works with a space's key."""
-    group = parser.add_argument_group("which cluster")
-    group.add_argument("--endpoints", metavar="URL,URL", help=f"its nodes [{ENDPOINTS}, {BASE_URL}]")
+    """Add the flags that `find_connection` reads. With `of_space`, take an API key instead of the operator key."""
+    group = parser.add_argument_group("connection options")
+    group.add_argument("--endpoints", metavar="URL,URL", help=f"comma-separated node URLs [{ENDPOINTS}, {BASE_URL}]")
     if of_space:
-        group.add_argument("--api-key-file", metavar="PATH", help=f"file with a key of the space [{API_KEY}]")
+        group.add_argument("--api-key-file", metavar="PATH", help=f"file containing an API key [{API_KEY}]")
     else:
-        group.add_argument("--operator-key-file", metavar="PATH", help=f"file with its operator key [{OPERATOR_KEY}]")
+        group.add_argument(
+            "--operator-key-file", metavar="PATH", help=f"file containing the operator key [{OPERATOR_KEY}]"
+        )
     group.add_argument(
         "--data",
         metavar="DIR",
-        help=f"directory of a local cluster, whose file `{NAME}` has both (default: {DEFAULT_DIRECTORY})",
+        help=f"directory of a local cluster; read the endpoints and keys from DIR/{NAME} (default: "
+        f"{DEFAULT_DIRECTORY})",
     )
 
 
 def calls_operator(parser: argparse.ArgumentParser, run: object, **defaults: object) -> None:
-    """The end of every command that asks the operator API for something and tells the answer. run: what does that."""
-    parser.add_argument("--json", action="store_true", help="print the answer as JSON")
+    """Add `--json` and the operator connection flags to a command, and set `run` as its handler."""
+    parser.add_argument("--json", action="store_true", help="print the result as JSON")
     add_connection_options(parser)
     parser.set_defaults(run=run, **defaults)
 
 
 def find_connection(arguments: argparse.Namespace, environ: Mapping[str, str] = os.environ) -> Connection:
-    """The connection that flags, environment and `DIR/env` give. Raises CommandError when there are no endpoints."""
+    """Resolve the connection from flags, the environment and `DIR/env`. Raises CommandError without endpoints."""
     for flag in ("endpoints", "operator_key_file", "api_key_file", "data", "space"):
-        if getattr(arguments, flag, None) == "":  # a variable of a script that is not set: never another cluster's
-            raise CommandError(f"--{flag.replace('_', '-')} is given and empty", EXIT_USAGE)
+        if getattr(arguments, flag, None) == "":  # probably an unset shell variable: do not use a default
+            raise CommandError(f"--{flag.replace('_', '-')} must not be empty", EXIT_USAGE)
     flags = {ENDPOINTS: arguments.endpoints or "", SPACE_ID: getattr(arguments, "space", None) or ""}
     for flag, name in (("operator_key_file", OPERATOR_KEY), ("api_key_file", API_KEY)):
         if given := getattr(arguments, flag, None):
@@ -71,14 +74,14 @@ def find_connection(arguments: argparse.Namespace, environ: Mapping[str, str] = 
     path = Path(arguments.data or DEFAULT_DIRECTORY) / NAME
     file = _read(path)
     if arguments.data and not file and not arguments.endpoints:
-        raise CommandError(f"there is no {path}; `runstate up --data {arguments.data}` makes it", EXIT_USAGE)
+        raise CommandError(f"{path} does not exist; run `runstate up --data {arguments.data}` to create it", EXIT_USAGE)
 
     sources = [flags, file, environ] if arguments.data else [flags, environ, file]
     source = next((source for source in sources if _endpoints(source)), None)
     if source is None:
         raise CommandError(
-            f"which cluster? Give --endpoints, set {ENDPOINTS}, or run this where `runstate up` was started "
-            f"(there is no {path})",
+            f"no endpoints configured: pass --endpoints, set {ENDPOINTS}, or run this command in the directory where "
+            f"you started `runstate up` ({path} not found)",
             EXIT_USAGE,
         )
     endpoints = _endpoints(source)
@@ -95,18 +98,18 @@ def find_connection(arguments: argparse.Namespace, environ: Mapping[str, str] = 
 
 
 def checked_endpoint(text: str) -> str:
-    """A node's URL without a slash at the end. Raises CommandError when it is none."""
+    """Validate a node URL and strip its trailing slash. Raises CommandError if it is invalid."""
     if parse_url(text) is None:
-        raise CommandError(f"{text!r} is no endpoint: it must be a URL such as http://127.0.0.1:7070", EXIT_USAGE)
+        raise CommandError(f"invalid endpoint {text!r}: expected a URL such as http://127.0.0.1:7070", EXIT_USAGE)
     return text.rstrip("/")
 
 
 def read_key_file(path: Path) -> str:
-    """The key in a file, the first one while a second is on its way in. Raises CommandError when there is none."""
+    """Return the first key in a file, which holds two during a rotation. Raises CommandError if there is none."""
     try:
         key = path.read_text(encoding="utf-8").strip().partition("\n")[0].strip()
     except (OSError, UnicodeDecodeError) as error:
-        raise CommandError(f"the key file {path} cannot be read: {error}") from None
+        raise CommandError(f"failed to read the key file {path}: {error}") from None
     if not key:
         raise CommandError(f"the key file {path} is empty")
     return key
@@ -116,7 +119,7 @@ def _read(path: Path) -> dict[str, str]:
     try:
         return read_environment_file(path)
     except (OSError, UnicodeDecodeError) as error:
-        raise CommandError(f"{path} cannot be read: {error}") from None
+        raise CommandError(f"failed to read {path}: {error}") from None
 
 
 def _endpoints(source: Mapping[str, str]) -> list[str]:
@@ -127,7 +130,9 @@ def _endpoints(source: Mapping[str, str]) -> list[str]:
 def _key(sources: list[Mapping[str, str]], name: str, kind: str) -> str | None:
     key = _first(sources, name)
     if key is not None and not (key.isascii() and key.isprintable()):
-        raise CommandError(f"the {kind} key has characters that no key has", EXIT_USAGE)
+        raise CommandError(
+            f"invalid {kind} key: it contains control or non-ASCII characters; check for CRLF line endings", EXIT_USAGE
+        )
     return key
 
 

@@ -1,7 +1,7 @@
-"""Reads a space with a key of it, for the commands that show what happens there.
+"""A read-only API client for the commands that show a space's activity.
 
-A key opens one space, so the key alone says which. Every read is asked of the node that answered last, and of the
-others when that one is gone.
+An API key belongs to one space, so no space ID is needed. Each read goes to the node that last responded, and fails
+over to the others.
 """
 
 import argparse
@@ -15,39 +15,45 @@ from runstate_api.cli.client.http import first_answer
 from runstate_api.cli.client.settings import Connection, find_connection
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 
-PAGE_ROWS = 1_000  # the most that one answer of the API has
+PAGE_ROWS = 1_000  # the API's maximum page size
 
 
 class SpaceReader:
-    """One space. id, name: of the space. now: the cluster's time of the last answer, to tell ages
-    by; to a second, where an answer does not tell it."""
+    """Reads one space with an API key.
+
+    Attributes:
+        id: The space's ID.
+        name: The space's name.
+        now: The cluster's time at the last response, used to compute ages. If the body has no `now` field, it comes
+            from the Date header and is accurate to a second.
+    """
 
     def __init__(self, connection: Connection) -> None:
-        """Raises CommandError when there is no key, or when it opens nothing."""
+        """Look up the key's space. Raises CommandError if the key is missing or invalid."""
         if connection.api_key is None:
             raise CommandError(
-                "this needs a key of the space: set RUNSTATE_API_KEY, give --api-key-file, or name the directory of a "
-                "local cluster with --data. `runstate key create` makes a key",
+                "this command requires an API key: set RUNSTATE_API_KEY, pass --api-key-file, or pass --data with the "
+                "directory of a local cluster. To create a key, run `runstate key create`",
                 EXIT_USAGE,
             )
         self.endpoints = connection.endpoints
         self.key = connection.api_key
         self.now = datetime.now(UTC)
-        who = self._get("/v1/whoami")
-        self.id, self.name = str(who["spaceId"]), str(who["spaceName"])
+        identity = self._get("/v1/whoami")
+        self.id, self.name = str(identity["spaceId"]), str(identity["spaceName"])
 
     @classmethod
     def of(cls, arguments: argparse.Namespace) -> "SpaceReader":
-        """The space that flags, environment and `DIR/env` give."""
+        """Create a reader from the flags, the environment and `DIR/env`."""
         return cls(find_connection(arguments))
 
     def get(self, path: str, **query: object) -> dict[str, Any]:
-        """One answer. path: below the space, made with `segment`. query: without those that are None."""
+        """GET a path relative to the space, omitting None parameters. Escape IDs in the path with `segment`."""
         given = {name: value for name, value in query.items() if value is not None}
         return self._get(self.path(path) + (f"?{urlencode(given)}" if given else ""))
 
     def rows(self, path: str, plural: str, limit: int | None = None, **query: object) -> Iterator[dict[str, Any]]:
-        """The rows of a list in their order, asked for page by page. limit: how many at most; None for all."""
+        """Yield the rows of a paginated list in order: at most `limit`, or all if it is None."""
         cursor, left = None, limit
         while left is None or left > 0:
             page = self.get(path, cursor=cursor, limit=PAGE_ROWS if left is None else min(left, PAGE_ROWS), **query)
@@ -58,20 +64,20 @@ class SpaceReader:
                 return
 
     def path(self, path: str) -> str:
-        """A path below the space, from the root."""
+        """Convert a path relative to the space into an absolute one."""
         return f"/v1/spaces/{self.id}{path}"
 
     def _get(self, path: str) -> dict[str, Any]:
-        answer = first_answer(self.endpoints, "GET", path, key=self.key)
-        if answer.endpoint != self.endpoints[0]:  # the one that is gone, or hangs, is not asked first again
-            self.endpoints = (answer.endpoint, *(url for url in self.endpoints if url != answer.endpoint))
-        if isinstance(now := answer.body.get("now"), str):
+        response = first_answer(self.endpoints, "GET", path, key=self.key)
+        if response.endpoint != self.endpoints[0]:  # try the responsive node first next time
+            self.endpoints = (response.endpoint, *(url for url in self.endpoints if url != response.endpoint))
+        if isinstance(now := response.body.get("now"), str):
             self.now = datetime.fromisoformat(now)
-        elif answer.date:
-            self.now = parsedate_to_datetime(answer.date)
-        return answer.body
+        elif response.date:
+            self.now = parsedate_to_datetime(response.date)
+        return response.body
 
 
 def segment(text: str) -> str:
-    """An id or a key as a part of a path. What the terminal gave that is no UTF-8 goes as it came."""
+    """Percent-encode an ID or key as a path segment. Bytes that are not valid UTF-8 are preserved."""
     return quote(text, safe="", errors="surrogateescape")

@@ -1,6 +1,6 @@
-"""Whom a command believes when it talks HTTPS: the authorities of the system, and the one of RUNSTATE_CA_FILE.
+"""The TLS trust store for commands: the system's CAs plus the one in RUNSTATE_CA_FILE.
 
-The variable may also stand in `DIR/env` of a local cluster; it is the same for all that a command asks.
+The variable can also come from a local cluster's `DIR/env`. It applies to all of a command's connections.
 """
 
 import functools
@@ -13,13 +13,13 @@ from runstate_api.cli.core.errors import CommandError
 
 
 def trust(source: Mapping[str, str]) -> None:
-    """Take the authority from where the endpoints were found, unless the environment names one."""
+    """Use the CA file from the source that supplied the endpoints, unless the environment already sets one."""
     if path := source.get(CA_FILE):
         os.environ.setdefault(CA_FILE, path)
 
 
 def tls_context() -> ssl.SSLContext:
-    """For the connections of this command. Raises CommandError when the variable names no certificate."""
+    """Return the client TLS context. Raises CommandError if RUNSTATE_CA_FILE is not a readable certificate."""
     return _context(os.environ.get(CA_FILE, ""))
 
 
@@ -30,6 +30,6 @@ def _context(authority: str) -> ssl.SSLContext:
         try:
             context.load_verify_locations(authority)
         except OSError as error:
-            said = error.strerror if not isinstance(error, ssl.SSLError) else "it is no certificate in PEM"
-            raise CommandError(f"{CA_FILE} {authority} cannot be used: {said}") from None
+            reason = error.strerror if not isinstance(error, ssl.SSLError) else "not a PEM certificate"
+            raise CommandError(f"failed to load {CA_FILE} {authority}: {reason}") from None
     return context

@@ -1,4 +1,4 @@
-"""Times as people read them: how long ago, or how long until, in one unit."""
+"""Format durations and relative times for display."""
 
 import re
 from datetime import datetime
@@ -9,18 +9,18 @@ _UNITS = ((86_400, "d"), (3_600, "h"), (60, "m"))
 
 
 def span(seconds: float) -> str:
-    """A length of time in its largest unit of which there are two at least: 90s, 45m, 30h, 12d."""
+    """Format a duration in the largest unit that fits at least twice: 90s, 45m, 30h, 12d."""
     whole = max(0, int(seconds))
     return next((f"{whole // size}{unit}" for size, unit in _UNITS if whole >= 2 * size), f"{whole}s")
 
 
 def age(at: str, now: datetime) -> str:
-    """How long ago that was. at: as the API tells times."""
+    """Format the time elapsed since an RFC 3339 timestamp."""
     return span((now - datetime.fromisoformat(at)).total_seconds())
 
 
 def relative(at: str | None, now: datetime) -> str | None:
-    """`in 25s` or `3m ago`; None for a time that is not known."""
+    """Format a timestamp as `in 25s` or `3m ago`. Return None if there is no timestamp."""
     if at is None:
         return None
     seconds = (datetime.fromisoformat(at) - now).total_seconds()
@@ -28,10 +28,10 @@ def relative(at: str | None, now: datetime) -> str | None:
 
 
 def with_relative_times(sentence: str, now: datetime) -> str:
-    """A sentence of the API with its times as people read them: `until …` is `for 25s more`, `at …` is `in 25s`."""
+    """Make the timestamps in an API message relative: `until …` becomes `for 25s more`, and `at …` becomes `in 25s`."""
 
-    def told(found: re.Match[str]) -> str:
-        left = (datetime.fromisoformat(found[2]) - now).total_seconds()
-        return f"for {span(left)} more" if found[1] == "until" else str(relative(found[2], now))
+    def replace(match: re.Match[str]) -> str:
+        left = (datetime.fromisoformat(match[2]) - now).total_seconds()
+        return f"for {span(left)} more" if match[1] == "until" else str(relative(match[2], now))
 
-    return _TIME.sub(told, sentence)
+    return _TIME.sub(replace, sentence)

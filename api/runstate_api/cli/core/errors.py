@@ -1,15 +1,15 @@
-"""How a command fails: one exception with a sentence for the person who typed it, and the exit status.
+"""The exception and exit statuses for failed commands.
 
-Commands raise it; `runstate_api.cli.main` prints it. A traceback that reaches a terminal is a defect of ours.
+Commands raise `CommandError`, and `runstate_api.cli.main` prints it. A traceback that reaches the user is a bug.
 """
 
-# What the shell sees. 1 and 2 mean something of their own in `runstate status`.
+# The values are from sysexits.h. `runstate status` uses 1 and 2 to report the cluster's health.
 EXIT_FAILED = 70
 EXIT_USAGE = 64
 
 
 class CommandError(Exception):
-    """The command cannot do what was asked. The message says what is wrong and what to do, without a secret in it."""
+    """A command failed. The message gives the cause and the remedy, and must not contain secrets."""
 
     def __init__(self, message: str, exit_status: int = EXIT_FAILED) -> None:
         super().__init__(message)

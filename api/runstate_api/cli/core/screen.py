@@ -1,6 +1,6 @@
-"""The terminal while a live view has it: a screen of its own, keys that arrive at once, and all as it was afterwards.
+"""Full-screen terminal output and unbuffered key input for live views.
 
-Ctrl-C still ends the program. Ctrl-Z is off meanwhile: it would leave the shell on the view's screen.
+Ctrl-C still ends the program. Ctrl-Z is disabled, because it would leave the shell on the alternate screen.
 """
 
 import os
@@ -15,16 +15,16 @@ from types import FrameType, TracebackType
 
 from runstate_api.cli.core.table import shortened
 
-OPEN = "\x1b[?1049h\x1b[?25l"  # another screen, no cursor
+OPEN = "\x1b[?1049h\x1b[?25l"  # switch to the alternate screen and hide the cursor
 CLOSE = "\x1b[?25h\x1b[?1049l"
 HOME, REST_OF_LINE, REST_OF_SCREEN, PLAIN = "\x1b[H", "\x1b[K", "\x1b[J", "\x1b[m"
 STYLES = {"": "", "strong": "\x1b[1m", "quiet": "\x1b[2m", "warn": "\x1b[33m", "bad": "\x1b[1;31m"}
 
-Line = tuple[str, str]  # a style of STYLES, and the text
+Line = tuple[str, str]  # (key of STYLES, text)
 
 
 class Screen:
-    """A context manager. Whatever ends the program but SIGKILL, leaving it restores the terminal."""
+    """A context manager that takes over the terminal and restores it on exit, even after SIGTERM or SIGHUP."""
 
     def __enter__(self) -> "Screen":
         self._keys = sys.stdin.fileno()
@@ -32,7 +32,7 @@ class Screen:
         self._handlers = {number: signal.signal(number, _end) for number in (signal.SIGTERM, signal.SIGHUP)}
         tty.setcbreak(self._keys)
         mode = termios.tcgetattr(self._keys)
-        mode[6][termios.VSUSP] = b"\0"  # which no key sends
+        mode[6][termios.VSUSP] = b"\0"  # disables Ctrl-Z
         termios.tcsetattr(self._keys, termios.TCSANOW, mode)
         self._write(OPEN)
         return self
@@ -47,11 +47,11 @@ class Screen:
 
     @property
     def size(self) -> tuple[int, int]:
-        """Columns and lines, as of now."""
+        """The terminal's current size as (columns, lines)."""
         return shutil.get_terminal_size()
 
     def show(self, lines: Sequence[Line]) -> None:
-        """Replace what is shown, without a flicker; what does not fit is cut."""
+        """Redraw the screen without flicker, truncating what does not fit."""
         width, height = self.size
         colours = "NO_COLOR" not in os.environ
         shown = (
@@ -61,7 +61,7 @@ class Screen:
         self._write(HOME + "\r\n".join(shown) + REST_OF_SCREEN)
 
     def key(self, seconds: float) -> str:
-        """The next key, "" when none is pressed within the time, or the terminal is gone."""
+        """Return the next key, or "" on timeout or if the terminal has closed."""
         readable, _, _ = select.select([self._keys], [], [], seconds)
         return os.read(self._keys, 1).decode("latin-1") if readable else ""
 

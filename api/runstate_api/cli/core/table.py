@@ -1,7 +1,7 @@
-"""Plain text for the terminal: tables whose columns fit, and text of strangers made harmless.
+"""Format plain-text tables and sanitize untrusted text for the terminal.
 
-Names, keys and errors are written by agents. No control character of theirs reaches the terminal: it could move the
-cursor, or forge what stands above it.
+Names, keys and error texts come from agents. Their control characters are replaced, because they could move the cursor
+or overwrite earlier output.
 """
 
 import re
@@ -10,19 +10,21 @@ import sys
 import unicodedata
 from collections.abc import Collection, Sequence
 
-NARROWEST = 6  # no column is cut to less
+NARROWEST = 6  # columns are never truncated below this width
 
-# Control characters, and those that turn the direction of what follows them.
+# Control characters, line separators, bidirectional formatting characters and surrogates.
 _UNSHOWN = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029\u200e\u200f\u202a-\u202e\u2066-\u2069\ud800-\udfff]")
 
 
 def table(
     headings: Sequence[str], rows: Sequence[Sequence[object]], *, width: int | None = None, cut: Collection[str] = ()
 ) -> str:
-    """Columns as wide as their widest cell, two spaces apart, without trailing spaces; None is shown as a dash.
+    """Format a table with two spaces between columns and no trailing spaces. None is shown as a dash.
 
-    width: of the terminal, in columns; where the lines are longer, the columns with the headings in `cut` are
-    shortened, the widest first: the last column at its end, others in the middle, for keys often differ at their end.
+    Args:
+        width: The terminal width to fit the table into, or None for no limit.
+        cut: The headings of the columns that may be truncated, widest first. The last column is truncated at the end.
+            Others are truncated in the middle, because keys often differ only in their suffix.
     """
     lines = [list(headings)] + [["-" if cell is None else harmless(str(cell)) for cell in row] for row in rows]
     widths = [max(columns_of(line[column]) for line in lines) for column in range(len(headings))]
@@ -34,19 +36,19 @@ def table(
 
 
 def harmless(text: str) -> str:
-    """The text with a replacement character for each that is no plain text."""
+    """Replace each character that is unsafe to print with U+FFFD."""
     return _UNSHOWN.sub("\N{REPLACEMENT CHARACTER}", text)
 
 
 def columns_of(text: str) -> int:
-    """How many columns of a terminal the text takes."""
+    """Return the number of terminal columns that the text occupies."""
     if text.isascii():
         return len(text)
     return sum(_columns(character) for character in text)
 
 
 def shortened(text: str, width: int) -> str:
-    """The text in at most so many columns, with an ellipsis where something is left out."""
+    """Truncate the text to `width` columns, ending with an ellipsis if anything was removed."""
     if columns_of(text) <= width:
         return text
     kept, left = "", width - 1
@@ -59,7 +61,7 @@ def shortened(text: str, width: int) -> str:
 
 
 def terminal_width() -> int | None:
-    """How many columns the terminal has; None where standard output is a file or a pipe, which has no end."""
+    """Return the terminal's width, or None if standard output is a file or a pipe."""
     return shutil.get_terminal_size().columns if sys.stdout.isatty() else None
 
 
@@ -79,7 +81,7 @@ def _padded(cell: str, width: int) -> str:
 
 
 def _narrow(widths: list[int], columns: Sequence[int], width: int) -> None:
-    """Take from the widest of these columns until the line fits, or none can give more."""
+    """Shrink the widest of the given columns until the table fits or all have reached the minimum width."""
     over = sum(widths) + 2 * (len(widths) - 1) - width
     while over > 0:
         widest = max(columns, key=lambda column: widths[column], default=None)

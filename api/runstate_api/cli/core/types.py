@@ -1,4 +1,4 @@
-"""The type that every command registers with; argparse keeps its own name for it private."""
+"""An alias for argparse's private subparsers type, which every command's `register` function takes."""
 
 import argparse
 from typing import TYPE_CHECKING, TypeAlias

@@ -1,18 +1,16 @@
-"""The directory of a local cluster and what stands in it.
+"""The directory of a local cluster.
 
-    DIR/lock            held by the one `runstate up` that runs it
-    DIR/cluster.json    number of nodes, cluster id and space, once they exist
-    DIR/operator.key    the operator key of all nodes (0600)
-    DIR/env             how to reach the cluster, with a key (0600); may be deleted, is made again
-    DIR/certs/          with --https: an authority of its own, and the certificate of all nodes
-    DIR/n1/node.toml    options of a node, written anew at each start
-    DIR/n1/data/        its journal
-    DIR/n1/log          what it said
+    DIR/lock            locked by the running `runstate up`
+    DIR/cluster.json    the number of nodes, and the cluster and space IDs once they exist
+    DIR/operator.key    the operator key for all nodes (0600)
+    DIR/env             endpoints and keys (0600); recreated if deleted
+    DIR/certs/          with --https: a private CA and one certificate that all nodes share
+    DIR/n1/node.toml    the node's configuration, rewritten at each start
+    DIR/n1/data/        the node's data directory
+    DIR/n1/log          the node's log output
 
-Invariants: one `up` a directory; a directory keeps its number of nodes for ever, since membership is in the log.
-It must never delete anything of `data/`.
-
-HTTPS for a cluster on this machine: an authority of its own in `DIR/certs`, and one certificate for all nodes.
+Only one `up` can use a directory at a time. The number of nodes never changes, because membership is recorded in the
+Raft log. This module must never delete anything in `data/`.
 """
 
 import fcntl
@@ -35,7 +33,7 @@ _FILE = "local-https"
 
 
 class LocalHttps(NamedTuple):
-    """authority: what clients have to believe."""
+    """The HTTPS files of a local cluster. `authority` is the CA certificate that clients must trust."""
 
     authority: Path
     certificate: Path
@@ -43,7 +41,7 @@ class LocalHttps(NamedTuple):
 
 
 def local_https(directory: Path) -> LocalHttps:
-    """The files, made when they are not there yet. From then on this process believes them. Raises CommandError."""
+    """Create the HTTPS files if they are missing, and make this process trust the CA. Raises CommandError."""
     from runstate_api.cli.node.certs import without_cryptography
 
     folder = directory.resolve() / "certs"
@@ -64,14 +62,14 @@ def local_https(directory: Path) -> LocalHttps:
 HOST = "127.0.0.1"
 NODE_COUNTS = (1, 3, 5, 7)
 
-# All nodes are on one machine: a heartbeat takes microseconds, so a dead leader may be noticed sooner.
+# Heartbeats over loopback take microseconds, so a failed leader can be detected sooner than by default.
 _ELECTION_TIMEOUT_MS = (300, 600)
-# They share one disk, that of somebody who tries things out, and what three of them write between two looks is little.
+# Lower thresholds suit a development machine: the nodes share one disk and write little between checks.
 _DISK_MIB = {"disk_low_mib": 256, "disk_ballast_mib": 128, "disk_stop_mib": 64, "ballast_size_mib": 32}
 
 
 class Member(msgspec.Struct, frozen=True):
-    """One node of a local cluster: its name, ports and folder."""
+    """The ID, ports and directory of one local node."""
 
     id: str
     port: int
@@ -101,7 +99,7 @@ class Member(msgspec.Struct, frozen=True):
 
 
 class State(msgspec.Struct, rename="camel", omit_defaults=True):
-    """`cluster.json`."""
+    """The contents of `cluster.json`."""
 
     nodes: int
     cluster_id: str | None = None
@@ -109,20 +107,21 @@ class State(msgspec.Struct, rename="camel", omit_defaults=True):
 
 
 class LocalCluster:
-    """An opened and locked directory. `close` or the end of the process gives it back."""
+    """An open, locked cluster directory. The lock is released by `close` or when the process exits."""
 
     def __init__(self, directory: Path, nodes: int, port: int, *, https: bool = False) -> None:
-        """Make or open the directory for this many nodes. Raises CommandError when it cannot be, saying what to do."""
+        """Create or open the directory for this number of nodes. Raises CommandError."""
         if nodes not in NODE_COUNTS:
-            raise CommandError(f"--nodes {nodes}: a cluster has {_either(NODE_COUNTS)} nodes", EXIT_USAGE)
+            raise CommandError(f"--nodes {nodes}: a cluster must have {_either(NODE_COUNTS)} nodes", EXIT_USAGE)
         if not 1 <= port <= 65536 - 2 * nodes:
             raise CommandError(
-                f"--port {port}: must be from 1 to {65536 - 2 * nodes}, {nodes} nodes use {2 * nodes} ports",
+                f"--port {port}: must be from 1 to {65536 - 2 * nodes}, because the cluster uses {2 * nodes} "
+                "consecutive ports",
                 EXIT_USAGE,
             )
         self.directory = directory
         self.nodes = nodes
-        self.https: LocalHttps | None = None  # once the files of the nodes are written
+        self.https: LocalHttps | None = None  # set by write_node_files
         self.members = [
             Member(
                 f"n{i + 1}",
@@ -153,7 +152,7 @@ class LocalCluster:
         write_private(self.directory / "cluster.json", msgspec.json.encode(self.state).decode() + "\n")
 
     def write_node_files(self) -> None:
-        """Make every node's folder and write its options."""
+        """Create each node's directory and write its configuration file."""
         if self.members[0].scheme == "https":
             self.https = local_https(self.directory)
         for member in self.members:
@@ -161,7 +160,7 @@ class LocalCluster:
             write_private(member.config_path, self._node_toml(member))
 
     def lost_journals(self) -> list[str]:
-        """The nodes of a bootstrapped cluster that have no journal any more."""
+        """Return the IDs of the nodes whose WAL is missing, or [] if the cluster is not bootstrapped yet."""
         from runstate_cluster.storage.data_directory import WAL_FOLDER
 
         if self.state.cluster_id is None:
@@ -169,31 +168,31 @@ class LocalCluster:
         return [member.id for member in self.members if not (member.data / WAL_FOLDER).exists()]
 
     def cluster_ids(self) -> dict[str, str]:
-        """The nodes whose directories say that they belong to a cluster, and to which one."""
+        """Map each node ID to the cluster ID in its data directory, omitting nodes that have none."""
         from runstate_cluster.storage.data_directory import cluster_of
 
         return {member.id: found for member in self.members if (found := cluster_of(member.data)) is not None}
 
     def busy_ports(self) -> list[int]:
-        """The ports of this cluster on which somebody else listens."""
+        """Return the cluster's ports that are already in use."""
         ports = [member.port for member in self.members] + [member.peer_port for member in self.members]
         return [port for port in ports if not _is_free(port)]
 
     def _open(self) -> int:
         try:
             self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-            strangers = [
+            other_files = [
                 entry.name for entry in self.directory.iterdir() if not entry.name.startswith(("lock", "cluster.json"))
             ]
-            if strangers and not (self.directory / "cluster.json").exists():
+            if other_files and not (self.directory / "cluster.json").exists():
                 raise CommandError(
-                    f"{self.directory} holds other things ({', '.join(sorted(strangers)[:3])}) and no cluster; "
-                    "give --data a directory of its own"
+                    f"{self.directory} is not a cluster directory and is not empty "
+                    f"({', '.join(sorted(other_files)[:3])}); pass an empty or new directory with --data"
                 )
             descriptor = os.open(self.directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError as error:
             raise CommandError(
-                f"{self.directory} cannot be used: {error.strerror}; give --data a directory that you can write"
+                f"failed to open {self.directory}: {error.strerror}; pass a writable directory with --data"
             ) from None
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -201,8 +200,8 @@ class LocalCluster:
             owner = os.read(descriptor, 20).decode().strip() or "unknown"
             os.close(descriptor)
             raise CommandError(
-                f"`runstate up` runs on {self.directory} already (process {owner}); "
-                "stop it first, or give another --data"
+                f"`runstate up` is already running in {self.directory} (process {owner}); stop it, or pass another "
+                "directory with --data"
             ) from None
         os.ftruncate(descriptor, 0)
         os.write(descriptor, f"{os.getpid()}\n".encode())
@@ -217,11 +216,12 @@ class LocalCluster:
             self.save()
             return self.state
         except (OSError, msgspec.MsgspecError) as error:
-            raise CommandError(f"{path} cannot be read: {error}") from None
+            raise CommandError(f"failed to read {path}: {error}") from None
         if state.nodes != self.nodes:
             raise CommandError(
-                f"{self.directory} holds a cluster of {state.nodes}: use --nodes {state.nodes}, or start a new cluster "
-                f"of {self.nodes} with another --data, and with --restore to go on with a backup of this one"
+                f"{self.directory} holds a {state.nodes}-node cluster: pass --nodes {state.nodes}, or start a new "
+                f"{self.nodes}-node cluster with another --data directory. Add --restore to start it from a backup of "
+                "this one"
             )
         return state
 
@@ -257,7 +257,7 @@ class LocalCluster:
 
 
 def free_block(start: int, nodes: int) -> int | None:
-    """The first port from which `2 * nodes` ports in a row are free, in steps of ten; None when there is none."""
+    """Find `2 * nodes` consecutive free ports, searching from `start` in steps of ten. Return the first, or None."""
     for port in range(start, 65536 - 2 * nodes, 10):
         if all(_is_free(port + i) for i in range(2 * nodes)):
             return port
@@ -266,7 +266,7 @@ def free_block(start: int, nodes: int) -> int | None:
 
 def _is_free(port: int) -> bool:
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
-        # As servers bind: a port whose last connections linger is free.
+        # Bind as the server does, so that a port with connections in TIME_WAIT counts as free.
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             probe.bind((HOST, port))
@@ -276,7 +276,7 @@ def _is_free(port: int) -> bool:
 
 
 def _toml(text: str) -> str:
-    # A JSON string is a TOML basic string, but for the escapes of characters outside the basic plane.
+    # A JSON string is a valid TOML basic string unless it has escaped surrogate pairs, hence ensure_ascii=False.
     return json.dumps(text, ensure_ascii=False)
 
 

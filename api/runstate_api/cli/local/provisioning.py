@@ -1,7 +1,7 @@
-"""Brings the started nodes of a local cluster to where a program can use them.
+"""Make a started local cluster ready for clients.
 
-Bootstraps once, waits until the nodes are ready, and sees to it that `DIR/env` holds a key that works. Each step looks
-first whether it is done, so that a start that was interrupted anywhere is taken up by the next.
+This bootstraps the cluster, waits for the nodes, and makes sure that `DIR/env` has a valid API key. Each step is
+idempotent, so the next start completes an interrupted one.
 """
 
 import asyncio
@@ -27,7 +27,7 @@ from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 
 SPACE_NAME = "default"
 
-# How long all nodes may take before a majority is enough to begin with.
+# How long to wait for all nodes before continuing with a quorum.
 ALL_READY_SECONDS = 20.0
 _PROBE_PAUSE_SECONDS = 0.1
 _REMIND_SECONDS = 10.0
@@ -37,8 +37,7 @@ Report = Callable[[str], None]
 
 
 async def prepare(local: LocalCluster, report: Report) -> dict[str, str]:
-    """Everything between started processes and a usable cluster. Returns what to export; secrets of operators are not
-    in it. Raises CommandError when it cannot be."""
+    """Prepare the cluster and return the variables to export, without the operator key. Raises CommandError."""
     if local.state.cluster_id is None:
         report("bootstrapping")
         local.state.cluster_id = await _bootstrap(local)
@@ -60,7 +59,7 @@ async def _bootstrap(local: LocalCluster) -> str:
 
 async def _until_ready(local: LocalCluster, report: Report) -> None:
     began = time.monotonic()
-    said, said_at = "", began
+    last_line, reported_at = "", began
     while True:
         probes = await asyncio.gather(*(asyncio.to_thread(probe, member.url) for member in local.members))
         waiting = [
@@ -70,12 +69,12 @@ async def _until_ready(local: LocalCluster, report: Report) -> None:
         ]
         if not waiting or (time.monotonic() - began > ALL_READY_SECONDS and _usable(local, probes)):
             if waiting:
-                report(f"going on without {', '.join(waiting)}; `runstate status` shows when it is back")
+                report(f"continuing without {', '.join(waiting)}; check progress with `runstate status`")
             return
         line = f"waiting for {', '.join(waiting)}"
-        if line != said or time.monotonic() - said_at > _REMIND_SECONDS:
+        if line != last_line or time.monotonic() - reported_at > _REMIND_SECONDS:
             report(line)
-            said, said_at = line, time.monotonic()
+            last_line, reported_at = line, time.monotonic()
         await asyncio.sleep(_PROBE_PAUSE_SECONDS)
 
 
@@ -94,22 +93,22 @@ def _raise_feature_level(local: LocalCluster, report: Report) -> None:
             if time.monotonic() < deadline:
                 time.sleep(_PROBE_PAUSE_SECONDS)
                 continue
-            report(f"failed to raise the feature level from {level}, the next start tries again: {error}")
+            report(f"failed to raise the feature level from {level}: {error}; will retry at the next start")
         else:
             report(f"raised the feature level to {FEATURE_LEVEL}; older releases can no longer open this directory")
         return
 
 
 def _ensure_environment(local: LocalCluster) -> dict[str, str]:
-    """Make the space, the key and `DIR/env` where they are missing or no longer work."""
+    """Create the space and the API key if they are missing or invalid, and write `DIR/env`."""
     endpoints = tuple(member.url for member in local.members)
     operator = Connection(endpoints, local.operator_key)
     old = read_environment_file(local.environment_path)
     key, space_id = old.get(API_KEY), old.get(SPACE_ID)
     if not key or not space_id or not _works(endpoints, key, space_id):
         space_id = _ensure_space(local, operator)
-        made = new_key(operator, f"/admin/v1/spaces/{space_id}/keys", {"name": "runstate up"})
-        key = str(made["key"])
+        created = new_key(operator, f"/admin/v1/spaces/{space_id}/keys", {"name": "runstate up"})
+        key = str(created["key"])
     values = {
         BASE_URL: endpoints[0],
         ENDPOINTS: ",".join(endpoints),
@@ -123,20 +122,20 @@ def _ensure_environment(local: LocalCluster) -> dict[str, str]:
 
 
 def _works(endpoints: tuple[str, ...], key: str, space_id: str) -> bool:
-    """Whether the key opens that space. Raises CommandError when no node can say."""
+    """Return whether the key is valid for the space. Raises CommandError if no node is available."""
     failures = []
     for endpoint in endpoints:
         try:
-            answer = request(endpoint, "GET", "/v1/whoami", key=key)
+            response = request(endpoint, "GET", "/v1/whoami", key=key)
         except Unreachable as error:
             failures.append(f"{endpoint}: {error}")
             continue
-        if answer.status == 200:
-            return bool(answer.body.get("spaceId") == space_id)
-        if answer.status < 500:
+        if response.status == 200:
+            return bool(response.body.get("spaceId") == space_id)
+        if response.status < 500:
             return False
-        failures.append(f"{endpoint}: {answer.error}")
-    raise CommandError("\n  ".join(["the key in the directory could not be checked:", *failures]))
+        failures.append(f"{endpoint}: {response.error}")
+    raise CommandError("\n  ".join(["failed to check the API key in the env file:", *failures]))
 
 
 def _ensure_space(local: LocalCluster, operator: Connection) -> str:

@@ -1,9 +1,10 @@
-"""Keeps child processes running: starts them, says why one died, starts it again, stops them all.
+"""Supervise child processes: start them, report their exits, restart them with backoff, and stop them.
 
-A child stays in the process group of its supervisor, so that the terminal's signals and `kill -- -PGID` reach all.
-Its output goes to a file of its own, not through a pipe: it can neither block on us nor lose its last words with us.
+Children stay in the supervisor's process group, so terminal signals and `kill -- -PGID` reach them all. Each child
+writes to its own log file rather than a pipe, so it cannot block on the supervisor or lose output if the supervisor
+dies.
 
-Invariants: at most one process a program; after `stop` returned none is left.
+Each program has at most one process at a time, and none remain after `stop` returns.
 """
 
 import asyncio
@@ -19,16 +20,16 @@ import msgspec
 
 FIRST_PAUSE_SECONDS = 0.2
 LONGEST_PAUSE_SECONDS = 15.0
-# One that ran this long starts with the first pause again.
+# The backoff resets after a process has run for this long.
 STEADY_SECONDS = 30.0
-# Larger logs are set aside when their program is started.
+# A larger log is rotated when its program starts.
 LOG_BYTES = 16 << 20
 
-_CRITICAL = re.compile(r'[ "]CRITICAL[ "]')  # in a line of a node's log, of either form
+_CRITICAL = re.compile(r'[ "]CRITICAL[ "]')  # matches both the console and the JSON log format
 
 
 class Program(msgspec.Struct, frozen=True):
-    """What to run: a name for people, the command line, and the file that gets its output."""
+    """A program's display name, command line and log file."""
 
     name: str
     command: Sequence[str]
@@ -36,7 +37,7 @@ class Program(msgspec.Struct, frozen=True):
 
 
 class Supervisor:
-    """Runs programs until it is told to stop. `report` gets a line for people whenever something happens."""
+    """Keeps programs running until stopped. `report` receives a status line for each exit or forced stop."""
 
     def __init__(self, programs: Sequence[Program], report: Callable[[str], None]) -> None:
         self._programs = programs
@@ -46,16 +47,19 @@ class Supervisor:
         self._tasks: list[asyncio.Task[None]] = []
 
     def start(self) -> None:
-        """Start all programs and keep them running. Must be called on the loop, in the main thread: Linux ties a child
-        to the thread that made it."""
+        """Start all programs and keep them running.
+
+        Call this from the event loop in the main thread, because Linux sends the parent-death signal when the thread
+        that created the child exits.
+        """
         self._tasks = [asyncio.create_task(self._keep_running(program)) for program in self._programs]
 
     def pids(self) -> dict[str, int]:
-        """The process ids of those that run now, by name."""
+        """Return the PIDs of the running programs by name."""
         return {name: process.pid for name, process in self._processes.items()}
 
     async def stop(self, bound_seconds: float) -> None:
-        """Ask all to end, wait, and kill those that did not within the bound. Returns when none is left."""
+        """Send SIGTERM to all children, then SIGKILL after `bound_seconds`. Return when all have exited."""
         self._stopping.set()
         for process in self._processes.values():
             _signal(process, signal.SIGTERM)
@@ -63,12 +67,14 @@ class Supervisor:
             return
         _, pending = await asyncio.wait(self._tasks, timeout=bound_seconds)
         if pending:
-            self._report(f"{', '.join(sorted(self._processes))} did not stop within {bound_seconds:g} s: killing")
+            self._report(
+                f"{', '.join(sorted(self._processes))} did not stop within {bound_seconds:g} s; sending SIGKILL"
+            )
             self.kill()
         await asyncio.gather(*self._tasks)
 
     def kill(self) -> None:
-        """End all at once."""
+        """Send SIGKILL to all children."""
         self._stopping.set()
         for process in self._processes.values():
             _signal(process, signal.SIGKILL)
@@ -82,14 +88,14 @@ class Supervisor:
                 return
             if time.monotonic() - began >= STEADY_SECONDS:
                 pause = FIRST_PAUSE_SECONDS
-            self._report(f"{program.name} died: {ended}; starting it again in {pause:g} s")
+            self._report(f"{program.name} died: {ended}; restarting in {pause:g} s")
             try:
                 await asyncio.wait_for(self._stopping.wait(), pause)
             except TimeoutError:
                 pause = min(2 * pause, LONGEST_PAUSE_SECONDS)
 
     async def _run_once(self, program: Program) -> str:
-        """Run it to its end and say how it ended."""
+        """Run the program until it exits, and describe how it exited."""
         try:
             _set_aside(program.log_path)
             with program.log_path.open("ab") as log:
@@ -98,7 +104,7 @@ class Supervisor:
                     *program.command, stdin=asyncio.subprocess.DEVNULL, stdout=log, stderr=log
                 )
         except OSError as error:
-            return f"it could not be started: {error}"
+            return f"failed to start: {error}"
         self._processes[program.name] = process
         if self._stopping.is_set():
             _signal(process, signal.SIGTERM)
@@ -106,15 +112,15 @@ class Supervisor:
             status = await process.wait()
         finally:
             del self._processes[program.name]
-        said = last_words(program.log_path, earlier_bytes)
-        if status == -signal.SIGKILL and not _CRITICAL.search(said):
-            # It could say nothing about its own end: what stands last in its log has nothing to do with it.
-            return describe_exit(status) + "; the kernel, for want of memory, or somebody else did it"
-        return describe_exit(status) + (f"; its last words: {said}" if said else "; it said nothing")
+        last_line = last_words(program.log_path, earlier_bytes)
+        if status == -signal.SIGKILL and not _CRITICAL.search(last_line):
+            # The process had no chance to log a cause, so its last log line is unrelated.
+            return describe_exit(status) + ", sent by the out-of-memory killer or another process"
+        return describe_exit(status) + (f"; last log line: {last_line}" if last_line else "; no log output")
 
 
 def describe_exit(status: int) -> str:
-    """In words, the exit status as `subprocess` gives it: negative for a signal."""
+    """Describe a `subprocess` return code, which is negative for a signal."""
     if status >= 0:
         return f"exit status {status}"
     try:
@@ -125,8 +131,11 @@ def describe_exit(status: int) -> str:
 
 
 def last_words(path: Path, earlier_bytes: int = 0) -> str:
-    """What a process said last, from its log behind `earlier_bytes`: the last critical line, which says why a node
-    stopped and may have a traceback behind it, or else the last line that says something; at most 500 characters."""
+    """Return the last 500 characters of the log line that best explains a process's exit.
+
+    This is the last CRITICAL line, which a traceback may follow, or else the last non-empty line. The first
+    `earlier_bytes` of the file are from earlier processes and are skipped.
+    """
     try:
         with path.open("rb") as file:
             end = file.seek(0, os.SEEK_END)
@@ -135,8 +144,8 @@ def last_words(path: Path, earlier_bytes: int = 0) -> str:
     except OSError:
         return ""
     critical = [line for line in lines if _CRITICAL.search(line)]
-    spoken = critical or [line for line in lines if line]
-    return spoken[-1][-500:] if spoken else ""
+    candidates = critical or [line for line in lines if line]
+    return candidates[-1][-500:] if candidates else ""
 
 
 def _set_aside(path: Path) -> None:

@@ -1,8 +1,8 @@
-"""`runstate up`: a whole cluster on this machine, in the foreground, from one command.
+"""`runstate up`: run a local cluster in the foreground.
 
-It makes the directory, starts the nodes, bootstraps them once, makes a space and a key, prints how to use them, and
-then watches: a node that dies is started again. Ctrl-C, SIGTERM or a closed terminal stop all nodes gracefully, a
-second Ctrl-C at once. Progress goes to standard error; standard output has the `export` lines alone.
+The command creates the directory, starts and bootstraps the nodes, creates a space and an API key, and then restarts
+any node that exits. Ctrl-C, SIGTERM or SIGHUP stops the nodes gracefully, and a second signal kills them. Progress goes
+to standard error. Standard output has only the `export` lines.
 """
 
 import argparse
@@ -31,37 +31,49 @@ if TYPE_CHECKING:
 DEFAULT_NODES = 3
 DEFAULT_PORT = 7070
 
-# A node takes twice 5 s at most to end by itself.
+# A graceful node shutdown has two phases of up to 5 s each.
 STOP_SECONDS = 12.0
 
-# Nodes of a killed `up` die with it, but not in the same instant.
+# How long to wait for busy ports. The nodes of a killed `up` take a moment to exit.
 PORTS_SECONDS = 2.0
 
 
 def register(commands: "Commands") -> None:
     up = commands.add_parser(
         "up",
-        help="run a cluster on this machine",
-        description="Run a cluster on this machine in the foreground. Ctrl-C stops it; the next `up` resumes it.",
+        help="run a local cluster",
+        description="Run a local cluster in the foreground and print the environment variables that clients need. "
+        "Ctrl-C stops it. Run `runstate up` again to resume it with the same data.",
     )
-    up.add_argument("--nodes", type=int, default=DEFAULT_NODES, metavar="N", help="1, 3, 5 or 7 (default: %(default)s)")
-    up.add_argument("--data", default=DEFAULT_DIRECTORY, metavar="DIR", help="where it lives (default: %(default)s)")
+    up.add_argument(
+        "--nodes",
+        type=int,
+        default=DEFAULT_NODES,
+        metavar="N",
+        help="number of nodes: 1, 3, 5 or 7 (default: %(default)s)",
+    )
+    up.add_argument(
+        "--data",
+        default=DEFAULT_DIRECTORY,
+        metavar="DIR",
+        help="directory for the cluster's files (default: %(default)s)",
+    )
     up.add_argument(
         "--port",
         type=int,
         default=DEFAULT_PORT,
         metavar="PORT",
-        help="HTTP of the nodes from here on, their links on the N ports behind (default: %(default)s)",
+        help="first port; N ports are used for HTTP and the next N for peer traffic (default: %(default)s)",
     )
     up.add_argument(
         "--https",
         action="store_true",
-        help="serve HTTPS, with a certificate of an authority that is made in DIR/certs",
+        help="serve HTTPS, using a private CA created in DIR/certs",
     )
     up.add_argument(
         "--restore",
         metavar="FILE",
-        help="begin with this backup, in a new directory; its cluster may have had other nodes",
+        help="start from this backup, which can be from a cluster of any size; requires a new --data directory",
     )
     up.set_defaults(run=_run)
 
@@ -77,7 +89,7 @@ def _run(arguments: argparse.Namespace) -> int:
         asyncio.run(_supervise(local))
     finally:
         local.close()
-    _say(f"stopped; `{_command(arguments)}` resumes it")
+    _say(f"stopped; run `{_command(arguments)}` to resume")
     return 0
 
 
@@ -86,16 +98,16 @@ def _directory(text: str) -> Path:
     try:
         with suppress(FileNotFoundError, NotADirectoryError):
             path.resolve().stat()
-        text.encode()  # it is written into files
+        text.encode()  # the path must be valid UTF-8, because it is written to node.toml
     except OSError as error:
-        raise CommandError(f"--data {text!r} is no path that can be used: {error.strerror}", EXIT_USAGE) from None
+        raise CommandError(f"--data {text!r} is not a valid path: {error.strerror}", EXIT_USAGE) from None
     except (RuntimeError, ValueError):
-        raise CommandError(f"--data {text!r} is no path that can be used", EXIT_USAGE) from None
+        raise CommandError(f"--data {text!r} is not a valid path", EXIT_USAGE) from None
     return path
 
 
 def _command(arguments: argparse.Namespace) -> str:
-    """The command line that does the same again."""
+    """Return the command line that resumes this cluster."""
     defaults = {"nodes": DEFAULT_NODES, "data": DEFAULT_DIRECTORY, "port": DEFAULT_PORT}
     given = {name: getattr(arguments, name) for name in defaults}
     flags = [f"--{name} {shlex.quote(str(value))}" for name, value in given.items() if value != defaults[name]]
@@ -110,7 +122,7 @@ def _need_ports(local: LocalCluster, port: int) -> None:
             listed = ", ".join(str(number) for number in busy)
             raise CommandError(
                 f"{'ports' if len(busy) > 1 else 'port'} {listed} {'are' if len(busy) > 1 else 'is'} in use"
-                + (f"; take others, for example --port {free}" if free else ""),
+                + (f"; choose another range, such as --port {free}" if free else ""),
                 EXIT_USAGE,
             )
         time.sleep(0.1)
@@ -121,24 +133,28 @@ def _need_journals(local: LocalCluster) -> None:
     lost = local.lost_journals()
     if len(lost) > local.nodes // 2 and not _have_majority(local, lost):
         left = [member for member in local.members if member.id not in lost]
-        way = ", or delete the directory to begin anew"
+        remedy = ", or delete the directory to start from scratch"
         if left:
             config = left[0].config_path
-            way = (
-                f"; if they are lost for good, `runstate recover --config {config}` goes on with what {left[0].id} has"
+            remedy = (
+                f". If they are permanently lost, run `runstate recover --config {config}` to recover from {left[0].id}"
             )
         raise CommandError(
-            f"{local.directory} holds cluster {local.state.cluster_id}, but the journals of {', '.join(lost)} are "
-            f"gone: there is no majority that has its state. Put them back{way}"
+            f"failed to start cluster {local.state.cluster_id} in {local.directory}: quorum is lost because the WAL is "
+            f"missing on {', '.join(lost)}. Put the data directories back{remedy}"
         )
     for name in lost:
-        how = "it counts by itself" if recovered else f"`runstate node admit {name}` makes it count again"
-        _say(f"{name} has no journal: when it has caught up, {how}")
+        how = (
+            "it becomes a voter automatically" if recovered else f"run `runstate node admit {name}` to make it a voter"
+        )
+        _say(f"{name} has no WAL and joins as a learner: when it has caught up, {how}")
 
 
 def _adopt_recovery(local: LocalCluster) -> bool:
-    """Take over what `runstate recover` made of a node. Returns whether it did. Raises CommandError when there is more
-    than one cluster in the directory."""
+    """Adopt the new cluster ID if `runstate recover` was run on a node, and return whether it was.
+
+    Raises CommandError if the nodes belong to different clusters.
+    """
     was, found = local.state.cluster_id, local.cluster_ids()
     recovered = {name: cluster_id for name, cluster_id in found.items() if cluster_id != was}
     if was is None or not recovered:
@@ -147,25 +163,25 @@ def _adopt_recovery(local: LocalCluster) -> bool:
     if len(set(recovered.values())) > 1:
         listed = ", ".join(f"{name} as cluster {cluster_id}" for name, cluster_id in sorted(recovered.items()))
         raise CommandError(
-            f"nodes in {local.directory} were recovered apart from each other: {listed}. They differ for good: keep "
-            "one, and move the `data` of all other nodes away"
+            f"nodes in {local.directory} were recovered separately: {listed}. These clusters cannot be merged: keep "
+            "one node's `data` directory and move the others aside"
         )
     if others:
         folders = " and ".join(str(local.directory / name / "data") for name in others)
         raise CommandError(
-            f"{', '.join(sorted(recovered))} was recovered as cluster {recovered.popitem()[1]}, and "
-            f"{', '.join(others)} is of cluster {was} still: move {folders} away, such a node joins with an empty "
-            "directory"
+            f"the data of {', '.join(sorted(recovered))} was recovered as cluster {recovered.popitem()[1]}, but the "
+            f"data of {', '.join(others)} still belongs to cluster {was}: move {folders} aside, because nodes must "
+            "join the new cluster with an empty data directory"
         )
     name, cluster_id = recovered.popitem()
-    _say(f"{name} was recovered: this is cluster {cluster_id} now")
+    _say(f"{name} was recovered: the cluster ID is now {cluster_id}")
     local.state.cluster_id = cluster_id
     local.save()
     return True
 
 
 def _have_majority(local: LocalCluster, lost: list[str]) -> bool:
-    """Whether those that are left are a majority of those that count, by what one of them knows."""
+    """Return whether the remaining nodes are a quorum of the voters, according to any remaining voter's state."""
     from runstate_cluster.bootstrap.force_new_cluster import RecoveryError, inspect_replica
 
     for member in local.members:
@@ -182,15 +198,17 @@ def _have_majority(local: LocalCluster, lost: list[str]) -> bool:
 
 
 def _restore(local: LocalCluster, file: str) -> None:
-    """Make the first node's directory that of the backup's new cluster; the other nodes join it."""
+    """Restore the backup into the first node's data directory. The other nodes join the new cluster when they start."""
     if local.state.cluster_id is not None:
-        raise CommandError(f"{local.directory} holds a cluster already: give --data a new directory", EXIT_USAGE)
+        raise CommandError(
+            f"{local.directory} already holds a cluster; to restore, pass a new directory with --data", EXIT_USAGE
+        )
     first = local.members[0]
-    made = local.cluster_ids().get(first.id)  # by one that was interrupted since
-    if made is None:
-        made = restore(file, load(first.config_path, {}, {})).cluster_id
-    _say(f"restored as cluster {made}")
-    local.state.cluster_id = made
+    cluster_id = local.cluster_ids().get(first.id)  # set if an earlier `up` was interrupted after the restore
+    if cluster_id is None:
+        cluster_id = restore(file, load(first.config_path, {}, {})).cluster_id
+    _say(f"restored as cluster {cluster_id}")
+    local.state.cluster_id = cluster_id
     local.save()
 
 
@@ -219,7 +237,7 @@ async def _supervise(local: LocalCluster) -> None:
 
 
 def node_program(name: str, config_path: Path, log_path: Path) -> Program:
-    # -P: the working directory is the user's, and a folder `api` in it is not ours.
+    # -P keeps the user's working directory off sys.path, where it could shadow installed modules.
     command = (sys.executable, "-P", "-m", "runstate_api.cli", "node", "--config", str(config_path))
     return Program(name, (*command, "--supervisor", str(os.getpid())), log_path)
 
@@ -232,11 +250,11 @@ def _on_signal(stop: asyncio.Event, supervisor: Supervisor) -> None:
 
 def _show(local: LocalCluster, environment: dict[str, str]) -> None:
     path = shlex.quote(str(local.environment_path.resolve()))
-    _say(f"ready; for another shell these lines, or `set -a; . {path}; set +a`, which has the operator key too:")
+    _say(f"ready. In another shell, paste these lines or run `set -a; . {path}; set +a` (also sets the operator key):")
     for name, value in environment.items():
         print(f"export {name}={shlex.quote(value)}")
     sys.stdout.flush()
-    _say(f"to see what happens in it: {environment[BASE_URL]}/console, with the key above")
+    _say(f"web console: {environment[BASE_URL]}/console (sign in with the API key above)")
     _say("Ctrl-C stops the cluster")
 
 

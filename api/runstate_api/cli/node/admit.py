@@ -1,7 +1,7 @@
-"""`runstate node admit`: lets a node that lost its disk count again, with the disk that it has now.
+"""`runstate node admit`: promote a node that lost its disk from learner to voter.
 
-The cluster takes the old disk off its list at once, and lists the new one by itself as soon as that has what the others
-have. The command waits for that; when it is not there in time, nothing needs to be done again.
+The cluster removes the old incarnation from the voters immediately, and adds the new one when it has caught up. The
+command waits for that, but the promotion still completes if the wait times out.
 """
 
 import argparse
@@ -24,18 +24,18 @@ LOOK_AGAIN_SECONDS = 0.2
 def register(actions: "Commands") -> None:
     admit = actions.add_parser(
         "admit",
-        help="let a node that lost its disk count again",
-        description="For a node that came back with an empty directory and follows: without this its votes and "
-        "acknowledgements count for nothing. Only one node at a time may have lost its disk. Its old disk counts for "
-        "nothing from then on; the new one does as soon as it has what the others have, which is waited for.",
+        help="promote a node with a new disk from learner to voter",
+        description="Promote a node that restarted with an empty data directory from learner to voter. A learner "
+        "replicates the log but does not count towards the quorum. The node's old disk is excluded immediately. The "
+        "command then waits until the node has caught up and is a voter. Replace only one node at a time.",
     )
-    admit.add_argument("node_id", metavar="NODE", help="its id")
+    admit.add_argument("node_id", metavar="NODE", help="ID of the node")
     admit.add_argument(
         "--wait",
         type=int,
         default=WAIT_SECONDS,
         metavar="SECONDS",
-        help="for how long to wait until it counts (default: %(default)s)",
+        help="how long to wait for the promotion (default: %(default)s)",
     )
     calls_operator(admit, _run)
 
@@ -50,21 +50,21 @@ def _run(arguments: argparse.Namespace) -> int:
     if arguments.json:
         print(json.dumps(admitted, indent=2))
     else:
-        print(f"{admitted['nodeId']} counts, with incarnation {admitted['incarnation']}")
+        print(f"{admitted['nodeId']} is a voter with incarnation {admitted['incarnation']}")
     return 0
 
 
 def _wait(connection: Connection, node_id: str, seconds: float) -> None:
-    ends_at = time.monotonic() + seconds
+    deadline = time.monotonic() + seconds
     while True:
         members = operator_call(connection, "GET", "/admin/v1/cluster")["members"]
         member: dict[str, Any] = next(member for member in members if member["id"] == node_id)
         if member["counts"]:
             return
-        if time.monotonic() >= ends_at:
+        if time.monotonic() >= deadline:
             lag = "" if member["lag"] is None else f" ({member['lag']} entries behind)"
             raise CommandError(
-                f"{node_id} is admitted and does not have what the others have yet{lag}. It will count as soon as it "
-                "has, nothing needs to be done again: `runstate status` shows when"
+                f"{node_id} is admitted but has not caught up yet{lag}. It becomes a voter automatically when it has; "
+                "check progress with `runstate status`"
             )
         time.sleep(LOOK_AGAIN_SECONDS)

@@ -1,4 +1,4 @@
-"""`runstate bootstrap`: makes a cluster of the empty nodes that a configuration lists, once and explicitly."""
+"""`runstate bootstrap`: initialize a new cluster from the empty nodes listed in a configuration."""
 
 import argparse
 import asyncio
@@ -17,16 +17,16 @@ WAIT_SECONDS_MAX = 86_400
 def register(commands: "Commands") -> None:
     parser = commands.add_parser(
         "bootstrap",
-        help="make a cluster of started, empty nodes, once",
-        description="Run it with the configuration of any one of the nodes; it waits until all of them run. To run it "
-        "again changes nothing: it answers with the cluster that there is.",
+        help="initialize a new cluster from running, empty nodes",
+        description="Initialize a new cluster from empty nodes. Run it once, with any node's configuration. It waits "
+        "until all nodes are running. Running it again changes nothing and prints the existing cluster's ID.",
     )
     parser.add_argument(
         "--wait",
         type=int,
         default=WAIT_SECONDS,
         metavar="SECONDS",
-        help="for how long to wait for the nodes (default: %(default)s)",
+        help="how long to wait for the nodes (default: %(default)s)",
     )
     add_node_options(parser)
     parser.set_defaults(run=_run)

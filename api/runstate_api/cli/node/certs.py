@@ -1,8 +1,8 @@
-"""`runstate certs`: the certificates of a cluster, from authorities of its own.
+"""`runstate certs`: issue node certificates from private CAs.
 
-It works in a folder, on any machine, and asks no cluster. One authority signs the nodes, so that they know each other;
-with `--https` another one signs what clients see. An authority's key is made once and stays there: whoever has it can
-make members, or pass for the cluster. Nothing is ever overwritten.
+The command works offline in a directory and never overwrites a file. One CA signs the peer certificates for mTLS, and
+another signs the HTTPS certificates (`--https`). Each CA key is created once and stays in the directory. Anyone who has
+the keys can impersonate a member or the cluster.
 """
 
 import argparse
@@ -18,32 +18,34 @@ if TYPE_CHECKING:
 
 DEFAULT_DAYS = 730
 DAYS_MAX = 36_500
-AUTHORITIES = ("ca", "https-ca")  # names of files that are taken
+AUTHORITIES = ("ca", "https-ca")  # file names reserved for the CAs
 
 
 def register(commands: "Commands") -> None:
     certs = commands.add_parser(
         "certs",
-        help="make certificates for the nodes of a cluster",
-        description="Makes an authority in the folder when there is none, and signs a certificate for each node: one "
-        "by which the nodes know each other or, with --https, one that clients see. "
-        "Nothing is overwritten: to renew a certificate, move the old one away first.",
+        help="create TLS certificates for the nodes",
+        description="Issue a certificate for each node: a peer certificate for mTLS, or with --https, a certificate "
+        "for client connections. A private CA is created if the directory has none. Files are never overwritten: to "
+        "renew a certificate, move the old files aside first. Requires the `certs` extra of runstate-cluster.",
     )
     certs.add_argument(
         "nodes",
         metavar="NODE",
         nargs="+",
-        help="id of a node; with --https and all names and IP addresses by which clients reach it, "
-        "for example n1=10.0.0.1,n1.example.com",
+        help="node ID; with --https, add every host name and IP address that clients use, such as "
+        "n1=10.0.0.1,n1.example.com",
     )
-    certs.add_argument("--https", action="store_true", help="make certificates that clients see")
-    certs.add_argument("--dir", metavar="DIR", default="certs", help="the folder (default: ./certs)")
+    certs.add_argument("--https", action="store_true", help="create HTTPS certificates instead of peer certificates")
+    certs.add_argument(
+        "--dir", metavar="DIR", default="certs", help="directory for the CAs and certificates (default: ./certs)"
+    )
     certs.add_argument(
         "--days",
         type=int,
         default=DEFAULT_DAYS,
         metavar="NUMBER",
-        help="for how many days a certificate is good (default: %(default)s)",
+        help="validity period of the certificates in days (default: %(default)s)",
     )
     certs.set_defaults(run=_run)
 
@@ -53,7 +55,7 @@ def _run(arguments: argparse.Namespace) -> int:
     parted = [node.partition("=") for node in dict.fromkeys(arguments.nodes)]
     nodes = {node_id: _hosts(node_id, given, hosts, https) for node_id, given, hosts in parted}
     if len(nodes) < len(parted):
-        raise CommandError("a node is named twice, with other names and addresses", EXIT_USAGE)
+        raise CommandError("a node is listed twice with different hosts; list each node once", EXIT_USAGE)
     if not 1 <= arguments.days <= DAYS_MAX:
         raise CommandError(f"--days must be 1 to {DAYS_MAX}", EXIT_USAGE)
     try:
@@ -62,47 +64,53 @@ def _run(arguments: argparse.Namespace) -> int:
         raise without_cryptography(error) from None
     for path in (folder / f"{_file(node_id, https)}{suffix}" for node_id in nodes for suffix in (".pem", ".key")):
         if path.exists():
-            raise CommandError(
-                f"{path} is there already, and nothing is overwritten: move it away to make another one, "
-                "or leave that node out"
-            )
+            raise CommandError(f"{path} already exists; move it aside to issue a new certificate, or omit that node")
     try:
         authority = Authority(folder, CLIENTS if https else MEMBERS)
         if authority.is_new:
-            print(f"{authority.key}  key of the new authority: keep it safe and off the nodes")
-            print(f"{authority.certificate}  {'RUNSTATE_CA_FILE of every client' if https else 'tls_ca of every node'}")
+            print(f"{authority.key}  private key of the new CA: keep it safe and off the nodes")
+            print(
+                f"{authority.certificate}  {'RUNSTATE_CA_FILE for every client' if https else 'tls_ca for every node'}"
+            )
         for node_id, hosts in nodes.items():
             if https:
                 certificate, key = authority.sign_host(_file(node_id, https), hosts, arguments.days)
             else:
                 certificate, key = authority.sign(node_id, arguments.days)
-            print(f"{certificate}  {'https' if https else 'tls'}_certificate of {node_id}")
-            print(f"{key}  {'https' if https else 'tls'}_key of {node_id}")
+            print(f"{certificate}  {'https' if https else 'tls'}_certificate for {node_id}")
+            print(f"{key}  {'https' if https else 'tls'}_key for {node_id}")
     except AuthorityError as error:
         raise CommandError(str(error)) from None
     return 0
 
 
 def without_cryptography(error: ModuleNotFoundError) -> CommandError:
-    """What to do about a package that only who makes certificates needs."""
+    """Return the error for a missing `certs` extra, with installation commands for pip and uv."""
     return CommandError(
-        f"this needs the Python package {error.name}, which is not installed: "
-        f"{sys.executable} -m pip install cryptography"
+        f"failed to create certificates: the Python package {error.name} is not installed. Install the `certs` extra "
+        "of runstate-cluster from a clone of its repository:\n"
+        f"  with pip: {sys.executable} -m pip install '.[certs]'\n"
+        "  with uv:  uv tool install '.[certs]'"
     )
 
 
 def _hosts(node_id: str, given: str, hosts: str, https: bool) -> list[str]:
-    """The names and addresses of one node. Raises CommandError for what fits no certificate of that kind."""
+    """Validate one NODE argument and return its host names and addresses. Raises CommandError."""
     if not is_node_id(node_id) or node_id in AUTHORITIES:
         raise CommandError(
-            f"{node_id!r} is no node id: 1 to 63 letters, digits, - and _, and not {' or '.join(AUTHORITIES)}",
+            f"invalid node ID {node_id!r}: use 1 to 63 letters, digits, - and _ ({' and '.join(AUTHORITIES)} are "
+            "reserved)",
             EXIT_USAGE,
         )
     listed = [host.strip() for host in hosts.split(",") if host.strip()]
     if https and not listed:
-        raise CommandError(f"by which names and addresses do clients reach {node_id}? {node_id}=10.0.0.1", EXIT_USAGE)
+        raise CommandError(
+            f"--https requires the host names or addresses of {node_id}, such as {node_id}=10.0.0.1", EXIT_USAGE
+        )
     if given and not https:
-        raise CommandError(f"{node_id}={hosts}: members know each other by their ids alone; --https?", EXIT_USAGE)
+        raise CommandError(
+            f"{node_id}={hosts}: peer certificates take only a node ID; did you mean --https?", EXIT_USAGE
+        )
     return listed
 
 

@@ -1,6 +1,6 @@
-"""`runstate config check`: what a node would go by, where each value came from, and all that is wrong with it.
+"""`runstate config check`: validate a node's configuration and show each effective value with its source.
 
-It reads what the node reads when it starts, and changes nothing. It shows names of files, never what is in them.
+The command reads the same files as a starting node and changes nothing. It prints file names, never their contents.
 """
 
 import argparse
@@ -22,14 +22,14 @@ if TYPE_CHECKING:
 
 
 def register(commands: "Commands") -> None:
-    config = commands.add_parser("config", help="look at the options of a node")
+    config = commands.add_parser("config", help="check a node's configuration")
     check = config.add_subparsers(metavar="ACTION", required=True).add_parser(
         "check",
-        help="say what is wrong with a node's options, or show them with their origin",
-        description="Takes what `runstate node` takes, looks into the files that it names, and starts nothing. "
-        "Exit status 64 when something is not right; each problem is a line.",
+        help="validate a node's configuration and show the effective values",
+        description="Validate a node's configuration and the files that it refers to, without starting the node. "
+        "Print each effective value with its source, or one line per problem. Exit status: 0 valid, 64 invalid.",
     )
-    check.add_argument("--json", action="store_true", help="print value and origin of each option as JSON")
+    check.add_argument("--json", action="store_true", help="print each option's value and source as JSON")
     add_node_options(check)
     check.set_defaults(run=_run)
 
@@ -37,17 +37,19 @@ def register(commands: "Commands") -> None:
 def _run(arguments: argparse.Namespace) -> int:
     found = node_configured(arguments)
     if problems := list(problems_of(found.config)):
-        raise CommandError("the node would not start:\n  " + "\n  ".join(problems), EXIT_USAGE)
+        raise CommandError("invalid node configuration:\n  " + "\n  ".join(problems), EXIT_USAGE)
     values = msgspec.to_builtins(found.config, enc_hook=str)
     if arguments.json:
         print(json.dumps({name: {"value": values[name], "from": found.origins[name]} for name in values}, indent=2))
     else:
-        print(table(("OPTION", "VALUE", "FROM"), [(name, _text(values[name]), found.origins[name]) for name in values]))
+        print(
+            table(("OPTION", "VALUE", "SOURCE"), [(name, _text(values[name]), found.origins[name]) for name in values])
+        )
     return 0
 
 
 def problems_of(config: "NodeConfig") -> Iterator[str]:
-    """What the files say that an otherwise good configuration names; a line each."""
+    """Check the files and the data directory that a valid configuration refers to, and yield one line per problem."""
     from runstate_api.auth.credentials import KeyFileError, read_keys
     from runstate_api.http.tls import load_certificate
     from runstate_cluster.tls.contexts import CertificateError
@@ -71,10 +73,10 @@ def _data(path: Path) -> Iterator[str]:
     from runstate_cluster.runtime.filesystem import network_file_system
 
     if (kind := network_file_system(path)) is not None:
-        yield f"data = {str(path)!r}: is on {kind}: the journal needs a local disk, where a sync is a sync"
-    there = next(folder for folder in (path, *path.parents) if folder.exists())
-    if not os.access(there, os.W_OK | os.X_OK):
-        yield f"data = {str(path)!r}: this user may not write to {there}; run this as the user that runs the node"
+        yield f"data = {str(path)!r}: is on {kind}: the WAL needs a local disk that honours fsync"
+    existing = next(folder for folder in (path, *path.parents) if folder.exists())
+    if not os.access(existing, os.W_OK | os.X_OK):
+        yield f"data = {str(path)!r}: no write permission for {existing}; run this command as the node's user"
 
 
 def _text(value: object) -> str:

@@ -1,23 +1,24 @@
-"""The log of a node, on standard error, a record after the other, time in UTC: for people `time level logger: message`,
-for programs a JSON object a line, whose traceback is a field and not lines of its own.
+"""Configure a node's logging to standard error, with UTC timestamps.
 
-What has to do with one request has its id, which the client got as `X-Request-Id`.
+The console format is `time level logger: message`. The JSON format has one object per line, with any traceback in a
+field. Records about a request include its ID, which the client receives in `X-Request-Id`.
 
-Nothing that is logged may hold a key, a token or a payload. That is the duty of whoever logs; there is no filter that
-could be trusted to find them.
+Log calls must never include keys, tokens or payloads. No filter removes them, because none could do so reliably.
 """
 
 import json
 import logging
 import time
 
-REQUEST_ID = "request_id"  # the extra field of a record that has to do with one request
+REQUEST_ID = "request_id"  # the `extra` field that holds a record's request ID
 
 
 def log_to_stderr(level: str, form: str = "console") -> None:
-    """Send the records of all loggers from this level on ("debug", "info", "warning", "error") to standard error.
+    """Send the records of all loggers to standard error.
 
-    form: "console" or "json".
+    Args:
+        level: The minimum level: "debug", "info", "warning" or "error".
+        form: "console" or "json".
     """
     handler = logging.StreamHandler()
     handler.setFormatter(_JsonLines() if form == "json" else _Console())
@@ -32,7 +33,7 @@ class _Console(logging.Formatter):
         super().__init__("%(asctime)s %(levelname)s %(name)s: %(message)s")
         self.converter = time.gmtime
 
-    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 - of logging
+    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 - overrides logging.Formatter
         request_id = getattr(record, REQUEST_ID, None)
         return super().formatMessage(record) + (f" ({request_id})" if request_id else "")
 

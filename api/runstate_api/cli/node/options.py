@@ -1,4 +1,4 @@
-"""The options of a node as flags of a command, and the configuration that flags, environment and file give together."""
+"""Expose the node options as flags, and load a configuration from flags, the environment and a file."""
 
 import argparse
 import os
@@ -10,33 +10,31 @@ from runstate_cluster.config.options import CONFIG_FILE_VARIABLE, ConfigError, O
 
 
 def add_node_options(parser: argparse.ArgumentParser) -> None:
-    """The flags that `node_config` reads: `--config` and one for every declared option."""
-    parser.add_argument("--config", metavar="PATH", help=f"TOML file with the options below [{CONFIG_FILE_VARIABLE}]")
-    group = parser.add_argument_group("options of a node", "a flag wins over its variable, the variable over the file")
+    """Add `--config` and one flag for each node option."""
+    parser.add_argument("--config", metavar="PATH", help=f"TOML file with node options [{CONFIG_FILE_VARIABLE}]")
+    group = parser.add_argument_group("node options", "Flags override environment variables, which override the file.")
     for option in OPTIONS.values():
         _add(group, option)
 
 
 def node_config(arguments: argparse.Namespace) -> NodeConfig:
-    """The checked configuration that flags, environment and file give. Raises CommandError with all that is wrong."""
+    """Load and validate the configuration. Raises CommandError listing every problem."""
     return node_configured(arguments).config
 
 
 def node_configured(arguments: argparse.Namespace) -> LoadedConfig:
-    """The same, with the origin of each value."""
+    """Like `node_config`, but also return the source of each value."""
     try:
         return load_with_origins(arguments.config, os.environ, {name: getattr(arguments, name) for name in OPTIONS})
     except ConfigError as error:
-        raise CommandError(
-            "the node's options are not right:\n  " + str(error).replace("\n", "\n  "), EXIT_USAGE
-        ) from None
+        raise CommandError("invalid node configuration:\n  " + str(error).replace("\n", "\n  "), EXIT_USAGE) from None
 
 
 def _add(group: "argparse._ArgumentGroup", option: Option) -> None:
-    said = f"{option.description} [{option.variable}]"
+    help_text = f"{option.description} [{option.variable}]"
     if option.type is bool:
-        group.add_argument(option.flag, dest=option.name, action=argparse.BooleanOptionalAction, help=said)
+        group.add_argument(option.flag, dest=option.name, action=argparse.BooleanOptionalAction, help=help_text)
         return
     kind = get_origin(option.type) or option.type
-    shown = {int: "NUMBER", dict: "ID=ADDRESS,…", list: "LIST", tuple: "LOW,HIGH"}.get(kind, "TEXT")
-    group.add_argument(option.flag, dest=option.name, metavar=shown, help=said)
+    metavar = {int: "NUMBER", dict: "ID=ADDRESS,…", list: "LIST", tuple: "LOW,HIGH"}.get(kind, "TEXT")
+    group.add_argument(option.flag, dest=option.name, metavar=metavar, help=help_text)

@@ -1,8 +1,8 @@
-"""A child process that never outlives its supervisor, even when the supervisor is killed.
+"""Make a child process exit when its supervisor does, even if the supervisor is killed.
 
-Linux sends the chosen signal when the parent is gone (`prctl(2)`, PR_SET_PDEATHSIG). SIGKILL is chosen because a node
-loses nothing by it, and because no handler can be late or stuck. The setting is made by the child itself, so the parent
-may be gone already: then nothing would ever be sent, and the child has to look.
+Linux sends a chosen signal when the parent exits (PR_SET_PDEATHSIG in `prctl(2)`). SIGKILL is used because nodes are
+crash-safe, and a signal handler could be slow or stuck. The child requests the signal itself, so it must then check
+that the parent has not already exited.
 """
 
 import ctypes
@@ -14,9 +14,9 @@ _PR_SET_PDEATHSIG = 1
 
 
 def die_with(parent_pid: int) -> bool:
-    """Tie this process to its parent. False when the parent is gone already: the caller must end at once.
+    """Request SIGKILL when the parent exits. Return False if it already has, in which case the caller must exit.
 
-    Only Linux has the signal; elsewhere a child of a killed supervisor has to be stopped by hand.
+    This works only on Linux. On other systems, the children of a killed supervisor must be stopped manually.
     """
     if sys.platform == "linux":
         libc = ctypes.CDLL(None, use_errno=True)

@@ -1,7 +1,7 @@
-"""`runstate node probe`: whether the node of this configuration lives, or serves, for health checks and scripts.
+"""`runstate node probe`: check the liveness or readiness of the local node, for health checks and scripts.
 
-It asks on this machine, at the address where the node listens. The certificate that it shows there speaks for another
-address and is not checked: nothing secret is sent.
+The command connects to the node's listen address. It does not verify the HTTPS certificate, which is issued for the
+advertised address. This is safe because the request contains no secrets.
 """
 
 import argparse
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
     from runstate_cluster.config.node_config import NodeConfig
 
-EXIT_NO = 1  # what container engines take for "not healthy"
+EXIT_NO = 1  # container engines treat this status as unhealthy
 ANSWER_SECONDS = 2.0
 ANSWER_BYTES = 1 << 16
 LOOK_AGAIN_SECONDS = 0.2
@@ -29,12 +29,17 @@ WAIT_SECONDS_MAX = 86_400
 def register(actions: "Commands") -> None:
     probe = actions.add_parser(
         "probe",
-        help="tell whether the node of this configuration lives",
-        description="For health checks, on the node's own machine. Exit status 0: yes, 1: no.",
+        help="check whether the local node is live or ready",
+        description="Check whether the node with this configuration is running. Run it on the node's machine, for "
+        "example as a container health check. Exit status: 0 healthy, 1 unhealthy.",
     )
-    probe.add_argument("--ready", action="store_true", help="whether it serves, too")
+    probe.add_argument("--ready", action="store_true", help="also require that the node is ready to serve requests")
     probe.add_argument(
-        "--wait", type=int, default=0, metavar="SECONDS", help="wait so long for a yes (default: %(default)s)"
+        "--wait",
+        type=int,
+        default=0,
+        metavar="SECONDS",
+        help="how long to retry until the check passes (default: %(default)s)",
     )
     add_node_options(probe)
     probe.set_defaults(run=_run)
@@ -44,28 +49,28 @@ def _run(arguments: argparse.Namespace) -> int:
     if not 0 <= arguments.wait <= WAIT_SECONDS_MAX:
         raise CommandError(f"--wait must be 0 to {WAIT_SECONDS_MAX} seconds", EXIT_USAGE)
     config = node_config(arguments)
-    ends_at = time.monotonic() + arguments.wait
+    deadline = time.monotonic() + arguments.wait
     while reason := _ask(config, "/readyz" if arguments.ready else "/healthz"):
-        if time.monotonic() >= ends_at:
+        if time.monotonic() >= deadline:
             raise CommandError(f"{config.id} at {config.listen}: {reason}", EXIT_NO)
         time.sleep(LOOK_AGAIN_SECONDS)
     return 0
 
 
 def _ask(config: "NodeConfig", path: str) -> str:
-    """Why the answer is no; empty when it is yes."""
+    """Return the reason why the check failed, or "" if it passed."""
     connection = _connection(config)
     try:
         connection.request("GET", path)
-        answer = connection.getresponse()
-        said = json.loads(answer.read(ANSWER_BYTES))
-        if said["node"] != config.id:
-            return "another node answers there"
-        return "" if answer.status == 200 else str(said["reason"])
+        response = connection.getresponse()
+        body = json.loads(response.read(ANSWER_BYTES))
+        if body["node"] != config.id:
+            return "a different node is listening at this address"
+        return "" if response.status == 200 else str(body["reason"])
     except OSError as error:
         return error.strerror or str(error)
     except (http.client.HTTPException, KeyError, TypeError, ValueError):
-        return "who answers there is no node of runstate"
+        return "the server at this address is not a runstate node"
     finally:
         connection.close()
 

@@ -1,7 +1,6 @@
-"""`runstate recover`: makes a new cluster of the only copy that is left, when a majority of the disks is lost.
+"""`runstate recover`: recover from quorum loss by creating a new cluster from one surviving node.
 
-The last resort. It may lose what was acknowledged, so it does nothing without a flag that says so, and tells first what
-it has found.
+This can lose acknowledged writes, so the command does a dry run unless a flag accepts that risk.
 """
 
 import argparse
@@ -22,19 +21,19 @@ ACCEPT_FLAG = "--accept-loss-of-acknowledged-writes"
 def register(commands: "Commands") -> None:
     parser = commands.add_parser(
         "recover",
-        help="LAST RESORT: make a new cluster of the only copy that is left",
-        description="For a cluster that lost the disks of a majority for good. Run it on the machine of the node that "
-        "is left, with that node's configuration, while the node is stopped; of several nodes, on the one whose log "
-        "goes furthest. What the lost disks had acknowledged and this one never got is GONE, and nobody can tell what "
-        "that was. Everything that this node has becomes a new cluster with a new id; the other nodes join it with "
-        "empty data directories. Never run it while a majority may come back: both clusters would serve, and differ. "
-        "Without the flag below it changes nothing and tells what it finds.",
+        help="recover from permanent quorum loss (may lose acknowledged writes)",
+        description="Create a new cluster from one surviving node after a majority of the disks is permanently lost. "
+        "This is a last resort: acknowledged writes that this node never received are LOST, and there is no way to "
+        "list them. Stop the node, then run this command on its machine with its configuration. If several nodes "
+        "survive, choose the one with the highest term, then the highest entry. The new cluster has a new ID, and the "
+        "other nodes join it with empty data directories. Never run it if a majority may come back, because two "
+        "clusters would then serve different data. Without the flag below, it does a dry run.",
     )
     parser.add_argument(
         ACCEPT_FLAG,
         dest="accepted",
         action="store_true",
-        help="do it: writes that were acknowledged to clients may be lost with the other disks",
+        help="perform the recovery, accepting that acknowledged writes may be lost",
     )
     add_node_options(parser)
     parser.set_defaults(run=_run)
@@ -48,46 +47,47 @@ def _run(arguments: argparse.Namespace) -> int:
     log_to_stderr(config.log_level, config.log_format)
     try:
         if not arguments.accepted:
-            found = asyncio.run(inspect_replica(config.data, config.id))
-            print(_found(found))
-            raise CommandError(f"nothing was changed. To do it, give {ACCEPT_FLAG}", EXIT_USAGE)
-        made = asyncio.run(recover_cluster(config.data, config.id, Failpoints(config.failpoints)))
+            replica = asyncio.run(inspect_replica(config.data, config.id))
+            print(_found(replica))
+            raise CommandError(f"dry run: nothing was changed. To recover, pass {ACCEPT_FLAG}", EXIT_USAGE)
+        recovered = asyncio.run(recover_cluster(config.data, config.id, Failpoints(config.failpoints)))
     except RecoveryError as error:
         raise CommandError(str(error)) from None
-    print(_made(made))
+    print(_made(recovered))
     return 0
 
 
-def _found(found: "ReplicaSummary") -> str:
+def _found(replica: "ReplicaSummary") -> str:
     lines = [
-        f"{found.node_id} has cluster {found.cluster_id} up to entry {found.last_index} of term {found.last_term}.",
-        f"Recovering makes a new cluster of it in which {found.node_id} alone counts.",
-        f"What {_and(found.others)} acknowledged behind that entry is lost for good.",
+        f"{replica.node_id} has cluster {replica.cluster_id} up to entry {replica.last_index} of term "
+        f"{replica.last_term}.",
+        f"Recovery creates a new cluster from this data, with {replica.node_id} as the only voter.",
+        f"Writes that {_and(replica.others)} acknowledged after that entry will be permanently lost.",
     ]
-    if found.condemned is not None:
+    if replica.condemned is not None:
         lines.append(
-            f"WARNING: this disk of {found.node_id} is an OLDER COPY or keeps WRONG RECORDS ({found.condemned}). Look "
-            f"for a later copy, and for a disk of {_and(found.others)}, first."
+            f"WARNING: the data of {replica.node_id} is OUTDATED or has DIVERGED ({replica.condemned}). Look for a "
+            f"newer copy, or for the data of {_and(replica.others)}, first."
         )
-    if not found.counted:
+    if not replica.counted:
         lines.append(
-            f"WARNING: as far as its log goes this disk of {found.node_id} never counted. It was joining, and may lack "
-            f"nearly everything. Look for a disk of {_and(list(found.members))} first."
+            f"WARNING: according to its log, {replica.node_id} never became a voter with this data directory, so it "
+            f"may be missing most of the data. Look for the data of {_and(list(replica.members))} first."
         )
     return "\n".join(lines)
 
 
-def _made(made: "ReplicaSummary") -> str:
+def _made(recovered: "ReplicaSummary") -> str:
     return "\n".join(
         (
-            f"{made.node_id} is cluster {made.cluster_id} now, and alone counts in it: entry {made.last_index}, epoch "
-            f"{made.epoch}.",
-            "Acknowledged writes that it did not have are lost. Next:",
-            f"  1. Start {made.node_id} with the same configuration. It serves at once.",
-            f"  2. On the machines of {_and(made.others)}: move the data directory away, whatever is in it, and start "
-            "the node. It joins by itself.",
-            "  3. `runstate status` until nobody is said not to count.",
-            "A node that comes back with a directory of the old cluster is refused by its id.",
+            f"Recovered {recovered.node_id} as the only voter of the new cluster {recovered.cluster_id}: entry "
+            f"{recovered.last_index}, epoch {recovered.epoch}.",
+            "Acknowledged writes that had not reached this node are lost. Next steps:",
+            f"  1. Start {recovered.node_id} with the same configuration. It serves requests immediately.",
+            f"  2. On the machines of {_and(recovered.others)}: move the data directory aside, even if it is intact, "
+            "and start the node. It joins automatically.",
+            "  3. Wait until `runstate status` shows no learners and exits with 0.",
+            "The new cluster rejects nodes that still have the old cluster's data.",
         )
     )
 

@@ -1,6 +1,6 @@
-"""`runstate restore`: makes a new cluster of a backup, on one node, while no node runs there.
+"""`runstate restore`: create a new cluster from a backup, in the data directory of a stopped node.
 
-Of as many members as the node's configuration lists, so it is also how a cluster of one node becomes one of three.
+The new cluster has the members listed in the node's configuration, so a restore can also change the cluster's size.
 """
 
 import argparse
@@ -21,14 +21,14 @@ if TYPE_CHECKING:
 def register(commands: "Commands") -> None:
     parser = commands.add_parser(
         "restore",
-        help="make a new cluster of a backup",
-        description="Run it on the machine of one node, with that node's configuration and an empty data directory, "
-        "before the node is started. The members of the new cluster are those that the configuration lists; the "
-        "others start with empty directories as well and join by themselves. The new cluster has everything that the "
-        "backup has, keys too. Whoever held something then holds it no more, and what was done after the backup is "
-        "gone; no id and no generation is given twice. Stop the old cluster first if any of it runs.",
+        help="create a new cluster from a backup",
+        description="Create a new cluster from a backup. Stop the old cluster first. Run this command on one node's "
+        "machine, with that node's configuration and an empty data directory, before you start the node. The "
+        "configuration determines the members. The other nodes start with empty data directories and join "
+        "automatically. The new cluster has all data in the backup, including API keys. Leases are void, and writes "
+        "made after the backup are lost. IDs and generations are never reused.",
     )
-    parser.add_argument("file", metavar="FILE", help="a backup; - is standard input")
+    parser.add_argument("file", metavar="FILE", help="backup file, or - for standard input")
     add_node_options(parser)
     parser.set_defaults(run=_run)
 
@@ -36,24 +36,28 @@ def register(commands: "Commands") -> None:
 def _run(arguments: argparse.Namespace) -> int:
     config = node_config(arguments)
     log_to_stderr(config.log_level, config.log_format)
-    made = restore(arguments.file, config)
-    print(f"{config.data} holds {made.node_id} of the new cluster {made.cluster_id}, entry {made.last_index}. Next:")
-    print(f"  1. Start {made.node_id} with the same configuration. It serves at once.")
-    if made.others:
-        print(f"  2. Start {', '.join(made.others)} with empty data directories. They join by themselves.")
-        print("  3. `runstate status` until nobody is said not to count.")
+    restored = restore(arguments.file, config)
+    print(
+        f"Restored {restored.node_id} in {config.data} as the new cluster {restored.cluster_id}, entry "
+        f"{restored.last_index}."
+    )
+    print("Next steps:")
+    print(f"  1. Start {restored.node_id} with the same configuration. It serves requests immediately.")
+    if restored.others:
+        print(f"  2. Start {', '.join(restored.others)} with empty data directories. They join automatically.")
+        print("  3. Wait until `runstate status` shows no learners and exits with 0.")
     return 0
 
 
 def restore(file: str, config: "NodeConfig") -> "ReplicaSummary":
-    """Make a cluster of the backup, on the data directory of this node. Raises CommandError."""
+    """Restore the backup into this node's data directory. Raises CommandError."""
     from runstate_cluster.bootstrap.restore import BackupError, restore_cluster
     from runstate_cluster.runtime.failpoints import Failpoints
 
     points, archive = Failpoints(config.failpoints), config.journal_archive
     with opened(file) as source:
-        making = restore_cluster(source, config.data, config.id, list(config.peers), archive=archive, points=points)
+        task = restore_cluster(source, config.data, config.id, list(config.peers), archive=archive, points=points)
         try:
-            return asyncio.run(making)
+            return asyncio.run(task)
         except BackupError as error:
-            raise CommandError(f"nothing was restored: {error}") from None
+            raise CommandError(f"failed to restore the backup: {error}") from None

@@ -1,14 +1,12 @@
-"""`runstate node`: one node of a cluster in the foreground. Composes replication and HTTP; the rest is theirs.
+"""`runstate node`: run one node, consisting of a replica and its HTTP server, in the foreground.
 
-The flags are those of the declaration in `runstate_cluster.config.node_config`. SIGTERM and SIGINT stop it gracefully: it takes no new
-requests, answers what it has, hands leadership over and ends; a second one ends it at once. SIGHUP takes up what can be
-changed while it runs.
+The flags are generated from `runstate_cluster.config.node_config`. SIGTERM or SIGINT starts a graceful shutdown: the
+node stops accepting requests, finishes those in progress, transfers leadership and exits. A second signal ends it
+immediately.
 
-What a running node takes up from its configuration when it gets SIGHUP.
-
-How it logs, and where the other members are, so that one can be moved while the others run. Everything else is built
-into what runs: options that differ in another way are named, so that nobody believes them to be in force. Replaced
-certificates and keys need no signal: the node looks at those files by itself.
+SIGHUP reloads the logging options and the other members' addresses, so one node can move while the rest keep running.
+Other changed options are logged as requiring a restart. Key and certificate files need no signal, because the node
+watches them.
 """
 
 import argparse
@@ -38,48 +36,56 @@ _log = logging.getLogger("runstate.node")
 
 
 def reload(arguments: argparse.Namespace, running: NodeConfig, move: Move | None = None) -> None:
-    """Read flags, environment and file again. A configuration that is not right changes nothing and is complained of.
+    """Reload the configuration on SIGHUP. If it is invalid, log an error and change nothing.
 
-    running: what the node was started with. move: has it look for the members at these addresses; None as long as it
-    does not look for them.
+    Args:
+        running: The configuration that the node started with.
+        move: Applies new peer addresses. None until the replica has started.
     """
     try:
-        told = node_config(arguments)
+        loaded = node_config(arguments)
     except CommandError as error:
-        _log.error("SIGHUP: nothing is taken up: %s", error)
+        _log.error("SIGHUP: failed to reload the configuration, keeping the previous one: %s", error)
         return
-    log_to_stderr(told.log_level, told.log_format)
-    _log.info("SIGHUP: log_level is %s, log_format %s", told.log_level, told.log_format)
-    waiting = [name for name in OPTIONS if name not in RELOADED and getattr(told, name) != getattr(running, name)]
-    if move is not None and _where_others_are(told, running):
+    log_to_stderr(loaded.log_level, loaded.log_format)
+    _log.info("SIGHUP: log_level is %s, log_format is %s", loaded.log_level, loaded.log_format)
+    need_restart = [
+        name for name in OPTIONS if name not in RELOADED and getattr(loaded, name) != getattr(running, name)
+    ]
+    if move is not None and _where_others_are(loaded, running):
         try:
-            move(told.peers)
-            _log.info("SIGHUP: the members are at %s", ", ".join(f"{id}={at}" for id, at in told.peers.items()))
+            move(loaded.peers)
+            _log.info("SIGHUP: reloaded peer addresses: %s", ", ".join(f"{id}={at}" for id, at in loaded.peers.items()))
         except TransportError as error:
-            _log.error("SIGHUP: the members are looked for where they were: %s", error)
-    elif told.peers != running.peers:
-        waiting.append("peers")
-    if waiting:
-        _log.warning("SIGHUP: %s changed, and will be in force after a restart", ", ".join(waiting))
+            _log.error("SIGHUP: failed to reload peer addresses, keeping the previous ones: %s", error)
+    elif loaded.peers != running.peers:
+        need_restart.append("peers")
+    if need_restart:
+        _log.warning("SIGHUP: %s changed; restart the node to apply the change", ", ".join(need_restart))
 
 
-def _where_others_are(told: NodeConfig, running: NodeConfig) -> bool:
-    """Whether only that may have changed: who the members are never does, and its own address is where it listens."""
-    return told.peers.keys() == running.peers.keys() and told.peers[told.id] == running.peers[running.id]
+def _where_others_are(loaded: NodeConfig, running: NodeConfig) -> bool:
+    """Return whether `peers` can be reloaded: the member IDs and this node's own address must be unchanged."""
+    return loaded.peers.keys() == running.peers.keys() and loaded.peers[loaded.id] == running.peers[running.id]
 
 
-# For requests under way, and again for the hand-over: together less than service managers allow before they kill.
+# The timeout for draining requests, and again for the leadership transfer. The sum must stay below the time that
+# service managers allow before they send SIGKILL.
 DRAIN_SECONDS = 5.0
 
 
 def register(commands: "Commands") -> None:
-    node = commands.add_parser("node", help="run one node in the foreground")
+    node = commands.add_parser(
+        "node",
+        help="run one node in the foreground",
+        description="Run one node in the foreground. SIGTERM or Ctrl-C stops it gracefully.",
+    )
     add_node_options(node)
     node.add_argument(
         "--supervisor",
         type=int,
         metavar="PID",
-        help="the process that started this one: the node dies with it and leaves Ctrl-C to it",
+        help="PID of the parent process; the node exits when that process does, and ignores SIGINT and SIGHUP",
     )
     node.set_defaults(run=_run)
     actions = node.add_subparsers(metavar="ACTION", required=False)
@@ -89,17 +95,17 @@ def register(commands: "Commands") -> None:
 
 def _run(arguments: argparse.Namespace) -> int:
     signals = [signal.SIGTERM, signal.SIGINT]
-    # First of all, while nothing is loaded: whoever started us may be killed at any moment.
+    # Do this before the slow imports, because the supervisor can be killed at any time.
     if arguments.supervisor is not None:
         if not die_with(arguments.supervisor):
             return EXIT_FAILED
         signals.remove(signal.SIGINT)
         for left_to_supervisor in (signal.SIGINT, signal.SIGHUP):
             signal.signal(left_to_supervisor, signal.SIG_IGN)
-    # A terminal that is closed sends SIGHUP as well, and ends the node that was started in it.
+    # Closing a terminal also sends SIGHUP, which should end a node that was started in it.
     reloads = arguments.supervisor is None and not os.isatty(0)
     if reloads:
-        signal.signal(signal.SIGHUP, signal.SIG_IGN)  # until there is a node: one that starts reads everything anyway
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)  # until the reload handler is installed
     config = node_config(arguments)
     log_to_stderr(config.log_level, config.log_format)
     import uvloop
@@ -137,19 +143,19 @@ async def _serve(config: NodeConfig, signals: Iterable[signal.Signals], reload_w
     except (CertificateError, KeyFileError) as error:
         raise CommandError(str(error), EXIT_USAGE) from None
     except OSError as error:
-        _log.critical("clients cannot be served on %s: %s", config.listen, error.strerror)
+        _log.critical("failed to listen for clients on %s: %s", config.listen, error.strerror)
         return EXIT_FAILED
     drain_seconds = DRAIN_SECONDS
-    tune_gc()  # before the image is loaded: a million new objects would bring many full collections
+    tune_gc()  # before loading the snapshot, whose many new objects would trigger full collections
     try:
-        # Before its genesis a node waits for as long as it takes, and must stop when told to all the same.
+        # A new node waits indefinitely for bootstrap, and must still respond to a stop signal.
         if await _unless(stop, replica.start()):
             reload_with(replica.set_peer_addresses)
-            _log.info("node %s is reached at %s", config.id, config.advertise)
+            _log.info("node %s is serving clients at %s", config.id, config.advertise)
             await stop.wait()
     except (CertificateError, DataDirectoryError, SnapshotError, WalError, TransportError) as error:
         _log.critical("this node cannot start: %s", error)
-        drain_seconds = 0.0  # whoever asked already waits in vain
+        drain_seconds = 0.0  # pending requests cannot succeed
         return EXIT_FAILED
     finally:
         await server.stop(drain_seconds)
@@ -159,7 +165,7 @@ async def _serve(config: NodeConfig, signals: Iterable[signal.Signals], reload_w
 
 
 async def _unless(stop: asyncio.Event, work: Coroutine[Any, Any, None]) -> bool:
-    """Do the work unless told to stop first; whether it was done. What it raises is raised."""
+    """Run `work` until it finishes or `stop` is set, and return whether it finished. Its exceptions propagate."""
     working, stopping = asyncio.ensure_future(work), asyncio.ensure_future(stop.wait())
     try:
         await asyncio.wait((working, stopping), return_when=asyncio.FIRST_COMPLETED)
@@ -174,7 +180,7 @@ async def _unless(stop: asyncio.Event, work: Coroutine[Any, Any, None]) -> bool:
 
 def _on_signal(number: signal.Signals, stop: asyncio.Event) -> None:
     if stop.is_set():
-        _log.warning("%s again: ending at once", number.name)
+        _log.warning("second %s: exiting immediately", number.name)
         os._exit(EXIT_FAILED)
     _log.info("%s: stopping", number.name)
     stop.set()

@@ -1,9 +1,7 @@
-"""`runstate events`: what happened in a space, newest last.
+"""`runstate events`: list a space's recent events, newest last.
 
-An event in a line: what happened, to what, and what is worth knowing of it.
-
-Which fields an event has follows from its type, and new types come; so nothing here knows any of them but by the names
-that things have in all of them.
+Payload fields vary by event type, and newer servers add types. The formatting therefore relies only on field names that
+have the same meaning in all types.
 """
 
 import argparse
@@ -20,21 +18,21 @@ from runstate_api.cli.observe.listing import Row, add_list_options, add_run_opti
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
 
-# What an event's thing is called by people, the first of these that it has.
+# Payload fields that can name an event's subject, in order of preference.
 _NAMES = ("taskKey", "name", "key", "workKey")
 
-# Ids that say nothing that the line does not say already, and what the name came from.
+# Fields omitted from the details: the subject's name and redundant IDs.
 _LEFT_OUT = frozenset(_NAMES) | {"mailboxId", "permitId", "consumptionId", "reservationId", "holderSession"}
 
 
 def subject(event: Row) -> str:
-    """The name of what it happened to; its id when it has none."""
+    """Return the name of the event's subject, or its ID if it has no name."""
     payload = event["payload"]
     return str(next((payload[name] for name in _NAMES if payload.get(name)), event["aggregate"]["id"]))
 
 
 def details(event: Row) -> str:
-    """What else the event says, as `field=value`."""
+    """Format the remaining payload fields as `field=value` pairs."""
     return " ".join(
         f"{name}={value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)}"
         for name, value in event["payload"].items()
@@ -48,31 +46,37 @@ KINDS = ("TAKEOVER", "DECISION", "LOSS")
 def register(commands: "Commands") -> None:
     events = commands.add_parser(
         "events",
-        help="list what happened",
-        description="The latest events, newest last. `runstate tail` follows them.",
+        help="list recent events",
+        description="List recent events, newest last. Use `runstate tail` to follow new events.",
     )
     events.add_argument(
         "--kind",
         type=str.upper,
         choices=KINDS,
-        help="who took over from whom, what was decided, or what was lost; not together with --types or --about",
+        help="show only takeovers, decisions or losses; --types and --about do not apply with this flag",
     )
     add_event_options(events)
     add_list_options(events, _run, "events")
 
 
 def add_event_options(parser: argparse.ArgumentParser) -> None:
-    """The flags that `wanted_events` reads."""
-    parser.add_argument("--types", metavar="TYPE,TYPE", help="of these types, for example claim.acquired,task.*")
+    """Add the flags that `event_filter` reads."""
     parser.add_argument(
-        "--about", metavar="TYPE:ID", help="about this thing, for example task:tsk_… or claim:KEY, as --json has them"
+        "--types", metavar="TYPE,TYPE", help="show only these event types, such as claim.acquired,task.*"
     )
-    add_run_option(parser, "in this run and below it")
+    parser.add_argument(
+        "--about",
+        metavar="TYPE:ID",
+        help="show only events about this object, such as task:tsk_… or claim:KEY (`aggregate` in --json)",
+    )
+    add_run_option(parser, "show only events in this run and its descendants")
 
 
 def wanted_events(arguments: argparse.Namespace, space: SpaceReader) -> Row:
-    """What to ask for, as the API takes it. A type that is not known is pointed out, and asked for all the same: the
-    cluster may be newer than this command."""
+    """Convert the filter flags to query parameters.
+
+    An unknown event type causes a warning but is still sent, because the cluster may be newer than this command.
+    """
     for type_ in (arguments.types or "").split(","):
         _question(type_.strip())
     return {"types": arguments.types, "scopeId": find_run(space, arguments.of_run), "aggregate": arguments.about}
@@ -81,37 +85,45 @@ def wanted_events(arguments: argparse.Namespace, space: SpaceReader) -> Row:
 def _question(type_: str) -> None:
     from runstate_statemachine.core.declarations import EVENT_TYPES
 
-    import_module("runstate_statemachine.registry")  # where all types are declared
+    import_module("runstate_statemachine.registry")  # registers all event types
 
     families = {f"{known.partition('.')[0]}.*" for known in EVENT_TYPES}
     if type_ and type_ not in EVENT_TYPES and type_ not in families:
         close = difflib.get_close_matches(type_, [*EVENT_TYPES, *families], n=1)
         hint = f"; did you mean {close[0]}?" if close else ""
-        print(f"runstate: no type of event is known as {type_!r}{hint}", file=sys.stderr)
+        print(f"runstate: unknown event type {type_!r}{hint}", file=sys.stderr)
 
 
 def _run(arguments: argparse.Namespace) -> int:
     space = SpaceReader.of(arguments)
-    wanted = wanted_events(arguments, space)
+    filters = wanted_events(arguments, space)
     if arguments.kind is None:
-        rows = latest(space, arguments.limit, wanted)
+        rows = latest(space, arguments.limit, filters)
     else:
-        told = space.rows("/ops/history", "history", arguments.limit, kind=arguments.kind, scopeId=wanted["scopeId"])
-        rows = list(told)[::-1]
+        history = space.rows(
+            "/ops/history", "history", arguments.limit, kind=arguments.kind, scopeId=filters["scopeId"]
+        )
+        rows = list(history)[::-1]
     cells = ((age(event["createdAt"], space.now), event["type"], subject(event), details(event)) for event in rows)
-    empty = "nothing of that happened that is still kept"
+    empty = "no matching events found in the retention period"
     return show(
-        arguments, rows, ("AGO", "TYPE", "WHAT", "DETAILS"), cells, cut=("WHAT", "DETAILS"), empty=empty, which="latest"
+        arguments,
+        rows,
+        ("AGE", "TYPE", "OBJECT", "DETAILS"),
+        cells,
+        cut=("OBJECT", "DETAILS"),
+        empty=empty,
+        which="latest",
     )
 
 
-def latest(space: SpaceReader, count: int, wanted: Row) -> list[Row]:
-    """The newest events that match, the oldest of them first."""
+def latest(space: SpaceReader, count: int, filters: Row) -> list[Row]:
+    """Return the newest `count` matching events, oldest first."""
     rows: list[Row] = []
     cursor, more = None, True
     while more and len(rows) < count:
         limit = min(count - len(rows), PAGE_ROWS)
-        page = space.get("/events", order="newest", limit=limit, cursor=cursor, **wanted)
+        page = space.get("/events", order="newest", limit=limit, cursor=cursor, **filters)
         rows += page["events"]
         cursor, more = page["nextCursor"], page.get("more", False)
     return rows[::-1]

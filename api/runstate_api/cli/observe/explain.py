@@ -1,10 +1,6 @@
-"""`runstate explain ID`: why something does not go on, as a sentence first and the evidence below it.
+"""`runstate explain`: explain why a task, message, waiter, run or queue is not making progress.
 
-Takes whatever has an id in the other commands, and the names of queues and runs.
-
-Why one task, one message or one that waits does not go on: in words, with who holds what it lacks.
-
-How a whole run or queue does, in words: what is at work, what waits, and what keeps the next task.
+The output starts with a one-sentence summary, followed by details such as the holders of a needed pool.
 """
 
 import argparse
@@ -24,57 +20,63 @@ from runstate_api.cli.observe.queues import held_back_by
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
 
-# Of one that waits: the name by which people know what it waits for.
+# Maps the API's waiter kinds to the resource that the waiter needs.
 LINES = {"permit": "the pool", "allowance": "the quota", "claim": "the key"}
 HOLDERS_MAX = 10
 
 
 def explain_one(space: SpaceReader, id_: str) -> tuple[Row, list[str]]:
-    """What `/ops/explain` says of it, and the lines that tell it."""
-    told = space.get(f"/ops/explain/{segment(id_)}")
-    now, reasons = space.now, told["reasons"]
-    lines = [_sentence(told, now)]
+    """Explain a task, message or waiter. Return the `/ops/explain` response and the lines to print."""
+    response = space.get(f"/ops/explain/{segment(id_)}")
+    now, reasons = space.now, response["reasons"]
+    lines = [_sentence(response, now)]
     lines += [f"Also: {with_relative_times(reason['message'], now)}" for reason in reasons[1:]]
-    if told["kind"] == "task":
-        lines += _tries(space.get(f"/tasks/{segment(told['id'])}"), now)
+    if response["kind"] == "task":
+        lines += _tries(space.get(f"/tasks/{segment(response['id'])}"), now)
     lacking = [reason["name"] for reason in reasons if reason["code"] == "UNITS" and "name" in reason]
-    if told["kind"] == "permit" and told["position"]:
-        lacking.append(told["name"])
+    if response["kind"] == "permit" and response["position"]:
+        lacking.append(response["name"])
     for pool in space.get("/permits")["permits"] if lacking else ():
         if pool["name"] in lacking:
             lines += ["", *_held(pool, now)]
-    return told, [harmless(line) for text in lines for line in text.split("\n")]
+    return response, [harmless(line) for text in lines for line in text.split("\n")]
 
 
-def _sentence(told: Row, now: datetime) -> str:
-    reasons = [with_relative_times(reason["message"], now) for reason in told["reasons"]]
-    why = reasons[0] if reasons else f"it is {told['state']}"
-    place, since = told["position"], age(told["since"], now)
-    if told["kind"] in LINES:
-        what = f"{LINES[told['kind']]} {told['name']!r}"
-        what = what if told["kind"] == "claim" else f"{told['units']} of {what}"
-        if not place:
-            return f"{told['holder']!r} waits no more for {what}: {told['state']}"
-        return f"{told['holder']!r} waits for {what}, {ordinal(place)} in line for {since}: {why}"
-    what = f"The {told['kind']} {told['name']!r}"
-    code = told["reasons"][0]["code"] if reasons else ""
+def _sentence(response: Row, now: datetime) -> str:
+    reasons = [with_relative_times(reason["message"], now) for reason in response["reasons"]]
+    why = reasons[0] if reasons else f"it is {response['state']}"
+    position, since = response["position"], age(response["since"], now)
+    if response["kind"] in LINES:
+        what = f"{LINES[response['kind']]} {response['name']!r}"
+        what = (
+            what
+            if response["kind"] == "claim"
+            else f"{response['units']} unit{'s' * (response['units'] != 1)} of {what}"
+        )
+        if not position:
+            return f"{response['holder']!r} is no longer waiting for {what}: {response['state']}"
+        return f"{response['holder']!r} is waiting for {what}, {ordinal(position)} in the wait queue for {since}: {why}"
+    what = f"The {response['kind']} {response['name']!r}"
+    code = response["reasons"][0]["code"] if reasons else ""
     if code == "OWNED":
-        return f"{what} is being worked on: {why}"
+        return f"{what} is running: {why}"
     if code == "ENDED":
-        return f"{what} is over: {why}"
-    return f"{what} does not start: {why}" + (f"\nIt is {ordinal(place)} in its queue, for {since}" if place else "")
+        return f"{what} has ended: {why}"
+    return f"{what} has not started: {why}" + (
+        f"\nIt is {ordinal(position)} in its queue and has waited {since}" if position else ""
+    )
 
 
 def _tries(task: Row, now: datetime) -> Iterator[str]:
     if "lastError" in task or task["attempt"] > 1:
-        times = "1 time" if task["attempt"] == 1 else f"{task['attempt']} times"
-        yield f"It was tried {times}" + (f"; the last error: {task['lastError']}" if "lastError" in task else "")
+        error = f"; last error: {task['lastError']}" if "lastError" in task else ""
+        yield f"Attempts: {task['attempt']}{error}"
     if task["deadline"] is not None and "endedAt" not in task:
         yield f"Its deadline is {relative(task['deadline'], now)}"
 
 
 def _held(pool: Row, now: datetime) -> Iterator[str]:
-    """Who has the units of a pool, those first whose lease ends first."""
+    """Yield a pool's usage and its holders, ordered by lease expiry."""
     grants = sorted(pool["grants"], key=lambda grant: str(grant["leaseExpiresAt"]))[:HOLDERS_MAX]
     yield f"The pool {pool['name']!r}: {pool['unitsInUse']} of {pool['unitsTotal']} units are held"
     rows = [
@@ -82,89 +84,88 @@ def _held(pool: Row, now: datetime) -> Iterator[str]:
         for grant in grants
     ]
     if rows:
-        yield table(("HOLDER", "UNITS", "FOR", "LEASE ENDS"), rows, width=terminal_width(), cut=("HOLDER",))
+        yield table(("HOLDER", "UNITS", "AGE", "LEASE EXPIRES"), rows, width=terminal_width(), cut=("HOLDER",))
 
 
 def ordinal(number: int) -> str:
-    """1st, 2nd, 3rd, 4th, 11th."""
+    """Format a number as 1st, 2nd, 3rd, 4th, 11th and so on."""
     ending = "th" if number % 100 in (11, 12, 13) else {1: "st", 2: "nd", 3: "rd"}.get(number % 10, "th")
     return f"{number}{ending}"
 
 
 def explain_run(space: SpaceReader, run_id: str) -> tuple[Row, list[str]]:
-    """What `/ops/runs` says of the run, and the lines that tell it."""
-    told = space.get(f"/ops/runs/{segment(run_id)}")
-    now, run, counts = space.now, told["run"], told["tasks"]
+    """Explain a run. Return the `/ops/runs` response and the lines to print."""
+    response = space.get(f"/ops/runs/{segment(run_id)}")
+    now, run, counts = space.now, response["run"], response["tasks"]
     tasks = ", ".join(f"{count} {state.lower()}" for state, count in counts.items() if count)
     name = f"The run {run['name'] or run['id']!r}"
-    lines = [f"{name} is {run['effective'].lower()}, {age(run['createdAt'], now)} old; its tasks: {tasks or 'none'}"]
+    lines = [f"{name} is {run['effective'].lower()}, {age(run['createdAt'], now)} old; tasks: {tasks or 'none'}"]
     if run["deadline"] is not None and run["effective"] == "ACTIVE":
         lines.append(f"Its deadline is {relative(run['deadline'], now)}")
-    waiting = [*told["waiting"], *told["waitingAllowances"], *told["waitingClaims"]]
+    waiting = [*response["waiting"], *response["waitingAllowances"], *response["waitingClaims"]]
     if waiting:
-        wait = "1 waits" if len(waiting) == 1 else f"{len(waiting)} wait"
-        lines.append(f"{wait} for something; `runstate waits` shows for what")
+        lines.append(f"Waiters: {len(waiting)}; run `runstate waits` for details")
     if run["effective"] == "ACTIVE":
         for task in space.rows("/tasks", "tasks", 1, state="PENDING", scopeId=run_id):
             lines += ["", f"Its next task, {task['id']}:", *explain_one(space, task["id"])[1]]
-    return told, [*map(harmless, lines), *_workers(told["workers"], now)]
+    return response, [*map(harmless, lines), *_workers(response["workers"], now)]
 
 
 def explain_queue(space: SpaceReader, queue_id: str) -> tuple[Row, list[str]]:
-    """What `/ops/queues` says of the queue, and the lines that tell it."""
+    """Explain a queue. Return the `/ops/queues` response and the lines to print."""
     queue = space.get(f"/ops/queues/{segment(queue_id)}")
     now = space.now
     why = held_back_by(queue, now)
-    counts = f"{queue['ready']} ready, {queue['leased']} being worked on"
+    counts = f"{queue['ready']} ready, {queue['leased']} running"
     lines = [f"The queue {queue['name']!r} has {counts}" + (f"; {why}" if why else "")]
     if "oldestReadyAt" in queue:
-        lines.append(f"The first in it has been ready for {age(queue['oldestReadyAt'], now)}")
+        lines.append(f"The oldest message has been ready for {age(queue['oldestReadyAt'], now)}")
     if queue["delayed"]:
-        lines.append(f"{queue['delayed']} are not ready yet")
+        lines.append(f"Delayed messages: {queue['delayed']}")
     if queue["dead"]:
-        lines.append(f"{queue['dead']} could not be handled and are kept, for somebody to requeue or discard")
+        lines.append(f"Dead letters: {queue['dead']}; they are kept until you requeue or discard them")
     return queue, [harmless(line) for line in lines]
 
 
 def _workers(workers: list[Row], now: datetime) -> list[str]:
     if not workers:
-        return ["", "Nobody holds anything in it"]
+        return ["", "No worker holds a lease in this run"]
     rows = [
         (worker["holder"], len(worker["keys"]), relative(worker["earliestLeaseExpiry"], now), ", ".join(worker["keys"]))
         for worker in workers
     ]
-    headings = ("AT WORK", "HOLDS", "NEXT LEASE ENDS", "WHAT")
-    return ["", table(headings, rows, width=terminal_width(), cut=("WHAT", "AT WORK"))]
+    headings = ("HOLDER", "LEASES", "NEXT EXPIRY", "RESOURCES")
+    return ["", table(headings, rows, width=terminal_width(), cut=("RESOURCES", "HOLDER"))]
 
 
 def register(commands: "Commands") -> None:
     explain = commands.add_parser(
         "explain",
-        help="say why a task or whoever waits does not go on",
-        description="Why it does not start, its place in line, and who holds what it needs. Of a run or a queue: how "
-        "it does, and what keeps the next of its tasks.",
+        help="explain why a task, waiter, run or queue is not making progress",
+        description="For a task, message or waiter, show what blocks it, its queue position and the holders of what "
+        "it needs. For a run or queue, show its status and what blocks its next task.",
     )
     explain.add_argument(
         "what",
         metavar="ID",
-        help="of a task, a message, a place in line, a run or a queue; of the last two also the name",
+        help="ID of a task, message or waiter, or the ID or name of a run or queue",
     )
-    explain.add_argument("--json", action="store_true", help="print the answer as JSON, with exact times")
+    explain.add_argument("--json", action="store_true", help="print the result as JSON, with absolute timestamps")
     add_connection_options(explain, of_space=True)
     explain.set_defaults(run=_run)
 
 
 def _run(arguments: argparse.Namespace) -> int:
-    answer, lines = _explained(SpaceReader.of(arguments), arguments.what)
+    response, lines = _explained(SpaceReader.of(arguments), arguments.what)
     if arguments.json:
-        print(json.dumps(answer, indent=2))
+        print(json.dumps(response, indent=2))
     else:
         print("\n".join(lines))
     return 0
 
 
 def _explained(space: SpaceReader, what: str) -> tuple[Row, list[str]]:
-    """What the API says, and the same in words."""
+    """Dispatch on the kind of ID or name. Return the API response and the lines to print."""
     if what.startswith("scp_"):
         return explain_run(space, what)
     if what[:4] in ("tsk_", "msg_", "wtr_"):
@@ -176,6 +177,6 @@ def _explained(space: SpaceReader, what: str) -> tuple[Row, list[str]]:
         return explain_run(space, str(find_run(space, what)))
     except CommandError:
         raise CommandError(
-            f"nothing is known as {harmless(what)!r}: give the id of a task (tsk_…), a message (msg_…) or a place in "
-            "line (wtr_…), or the id or name of a run or a queue. `runstate tasks` and `runstate waits` show ids"
+            f"{harmless(what)!r} not found: pass the ID of a task (tsk_…), message (msg_…) or waiter (wtr_…), or the "
+            "ID or name of a run or queue. Run `runstate tasks` or `runstate waits` to see IDs"
         ) from None

@@ -1,4 +1,4 @@
-"""`runstate holders`: who holds what, and until when."""
+"""`runstate holders`: list current leases and their holders."""
 
 import argparse
 from collections.abc import Iterator
@@ -15,21 +15,21 @@ if TYPE_CHECKING:
 
 TYPES = ("claim", "once", "permit", "task", "message")
 
-# A holder renews long before this part of its lease is left.
+# A lease is marked late when less than 1/6 of it remains. A healthy holder renews well before that.
 LATE_PART = 6
 
 
 def register(commands: "Commands") -> None:
     holders = commands.add_parser(
         "holders",
-        help="list who holds what, and until when",
-        description="Keys, units of pools, tasks and messages that somebody has now. `late`: its holder should have "
-        "renewed the lease by now; when it ends, the next one takes over.",
+        help="list current leases and their holders",
+        description="List the claims, once keys, pool units, tasks and messages that are currently held. `late` marks "
+        "a lease that its holder should already have renewed. When the lease expires, another worker can take over.",
     )
-    holders.add_argument("--type", choices=TYPES, help="what is held")
-    holders.add_argument("--holder", metavar="NAME", help="what this one holds")
-    add_run_option(holders, "what is held in this run and below it")
-    add_list_options(holders, _run, "held things")
+    holders.add_argument("--type", choices=TYPES, help="show only this type of resource (`permit` means pool units)")
+    holders.add_argument("--holder", metavar="NAME", help="show only this holder's leases")
+    add_run_option(holders, "show only leases in this run and its descendants")
+    add_list_options(holders, _run, "leases")
 
 
 def _run(arguments: argparse.Namespace) -> int:
@@ -54,12 +54,12 @@ def _run(arguments: argparse.Namespace) -> int:
         )
         for held in rows
     )
-    headings = ("HOLDER", "TYPE", "NAME", "UNITS", "GENERATION", "FOR", "LEASE ENDS")
-    return show(arguments, rows, headings, cells, cut=("HOLDER", "NAME"), empty="nobody holds anything of that kind")
+    headings = ("HOLDER", "TYPE", "NAME", "UNITS", "GENERATION", "AGE", "LEASE EXPIRES")
+    return show(arguments, rows, headings, cells, cut=("HOLDER", "NAME"), empty="no holders found")
 
 
 def lease_left(held: Row, now: datetime) -> str:
-    """When a lease ends, and whether its holder is late to renew it."""
+    """Format the time until a lease expires, adding "late" if its renewal is overdue."""
     left = (datetime.fromisoformat(held["leaseExpiresAt"]) - now).total_seconds()
     return f"{relative(held['leaseExpiresAt'], now)}" + (" late" if left * LATE_PART < held["leaseSeconds"] else "")
 

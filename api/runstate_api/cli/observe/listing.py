@@ -1,7 +1,7 @@
-"""What the commands have in common that list the things of a space: flags, names for ids, and how rows are shown.
+"""Flags, name lookup and output shared by the list commands.
 
-A table is for people: its times are relative, and it is cut to the terminal. `--json` is for programs: the rows as the
-API has them, with exact times. What is no row goes to standard error, so that a pipe gets rows alone.
+Tables have relative times and are truncated to the terminal's width. `--json` prints the API's rows with absolute
+timestamps. Notices go to standard error, so a pipe receives only the rows.
 """
 
 import argparse
@@ -22,28 +22,28 @@ Row = dict[str, Any]
 
 
 def add_list_options(parser: argparse.ArgumentParser, run: Callable[[argparse.Namespace], int], what: str) -> None:
-    """`--limit`, `--json` and which cluster. what: the rows, in the plural."""
+    """Add `--limit`, `--json` and the connection flags. `what` is the plural noun for the rows."""
     parser.add_argument(
         "--limit",
         type=_count,
         default=LIMIT_DEFAULT,
         metavar="NUMBER",
-        help=f"how many {what} at most (default: %(default)s)",
+        help=f"maximum number of {what} to show (default: %(default)s)",
     )
-    parser.add_argument("--json", action="store_true", help="print the answer as JSON, with exact times")
+    parser.add_argument("--json", action="store_true", help="print the result as JSON, with absolute timestamps")
     add_connection_options(parser, of_space=True)
     parser.set_defaults(run=run)
 
 
-def add_run_option(parser: argparse.ArgumentParser, said: str) -> None:
-    """`--run`, which `find_run` reads."""
-    parser.add_argument("--run", dest="of_run", metavar="RUN", help=f"{said}; its name or its id")
+def add_run_option(parser: argparse.ArgumentParser, help_text: str) -> None:
+    """Add the `--run` flag, whose value `find_run` resolves."""
+    parser.add_argument("--run", dest="of_run", metavar="RUN", help=f"{help_text} (name or ID)")
 
 
 def find_run(space: SpaceReader, text: str | None) -> str | None:
-    """The id of the run of that name, one that is active before one that has ended; an id is taken as it is.
+    """Resolve a run name to its ID, preferring active runs and top-level runs. An ID is returned unchanged.
 
-    Raises CommandError when there is none, or when the name could mean several.
+    Raises CommandError if no run has the name, or if it is ambiguous among active runs.
     """
     if text is None or text.startswith("scp_"):
         return text
@@ -52,19 +52,21 @@ def find_run(space: SpaceReader, text: str | None) -> str | None:
         found = [run for run in found if run["parentId"] is None] or found
         if state is not None and len(found) > 1:
             ids = ", ".join(run["id"] for run in found[:SHOWN_NAMES_MAX])
-            raise CommandError(f"{len(found)} active runs are called {text!r}: give the id of one, such as {ids}")
+            raise CommandError(f"{len(found)} active runs are named {text!r}; pass one of their IDs: {ids}")
         if found:
             return str(found[-1]["id"])
-    raise CommandError(f"no run is called {text!r}; `runstate runs` shows those that are active")
+    raise CommandError(f"run {text!r} not found; list the active runs with `runstate runs`")
 
 
 def find_queue(queues: Sequence[Row], text: str) -> str:
-    """The id of the queue of that name or id. queues: all of the space, as `GET /mailboxes` has them."""
+    """Resolve a queue name or ID to its ID. `queues` is the list from `GET /mailboxes`."""
     for queue in queues:
         if text in (queue["id"], queue["name"]):
             return str(queue["id"])
     known = ", ".join(queue["name"] for queue in queues[:SHOWN_NAMES_MAX])
-    raise CommandError(f"no queue is called {text!r}; " + (f"there are {known}" if queues else "there is none at all"))
+    raise CommandError(
+        f"queue {text!r} not found; " + (f"queues include: {known}" if queues else "this space has no queues")
+    )
 
 
 def show(
@@ -77,14 +79,20 @@ def show(
     empty: str,
     which: str = "first",
 ) -> int:
-    """Print the rows and return the exit status. cells: of the table. empty: what to say when there are no rows.
-    which: rows these are when there are more."""
+    """Print the rows as a table or as JSON, and return the exit status.
+
+    Args:
+        cells: The table's cells, one sequence per row.
+        cut: The headings of the columns that may be truncated.
+        empty: The notice to print if there are no rows.
+        which: "first" or "latest", for the notice that the limit was reached.
+    """
     if arguments.json:
         print(json.dumps(rows, indent=2))
     elif rows:
         print(table(headings, list(cells), width=terminal_width(), cut=cut))
         if len(rows) == arguments.limit:
-            print(f"these are the {which} {len(rows)}; --limit shows more", file=sys.stderr)
+            print(f"showing the {which} {len(rows)}; raise --limit to see more", file=sys.stderr)
     else:
         print(empty, file=sys.stderr)
     return 0
@@ -92,5 +100,5 @@ def show(
 
 def _count(text: str) -> int:
     if not text.isdecimal() or int(text) < 1:
-        raise argparse.ArgumentTypeError(f"{text!r} is no number from 1 on")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a positive integer")
     return int(text)

@@ -1,4 +1,4 @@
-"""`runstate queues`: what piles up, and what holds it back."""
+"""`runstate queues`: list each queue's backlog and what blocks it."""
 
 import argparse
 from datetime import datetime
@@ -11,15 +11,16 @@ from runstate_api.cli.observe.listing import Row, add_list_options, show
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
 
-HEADINGS = ("QUEUE", "READY", "OLDEST", "DELAYED", "RUNNING", "LONGEST", "USUAL", "DEAD", "HELD BACK BY")
+HEADINGS = ("QUEUE", "READY", "OLDEST", "DELAYED", "RUNNING", "LONGEST", "TYPICAL", "DEAD", "BLOCKED BY")
 
 
 def register(commands: "Commands") -> None:
     queues = commands.add_parser(
         "queues",
-        help="list queues: how much is in them, how old it is, what holds it back",
-        description="OLDEST: since when the one that waits longest is ready. LONGEST: for how long the longest attempt "
-        "runs, USUAL: how long one usually takes. DEAD: messages that could not be handled, kept for a person.",
+        help="list queues with their backlog and what blocks them",
+        description="List queues with their backlog and what blocks them. OLDEST is how long the oldest ready message "
+        "has waited. LONGEST is the age of the longest running attempt, and TYPICAL is the usual duration of an "
+        "attempt. DEAD is the number of dead letters.",
     )
     add_list_options(queues, _run, "queues")
 
@@ -32,13 +33,13 @@ def _run(arguments: argparse.Namespace) -> int:
         rows,
         HEADINGS,
         [queue_cells(queue, space.now) for queue in rows],
-        cut=("QUEUE", "HELD BACK BY"),
-        empty=f"there is no queue in {space.name}; a worker or a producer makes it when it first names it",
+        cut=("QUEUE", "BLOCKED BY"),
+        empty=f"no queues found in space {space.name}; a queue is created when a worker or producer first uses it",
     )
 
 
 def queue_cells(queue: Row, now: datetime) -> tuple[object, ...]:
-    """The cells below HEADINGS."""
+    """Return a queue's table cells, in the order of HEADINGS."""
     return (
         queue["name"],
         queue["ready"],
@@ -53,13 +54,13 @@ def queue_cells(queue: Row, now: datetime) -> tuple[object, ...]:
 
 
 def held_back_by(queue: Row, now: datetime) -> str:
-    """What keeps the ready work of a queue from being started; "" when nothing does."""
-    short = [
-        f"{wanted['count']} wait: {with_relative_times(shortage['message'], now)}"
-        for wanted in queue["needs"]
-        if not wanted["could"]
-        for shortage in wanted["shortages"][:1]
+    """Describe why a queue's ready messages are not being delivered, or return "" if nothing blocks them."""
+    reasons = [
+        f"{need['count']} waiting: {with_relative_times(shortage['message'], now)}"
+        for need in queue["needs"]
+        if not need["could"]
+        for shortage in need["shortages"][:1]
     ]
     if "untakenSince" in queue:
-        short.insert(0, f"nobody has asked for work for {age(queue['untakenSince'], now)}")
-    return "; ".join(short)
+        reasons.insert(0, f"no worker has polled for {age(queue['untakenSince'], now)}")
+    return "; ".join(reasons)

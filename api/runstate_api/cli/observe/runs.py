@@ -1,4 +1,4 @@
-"""`runstate runs`: the runs of a space, as a list."""
+"""`runstate runs`: list a space's runs."""
 
 import argparse
 from typing import TYPE_CHECKING
@@ -17,12 +17,16 @@ def register(commands: "Commands") -> None:
     runs = commands.add_parser(
         "runs",
         help="list runs",
-        description="The runs of a space, oldest first. `runstate explain RUN` looks into one.",
+        description="List a space's runs, oldest first. Use `runstate explain RUN` for the details of one run.",
     )
     runs.add_argument(
-        "--state", type=str.upper, choices=STATES, default="ACTIVE", help="those in this state (default: %(default)s)"
+        "--state",
+        type=str.upper,
+        choices=STATES,
+        default="ACTIVE",
+        help="show only runs in this state (default: %(default)s)",
     )
-    add_run_option(runs, "those directly below this run")
+    add_run_option(runs, "show only the direct children of this run")
     add_list_options(runs, _run, "runs")
 
 
@@ -42,8 +46,10 @@ def _run(arguments: argparse.Namespace) -> int:
         )
         for run in rows
     )
-    which = "run" if state is None else f"{state.lower()} run"
-    empty = f"there is no {which} " + (f"in {space.name}" if parent_id is None else f"below {parent_id}")
+    which = "runs" if state is None else f"{state.lower()} runs"
+    empty = f"no {which} found " + (f"in space {space.name}" if parent_id is None else f"under {parent_id}")
     if state is not None:
-        empty += "; --state all shows those in every state"
-    return show(arguments, rows, ("ID", "NAME", "STATE", "AGE", "DEADLINE", "BELOW"), cells, cut=("NAME",), empty=empty)
+        empty += "; use --state all to include every state"
+    return show(
+        arguments, rows, ("ID", "NAME", "STATE", "AGE", "DEADLINE", "PARENT"), cells, cut=("NAME",), empty=empty
+    )

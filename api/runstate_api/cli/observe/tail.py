@@ -1,8 +1,7 @@
-"""`runstate tail`: events as they happen, until Ctrl-C, whichever nodes die meanwhile.
+"""`runstate tail`: follow a space's events until interrupted.
 
-Events as they happen, over the death of any node: each once, in order, and none left out.
-
-Every question says behind which event the answer begins, so it does not matter which node gives it.
+Each poll carries a cursor, so any node can serve it. Events are printed in order, without gaps or duplicates, even when
+nodes fail.
 """
 
 import argparse
@@ -23,42 +22,47 @@ from runstate_api.cli.observe.listing import Row
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
 
-WAIT_SECONDS = 3  # for which a node waits for an event; with the time to find a leader, less than a call may take
-PAUSE_SECONDS = 0.5  # when no node answered, before they are asked again
+WAIT_SECONDS = 3  # long-poll duration; together with the wait for a leader, it must stay below the request timeout
+PAUSE_SECONDS = 0.5  # delay before retrying when no node is available
 PAGE_EVENTS = 1_000
 
 
-def follow(space: SpaceReader, cursor: str, report: Callable[[str], None], **wanted: object) -> Iterator[Row]:
-    """Events behind the cursor that match, without end. wanted: `types`, `scopeId`, `aggregate` as `/watch` takes them.
+def follow(space: SpaceReader, cursor: str, report: Callable[[str], None], **filters: object) -> Iterator[Row]:
+    """Yield matching events after the cursor, indefinitely.
 
-    report: is told when no node answers, and when one does again, and when events were missed because they are no
-    longer kept. Raises CommandError when the cluster refuses for good.
+    Args:
+        report: Called with a notice when the cluster becomes unavailable, when it returns, and when events were purged
+            before they could be read.
+        filters: The `types`, `scopeId` and `aggregate` parameters of `/watch`.
+
+    Raises:
+        CommandError: The cluster returned an error that is not retryable.
     """
     since = None
     while True:
         try:
-            page = space.get("/watch", cursor=cursor, waitSeconds=WAIT_SECONDS, limit=PAGE_EVENTS, **wanted)
+            page = space.get("/watch", cursor=cursor, waitSeconds=WAIT_SECONDS, limit=PAGE_EVENTS, **filters)
         except NobodyAnswered as error:
             if since is None:
                 since = time.monotonic()
-                report(f"{error}\ntrying until one does; no event will be missed")
+                report(f"{error}\nretrying until a node is available; no event will be missed")
             time.sleep(PAUSE_SECONDS)
             continue
         except RefusedByCluster as error:
             if error.code != "CURSOR_EXPIRED":
                 raise
-            report("events were missed: they are no longer kept. Going on from now")
+            report("some events were purged before they could be read; continuing with new events")
             cursor = from_now(space)
             continue
         if since is not None:
-            report(f"answered again after {time.monotonic() - since:.0f} s")
+            report(f"reconnected after {time.monotonic() - since:.0f} s")
             since = None
         yield from page["events"]
         cursor = page["nextCursor"]
 
 
 def from_now(space: SpaceReader) -> str:
-    """The cursor behind the newest event."""
+    """Return the cursor after the newest event."""
     return str(space.get("/watch", waitSeconds=0)["nextCursor"])
 
 
@@ -69,15 +73,16 @@ TYPE_COLUMNS = 20
 def register(commands: "Commands") -> None:
     tail = commands.add_parser(
         "tail",
-        help="follow what happens",
-        description="Prints events as they happen, each once and in order, also when nodes die. Ctrl-C ends it.",
+        help="follow events as they happen",
+        description="Print events as they happen, in order and without duplicates, even when nodes fail. Press Ctrl-C "
+        "to stop.",
     )
     tail.add_argument(
         "--last",
         type=int,
         default=LAST_DEFAULT,
         metavar="NUMBER",
-        help="begin with so many that have happened (default: %(default)s)",
+        help="number of past events to print first (default: %(default)s)",
     )
     add_event_options(tail)
     tail.add_argument("--json", action="store_true", help="print each event as a line of JSON")
@@ -87,20 +92,20 @@ def register(commands: "Commands") -> None:
 
 def _run(arguments: argparse.Namespace) -> int:
     space = SpaceReader.of(arguments)
-    wanted = wanted_events(arguments, space)
+    filters = wanted_events(arguments, space)
     print_event = _print_json if arguments.json else _print_line
     cursor = from_now(space)
-    if arguments.last > 0 and (before := latest(space, arguments.last, wanted)):
+    if arguments.last > 0 and (before := latest(space, arguments.last, filters)):
         cursor = before[-1]["eventId"]
         for event in before:
             print_event(event)
-    for event in follow(space, cursor, _report, **wanted):
+    for event in follow(space, cursor, _report, **filters):
         print_event(event)
     return 0
 
 
-def _report(said: str) -> None:
-    print(f"runstate: {said}", file=sys.stderr, flush=True)
+def _report(notice: str) -> None:
+    print(f"runstate: {notice}", file=sys.stderr, flush=True)
 
 
 def _print_json(event: Row) -> None:
@@ -108,7 +113,7 @@ def _print_json(event: Row) -> None:
 
 
 def _print_line(event: Row) -> None:
-    """The time is that of the terminal's place; a line is never longer than the terminal is wide."""
+    """Print an event with its local time, truncated to the terminal's width."""
     at = datetime.fromisoformat(event["createdAt"]).astimezone().strftime("%H:%M:%S")
     line = harmless(f"{at} {event['type']:{TYPE_COLUMNS}} {subject(event)}  {details(event)}".rstrip())
     width = terminal_width()

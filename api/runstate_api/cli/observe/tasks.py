@@ -1,4 +1,4 @@
-"""`runstate tasks`: the tasks of a space: who works on them, and how they ended."""
+"""`runstate tasks`: list a space's tasks with their holders and outcomes."""
 
 import argparse
 from collections.abc import Iterator
@@ -20,13 +20,18 @@ def register(commands: "Commands") -> None:
     tasks = commands.add_parser(
         "tasks",
         help="list tasks",
-        description="The tasks of a space, those that run first. `runstate explain TASK` says why one does not start.",
+        description="List a space's tasks. By default, show running tasks and then pending ones. Use `runstate "
+        "explain TASK` to see why a task has not started.",
     )
     tasks.add_argument(
-        "--state", type=str.upper, choices=STATES, default=STATES[0], help="those in this state (default: %(default)s)"
+        "--state",
+        type=str.upper,
+        choices=STATES,
+        default=STATES[0],
+        help="show only tasks in this state (default: %(default)s)",
     )
-    tasks.add_argument("--queue", metavar="QUEUE", help="those of this queue; its name or its id")
-    add_run_option(tasks, "those of this run")
+    tasks.add_argument("--queue", metavar="QUEUE", help="show only tasks in this queue (name or ID)")
+    add_run_option(tasks, "show only tasks in this run")
     add_list_options(tasks, _run, "tasks")
 
 
@@ -50,9 +55,9 @@ def _run(arguments: argparse.Namespace) -> int:
         for task in rows
     )
     which = "" if arguments.state == "ALL" else f"{arguments.state.lower()} "
-    empty = f"there is no {which}task here" + ("" if not which else "; --state all shows those in every state")
-    headings = ("ID", "STATE", "QUEUE", "KEY", "AGE", "TRY", "HOLDER", "REMARK")
-    return show(arguments, rows, headings, cells, cut=("QUEUE", "KEY", "HOLDER", "REMARK"), empty=empty)
+    empty = f"no {which}tasks found" + ("" if not which else "; use --state all to include every state")
+    headings = ("ID", "STATE", "QUEUE", "KEY", "AGE", "ATTEMPT", "HOLDER", "DETAILS")
+    return show(arguments, rows, headings, cells, cut=("QUEUE", "KEY", "HOLDER", "DETAILS"), empty=empty)
 
 
 def _rows(space: SpaceReader, arguments: argparse.Namespace, run_id: str | None, queue_id: str | None) -> Iterator[Row]:
@@ -62,12 +67,12 @@ def _rows(space: SpaceReader, arguments: argparse.Namespace, run_id: str | None,
 
 
 def _said(task: Row, space: SpaceReader) -> str:
-    """What there is to say of a task in its state, in few words."""
+    """Return a short detail about the task's current state."""
     if "endedAt" in task:
         reason = task.get("outcomeReason") or ""
         return f"ended {relative(task['endedAt'], space.now)}" + (f": {reason}" if reason else "")
     if "leaseExpiresAt" in task:
-        return f"lease ends {relative(task['leaseExpiresAt'], space.now)}"
+        return f"lease expires {relative(task['leaseExpiresAt'], space.now)}"
     if "delayedUntil" in task:
         return f"ready {relative(task['delayedUntil'], space.now)}"
-    return f"tried again after: {task['lastError']}" if "lastError" in task else ""
+    return f"retrying after error: {task['lastError']}" if "lastError" in task else ""

@@ -1,10 +1,8 @@
-"""`runstate top`: a space at a glance, live, until `q` or Ctrl-C. In a pipe it prints once what it would show.
+"""`runstate top`: a live view of a space's alerts, queues, capacity and cluster health.
 
-The cluster is asked beside the loop that has the terminal, so that keys work also while no node answers.
-
-What a person wants to see of a space at a glance: what needs them, the queues, how much is left, the cluster.
-
-`look` asks, `lines` tells; in between is plain data, so that what is shown can be told again when the terminal changes.
+A background thread fetches the data, so the keyboard still works while the cluster is unavailable. `fetch_overview`
+returns plain data and `render` formats it, so the view can be redrawn when the terminal is resized. If standard input
+or output is not a terminal, the command prints the view once.
 """
 
 import argparse
@@ -32,12 +30,12 @@ if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
 
 QUEUES_MAX = 100
-INDENT = " " * 6  # of what goes on from the line before, behind the age
-SECTION_LINES_MIN = 4  # a heading, two rows, and how many more there are
+INDENT = " " * 6  # aligns an alert's continuation lines after its age
+SECTION_LINES_MIN = 4  # a heading, two rows and the count of omitted rows
 
 
 class Overview(msgspec.Struct, frozen=True):
-    """now: when it was so."""
+    """The data for one refresh. `now` is the cluster's time when it was fetched."""
 
     space: str
     now: datetime
@@ -50,7 +48,7 @@ class Overview(msgspec.Struct, frozen=True):
 
 
 def look(space: SpaceReader) -> Overview:
-    """Ask for all of it. Raises CommandError."""
+    """Fetch all data for the view. Raises CommandError."""
     cluster = look_at_cluster(space)
     pools, quotas = space.get("/permits")["permits"], space.get("/allowances")["allowances"]
     budgets = space.get("/budgets")["budgets"]
@@ -60,79 +58,80 @@ def look(space: SpaceReader) -> Overview:
 
 
 def look_at_cluster(space: SpaceReader) -> Row:
-    """How a node sees the cluster, which it tells also while nobody leads."""
+    """Fetch one node's view of the cluster, which is available even without a leader."""
     return space.get("/ops/cluster")
 
 
-def lines(seen: Overview, width: int | None = None, height: int | None = None) -> list[Line]:
-    """All of it as lines. width, height: of the terminal; what is too long is broken, cut or left out by sections."""
-    all_sections = (_needs(seen, width), _queues(seen, width), _capacity(seen), _cluster(seen))
+def lines(overview: Overview, width: int | None = None, height: int | None = None) -> list[Line]:
+    """Format the view, wrapping or truncating each section to fit the terminal's width and height."""
+    all_sections = (_needs(overview, width), _queues(overview, width), _capacity(overview), _cluster(overview))
     sections = [section for section in all_sections if section]
     if height is not None:
         _shorten(sections, height - len(sections) + 1)
     return [line for number, section in enumerate(sections) for line in ([("", "")] if number else []) + section]
 
 
-def _needs(seen: Overview, width: int | None) -> list[Line]:
-    count = sum(seen.attention["counts"].values())
+def _needs(overview: Overview, width: int | None) -> list[Line]:
+    count = sum(overview.attention["counts"].values())
     if not count:
-        return [("strong", f"{harmless(seen.space)}: nothing needs you")]
-    heading = f"{harmless(seen.space)}: {count} thing{'s need' if count > 1 else ' needs'} you"
+        return [("strong", f"{harmless(overview.space)}: no active alerts")]
+    heading = f"{harmless(overview.space)}: {count} active alert{'s' * (count > 1)}"
     rows = []
-    for need in seen.attention["attention"]:
-        told = f"{_age(need, seen.now):>4}  {harmless(with_relative_times(need['message'], seen.now))}"
-        broken = [told] if width is None else wrap(told, width, subsequent_indent=INDENT)
-        rows += [(need["severity"], text) for text in broken]
+    for alert in overview.attention["attention"]:
+        message = f"{_age(alert, overview.now):>4}  {harmless(with_relative_times(alert['message'], overview.now))}"
+        wrapped = [message] if width is None else wrap(message, width, subsequent_indent=INDENT)
+        rows += [(alert["severity"], text) for text in wrapped]
     return [("strong", heading), *rows]
 
 
-def _age(need: Row, now: datetime) -> str:
-    """How long it has been so; nothing where nobody knows since when."""
-    return age(need["since"], now) if "since" in need else ""
+def _age(alert: Row, now: datetime) -> str:
+    """Format an alert's age, or return "" if its start time is unknown."""
+    return age(alert["since"], now) if "since" in alert else ""
 
 
-def _queues(seen: Overview, width: int | None) -> list[Line]:
-    if not seen.queues:
-        return [("quiet", "no queue yet")]
-    busiest = sorted(seen.queues, key=lambda queue: -queue["ready"])
-    cells = [queue_cells(queue, seen.now) for queue in busiest]
-    heading, *rows = table(HEADINGS, cells, width=width, cut=("QUEUE", "HELD BACK BY")).split("\n")
+def _queues(overview: Overview, width: int | None) -> list[Line]:
+    if not overview.queues:
+        return [("quiet", "no queues")]
+    busiest = sorted(overview.queues, key=lambda queue: -queue["ready"])
+    cells = [queue_cells(queue, overview.now) for queue in busiest]
+    heading, *rows = table(HEADINGS, cells, width=width, cut=("QUEUE", "BLOCKED BY")).split("\n")
     return [("strong", heading), *(("", row) for row in rows)]
 
 
-def _capacity(seen: Overview) -> list[Line]:
+def _capacity(overview: Overview) -> list[Line]:
     rows: list[tuple[object, ...]] = []
-    for pool in seen.pools:
+    for pool in overview.pools:
         held = f"{pool['unitsInUse']} of {pool['unitsTotal']} held"
         rows.append(("pool", pool["name"], held, f"{pool['unitsAvailable']} free", _waiting(pool)))
-    for quota in seen.quotas:
-        taken = f"{quota['consumed']} of {quota['unitsLimit']} taken in {quota['windowSeconds']}s"
+    for quota in overview.quotas:
+        used = f"{quota['consumed']} of {quota['unitsLimit']} used in {quota['windowSeconds']}s"
         left = f"{quota['remaining']} left"
         if quota["cooldownUntil"] is not None:
-            left = f"cools down, again {relative(quota['cooldownUntil'], seen.now)}"
-        rows.append(("quota", quota["name"], taken, left, _waiting(quota)))
-    for budget in seen.budgets:
+            left = f"cooldown ends {relative(quota['cooldownUntil'], overview.now)}"
+        rows.append(("quota", quota["name"], used, left, _waiting(quota)))
+    for budget in overview.budgets:
         spent, reserved, left = (
             budget.get(field) or money(budget[f"{field}Minor"], budget) for field in ("spent", "reserved", "available")
         )
-        taken = f"{spent} spent, {reserved} reserved"
-        rows.append(("budget", budget["name"], taken, f"{left} {budget['currency']} left", ""))
+        used = f"{spent} spent, {reserved} reserved"
+        rows.append(("budget", budget["name"], used, f"{left} {budget['currency']} left", ""))
     if not rows:
         return []
-    heading, *shown = table(("CAPACITY", "NAME", "TAKEN", "LEFT", ""), rows).split("\n")
+    heading, *shown = table(("CAPACITY", "NAME", "USED", "LEFT", ""), rows).split("\n")
     return [("strong", heading), *(("", row) for row in shown)]
 
 
-def _cluster(seen: Overview) -> list[Line]:
-    cluster = seen.cluster
+def _cluster(overview: Overview) -> list[Line]:
+    cluster = overview.cluster
     members = ", ".join(
         f"{member['id']} {member['state']}" + (f" {member['lag']} behind" if member["lag"] else "")
         for member in cluster["members"]
     )
     may_lose = cluster["mayLose"]
-    heading = f"cluster {cluster['health'].lower().replace('_', ' ')}; it may lose {may_lose or 'no'} more"
+    health = cluster["health"].lower().replace("_", " ")
+    heading = f"cluster {health}; tolerates {may_lose} more node failure{'s' * (may_lose != 1)}"
     if cluster["refusesNewWork"]:
-        heading += "; new work is refused for want of disk space"
+        heading += "; rejecting new work because disk space is low"
     return [("strong" if cluster["health"] == "HEALTHY" else "bad", heading), ("", members)]
 
 
@@ -142,11 +141,11 @@ def money(minor: str, budget: Row) -> str:
 
 
 def _waiting(line: Row) -> str:
-    return f"{line['waiting']} wait" if line["waiting"] else ""
+    return f"{line['waiting']} waiting" if line["waiting"] else ""
 
 
 def _shorten(sections: list[list[Line]], height: int) -> None:
-    """Take rows from the longest section until all fit, or none can give more."""
+    """Drop rows from the longest section until all sections fit or have reached the minimum length."""
     lengths = [len(section) for section in sections]
     while sum(lengths) > height and max(lengths) > SECTION_LINES_MIN:
         lengths[lengths.index(max(lengths))] -= 1
@@ -156,38 +155,44 @@ def _shorten(sections: list[list[Line]], height: int) -> None:
 
 
 EVERY_SECONDS = 2.0
-KEY_SECONDS = 0.25  # after which a terminal of another size is noticed
+KEY_SECONDS = 0.25  # key poll timeout, which is also the redraw interval
 
 
 def register(commands: "Commands") -> None:
     top = commands.add_parser(
         "top",
-        help="watch what needs you, queues, capacity and the cluster, live",
-        description="A space at a glance, live; q ends it. In a pipe it prints once.",
+        help="show a live view of alerts, queues, capacity and cluster health",
+        description="Show a live view of a space's alerts, queues, remaining capacity and cluster health. Press q to "
+        "quit. If the output is not a terminal, print the view once.",
     )
     top.add_argument(
         "--every",
         type=float,
         default=EVERY_SECONDS,
         metavar="SECONDS",
-        help="how often to look (default: %(default)s)",
+        help="refresh interval (default: %(default)s)",
     )
     add_connection_options(top, of_space=True)
     top.set_defaults(run=_run)
 
 
 class Watcher:
-    """Looks again and again, in a thread that dies with the program. seen, failure: the last of each."""
+    """Refreshes the overview periodically in a daemon thread.
 
-    def __init__(self, space: SpaceReader, seconds: float, seen: Overview) -> None:
-        self.seen, self.failure = seen, ""
+    Attributes:
+        overview: The most recent data.
+        failure: The error of the last refresh, or "" if it succeeded.
+    """
+
+    def __init__(self, space: SpaceReader, seconds: float, overview: Overview) -> None:
+        self.seen, self.failure = overview, ""
         self._seen_at = time.monotonic()
         self._space, self._seconds = space, seconds
         threading.Thread(target=self._look, daemon=True).start()
 
     @property
     def old_seconds(self) -> float:
-        """How long ago that was seen."""
+        """The time since the last successful refresh."""
         return time.monotonic() - self._seen_at
 
     def _look(self) -> None:
@@ -204,20 +209,20 @@ class Watcher:
 
 def _run(arguments: argparse.Namespace) -> int:
     space = SpaceReader.of(arguments)
-    seen = look(space)
+    overview = look(space)
     if not (sys.stdin.isatty() and sys.stdout.isatty()):
-        print("\n".join(text for _, text in lines(seen)))
+        print("\n".join(text for _, text in lines(overview)))
         return 0
-    watcher = Watcher(space, max(arguments.every, 0.1), seen)
+    watcher = Watcher(space, max(arguments.every, 0.1), overview)
     with Screen() as screen:
         while screen.key(KEY_SECONDS) not in ("q", "Q"):
             width, height = screen.size
-            room = max(height - 2, 0)
-            screen.show([*lines(watcher.seen, width, room)[:room], ("", ""), _foot(watcher)])
+            body_height = max(height - 2, 0)
+            screen.show([*lines(watcher.seen, width, body_height)[:body_height], ("", ""), _foot(watcher)])
     return 0
 
 
 def _foot(watcher: Watcher) -> Line:
     if watcher.failure:
-        return "bad", f"{watcher.failure}; this is how it was {span(watcher.old_seconds)} ago. q ends"
-    return "quiet", "q ends"
+        return "bad", f"{watcher.failure}; last updated {span(watcher.old_seconds)} ago. Press q to quit"
+    return "quiet", "Press q to quit"

@@ -1,4 +1,4 @@
-"""`runstate waits`: who waits, for what, at which place, and who has it."""
+"""`runstate waits`: list waiters, their queue positions and the holders that block them."""
 
 import argparse
 from collections.abc import Iterator
@@ -13,7 +13,7 @@ from runstate_api.cli.observe.listing import Row, add_list_options, show
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
 
-# What one may wait for, with the field of the answer that has those who do.
+# Maps each `--type` to its field in the `/ops/waits` response.
 TYPES = {
     "pool": "waiting",
     "quota": "waitingAllowances",
@@ -26,11 +26,12 @@ TYPES = {
 def register(commands: "Commands") -> None:
     waits = commands.add_parser(
         "waits",
-        help="list who waits, for what, and who has it",
-        description="Who stands in line for a pool, a quota or a key, which barriers are not complete, and which once "
-        "keys are being run for whoever asks. `runstate explain ID` says more about a place in line.",
+        help="list waiters and the holders that block them",
+        description="List the waiters for pools, quotas and claims, incomplete barriers, and once keys in progress. "
+        "Use `runstate explain ID` for the details of a waiter. For tasks that are waiting in a queue, see `runstate "
+        "queues`.",
     )
-    waits.add_argument("--type", choices=tuple(TYPES), help="what is waited for")
+    waits.add_argument("--type", choices=tuple(TYPES), help="show only this type of resource")
     add_list_options(waits, _run, "waits")
 
 
@@ -38,19 +39,23 @@ def _run(arguments: argparse.Namespace) -> int:
     space = SpaceReader.of(arguments)
     rows = list(islice(_rows(space, arguments.type), arguments.limit))
     cells = [_cells(row, space.now) for row in rows]
-    headings = ("WAITS FOR", "PLACE", "WHO", "FOR", "WHO HAS IT", "ID")
-    empty = "nobody waits" + (f" for a {arguments.type}" if arguments.type else "")
-    return show(arguments, rows, headings, cells, cut=("WAITS FOR", "WHO", "WHO HAS IT"), empty=empty)
+    headings = ("RESOURCE", "POSITION", "WAITER", "AGE", "HELD BY", "ID")
+    empty = (
+        f"no {arguments.type} waiters found"
+        if arguments.type
+        else "no waiters found; for queued tasks, see `runstate queues`"
+    )
+    return show(arguments, rows, headings, cells, cut=("RESOURCE", "WAITER", "HELD BY"), empty=empty)
 
 
 def _rows(space: SpaceReader, type_: str | None) -> Iterator[Row]:
-    """Every wait, with its `type` added."""
+    """Yield every wait, with a `type` field added."""
     cursor = None
     while True:
         page = space.get("/ops/waits", cursor=cursor)
         for name, field in TYPES.items():
             if type_ in (None, name):
-                yield from ({"type": name, **place} for place in page[field])
+                yield from ({"type": name, **waiter} for waiter in page[field])
         cursor = page["nextCursor"]
         if cursor is None:
             return
@@ -60,8 +65,8 @@ def _cells(row: Row, now: datetime) -> tuple[object, ...]:
     match row["type"]:
         case "barrier":
             name, since = row.get("name") or row["barrierId"], row.get("lastArrivalAt")
-            who = f"{row['arrived']} of {row['target']}"
-            return f"barrier {name}", None, who, since and age(since, now), None, row["barrierId"]
+            arrivals = f"{row['arrived']} of {row['target']}"
+            return f"barrier {name}", None, arrivals, since and age(since, now), None, row["barrierId"]
         case "once":
             ends = relative(row["leaseExpiresAt"], now)
             return f"once {row['key']}", None, None, age(row["since"], now), f"{row['holder']} ({ends})", None
@@ -76,16 +81,16 @@ def _cells(row: Row, now: datetime) -> tuple[object, ...]:
 
 
 def wanted(row: Row) -> str:
-    """What a place in line is for, by its name."""
+    """Format the name of the resource that a waiter needs, with the number of units if it has one."""
     name = str(row.get("permit") or row.get("allowance") or row.get("key"))
     return name if "units" not in row else f"{name}, {row['units']} of {row['of']}" if "of" in row else name
 
 
 def had_by(row: Row, now: datetime) -> str:
-    """Who has what a place in line is for, and when it may come free."""
+    """Format the resource's holders and when it may become available."""
     holders = [f"{held['holder']} ({relative(held['leaseExpiresAt'], now)})" for held in row["heldBy"]]
     if "free" in row:
         holders.insert(0, f"{row['free']} free")
     if "until" in row:
-        holders.insert(0, f"cools down, again {relative(row['until'], now)}")
+        holders.insert(0, f"cooldown ends {relative(row['until'], now)}")
     return ", ".join(holders)

@@ -1,4 +1,4 @@
-"""`runstate space`: the spaces of a cluster, through the operator API."""
+"""`runstate space`: manage spaces through the operator API."""
 
 import argparse
 import json
@@ -15,46 +15,51 @@ if TYPE_CHECKING:
 
 
 def register(commands: "Commands") -> None:
-    space = commands.add_parser("space", help="create, list, suspend and move spaces").add_subparsers(
+    space = commands.add_parser("space", help="create, list, suspend, export and import spaces").add_subparsers(
         metavar="ACTION", required=True
     )
 
-    create = space.add_parser("create", help="create a space and print its id")
-    create.add_argument("name", metavar="NAME", help="for people; 1 to 256 characters")
-    create.add_argument("--organization", metavar="ID", help="whose plan it counts against (default: default)")
+    create = space.add_parser("create", help="create a space and print its ID")
+    create.add_argument("name", metavar="NAME", help="display name, 1 to 256 characters")
+    create.add_argument(
+        "--organization",
+        metavar="ID",
+        help="ID of the organization whose plan applies (default: the `default` organization)",
+    )
     calls_operator(create, _create)
 
-    calls_operator(space.add_parser("list", help="list the spaces"), _list)
+    calls_operator(space.add_parser("list", help="list spaces"), _list)
 
     for word, suspended, help_ in (
-        ("suspend", True, "let nobody into a space; what is there stays, but leases run out"),
-        ("resume", False, "open a space again"),
+        ("suspend", True, "reject all requests to a space; data is kept, but leases still expire"),
+        ("resume", False, "resume a suspended space"),
     ):
         change = space.add_parser(word, help=help_)
-        change.add_argument("space_id", metavar="SPACE_ID", help="which one, see `runstate space list`")
+        change.add_argument("space_id", metavar="SPACE_ID", help="ID of the space, from `runstate space list`")
         calls_operator(change, _change, suspended=suspended)
 
     export = space.add_parser(
         "export",
-        help="write a space as lines of JSON, to move it to another cluster",
-        description="Active runs with results, tasks, messages, timers and work limits; mailboxes, quotas, pools, and "
-        "budgets with what is spent. NOT runs that have ended, who holds or waits for something, groups, barriers, "
-        "reservations, events, and keys.",
+        help="export a space as JSON Lines",
+        description="Export a space as JSON Lines, to move it to another cluster. The export has the active runs with "
+        "their once results, tasks, messages, timers and work limits, and the queues, quotas, pools and budgets with "
+        "their spending. It omits finished runs, holders, waiters, task groups, barriers, reservations, events and "
+        "API keys.",
     )
-    export.add_argument("space_id", metavar="SPACE_ID", help="which one, see `runstate space list`")
-    export.add_argument("file", metavar="FILE", help="where to; - is standard output")
-    export.add_argument("--backup", metavar="FILE", help="of this backup (default: of the cluster as it is now)")
+    export.add_argument("space_id", metavar="SPACE_ID", help="ID of the space, from `runstate space list`")
+    export.add_argument("file", metavar="FILE", help="output file, or - for standard output")
+    export.add_argument("--backup", metavar="FILE", help="export from this backup instead of the running cluster")
     add_connection_options(export)
     export.set_defaults(run=_export)
 
     import_ = space.add_parser(
         "import",
-        help="make a new space of an export",
-        description="Prints the id of the new space. Nobody may work in it before the end. After an interruption run "
-        "it again: it goes on where it was, by what FILE.progress says.",
+        help="create a space from an export",
+        description="Create a space from an export and print its ID. Do not use the space until the import has "
+        "finished. If the import is interrupted, run it again: it resumes from FILE.progress.",
     )
-    import_.add_argument("file", metavar="FILE", help="what `runstate space export` wrote")
-    import_.add_argument("--name", metavar="NAME", help="of the new space (default: that of the old one)")
+    import_.add_argument("file", metavar="FILE", help="file written by `runstate space export`")
+    import_.add_argument("--name", metavar="NAME", help="name of the new space (default: the exported name)")
     add_connection_options(import_)
     import_.set_defaults(run=_import)
 
@@ -63,15 +68,15 @@ def _create(arguments: argparse.Namespace) -> int:
     body = {"name": arguments.name}
     if arguments.organization:
         body["organizationId"] = arguments.organization
-    made = operator_call(find_connection(arguments), "POST", "/admin/v1/spaces", body)
-    print(json.dumps(made, indent=2) if arguments.json else made["id"])
+    created = operator_call(find_connection(arguments), "POST", "/admin/v1/spaces", body)
+    print(json.dumps(created, indent=2) if arguments.json else created["id"])
     return 0
 
 
 def _change(arguments: argparse.Namespace) -> int:
     path = f"/admin/v1/spaces/{quote(arguments.space_id, safe='', errors='surrogateescape')}"
     changed = operator_call(find_connection(arguments), "PATCH", path, {"suspended": arguments.suspended})
-    state = "suspended" if changed["suspended"] else "open"
+    state = "suspended" if changed["suspended"] else "active"
     print(json.dumps(changed, indent=2) if arguments.json else f"{changed['id']} is {state}")
     return 0
 
@@ -103,5 +108,5 @@ def _import(arguments: argparse.Namespace) -> int:
     importer = Importer(find_connection(arguments), file_at(arguments.file), arguments.name)
     print(importer.run())
     if importer.too_late:
-        print(f"{importer.too_late} lines were passed over: their deadlines have passed", file=sys.stderr)
+        print(f"lines skipped because their deadlines have passed: {importer.too_late}", file=sys.stderr)
     return 0

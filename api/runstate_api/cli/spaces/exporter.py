@@ -1,15 +1,17 @@
-"""A space written as lines of JSON, from a backup: so all of it is of one moment, and no node has more to do for it.
+"""Export a space as JSON Lines.
 
-A space as lines of JSON that another cluster can make it of again: what people would want to move.
+The export is read from a backup, so it is consistent and puts no further load on the nodes. Each line is one object,
+with a `type` and the fields that the API needs to create it. IDs are the source cluster's, and serve only to link
+lines.
 
-Each line is one thing, with its `type` and the fields that the API makes it by; ids are those of the old cluster, and
-only say which lines belong together. What a line needs comes before it. What was finished comes before what waits, and
-the settings of mailboxes between them: so whoever makes the space anew can finish it again with nothing in the way.
+Order matters. An object's dependencies come before it. Finished tasks and dead letters come first, then queue settings,
+then pending messages, so the importer can replay finished work through empty, unrestricted queues.
 
-Of runs that are active: results of once, tasks and their outcomes, messages, timers, work limits; of the space its
-settings, mailboxes, quotas, pools, and budgets with what is spent. Left behind are runs that have ended with all that
-is in them; who holds, waits or subscribes; groups and barriers; reservations, and what counts against quotas; events,
-the audit record, and keys.
+Exported: the space's settings, queues, quotas, pools, and budgets with their spending; active runs with their once
+results, tasks and outcomes, messages, timers and work limits.
+
+Not exported: finished runs and their contents, holders, waiters, subscribers, groups, barriers, reservations, quota
+usage, events, the audit log and API keys.
 """
 
 from __future__ import annotations
@@ -51,7 +53,7 @@ from runstate_statemachine.tenancy.spaces import SPACES, SettingsView
 
 
 def export(space_id: str, file: str, backup: str | None, connection: Connection | None) -> None:
-    """connection: to the cluster that is backed up for it when no backup is named. Raises CommandError."""
+    """Export a space from `backup`, or if that is None, from a new backup of `connection`. Raises CommandError."""
     if backup is not None:
         with opened(backup) as source:
             _write(space_id, source, file)
@@ -65,8 +67,8 @@ def export(space_id: str, file: str, backup: str | None, connection: Connection 
             _write(space_id, source, file)
     except OSError as error:
         raise CommandError(
-            f"a backup of the whole cluster is made first, and {tempfile.gettempdir()} does not take it: "
-            f"{error.strerror}. Set TMPDIR to where there is room"
+            f"failed to write a temporary backup of the cluster to {tempfile.gettempdir()}: {error.strerror}. Set "
+            "TMPDIR to a directory with enough free space"
         ) from None
 
 
@@ -86,19 +88,20 @@ def _write(space_id: str, source: BinaryIO, file: str) -> None:
         with whole_file(file_at(file)) as target:
             target.writelines(encoded)
     except BackupError as error:
-        raise CommandError(f"the backup cannot be used: {error}") from None
-    except ApiError as refused:
-        raise CommandError(refused.message, EXIT_USAGE) from None
+        raise CommandError(f"failed to read the backup: {error}") from None
+    except ApiError as error:
+        raise CommandError(error.message, EXIT_USAGE) from None
     except OSError as error:
-        raise CommandError(f"{file} cannot be written: {error.strerror}") from None
+        raise CommandError(f"failed to write {file}: {error.strerror}") from None
 
 
 FORMAT = 1
-WAITING = "WAITING"  # what has not ended, also what somebody works on: there it begins anew
+WAITING = "WAITING"  # any unfinished task or message, including one in progress, which restarts after the import
 
 Line = dict[str, Any]
 
-SETTINGS = {  # type of the line, by the query that lists them: the field of the answer, and of each what is told
+# Maps each list query to the line type, the response field that holds the rows, and the fields to export.
+SETTINGS = {
     "allowances.list": ("quota", "allowances", ("name", "unitsLimit", "windowSeconds", "mode")),
     "permits.list": ("pool", "permits", ("name", "units")),
     "budgets.list": (
@@ -112,12 +115,12 @@ MAILBOX_SETTINGS = ("backlogLimit", "maxAttempts", "retryDelaySeconds", "deadLet
 
 
 def lines(machine: Machine, space_id: str, cluster_id: str, taken_at: str) -> Iterator[Line]:
-    """machine: of a backup. taken_at: when that was. Raises NOT_FOUND."""
+    """Yield the export of a space, from the state machine of a backup taken at `taken_at`. Raises NOT_FOUND."""
     view = machine.view(space_id, b"")
     space = view.rows(SPACES).get(space_id)
     if space is None or space.deleted:
         names = ", ".join(f"{one.id} ({one.name})" for one in view.rows(SPACES).all() if not one.deleted)
-        raise ApiError(NOT_FOUND, f"there is no space {space_id!r}; there are {names or 'none'}")
+        raise ApiError(NOT_FOUND, f"space {space_id!r} not found; available spaces: {names or 'none'}")
     yield {
         "type": "space",
         "format": FORMAT,
@@ -128,10 +131,10 @@ def lines(machine: Machine, space_id: str, cluster_id: str, taken_at: str) -> It
         "takenAt": taken_at,
     }
     settings = []
-    for query, (type_, field, told) in SETTINGS.items():
+    for query, (type_, field, exported) in SETTINGS.items():
         declared = QUERIES[query]
         for row in _plain(declared.handle(view, declared.request()))[field]:
-            line = {"type": type_, **{name: row[name] for name in told if row.get(name) is not None}}
+            line = {"type": type_, **{name: row[name] for name in exported if row.get(name) is not None}}
             if type_ == "budget" and row["spent"] != amounts.text(amounts.join(int(row["spentMinor"])), row["scale"]):
                 line["spent"] = row["spent"]  # only where it differs, because importing it needs feature level 2
             yield line
@@ -170,8 +173,8 @@ def _of_runs(view: View, mailbox_settings: list[Line]) -> Iterator[Line]:
     for timer in sorted(_own(view, TIMERS), key=attrgetter("id")):
         shown = _plain(timer_view(view, timer))
         if timer.scope_id in runs and shown["state"] in (ARMED, FIRED):
-            told = ("id", "scopeId", "name", "fireAt", "everySeconds", "cron", "timeZone", "missed")
-            yield {"type": "timer", **{name: shown[name] for name in told if name in shown}}
+            exported = ("id", "scopeId", "name", "fireAt", "everySeconds", "cron", "timeZone", "missed")
+            yield {"type": "timer", **{name: shown[name] for name in exported if name in shown}}
 
 
 def _messages(view: View, messages: list[Message], wanted: Callable[[str], bool]) -> Iterator[Line]:
@@ -197,8 +200,8 @@ def _messages(view: View, messages: list[Message], wanted: Callable[[str], bool]
             shown = task_view(view, message)
             line["taskKey"] = message.key
             line |= {"outcome": shown.outcome} if isinstance(shown.outcome, Raw) else {}
-            told = ("outcomeReason",) if now.state in TASK_FINAL_STATES else ("workLimit", "requirements")
-            line |= {name: value for name, value in _plain(shown).items() if name in told}
+            exported = ("outcomeReason",) if now.state in TASK_FINAL_STATES else ("workLimit", "requirements")
+            line |= {name: value for name, value in _plain(shown).items() if name in exported}
         elif message.key:
             line["workKey"] = message.key
         yield line
@@ -208,9 +211,9 @@ def _own(view: View, table: Table[Any]) -> Iterator[Any]:
     return (record for record in view.rows(table).all() if record.space == view.space)
 
 
-def _plain(answer: Any) -> Any:
-    """An answer of the API as its clients read it."""
-    return msgspec.json.decode(msgspec.json.encode(answer))
+def _plain(response: Any) -> Any:
+    """Convert a response struct to the JSON values that a client would receive."""
+    return msgspec.json.decode(msgspec.json.encode(response))
 
 
 def _without_none(**fields: Any) -> Line:

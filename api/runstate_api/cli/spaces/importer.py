@@ -1,20 +1,11 @@
-"""A space made anew of its export, in another cluster, line by line.
+"""Import a space from an export, line by line, using ordinary API calls.
 
-`FILE.progress` notes the space that is made, how many lines are done, and what the old ids have become. Run again after
-an interruption, the import goes on behind them. The line that it was interrupted at may have been done already; a
-repeat does nothing twice (`runstate_api.cli.spaces.importer`).
+`FILE.progress` records the new space, the completed lines and the mapping from old IDs to new ones. An interrupted
+import resumes after the last recorded line. The next line may already have been applied, so every step is idempotent.
 
-What each line of an exported space becomes in another cluster: ordinary calls of its API, made so that a repeat does
-nothing twice.
-
-What was finished is finished again: it is put there, taken and handed back as it was. That works while nothing else is
-in its mailbox, which is why such lines come first (`runstate_api.cli.spaces.exporter`) and nobody else may work in the space.
-
-What an interrupted import had made when it had no time to note it any more.
-
-Most of what is made again is found by its name or key. Runs and timers may have none, and the cluster knows for a
-quarter of an hour only that a call is a repeat. But nobody else works in the space, so the last events tell which ones
-there are, in the order of the lines.
+Finished tasks and dead letters are replayed: the importer submits each one, receives it and settles it with its
+original outcome. This works only while the queue is otherwise empty. The exporter therefore writes these lines first,
+and no other client may use the space during the import.
 """
 
 import fcntl
@@ -35,29 +26,37 @@ from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.spaces.exporter import FORMAT
 from runstate_statemachine.primitives.budgets import amounts
 
-TYPES = {"scope.created": "run", "timer.created": "timer"}  # of events, and of lines
+TYPES = {"scope.created": "run", "timer.created": "timer"}  # event type -> line type
 
 
 class Unnoted:
-    """ids: what the ids of the old cluster have become, as far as that was noted. own_run: the import's own one."""
+    """Finds the runs and timers that an interrupted import created but did not record in the progress file.
+
+    Most objects can be found again by name or key. Runs and timers may have neither, and idempotency keys expire after
+    15 minutes. Because no other client uses the space, its latest events list these objects in line order.
+
+    Args:
+        ids: The recorded mapping from old IDs to new ones.
+        own_run: The name of the importer's own run, which is ignored.
+    """
 
     def __init__(self, calls: Calls, ids: dict[str, str | None], own_run: str) -> None:
         self._ids = ids
-        self._made: list[tuple[str, str]] = []  # (type of the line, id), the oldest first
-        noted, path = set(ids.values()), f"/events?order=newest&limit=100&types={','.join(TYPES)}"
+        self._made: list[tuple[str, str]] = []  # (line type, ID), oldest first
+        recorded, path = set(ids.values()), f"/events?order=newest&limit=100&types={','.join(TYPES)}"
         cursor, more = "", True
         while more:
             page = calls.call("GET", path + cursor)
             for event in page["events"]:
                 id_ = event["aggregate"]["id"]
-                if id_ in noted:
+                if id_ in recorded:
                     return
                 if event["payload"].get("name") != own_run:
                     self._made.insert(0, (TYPES[event["type"]], id_))
             cursor, more = f"&cursor={page['nextCursor']}", page.get("more", False)
 
     def take(self, type_: str) -> str | None:
-        """What the next line of that type, without a name to be found by, was made into; None if it was not."""
+        """Return the ID already created for the next unnamed line of this type, or None."""
         for made in self._made:
             if made[0] == type_ and made[1] not in self._ids.values():
                 self._made.remove(made)
@@ -65,12 +64,12 @@ class Unnoted:
         return None
 
 
-LEASE_SECONDS = 5  # of what is finished again: for so long a repeat waits after an interruption
+LEASE_SECONDS = 5  # a resumed import waits up to this long for the interrupted one's lease to expire
 AGAIN_SECONDS = 0.2
 WAITED_SECONDS = 60.0
 HOLDER = {"holder": "import", "holderSession": "import", "leaseSeconds": LEASE_SECONDS}
 FINISHED = ("SUCCEEDED", "FAILED", "CANCELLED", "EXPIRED")
-ATTEMPTS = 1000  # until the settings of a mailbox are made: an interrupted import counts as one
+ATTEMPTS = 1000  # maxAttempts until a queue's settings are imported; an interruption can use up an attempt
 RUN = "import-of-a-space"
 
 TOO_LATE = ("DEADLINE_EXCEEDED", "SCOPE_CANCELLED")
@@ -79,11 +78,11 @@ Line = dict[str, Any]
 
 
 class TooLateError(Exception):
-    """The deadline of what the line tells, or of the run that it is in, has passed."""
+    """The deadline of a line's object, or of its run, has passed."""
 
 
 class Maker:
-    """ids: what the ids of the old cluster have become; None for what came too late."""
+    """Creates the object for each line. `ids` maps old IDs to new ones, or to None for skipped objects."""
 
     def __init__(self, calls: Calls, ids: dict[str, str | None]) -> None:
         self._call = calls.call
@@ -104,14 +103,20 @@ class Maker:
         }
 
     def make(self, line: Line) -> str | None:
-        """Make what the line tells; its id here. Raises TooLateError, KeyError for what it lacks, and as `Calls`."""
+        """Create the line's object and return its new ID, if it has one.
+
+        Raises:
+            DeadlinePassedError: The object or its run has expired.
+            KeyError: The line lacks a field or refers to an unknown ID.
+            CommandError: An API call failed.
+        """
         moved = {name: self._ids[line[name]] for name in ("scopeId", "parentId", "mailboxId") if name in line}
         if None in moved.values():
             raise TooLateError
         try:
             return self.types[line["type"]](line | moved)
-        except RefusedByCluster as refused:
-            if refused.code in TOO_LATE:
+        except RefusedByCluster as error:
+            if error.code in TOO_LATE:
                 raise TooLateError from None
             raise
 
@@ -133,11 +138,11 @@ class Maker:
         return id_
 
     def _own_run(self) -> str:
-        """In which the import itself does things. The same again after an interruption."""
+        """Return the ID of the importer's run for budget reservations. A resumed import gets the same run."""
         return str(self._call("PUT", f"/runs/{RUN}", {})["id"])
 
     def end(self) -> None:
-        """All lines are made."""
+        """Complete the importer's own run after the last line."""
         self._call("POST", f"/scopes/{self._own_run()}/complete", {})
 
     def _run(self, line: Line) -> str:
@@ -191,7 +196,7 @@ class Maker:
         return str(sent["messageId"])
 
     def _settle(self, message_id: str, token: str, line: Line) -> None:
-        """Hand back what was finished, as it was."""
+        """Settle a replayed message with its original outcome."""
         if line["state"] == "SUCCEEDED":
             body = {"token": token, "result": {"payload": line.get("outcome")}}
             self._call("POST", f"/messages/{message_id}/complete", body)
@@ -219,7 +224,7 @@ def _spent(budget: Line) -> int:
 
 
 def _fields(line: Line, *others: str) -> Line:
-    """What the API takes of a line. others: that are none of it."""
+    """Convert a line to a request body, omitting `type`, null values and the fields named in `others`."""
     return {name: value for name, value in line.items() if name not in ("type", *others) and value is not None}
 
 
@@ -234,29 +239,29 @@ def _delay(line: Line) -> Line:
     return {"delaySeconds": max(0, round(left.total_seconds()))}
 
 
-def _unless_held(answer: Line) -> Line:
-    return {} if answer["state"] == "HELD" else answer
+def _unless_held(response: Line) -> Line:
+    return {} if response["state"] == "HELD" else response
 
 
 def _until(attempt: Callable[[], Line]) -> Line:
-    """The first answer that has something in it: an interrupted import may hold it for a few seconds."""
-    ends_at = time.monotonic() + WAITED_SECONDS
-    while not (answer := attempt()):
-        if time.monotonic() > ends_at:
-            raise TimeoutError("what is to be finished again cannot be had: does somebody else work in the space?")
+    """Retry until the response is not empty. An interrupted import may still hold the lease for a few seconds."""
+    deadline = time.monotonic() + WAITED_SECONDS
+    while not (response := attempt()):
+        if time.monotonic() > deadline:
+            raise TimeoutError("timed out replaying finished work; check that no other client is using the space")
         time.sleep(AGAIN_SECONDS)
-    return answer
+    return response
 
 
 LINE_CHARACTERS_MAX = 1 << 20
 HEAD = {"id", "name", "settings", "takenAt"}
-NAMES = ("type", "id")  # that a line goes by
-PAYLOADS = ("payload", "result", "outcome")  # go on as they are written: a number that is read loses digits
+NAMES = ("type", "id")  # fields that must be strings
+PAYLOADS = ("payload", "result", "outcome")  # passed through as raw JSON, because parsing numbers can lose digits
 PERMISSIONS = ["work", "read", "resource_config"]
 
 
 class Importer:
-    """name: of the new space, instead of the old one's. too_late: lines passed over, for their time was over."""
+    """Imports one export file. `name` overrides the space's name, and `skipped` counts the expired lines."""
 
     def __init__(self, connection: Connection, file: Path, name: str | None = None) -> None:
         self._connection = connection
@@ -267,18 +272,18 @@ class Importer:
         self.too_late = 0
 
     def run(self) -> str:
-        """Import what is not there yet. Returns the id of the space. Raises CommandError; then it can be run again."""
+        """Import the remaining lines and return the space's ID. After a CommandError, it is safe to run again."""
         try:
             return self._run()
         except OSError as error:
-            raise CommandError(f"{self._progress} cannot be written: {error.strerror}") from None
+            raise CommandError(f"failed to write {self._progress}: {error.strerror}") from None
 
     def _run(self) -> str:
         lines = self._lines()
         _, head = next(lines, (1, {}))
         if head.get("type") != "space" or head.get("format") != FORMAT or not head.keys() >= HEAD:
-            raise CommandError(f"{self._file} is no export of a space, or one that a newer release wrote")
-        with self._progress.open("a", encoding="utf-8") as progress:  # before there is a space to be noted
+            raise CommandError(f"{self._file} is not a space export, or was written by a newer release")
+        with self._progress.open("a", encoding="utf-8") as progress:  # fail before creating the space if unwritable
             try:
                 fcntl.flock(progress, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
@@ -304,46 +309,50 @@ class Importer:
     def _import(self, maker: Maker, number: int, line: Line, progress: TextIO) -> None:
         made = None
         if line.get("type") not in maker.types:
-            raise CommandError(f"line {number} is of type {line.get('type')!r}, which this release does not know")
+            raise CommandError(f"failed to import line {number}: unknown type {line.get('type')!r}")
         try:
             made = maker.make(line)
         except TooLateError:
             self.too_late += 1
-        except RefusedByCluster as refused:
-            raise CommandError(f"line {number} is refused: {refused}") from None
+        except RefusedByCluster as error:
+            raise CommandError(f"failed to import line {number}: {error}") from None
         except (KeyError, TypeError, ValueError) as error:
             raise CommandError(
-                f"line {number} is not as it was written, or a line before it is gone: {error}"
+                f"failed to import line {number}: it was modified, or an earlier line is missing: {error}"
             ) from None
         except TimeoutError as error:
-            raise CommandError(f"line {number}: {error}") from None
+            raise CommandError(f"failed to import line {number}: {error}") from None
         if "id" in line:
             self._ids[line["id"]] = made
         progress.write(json.dumps({"line": number, "id": line.get("id"), "made": made}) + "\n")
         progress.flush()
 
     def _begin(self, head: Line, progress: TextIO) -> tuple[str, int]:
-        """The space, and the number of the last line that is done."""
-        noted = self._progress.read_bytes()
-        if not noted:
+        """Create the space or load the progress file. Return the space ID and the last completed line number."""
+        recorded = self._progress.read_bytes()
+        if not recorded:
             body = {"name": self._name or head["name"], "settings": head["settings"]}
             space = operator_call(self._connection, "POST", "/admin/v1/spaces", body)["id"]
             progress.write(json.dumps({"space": space, "of": head["id"], "takenAt": head["takenAt"]}) + "\n")
             progress.flush()
             return str(space), 1
-        whole = noted.rfind(b"\n") + 1
+        whole = recorded.rfind(b"\n") + 1
         try:
-            begun, *steps = noted[:whole].splitlines()
+            begun, *steps = recorded[:whole].splitlines()
             was, done = json.loads(begun), 1
             if (was["of"], was["takenAt"]) != (head["id"], head["takenAt"]):
-                raise CommandError(f"{self._progress} is of another export: remove it to import this one anew")
+                raise CommandError(
+                    f"{self._progress} belongs to another export; delete it to import this file from the start"
+                )
             for step in map(json.loads, steps):
                 done = step["line"]
                 if step["id"] is not None:
                     self._ids[step["id"]] = step["made"]
         except (ValueError, LookupError, TypeError):
-            raise CommandError(f"{self._progress} is damaged: remove it, and the space that was begun") from None
-        os.truncate(self._progress, whole)  # what was cut off is done again, and noted anew
+            raise CommandError(
+                f"{self._progress} is corrupt; delete it and the partially imported space, then retry"
+            ) from None
+        os.truncate(self._progress, whole)  # drop a partial last record; its line is imported again
         return str(was["space"]), done
 
     def _lines(self) -> Iterator[tuple[int, Line]]:
@@ -354,12 +363,12 @@ class Importer:
                     number += 1
                     line = _read(text)
                     if not all(isinstance(line.get(name, ""), str) for name in NAMES):
-                        raise ValueError("its type or id is no text")
+                        raise ValueError("`type` and `id` must be strings")
                     yield number, line
         except OSError as error:
-            raise CommandError(f"{self._file} cannot be read: {error.strerror}") from None
+            raise CommandError(f"failed to read {self._file}: {error.strerror}") from None
         except (ValueError, RecursionError, msgspec.DecodeError) as error:
-            raise CommandError(f"line {number} of {self._file} is no JSON of an export: {error}") from None
+            raise CommandError(f"failed to parse line {number} of {self._file}: {error}") from None
 
 
 def _read(text: str) -> Line:

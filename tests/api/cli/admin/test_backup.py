@@ -1,4 +1,4 @@
-"""`runstate backup` and `runstate verify`, beside real nodes."""
+"""`runstate backup`, `verify`, `space export` and `space import` against real nodes."""
 
 from __future__ import annotations
 
@@ -46,24 +46,24 @@ def test_it_goes_through_a_pipe(shared_cluster: Cluster, tmp_path: Path) -> None
         )
         assert backup.communicate()[1].startswith(b"cluster ")
     assert (backup.returncode, checked.returncode) == (0, 0)
-    assert checked.stdout.startswith(b"- is whole")
+    assert checked.stdout.startswith(b"- is a valid backup")
 
 
 def test_what_cannot_be_written_leaves_what_was_there(shared_cluster: Cluster, tmp_path: Path) -> None:
     shown = run(tmp_path, "backup", "no/such/b", *reach(shared_cluster))
-    assert (shown.status, shown.err) == (70, "runstate: no/such/b cannot be written: No such file or directory\n")
+    assert (shown.status, shown.err) == (70, "runstate: failed to write no/such/b: No such file or directory\n")
     (tmp_path / "b").write_text("yesterday's")
     limited = f"ulimit -f 1; exec {UNCACHED} -m runstate_api.cli backup b {' '.join(reach(shared_cluster))}"
     ran = subprocess.run(["bash", "-c", limited], cwd=tmp_path, capture_output=True, text=True, env=tree_environ())
-    assert (ran.returncode, ran.stderr) == (70, "runstate: b cannot be written: File too large\n")
+    assert (ran.returncode, ran.stderr) == (70, "runstate: failed to write b: File too large\n")
     assert [(path.name, path.read_text()) for path in tmp_path.iterdir()] == [("b", "yesterday's")]
 
 
 @pytest.mark.parametrize(
     ("command", "said"),
     [
-        ("backup - > /dev/full", "standard output cannot be written: No space left on device"),
-        ("space export spc_1 s", "does not take it: File too large. Set TMPDIR to where there is room"),
+        ("backup - > /dev/full", "failed to write to standard output: No space left on device"),
+        ("space export spc_1 s", ": File too large. Set TMPDIR to a directory with enough free space"),
     ],
 )
 def test_no_room_is_one_line(shared_cluster: Cluster, tmp_path: Path, command: str, said: str) -> None:
@@ -82,7 +82,7 @@ def test_who_gives_none_is_named(shared_cluster: Cluster, tmp_path: Path) -> Non
     assert shown.status == 70
     assert "UNAUTHENTICATED" in shown.err
     shown = run(tmp_path, "backup", "b", "--endpoints", "http://127.0.0.1:1", "--operator-key-file", "key")
-    assert (shown.status, shown.err.splitlines()[0]) == (70, "runstate: no node gave a whole backup:")
+    assert (shown.status, shown.err.splitlines()[0]) == (70, "runstate: failed to download a backup from any node:")
     assert list(tmp_path.iterdir()) == [tmp_path / "key"]
 
 
@@ -107,7 +107,7 @@ def test_a_space_is_moved_by_a_file(shared_cluster: Cluster, tmp_path: Path) -> 
         row.split()[:2] for row in run(tmp_path, "space", "list", *reach(shared_cluster)).out.splitlines()
     ]
     shown = run(tmp_path, "space", "export", "spc_1", "s", "--backup", "b")
-    assert (shown.status, shown.err[:40]) == (64, "runstate: there is no space 'spc_1'; the")
+    assert (shown.status, shown.err[:44]) == (64, "runstate: space 'spc_1' not found; available")
 
 
 def test_only_a_file_is_replaced_and_a_link_stays(shared_cluster: Cluster, tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""`runstate cluster`, of real nodes: the level that it uses, and the same commands as at the top."""
+"""`runstate cluster` against real nodes: the feature level, upgrade advice and the `status` alias."""
 
 import json
 from pathlib import Path
@@ -18,7 +18,7 @@ def test_it_tells_what_is_used_and_what_the_nodes_know(shared_cluster: Cluster, 
     first, *nodes = shown.out.splitlines()
     assert first == "the cluster uses feature level 2"
     assert [line.partition(":")[0] for line in nodes] == ["n1", "n2", "n3"]
-    assert all(line.endswith("knows levels up to 2") for line in nodes)
+    assert all(line.endswith("supports levels up to 2") for line in nodes)
     shown = run(tmp_path, "cluster", "feature-level", "--json", *reach(shared_cluster))
     assert json.loads(shown.out) == {"featureLevel": 2, "known": {"n1": 2, "n2": 2, "n3": 2}}
 
@@ -45,7 +45,7 @@ def test_status_is_there_as_well(shared_cluster: Cluster, tmp_path: Path) -> Non
         ([(1, "0.1"), (2, "0.2"), (None, None)], "the nodes run different releases"),
         ([(1, "0.1"), (1, "0.1.1"), (1, "0.1")], "the nodes run different releases"),
         ([(2, "0.2"), (2, "0.2"), (None, None)], ""),
-        ([(2, "0.2"), (2, "0.2"), (2, "0.2")], "all nodes know feature level 2, the cluster uses 1: `runstate cluster"),
+        ([(2, "0.2"), (2, "0.2"), (2, "0.2")], "all nodes support feature level 2, but the cluster uses 1; run `"),
     ],
 )
 def test_an_upgrade_is_told_until_it_is_over(builds: list[tuple[int | None, str | None]], said: str) -> None:

@@ -23,7 +23,7 @@ def test_a_key_works_until_it_is_revoked(shared_cluster: Cluster, tmp_path: Path
     assert made.status == 0
     secret = made.out.strip()
     key_id = made.err.split()[1].rstrip(",")
-    assert made.err == f"id {key_id}, permissions read, resource_config, work; the key is not shown again\n"
+    assert made.err == f"id {key_id}, permissions read, resource_config, work; the secret will not be shown again\n"
     for url in shared_cluster.urls:
         assert call(url, "GET", "/v1/whoami", key=secret).body["keyId"] == key_id
 
@@ -32,7 +32,7 @@ def test_a_key_works_until_it_is_revoked(shared_cluster: Cluster, tmp_path: Path
     assert secret not in listed
 
     revoked = run(tmp_path, "key", "revoke", key_id, "--space", space_id, *reach(shared_cluster))
-    assert (revoked.status, revoked.out) == (0, f"{key_id} is revoked\n")
+    assert (revoked.status, revoked.out) == (0, f"{key_id} revoked\n")
     for url in shared_cluster.urls:
         assert call(url, "GET", "/v1/whoami", key=secret).code == "UNAUTHENTICATED"
     again = run(tmp_path, "key", "revoke", key_id, "--space", space_id, *reach(shared_cluster))
@@ -57,7 +57,7 @@ def test_a_permission_that_is_none_is_refused(shared_cluster: Cluster, tmp_path:
 def test_the_space_must_be_known(shared_cluster: Cluster, tmp_path: Path) -> None:
     unsaid = run(tmp_path, "key", "list", *reach(shared_cluster))
     assert unsaid.status == 64
-    assert unsaid.err.startswith("runstate: which space? Give --space or set RUNSTATE_SPACE_ID")
+    assert unsaid.err.startswith("runstate: no space selected: pass --space or set RUNSTATE_SPACE_ID")
     unknown = run(tmp_path, "key", "list", "--space", "no/where", *reach(shared_cluster))
     assert unknown.status == 70
 
@@ -67,7 +67,7 @@ def test_a_key_is_rotated_and_both_work_for_a_while(shared_cluster: Cluster, tmp
     old = json.loads(run(tmp_path, "key", "create", "--json", *flags).out)
     made = run(tmp_path, "key", "rotate", old["id"], "--overlap", "600", *flags)
     assert made.status == 0, made
-    assert f"the key is not shown again, and {old['id']} ends at " in made.err
+    assert f"the secret will not be shown again. {old['id']} expires at " in made.err
     for url in shared_cluster.urls:
         assert call(url, "GET", "/v1/whoami", key=made.out.strip()).status == 200
         assert "expiresAt" in call(url, "GET", "/v1/whoami", key=old["key"]).body

@@ -22,7 +22,7 @@ def test_a_team_gets_a_plan_and_sees_what_it_uses(shared_cluster: Cluster, tmp_p
     space = shared_cluster.space(organization=organization)
     space.do(shared_cluster.nodes[1], "POST", "/scopes", {})
     listed = run(tmp_path, "org", "list", *operator).out.splitlines()
-    assert listed[0].split() == ["ID", "NAME", "STATE", "OPERATIONS", "AGENTS", "SPACES", "MONTH", "ENDS"]
+    assert listed[0].split() == ["ID", "NAME", "STATE", "OPERATIONS", "AGENTS", "SPACES", "RESETS"]
     (line,) = (line for line in listed if line.startswith(organization))
     assert line.split()[1:-1] == ["acme", "1", "of", "1000", "0", "1", "of", "2"]
     shown = json.loads(run(tmp_path, "org", "show", organization, "--json", *operator).out)
@@ -30,7 +30,7 @@ def test_a_team_gets_a_plan_and_sees_what_it_uses(shared_cluster: Cluster, tmp_p
     here = run(tmp_path, "usage", environ=space.environ())
     assert here.status == 0, here.err
     assert line.split() in [other.split() for other in here.out.splitlines()]
-    assert here.out.endswith("operations of this space: 1\n")
+    assert here.out.endswith("operations in this space: 1\n")
 
 
 def test_spaces_and_organizations_are_suspended_and_resumed(shared_cluster: Cluster, tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""`runstate status`, of real nodes: whole, with one down, with none left to lead."""
+"""`runstate status` on a healthy cluster, with one node down, and without a quorum."""
 
 import json
 import re
@@ -77,7 +77,7 @@ def test_one_follower_is_enough_to_find_the_leader(shared_cluster: Cluster, tmp_
     key = str(shared_cluster.directory / "operator.key")
     shown = run(tmp_path, "status", "--endpoints", follower.url, "--operator-key-file", key)
     assert (shown.status, set(rows(shown.out))) == (0, set(shared_cluster.urls))
-    assert "whether new work is refused: the leader alone tells it" in shown.out
+    assert "to see whether new work is rejected, add the leader's address" in shown.out
 
 
 def test_the_leader_is_asked_wherever_it_stands_in_the_list(shared_cluster: Cluster, tmp_path: Path) -> None:
@@ -88,7 +88,7 @@ def test_the_leader_is_asked_wherever_it_stands_in_the_list(shared_cluster: Clus
         shown = run(tmp_path, "status", "--endpoints", ",".join(urls), "--operator-key-file", key)
         assert shown.status == 0
         assert views_given(leader.url) == before + 1
-        assert "the leader alone tells it" not in shown.out
+        assert "add the leader's address" not in shown.out
         assert all(row[5].isdigit() for row in rows(shown.out).values())
 
 
@@ -96,13 +96,14 @@ def test_addresses_where_nobody_answers_are_not_called_a_cluster_without_a_leade
     with PortBlock() as block:
         shown = run(tmp_path, "status", "--endpoints", f"http://127.0.0.1:{block.ports[0]}")
     assert shown.status == 2
-    assert shown.out.endswith("no node answers: are they started, and are these their addresses?\n")
+    assert shown.out.splitlines()[-1].startswith("no node is reachable: ")
+    assert shown.out.endswith("check that the nodes are running and that the endpoints are correct\n")
 
 
 def test_without_the_operator_key_it_says_what_is_missing(shared_cluster: Cluster, tmp_path: Path) -> None:
     shown = run(tmp_path, "status", environ={"RUNSTATE_ENDPOINTS": ",".join(shared_cluster.urls)})
     assert shown.status == 0
-    assert shown.out.endswith("how far each log is: the leader tells it to the operator key alone\n")
+    assert shown.out.endswith("to see replication lag, pass --operator-key-file or set RUNSTATE_OPERATOR_KEY\n")
 
 
 def told(monkeypatch: pytest.MonkeyPatch, probes: list[Probe], view: Callable[[str], dict[str, Any]]) -> None:
@@ -153,9 +154,7 @@ def test_a_wrong_clock_is_told(tmp_path: Path) -> None:
         def told() -> bool:
             shown = run(tmp_path, "status", *reach(cluster))
             assert shown.status == 0
-            return bool(
-                re.search(f"{wrong.id}: its clock is (3600.|3599.)[0-9] s behind the cluster's time", shown.out)
-            )
+            return bool(re.search(f"{wrong.id}: clock is (3600.|3599.)[0-9] s behind the cluster's time", shown.out))
 
         eventually(told, within_seconds=15, what="the clock of one node is called wrong")
 
@@ -175,7 +174,7 @@ def test_one_down_then_two(hurt_cluster: Cluster, tmp_path: Path) -> None:
     shown = run(tmp_path, "status", *reach(hurt_cluster))
     assert shown.status == 2
     assert rows(shown.out)[left.url][1] in ("follower", "candidate")
-    assert shown.out.endswith("no leader: 0 of 3 nodes are ready; a majority is needed\n")
+    assert shown.out.endswith("no leader: 0 of 3 nodes are ready; a quorum is required\n")
     said = json.loads(run(tmp_path, "status", "--json", *reach(hurt_cluster)).out)
     assert said["verdict"] == 2
     assert {row["address"] for row in said["nodes"]} == set(hurt_cluster.urls)

@@ -1,4 +1,4 @@
-"""`runstate transfer`, of real nodes."""
+"""`runstate transfer` against real nodes."""
 
 import json
 from pathlib import Path
@@ -12,7 +12,7 @@ def test_the_named_node_leads_or_the_furthest(shared_cluster: Cluster, tmp_path:
     shown = run(tmp_path, "transfer", target.id, *reach(shared_cluster))
     assert (shown.status, shown.err) == (0, "")
     assert shared_cluster.leader() is target
-    assert shown.out == f"{target.id} leads, in term {target.readiness()['term']}\n"
+    assert shown.out == f"{target.id} is the leader in term {target.readiness()['term']}\n"
     shown = run(tmp_path, "transfer", "--json", *reach(shared_cluster))
     leader = shared_cluster.leader()
     assert leader is not target

@@ -1,4 +1,4 @@
-"""`DIR/env`."""
+"""Reading and writing a local cluster's env file."""
 
 import stat
 import subprocess

@@ -1,4 +1,4 @@
-"""HTTP of the commands, against a server that answers as told and one that does not answer."""
+"""The commands' HTTP client, against stub servers and unreachable endpoints."""
 
 import json
 import socket
@@ -134,7 +134,7 @@ def test_when_nobody_answers_every_reason_is_said(served: Served, nobody: str) -
     with pytest.raises(CommandError) as caught:
         operator_call(Connection((nobody, served.url), "k"), "GET", "/x")
     assert str(caught.value).split("\n") == [
-        "none of 2 nodes answered:",
+        "all 2 nodes are unavailable:",
         f"  {nobody}: connection refused",
         f"  {served.url}: UNAVAILABLE: no leader",
     ]
@@ -152,7 +152,7 @@ def test_a_list_is_all_its_pages(served: Served) -> None:
 
 
 def test_without_an_operator_key_nothing_is_sent(served: Served) -> None:
-    with pytest.raises(CommandError, match="needs the operator key"):
+    with pytest.raises(CommandError, match="requires the operator key"):
         operator_call(Connection((served.url,)), "GET", "/x")
     assert served.asked == []
 

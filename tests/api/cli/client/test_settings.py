@@ -1,4 +1,4 @@
-"""Where commands find a cluster and its operator key, and that a key never goes to another cluster's address."""
+"""Precedence of connection settings, and that a key is never sent to another cluster's endpoint."""
 
 from argparse import ArgumentParser, Namespace
 from pathlib import Path
@@ -78,22 +78,22 @@ def test_pasted_exports_of_the_same_cluster_may_use_its_key(directory: Path) -> 
 
 def test_nothing_known_says_every_way(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    assert refusal(arguments(), {}).startswith("which cluster? Give --endpoints, set RUNSTATE_ENDPOINTS, or")
+    assert refusal(arguments(), {}).startswith("no endpoints configured: pass --endpoints, set RUNSTATE_ENDPOINTS, or")
 
 
 def test_a_named_directory_without_a_cluster_is_said(tmp_path: Path) -> None:
     said = refusal(arguments("--data", str(tmp_path)), {"RUNSTATE_ENDPOINTS": "https://a"})
-    assert said == f"there is no {tmp_path}/env; `runstate up --data {tmp_path}` makes it"
+    assert said == f"{tmp_path}/env does not exist; run `runstate up --data {tmp_path}` to create it"
 
 
 @pytest.mark.parametrize("listed", ["127.0.0.1:7070", "ftp://a", "http://"])
 def test_an_endpoint_must_be_a_url(listed: str) -> None:
-    assert f"{listed!r} is no endpoint" in refusal(arguments("--endpoints", listed), {})
+    assert f"invalid endpoint {listed!r}" in refusal(arguments("--endpoints", listed), {})
 
 
 def test_a_key_file_must_hold_a_key(directory: Path, tmp_path: Path) -> None:
     missing = refusal(arguments("--operator-key-file", str(tmp_path / "none")), {})
-    assert "cannot be read" in missing
+    assert "failed to read the key file" in missing
     (tmp_path / "empty").write_text("\n")
     assert refusal(arguments("--operator-key-file", str(tmp_path / "empty")), {}).endswith("is empty")
 
@@ -102,20 +102,20 @@ def test_a_key_file_must_hold_a_key(directory: Path, tmp_path: Path) -> None:
     "listed", ["http://127.0.0.1:99999", "http://[::1", "http://a b", "http://" + "a" * 300, "http://127.0.0.1:1/\nx"]
 )
 def test_an_endpoint_that_nobody_could_be_asked_at_is_refused(directory: Path, listed: str) -> None:
-    assert "is no endpoint: it must be a URL" in refusal(arguments("--endpoints", listed), {})
+    assert f"invalid endpoint {listed!r}: expected a URL" in refusal(arguments("--endpoints", listed), {})
 
 
 @pytest.mark.parametrize("flag", ["--endpoints", "--operator-key-file", "--data", "--space"])
 def test_a_flag_that_is_empty_never_means_another_cluster_or_space(directory: Path, flag: str) -> None:
     """As `--space "$SPACE"` is where the variable is not set."""
-    assert refusal(arguments(flag, ""), {"RUNSTATE_SPACE_ID": "other"}) == f"{flag} is given and empty"
+    assert refusal(arguments(flag, ""), {"RUNSTATE_SPACE_ID": "other"}) == f"{flag} must not be empty"
 
 
 def test_a_key_that_no_header_could_carry_is_refused_unseen(directory: Path) -> None:
     for key in ("secr\x0bet", "secr\0et", "schlüssel"):
         (directory / "key").write_text(key)
         said = refusal(arguments("--operator-key-file", str(directory / "key")), {})
-        assert said == "the operator key has characters that no key has"
+        assert said == "invalid operator key: it contains control or non-ASCII characters; check for CRLF line endings"
 
 
 def test_while_a_key_is_changed_its_file_has_two(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Reading a space: its key, its nodes, its pages."""
+"""`SpaceReader`: API key lookup, failover and pagination."""
 
 import json
 from pathlib import Path
@@ -23,7 +23,7 @@ def test_a_key_from_a_file(space: Space, tmp_path: Path, monkeypatch: pytest.Mon
     monkeypatch.delenv("RUNSTATE_API_KEY")
     refused = space.run("runs")
     assert refused.status == 64
-    assert refused.err.startswith("runstate: this needs a key of the space: set RUNSTATE_API_KEY")
+    assert refused.err.startswith("runstate: this command requires an API key: set RUNSTATE_API_KEY")
     (tmp_path / "key").write_text(space.server.api_key + "\n")
     assert space.run("runs", "--api-key-file", "key").status == 0
 
@@ -52,7 +52,7 @@ def test_rows_come_from_as_many_pages_as_are_needed(space: Space, monkeypatch: p
 
 
 def test_nobody_answers() -> None:
-    with pytest.raises(CommandError, match="the node did not answer"):
+    with pytest.raises(CommandError, match="the node is unavailable"):
         SpaceReader(Connection((NOBODY,), api_key="k"))
 
 

@@ -1,4 +1,4 @@
-"""Times as people read them."""
+"""Formatting of durations and relative times."""
 
 from datetime import UTC, datetime
 

@@ -1,4 +1,4 @@
-"""The directory of a local cluster: what it holds, and what is said when it cannot be used."""
+"""A local cluster's directory: its files, its lock and the errors when it is unusable."""
 
 import socket
 import stat
@@ -69,7 +69,7 @@ def test_another_number_of_nodes_is_refused(tmp_path: Path) -> None:
     LocalCluster(tmp_path / "d", 3, 7070).close()
     said = refusal(tmp_path / "d", nodes=1)
     assert said.startswith(
-        f"{tmp_path}/d holds a cluster of 3: use --nodes 3, or start a new cluster of 1 with another"
+        f"{tmp_path}/d holds a 3-node cluster: pass --nodes 3, or start a new 1-node cluster with another"
     )
     # A refusal gives the directory back.
     LocalCluster(tmp_path / "d", 3, 7070).close()
@@ -78,24 +78,28 @@ def test_another_number_of_nodes_is_refused(tmp_path: Path) -> None:
 def test_two_at_once_are_refused(tmp_path: Path) -> None:
     with closing(LocalCluster(tmp_path / "d", 3, 7070)):
         said = refusal(tmp_path / "d", port=9090)
-    assert said.startswith(f"`runstate up` runs on {tmp_path}/d already (process ")
+    assert said.startswith(f"`runstate up` is already running in {tmp_path}/d (process ")
 
 
 @pytest.mark.parametrize("nodes", [-1, 0, 2, 4, 9])
 def test_a_cluster_has_an_odd_number_of_nodes(tmp_path: Path, nodes: int) -> None:
-    assert refusal(tmp_path / "d", nodes=nodes) == f"--nodes {nodes}: a cluster has 1, 3, 5 or 7 nodes"
+    assert refusal(tmp_path / "d", nodes=nodes) == f"--nodes {nodes}: a cluster must have 1, 3, 5 or 7 nodes"
     assert not (tmp_path / "d").exists()
 
 
 @pytest.mark.parametrize("port", [0, -5, 65531, 70000])
 def test_all_ports_must_exist(tmp_path: Path, port: int) -> None:
-    assert refusal(tmp_path / "d", port=port) == f"--port {port}: must be from 1 to 65530, 3 nodes use 6 ports"
+    assert (
+        refusal(tmp_path / "d", port=port)
+        == f"--port {port}: must be from 1 to 65530, because the cluster uses 6 consecutive ports"
+    )
 
 
 def test_a_directory_of_other_things_is_left_alone(tmp_path: Path) -> None:
     (tmp_path / "thesis.tex").write_text("")
     assert refusal(tmp_path) == (
-        f"{tmp_path} holds other things (thesis.tex) and no cluster; give --data a directory of its own"
+        f"{tmp_path} is not a cluster directory and is not empty (thesis.tex); pass an empty or new directory with "
+        "--data"
     )
     assert [entry.name for entry in tmp_path.iterdir()] == ["thesis.tex"]
 
@@ -105,14 +109,14 @@ def test_what_is_no_directory_is_refused(tmp_path: Path, below: bool) -> None:
     (tmp_path / "file").write_text("")
     directory = tmp_path / "file" / "d" if below else tmp_path / "file"
     said = refusal(directory)
-    assert said.startswith(f"{directory} cannot be used: ")
-    assert said.endswith("; give --data a directory that you can write")
+    assert said.startswith(f"failed to open {directory}: ")
+    assert said.endswith("; pass a writable directory with --data")
 
 
 def test_a_damaged_state_is_named(tmp_path: Path) -> None:
     LocalCluster(tmp_path / "d", 3, 7070).close()
     (tmp_path / "d" / "cluster.json").write_text("{")
-    assert refusal(tmp_path / "d").startswith(f"{tmp_path}/d/cluster.json cannot be read: ")
+    assert refusal(tmp_path / "d").startswith(f"failed to read {tmp_path}/d/cluster.json: ")
 
 
 def test_ports_in_use_are_found(tmp_path: Path, taken: int) -> None:

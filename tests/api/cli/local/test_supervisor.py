@@ -46,7 +46,7 @@ async def until_says(path: Path, text: str) -> None:
             await asyncio.sleep(0.01)
 
 
-KILLED = "n1 died: SIGKILL (signal 9); the kernel, for want of memory, or somebody else did it; starting it again"
+KILLED = "n1 died: SIGKILL (signal 9), sent by the out-of-memory killer or another process; restarting"
 
 
 @pytest.fixture(autouse=True)
@@ -63,7 +63,7 @@ def test_one_that_dies_is_started_again_with_growing_pauses_and_says_why(tmp_pat
         supervised.start()
         died = await reports.matching(lambda line: "died" in line, number=5)
         await supervised.stop(5)
-        said = "n1 died: exit status 1; its last words: the disk is full; starting it again in {} s"
+        said = "n1 died: exit status 1; last log line: the disk is full; restarting in {} s"
         assert died[:5] == [said.format(pause) for pause in ("0.02", "0.04", "0.08", "0.08", "0.08")]
         assert supervised.pids() == {}
 
@@ -95,7 +95,7 @@ def test_last_words_are_those_of_the_process_that_died(tmp_path: Path) -> None:
         supervised.start()
         (line, *_) = await reports.matching(lambda line: "died" in line)
         await supervised.stop(5)
-        assert line.startswith("n1 died: exit status 0; it said nothing; ")
+        assert line.startswith("n1 died: exit status 0; no log output; ")
 
     asyncio.run(run())
 
@@ -105,7 +105,7 @@ def test_a_command_that_cannot_be_run_is_said(tmp_path: Path) -> None:
         reports = Reports()
         supervised = Supervisor([Program("n1", (str(tmp_path / "none"),), tmp_path / "log")], reports)
         supervised.start()
-        await reports.matching(lambda line: "it could not be started: [Errno 2]" in line)
+        await reports.matching(lambda line: "failed to start: [Errno 2]" in line)
         await supervised.stop(5)
 
     asyncio.run(run())
@@ -133,7 +133,7 @@ def test_one_that_does_not_stop_is_killed(tmp_path: Path) -> None:
         supervised.start()
         await until_says(tmp_path / "n1.log", "up\n")
         await supervised.stop(0.1)
-        assert reports.lines == ["n1 did not stop within 0.1 s: killing"]
+        assert reports.lines == ["n1 did not stop within 0.1 s; sending SIGKILL"]
         assert supervised.pids() == {}
 
     asyncio.run(run())

@@ -1,4 +1,4 @@
-"""`runstate up` when it cannot do what was asked. What it does when it can is in tests/integration/test_up.py."""
+"""The errors of `runstate up`. Its normal operation is tested in tests/integration/test_up.py."""
 
 import json
 import shutil
@@ -21,7 +21,7 @@ def test_ports_in_use_are_named_with_others_that_are_free(tmp_path: Path) -> Non
     with PortBlock() as block, socket.create_server(("127.0.0.1", block.ports[1])):
         ran = run(tmp_path, "up", "--port", str(block.ports[0]))
     assert ran.status == 64
-    assert ran.err.startswith(f"runstate: port {block.ports[1]} is in use; take others, for example --port ")
+    assert ran.err.startswith(f"runstate: port {block.ports[1]} is in use; choose another range, such as --port ")
     # Nothing was started that would have to be resumed.
     assert not (tmp_path / ".runstate" / "n1").exists()
 
@@ -31,7 +31,7 @@ def test_several_ports_in_use_are_told_as_several(tmp_path: Path) -> None:
         low, high = block.ports[1:3]
         with socket.create_server(("127.0.0.1", low)), socket.create_server(("127.0.0.1", high)):
             ran = run(tmp_path, "up", "--port", str(block.ports[0]))
-    assert ran.err.startswith(f"runstate: ports {low}, {high} are in use; take others")
+    assert ran.err.startswith(f"runstate: ports {low}, {high} are in use; choose another range")
 
 
 @pytest.mark.parametrize("flags", [("--nodes", "2"), ("--port", "65535")])
@@ -45,7 +45,7 @@ def test_a_directory_that_cannot_be_used_is_told(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     ran = run(tmp_path, "up", "--data", "file")
     assert ran.status == 70
-    assert ran.err.startswith("runstate: file cannot be used: ")
+    assert ran.err.startswith("runstate: failed to open file: ")
 
 
 def test_a_second_one_and_one_of_another_size_are_refused(tmp_path: Path) -> None:
@@ -57,15 +57,17 @@ def test_a_second_one_and_one_of_another_size_are_refused(tmp_path: Path) -> Non
             eventually(lambda: "Ctrl-C stops" in first.said(), within_seconds=40, what=first.last_words)
             second = run(tmp_path, "up", "--nodes", "1", "--port", str(block.ports[4]))
             assert second.status == 70
-            assert f"`runstate up` runs on .runstate already (process {first.pid})" in second.err
+            assert f"`runstate up` is already running in .runstate (process {first.pid})" in second.err
             assert run(tmp_path, "backup", "one").status == 0
             assert first.terminate() == 0
-            assert f"stopped; `runstate up --nodes 1 --port {port}` resumes it" in first.said()
+            assert f"stopped; run `runstate up --nodes 1 --port {port}` to resume" in first.said()
         finally:
             first.close()
         larger = run(tmp_path, "up", "--port", port)
         assert larger.status == 70
-        assert larger.err.startswith("runstate: .runstate holds a cluster of 1: use --nodes 1, or start a new cluster")
+        assert larger.err.startswith(
+            "runstate: .runstate holds a 1-node cluster: pass --nodes 1, or start a new 3-node"
+        )
         restoring = ["--nodes", "3", "--data", "three", "--restore", "one"]
         grown = Program(
             "up", [*command[:4], *restoring, "--port", port], tmp_path / "3", environ=tree_environ(), directory=tmp_path
@@ -79,7 +81,7 @@ def test_a_second_one_and_one_of_another_size_are_refused(tmp_path: Path) -> Non
         again = run(tmp_path, "up", *restoring, "--port", port)
         assert (again.status, again.err) == (
             64,
-            "runstate: three holds a cluster already: give --data a new directory\n",
+            "runstate: three already holds a cluster; to restore, pass a new directory with --data\n",
         )
 
 
@@ -91,9 +93,9 @@ def test_a_node_that_cannot_start_is_told_with_its_reason(tmp_path: Path) -> Non
         (tmp_path / ".runstate" / "n1" / "data").write_text("no directory")
         up = Program("up", command, tmp_path / "up.log", environ=tree_environ(), directory=tmp_path)
         try:
-            died = "n1 died: exit status 64; its last words: data = "
+            died = "n1 died: exit status 64; last log line: data = "
             eventually(lambda: died in up.said(), within_seconds=20, what=up.last_words)
-            assert "must be a directory; starting it again in" in up.said()
+            assert "must be a directory; restarting in" in up.said()
             assert up.terminate() == 0
         finally:
             up.close()
@@ -109,21 +111,24 @@ def test_lost_journals_of_most_nodes_are_told_and_nothing_is_started(tmp_path: P
         ran = run(tmp_path, "up", "--port", str(block.ports[0]))
     assert ran.status == 70
     assert ran.err.endswith(
-        "runstate: .runstate holds cluster c, but the journals of n1, n2 are gone: there is no majority that has its "
-        f"state. Put them back; if they are lost for good, `runstate recover --config {folder}/n3/node.toml` goes on "
-        "with what n3 has\n"
+        "runstate: failed to start cluster c in .runstate: quorum is lost because the WAL is missing on n1, n2. Put "
+        "the data directories back. If they are permanently lost, run `runstate recover --config "
+        f"{folder}/n3/node.toml` to recover from n3\n"
     )
     shutil.rmtree(folder / "n3" / "data")
     with PortBlock() as block:
         ran = run(tmp_path, "up", "--port", str(block.ports[0]))
-    assert ran.err.endswith("Put them back, or delete the directory to begin anew\n")
+    assert ran.err.endswith("Put the data directories back, or delete the directory to start from scratch\n")
 
 
 @pytest.mark.parametrize(
     ("found", "said"),
     [
-        ({"n1": "a", "n2": "b", "n3": "b"}, "n2, n3 was recovered as cluster b, and n1 is of cluster a still: move "),
-        ({"n1": "c", "n2": "b"}, "were recovered apart from each other: n1 as cluster c, n2 as cluster b. They differ"),
+        (
+            {"n1": "a", "n2": "b", "n3": "b"},
+            "n2, n3 was recovered as cluster b, but the data of n1 still belongs to cluster a: move ",
+        ),
+        ({"n1": "c", "n2": "b"}, "were recovered separately: n1 as cluster c, n2 as cluster b. These clusters cannot"),
     ],
 )
 def test_two_clusters_in_one_directory_are_told_and_nothing_is_started(
@@ -149,5 +154,5 @@ def test_a_directory_that_cannot_be_one_is_told(tmp_path: Path, text: str) -> No
     ran = run(tmp_path, "up", "--data", text)
     assert ran.status == 64
     assert ran.err.startswith("runstate: --data "), ran.err
-    assert "is no path that can be used" in ran.err
+    assert "is not a valid path" in ran.err
     assert len(ran.err.splitlines()) == 1, ran.err

@@ -1,4 +1,4 @@
-"""`runstate node admit`: a real node loses its disk, comes back, follows, and counts again."""
+"""`runstate node admit`: a real node loses its disk, rejoins as a learner and is promoted to voter."""
 
 import shutil
 from pathlib import Path
@@ -24,12 +24,15 @@ def test_a_node_that_lost_its_disk_follows_and_counts_again_when_admitted(tmp_pa
         assert space.do(replaced, "PUT", "/runs/seen-by-the-new-disk", {})
         shown = run(tmp_path, "status", *reach(cluster))
         assert shown.status == 1
-        assert "does not count\n" in shown.out
-        assert f"{replaced.id} has a new disk: once it has no lag, `runstate node admit {replaced.id}`" in shown.out
+        assert "  learner\n" in shown.out
+        assert (
+            f"{replaced.id} is a learner with a new disk: when it has no lag, run `runstate node admit {replaced.id}`"
+            in shown.out
+        )
 
         for admitted in (run(tmp_path, "node", "admit", replaced.id, *reach(cluster)) for _ in range(2)):
             assert (admitted.status, admitted.err) == (0, "")
-            assert admitted.out.startswith(f"{replaced.id} counts, with incarnation ")
+            assert admitted.out.startswith(f"{replaced.id} is a voter with incarnation ")
         eventually(
             lambda: run(tmp_path, "status", *reach(cluster)).status == 0, within_seconds=20, what="all is well again"
         )
@@ -54,9 +57,7 @@ def test_a_node_that_is_not_there_cannot_be_admitted(tmp_path: Path) -> None:
         replaced.start()  # it is connected and gets nothing of the log
         asking = ("node", "admit", replaced.id, "--wait", "0", *reach(cluster))
         eventually(
-            lambda: (
-                f"{replaced.id} is admitted and does not have what the others have yet" in run(tmp_path, *asking).err
-            ),
+            lambda: f"{replaced.id} is admitted but has not caught up yet" in run(tmp_path, *asking).err,
             within_seconds=20,
             what="it is admitted",
         )

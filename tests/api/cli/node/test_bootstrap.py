@@ -1,4 +1,4 @@
-"""`runstate bootstrap`, of real nodes."""
+"""`runstate bootstrap` against real nodes."""
 
 from pathlib import Path
 
@@ -27,4 +27,4 @@ def test_nodes_become_a_cluster_and_a_repeat_changes_nothing(tmp_path: Path) -> 
 def test_options_that_are_not_right_are_told(tmp_path: Path) -> None:
     refused = run(tmp_path, "bootstrap", "--id", "n1")
     assert refused.status == 64
-    assert refused.err.startswith("runstate: the node's options are not right:\n  listen is not set: ")
+    assert refused.err.startswith("runstate: invalid node configuration:\n  listen is not set: ")

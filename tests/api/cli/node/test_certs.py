@@ -1,4 +1,4 @@
-"""`runstate certs`, and three real nodes that talk by what it made."""
+"""`runstate certs`: the files that it creates, their use for TLS, and its errors."""
 
 import sys
 from pathlib import Path
@@ -17,9 +17,9 @@ def test_one_call_makes_all_that_three_nodes_need(tmp_path: Path) -> None:
     made = run(tmp_path, "certs", "n1", "n2", "n3")
     assert (made.status, made.err) == (0, "")
     assert made.out.splitlines()[:3] == [
-        "certs/ca.key  key of the new authority: keep it safe and off the nodes",
-        "certs/ca.pem  tls_ca of every node",
-        "certs/n1.pem  tls_certificate of n1",
+        "certs/ca.key  private key of the new CA: keep it safe and off the nodes",
+        "certs/ca.pem  tls_ca for every node",
+        "certs/n1.pem  tls_certificate for n1",
     ]
     folder = tmp_path / "certs"
     assert sorted(path.name for path in folder.iterdir()) == [
@@ -35,7 +35,7 @@ def test_a_second_call_signs_another_node_and_overwrites_nothing(tmp_path: Path)
     before = {path.name: path.read_bytes() for path in (tmp_path / "here").iterdir()}
     refused = run(tmp_path, "certs", "n2", "n1", "--dir", "here")
     assert refused.status == 70
-    assert refused.err.startswith("runstate: here/n1.pem is there already, and nothing is overwritten: move it away")
+    assert refused.err.startswith("runstate: here/n1.pem already exists; move it aside")
     assert {path.name: path.read_bytes() for path in (tmp_path / "here").iterdir()} == before
     more = run(tmp_path, "certs", "n2", "--dir", "here", "--days", "30")
     assert (more.status, len(more.out.splitlines())) == (0, 2)
@@ -45,7 +45,7 @@ def test_what_is_no_node_id_is_told(tmp_path: Path) -> None:
     for wrong in ("n1.example.com", "../n1", "ca", ""):
         refused = run(tmp_path, "certs", wrong)
         assert refused.status == 64
-        assert "is no node id" in refused.err
+        assert "invalid node ID" in refused.err
     for days in ("0", "36501", "9" * 30):
         refused = run(tmp_path, "certs", "n1", "--days", days)
         assert (refused.status, refused.err) == (64, "runstate: --days must be 1 to 36500\n")
@@ -58,16 +58,17 @@ def test_without_the_package_it_says_what_to_install(tmp_path: Path) -> None:
     refused = run(tmp_path, "certs", "n1", environ={"PYTHONPATH": f"{tmp_path}:{tree_environ()['PYTHONPATH']}"})
     assert refused.status == 70
     # Into the environment that this command runs in, which is not the one that `pip` would find.
-    install = f"{sys.executable} -m pip install cryptography"
-    assert f"needs the Python package cryptography, which is not installed: {install}\n" in refused.err
+    install = f"  with pip: {sys.executable} -m pip install '.[certs]'\n  with uv:  uv tool install '.[certs]'\n"
+    assert "the Python package cryptography is not installed. Install the `certs` extra" in refused.err
+    assert refused.err.endswith(install)
 
 
 def test_certificates_that_clients_see(tmp_path: Path) -> None:
     made = run(tmp_path, "certs", "--https", "n1=10.0.0.1,n1.example.com", "n2=::1")
     assert (made.status, made.err) == (0, "")
     assert made.out.splitlines()[1:3] == [
-        "certs/https-ca.pem  RUNSTATE_CA_FILE of every client",
-        "certs/n1-https.pem  https_certificate of n1",
+        "certs/https-ca.pem  RUNSTATE_CA_FILE for every client",
+        "certs/n1-https.pem  https_certificate for n1",
     ]
     assert run(tmp_path, "certs", "n1", "n2").status == 0, "beside those of the members"
     folder = tmp_path / "certs"
@@ -82,11 +83,11 @@ def test_certificates_that_clients_see(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        (["--https", "n1"], "by which names and addresses do clients reach n1? n1=10.0.0.1"),
-        (["n1=10.0.0.1"], "members know each other by their ids alone"),
+        (["--https", "n1"], "--https requires the host names or addresses of n1, such as n1=10.0.0.1"),
+        (["n1=10.0.0.1"], "peer certificates take only a node ID"),
         (["--https", "n1=a b"], "'a b' is neither a host name nor an IP address"),
-        (["--https", "n1=a", "n1=b"], "a node is named twice"),
-        (["--https", "https-ca=10.0.0.1"], "is no node id"),
+        (["--https", "n1=a", "n1=b"], "a node is listed twice"),
+        (["--https", "https-ca=10.0.0.1"], "invalid node ID"),
     ],
 )
 def test_what_fits_no_certificate_is_told(tmp_path: Path, arguments: list[str], said: str) -> None:

@@ -1,4 +1,4 @@
-"""`runstate config check`: the effective options with their origin, or all that is wrong with them."""
+"""`runstate config check`: effective values with their sources, and configuration errors."""
 
 import json
 from pathlib import Path
@@ -54,7 +54,7 @@ def test_what_is_in_the_files_is_judged_as_a_start_would(
     tls = ["--tls-ca", "ca", "--tls-certificate", "pem", "--tls-key", "pem.key"]
     assert main(["config", "check", "--config", file, *tls]) == EXIT_USAGE
     told = capsys.readouterr().err
-    assert told.startswith("runstate: the node would not start:\n  operator_key_file ")
+    assert told.startswith("runstate: invalid node configuration:\n  operator_key_file ")
     assert f"\n  {tmp_path / 'ca'} is no certificate of an authority: " in told
 
 

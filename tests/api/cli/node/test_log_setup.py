@@ -1,4 +1,4 @@
-"""The log of a node, for people and for programs."""
+"""A node's console and JSON log formats."""
 
 import json
 import logging

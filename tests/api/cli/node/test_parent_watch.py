@@ -1,4 +1,4 @@
-"""A child that dies with its supervisor, with real processes."""
+"""A real child process exits when its supervisor is killed."""
 
 import signal
 import subprocess

@@ -1,4 +1,4 @@
-"""`runstate node probe`, and SIGHUP, at a node that runs as a service manager would run it."""
+"""`runstate node probe` and SIGHUP, with a node started as a service manager would start it."""
 
 import signal
 import socket
@@ -47,11 +47,11 @@ def test_it_tells_life_from_readiness_and_a_node_takes_up_how_it_logs(node: Node
         node.config_path.write_text('log_format = "json"\nheartbeat_ms = 40\n' + file)
         program.send(signal.SIGHUP)
         eventually(lambda: "heartbeat_ms changed" in program.said(), within_seconds=20, what=program.last_words)
-        assert '"message": "SIGHUP: log_level is info, log_format json"' in program.said()
+        assert '"message": "SIGHUP: log_level is info, log_format is json"' in program.said()
 
         node.config_path.write_text('log_format = "nothing"\n' + file)
         program.send(signal.SIGHUP)
-        eventually(lambda: "SIGHUP: nothing is taken up" in program.said(), within_seconds=20, what=program.last_words)
+        eventually(lambda: "SIGHUP: failed to reload" in program.said(), within_seconds=20, what=program.last_words)
         assert program.terminate() == 0
     finally:
         program.close()
@@ -65,9 +65,12 @@ def test_a_wait_has_bounds(node: Node, seconds: str) -> None:
 @pytest.mark.parametrize(
     ("answer", "said"),
     [
-        (b"SSH-2.0-x\r\n", "who answers there is no node of runstate"),
-        (b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n[]", "who answers there is no node of runstate"),
-        (b'HTTP/1.1 200 OK\r\nContent-Length: 13\r\n\r\n{"node":"n2"}', "another node answers there"),
+        (b"SSH-2.0-x\r\n", "the server at this address is not a runstate node"),
+        (b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n[]", "the server at this address is not a runstate node"),
+        (
+            b'HTTP/1.1 200 OK\r\nContent-Length: 13\r\n\r\n{"node":"n2"}',
+            "a different node is listening at this address",
+        ),
     ],
 )
 def test_only_the_node_itself_says_yes(

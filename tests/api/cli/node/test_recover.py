@@ -1,4 +1,4 @@
-"""`runstate recover`: two of three disks are lost, and the third one goes on as a cluster of its own."""
+"""`runstate recover`: two of three disks are lost, and the surviving node becomes a new cluster."""
 
 import shutil
 from collections.abc import Iterator
@@ -56,15 +56,15 @@ def test_the_last_copy_goes_on_and_the_others_join_it(lost: tuple[Cluster, Space
     told = recover(left)
     assert told.status == 64
     assert "n2 has cluster " in told.out
-    assert "What n1 and n3 acknowledged behind that entry is lost for good." in told.out
-    assert f"nothing was changed. To do it, give {ACCEPT_FLAG}" in told.err
+    assert "Writes that n1 and n3 acknowledged after that entry will be permanently lost." in told.out
+    assert f"nothing was changed. To recover, pass {ACCEPT_FLAG}" in told.err
 
     made = recover(left, ACCEPT_FLAG)
     assert made.status == 0, made.err
     cluster_id = made.out.split()[3]
     assert cluster_id not in told.out
     assert "epoch 1." in made.out
-    assert "On the machines of n1 and n3: move the data directory away" in made.out
+    assert "On the machines of n1 and n3: move the data directory aside" in made.out
 
     # It serves alone, with all that it had and above all generations that the others may have given.
     cluster.restart([left])
@@ -105,16 +105,13 @@ def test_the_last_copy_goes_on_and_the_others_join_it(lost: tuple[Cluster, Space
 
 def test_an_older_copy_is_told_before_it_is_made_a_cluster(lost: tuple[Cluster, Space, Node, int]) -> None:
     _, _, left, _ = lost
-    assert "OLDER COPY" not in recover(left).out
+    assert "OUTDATED" not in recover(left).out
     directory = open_data_directory(left.data, left.id)
     directory.condemn("n3 said: from before its start number 4")
     directory.close()
     told = recover(left)
     assert told.status == 64
-    assert (
-        "WARNING: this disk of n2 is an OLDER COPY or keeps WRONG RECORDS (n3 said: from before its start number 4)"
-        in told.out
-    )
+    assert "WARNING: the data of n2 is OUTDATED or has DIVERGED (n3 said: from before its start number 4)" in told.out
     assert "(n3 said: from before its start number 4)" in told.out
 
 

@@ -1,4 +1,4 @@
-"""What a running node takes up at SIGHUP, and what it says of the rest."""
+"""Which options a node reloads on SIGHUP, and what it logs about the others."""
 
 import logging
 from collections.abc import Iterator, Mapping
@@ -33,10 +33,10 @@ def configured(folder: Path, peers: Mapping[str, str]) -> Path:
 @pytest.mark.parametrize(
     ("peers", "moved", "said"),
     [
-        ({**PEERS, "n1": "127.0.0.1:9081"}, True, "SIGHUP: the members are at n1=127.0.0.1:9081, n2="),
-        ({**PEERS, "n2": "127.0.0.1:9082"}, False, "SIGHUP: peer_listen, peers changed, and will be in force"),
-        ({"n1": PEERS["n1"], "n2": PEERS["n2"], "n4": PEERS["n3"]}, False, "SIGHUP: peers changed, and will be in"),
-        ({**PEERS, "n1": "nowhere"}, False, "SIGHUP: nothing is taken up: "),
+        ({**PEERS, "n1": "127.0.0.1:9081"}, True, "SIGHUP: reloaded peer addresses: n1=127.0.0.1:9081, n2="),
+        ({**PEERS, "n2": "127.0.0.1:9082"}, False, "SIGHUP: peer_listen, peers changed; restart the node"),
+        ({"n1": PEERS["n1"], "n2": PEERS["n2"], "n4": PEERS["n3"]}, False, "SIGHUP: peers changed; restart the"),
+        ({**PEERS, "n1": "nowhere"}, False, "SIGHUP: failed to reload the configuration, keeping the previous"),
     ],
     ids=["another one moved", "it moves itself", "another member", "no address"],
 )
@@ -63,4 +63,5 @@ def test_an_address_that_cannot_be_used_changes_nothing(tmp_path: Path, capfd: p
         raise TransportError("n1 is not loopback")
 
     reload(arguments, node_config(arguments), refuse)
-    assert "SIGHUP: the members are looked for where they were: n1 is not loopback" in capfd.readouterr().err
+    logged = capfd.readouterr().err
+    assert "SIGHUP: failed to reload peer addresses, keeping the previous ones: n1 is not loopback" in logged

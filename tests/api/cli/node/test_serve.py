@@ -1,4 +1,4 @@
-"""`runstate node`, as a process: its signals, its exit statuses, what it says when it cannot start."""
+"""`runstate node` as a process: signals, exit statuses and startup errors."""
 
 import os
 import signal
@@ -119,7 +119,7 @@ def test_a_taken_port_is_told(single: Cluster, tmp_path: Path) -> None:
         taken = f"127.0.0.1:{other.ports[0]}"
         ran = run(tmp_path, "node", "--config", str(single.nodes[0].config_path), "--listen", taken)
         assert ran.status == 70
-        assert f"CRITICAL runstate.node: clients cannot be served on {taken}" in ran.err
+        assert f"CRITICAL runstate.node: failed to listen for clients on {taken}" in ran.err
 
 
 def test_a_directory_in_use_is_told(single: Cluster, tmp_path: Path) -> None:

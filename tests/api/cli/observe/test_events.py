@@ -40,11 +40,9 @@ def test_who_took_over_from_whom(space: Space) -> None:
 def test_a_type_that_is_misspelt_is_pointed_out(space: Space) -> None:
     shown = space.run("events", "--types", "claim.aquired")
     assert shown.status == 0
-    assert shown.err.splitlines()[0] == (
-        "runstate: no type of event is known as 'claim.aquired'; did you mean claim.acquired?"
-    )
-    assert "no type" not in space.run("events", "--types", "claim.*,task.failed").err
+    assert shown.err.splitlines()[0] == ("runstate: unknown event type 'claim.aquired'; did you mean claim.acquired?")
+    assert "unknown event type" not in space.run("events", "--types", "claim.*,task.failed").err
 
 
 def test_nothing_is_said(space: Space) -> None:
-    assert space.run("events", "--types", "task.failed").err == "nothing of that happened that is still kept\n"
+    assert space.run("events", "--types", "task.failed").err == "no matching events found in the retention period\n"

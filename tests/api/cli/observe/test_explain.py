@@ -1,4 +1,4 @@
-"""`runstate explain`: the sentence comes first, and is right."""
+"""`runstate explain`: the summary sentence and details for tasks, waiters, runs and queues."""
 
 import json
 
@@ -15,11 +15,11 @@ def test_a_task_that_lacks_a_slot_and_who_holds_it(space: Space) -> None:
     first, second = (space.submit(run, queue, key, requirements=needs) for key in ("one", "two"))
     space.admit(run, queue, "ann")
     lines = space.run("explain", second).out.splitlines()
-    assert lines[0] == "The task 'two' does not start: the pool 'gpu' has 0 of 2 units free, 2 needed"
-    assert lines[1].startswith("It is 1st in its queue, for ")
+    assert lines[0] == "The task 'two' has not started: the pool 'gpu' has 0 of 2 units free, 2 needed"
+    assert lines[1].startswith("It is 1st in its queue and has waited ")
     assert lines[3] == "The pool 'gpu': 2 of 2 units are held"
     assert lines[5].split()[:2] == ["ann", "2"]
-    assert space.run("explain", first).out.startswith("The task 'one' is being worked on: 'ann' works on it, for ")
+    assert space.run("explain", first).out.startswith("The task 'one' is running: 'ann' works on it, for ")
     assert json.loads(space.run("explain", second, "--json").out)["reasons"][0]["name"] == "gpu"
 
 
@@ -31,8 +31,8 @@ def test_a_task_that_failed_and_is_tried_again(space: Space) -> None:
         "POST", f"/messages/{work['messageId']}/nack", {"token": work["token"], "retry": True, "error": "no\x1b[2J"}
     )
     shown = space.run("explain", task).out
-    assert shown.startswith("The task 't' does not start: it is ready in ")
-    assert "It was tried 1 time; the last error: no�[2J" in shown
+    assert shown.startswith("The task 't' has not started: it is ready in ")
+    assert "Attempts: 1; last error: no�[2J" in shown
 
 
 def test_who_waits_for_a_key(space: Space) -> None:
@@ -42,10 +42,10 @@ def test_who_waits_for_a_key(space: Space) -> None:
     space.do("POST", f"/permits/{pool}/acquire", {"scopeId": run, "holder": "ann", "holderSession": "s"})
     waiter = space.do("POST", f"/permits/{pool}/wait", {"scopeId": run, "holder": "bob", "units": 1})["waiterId"]
     shown = space.run("explain", waiter).out
-    assert shown.startswith("'bob' waits for 1 of the pool 'gpu', 1st in line for ")
+    assert shown.startswith("'bob' is waiting for 1 unit of the pool 'gpu', 1st in the wait queue for ")
     assert "\nann     1      " in shown
     space.do("POST", f"/permit-waiters/{waiter}/cancel", {})
-    assert space.run("explain", waiter).out == "'bob' waits no more for 1 of the pool 'gpu': CANCELLED\n"
+    assert space.run("explain", waiter).out == "'bob' is no longer waiting for 1 unit of the pool 'gpu': CANCELLED\n"
 
 
 def test_a_run_and_a_queue_by_name(space: Space) -> None:
@@ -55,19 +55,19 @@ def test_a_run_and_a_queue_by_name(space: Space) -> None:
     space.admit(run, queue, "ann")
     shown = space.run("explain", "tuesday").out
     assert "The run 'tuesday' is active, " in shown
-    assert "its tasks: 1 pending, 1 running" in shown
-    assert "The task 'two' does not start: it could start, and nobody has asked for it" in shown
+    assert "; tasks: 1 pending, 1 running" in shown
+    assert "The task 'two' has not started: it could start, and nobody has asked for it" in shown
     assert "\nann " in shown
     assert space.run("explain", run).out.splitlines()[0].startswith("The run 'tuesday' is active")
     of_queue = space.run("explain", "review").out
-    assert of_queue.startswith("The queue 'review' has 1 ready, 1 being worked on")
+    assert of_queue.startswith("The queue 'review' has 1 ready, 1 running")
     assert space.run("explain", queue).out.startswith("The queue 'review' has 1 ready")
 
 
 def test_what_is_not_known(space: Space) -> None:
     refused = space.run("explain", "nope")
     assert (refused.status, refused.out) == (70, "")
-    assert refused.err.startswith("runstate: nothing is known as 'nope': give the id of a task (tsk_…)")
+    assert refused.err.startswith("runstate: 'nope' not found: pass the ID of a task (tsk_…)")
     assert len(refused.err.splitlines()) == 1
     assert space.run("explain", "tsk_nope").err.startswith("runstate: NOT_FOUND: ")
 

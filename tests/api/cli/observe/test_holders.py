@@ -22,7 +22,7 @@ def test_who_holds_what(space: Space) -> None:
 
 
 def test_nobody_is_said(space: Space) -> None:
-    assert space.run("holders").err == "nobody holds anything of that kind\n"
+    assert space.run("holders").err == "no holders found\n"
 
 
 def test_a_holder_that_should_have_renewed_is_late() -> None:

@@ -1,4 +1,4 @@
-"""What the listing commands have in common: names for ids, and wrong command lines."""
+"""Behaviour shared by the list commands: name lookup and usage errors."""
 
 import pytest
 
@@ -18,16 +18,16 @@ def test_a_name_that_could_mean_several_is_refused_with_their_ids(space: Space) 
     ids = [space.do("POST", "/scopes", {"parentId": root, "name": "part"})["id"] for _ in range(2)]
     refused = space.run("tasks", "--run", "part")
     assert refused.status == 70
-    assert refused.err == f"runstate: 2 active runs are called 'part': give the id of one, such as {', '.join(ids)}\n"
+    assert refused.err == f"runstate: 2 active runs are named 'part'; pass one of their IDs: {', '.join(ids)}\n"
 
 
 def test_unknown_names_say_what_there_is(space: Space) -> None:
     assert space.run("tasks", "--run", "x").err == (
-        "runstate: no run is called 'x'; `runstate runs` shows those that are active\n"
+        "runstate: run 'x' not found; list the active runs with `runstate runs`\n"
     )
-    assert space.run("tasks", "--queue", "x").err == "runstate: no queue is called 'x'; there is none at all\n"
+    assert space.run("tasks", "--queue", "x").err == "runstate: queue 'x' not found; this space has no queues\n"
     space.queue("review")
-    assert space.run("tasks", "--queue", "x").err == "runstate: no queue is called 'x'; there are review\n"
+    assert space.run("tasks", "--queue", "x").err == "runstate: queue 'x' not found; queues include: review\n"
 
 
 @pytest.mark.parametrize("limit", ["0", "-1", "many"])

@@ -1,4 +1,4 @@
-"""A space at a glance, as lines."""
+"""Rendering of the `runstate top` view."""
 
 from datetime import UTC, datetime
 from typing import Any
@@ -27,9 +27,9 @@ def seen(**changes: Any) -> Overview:
 
 def test_nothing_to_do_is_said() -> None:
     texts = [text for _, text in lines(QUIET)]
-    assert texts[0] == "s: nothing needs you"
-    assert "no queue yet" in texts
-    assert texts[-2:] == ["cluster healthy; it may lose 1 more", "n1 leader, n2 follower 3 behind"]
+    assert texts[0] == "s: no active alerts"
+    assert "no queues" in texts
+    assert texts[-2:] == ["cluster healthy; tolerates 1 more node failure", "n1 leader, n2 follower 3 behind"]
 
 
 def test_what_needs_a_person_comes_first_with_relative_times() -> None:
@@ -39,7 +39,7 @@ def test_what_needs_a_person_comes_first_with_relative_times() -> None:
         "message": "'w' has it, until 2030-01-01T12:00:09.500Z\x1b[2J",
     }
     shown = lines(seen(attention={"attention": [need], "counts": {"STUCK": 2}}))
-    assert shown[:2] == [("strong", "s: 2 things need you"), ("bad", "  3m  'w' has it, for 9s more�[2J")]
+    assert shown[:2] == [("strong", "s: 2 active alerts"), ("bad", "  3m  'w' has it, for 9s more�[2J")]
 
 
 def test_a_long_sentence_goes_on_below_and_a_table_is_cut() -> None:

@@ -14,12 +14,12 @@ def test_what_piles_up_and_why(space: Space) -> None:
     heading, row = space.run("queues").out.splitlines()
     assert heading.split("  ")[0] == "QUEUE"
     assert row.split()[:2] == ["review", "2"]
-    assert row.endswith("2 wait: the pool 'gpu' has 0 of 2 units free, 2 needed")
+    assert row.endswith("2 waiting: the pool 'gpu' has 0 of 2 units free, 2 needed")
     (told,) = json.loads(space.run("queues", "--json").out)
     assert (told["name"], told["ready"], told["leased"]) == ("review", 2, 1)
 
 
 def test_no_queue_is_said(space: Space) -> None:
     assert space.run("queues").err == (
-        "there is no queue in tests; a worker or a producer makes it when it first names it\n"
+        "no queues found in space tests; a queue is created when a worker or producer first uses it\n"
     )

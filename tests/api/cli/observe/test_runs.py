@@ -11,7 +11,7 @@ def test_active_runs_by_default_and_others_when_asked(space: Space) -> None:
     shown = space.run("runs")
     assert (shown.status, shown.err) == (0, "")
     heading, row = shown.out.splitlines()
-    assert heading.split() == ["ID", "NAME", "STATE", "AGE", "DEADLINE", "BELOW"]
+    assert heading.split() == ["ID", "NAME", "STATE", "AGE", "DEADLINE", "PARENT"]
     assert row.split()[:3] == [second, "second", "ACTIVE"]
     assert first in space.run("runs", "--state", "cancelled").out
     everything = json.loads(space.run("runs", "--state", "all", "--json").out)
@@ -26,14 +26,14 @@ def test_those_below_a_run(space: Space) -> None:
         assert found["id"] == child
     assert (
         space.run("runs", "--run", "child").err
-        == f"there is no active run below {child}; --state all shows those in every state\n"
+        == f"no active runs found under {child}; use --state all to include every state\n"
     )
 
 
 def test_no_run_is_said_in_words_and_json_stays_json(space: Space) -> None:
     shown = space.run("runs")
     assert (shown.status, shown.out) == (0, "")
-    assert shown.err.startswith("there is no active run in tests")
+    assert shown.err.startswith("no active runs found in space tests")
     assert json.loads(space.run("runs", "--json").out) == []
 
 
@@ -42,4 +42,4 @@ def test_the_limit_counts_over_pages_and_is_told(space: Space) -> None:
         space.scope(f"r{number}")
     shown = space.run("runs", "--limit", "2")
     assert len(shown.out.splitlines()) == 3
-    assert shown.err == "these are the first 2; --limit shows more\n"
+    assert shown.err == "showing the first 2; raise --limit to see more\n"

@@ -1,4 +1,4 @@
-"""`runstate tail`: real nodes that die while it follows."""
+"""`runstate tail` prints every event once while real nodes are killed."""
 
 import json
 import signal
@@ -48,7 +48,7 @@ def test_every_event_comes_once_and_in_order_whichever_node_dies(hurt_cluster: C
         cluster.restart(cluster.nodes)
         space.do(cluster.leader(), "PUT", "/runs/last", {})
         eventually(lambda: names() == [*wanted, "last"], within_seconds=40, what=tail.last_words)
-        assert "answered again after" in tail.said()
+        assert "reconnected after" in tail.said()
         tail.send(signal.SIGINT)
         assert tail.wait(15) == 130
         assert "Traceback" not in tail.said()

@@ -15,7 +15,7 @@ def test_those_that_run_first_then_those_that_wait(space: Space) -> None:
         [tasks[1], "PENDING", "q", "t1"],
         [tasks[2], "PENDING", "q", "t2"],
     ]
-    assert rows[0][6:10] == ["ann", "lease", "ends", "in"]
+    assert rows[0][6:10] == ["ann", "lease", "expires", "in"]
     space.do(
         "POST", f"/messages/{working['messageId']}/nack", {"token": working["token"], "retry": False, "error": "no"}
     )
@@ -34,5 +34,5 @@ def test_of_a_queue_and_a_run(space: Space) -> None:
 
 
 def test_none_is_said(space: Space) -> None:
-    assert space.run("tasks").err == "there is no unfinished task here; --state all shows those in every state\n"
-    assert space.run("tasks", "--state", "all").err == "there is no task here\n"
+    assert space.run("tasks").err == "no unfinished tasks found; use --state all to include every state\n"
+    assert space.run("tasks", "--state", "all").err == "no tasks found\n"

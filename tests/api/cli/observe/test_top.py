@@ -67,7 +67,7 @@ def terminal(space: Space) -> Iterator[Terminal]:
 
 def test_it_is_live_and_q_ends_it(space: Space, terminal: Terminal) -> None:
     terminal.shows(OPEN)
-    terminal.shows("no queue yet")
+    terminal.shows("no queues")
     space.submit(space.scope(), space.queue("review"))
     terminal.shows("review")
     os.write(terminal.ours, b"xq")
@@ -76,7 +76,7 @@ def test_it_is_live_and_q_ends_it(space: Space, terminal: Terminal) -> None:
 
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
 def test_signals_leave_the_terminal_as_it_was(terminal: Terminal, number: signal.Signals, status: int) -> None:
-    terminal.shows("q ends")
+    terminal.shows("Press q to quit")
     terminal.process.send_signal(number)
     assert terminal.ended() == status
 

@@ -34,5 +34,5 @@ def test_who_waits_for_what_and_who_has_it(space: Space) -> None:
 
 
 def test_nobody_is_said(space: Space) -> None:
-    assert space.run("waits").err == "nobody waits\n"
-    assert space.run("waits", "--type", "claim").err == "nobody waits for a claim\n"
+    assert space.run("waits").err == "no waiters found; for queued tasks, see `runstate queues`\n"
+    assert space.run("waits", "--type", "claim").err == "no claim waiters found\n"

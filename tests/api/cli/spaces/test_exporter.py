@@ -1,4 +1,4 @@
-"""A space that was moved to another cluster is exported as the same again, however often the import was interrupted."""
+"""Export and import: a space round-trips unchanged, even if the import is interrupted repeatedly."""
 
 from __future__ import annotations
 
@@ -162,15 +162,15 @@ async def test_what_has_come_too_late_is_passed_over_with_all_that_is_in_it(api:
 async def test_what_is_no_export_is_refused_with_its_line(api: Api, tmp_path: Path) -> None:
     connection, head = Connection((api.url,), OPERATOR_KEY), json.dumps(exported(api, api.space)[0])
     cases = {
-        "": "is no export of a space",
-        "[]": "line 1 of .* is no JSON of an export",
-        "{": "line 1 of .* is no JSON of an export",
-        '{"type":"space","format":2}': "or one that a newer release wrote",
-        f'{head}\n{{"type":[]}}': "line 2 of .* is no JSON of an export",
-        f'{head}\n{{"type":"pool","name":"p","units":1,"id":{{}}}}': "line 2 of .* is no JSON of an export",
-        f'{head}\n{{"type":"ghost"}}': "line 2 is of type 'ghost'",
-        f'{head}\n{{"type":"once","scopeId":"scp_1"}}': "line 2 is not as it was written",
-        f'{head}\n{{"type":"pool","name":"p","units":-1}}': "line 2 is refused: VALIDATION_FAILED: units",
+        "": "is not a space export",
+        "[]": "failed to parse line 1 of ",
+        "{": "failed to parse line 1 of ",
+        '{"type":"space","format":2}': "or was written by a newer release",
+        f'{head}\n{{"type":[]}}': "failed to parse line 2 of ",
+        f'{head}\n{{"type":"pool","name":"p","units":1,"id":{{}}}}': "failed to parse line 2 of ",
+        f'{head}\n{{"type":"ghost"}}': "line 2: unknown type 'ghost'",
+        f'{head}\n{{"type":"once","scopeId":"scp_1"}}': "line 2: it was modified",
+        f'{head}\n{{"type":"pool","name":"p","units":-1}}': "failed to import line 2: VALIDATION_FAILED: units",
     }
     for number, (text, said) in enumerate(cases.items()):
         file = tmp_path / str(number)
