@@ -13,7 +13,7 @@ from runstate_api.endpoints.console import CONTENT_TYPES, POLICY
 from tests.api.support.server import Api, served
 
 FOLDER = Path(runstate_api.__file__).resolve().with_name("console")
-FILES = sorted(path for path in FOLDER.rglob("*") if path.is_file())
+FILES = sorted(path for path in FOLDER.rglob("*") if path.is_file() and path.name != "DESIGN.md")
 WIDTH_MAX = 120
 LAYERS = ("lib", "components", "views", ".")  # lowest first; "." is the page shell
 
@@ -59,6 +59,7 @@ async def test_paths_that_are_none(api: Api) -> None:
     assert (moved.status, moved.headers["Location"]) == (308, "../console")
     for path in (
         "/console/none.js",
+        "/console/DESIGN.md",
         "/console/..%2Fapp.py",
         "/console/%2Fetc%2Fpasswd",
         "/console/a/b",
