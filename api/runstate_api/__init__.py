@@ -1,1 +1,1 @@
-"""HTTP in front of the cluster, and the runstate command."""
+"""The HTTP API of a node, the web console and the `runstate` command."""

@@ -1,4 +1,4 @@
-"""The HTTP server of a node: puts the front together, listens, and stops without cutting anybody off."""
+"""Assemble a node's HTTP server, start listening, and shut down gracefully."""
 
 from __future__ import annotations
 
@@ -46,65 +46,79 @@ CLOSE_SECONDS = 1.0
 
 
 class HttpServer:
-    """A node's HTTP front, listening until it is stopped. endpoints: everything that it serves."""
+    """The HTTP server of one node.
+
+    Attributes:
+        endpoints: Every endpoint that it serves.
+        handler: The request handler.
+        responder: The response renderer.
+    """
 
     def __init__(
         self, replica: Replica, credentials: Credentials | None = None, limits: ClientLimits | None = None
     ) -> None:
-        """credentials: without any there is no operator. limits: of clients, without any nothing that can be set is."""
+        """Build the server without listening yet.
+
+        Args:
+            replica: The replica to serve.
+            credentials: Operator keys, metrics keys and the HTTPS certificate. Without them there is no operator API.
+            limits: Client limits. By default only the total number of connections is limited.
+        """
         credentials, limits = credentials or Credentials(), limits or ClientLimits()
-        measures = HttpCounters()
+        counters = HttpCounters()
         guard = BodyGuard(replica)
-        batches, pages = BatchEndpoint(replica, guard, measures), OpenApiPages()
+        batches, pages = BatchEndpoint(replica, guard, counters), OpenApiPages()
         self._registry = WatchRegistry(replica, limits.polls_of_key)
-        health = ProbeEndpoints(replica, lambda: self.handler.draining)
-        counts = NodeCollector(
+        probes = ProbeEndpoints(replica, lambda: self.handler.draining)
+        collector = NodeCollector(
             replica,
-            measures,
+            counters,
             connections=lambda: self._http.limiter.count,
             in_flight=lambda: self.handler.in_flight,
             long_polls=lambda: len(self._registry),
-            turned_out=lambda: self._http.limiter.evicted,
+            evicted=lambda: self._http.limiter.evicted,
             https=credentials.https,
         )
         self.responder = responder = Responder(replica)
         self.endpoints: list[Endpoint] = [
-            *declared_endpoints(replica, self._registry, measures),
-            *health.endpoints(),
+            *declared_endpoints(replica, self._registry, counters),
+            *probes.endpoints(),
             *AdminEndpoints(replica).endpoints(),
             BackupStream(replica, lambda: self.handler.draining).endpoint(),
             ClusterHealthEndpoint(replica).endpoint(),
             *pages.endpoints(),
             *ConsolePage().endpoints(),
-            MetricsPage(counts, replica, credentials).endpoint(),
+            MetricsPage(collector, replica, credentials).endpoint(),
             EventStream(replica, self._registry, responder).endpoint(),
             batches.endpoint(),
         ]
         router = Router(self.endpoints)
-        nowhere = NotFoundHandler(router, replica)
-        callers = RateLimiter(limits, Authorizer(replica).key_of, self.endpoints)
-        batches.bind(router, nowhere, callers)
+        not_found = NotFoundHandler(router, replica)
+        rate_limiter = RateLimiter(limits, Authorizer(replica).key_of, self.endpoints)
+        batches.bind(router, not_found, rate_limiter)
         pages.bind(self.endpoints)
-        self.handler = RequestHandler(router, nowhere, Authenticator(credentials), callers, guard, responder, measures)
-        room = ConnectionLimiter(connections_allowed(limits.connections), limits.connections_of_address)
-        self._http = Connections(self.handler.handle, responder, self.handler.request_id, room)
-        self._credentials, self._rate_limiter, self._replica = credentials, callers, replica
+        self.handler = RequestHandler(
+            router, not_found, Authenticator(credentials), rate_limiter, guard, responder, counters
+        )
+        limiter = ConnectionLimiter(connections_allowed(limits.connections), limits.connections_of_address)
+        self._http = Connections(self.handler.handle, responder, self.handler.request_id, limiter)
+        self._credentials, self._rate_limiter, self._replica = credentials, rate_limiter, replica
         self._listener: Listener | None = None
         self._background_tasks: list[asyncio.Task[NoReturn]] = []
 
     async def listen(self, listening: socket.socket | None, host: str, port: int) -> None:
-        """Accept connections at the address, or on a socket that is bound already."""
+        """Accept connections on the bound socket `listening`, or at `host` and `port` if it is None."""
         https = self._credentials.https
         context = None if https is None else https.context
         self._listener = await listen(self._http, (host, port) if listening is None else listening, context)
-        beside = (self._credentials.reload_forever(), report_used_keys_forever(self._rate_limiter, self._replica))
-        self._background_tasks = [asyncio.create_task(work) for work in beside]
+        background = (self._credentials.reload_forever(), report_used_keys_forever(self._rate_limiter, self._replica))
+        self._background_tasks = [asyncio.create_task(work) for work in background]
 
     async def stop(self, drain_seconds: float) -> None:
-        """Take no new connections, answer polls early and the rest within drain_seconds, then close.
+        """Stop accepting connections, end long polls, and give other requests `drain_seconds` to finish.
 
-        A connection that is closed while its client sends leaves the client without an answer. So every answer from
-        now on ends its connection, and those that say nothing for a second are closed only then.
+        Closing a connection while its client is sending would lose that request. Each connection is therefore closed
+        after its next response, or after IDLE_DRAIN_SECONDS if it stays idle.
         """
         ends_at = asyncio.get_running_loop().time() + drain_seconds
         self.handler.draining = True
@@ -120,9 +134,9 @@ class HttpServer:
         await self._http.close_all(CLOSE_SECONDS)
 
 
-def declared_endpoints(replica: Replica, hub: WatchRegistry, measures: HttpCounters) -> list[Endpoint]:
-    """The endpoints of all declared operations and queries that have a path."""
-    writes, plans = WritePath(replica, hub, measures), PlanLimits(replica)
+def declared_endpoints(replica: Replica, registry: WatchRegistry, counters: HttpCounters) -> list[Endpoint]:
+    """Return an endpoint for each declared operation and query that has a path."""
+    writes, plans = WritePath(replica, registry, counters), PlanLimits(replica)
     operations = [
         OperationEndpoint(operation, writes, plans.payload_bytes_max)
         for operation in OPERATIONS.values()
@@ -136,10 +150,17 @@ def declared_endpoints(replica: Replica, hub: WatchRegistry, measures: HttpCount
 
 
 async def serve_http(replica: Replica, config: NodeConfig, *, listening: socket.socket | None = None) -> HttpServer:
-    """Serve HTTP for a replica, from before it has started, until the server is stopped.
+    """Start serving HTTP for a replica. The replica need not have started yet.
 
-    listening: a bound socket, instead of `config.listen`. Raises KeyFileError, CertificateError, OSError when the
-    address is taken.
+    Args:
+        replica: The replica to serve.
+        config: The node's configuration.
+        listening: A bound socket to use instead of `config.listen`.
+
+    Raises:
+        KeyFileError: A key file is unreadable or invalid.
+        CertificateError: The HTTPS certificate is unusable.
+        OSError: The address is in use.
     """
     limits = ClientLimits(**{field.name: getattr(config, field.name) for field in fields(ClientLimits)})
     server = HttpServer(replica, load_credentials(config), limits)

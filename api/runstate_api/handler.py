@@ -1,7 +1,7 @@
-"""One handler for every request: find its endpoint, learn who asks, read its body, answer, count.
+"""The top-level request handler: route, authenticate, read the body, call the endpoint, render and count.
 
-Every failure becomes the error envelope here, of whatever origin. What this file must never do is decide: who may and
-whether a request is valid is the endpoints' affair, in the order of checks that the wire contract fixes.
+Every failure becomes the JSON error envelope here. The handler does not authorize or validate requests itself. The
+endpoints do that, in the order of checks that the API guarantees.
 """
 
 from __future__ import annotations
@@ -37,23 +37,31 @@ _log = logging.getLogger("runstate.http")
 
 
 class RequestHandler:
+    """Handles every request of one server.
+
+    Attributes:
+        draining: The server is shutting down, so each response closes its connection.
+        in_flight: The number of requests without a response yet.
+        body_budget: The memory held by large request bodies.
+    """
+
     def __init__(
         self,
         router: Router,
-        nowhere: NotFoundHandler,
+        not_found: NotFoundHandler,
         authenticator: Authenticator,
-        callers: RateLimiter,
+        rate_limiter: RateLimiter,
         guard: BodyGuard,
         responder: Responder,
-        measures: HttpCounters,
+        counters: HttpCounters,
     ) -> None:
         self._router = router
-        self._not_found = nowhere
+        self._not_found = not_found
         self._authenticator = authenticator
-        self._rate_limiter = callers
+        self._rate_limiter = rate_limiter
         self._guard = guard
         self._responder = responder
-        self._counters = measures
+        self._counters = counters
         self._prefix = f"req_{secrets.token_hex(5)}"
         self._numbers = count(1)
         self._now = asyncio.get_running_loop().time
@@ -63,7 +71,7 @@ class RequestHandler:
         self._idle: asyncio.Future[None] | None = None
 
     def request_id(self) -> str:
-        """An id that no other request of the cluster has."""
+        """Return a new request ID that is unique across the cluster."""
         return f"{self._prefix}{next(self._numbers):07x}"
 
     async def handle(
@@ -87,7 +95,7 @@ class RequestHandler:
             started + LEADER_WAIT_SECONDS,
         )
         call.request = request
-        # The parser takes the last trailer behind a chunked body for a header of the next request, a key for instance.
+        # aiohttp passes the last trailer of a chunked body to the next request as a header, such as an API key.
         last = not request.keep_alive or "Transfer-Encoding" in headers or request.version <= HttpVersion10
         keep_alive = not (last or self.draining)
         endpoint = self._find(call)
@@ -114,11 +122,11 @@ class RequestHandler:
             if isinstance(error, NoResponse | ConnectionError) or connection.lost:
                 self._count_no_response(connection)
                 return None
-            refused = to_api_error(error, call.id)
-            code = refused.error.code
+            api_error = to_api_error(error, call.id)
+            code = api_error.error.code
             keep_alive = keep_alive and request.content.is_eof()  # an unread body would delay the next request
             response = self._responder.render_error(
-                call.id, refused, call.read_index, keep_alive=keep_alive, with_body=call.method != "HEAD"
+                call.id, api_error, call.read_index, keep_alive=keep_alive, with_body=call.method != "HEAD"
             )
         finally:
             self.in_flight -= 1
@@ -130,13 +138,13 @@ class RequestHandler:
         return None if call.streaming else response
 
     async def wait_idle(self, seconds: float) -> None:
-        """Wait until no request is in flight, at most that long."""
+        """Wait up to `seconds` until no request is in flight."""
         if self.in_flight:
             self._idle = asyncio.get_running_loop().create_future()
             await asyncio.wait((self._idle,), timeout=seconds)
 
     async def _read_body(self, call: Call, content: StreamReader) -> bool:
-        """Whether the whole body was read; what is wrong with it otherwise is for the endpoint to tell."""
+        """Read the body and return whether it is complete. An error is stored for the endpoint to raise."""
         try:
             call.body = await read_body(call, content, self.body_budget)
         except ApiError as invalid:
@@ -171,8 +179,8 @@ class RequestHandler:
     def _count(self, endpoint: Endpoint, status: int, code: str, call: Call, begun: float) -> None:
         self._counters.requests[endpoint.name, status, code] += 1
         if not call.waited:
-            # Not by the loop's time, which stands still within a turn and goes in whole milliseconds.
+            # The loop's clock is too coarse: it has millisecond resolution and is frozen within an iteration.
             self._counters.seconds[endpoint.name].observe(perf_counter() - begun)
         if _log.isEnabledFor(logging.DEBUG):
-            milliseconds, about = 1000 * (perf_counter() - begun), {"request_id": call.id}
-            _log.debug("%s: %s in %.1f ms", endpoint.name, f"{status} {code}".rstrip(), milliseconds, extra=about)
+            milliseconds, extra = 1000 * (perf_counter() - begun), {"request_id": call.id}
+            _log.debug("%s: %s in %.1f ms", endpoint.name, f"{status} {code}".rstrip(), milliseconds, extra=extra)

@@ -1,4 +1,4 @@
-"""For tests of the command: a space in memory, which each has for itself."""
+"""The `space` fixture for CLI tests: an in-memory space for each test."""
 
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""A server from its start to its stop."""
+"""Server startup and graceful shutdown."""
 
 from __future__ import annotations
 

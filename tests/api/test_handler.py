@@ -1,4 +1,4 @@
-"""Every request through the front: headers out, envelopes, whatever is wrong with the request."""
+"""The request handler: response headers, the error envelope and the order of checks."""
 
 from __future__ import annotations
 
@@ -41,14 +41,14 @@ async def test_every_answer_says_where_it_comes_from(api: Api) -> None:
 @served
 async def test_without_a_leader_there_is_none_to_name(api: Api) -> None:
     api.replica.led = False
-    await asyncio.sleep(0.11)  # what a response says of the leader is looked up ten times a second
+    await asyncio.sleep(0.11)  # the leader header is cached for 0.1 s
     reply = await api.request("GET", "/healthz")
     assert "X-Raft-Leader" not in reply.headers
 
 
 @served
 async def test_the_order_of_checks(api: Api) -> None:
-    """Key and space, then permission, then validation: each fault hides those behind it."""
+    """Key and space, then permission, then validation: each error hides the later ones."""
     other = await api.make_space()
     reader = await api.make_key("read")
     bad = {"key": 1}

@@ -1,7 +1,7 @@
-"""Who asks: the credential of a request as the machine's actor.
+"""Turn the Authorization header of a request into an actor.
 
-A key's secret goes no further than this file; what leaves it is the secret's SHA-256, by which the machine knows keys.
-Whether that key exists and what it may do is judged behind a read index or by apply, never here.
+The secret goes no further than this module. The actor is its SHA-256, by which the state machine identifies keys.
+Whether the key exists and what it may do is checked later, after a ReadIndex or when the operation is applied.
 """
 
 from __future__ import annotations
@@ -14,22 +14,22 @@ from runstate_statemachine.schema.log_entry import OPERATOR
 
 
 class Authenticator:
-    """credentials: which keys are an operator's; they change while it runs."""
+    """Identifies callers. `credentials` supplies the operator keys, which can change at run time."""
 
     def __init__(self, credentials: Credentials) -> None:
         self._credentials = credentials
 
     def actor(self, header: str | None) -> bytes:
-        """The actor that an Authorization header makes. Raises UNAUTHENTICATED when it holds no bearer key."""
+        """Return the actor for an Authorization header. Raises UNAUTHENTICATED if it has no bearer key."""
         if header is None:
-            raise ApiError(UNAUTHENTICATED, "the call needs a key: send Authorization: Bearer KEY")
+            raise ApiError(UNAUTHENTICATED, "missing API key; send the header Authorization: Bearer KEY")
         if header[:7].lower() != "bearer ":
-            raise ApiError(UNAUTHENTICATED, "the Authorization header must read: Bearer KEY")
+            raise ApiError(UNAUTHENTICATED, "the Authorization header must have the form: Bearer KEY")
         secret = header[7:].strip()
         if not secret:
-            raise ApiError(UNAUTHENTICATED, "the Authorization header has no key behind Bearer")
+            raise ApiError(UNAUTHENTICATED, "the Authorization header has no key after Bearer")
         actor = sha256(secret.encode("utf-8", "surrogateescape")).digest()
-        # Digests are looked up, which nobody can choose byte by byte: how long it takes tells nothing of a key.
+        # The lookup compares digests, which a caller cannot choose byte by byte, so its timing reveals nothing.
         if actor in self._credentials.operators:
             return OPERATOR
         return actor

@@ -1,7 +1,7 @@
-"""Who may ask, judged behind a read index: for everything that apply does not judge itself.
+"""Authorize requests that never reach the log, where the state machine would authorize them.
 
-Only what stands behind a read index may become a 401, 403 or 404. An operation of an unknown key would be refused by
-apply as well, but as an entry in every node's log, so that callers without a key could fill it; they stop here.
+A 401, 403 or 404 is sent only after a ReadIndex, so it never comes from stale state. Operations with an unknown key
+stop here too. The state machine would reject them, but only after they had taken space in every node's log.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ class Authorizer:
         self._replica = replica
 
     def is_known(self, call: Call, declared: Operation) -> bool:
-        """Whether the caller is let in, as far as this node knows; only then the operation is worth an entry.
+        """Return whether local state accepts the caller's key, so that the operation can be proposed without a read.
 
-        A key that has ended is none: who has it could fill the log with renewals, which no rate bounds.
+        A revoked or expired key is not accepted. Its holder could fill the log with renewals, which have no rate limit.
         """
         try:
             authenticate(self._replica.machine.view(call.space, call.actor), declared)
@@ -32,14 +32,14 @@ class Authorizer:
         return True
 
     def key_of(self, actor: bytes) -> ApiKey | None:
-        """The key that somebody has shown, as far as this node knows; None for one that opens nothing, or no more."""
+        """Return the actor's API key from local state, or None if it is unknown or no longer valid."""
         try:
             return authenticate(self._replica.machine.view("", actor), QUERIES["whoami"])
         except ApiError:
             return None
 
     async def require(self, call: Call, declared: Operation | Query) -> ApiKey | None:
-        """The key of the call, None for the operator.
+        """Authenticate the call after a ReadIndex. Return its API key, or None for the operator.
 
         Raises UNAUTHENTICATED, FORBIDDEN, SPACE_SUSPENDED or Unavailable.
         """
@@ -49,17 +49,17 @@ class Authorizer:
         return authenticate(machine.view(call.space, call.actor), declared)
 
     async def admit(self, call: Call, declared: Operation | Query) -> Outcome | None:
-        """Everything that is checked before the validity of a call: key and space, idempotency record, permission.
+        """Run the checks that precede validation: key and space, idempotency record, permission.
 
-        Returns the kept answer when the same request was answered before. Raises what `require` raises, FORBIDDEN or
-        IDEMPOTENCY_CONFLICT.
+        Returns the stored response if this is a retry of a completed request. Raises IDEMPOTENCY_CONFLICT, FORBIDDEN or
+        any error of `require`.
         """
         key = await self.require(call, declared)
         if isinstance(declared, Operation) and not declared.idempotent and (keyed := _idempotency(call)) is not None:
             view = self._replica.machine.view(call.space, call.actor)
-            answered = stored_payloads.recall(view, *keyed)
-            if answered is not None:
-                return Outcome(answered.status, "", answered.body, answered.index, answered.position, replayed=True)
+            stored = stored_payloads.recall(view, *keyed)
+            if stored is not None:
+                return Outcome(stored.status, "", stored.body, stored.index, stored.position, replayed=True)
         require_permission(key, declared)
         return None
 

@@ -1,7 +1,7 @@
-"""What a node holds of keys and certificates for its clients. Files that are replaced are taken up while it runs.
+"""A node's operator keys, metrics keys and HTTPS certificate, reloaded when their files change.
 
-A key file may have several keys, a line each, and all of them open the door. So a key is changed without a moment in
-which somebody is shut out: the new one is added at every node, handed out, and then the old line is deleted.
+A key file holds one key per line, and all of them are valid. To rotate a key without downtime, add the new key on every
+node, distribute it, and then delete the old line.
 """
 
 from __future__ import annotations
@@ -26,12 +26,17 @@ log = logging.getLogger("runstate.http")
 
 
 class KeyFileError(ValueError):
-    """A file that should hold keys has none that could be used. The message says why and what is right."""
+    """A key file is unreadable or invalid. The message gives the cause and the expected format."""
 
 
 class Credentials:
-    """operators: SHA-256 of each operator key; without one there is no operator API. metrics: the same of the keys that
-    `/metrics` asks for, None when it asks for none. https: None for plain HTTP."""
+    """The credentials that a node currently accepts and presents.
+
+    Attributes:
+        operators: The SHA-256 of each operator key. If it is empty, the operator API is disabled.
+        metrics: The SHA-256 of each key for `/metrics`, or None if that endpoint needs no key.
+        https: The HTTPS certificate, or None for plain HTTP.
+    """
 
     def __init__(
         self,
@@ -45,25 +50,25 @@ class Credentials:
         self._files: list[Callable[[], object]] = [] if https is None else [https.reload]
 
     def watch(self, what: str, path: Path, read: Callable[[], None]) -> None:
-        """Read the keys of a file, and again whenever it has changed. Raises KeyFileError."""
+        """Call `read` now and whenever the file changes. `what` names the keys in the log. Raises KeyFileError."""
         files = FileWatcher(what, [path], read, KeyFileError)
 
-        def look() -> None:
+        def reload() -> None:
             if files.poll():
-                log.info("new %s are in use", what)
+                log.info("reloaded the %s", what)
 
-        self._files.append(look)
+        self._files.append(reload)
 
     async def reload_forever(self) -> NoReturn:
-        """Look for replaced files now and then. Ends by being cancelled."""
+        """Poll the files for changes until cancelled."""
         while True:
             await asyncio.sleep(POLL_INTERVAL_S)
-            for look in self._files:
-                look()
+            for reload in self._files:
+                reload()
 
 
 def load_credentials(config: NodeConfig) -> Credentials:
-    """Those that the configuration names. Raises KeyFileError and CertificateError."""
+    """Load the credentials that the configuration names. Raises KeyFileError or CertificateError."""
     credentials = Credentials(https=load_certificate(config))
 
     def read_operators() -> None:
@@ -80,26 +85,29 @@ def load_credentials(config: NodeConfig) -> Credentials:
 
 
 def read_keys(path: Path | None, option: str) -> frozenset[bytes] | None:
-    """SHA-256 of each key in a file, None without a file. option: which names the file. Raises KeyFileError."""
+    """Return the SHA-256 of each key in a file, or None if `path` is None.
+
+    Raises KeyFileError, whose message names the node option `option`.
+    """
     if path is None:
         return None
     try:
         with path.open("rb") as file:
             keys = file.read(FILE_BYTES_MAX).decode().split("\n")
     except (OSError, UnicodeDecodeError) as error:
-        said = error.strerror if isinstance(error, OSError) else "it is no text"
-        raise KeyFileError(f"{option} {path} cannot be read: {said}") from None
+        cause = error.strerror if isinstance(error, OSError) else "it is not UTF-8 text"
+        raise KeyFileError(f"failed to read {option} {path}: {cause}") from None
     keys = [key.strip() for key in keys if key.strip()]
     if not 1 <= len(keys) <= KEYS_MAX or not all(map(_is_key, keys)):
         raise KeyFileError(
-            f"{option} {path} must hold one key a line, {KEYS_MAX} at most, each of {KEY_CHARACTERS_MIN} to "
-            f"{KEY_CHARACTERS_MAX} printable ASCII characters without white space"
+            f"{option} {path} must have 1 to {KEYS_MAX} keys, one per line, each of {KEY_CHARACTERS_MIN} to "
+            f"{KEY_CHARACTERS_MAX} printable ASCII characters without whitespace"
         )
     return frozenset(sha256(key.encode()).digest() for key in keys)
 
 
 def _is_key(key: str) -> bool:
-    """Whether it is long enough, and can be sent in a header."""
+    """Return whether a key has a valid length and can be sent in a header."""
     return (
         KEY_CHARACTERS_MIN <= len(key) <= KEY_CHARACTERS_MAX and key.isascii() and key.isprintable() and " " not in key
     )

@@ -1,6 +1,6 @@
-"""Tells the cluster now and then which API keys were used at this node, so that unused ones can be found.
+"""Periodically record in the log which API keys this node has seen, so that operators can find unused keys.
 
-Nothing is lost with what it never gets to tell: a key that is in use is used again.
+A failed report is not retried. A key that is still in use appears in a later one.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from runstate_statemachine.tenancy.key_last_used import is_noted
 REPORT_INTERVAL_SECONDS = 60.0
 
 
-async def report_used_keys(callers: RateLimiter, replica: Replica) -> None:
-    """Once: those whose last use is not known to the hour."""
+async def report_used_keys(rate_limiter: RateLimiter, replica: Replica) -> None:
+    """Report the used keys whose last use has not been recorded within the hour."""
     now, view = asyncio.get_running_loop().time(), replica.machine.view("", SYSTEM)
-    used = [key_id for key_id in callers.take_used(now) if not is_noted(view, key_id)]
+    used = [key_id for key_id in rate_limiter.take_used(now) if not is_noted(view, key_id)]
     for first in range(0, len(used), USES_MAX):
         operation = uses_operation(used[first : first + USES_MAX])
         try:
@@ -30,8 +30,8 @@ async def report_used_keys(callers: RateLimiter, replica: Replica) -> None:
             return
 
 
-async def report_used_keys_forever(callers: RateLimiter, replica: Replica) -> NoReturn:
-    """Ends by being cancelled."""
+async def report_used_keys_forever(rate_limiter: RateLimiter, replica: Replica) -> NoReturn:
+    """Report used keys every REPORT_INTERVAL_SECONDS until cancelled."""
     while True:
         await asyncio.sleep(REPORT_INTERVAL_SECONDS)
-        await report_used_keys(callers, replica)
+        await report_used_keys(rate_limiter, replica)

@@ -1,10 +1,10 @@
-"""Who asks this node, and how often: rates of requests for a key, a space and the node, and the keys that are in use.
+"""Limit the request rate per API key, per space and per node, and track which keys are in use.
 
-Three numbers a request, compared and moved on: a rate is kept as the moment at which what was used of it is made up for
-(a leaky bucket as a meter, the GCRA of ATM networks). WINDOW_SECONDS of a rate may come at once.
+Each limit is a GCRA meter (a leaky bucket): one timestamp that every request compares and advances. A client may burst
+WINDOW_SECONDS' worth of requests.
 
-Renewals, hand-backs and what else is urgent are never refused, nor is the operator. All who come with unknown keys
-count as one, so they take no more of the node than one key may.
+Urgent operations, such as renewals and releases, are exempt, and so is the operator. All unknown keys share one meter,
+so together they get no more than one key's rate.
 """
 
 from __future__ import annotations
@@ -22,7 +22,12 @@ WINDOW_SECONDS = 5.0
 
 
 class _Meter:
-    """made_up_at: loop time from which on there is room again. seconds: that one request takes."""
+    """One rate limit.
+
+    Attributes:
+        allowed_at: The loop time from which the next request is allowed.
+        interval_seconds: How far each request advances `allowed_at`; 0 for no limit.
+    """
 
     __slots__ = ("allowed_at", "interval_seconds")
 
@@ -32,7 +37,7 @@ class _Meter:
 
 
 class _Caller(_Meter):
-    """key_id: None for who has no known key."""
+    """The meter of one API key. `key_id` is None for the operator and for unknown keys."""
 
     __slots__ = ("key_id", "space", "used")
 
@@ -44,21 +49,23 @@ class _Caller(_Meter):
 
 
 class RateLimiter:
+    """The API rate limits of one node."""
+
     def __init__(
         self, limits: ClientLimits, find: Callable[[bytes], ApiKey | None], endpoints: Iterable[Endpoint]
     ) -> None:
-        """find: the key of this hash, as far as this node knows; None for one that has ended."""
+        """`find` returns an actor's API key from local state, or None if it is unknown or no longer valid."""
         self._limits = limits
         self._find = find
         self._exempt = frozenset(endpoint.name for endpoint in endpoints if _is_exempt(endpoint))
         self._node = _Meter(limits.rate_of_node)
-        self._spaces: dict[str, _Meter] = {}  # as many as there are spaces
+        self._spaces: dict[str, _Meter] = {}  # at most one per space
         self._operator = _Caller(0, _Meter(0), None)
         self._unknown = _Caller(limits.rate_of_key, _Meter(0), None)
         self._callers: dict[bytes, _Caller] = {}
 
     def admit(self, call: Call, endpoint: Endpoint) -> None:
-        """Count a call. Raises RATE_LIMITED or SERVICE_RATE_LIMITED."""
+        """Count a call against its limits. Raises RATE_LIMITED or SERVICE_RATE_LIMITED."""
         caller = self._callers.get(call.actor)
         if caller is None:
             caller = self._register(call.actor)
@@ -77,8 +84,10 @@ class RateLimiter:
         node.allowed_at = (node.allowed_at if node.allowed_at > least else least) + node.interval_seconds
 
     def take_used(self, now: float) -> list[str]:
-        """The ids of the keys that were used since this was asked last. Forgets who makes no difference any more, and
-        whose key has ended: they are strangers from now on."""
+        """Return the IDs of the keys used since the last call.
+
+        Also drops the meters that are back to their full burst, and those of keys that are no longer valid.
+        """
         used = [caller.key_id for caller in self._callers.values() if caller.used and caller.key_id is not None]
         kept = {
             actor: caller
@@ -104,20 +113,20 @@ class RateLimiter:
 
     def _limit_error(self, caller: _Caller, now: float) -> ApiError:
         if caller.allowed_at > now:
-            whose, rate, until = "the key", self._limits.rate_of_key, caller.allowed_at
+            whose, rate, until = "the API key", self._limits.rate_of_key, caller.allowed_at
         elif caller.space.allowed_at > now:
             whose, rate, until = "the space", self._limits.rate_of_space, caller.space.allowed_at
         else:
             whose, rate, until = "this node", self._limits.rate_of_node, self._node.allowed_at
         return ApiError(
             SERVICE_RATE_LIMITED if whose == "this node" else RATE_LIMITED,
-            f"{whose} has had its {rate} requests a second here; renewals and hand-backs are always taken",
+            f"{whose} exceeded its limit of {rate} requests per second; retry later (renewals and releases are exempt)",
             retry_after_ms=int(1000 * (until - now)) + 1,
         )
 
 
 def _is_exempt(endpoint: Endpoint) -> bool:
-    """Whether it is never refused for a rate. A batch is not, but each of its operations by itself."""
+    """Return whether an endpoint has no rate limit. A batch is exempt because its operations count individually."""
     if endpoint.access is None or endpoint.name == "batch":
         return True
     return endpoint.rate_limit_exempt

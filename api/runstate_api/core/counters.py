@@ -1,6 +1,6 @@
-"""What the HTTP front counts. Plain numbers that the loop changes; `metrics` gives them their exported form.
+"""Counters of the HTTP server: plain numbers that the event loop updates and the `metrics` package exports.
 
-Labels come from the declarations and the table of errors alone, never from a request, so their number is bounded.
+Labels come only from the declarations and the error table, never from a request, so their cardinality is bounded.
 """
 
 from __future__ import annotations
@@ -11,16 +11,19 @@ from runstate_cluster.runtime.metrics import Histogram
 
 
 class HttpCounters:
-    """requests: by (operation, status, code). seconds: to answer, by operation, without those that wait on purpose.
+    """The counters and histograms of one HTTP server.
 
-    commit_seconds: from the proposal of an operation to its outcome at this node.
+    Attributes:
+        requests: Responses by (operation, status, error code).
+        seconds: Request latency by operation, excluding long polls and streams.
+        commit_seconds: Time from proposing an operation to its outcome on this node.
     """
 
     def __init__(self) -> None:
         self.requests: dict[tuple[str, int, str], int] = defaultdict(int)
         self.seconds: dict[str, Histogram] = defaultdict(Histogram)
         self.commit_seconds = Histogram()
-        self.forwarded = 0  # operations that this node sent on to the leader
-        self.no_response = 0  # connections closed because nobody knows the outcome
-        self.empty_wakeups = 0  # parked requests that were proposed and found that somebody else was first
-        self.disconnected = 0  # requests whose client did not wait for the answer
+        self.forwarded = 0  # operations forwarded to the leader
+        self.no_response = 0  # connections closed because the outcome is unknown and a retry is unsafe
+        self.empty_wakeups = 0  # proposals of parked requests that found no work
+        self.disconnected = 0  # requests whose client disconnected before the response

@@ -1,4 +1,4 @@
-"""What an endpoint may fail with, as a refusal."""
+"""Convert any exception of an endpoint to an API error."""
 
 from __future__ import annotations
 
@@ -11,8 +11,11 @@ _log = logging.getLogger("runstate.http")
 
 
 def to_api_error(error: Exception, request_id: str) -> ApiError:
-    """A refusal as it is; RESOURCE_EXHAUSTED for want of disk space, UNAVAILABLE for want of a leader; everything else
-    is a defect, logged with the id of the request, and INTERNAL."""
+    """Return the API error for an exception.
+
+    A full disk is RESOURCE_EXHAUSTED, and a missing leader is UNAVAILABLE. An unexpected exception is logged with the
+    request ID and reported as INTERNAL.
+    """
     match error:
         case ApiError():
             return error
@@ -21,5 +24,5 @@ def to_api_error(error: Exception, request_id: str) -> ApiError:
         case Unavailable():
             return ApiError(UNAVAILABLE, f"{error}; nothing was changed")
         case _:
-            _log.error("a defect while answering a request", exc_info=error, extra={"request_id": request_id})
-            return ApiError(INTERNAL, f"a defect of the server ({type(error).__name__})")
+            _log.error("failed to handle a request: internal error", exc_info=error, extra={"request_id": request_id})
+            return ApiError(INTERNAL, f"internal server error ({type(error).__name__}); see the node's log")

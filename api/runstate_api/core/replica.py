@@ -1,6 +1,6 @@
-"""What the HTTP front needs of the node behind it. `runstate_cluster.node.Replica` is the one that serves.
+"""The interface that the HTTP server needs of its replica. `runstate_cluster.node.Replica` implements it.
 
-All of it is called on the node's event loop. Deadlines are `loop.time()` seconds.
+Every method is called on the node's event loop. Deadlines are in `loop.time()` seconds.
 """
 
 from __future__ import annotations
@@ -16,12 +16,17 @@ from runstate_statemachine.machine import ApplyResult, Machine, Outcome
 
 
 class MemberStatus(Protocol):
-    """What a node knows of a member.
+    """What a node knows about one member. Unknown values are None.
 
-    match_index, lag: of the log on its disk. free_bytes: there. clock_offset_ms: by how much its wall clock is ahead of
-    the cluster's time. counts: whether its votes do, with the disk that it has now. certificate_ends_at: Unix seconds.
-    All None where they are not known.
-    feature_level, release: of its build.
+    Attributes:
+        match_index: The last log index on the member's disk.
+        lag: How many entries the member is behind.
+        free_bytes: Free space on its disk.
+        clock_offset_ms: How far its wall clock is ahead of the cluster's time.
+        counts: Whether it is a voter with its current disk, rather than a learner.
+        certificate_ends_at: When its peer certificate expires, in Unix seconds.
+        feature_level: The highest feature level that its build supports.
+        release: The version of its build.
     """
 
     @property
@@ -50,8 +55,11 @@ class MemberStatus(Protocol):
 
 
 class Status(Protocol):
-    """A node's view of the cluster at this moment. role: leader, candidate or follower. exhausted: why the leader takes
-    no new work.
+    """A node's current view of the cluster.
+
+    Attributes:
+        role: "leader", "candidate" or "follower".
+        exhausted: Why the leader rejects new work for lack of disk space, or None.
     """
 
     @property
@@ -79,9 +87,11 @@ class Status(Protocol):
 
 
 class Replica(Protocol):
-    """One node of the replicated machine.
+    """One replica of the state machine.
 
-    ready: bootstrapped, has a leader and has caught up. draining: it stops soon and should not keep anybody waiting.
+    Attributes:
+        ready: The node is bootstrapped, has a leader and has caught up.
+        draining: The node is shutting down, so long polls should end.
     """
 
     @property
@@ -96,38 +106,42 @@ class Replica(Protocol):
     def draining(self) -> bool: ...
 
     async def propose(self, operation: bytes, *, urgent: bool, deadline: float) -> Outcome:
-        """The outcome of an operation, once it was applied here.
+        """Propose an operation and return its outcome once this node has applied it.
 
-        Raises Unavailable (definitely not applied), its kind Exhausted (and it will not be before there is more disk
-        space) or OutcomeUnknown (the deadline passed, it may yet be applied).
+        Raises:
+            Unavailable: The operation was definitely not applied.
+            DiskExhausted: A kind of Unavailable. The operation cannot be applied until disk space is freed.
+            OutcomeUnknown: The deadline passed, and the operation may still be applied.
         """
 
     async def transfer(self, node_id: str | None, deadline: float) -> str:
-        """Hand leadership over, to this member or to any; the id of who leads then.
+        """Transfer leadership to `node_id`, or to any member if it is None. Return the new leader's ID.
 
-        Raises HandoverRefused (it cannot be, as things are) or Unavailable (it did not come about).
+        Raises:
+            TransferRejected: The transfer is not possible in the current state.
+            Unavailable: The transfer did not complete.
         """
 
     async def read(self, deadline: float) -> int:
-        """Return once the machine here is at least as new as the moment of this call. Raises Unavailable."""
+        """Wait for a ReadIndex, after which local state has every earlier committed write. Raises Unavailable."""
 
     async def backup(self, deadline: float) -> AsyncGenerator[bytes, None]:
-        """The bytes of a backup of the machine, at least as new as the moment of this call, in parts; to be closed.
+        """Return the chunks of a backup that includes every write committed before this call.
 
-        Raises Unavailable; its parts BackupError.
+        The caller must close the generator. The call raises Unavailable, and the generator raises BackupError.
         """
 
     def lease_now_ms(self) -> int:
-        """The best estimate of the cluster's lease time."""
+        """Return the best estimate of the cluster's lease time."""
 
     def subscribe(self, callback: Callable[[int, ApplyResult], None]) -> None:
-        """Call back with index and effect of every entry, right after it was applied."""
+        """Call `callback` with the index and result of each entry, immediately after it is applied."""
 
     def subscribe_jumps(self, callback: Callable[[int], None]) -> None:
-        """Call back with the index when the machine's state is another one, without the entries up to there."""
+        """Call `callback` with the new index when a snapshot replaces the state, skipping the entries up to it."""
 
     def incarnation_of(self, node_id: str) -> int | None:
-        """The incarnation of a member's disk as it is connected now; None when it is not connected."""
+        """Return the disk incarnation of a connected member, or None if it is not connected."""
 
     def status(self) -> Status: ...
 

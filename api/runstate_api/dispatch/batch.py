@@ -1,7 +1,7 @@
-"""Many operations of a space in one request: each is checked, proposed and answered by itself, in one go.
+"""Run many operations of a space in one request, each with its own checks and outcome.
 
-They are proposed in the order in which they stand, and usually land in one entry, but nothing joins them: one may be
-refused and the next one succeed. What this saves is round trips, above all for the renewals of many leases.
+The operations are proposed in order and usually land in one log entry, but a batch is not atomic: one may fail and the
+next succeed. Batches save round trips, above all for renewing many leases.
 """
 
 from __future__ import annotations
@@ -34,7 +34,12 @@ from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
 
 
 class BatchItem(msgspec.Struct, frozen=True, rename="camel", forbid_unknown_fields=True):
-    """path: below the space, such as `/claims/KEY/renew`, or whole. idempotency_key: as the header of that name."""
+    """One operation of a batch.
+
+    Attributes:
+        path: A path relative to the space, such as `/claims/KEY/renew`, or the full path.
+        idempotencyKey: The equivalent of the Idempotency-Key header.
+    """
 
     method: str
     path: Annotated[str, Meta(max_length=16_384)]
@@ -47,8 +52,15 @@ class Batch(msgspec.Struct, frozen=True, rename="camel", forbid_unknown_fields=T
 
 
 class BatchResult(msgspec.Struct, frozen=True, rename="camel"):
-    """body: the answer or the error envelope, null without one. index, position: of the entry that decided.
-    retry_after: seconds, as the header of that name."""
+    """The result of one operation of a batch.
+
+    Attributes:
+        body: The response body or error envelope, or null if there is none.
+        index: The index of the log entry that decided the outcome.
+        position: The operation's position in that entry.
+        replayed: The equivalent of the Idempotency-Replayed header.
+        retryAfter: The equivalent of the Retry-After header, in seconds.
+    """
 
     status: int
     body: Raw
@@ -63,19 +75,19 @@ class BatchResults(msgspec.Struct, frozen=True, rename="camel"):
 
 
 class BatchEndpoint:
-    def __init__(self, replica: Replica, guard: BodyGuard, measures: HttpCounters) -> None:
+    def __init__(self, replica: Replica, guard: BodyGuard, counters: HttpCounters) -> None:
         self._guard = guard
         self._authorizer = Authorizer(replica)
-        self._counters = measures
+        self._counters = counters
         self._decode = msgspec.json.Decoder(Batch).decode
         self._bounds = bounds(Batch)
         self._router: Router
         self._not_found: NotFoundHandler
         self._rate_limiter: RateLimiter
 
-    def bind(self, router: Router, nowhere: NotFoundHandler, callers: RateLimiter) -> None:
-        """Where the operations are looked up: the table that this endpoint is part of itself. callers: count them."""
-        self._router, self._not_found, self._rate_limiter = router, nowhere, callers
+    def bind(self, router: Router, not_found: NotFoundHandler, rate_limiter: RateLimiter) -> None:
+        """Supply the collaborators that can be built only after this endpoint, because they list all endpoints."""
+        self._router, self._not_found, self._rate_limiter = router, not_found, rate_limiter
 
     def endpoint(self) -> NodeEndpoint:
         return NodeEndpoint(
@@ -83,8 +95,8 @@ class BatchEndpoint:
             "POST",
             PREFIXES[Access.SPACE] + "/batch",
             Access.SPACE,
-            "Up to 256 operations in one request, each with its own outcome, answered in their order. Not atomic; "
-            "no waits, no reads, no batch in a batch.",
+            "Run up to 256 operations in one request. Each has its own result, returned in the same order. "
+            "A batch is not atomic, and cannot contain reads, waits or other batches.",
             self.respond,
             request=Batch,
             response=BatchResults,
@@ -99,21 +111,23 @@ class BatchEndpoint:
             raise
         if not items:
             await self._authorizer.require(call, placeholder_query(Access.SPACE))
-        answers = await asyncio.gather(*await self._start(call, items), return_exceptions=True)
+        outcomes = await asyncio.gather(*await self._start(call, items), return_exceptions=True)
         results: list[BatchResult] = []
         last = (call.read_index, 0)
-        for answer in answers:
-            if isinstance(answer, BaseException):
-                raise answer
+        for outcome in outcomes:
+            if isinstance(outcome, BaseException):
+                raise outcome
             retry_after: float | UnsetType = UNSET
-            if answer.status >= 400:
-                body = with_request_id(answer.body, call.id)
-                retry_after = retry_after_seconds(answer.status, answer.retry_after_ms) or UNSET
+            if outcome.status >= 400:
+                body = with_request_id(outcome.body, call.id)
+                retry_after = retry_after_seconds(outcome.status, outcome.retry_after_ms) or UNSET
             else:
-                body = answer.body or b"null"
-            last = max(last, (answer.index, answer.position))
-            replayed = True if answer.replayed else UNSET
-            results.append(BatchResult(answer.status, Raw(body), answer.index, answer.position, replayed, retry_after))
+                body = outcome.body or b"null"
+            last = max(last, (outcome.index, outcome.position))
+            replayed = True if outcome.replayed else UNSET
+            results.append(
+                BatchResult(outcome.status, Raw(body), outcome.index, outcome.position, replayed, retry_after)
+            )
         return Outcome(200, "", msgspec.json.encode(BatchResults(results)), *last)
 
     def _read(self, call: Call) -> list[BatchItem]:
@@ -179,7 +193,7 @@ class BatchEndpoint:
             return self._not_found.endpoint(call, parts)
         endpoint, values = found
         if not isinstance(endpoint, OperationEndpoint) or endpoint.access is not Access.SPACE:
-            why = ApiError(VALIDATION_FAILED, f"path: {call.method} {call.path[:200]} is no operation for a batch")
-            return self._not_found.error_endpoint(Access.SPACE, why)
+            error = ApiError(VALIDATION_FAILED, f"path: {call.method} {call.path[:200]} is not allowed in a batch")
+            return self._not_found.error_endpoint(Access.SPACE, error)
         call.values = values[1:]
         return endpoint

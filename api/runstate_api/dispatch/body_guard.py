@@ -33,14 +33,14 @@ class BodyGuard:
         declared = self._declared[access]
         try:
             authenticate(self._replica.machine.view(call.space, call.actor), declared)
-        except ApiError as refused:
-            if refused.error is not SPACE_SUSPENDED:  # the key is valid; a batch reports this for each item
-                await self._authorizer.require(call, declared)  # this node may lag behind a new key
+        except ApiError as error:
+            if error.error is not SPACE_SUSPENDED:  # the key is valid; a batch reports this for each item
+                await self._authorizer.require(call, declared)  # this node may not have applied a new key yet
         if len(call.body) > PARSE_BYTES_FREE:
             await self.pace(call.space, len(call.body))
 
     async def pace(self, space: str, size: int) -> None:
-        """Wait until `size` more bytes may be parsed. Spaces take turns, so one space's backlog starves no other."""
+        """Wait until `size` more bytes may be parsed. Spaces are served round-robin, so none starves another."""
         async with self._space_locks[space], self._lock:
             if self._bytes + size > PARSE_BYTES:
                 await asyncio.sleep(0)

@@ -1,6 +1,6 @@
-"""Paths and methods that nothing stands behind: 404 and 405 in the envelope.
+"""404 and 405 responses for unknown paths and methods.
 
-Below a space, under a key and for the operator they are told only to who may ask there.
+Under a prefix that requires a key, the caller is authenticated first, so these errors reveal nothing without one.
 """
 
 from __future__ import annotations
@@ -16,21 +16,21 @@ from runstate_statemachine.core.declarations import NONE, Access, Query
 from runstate_statemachine.schema.errors import METHOD_NOT_ALLOWED, NOT_FOUND, ApiError
 from runstate_statemachine.schema.types import Request, Response
 
-NAME = "nowhere"
+NAME = "nowhere"  # the `operation` label of these requests in metrics
 
 
 class _ErrorEndpoint:
-    """One request to nowhere, as an endpoint."""
+    """An endpoint that authenticates the caller and then raises a fixed error."""
 
     name = NAME
     method = ""
     template = ""
     rate_limit_exempt = False
 
-    def __init__(self, access: Access | None, gate: Authorizer, why: ApiError) -> None:
+    def __init__(self, access: Access | None, authorizer: Authorizer, error: ApiError) -> None:
         self.access = access
-        self._authorizer = gate
-        self._error = why
+        self._authorizer = authorizer
+        self._error = error
 
     async def handle(self, call: Call) -> Result:
         if self.access is not None:
@@ -39,33 +39,35 @@ class _ErrorEndpoint:
 
 
 class NotFoundHandler:
+    """Creates the endpoint for a call that matches no route."""
+
     def __init__(self, router: Router, replica: Replica) -> None:
         self._router = router
         self._authorizer = Authorizer(replica)
 
     def endpoint(self, call: Call, parts: Sequence[str]) -> Endpoint:
-        """What refuses this call."""
+        """Return an endpoint that rejects this call with 404 or 405."""
         access = access_of(parts)
         if access is Access.SPACE:
             call.space = parts[2]
         return self.error_endpoint(access, self._error(call, parts))
 
-    def error_endpoint(self, access: Access | None, why: ApiError) -> Endpoint:
-        """An endpoint that gives this refusal to those who may ask there."""
-        return _ErrorEndpoint(access, self._authorizer, why)
+    def error_endpoint(self, access: Access | None, error: ApiError) -> Endpoint:
+        """Return an endpoint that raises `error` once the caller has passed the check for `access`."""
+        return _ErrorEndpoint(access, self._authorizer, error)
 
     def _error(self, call: Call, parts: Sequence[str]) -> ApiError:
         path = call.path[:200]
         allowed = self._router.allowed(parts)
         if allowed:
-            return ApiError(METHOD_NOT_ALLOWED, f"{path} takes {', '.join(allowed)}", allow=allowed)
+            return ApiError(METHOD_NOT_ALLOWED, f"{path} allows only {', '.join(allowed)}", allow=allowed)
         if parts and not parts[-1] and self._router.allowed(parts[:-1]):
-            return ApiError(NOT_FOUND, f"there is no path {path}; without the slash at its end there is")
-        return ApiError(NOT_FOUND, f"there is no path {path}")
+            return ApiError(NOT_FOUND, f"unknown path {path}; remove the trailing slash")
+        return ApiError(NOT_FOUND, f"unknown path {path}")
 
 
 def placeholder_query(access: Access) -> Query:
-    """What stands for a declaration where only the caller's key and space are judged."""
+    """Return a dummy declaration for checking only the caller's key and space."""
     return Query(
         name=NAME,
         method="",
@@ -84,4 +86,4 @@ def placeholder_query(access: Access) -> Query:
 
 
 def _never(*_: object) -> Response:
-    raise AssertionError("nothing stands behind this path")
+    raise AssertionError("a placeholder query must never run")

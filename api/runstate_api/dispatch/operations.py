@@ -1,15 +1,15 @@
-"""The way of a write: a declared operation from its arguments to its outcome.
+"""The write path: from a declared operation's request to its outcome.
 
-It is checked, encoded and proposed once; where it is applied decides who may and what happens. Around that: a repeat
-waits for the first, a PUT of what exists answers without an entry, an operation that has to wait keeps its request open
-(in a line, `standing`, or at this node alone, `parking`), and an outcome that nobody knows never becomes an answer that
-a caller could take for "not applied".
+The endpoint validates, encodes and proposes the operation once. The state machine authorizes and executes it. Besides:
 
-Standing in a line: the request of an operation that answered 202 is kept open until its turn comes.
+- A retry waits for the original request if that is still in flight.
+- A PUT of an object that already exists is served without a log entry.
+- An operation that must wait keeps its request open, either in a replicated wait queue or parked on this node.
+- An unknown outcome is never reported in a way that a client could mistake for "not applied".
 
-The place is in the replicated state (`runstate_statemachine.leasing.wait_queue`). The node waits for the moment and proposes what takes the
-turn; when the time is up or the client has gone, it gives the place up. Who asked for more time than a request may last
-(`runstate_statemachine.leasing.wait_timeout`) keeps it, and is told to come again.
+In a wait queue (`runstate_statemachine.leasing.wait_queue`), the operation first returns 202. The node watches the
+waiter and proposes the `take` operation when it changes. On a timeout or disconnect, the node leaves the queue. A
+client that set `ttlSeconds` keeps its position after a timeout and gets the 202, so that it can resume.
 """
 
 from __future__ import annotations
@@ -45,35 +45,35 @@ async def wait_in_queue(
     writes: WritePath,
     wait: Wait,
     call: Call,
-    asked: DecodedOperation,
+    decoded: DecodedOperation,
     outcome: Outcome,
     running: InFlightOperation | None,
 ) -> Outcome:
-    """Wait for the turn of a caller that stands in a line now; when it comes no more, give the place up.
+    """Wait until a queued caller acquires the resource, or leave the queue on a timeout or disconnect.
 
-    outcome: the 202. Where the operation that asks again has a look-up, nothing is written: it answers, or the caller
-    still waits.
+    `outcome` is the 202 from joining the queue. If the `take` operation has a lookup, waiting writes nothing to the
+    log: the lookup either returns the result or the caller keeps waiting.
     """
-    take, keyed = OPERATIONS[wait.take], asked.idempotency is not None
-    place, since = msgspec.json.decode(outcome.body), outcome.index
-    stays = take.lookup is None and "ttlSeconds" in msgspec.json.decode(asked.arguments)
-    until = call.started + asked.wait_ms / 1000
+    take, keyed = OPERATIONS[wait.take], decoded.idempotency is not None
+    waiter, since = msgspec.json.decode(outcome.body), outcome.index
+    keeps_position = take.lookup is None and "ttlSeconds" in msgspec.json.decode(decoded.arguments)
+    until = call.started + decoded.wait_ms / 1000
     call.waited = True
     with track_presence(call.connection, running) as presence, writes.registry.poll(presence, until) as poll:
         while True:
-            touched = await poll.wait_touched((wait.topic(place),), since=since)
-            if touched and not presence.connected and _unconfirmed(writes, call, place["waiterId"]):
+            touched = await poll.wait_touched((wait.topic(waiter),), since=since)
+            if touched and not presence.connected and _unconfirmed(writes, call, waiter["waiterId"]):
                 await asyncio.sleep(GRACE_SECONDS)  # a probe must not shorten the client's time to reconnect
             leave = not touched or not presence.connected
-            if leave and stays and presence.connected:
+            if leave and keeps_position and presence.connected:
                 return outcome
             writes.reset_deadline(call)
-            request = wait.resume(place, leave)
+            request = wait.resume(waiter, leave)
             if take.lookup is not None:
                 try:
                     found = await writes.look_up(take, call, request)
                 except Unavailable:
-                    if not keyed:  # it stands in line already, and a repeat would do so twice
+                    if not keyed:  # the caller is already queued, and a retry would queue it twice
                         raise NoResponse from None
                     raise
                 if found is not None:
@@ -84,11 +84,14 @@ async def wait_in_queue(
             outcome = await writes.propose(take, call, None, msgspec.json.encode(request), safe=keyed)
             if outcome.status != WAITING or leave:
                 return outcome
-            place, since = msgspec.json.decode(outcome.body), outcome.index
+            waiter, since = msgspec.json.decode(outcome.body), outcome.index
 
 
 async def confirm_pool_waiter(writes: WritePath, call: Call, waiter_id: str) -> bool:
-    """Answer a probe (`runstate_statemachine.leasing.waiter_probes`) for a client that polls its waiter. Return whether there was one."""
+    """Confirm a probed pool waiter whose client is polling it. Return whether it needed confirmation.
+
+    See `runstate_statemachine.leasing.waiter_probes`.
+    """
     if not _unconfirmed(writes, call, waiter_id):
         return False
     writes.reset_deadline(call)
@@ -104,12 +107,12 @@ def _unconfirmed(writes: WritePath, call: Call, waiter_id: str) -> bool:
 
 @cache
 def decoder_for(declared: Operation) -> OperationDecoder:
-    """One serves all servers of a process, since it keeps nothing of a call; and making all of them takes a while."""
+    """Return the operation's decoder. It is stateless and slow to build, so all servers of a process share it."""
     return OperationDecoder(declared, fields_of(declared.path))
 
 
 class OperationEndpoint:
-    """One declared operation behind its path."""
+    """The endpoint of one declared operation."""
 
     def __init__(self, declared: Operation, writes: WritePath, payload_bytes_max: Callable[[str], int]) -> None:
         self.declared = declared
@@ -128,36 +131,36 @@ class OperationEndpoint:
         writes, declared = self._writes, self.declared
         bytes_max = self._bytes_max(call)
         try:
-            asked = self._read(call, bytes_max) if self._server_fields is None else await self._validate(call)
+            decoded = self._read(call, bytes_max) if self._server_fields is None else await self._validate(call)
         except ApiError:
-            kept = await writes.authorizer.admit(call, declared)
-            if kept is not None:
-                return kept
+            stored = await writes.authorizer.admit(call, declared)
+            if stored is not None:
+                return stored
             if self._bytes_max(call) == bytes_max:
                 raise
-            asked = await self._validate(call)  # this node had an outdated payload limit
+            decoded = await self._validate(call)  # this node had an outdated payload limit
         if not writes.authorizer.is_known(call, declared):
             await writes.authorizer.require(call, declared)
         if declared.lookup is not None:
-            found = await writes.look_up(declared, call, self._decode(asked.arguments))
+            found = await writes.look_up(declared, call, self._decode(decoded.arguments))
             if found is not None:
                 return found
-        if asked.idempotency is None or declared.idempotent:
-            return await self._run(call, asked, None)
-        key = call.space, asked.idempotency[0]
+        if decoded.idempotency is None or declared.idempotent:
+            return await self._run(call, decoded, None)
+        key = call.space, decoded.idempotency[0]
         while (first := writes.in_flight.get(key)) is not None:
             await first.wait_ended(call.connection)
             if call.connection is not None and call.connection.lost:
                 raise NoResponse
             writes.reset_deadline(call)
         with InFlightOperation(writes.in_flight, key) as running:
-            return await self._run(call, asked, running)
+            return await self._run(call, decoded, running)
 
     async def _validate(self, call: Call) -> DecodedOperation:
-        asked = self._read(call, self._bytes_max(call))
+        decoded = self._read(call, self._bytes_max(call))
         if self._server_fields is not None:
-            await self._server_fields.check(asked.arguments)
-        return asked
+            await self._server_fields.check(decoded.arguments)
+        return decoded
 
     def _bytes_max(self, call: Call) -> int:
         return self._payload_bytes_max(call.space) if self.decoder.has_payload else PAYLOAD_BYTES_MAX
@@ -168,40 +171,41 @@ class OperationEndpoint:
         idempotency = call.idempotency()
         arguments, wait_ms = self.decoder.read(call.values, call.query, call.body, bytes_max)
         if wait_ms and call.connection is None:
-            raise ApiError(VALIDATION_FAILED, "waitMs: must be 0 in a batch, which waits for nothing")
+            raise ApiError(VALIDATION_FAILED, "waitMs: must be 0 in a batch")
         return DecodedOperation(idempotency, arguments, wait_ms)
 
-    async def _run(self, call: Call, asked: DecodedOperation, running: InFlightOperation | None) -> Outcome:
-        """running: of an operation with an idempotency key."""
+    async def _run(self, call: Call, decoded: DecodedOperation, running: InFlightOperation | None) -> Outcome:
+        """Execute a validated operation. `running` is set if it has an idempotency key."""
         try:
-            if not asked.wait_ms:
-                return await self._execute(call, asked, running)
+            if not decoded.wait_ms:
+                return await self._execute(call, decoded, running)
             with self._writes.registry.reserve(call.actor):
-                return await self._execute(call, asked, running)
+                return await self._execute(call, decoded, running)
         except DiskExhausted:
-            # It never came to where it is judged; who may not ask, and who was answered before, learns that first.
-            kept = await self._writes.authorizer.admit(call, self.declared)
-            if kept is None:
+            # The operation never reached the state machine. An authorization error or a stored response takes
+            # precedence over the disk error.
+            stored = await self._writes.authorizer.admit(call, self.declared)
+            if stored is None:
                 raise
-            return kept
+            return stored
 
-    async def _execute(self, call: Call, asked: DecodedOperation, running: InFlightOperation | None) -> Outcome:
+    async def _execute(self, call: Call, decoded: DecodedOperation, running: InFlightOperation | None) -> Outcome:
         writes, declared = self._writes, self.declared
         if self._server_fields is not None:
-            return await self._server_fields.run(call, asked.idempotency, asked.arguments, writes.propose)
+            return await self._server_fields.run(call, decoded.idempotency, decoded.arguments, writes.propose)
         if declared.park is not None:
-            return await self._wait_parked(declared.park, call, asked, running)
-        if self.name == "permits.acquire" and (waiter_id := self._decode(asked.arguments).waiter_id) is not None:
+            return await self._wait_parked(declared.park, call, decoded, running)
+        if self.name == "permits.acquire" and (waiter_id := self._decode(decoded.arguments).waiter_id) is not None:
             await confirm_pool_waiter(writes, call, waiter_id)
-        outcome = await writes.propose(declared, call, asked.idempotency, asked.arguments)
+        outcome = await writes.propose(declared, call, decoded.idempotency, decoded.arguments)
         if outcome.status == WAITING and declared.wait is not None:
-            return await wait_in_queue(writes, declared.wait, call, asked, outcome, running)
+            return await wait_in_queue(writes, declared.wait, call, decoded, outcome, running)
         return outcome
 
     async def _wait_parked(
-        self, park: Park, call: Call, asked: DecodedOperation, running: InFlightOperation | None
+        self, park: Park, call: Call, decoded: DecodedOperation, running: InFlightOperation | None
     ) -> Outcome:
-        """Nothing of it is in the log before there is something to hand out, so it is judged here until then."""
+        """Run a parked operation. It is authorized on this node, because it reaches the log only when there is work."""
         writes, declared = self._writes, self.declared
 
         async def confirm() -> Outcome | None:
@@ -210,12 +214,12 @@ class OperationEndpoint:
         async def propose() -> Outcome:
             if call.waited:
                 writes.reset_deadline(call)
-            return await writes.propose(declared, call, asked.idempotency, asked.arguments)
+            return await writes.propose(declared, call, decoded.idempotency, decoded.arguments)
 
-        request = self._decode(asked.arguments)
-        outcome = await writes.parked.serve(declared, call, request, asked.wait_ms, running, confirm, propose)
+        request = self._decode(decoded.arguments)
+        outcome = await writes.parked.serve(declared, call, request, decoded.wait_ms, running, confirm, propose)
         gone = call.connection is not None and call.connection.lost
-        if gone and outcome.body and not outcome.code and asked.idempotency is None:
+        if gone and outcome.body and not outcome.code and decoded.idempotency is None:
             undo = msgspec.json.encode(park.undo(msgspec.json.decode(outcome.body, type=declared.response)))
             writes.reset_deadline(call)
             await writes.propose(OPERATIONS[park.rollback], call, None, undo)

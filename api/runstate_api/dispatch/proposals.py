@@ -1,4 +1,4 @@
-"""What all operation endpoints of a node share, and how one operation becomes an outcome: once, or nobody knows."""
+"""Propose an operation at most once, and report an unknown outcome safely."""
 
 from __future__ import annotations
 
@@ -24,21 +24,23 @@ from runstate_statemachine.schema.types import Request
 
 
 class WritePath:
-    def __init__(self, replica: Replica, hub: WatchRegistry, measures: HttpCounters) -> None:
+    """The state and steps that all operation endpoints of a node share."""
+
+    def __init__(self, replica: Replica, registry: WatchRegistry, counters: HttpCounters) -> None:
         self.replica = replica
-        self.registry = hub
-        self.counters = measures
+        self.registry = registry
+        self.counters = counters
         self.authorizer = Authorizer(replica)
         self.in_flight: InFlight = {}
-        self.parked = ParkedRequests(replica, hub, measures)
+        self.parked = ParkedRequests(replica, registry, counters)
         self.now = asyncio.get_running_loop().time
 
     def reset_deadline(self, call: Call) -> None:
-        """Let the call wait for a leader from now on for as long as one that has just come."""
+        """Give the call a full LEADER_WAIT_SECONDS from now to wait for a leader."""
         call.deadline = self.now() + LEADER_WAIT_SECONDS
 
     async def look_up(self, declared: Operation, call: Call, request: Request) -> Outcome | None:
-        """What the operation answers without an entry, None if it must be proposed. Raises Refused or Unavailable."""
+        """Return the outcome if the operation needs no log entry, or else None. Raises ApiError or Unavailable."""
         machine = self.replica.machine
         await self.replica.read(call.deadline)
         call.read_index = machine.index
@@ -54,10 +56,13 @@ class WritePath:
         *,
         safe: bool = False,
     ) -> Outcome:
-        """The outcome of one operation, or UNAVAILABLE when nobody knows it and a repeat is safe.
+        """Propose an operation and return its outcome, or UNAVAILABLE if the outcome is unknown and a retry is safe.
 
-        safe: a repeat is safe for another reason than the operation's key or nature.
-        Raises Unavailable (nothing was changed) or NoAnswer (nobody knows, and a repeat is not safe).
+        A retry is safe if the operation is idempotent, has an idempotency key, or the caller passes `safe`.
+
+        Raises:
+            Unavailable: Nothing was changed.
+            NoResponse: The outcome is unknown, and a retry is not safe.
         """
         begun = perf_counter()
         replica, machine = self.replica, self.replica.machine
@@ -71,12 +76,12 @@ class WritePath:
             except OutcomeUnknown:
                 if idempotency is None and not declared.idempotent and not safe:
                     raise NoResponse from None
-                how = "as it is" if idempotency is None and not safe else "with the same idempotency key"
-                text = f"the outcome is not known yet; repeat the request {how} to settle it"
+                how = "unchanged" if idempotency is None and not safe else "with the same idempotency key"
+                text = f"the outcome is unknown; retry the request {how}"
                 outcome = error_outcome(ApiError(UNAVAILABLE, text), 0, 0)
                 break
-            # A node that has just started, or was cut off, does not know how far lease time has come, and so gives less
-            # time than it means to. It knows once it has applied the refusal, and then there may be time left.
+            # A node that has just started or was partitioned underestimates lease time, so its operation may expire too
+            # early. Applying that rejection updates its clock, and the node retries if the call has time left.
             expired = outcome.code == UNAVAILABLE.code and machine.lease_now_ms > expires_ms
             if not expired or self.now() >= call.deadline:
                 break

@@ -1,8 +1,8 @@
-"""The way of a read: a declared query, answered from this node's own state behind a read index.
+"""The read path: serve a declared query from this node's state after a ReadIndex.
 
-A long poll asks again whenever something its answer depends on was touched. It needs no second read index: the state
-of this node only moves on, so whatever it answers is a state the cluster had after the request came, also when the
-leader changed in between. A poll of any length costs the log nothing, unless it confirms a probed pool waiter.
+A long poll runs the query again whenever one of its topics is touched. It needs no second ReadIndex: local state only
+moves forward, so every response shows a state that the cluster had after the request arrived, even across a leader
+change. A poll writes nothing to the log, unless it confirms a probed pool waiter.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ _encode = msgspec.json.Encoder().encode
 
 @cache
 def _decoder_for(declared: Query) -> QueryDecoder:
-    """Return the query's request parser. It is stateless and slow to build, so all servers of a process share it."""
+    """Return the query's decoder. It is stateless and slow to build, so all servers of a process share it."""
     return QueryDecoder(declared, fields_of(declared.path))
 
 
 class QueryEndpoint:
-    """One declared query behind its path."""
+    """The endpoint of one declared query."""
 
     rate_limit_exempt = False
 
@@ -62,25 +62,25 @@ class QueryEndpoint:
             await self._authorizer.admit(call, self.declared)
             raise
         await self._replica.read(call.deadline)
-        answer = await self._confirm_and_query(call, request)
-        if self.declared.settled is not None and not self.declared.settled(answer):
+        response = await self._confirm_and_query(call, request)
+        if self.declared.settled is not None and not self.declared.settled(response):
             until = call.started + _wait_seconds(request)
             if until > self._now() and call.connection is not None:
-                answer = await self._poll(call, request, answer, until)
-        return Outcome(200, "", _encode(answer), call.read_index, 0)
+                response = await self._poll(call, request, response, until)
+        return Outcome(200, "", _encode(response), call.read_index, 0)
 
     async def _confirm_and_query(self, call: Call, request: Any) -> Any:
-        answer = self._query(call, request)
+        response = self._query(call, request)
         if self.name == "permit-waiters.get" and await confirm_pool_waiter(self._writes, call, request.waiter_id):
             return self._query(call, request)
-        return answer
+        return response
 
     def _query(self, call: Call, request: Any) -> Any:
         machine = self._replica.machine
         call.read_index = machine.index
         return machine.query(self.name, request, call.space, call.actor)
 
-    async def _poll(self, call: Call, request: Any, answer: Any, until: float) -> Any:
+    async def _poll(self, call: Call, request: Any, response: Any, until: float) -> Any:
         declared, machine = self.declared, self._replica.machine
         assert declared.topics is not None
         assert declared.settled is not None
@@ -89,14 +89,14 @@ class QueryEndpoint:
         with self._registry.reserve(call.actor), closing(ClientPresence()) as presence:
             presence.join(call.connection)
             with self._registry.poll(presence, until) as poll:
-                while not declared.settled(answer) and poll.end_reason is None:
+                while not declared.settled(response) and poll.end_reason is None:
                     if declared.again is not None:
-                        request = declared.again(request, answer)
+                        request = declared.again(request, response)
                     await poll.wait_touched(declared.topics(machine.view(call.space, call.actor), request))
                     if poll.end_reason is EndReason.GONE:
                         raise NoResponse
-                    answer = await self._confirm_and_query(call, request)
-        return answer
+                    response = await self._confirm_and_query(call, request)
+        return response
 
 
 def _wait_seconds(request: Any) -> float:

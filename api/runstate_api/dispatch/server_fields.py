@@ -1,8 +1,10 @@
-"""Operations with fields that the node fills in: the hash of a new key's secret, the incarnation of a member, the first
-time of a cron line, the feature levels that the builds of the members know.
+"""Fill in the request fields that the server generates.
 
-The secret is made here, goes into this one answer and nowhere else: not into the log, not into the idempotency record,
-so that a replay comes without it. The time is worked out here because the machine knows no time zones.
+These are the hash of a new API key, a member's disk incarnation, the first occurrence of a cron expression, and the
+feature levels that the members support.
+
+A new key's secret is generated here and appears only in the first response. It is in neither the log nor the
+idempotency record, so a replay omits it. Cron times are computed here because the state machine has no time zone data.
 """
 
 from __future__ import annotations
@@ -30,6 +32,8 @@ Propose = Callable[[Operation, Call, tuple[str, bytes] | None, bytes], Awaitable
 
 
 class ServerFields:
+    """Generates the server field of one declared operation."""
+
     def __init__(self, declared: Operation, replica: Replica) -> None:
         assert declared.server_fields in (("hash",), ("incarnation",), ("first_ms",), ("spoken",)), declared.name
         self._declared = declared
@@ -37,25 +41,25 @@ class ServerFields:
         self._cron_lock = asyncio.Lock()
 
     async def check(self, arguments: bytes) -> None:
-        """What of the arguments only a node can judge. Raises VALIDATION_FAILED."""
-        if self._declared.server_fields != ("first_ms",) or (line := _cron_expression(arguments)) is None:
+        """Validate the cron expression, which the state machine cannot parse. Raises VALIDATION_FAILED."""
+        if self._declared.server_fields != ("first_ms",) or (expression := _cron_expression(arguments)) is None:
             return
         async with self._throttle_cron():
             try:
-                cron.validate(*line, self._replica.machine.wall_now_ms)
+                cron.validate(*expression, self._replica.machine.wall_now_ms)
             except cron.CronError as error:
                 raise ApiError(VALIDATION_FAILED, str(error)) from None
 
     async def run(
         self, call: Call, idempotency: tuple[str, bytes] | None, arguments: bytes, propose: Propose
     ) -> Outcome:
-        """Propose the operation with what the node adds, and add to its first answer what only the caller may see."""
+        """Add the server field and propose the operation. For a new API key, add the secret to the first response."""
         if self._declared.server_fields == ("incarnation",):
             return await propose(self._declared, call, idempotency, self._with_incarnation(call, arguments))
         if self._declared.server_fields == ("spoken",):
             levels = {member.id: member.feature_level for member in self._replica.status().members}
-            spoken = {name: level for name, level in levels.items() if level is not None}
-            return await propose(self._declared, call, idempotency, _add_field(arguments, "spoken", spoken))
+            supported = {name: level for name, level in levels.items() if level is not None}
+            return await propose(self._declared, call, idempotency, _add_field(arguments, "spoken", supported))
         if self._declared.server_fields == ("first_ms",):
             return await propose(self._declared, call, idempotency, await self._with_first_time(call, arguments))
         secret = SECRET_PREFIX + secrets.token_urlsafe(SECRET_BYTES)
@@ -68,33 +72,33 @@ class ServerFields:
     def _with_incarnation(self, call: Call, arguments: bytes) -> bytes:
         (node_id,) = call.values
         if node_id not in self._replica.machine.member_ids():
-            return arguments  # the machine says that there is no such member
+            return arguments  # the state machine reports the unknown member
         incarnation = self._replica.incarnation_of(node_id)
         if incarnation is None:
-            raise ApiError(UNAVAILABLE, f"{node_id} is not connected to this node; start it, or ask another node")
+            raise ApiError(UNAVAILABLE, f"{node_id} is not connected to this node; start it, or use another node")
         return _add_field(arguments, "incarnation", incarnation)
 
     async def _with_first_time(self, call: Call, arguments: bytes) -> bytes:
-        line = _cron_expression(arguments)
-        if line is None:
+        expression = _cron_expression(arguments)
+        if expression is None:
             return arguments
-        await self._replica.read(call.deadline)  # so that this node knows what time it is
+        await self._replica.read(call.deadline)  # bring this node's view of the cluster's time up to date
         async with self._throttle_cron():
             now_ms = self._replica.machine.view(call.space, call.actor).read_now_ms
-            first_ms = cron.next_ms(*line, now_ms)
-        assert first_ms is not None, line
+            first_ms = cron.next_ms(*expression, now_ms)
+        assert first_ms is not None, expression
         return _add_field(arguments, "firstMs", first_ms)
 
     @asynccontextmanager
     async def _throttle_cron(self) -> AsyncIterator[None]:
-        """A line that comes rarely or never takes 10 ms to read: one a pass of the loop, also out of one batch."""
+        """Evaluate one cron expression per loop iteration, even in a batch. One that rarely matches takes 10 ms."""
         async with self._cron_lock:
             await asyncio.sleep(0)
             yield
 
 
 def _cron_expression(arguments: bytes) -> tuple[str, str] | None:
-    """The cron line and time zone that a request for a timer names."""
+    """Return the cron expression and time zone of a timer request, or None if it has none."""
     if b'"cron"' not in arguments:
         return None
     given = json.loads(arguments)
@@ -102,6 +106,6 @@ def _cron_expression(arguments: bytes) -> tuple[str, str] | None:
 
 
 def _add_field(body: bytes, name: str, value: str | int | dict[str, int]) -> bytes:
-    """The JSON object with one more field."""
+    """Append a field to an encoded JSON object."""
     separator = b"" if body == b"{}" else b","
     return body[:-1] + separator + f'"{name}":{json.dumps(value)}}}'.encode()

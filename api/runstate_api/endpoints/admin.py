@@ -1,6 +1,6 @@
-"""The operator's view of the cluster, and what an operator may have a node do. Changes of state are declared elsewhere.
+"""Operator endpoints for cluster status and leadership transfer.
 
-The view is this node's own and needs no leader: it is asked for when something is wrong.
+The status is this node's own view and needs no leader, because operators need it most during an outage.
 """
 
 from __future__ import annotations
@@ -22,12 +22,22 @@ from runstate_statemachine.schema.types import Id, Request, time_text
 
 
 class MemberView(msgspec.Struct, frozen=True, rename="camel"):
-    """match, lag: how far the member's log is on its disk, and how many entries are missing. free_bytes: on that disk.
-    clock_offset_ms: by how much its wall clock is ahead of the cluster's time. The leader knows the four and tells the
-    others once a second; null where nobody could tell. connected: to the node that answers. counts: whether its votes
-    and acknowledgements do with the disk that it has now; null when it is not connected. certificate_expires_at: of the
-    certificate by which the other members know it. feature_level: the highest that its release knows; null, like
-    release, when it is not connected."""
+    """One member of the cluster.
+
+    The leader measures `match`, `lag`, `freeBytes` and `clockOffsetMs`, and shares them once a second. They are null if
+    unknown.
+
+    Attributes:
+        match: The last log index on the member's disk.
+        lag: How many entries the member is behind.
+        freeBytes: Free space on its disk.
+        clockOffsetMs: How far its wall clock is ahead of the cluster's time.
+        connected: Whether it is connected to the responding node.
+        counts: Whether it is a voter with its current disk, rather than a learner. Null if it is not connected.
+        certificateExpiresAt: When its peer certificate expires.
+        featureLevel: The highest feature level that its release supports. Null if it is not connected.
+        release: Its version. Null if it is not connected.
+    """
 
     id: str
     url: str | None
@@ -44,9 +54,15 @@ class MemberView(msgspec.Struct, frozen=True, rename="camel"):
 
 
 class ClusterView(msgspec.Struct, frozen=True, rename="camel"):
-    """node: the one that answers. feature_level: what the cluster uses. refuses_new_work: why it does, if too
-    little disk space is free; otherwise null. last_backup_at: of the newest one in its backup_directory; null
-    when there is none. backup_minutes: between two; null when it has no such directory."""
+    """The cluster as one node sees it.
+
+    Attributes:
+        node: The responding node.
+        featureLevel: The feature level in use.
+        refusesNewWork: Why the cluster rejects new work for lack of disk space, or null.
+        lastBackupAt: The time of the newest backup in this node's `backup_directory`, or null.
+        backupMinutes: The interval between backups, or null without a `backup_directory`.
+    """
 
     node: str
     cluster_id: str
@@ -65,7 +81,11 @@ class ClusterView(msgspec.Struct, frozen=True, rename="camel"):
 
 
 class Transfer(Request, frozen=True):
-    """node_id: who shall lead; without it the follower that is furthest."""
+    """A request to transfer leadership.
+
+    Attributes:
+        nodeId: The new leader. The default is the most up-to-date follower.
+    """
 
     node_id: Id | None = None
 
@@ -92,7 +112,7 @@ class AdminEndpoints:
                 "GET",
                 "/admin/v1/cluster",
                 Access.OPERATOR,
-                "The members, who leads, and how far each is. As this node sees it, also without a leader.",
+                "Get the members and their replication progress. This is the node's own view and needs no leader.",
                 self.cluster,
                 response=ClusterView,
             ),
@@ -101,8 +121,9 @@ class AdminEndpoints:
                 "POST",
                 "/admin/v1/cluster/transfer",
                 Access.OPERATOR,
-                "Hand leadership over, before a machine is serviced. Requests wait meanwhile; nothing is lost. "
-                "CONFLICT when that member cannot lead, UNAVAILABLE when nobody took over: the old leader leads on.",
+                "Transfer leadership, for example before maintenance. Requests wait during the transfer, and none is "
+                "lost. Returns CONFLICT if the member cannot become leader, and UNAVAILABLE if no member took over. "
+                "The old leader then stays in place.",
                 self.transfer,
                 request=Transfer,
                 response=TransferredView,
@@ -117,11 +138,12 @@ class AdminEndpoints:
         target = _read(call).node_id
         members = self._replica.machine.member_ids()
         if target is not None and target not in members:
-            raise ApiError(NOT_FOUND, f"nodeId: {target!r} is no member; the members are {', '.join(sorted(members))}")
+            known = ", ".join(sorted(members))
+            raise ApiError(NOT_FOUND, f"nodeId: {target!r} is not a member; the members are {known}")
         try:
             leader = await self._replica.transfer(target, call.deadline)
-        except TransferRejected as refused:
-            raise ApiError(CONFLICT, str(refused)) from None
+        except TransferRejected as error:
+            raise ApiError(CONFLICT, str(error)) from None
         status = self._replica.status()
         url = next((member.http_url for member in status.members if member.id == leader), None)
         return Page(200, JSON, msgspec.json.encode(TransferredView(leader=leader, leader_url=url, term=status.term)))

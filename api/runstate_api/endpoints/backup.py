@@ -1,7 +1,7 @@
-"""The backup of a cluster over HTTP: one long answer that goes as fast as its reader takes it.
+"""Stream a backup of the cluster over HTTP, as fast as the client reads it.
 
-An answer that cannot be ended as it should is broken off, and so is one whose reader stands still; the bytes say
-themselves whether they are whole (`runstate_cluster.backup.format`).
+The connection is aborted if the backup fails or the client stalls. The format (`runstate_cluster.backup.format`) lets
+the client detect an incomplete file.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _log = logging.getLogger("runstate.http")
 
 
 class BackupStream:
-    """draining: whether the node stops, which waits for no backup."""
+    """The backup endpoint. `draining` returns whether the node is shutting down, which aborts a backup."""
 
     def __init__(self, replica: Replica, draining: Callable[[], bool]) -> None:
         self._replica = replica
@@ -45,8 +45,8 @@ class BackupStream:
             "GET",
             "/admin/v1/backup",
             Access.OPERATOR,
-            "Everything that the cluster keeps, at least as new as the request, as a file for `runstate restore`. "
-            "`runstate backup` checks it while it comes.",
+            "Download a backup of the whole cluster, for `runstate restore`. It includes every write committed before "
+            "the request. `runstate backup` verifies it during the download.",
             self.respond,
             content_type=OCTETS,
             errors=(SERVICE_RATE_LIMITED,),
@@ -59,7 +59,8 @@ class BackupStream:
             raise call.invalid
         if self._running >= CONCURRENT_BACKUPS_MAX:
             raise ApiError(
-                SERVICE_RATE_LIMITED, f"this node gives {CONCURRENT_BACKUPS_MAX} backups already: ask another, or later"
+                SERVICE_RATE_LIMITED,
+                f"this node is already sending {CONCURRENT_BACKUPS_MAX} backups; retry later or use another node",
             )
         self._running += 1
         try:
@@ -74,16 +75,16 @@ class BackupStream:
         try:
             async for part in parts:
                 if self._draining():
-                    raise BackupError("the node stops")
+                    raise BackupError("the node is shutting down")
                 async with asyncio.timeout(STALLED_S):
                     await response.write(part)
             await response.end()
         except (BackupError, ConnectionError, TimeoutError) as error:
             if isinstance(error, BackupError) and not call.streaming:
-                raise ApiError(UNAVAILABLE, f"no backup can be had from this node: {error}") from None
+                raise ApiError(UNAVAILABLE, f"failed to create a backup on this node: {error}") from None
             why = f"no progress for {STALLED_S:.0f} s" if isinstance(error, TimeoutError) else error
-            _log.warning("a backup was broken off: %s", why, extra={"request_id": call.id})
+            _log.warning("aborted a backup download: %s", why, extra={"request_id": call.id})
             if call.connection is not None:
-                call.connection.drop()  # what waits to be sent would be taken for the end of a good one
+                call.connection.drop()  # a clean close could look like the end of a complete backup
             raise NoResponse from None
         return response

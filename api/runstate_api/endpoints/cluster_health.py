@@ -1,13 +1,12 @@
-"""How the cluster does, for whoever has a key of a space: less than an operator is told, and enough to know what to do.
+"""Cluster health and cluster alerts, for callers with a space's API key.
 
-It is this node's own view, and is told without a leader too, for that is when people ask. Then a key is accepted by
-what this node knew last; one that this node does not know waits for a leader like any other call, so that nobody is
-ever refused by a state that is not confirmed.
+Health is this node's own view, with less detail than the operator gets. It is served without a leader too, because that
+is when users need it. A key that local state accepts is then enough. An unknown key waits for a leader like any other
+call, so no caller is rejected on unconfirmed state.
 
-What needs a person, with what no state knows: that the cluster is short of a node or of disk space.
-
-The machine judges the space (`runstate_statemachine.diagnostics.alerts`), this node adds what it sees of the others, first, for it
-concerns everybody. So the console, the command line and whoever asks the API say the same.
+The state machine computes a space's alerts (`runstate_statemachine.diagnostics.alerts`), but cannot see missing nodes
+or full disks. This node puts those alerts first in the list, so the console, the CLI and API clients all show the same
+ones.
 """
 
 from __future__ import annotations
@@ -34,14 +33,18 @@ from runstate_statemachine.diagnostics.alerts import Attention
 from runstate_statemachine.schema.errors import ApiError
 from runstate_statemachine.tenancy.authorization import authenticate, require_permission
 
-CONFIRM_TIMEOUT_SECONDS = 1.0  # for which a key that this node knows waits for a leader to confirm it
+CONFIRM_TIMEOUT_SECONDS = 1.0  # how long a locally known key waits for a ReadIndex
 
 State: TypeAlias = Literal["leader", "follower", "candidate", "unreachable"]
 
 
 class MemberHealth(msgspec.Struct, frozen=True, rename="camel"):
-    """lag: entries that its log is behind. counts: whether its votes do with the disk that it has now. Both null where
-    nobody could tell."""
+    """The health of one member.
+
+    Attributes:
+        lag: How many log entries it is behind, or null if unknown.
+        counts: Whether it is a voter with its current disk, or null if unknown.
+    """
 
     id: str
     url: str | None
@@ -51,8 +54,13 @@ class MemberHealth(msgspec.Struct, frozen=True, rename="camel"):
 
 
 class ClusterHealth(msgspec.Struct, frozen=True, rename="camel"):
-    """node: the one that answers. may_lose: how many more members may go before nothing is answered.
-    refuses_new_work: for want of disk space; null without a leader, when nobody can tell."""
+    """The health of the cluster as one node sees it.
+
+    Attributes:
+        node: The responding node.
+        mayLose: How many more members can fail before the cluster loses quorum.
+        refusesNewWork: Whether new work is rejected for lack of disk space. Null without a leader.
+    """
 
     node: str
     leader: str | None
@@ -76,7 +84,7 @@ class ClusterHealthEndpoint:
             "GET",
             PREFIXES[Access.SPACE] + "/ops/cluster",
             Access.SPACE,
-            "How the cluster does, as this node sees it, also without a leader. Needs `read`.",
+            "Get the cluster's health. This is the node's own view and needs no leader. Requires `read`.",
             self.respond,
             response=ClusterHealth,
         )
@@ -88,7 +96,7 @@ class ClusterHealthEndpoint:
         if self._replica.status().leader_id is not None or not known:
             try:
                 await self._authorizer.admit(call, self._declared)
-            except Unavailable:  # it has not noticed yet that its leader is gone
+            except Unavailable:  # this node has not yet noticed that the leader is gone
                 if not known:
                     raise
         if call.invalid is not None:
@@ -96,7 +104,7 @@ class ClusterHealthEndpoint:
         return Page(200, JSON, msgspec.json.encode(health_of(self._replica)))
 
     def _is_known(self, call: Call) -> bool:
-        """Whether this node's own state lets the caller ask."""
+        """Return whether local state authorizes the caller."""
         try:
             require_permission(
                 authenticate(self._replica.machine.view(call.space, call.actor), self._declared), self._declared
@@ -107,28 +115,28 @@ class ClusterHealthEndpoint:
 
 
 def health_of(replica: Replica) -> ClusterHealth:
-    """How the cluster does as this node sees it now."""
+    """Return the cluster's health as this node currently sees it."""
     status = replica.status()
     members = [
         MemberHealth(member.id, member.http_url, state_of(member, status), member.lag, member.counts)
         for member in status.members
     ]
-    there = sum(member.state != "unreachable" and member.counts is not False for member in members)
-    majority, led = len(replica.machine.members()) // 2 + 1, status.leader_id is not None
+    voters = sum(member.state != "unreachable" and member.counts is not False for member in members)
+    majority, has_leader = len(replica.machine.members()) // 2 + 1, status.leader_id is not None
     return ClusterHealth(
         node=status.node_id,
         leader=status.leader_id,
         leader_url=status.leader_url,
         term=status.term,
-        health="NO_LEADER" if not led else "HEALTHY" if there == len(members) else "DEGRADED",
-        may_lose=max(0, there - majority) if led else 0,
-        refuses_new_work=status.exhausted is not None if led else None,
+        health="NO_LEADER" if not has_leader else "HEALTHY" if voters == len(members) else "DEGRADED",
+        may_lose=max(0, voters - majority) if has_leader else 0,
+        refuses_new_work=status.exhausted is not None if has_leader else None,
         members=members,
     )
 
 
 def state_of(member: MemberStatus, status: Status) -> State:
-    """What a member is, as the node of that status sees it."""
+    """Return a member's role as seen by the node that reported `status`."""
     if member.id == status.leader_id:
         return "leader"
     if member.id == status.node_id:
@@ -137,31 +145,31 @@ def state_of(member: MemberStatus, status: Status) -> State:
 
 
 class AlertsEndpoint(QueryEndpoint):
-    """`ops.attention`, behind its path."""
+    """The `ops.attention` query, with the cluster's alerts added."""
 
     def _query(self, call: Call, request: Any) -> Attention:
-        answer: Attention = super()._query(call, request)
+        response: Attention = super()._query(call, request)
         found = list(cluster_alerts(health_of(self._replica)))
         counts = dict(Counter[str](one.kind for one in found))
         return msgspec.structs.replace(
-            answer, attention=[*found, *answer.attention], counts={**counts, **answer.counts}
+            response, attention=[*found, *response.attention], counts={**counts, **response.counts}
         )
 
 
 def cluster_alerts(health: ClusterHealth) -> Iterator[Trouble]:
-    """What needs a person of the cluster, as one of its nodes sees it."""
+    """Yield alerts for full disks, unreachable members and members that are not voters."""
     if health.refuses_new_work:
-        text = "The disks of the cluster are nearly full: new work is refused, renewals and hand-backs go on."
+        text = "The cluster's disks are nearly full. New work is rejected, but renewals and releases still succeed."
         yield Trouble(kind="DISK", severity="bad", id=health.leader or "", name=health.leader or "", message=text)
     left = pluralize(health.may_lose, "more node")
-    rest = f"It goes on when {left} {'is' if health.may_lose == 1 else 'are'} lost."
+    rest = f"The cluster can tolerate losing {left}."
     if not health.may_lose:
-        rest = "When one more node is lost, nothing is answered until it is back."
+        rest = "If one more node fails, the cluster loses quorum and becomes unavailable."
     for member in health.members:
         if member.state == "unreachable":
-            text = f"The node {member.id!r} of the cluster is not reached. {rest}"
+            text = f"Node {member.id!r} is unreachable. {rest}"
         elif member.counts is False:
-            text = f"The node {member.id!r} lost its disk and does not count until it is admitted. {rest}"
+            text = f"Node {member.id!r} lost its disk and is not a voter until it is admitted. {rest}"
         else:
             continue
         yield Trouble(kind="NODE", severity="warn", id=member.id, name=member.id, message=text)

@@ -1,6 +1,6 @@
 """Serve the web console at `/console`. Its static files need no API key.
 
-The files in `console/` are served as they are, with no build step and no external resources. The page asks for an API
+The web files in `console/` are served unchanged, with no build step or external resources. The page asks for an API
 key and then calls the API like any other client. It displays keys, names and errors that agents supply, so the Content
 Security Policy allows only these scripts, and only HTML created by the Trusted Types policy in `lib/html.js`.
 """
@@ -16,7 +16,7 @@ from runstate_api.http.response import Page
 from runstate_statemachine.schema.errors import NOT_FOUND, ApiError
 
 PAGE = "index.html"
-CONTENT_TYPES = {
+CONTENT_TYPES = {  # files of other types, such as DESIGN.md, are not served
     "css": "text/css; charset=utf-8",
     "html": "text/html; charset=utf-8",
     "js": "text/javascript; charset=utf-8",

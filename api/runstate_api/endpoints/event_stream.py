@@ -1,8 +1,8 @@
-"""Events as Server-Sent Events: the same watch, without asking again.
+"""Stream a space's events as Server-Sent Events, with the same filters as the watch query.
 
-An event's id is the cursor behind it, so `Last-Event-ID` resumes where a connection broke. While nothing matches, the
-cursor still moves: a comment every few seconds carries it, so that a reader with a narrow filter that comes back later
-is not behind what is retained. The stream ends when its client goes, when the node drains, or with an `error` event.
+An event's ID is the cursor after it, so `Last-Event-ID` resumes a broken connection. The cursor also advances while no
+event matches, and a periodic heartbeat carries it. A client with a narrow filter therefore does not fall behind the
+retention window. The stream ends when the client disconnects, when the node drains, or with an `error` event.
 """
 
 from __future__ import annotations
@@ -31,15 +31,15 @@ from runstate_statemachine.machine import error_outcome
 from runstate_statemachine.schema.errors import ApiError
 
 EVENT_STREAM = "text/event-stream"
-HEARTBEAT_SECONDS = 10.0  # between two signs of life; balancers cut connections that say nothing for long
+HEARTBEAT_SECONDS = 10.0  # load balancers close connections that stay idle for long
 
 _encode = msgspec.json.Encoder().encode
 
 
 class EventStream:
-    def __init__(self, replica: Replica, hub: WatchRegistry, responder: Responder) -> None:
+    def __init__(self, replica: Replica, registry: WatchRegistry, responder: Responder) -> None:
         self._replica = replica
-        self._registry = hub
+        self._registry = registry
         self._responder = responder
         self._authorizer = Authorizer(replica)
         self._watch: Query = QUERIES["events.watch"]
@@ -52,7 +52,8 @@ class EventStream:
             "GET",
             PREFIXES[Access.SPACE] + "/watch/stream",
             Access.SPACE,
-            "Events that match, as Server-Sent Events, from now on or behind the cursor; Last-Event-ID resumes.",
+            "Stream matching events as Server-Sent Events. The stream starts now, or after `cursor`. "
+            "Send Last-Event-ID to resume.",
             self.respond,
             content_type=EVENT_STREAM,
             query=WatchEvents,
@@ -133,5 +134,5 @@ def _event(event: Any) -> bytes:
 
 
 def _heartbeat(page: EventPage) -> bytes:
-    """A comment that moves the reader's cursor: an id without data is remembered and not told to anybody."""
+    """Return a comment with an ID. An SSE client stores an ID without data as its cursor and dispatches no event."""
     return b": up to here\nid: %b\n\n" % page.next_cursor.encode()

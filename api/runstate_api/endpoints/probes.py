@@ -1,4 +1,4 @@
-"""Whether a node lives and whether it serves: for balancers, supervisors and people, without a key."""
+"""Liveness and readiness probes for load balancers and supervisors. They need no API key."""
 
 from __future__ import annotations
 
@@ -21,7 +21,12 @@ class Alive(msgspec.Struct, frozen=True, rename="camel"):
 
 
 class Readiness(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
-    """reason: why the node does not serve; absent when it does. leader_pid: only where all members share a machine."""
+    """Whether a node is ready, and its view of the cluster.
+
+    Attributes:
+        leaderPid: The leader's process ID. Present only if all members run on one machine.
+        reason: Why the node is not ready. Absent if it is ready.
+    """
 
     node: str
     role: str
@@ -35,7 +40,7 @@ class Readiness(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True)
 
 
 class ProbeEndpoints:
-    """draining: whether this front takes no new requests any more."""
+    """`/healthz` and `/readyz`. `draining` returns whether the HTTP server is shutting down."""
 
     def __init__(self, replica: Replica, draining: Callable[[], bool]) -> None:
         self._replica = replica
@@ -43,13 +48,15 @@ class ProbeEndpoints:
 
     def endpoints(self) -> list[NodeEndpoint]:
         return [
-            NodeEndpoint("healthz", "GET", "/healthz", None, "The process lives.", self.alive, response=Alive),
+            NodeEndpoint(
+                "healthz", "GET", "/healthz", None, "Check that the process is running.", self.alive, response=Alive
+            ),
             NodeEndpoint(
                 "readyz",
                 "GET",
                 "/readyz",
                 None,
-                "Whether the node serves: 200, or 503 with the reason. The rest is its view of the cluster.",
+                "Check that the node is ready. Returns its view of the cluster, with 200, or 503 and a reason.",
                 self.ready,
                 response=Readiness,
                 errors=(UNAVAILABLE,),
@@ -83,9 +90,9 @@ class ProbeEndpoints:
     def _reason(self) -> str:
         replica = self._replica
         if self._draining() or replica.draining:
-            return "the node drains and stops soon"
+            return "the node is shutting down"
         if replica.ready:
             return ""
         if not replica.machine.cluster_id:
-            return "the node waits for `runstate bootstrap`, or still reads its log"
-        return "there is no leader" if replica.status().leader_id is None else "the node catches up with the leader"
+            return "the node is waiting for `runstate bootstrap`, or is still replaying its log"
+        return "there is no leader" if replica.status().leader_id is None else "the node is catching up with the leader"

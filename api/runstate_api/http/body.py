@@ -1,4 +1,4 @@
-"""The body of a request, up to its bound and no further."""
+"""Read a request body, within the limits on size, time and total memory."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ _CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
 
 
 class BodyBudget:
-    """Bytes of large bodies that a node holds, of all requests together. bytes_max: how many it may."""
+    """The memory that the large bodies of all requests hold together, limited to `bytes_max`."""
 
     def __init__(self, bytes_max: int = BODIES_BYTES) -> None:
         self.bytes = 0
         self._bytes_max = bytes_max
 
     def acquire(self, more: int) -> None:
-        """Raises SERVICE_RATE_LIMITED, and then takes nothing."""
+        """Reserve `more` bytes, or raise SERVICE_RATE_LIMITED and reserve nothing."""
         if self.bytes + more > self._bytes_max:
-            text = f"the node holds its maximum of {self._bytes_max} bytes of large bodies"
+            text = f"this node is buffering its maximum of {self._bytes_max} bytes of large bodies; retry later"
             raise ApiError(SERVICE_RATE_LIMITED, text, retry_after_ms=1000)
         self.bytes += more
 
@@ -33,12 +33,15 @@ class BodyBudget:
         assert self.bytes >= 0, self.bytes
 
 
-async def read_body(call: Call, content: StreamReader, held: BodyBudget) -> bytes:
-    """All of the call's body. held: asked for room for a large one before it is kept; the call has to give it back.
+async def read_body(call: Call, content: StreamReader, budget: BodyBudget) -> bytes:
+    """Read the whole body of a call.
 
-    Raises VALIDATION_FAILED when the body is too long, comes too slowly or is broken, else SERVICE_RATE_LIMITED.
+    A large body is charged to `budget`, and the caller must release `call.held_bytes` afterwards. A rejected body is
+    not read to its end, so the connection must be closed after the response.
 
-    A refused body is not read to its end; the connection has to be closed behind the answer.
+    Raises:
+        ApiError: VALIDATION_FAILED if the body is too large, too slow or malformed. SERVICE_RATE_LIMITED if the budget
+            is exhausted.
     """
     assert call.request is not None
     assert call.connection is not None
@@ -58,13 +61,13 @@ async def read_body(call: Call, content: StreamReader, held: BodyBudget) -> byte
                 if size > BODY_BYTES:
                     raise _too_long()
                 if size > BODY_BYTES_FREE:
-                    held.acquire(size - call.held_bytes)
+                    budget.acquire(size - call.held_bytes)
                     call.held_bytes = size
                 parts.append(part)
     except TimeoutError:
-        raise ApiError(VALIDATION_FAILED, f"body: did not come within {BODY_SECONDS:g} s") from None
+        raise ApiError(VALIDATION_FAILED, f"body: not received within {BODY_SECONDS:g} s") from None
     except (web.RequestPayloadError, HttpProcessingError):  # their text may quote the request
-        raise ApiError(VALIDATION_FAILED, "body: is broken: its chunked encoding is invalid") from None
+        raise ApiError(VALIDATION_FAILED, "body: invalid chunked encoding") from None
     return b"".join(parts)
 
 

@@ -1,9 +1,7 @@
-"""One client connection: an asyncio protocol that delegates HTTP to aiohttp's server and adds what that lacks.
+"""Client connections: an asyncio protocol that delegates HTTP to aiohttp's server, and the set of open connections.
 
-It applies the connection limit, the header timeout, the limits on unread responses and pipelined bytes, and the stall
-watch. It also notifies long polls when their client disconnects.
-
-The connections of one listening socket, from when they are accepted until the last one has ended.
+`Connection` adds what aiohttp lacks: the connection limit, the header timeout, the limits on unread responses and
+pipelined bytes, and pause detection. It also notifies long polls when their client disconnects.
 """
 
 from __future__ import annotations
@@ -26,7 +24,7 @@ from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
 
 
 class _Sent(web.StreamResponse):
-    """Tells aiohttp that the response was written already, and whether to keep the connection open."""
+    """A placeholder for a response that is already written. It tells aiohttp whether to keep the connection open."""
 
     def __init__(self, *, reuse: bool) -> None:
         super().__init__()
@@ -47,7 +45,12 @@ _SENT = {reuse: _Sent(reuse=reuse) for reuse in (False, True)}
 
 
 class Connection(asyncio.Protocol):
-    """`watch` registers a callback for the disconnect. known: a request on this connection had a valid API key."""
+    """One client connection.
+
+    Attributes:
+        address: The client's address, as the per-address limit counts it.
+        authenticated: A request on this connection had a valid API key.
+    """
 
     __slots__ = (
         "_all",
@@ -77,6 +80,7 @@ class Connection(asyncio.Protocol):
         self.authenticated = False
 
     def watch(self, callback: Callable[[], None]) -> None:
+        """Call `callback` when the connection is lost."""
         self._watchers.append(callback)
 
     def unwatch(self, callback: Callable[[], None]) -> None:
@@ -84,7 +88,7 @@ class Connection(asyncio.Protocol):
 
     @property
     def lost(self) -> bool:
-        """Nothing that is written arrives any more; those who watch are told a moment later."""
+        """Whether the connection is closed or closing. The `watch` callbacks may not have run yet."""
         return self.transport is None or self.transport.is_closing()
 
     @property
@@ -108,7 +112,7 @@ class Connection(asyncio.Protocol):
         return web.Response(status=500)
 
     def drop(self) -> None:
-        """End it at once, whatever is under way."""
+        """Abort the connection and discard buffered data."""
         if self.transport is not None:
             self.transport.abort()
 
@@ -122,9 +126,9 @@ class Connection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
         self.address = address_of(transport.get_extra_info("peername"))
-        refused = self._all.add(self)
-        if refused is not None:
-            self.reject(refused)
+        error = self._all.add(self)
+        if error is not None:
+            self.reject(error)
             return
         self._read_ahead.transport = self.transport
         self._http = HttpProtocol(self._all.server, self)
@@ -147,7 +151,7 @@ class Connection(asyncio.Protocol):
         return None if self._http is None else self._http.eof_received()
 
     def pause_writing(self) -> None:
-        """The client reads more slowly than it is answered."""
+        """Track a client that reads more slowly than the server writes."""
         if self._http is not None and self.transport is not None:
             self._http.pause_writing()
             self._all.slow_clients.add(self, self.transport)
@@ -201,7 +205,7 @@ class Connection(asyncio.Protocol):
         if self._loop.time() < self._head_deadline:
             self._head_timer = self._loop.call_at(self._head_deadline, self._check_head)
         else:
-            text = f"request: its headers did not come within {limits.HEAD_SECONDS:g} s"
+            text = f"request: headers not received within {limits.HEAD_SECONDS:g} s"
             self.reject(ApiError(VALIDATION_FAILED, text))
 
     def reject(self, error: Exception) -> None:
@@ -216,16 +220,19 @@ Handle: TypeAlias = Callable[
 
 
 class Connections:
-    """Called, it makes the protocol of a new one. handle: gives the answer to a request, whatever happens."""
+    """The open connections of one listener, and the protocol factory for new ones.
+
+    `handle` produces the response to a request and must not raise.
+    """
 
     def __init__(
-        self, handle: Handle, responder: Responder, request_id: Callable[[], str], room: ConnectionLimiter
+        self, handle: Handle, responder: Responder, request_id: Callable[[], str], limiter: ConnectionLimiter
     ) -> None:
         self.handle = handle
         self.server = make_server()
         self._responder = responder
         self._request_id = request_id
-        self.limiter = room
+        self.limiter = limiter
         self.slow_clients = SlowClients()
         self.pause_detector = PauseDetector(self.drop_all)
         self._open: set[Connection] = set()
@@ -238,12 +245,12 @@ class Connections:
         return iter(list(self._open))
 
     def add(self, connection: Connection) -> ApiError | None:
-        """A connection was made; why it cannot stay, if so."""
+        """Register a new connection. Return the error to reject it with, if it exceeds a limit."""
         self._open.add(connection)
         return self.limiter.add(connection)
 
     def remove(self, connection: Connection) -> None:
-        """It has ended."""
+        """Unregister a closed connection."""
         self._open.discard(connection)
         self.limiter.remove(connection)
         self.slow_clients.remove(connection)
@@ -251,19 +258,19 @@ class Connections:
             self._empty.set_result(None)
 
     async def wait_empty(self, seconds: float) -> None:
-        """Wait until there is no connection, at most that long."""
+        """Wait up to `seconds` until no connection is open."""
         if self._open:
             self._empty = asyncio.get_running_loop().create_future()
             await asyncio.wait((self._empty,), timeout=seconds)
 
     def close_idle(self) -> None:
-        """End those on which nothing is being answered."""
+        """Close the connections that have no request in progress."""
         for connection in self:
             if connection.idle:
                 connection.close()
 
     async def close_all(self, seconds: float) -> None:
-        """End them all. What is being answered has that long."""
+        """Close all connections. Requests in progress have `seconds` to finish and are then cancelled."""
         self.close_idle()
         await self.wait_empty(seconds)
         late = [connection.task for connection in self if connection.task is not None]
@@ -273,7 +280,7 @@ class Connections:
         await asyncio.gather(*late, return_exceptions=True)
 
     def drop_all(self) -> None:
-        """End every connection at once, with whatever was sent on it."""
+        """Abort every connection and discard its buffered data."""
         for connection in self:
             connection.drop()
 

@@ -1,9 +1,7 @@
-"""Room for connections: how many a node holds, how many of them one address has, and who goes when it is full.
+"""Limit the number of connections, in total and per address, and size the open-file limit to match.
 
-Whoever has shown a key that opens something stays. Of the others the oldest makes room for who comes, so that a flood
-of connections that say nothing, or nothing useful, keeps no worker from renewing its leases.
-
-How many connections this process may hold: one open file each, and some left for everything else.
+When the node is full, it evicts the oldest connection that has not presented a valid API key. A flood of silent or
+unauthenticated connections therefore cannot keep workers from renewing their leases.
 """
 
 from __future__ import annotations
@@ -17,6 +15,7 @@ from runstate_api.core.limits import CONNECTIONS, TLS_HANDSHAKES
 from runstate_statemachine.schema.errors import SERVICE_RATE_LIMITED, ApiError
 
 RETRY_MS = 1_000
+RESERVED_FILES = 256 + TLS_HANDSHAKES  # 256 for the WAL, peer connections, listening sockets and standard streams
 
 
 class LimitedConnection(Protocol):
@@ -29,35 +28,40 @@ class LimitedConnection(Protocol):
 
 
 class ConnectionLimiter:
-    """count: connections that are open. most: how many there may be. most_of_address: of them from one address, 0 for
-    no other bound than that."""
+    """Admits, rejects and evicts connections.
 
-    def __init__(self, most: int, most_of_address: int = 0) -> None:
+    Attributes:
+        count: Open connections, including rejected ones that have not closed yet.
+        limit: The maximum number of connections.
+        limit_per_address: The maximum for one address, or 0 for no separate limit.
+        evicted: Unauthenticated connections that were dropped to admit new ones.
+    """
+
+    def __init__(self, limit: int, limit_per_address: int = 0) -> None:
         self.count = 0
-        self.limit = most
-        self.limit_per_address = most_of_address
-        self.evicted = 0  # strangers that made room
+        self.limit = limit
+        self.limit_per_address = limit_per_address
+        self.evicted = 0
         self._per_address: dict[str, int] = {}
-        self._unauthenticated: OrderedDict[LimitedConnection, None] = (
-            OrderedDict()
-        )  # oldest first; some have become known since
+        # Oldest first. Connections that have authenticated since are skipped at eviction.
+        self._unauthenticated: OrderedDict[LimitedConnection, None] = OrderedDict()
 
     def add(self, connection: LimitedConnection) -> ApiError | None:
-        """A connection was made; why it cannot stay, if so. It is counted until it leaves."""
+        """Count a new connection until `remove` is called. Return the error to reject it with, if any."""
         address, full = connection.address, self.count >= self.limit
         self.count += 1
-        here = self._per_address[address] = self._per_address.get(address, 0) + 1
-        if 0 < self.limit_per_address < here:
-            text = f"{address} has its maximum of {self.limit_per_address} connections to this node"
+        from_address = self._per_address[address] = self._per_address.get(address, 0) + 1
+        if 0 < self.limit_per_address < from_address:
+            text = f"{address} has reached its limit of {self.limit_per_address} connections (connections_of_address)"
             return ApiError(SERVICE_RATE_LIMITED, text, retry_after_ms=RETRY_MS)
         if full and not self._evict_unauthenticated():
-            text = f"the node has its maximum of {self.limit} connections"
+            text = f"this node has reached its limit of {self.limit} connections; retry later or use another node"
             return ApiError(SERVICE_RATE_LIMITED, text, retry_after_ms=RETRY_MS)
         self._unauthenticated[connection] = None
         return None
 
     def remove(self, connection: LimitedConnection) -> None:
-        """It has ended."""
+        """Stop counting a closed connection."""
         self.count -= 1
         self._unauthenticated.pop(connection, None)
         left = self._per_address[connection.address] - 1
@@ -77,9 +81,9 @@ class ConnectionLimiter:
 
 
 def address_of(peer: object) -> str:
-    """Who counts as one: an IPv4 address, or the /64 network of an IPv6 one, all of which a single machine may have.
+    """Return the address that a socket's peer name counts against.
 
-    peer: as a socket names it.
+    This is the IPv4 address, or the /64 network of an IPv6 address, because one machine may own the whole network.
     """
     if not isinstance(peer, tuple) or not peer:
         return ""
@@ -94,19 +98,11 @@ def address_of(peer: object) -> str:
     return str(ipaddress.IPv6Network((int(address) >> 64 << 64, 64)))
 
 
-RESERVED_FILES = (
-    256 + TLS_HANDSHAKES
-)  # journal, connections of other members, listening sockets, standard streams; greetings
-
-
-def connections_allowed(most: int = CONNECTIONS) -> int:
-    """Raise the soft limit on open files as far as the hard one allows, and return how many connections fit.
-
-    most: connections that are wanted.
-    """
+def connections_allowed(limit: int = CONNECTIONS) -> int:
+    """Raise the soft open-file limit to fit `limit` connections, within the hard limit. Return how many fit."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = most + RESERVED_FILES
+    wanted = limit + RESERVED_FILES
     if soft != resource.RLIM_INFINITY and soft < wanted:
         soft = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-    return most if soft == resource.RLIM_INFINITY else max(1, min(most, soft - RESERVED_FILES))
+    return limit if soft == resource.RLIM_INFINITY else max(1, min(limit, soft - RESERVED_FILES))

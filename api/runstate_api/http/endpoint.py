@@ -1,4 +1,4 @@
-"""What stands behind a path: an endpoint takes a call and gives a result, or raises a refusal."""
+"""The `Endpoint` interface: take a call and return a result, or raise an API error."""
 
 from __future__ import annotations
 
@@ -12,16 +12,22 @@ from runstate_statemachine.machine import Outcome
 
 
 class NoResponse(Exception):
-    """The outcome is unknown and a repeat would not be safe: the connection is closed without an answer."""
+    """Close the connection without a response: the client is gone, or the outcome is unknown and a retry is unsafe."""
 
 
-Result: TypeAlias = Outcome | Page | StreamedResponse  # the last one has been sent already
+Result: TypeAlias = Outcome | Page | StreamedResponse  # a StreamedResponse has already been sent
 
 
 class Endpoint(Protocol):
-    """name: the label of its metrics. access: whose call it is, None when it needs no key. template: the whole path.
+    """The handler of one method and path.
 
-    answer may raise Refused, Unavailable (nothing was changed) or NoAnswer.
+    `handle` may raise ApiError, Unavailable (nothing was changed) or NoResponse.
+
+    Attributes:
+        name: The `operation` label in metrics, and the OpenAPI operation ID.
+        template: The full path, with `{field}` placeholders.
+        access: The kind of key that it requires, or None if it requires none.
+        rate_limit_exempt: API rate limits do not apply to it.
     """
 
     @property

@@ -1,8 +1,8 @@
-"""Where clients come in: plain, or through the greeting of TLS.
+"""Accept client connections, with or without TLS.
 
-Who is being greeted is nobody's connection yet, but an open file, and a node that has no file left cannot write its
-journal. So greetings are bounded by themselves, and the oldest makes room; asyncio's own server does not say how many
-it has under way.
+A TLS handshake holds a file descriptor before it counts as a connection, and a node without free descriptors cannot
+write its WAL. Handshakes therefore have their own limit, and the oldest is cancelled to admit a new one. This needs a
+separate accept loop, because asyncio's server does not expose its pending handshakes.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ Accept = Callable[[], asyncio.BaseProtocol]
 
 
 class Listener:
-    """Made by `listen`; closed once."""
+    """The listening sockets that `listen` opened."""
 
     def __init__(self, server: asyncio.Server, accepting: list[asyncio.Task[None]]) -> None:
         self._server = server
         self._accepting = accepting
 
     def close(self) -> None:
-        """Accept nobody any more; connections that exist go on."""
+        """Stop accepting connections. Existing connections stay open."""
         for task in self._accepting:
             task.cancel()
         self._server.close()
@@ -43,18 +43,18 @@ async def listen(
     accept: Accept,
     where: socket.socket | tuple[str, int],
     context: ssl.SSLContext | None,
-    greetings: int = TLS_HANDSHAKES,
+    handshakes_max: int = TLS_HANDSHAKES,
 ) -> Listener:
-    """Accept connections at an address, or on a socket that is bound already. context: for TLS, None for plain HTTP.
+    """Accept connections at an address or on a bound socket. Raises OSError if the address is in use.
 
-    Raises OSError when the address is taken.
+    `context` is the TLS context, or None for plain HTTP. `handshakes_max` limits concurrent TLS handshakes.
     """
     loop = asyncio.get_running_loop()
     if isinstance(where, socket.socket):
-        place: dict[str, Any] = {"sock": where}
+        options: dict[str, Any] = {"sock": where}
     else:
-        place = {"host": where[0], "port": where[1]}
-    server = await loop.create_server(accept, backlog=BACKLOG, start_serving=context is None, **place)
+        options = {"host": where[0], "port": where[1]}
+    server = await loop.create_server(accept, backlog=BACKLOG, start_serving=context is None, **options)
     accepting = []
     for bound in server.sockets:
         listening = socket.socket(fileno=os.dup(bound.fileno()))
@@ -64,28 +64,28 @@ async def listen(
         else:
             listening.setblocking(False)
             listening.listen(BACKLOG)
-            accepting.append(asyncio.create_task(_TlsAcceptor(accept, context, greetings).run(listening)))
+            accepting.append(asyncio.create_task(_TlsAcceptor(accept, context, handshakes_max).run(listening)))
     return Listener(server, accepting)
 
 
 class _TlsAcceptor:
-    """greetings: how many there may be at once."""
+    """Accepts connections, with at most `handshakes_max` TLS handshakes in progress."""
 
-    def __init__(self, accept: Accept, context: ssl.SSLContext, greetings: int) -> None:
+    def __init__(self, accept: Accept, context: ssl.SSLContext, handshakes_max: int) -> None:
         self._accept = accept
         self._context = context
-        self._handshakes_max = greetings
+        self._handshakes_max = handshakes_max
         self._handshakes: dict[asyncio.Task[None], None] = {}  # oldest first
 
     async def run(self, listening: socket.socket) -> None:
-        """Ends by being cancelled."""
+        """Accept connections until cancelled."""
         loop = asyncio.get_running_loop()
         try:
             while True:
                 try:
                     connection, _ = await loop.sock_accept(listening)
                 except OSError as error:
-                    _log.warning("a client could not be let in: %s", error.strerror)
+                    _log.warning("failed to accept a client connection: %s", error.strerror)
                     await asyncio.sleep(ACCEPT_RETRY_SECONDS)
                     continue
                 if len(self._handshakes) >= self._handshakes_max:
@@ -104,7 +104,7 @@ class _TlsAcceptor:
                 self._accept, connection, ssl=self._context, ssl_handshake_timeout=TLS_HANDSHAKE_SECONDS
             )
         except (OSError, TimeoutError) as error:
-            _log.debug("a client that speaks no TLS, or not ours: %s", error)
+            _log.debug("TLS handshake with a client failed: %s", error)
             connection.close()
         except asyncio.CancelledError:
             connection.close()
@@ -112,7 +112,7 @@ class _TlsAcceptor:
 
 
 def _enable_keepalive(listening: socket.socket) -> None:
-    """Have the kernel end connections of clients that vanished, or that take nothing: what is accepted inherits it."""
+    """Make the kernel close connections whose client has vanished or stopped reading. Accepted sockets inherit this."""
     seconds = round(TCP_TIMEOUT_SECONDS)
     listening.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, seconds)

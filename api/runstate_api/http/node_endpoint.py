@@ -1,4 +1,4 @@
-"""Endpoints of the node itself, which the machine has no part in: declared with what OpenAPI says about them."""
+"""Declare endpoints that the node serves itself, outside the state machine."""
 
 from __future__ import annotations
 
@@ -17,11 +17,15 @@ from runstate_statemachine.schema.types import Request
 
 @dataclass(frozen=True, slots=True)
 class NodeEndpoint:
-    """respond: gives the result, and judges the caller itself where access names a key.
+    """An endpoint with a handler function and its OpenAPI description.
 
-    request, response: types of the bodies for the schema, None for none or no JSON. query: the request whose fields are
-    its parameters. errors: beyond what any call may
-    be refused with.
+    Attributes:
+        doc: The description in the OpenAPI document.
+        respond: The handler. It must authorize the caller itself if `access` requires a key.
+        request: The type of the JSON request body, or None.
+        query: The type whose fields are the query parameters, or None.
+        response: The type of the JSON response body, or None.
+        errors: The errors that it can return, besides those common to all endpoints.
     """
 
     name: str

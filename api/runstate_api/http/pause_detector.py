@@ -1,10 +1,10 @@
-"""A node that stood still (a suspended machine, a stopped process) must not serve what has piled up meanwhile.
+"""Drop client connections after the process was paused, for example by SIGSTOP or a suspended VM.
 
-The requests in its sockets are old, their callers have given up or repeated them elsewhere. Every operation carries a
-deadline that apply checks, so none of them could do harm; dropping the connections unread spares the cluster the work.
+The requests buffered during a pause are stale: their clients have given up or retried on another node. They could do no
+harm, because the state machine checks each operation's deadline. Dropping them unread only saves the work.
 
-A timer notes that the loop is alive. Whether it stood still is judged by the timer, and before anything that arrived is
-looked at: after a standstill, what piled up may be read before a timer runs.
+A timer records that the event loop is running. Connections also check before they process data, because after a pause
+the loop may read sockets before it runs timers.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _log = logging.getLogger("runstate.http")
 
 
 class PauseDetector:
-    """Calls `drop` when the loop has stood still for more than STALL_SECONDS."""
+    """Calls `drop` when the event loop has been paused for more than STALL_SECONDS."""
 
     def __init__(self, drop: Callable[[], None]) -> None:
         self._drop = drop
@@ -34,11 +34,11 @@ class PauseDetector:
         self._timer.cancel()
 
     def check(self) -> bool:
-        """Whether the loop stood still just now; then everything has been dropped."""
+        """Return whether the loop has just resumed from a pause. If so, all connections have been dropped."""
         now = self._time()
         if now - self._last <= self._threshold_seconds:
             return False
-        _log.warning("the loop stood still for %.1f s; dropping the connections of clients unread", now - self._last)
+        _log.warning("the event loop was paused for %.1f s; dropping all client connections", now - self._last)
         self._last = now
         self._drop()
         return True

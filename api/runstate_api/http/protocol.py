@@ -64,7 +64,7 @@ def _dispatch(request: web.BaseRequest) -> Awaitable[web.StreamResponse]:
 
 
 class HttpProtocol(web.RequestHandler):
-    """The HTTP protocol of one connection. owner: serves its requests and reports its errors."""
+    """The HTTP protocol of one connection. `owner` serves its requests and reports its errors."""
 
     __slots__ = ("owner",)
 
@@ -104,4 +104,4 @@ def _describe(message: str) -> str:
     if message.startswith("Got more than"):
         return f"the request line or a header has more than {min(limits.LINE_BYTES, limits.HEADER_BYTES)} bytes"
     described = _DESCRIPTION.match(message)
-    return described[1] if described else "it cannot be read"
+    return described[1] if described else "failed to parse it"

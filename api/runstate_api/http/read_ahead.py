@@ -33,7 +33,7 @@ class ReadAhead:
                 self.resume_if_idle()
 
     def started(self, body: bytes | None) -> None:
-        """Account for a request that left the queue. body: None if incomplete, so nothing is queued behind it."""
+        """Account for a request that left the queue. body: None if incomplete, so nothing is queued after it."""
         if self._countdown is not None:
             self._countdown.cancel()
             self._countdown = None

@@ -1,7 +1,7 @@
-"""One call of the API as its handler sees it: a request on a connection, or one operation of a batch.
+"""`Call`: one API call as an endpoint sees it, either an HTTP request or one operation of a batch.
 
-Whatever is wrong with it (its path, its body, its idempotency key) is kept in `invalid` and raised only after it is
-known whether the caller may ask at all, so that an answer gives nothing away.
+An error in the path or body is stored in `invalid` and raised only after authorization, so that the response reveals
+nothing to a caller without access.
 """
 
 from __future__ import annotations
@@ -21,13 +21,23 @@ FINGERPRINT_BYTES = 16
 
 
 class Call:
-    """id: of the request. path: as it was sent, without the query. values: decoded, of the fields in the route's path.
+    """One API call.
 
-    space: of a space's route, else "". actor: SHA-256 of the secret or OPERATOR; empty without a key. connection: None
-    in a batch. started, deadline: loop time in seconds; until the deadline the call may wait for a leader.
-    read_index: of the state that the call was judged by at this node, 0 when there was none. waited: on purpose, for
-    something to happen. held_bytes: of its body, if it is a large one. request: as it was read, None in a batch.
-    streaming: a streamed response has begun, so no other response is possible.
+    Attributes:
+        id: The request ID.
+        path: The path as it was sent, without the query string.
+        values: The decoded values of the route's path fields, except the space ID.
+        space: The space ID in the path, or "".
+        actor: The SHA-256 of the API key, OPERATOR, or empty without a key.
+        connection: The client's connection, or None in a batch.
+        request: The aiohttp request, or None in a batch.
+        started: When the call arrived, in loop seconds.
+        deadline: Until when the call may wait for a leader, in loop seconds.
+        read_index: The log index of the local state that the call was evaluated against, or 0.
+        invalid: A validation error to raise after authorization.
+        held_bytes: The bytes that its body holds in the `BodyBudget`.
+        waited: The call is a long poll or a stream, so the latency histogram excludes it.
+        streaming: A streamed response has begun, so no other response is possible.
     """
 
     __slots__ = (
@@ -82,9 +92,9 @@ class Call:
         self.waited = False
 
     def idempotency(self) -> tuple[str, bytes] | None:
-        """The client's key with the fingerprint of method, path and body, None without one.
+        """Return the idempotency key and a fingerprint of the method, path and body, or None without a key.
 
-        Raises VALIDATION_FAILED.
+        Raises VALIDATION_FAILED for an invalid key.
         """
         key = self.idempotency_key
         if key is None:
@@ -95,7 +105,7 @@ class Call:
             )
         try:
             key.encode()
-            asked = f"{self.method} {self.path}\n".encode()
-        except UnicodeEncodeError:  # bytes that are no UTF-8 come as lone surrogates
+            request_line = f"{self.method} {self.path}\n".encode()
+        except UnicodeEncodeError:  # invalid UTF-8 arrives as lone surrogates
             raise ApiError(VALIDATION_FAILED, "Idempotency-Key: must be UTF-8") from None
-        return key, blake2b(asked + self.body, digest_size=FINGERPRINT_BYTES).digest()
+        return key, blake2b(request_line + self.body, digest_size=FINGERPRINT_BYTES).digest()

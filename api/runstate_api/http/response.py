@@ -1,7 +1,6 @@
-"""From a result to the bytes on the wire: status, headers, and the envelope of errors.
+"""Render results as HTTP responses: the status line, the headers and the error envelope.
 
-A response is rendered into one byte string and written at once; only what is long or has no end goes in parts
-(`streamed`).
+A response is rendered as one byte string and written at once. Long and endless responses use `streaming` instead.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ _STATUS_LINES = {int(status): f"HTTP/1.1 {int(status)} {status.phrase}\r\n" for 
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """An answer that the log has no part in. headers: further ones, each line with its end."""
+    """A response that the node produces without the log. `headers` holds extra header lines, each ending in CRLF."""
 
     status: int
     content_type: str
@@ -36,7 +35,7 @@ class Page:
 
 
 class RenderedResponse(NamedTuple):
-    """A response as bytes. keep_alive: whether the connection goes on behind it."""
+    """A complete response as bytes. `keep_alive` says whether the connection stays open afterwards."""
 
     status: int
     data: bytes
@@ -44,8 +43,10 @@ class RenderedResponse(NamedTuple):
 
 
 class Responder:
-    """Renders results. The leader's URL and the date are looked up ten times a second, not for every response, but for
-    every one as long as there is no leader."""
+    """Renders results.
+
+    The `X-Raft-Leader` and `Date` headers are cached for 0.1 s, except while there is no leader.
+    """
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
@@ -62,56 +63,56 @@ class Responder:
         keep_alive: bool = True,
         with_body: bool = True,
     ) -> RenderedResponse:
-        """extra: further header lines, each with its line end. with_body: not for HEAD."""
+        """Render a result. `extra` holds header lines, each ending in CRLF. `with_body` is False for HEAD."""
         if self._time() >= self._fresh_until:
             self.refresh()
         if isinstance(result, Page):
-            body, about = result.body, f"Content-Type: {result.content_type}\r\n{result.headers}"
-            about += _retry_after(result.status, None)
+            body, headers = result.body, f"Content-Type: {result.content_type}\r\n{result.headers}"
+            headers += _retry_after(result.status, None)
         else:
-            body, about = self._render_outcome(request_id, result)
+            body, headers = self._render_outcome(request_id, result)
         length = "" if result.status in (204, 304) else f"Content-Length: {len(body)}\r\n"
         closing = "" if keep_alive else "Connection: close\r\n"
         head = (
-            f"{_STATUS_LINES[result.status]}{about}{length}X-Request-Id: {request_id}\r\n"
+            f"{_STATUS_LINES[result.status]}{headers}{length}X-Request-Id: {request_id}\r\n"
             f"{extra}{closing}{self._tail}\r\n"
         ).encode()
         return RenderedResponse(result.status, head + body if with_body else head, keep_alive)
 
     def _render_outcome(self, request_id: str, outcome: Outcome) -> tuple[bytes, str]:
-        about = f"Content-Type: {JSON}\r\n" if outcome.body else ""
+        headers = f"Content-Type: {JSON}\r\n" if outcome.body else ""
         if outcome.index:
-            about += f"X-Raft-Index: {outcome.index}/{outcome.position}\r\n"
+            headers += f"X-Raft-Index: {outcome.index}/{outcome.position}\r\n"
         if outcome.status < 400:
-            about += f"X-Feature-Level: {self._replica.machine.feature_level}\r\n"
-            return outcome.body, about + "Idempotency-Replayed: true\r\n" if outcome.replayed else about
-        about += _retry_after(outcome.status, outcome.retry_after_ms)
+            headers += f"X-Feature-Level: {self._replica.machine.feature_level}\r\n"
+            return outcome.body, headers + "Idempotency-Replayed: true\r\n" if outcome.replayed else headers
+        headers += _retry_after(outcome.status, outcome.retry_after_ms)
         if outcome.status == 401:
-            about += "WWW-Authenticate: Bearer\r\n"
-        return with_request_id(outcome.body, request_id), about
+            headers += "WWW-Authenticate: Bearer\r\n"
+        return with_request_id(outcome.body, request_id), headers
 
-    def render_error(self, request_id: str, refused: ApiError, index: int, **options: bool) -> RenderedResponse:
-        """The response to a refusal of this node's own. index: of the state it was judged by, 0 without one."""
+    def render_error(self, request_id: str, error: ApiError, index: int, **options: bool) -> RenderedResponse:
+        """Render an error that this node raised. `index` is that of the state it was based on, or 0."""
         extra = ""
-        if refused.error is METHOD_NOT_ALLOWED:
-            extra = f"Allow: {', '.join(refused.details['allow'])}\r\n"
-        return self.render(request_id, error_outcome(refused, index, 0), extra=extra, **options)
+        if error.error is METHOD_NOT_ALLOWED:
+            extra = f"Allow: {', '.join(error.details['allow'])}\r\n"
+        return self.render(request_id, error_outcome(error, index, 0), extra=extra, **options)
 
     def leader_url(self) -> str | None:
-        """Of the node that leads, as of now."""
+        """Return the current leader's URL, bypassing the cache."""
         return self._replica.status().leader_url
 
     def refresh(self) -> None:
-        """See to it that the next answers tell the leader and the time of now."""
+        """Update the cached `X-Raft-Leader` and `Date` headers."""
         status = self._replica.status()
         leader = f"X-Raft-Leader: {status.leader_url}\r\n" if status.leader_url else ""
-        told_ms = self._replica.machine.read_wall_ms()  # 0 as long as this node has not heard the cluster's time
-        self._tail = f"{leader}Date: {formatdate(told_ms / 1000 or None, usegmt=True)}\r\n"
+        wall_ms = self._replica.machine.read_wall_ms()  # 0 until this node has learned the cluster's time
+        self._tail = f"{leader}Date: {formatdate(wall_ms / 1000 or None, usegmt=True)}\r\n"
         self._fresh_until = self._time() + _REFRESH_SECONDS if leader else 0.0
 
 
 def retry_after_seconds(status: int, wait_ms: int | None) -> float | None:
-    """After which a repeat makes sense, where a wait is known or the status asks for one."""
+    """Return the Retry-After value for a known wait, or the default for the status, or None."""
     if wait_ms is None:
         wait_ms = RETRY_AFTER_DEFAULT_MS.get(status)
     if wait_ms is None:
@@ -121,12 +122,12 @@ def retry_after_seconds(status: int, wait_ms: int | None) -> float | None:
 
 
 def _retry_after(status: int, wait_ms: int | None) -> str:
-    """The header line of that."""
+    """Return the Retry-After header line, or an empty string."""
     seconds = retry_after_seconds(status, wait_ms)
     return "" if seconds is None else f"Retry-After: {seconds:g}\r\n"
 
 
 def with_request_id(error_body: bytes, request_id: str) -> bytes:
-    """The body of a refusal with the id of the request in its envelope."""
+    """Add the request ID to an error envelope."""
     assert error_body.endswith(b"}}"), error_body
     return error_body[:-2] + b',"requestId":' + json.dumps(request_id).encode() + b"}}"

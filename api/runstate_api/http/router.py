@@ -1,7 +1,7 @@
-"""The routing table: a tree of path segments, built once from the declarations.
+"""The routing table: a tree of path segments, built once from the endpoints.
 
-A literal segment wins over a field; where the literal branch does not have the method, the field's branch is tried, so
-that `/tasks/admit` and `/tasks/{id}` can stand side by side. Paths are exact: no trailing slash, no redirect.
+A literal segment takes precedence over a field. If the literal branch lacks the method, the router tries the field
+branch, so `/tasks/admit` and `/tasks/{id}` can coexist. Paths must match exactly; a trailing slash is not redirected.
 """
 
 from __future__ import annotations
@@ -41,10 +41,10 @@ class Router:
             node.methods[endpoint.method] = endpoint
 
     def match(self, method: str, segments: Sequence[str]) -> tuple[Endpoint, list[str]] | None:
-        """The endpoint of a path's decoded segments, and the values of the template's fields in order."""
+        """Return the endpoint for a path's decoded segments and the values of its fields in order, or None."""
         values: list[str] = []
         node = self._root
-        for segment in segments:  # as `_find` looks first, which is where nearly every path ends
+        for segment in segments:  # fast path: the first branch that `_find` would try
             following = node.literals.get(segment)
             if following is None:
                 following = node.any
@@ -61,17 +61,17 @@ class Router:
         return None if endpoint is None else (endpoint, values)
 
     def allowed(self, segments: Sequence[str]) -> list[str]:
-        """The methods that the path has, sorted; none for an unknown path."""
+        """Return the sorted methods of a path. The list is empty for an unknown path."""
         return sorted({method for node in _matching_nodes(self._root, segments, 0) for method in node.methods})
 
 
 def fields_of(template: str) -> list[str]:
-    """The names of a template's fields, in order."""
+    """Return the names of a template's fields, in order."""
     return _FIELD.findall(template)
 
 
 def access_of(segments: Sequence[str]) -> Access | None:
-    """Whose an unknown path is: who may not ask there is told so before he learns that there is nothing."""
+    """Return the kind of key that an unknown path requires, so that a 401 or 403 takes precedence over the 404."""
     match segments:
         case ["v1", "spaces", _, *_]:
             return Access.SPACE

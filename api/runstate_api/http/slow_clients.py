@@ -1,7 +1,8 @@
-"""Answers that wait for their readers: how slow one may be, and how much a node keeps for all of them.
+"""Limit how slowly a client may read a response, and the memory that unread responses hold.
 
-Whoever asks for large answers and does not read them would else fill the memory of a node, and needs no key for it.
-An honest reader takes even a long list within moments, so whoever waits longest has to go first.
+Without these limits, a client could fill a node's memory by requesting large responses and not reading them, even
+without an API key. A healthy client reads a large response quickly, so the one that has been slow longest is dropped
+first.
 """
 
 from __future__ import annotations
@@ -14,7 +15,11 @@ from runstate_api.core import limits
 
 
 class SlowClients:
-    """Connections with more to be sent than the kernel takes. bytes: of them all, as each began to wait."""
+    """The connections whose responses exceed the kernel's send buffer.
+
+    Attributes:
+        bytes: The total of their unsent bytes, each measured when the connection was added.
+    """
 
     def __init__(self, bytes_max: int = limits.UNREAD_BYTES) -> None:
         self.bytes = 0
@@ -22,7 +27,7 @@ class SlowClients:
         self._slow: OrderedDict[Hashable, tuple[asyncio.Transport, int, asyncio.TimerHandle]] = OrderedDict()
 
     def add(self, connection: Hashable, transport: asyncio.Transport) -> None:
-        """It is written faster than it is read from now on."""
+        """Track a connection whose write buffer is full, and drop the oldest ones while the total exceeds the limit."""
         left = transport.get_write_buffer_size()
         self.bytes += left
         self._slow[connection] = transport, left, self._schedule_check(connection, left)
@@ -31,7 +36,7 @@ class SlowClients:
             self._drop(slowest)
 
     def remove(self, connection: Hashable) -> None:
-        """It has caught up, or has ended; may be said of any connection."""
+        """Stop tracking a connection that has caught up or closed. An unknown connection is ignored."""
         if connection in self._slow:
             _, left, timer = self._slow.pop(connection)
             self.bytes -= left
@@ -42,7 +47,7 @@ class SlowClients:
         return loop.call_later(limits.READER_SECONDS, self._check_progress, connection, left)
 
     def _check_progress(self, connection: Hashable, before: int) -> None:
-        """Nothing is added meanwhile, for whoever writes waits."""
+        """Drop the connection if it has read too little. Its buffer cannot have grown, because the writer is paused."""
         transport, counted, _ = self._slow[connection]
         left = transport.get_write_buffer_size()
         if before - left < limits.READER_BYTES:
@@ -53,4 +58,4 @@ class SlowClients:
     def _drop(self, connection: Hashable) -> None:
         transport, _, _ = self._slow[connection]
         self.remove(connection)
-        transport.abort()  # also of a connection that is closing, which waits for its reader as well
+        transport.abort()  # even if it is closing, because `close` also waits for the client to read

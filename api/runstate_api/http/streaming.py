@@ -1,6 +1,6 @@
-"""Answers in parts: what is long, or has no end. They go as fast as their reader takes them.
+"""Streamed responses, for long or endless bodies. They are sent as fast as the client reads them.
 
-The connection ends behind each, for whoever breaks one off says so by closing it early.
+The connection closes after each one, because closing early is the only way to signal an aborted stream.
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ class StreamedResponse:
         self.response.force_close()
 
     async def write(self, part: bytes) -> None:
-        """Raises ConnectionError when the client has gone."""
+        """Send one part. Raises ConnectionError if the client has disconnected."""
         assert self._call.request is not None
         self._call.streaming = True
         writer = await self.response.prepare(self._call.request)
         assert writer is not None, "the response has ended"
         await self.response.write(part)
-        await writer.drain()  # aiohttp drains only every 64 KiB, but `Readers` assumes that a full buffer does not grow
+        await writer.drain()  # aiohttp drains only every 64 KiB, but `SlowClients` needs a full buffer not to grow
 
     async def end(self) -> None:
-        """Say that this was all. Raises ConnectionError when the client has gone."""
+        """Finish the response. Raises ConnectionError if the client has disconnected."""
         await self.write(b"")  # sends the headers if there was no part
         await self.response.write_eof()

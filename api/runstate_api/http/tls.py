@@ -1,7 +1,7 @@
-"""HTTPS: the certificate that clients see, as it is on the disk now.
+"""The HTTPS certificate for clients, reloaded when its files change.
 
-Invariant: what is in use was valid when it was read and covers the address that this node advertises, so that a client
-which is sent there accepts it. Replaced files greet whoever comes from then on; connections that exist go on.
+Invariant: the certificate in use was valid when it was loaded and covers this node's advertised address, so a client
+that is directed there accepts it. A reloaded certificate applies to new connections only.
 """
 
 from __future__ import annotations
@@ -20,24 +20,29 @@ log = logging.getLogger("runstate.http")
 
 
 class HttpsCertificate:
-    """context: for the listening socket, for life. ends_at: the certificate's end in Unix seconds."""
+    """The certificate that this node presents to clients.
+
+    Attributes:
+        context: The TLS context for the listening socket. It stays valid across reloads.
+        ends_at: When the current certificate expires, in Unix seconds.
+    """
 
     ends_at: float
 
     def __init__(self, certificate: Path, key: Path, hostname: str) -> None:
-        """hostname: name or address by which clients reach this node. Raises CertificateError."""
+        """Load the certificate and check it against `hostname`, which clients connect to. Raises CertificateError."""
         self._paths = (certificate, key)
         self._hostname = hostname
         self._current: ssl.SSLContext
-        self._files = FileWatcher("certificate and key for clients", self._paths, self._read, CertificateError)
+        self._files = FileWatcher("HTTPS certificate and key", self._paths, self._read, CertificateError)
         self.context = _context(*self._paths)
-        # Asked at every greeting, also by clients that name no host.
+        # The callback runs in every handshake, even if the client sends no server name.
         self.context.sni_callback = self._select_context
 
     def reload(self) -> None:
-        """Take up files that have changed."""
+        """Reload the certificate and key if their files have changed."""
         if self._files.poll():
-            log.info("a new certificate for clients is in use; it ends on %s", day(self.ends_at))
+            log.info("reloaded the HTTPS certificate; it expires on %s", day(self.ends_at))
 
     def _select_context(self, connection: ssl.SSLObject, _name: str | None, _context: ssl.SSLContext) -> None:
         connection.context = self._current
@@ -45,16 +50,16 @@ class HttpsCertificate:
     def _read(self) -> None:
         certificate, key = self._paths
         current = _context(certificate, key)
-        # A client that trusts this very certificate finds all that is wrong with it but who signed it.
+        # A test client that trusts this certificate directly checks everything except its issuer.
         client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         client.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         try:
             client.load_verify_locations(certificate)
             self.ends_at = verify_own_certificate(current, client, self._hostname).ends_at
         except (CertificateError, OSError) as error:
-            said = reason(error) if isinstance(error, OSError) else error
+            cause = reason(error) if isinstance(error, OSError) else error
             raise CertificateError(
-                f"clients that come to {self._hostname} would refuse {certificate}: {said}"
+                f"clients that connect to {self._hostname} would reject {certificate}: {cause}"
             ) from error
         self._current = current
 
@@ -62,14 +67,14 @@ class HttpsCertificate:
 def _context(certificate: Path, key: Path) -> ssl.SSLContext:
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     try:
-        context.load_cert_chain(certificate, key, password="")  # never ask for one at a terminal
+        context.load_cert_chain(certificate, key, password="")  # never prompt for a password
     except OSError as error:
-        raise CertificateError(f"{certificate} and {key} cannot be used together: {reason(error)}") from error
+        raise CertificateError(f"failed to load certificate {certificate} with key {key}: {reason(error)}") from error
     return context
 
 
 def load_certificate(config: NodeConfig) -> HttpsCertificate | None:
-    """As the configuration says, None for plain HTTP. Raises CertificateError."""
+    """Load the configured HTTPS certificate, or return None for plain HTTP. Raises CertificateError."""
     if config.https_certificate is None or config.https_key is None:
         return None
     url = parse_url(config.advertise)

@@ -1,7 +1,7 @@
-"""Request targets: percent-encoded paths and queries to text, strictly.
+"""Strictly decode the percent-encoded path and query string of a request.
 
-Every segment is decoded by itself, so that an encoded slash is part of a name. What is not valid UTF-8 or not valid
-percent-encoding is refused and never guessed, since two spellings of one key would be two keys.
+Each segment is decoded separately, so an encoded slash is part of a name. Invalid UTF-8 and invalid percent-encoding
+are rejected rather than repaired, because guessing could turn two spellings of one key into two keys.
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ from urllib.parse import unquote_to_bytes
 
 from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
 
-_SHOWN_MAX = 100  # characters of a caller's own text in a message
+_SHOWN_MAX = 100  # how many characters of client input an error message quotes
 _BROKEN = re.compile(r"%(?![0-9A-Fa-f]{2})")
 
 
 def split_target(target: str) -> tuple[str, str]:
-    """Path and query of a request target; of an absolute one, without scheme and authority."""
+    """Return the path and query string of a request target, without any scheme and authority."""
     if not target.startswith("/"):
         _, separator, rest = target.partition("://")
         if separator:
@@ -27,7 +27,7 @@ def split_target(target: str) -> tuple[str, str]:
 
 
 def segments(path: str) -> list[str]:
-    """The decoded segments of a path. Raises VALIDATION_FAILED."""
+    """Return the decoded segments of a path. Raises VALIDATION_FAILED."""
     parts = path.split("/")[1:]
     if "%" in path or not path.isascii():
         return [_decode(part, "path") for part in parts]
@@ -35,7 +35,7 @@ def segments(path: str) -> list[str]:
 
 
 def parameters(query: str) -> dict[str, str]:
-    """The decoded parameters of a query; `+` is a space. Raises VALIDATION_FAILED, also for one that comes twice."""
+    """Decode a query string, in which `+` is a space. Raises VALIDATION_FAILED, also for a duplicate parameter."""
     found: dict[str, str] = {}
     for pair in query.split("&"):
         if not pair:
@@ -52,9 +52,9 @@ def parameters(query: str) -> dict[str, str]:
 def _decode(text: str, field: str) -> str:
     if _BROKEN.search(text):
         raise ApiError(
-            VALIDATION_FAILED, f"{field}: has a % that two hexadecimal digits do not follow; write %25 for it"
+            VALIDATION_FAILED, f"{field}: % must be followed by two hexadecimal digits; write a literal % as %25"
         )
     try:
         return unquote_to_bytes(text.encode("utf-8", "surrogateescape")).decode("utf-8")
     except UnicodeDecodeError:
-        raise ApiError(VALIDATION_FAILED, f"{field}: is not UTF-8 once it is percent-decoded") from None
+        raise ApiError(VALIDATION_FAILED, f"{field}: is not valid UTF-8 after percent-decoding") from None

@@ -1,7 +1,7 @@
-"""Whether anybody still wants an answer: the connections for which one thing is being done.
+"""Track whether any client is still connected and waiting for a response.
 
-Usually one. A client whose connection broke repeats with the same idempotency key, so a second connection may join the
-first one's operation; it counts as gone when no connection is left for a while.
+There is usually one connection. A client that reconnects with the same idempotency key joins the original operation, so
+there can be several. The client is gone once none has been connected for the grace period.
 """
 
 from __future__ import annotations
@@ -13,7 +13,11 @@ from runstate_api.http.connection import Connection
 
 
 class ClientPresence:
-    """grace_seconds: how long nobody may be there before they count as gone."""
+    """The connections that wait for one response.
+
+    Attributes:
+        gone: No client has been connected for `grace_seconds`.
+    """
 
     __slots__ = ("_callbacks", "_connections", "_grace_seconds", "_loop", "_timer", "gone")
 
@@ -27,7 +31,7 @@ class ClientPresence:
 
     @property
     def connected(self) -> bool:
-        """Somebody is connected at this moment."""
+        """Whether a client is connected now."""
         return bool(self._connections)
 
     def join(self, connection: Connection) -> None:
@@ -46,7 +50,7 @@ class ClientPresence:
         connection.watch(lost)
 
     def close(self) -> None:
-        """Watch nobody any longer."""
+        """Stop watching all connections."""
         for connection, lost in self._connections.items():
             connection.unwatch(lost)
         self._connections.clear()
@@ -54,7 +58,7 @@ class ClientPresence:
             self._timer.cancel()
 
     def on_gone(self, callback: Callable[[], None]) -> None:
-        """Call back when all have gone, at once when they have already."""
+        """Call `callback` when the client is gone, or immediately if it already is."""
         self._callbacks.append(callback)
         if self.gone:
             callback()

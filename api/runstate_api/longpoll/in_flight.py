@@ -1,8 +1,7 @@
-"""Operations with an idempotency key that are under way at this node, so that a repeat waits for the first.
+"""Track the operations with an idempotency key that are in flight on this node, so that a retry waits for the original.
 
-The machine gives a repeat the first answer once there is one; before that it would run a second time or, if both
-were proposed together, the answer to it would come from a race. What ends without success leaves nothing behind, and
-the repeat then runs as if it were the first.
+The state machine replays a response only once it exists. An earlier retry would run a second time, or race with the
+original. An operation that fails stores nothing, and its retry then runs as a new request.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from runstate_api.longpoll.client_presence import ClientPresence
 
 
 class InFlightOperation:
-    """One operation under way, used as a context manager by the call that runs it. key: with its space."""
+    """A context manager that registers an operation while it runs. `key` is (space ID, idempotency key)."""
 
     __slots__ = ("_all", "_ended", "_key", "joined", "presence")
 
@@ -27,8 +26,8 @@ class InFlightOperation:
         self._all = all_
         self._key = key
         self._ended: asyncio.Future[None] | None = None
-        self.joined: list[Connection] = []  # of repeats that came before it began to wait
-        self.presence: ClientPresence | None = None  # while it waits on purpose
+        self.joined: list[Connection] = []  # retries that arrived before the operation began to wait
+        self.presence: ClientPresence | None = None  # set once the operation waits
 
     def __enter__(self) -> InFlightOperation:
         self._all[self._key] = self
@@ -42,7 +41,7 @@ class InFlightOperation:
             self._ended.set_result(None)
 
     async def wait_ended(self, connection: Connection | None) -> None:
-        """Wait for its end. connection: of the repeat; as long as it is there, somebody wants the answer."""
+        """Wait for the operation to finish. The retry's `connection` counts as a present client meanwhile."""
         if connection is not None:
             if self.presence is not None:
                 self.presence.join(connection)
@@ -58,9 +57,9 @@ InFlight: TypeAlias = dict[tuple[str, str], InFlightOperation]
 
 @contextmanager
 def track_presence(connection: Connection | None, running: InFlightOperation | None) -> Iterator[ClientPresence]:
-    """Who wants the answer of an operation that waits on purpose: its caller, and those who repeat it.
+    """Track the clients that want a waiting operation's response: the original caller and its retries.
 
-    running: of an operation with an idempotency key; its caller may go and come back within a moment.
+    `running` is set if the operation has an idempotency key. Its client then has GRACE_SECONDS to reconnect.
     """
     with closing(ClientPresence(0.0 if running is None else GRACE_SECONDS)) as presence:
         joined = [] if running is None else running.joined

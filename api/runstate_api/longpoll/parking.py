@@ -1,8 +1,8 @@
-"""Parked requests: they wait at their node, without a trace in the log, for what is handed out to one of many.
+"""Parked requests: long polls for work that goes to one of many workers. They wait on this node, outside the log.
 
-Those that can be served by the same things are one crowd, which wakes its first when something is there (`crowds`). Who
-was woken proposes its operation. If somebody else was faster, at another node or in another crowd, it goes back to its
-old place. A client that goes takes nothing: what it was woken for passes on.
+Requests that the same work can satisfy form a `WaiterGroup`, which wakes them in FIFO order. A woken request proposes
+its operation. If another node or group was faster, it returns to its old position. If its client has disconnected, the
+wakeup passes to the next waiter.
 """
 
 from __future__ import annotations
@@ -29,17 +29,17 @@ def _found_nothing(outcome: Outcome) -> bool:
 
 
 class ParkedRequests:
-    """All crowds of one node."""
+    """The waiter groups of one node."""
 
-    def __init__(self, replica: Replica, hub: WatchRegistry, measures: HttpCounters) -> None:
+    def __init__(self, replica: Replica, registry: WatchRegistry, counters: HttpCounters) -> None:
         self._replica = replica
-        self._registry = hub
-        self._counters = measures
+        self._registry = registry
+        self._counters = counters
         self._contention = Contention()
         self._groups: dict[Hashable, WaiterGroup] = {}
 
     def __len__(self) -> int:
-        """Crowds at this moment."""
+        """Return the number of waiter groups."""
         return len(self._groups)
 
     async def serve(
@@ -52,55 +52,56 @@ class ParkedRequests:
         confirm: Callable[[], Awaitable[Outcome | None]],
         propose: Callable[[], Awaitable[Outcome]],
     ) -> Outcome:
-        """The outcome of an operation declared with `park`, 204 when nothing came in time.
+        """Run an operation declared with `park`. Return its outcome, or 204 if no work arrives within `wait_ms`.
 
-        confirm: makes sure that this node's state is as new as the request and that the caller may ask; an answer that
-        was kept for it. propose: proposes the operation, which the log judges. Raises what `offer` refuses, what these
-        two raise, and NoAnswer when the client has gone.
+        `confirm` waits for a ReadIndex and authorizes the caller. It returns the stored response if the request is a
+        retry. `propose` proposes the operation.
+
+        Raises NoResponse if the client has disconnected, and any error of `offer`, `confirm` or `propose`.
         """
         until = call.started + wait_ms / 1000
-        patient = wait_ms > 0 and call.connection is not None
-        place = Waiter(request, call.actor)
-        crowd = self._group(declared, call.space, request)
+        can_wait = wait_ms > 0 and call.connection is not None
+        waiter = Waiter(request, call.actor)
+        group = self._group(declared, call.space, request)
         try:
-            if not crowd.try_wake(place):
-                kept = await confirm()
-                if kept is not None:
-                    return kept
-                crowd = self._group(declared, call.space, request)  # the first one may have ended meanwhile
-                crowd.enter(place, patient=patient)
+            if not group.try_wake(waiter):
+                stored = await confirm()
+                if stored is not None:
+                    return stored
+                group = self._group(declared, call.space, request)  # the group may have been dropped meanwhile
+                group.enter(waiter, can_wait=can_wait)
             if running is None and call.connection is not None and call.connection.lost:
                 raise NoResponse
-            if place.woken:
-                outcome = await self._propose(crowd, place, propose)
-                if not _found_nothing(outcome) or not patient:
+            if waiter.woken:
+                outcome = await self._propose(group, waiter, propose)
+                if not _found_nothing(outcome) or not can_wait:
                     return outcome
-            elif not patient:
+            elif not can_wait:
                 return self._no_content()
             call.waited = True
             with track_presence(call.connection, running) as presence, self._registry.poll(presence, until) as poll:
-                place.poll = poll
+                waiter.poll = poll
                 while True:
-                    while place.queued and await poll.wait_touched(()):
+                    while waiter.queued and await poll.wait_touched(()):
                         pass
                     if poll.end_reason is EndReason.GONE or not presence.connected:
-                        raise NoResponse  # also for a moment: it takes nothing, and who comes back stands at the end
-                    if place.failure is not None:
-                        call.read_index = place.failed_at
-                        raise place.failure
+                        raise NoResponse  # even within the grace period; a retry joins the end of the queue
+                    if waiter.failure is not None:
+                        call.read_index = waiter.failed_at
+                        raise waiter.failure
                     if poll.end_reason is not None:
                         return self._no_content()
-                    outcome = await self._propose(crowd, place, propose)
+                    outcome = await self._propose(group, waiter, propose)
                     if not _found_nothing(outcome):
                         return outcome
         finally:
-            crowd.leave(place)
+            group.leave(waiter)
 
-    async def _propose(self, crowd: WaiterGroup, place: Waiter, propose: Callable[[], Awaitable[Outcome]]) -> Outcome:
+    async def _propose(self, group: WaiterGroup, waiter: Waiter, propose: Callable[[], Awaitable[Outcome]]) -> Outcome:
         outcome = await propose()
         if _found_nothing(outcome):
             self._counters.empty_wakeups += 1
-            crowd.requeue(place, outcome.index)
+            group.requeue(waiter, outcome.index)
         return outcome
 
     def _no_content(self) -> Outcome:
@@ -109,12 +110,12 @@ class ParkedRequests:
     def _group(self, declared: Operation, space: str, request: Request) -> WaiterGroup:
         assert declared.park is not None
         key = (space, declared.name, declared.park.group(request))
-        crowd = self._groups.get(key)
-        if crowd is None:
-            crowd = self._groups[key] = WaiterGroup(
+        group = self._groups.get(key)
+        if group is None:
+            group = self._groups[key] = WaiterGroup(
                 self._replica, self._registry, self._contention, declared.name, space, lambda: self._drop(key)
             )
-        return crowd
+        return group
 
     def _drop(self, key: Hashable) -> None:
         if key in self._groups and self._groups[key].empty:

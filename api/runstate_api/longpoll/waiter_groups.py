@@ -1,18 +1,15 @@
-"""A crowd: requests that can be served by the same things, in order of their arrival at this node.
+"""FIFO queues of parked requests, and the coordination between queues that share a resource.
 
-A crowd looks (`Machine.offer`) when an entry touched what its last look depended on, when a time has come, and when one
-that it woke is done. As many of the first in line are woken as the offer counts, less those that were woken before and
-are not done: one new message wakes one request, ten in one entry wake ten.
+A `WaiterGroup` holds the requests that the same work can satisfy. It evaluates `Machine.offer` when an entry touches a
+topic of the last offer, when the offer's deadline passes, and when a woken request finishes. It wakes as many waiters
+as the offer counts, minus those already woken: one new message wakes one request, and ten wake ten.
 
-No wake is lost: whatever becomes of one that was woken (served, refused, in vain, gone), the crowd looks again. So when
-nobody is under way, nobody waits for what is there. A look and the registration of what it depended on are one step of
-the loop, so nothing can be applied in between. What other crowds may take as well is asked for once: see `contention`.
+No wakeup is lost, because the group checks again whether a woken request succeeds, fails, finds nothing or disconnects.
+A check and the registration of its topics happen in one step of the event loop, so no entry is applied in between.
 
-What several crowds take from: the units of a pool, say, that tasks of many runs need.
-
-Each crowd judges for itself what is there for it, so one unit that comes free is there for all of them at once. Those
-who were woken for it count here until they are done, and a crowd that would wake more than it can be given to is held
-back until then: one unit is asked for once at this node, however many runs wait for it.
+Several groups may draw on one resource, such as a pool that tasks of many runs need. A freed unit then appears in the
+offer of every group. `Contention` counts the requests woken for it and blocks the other groups until they finish, so
+this node proposes once per unit, however many runs wait.
 """
 
 from __future__ import annotations
@@ -33,51 +30,55 @@ from runstate_statemachine.store.tables import Topic
 
 
 class Contention:
-    """Who was woken for what at one node, and who is held back."""
+    """Counts the woken requests per shared resource on one node, and tracks the groups that they block."""
 
     def __init__(self) -> None:
         self._pending: Counter[Topic] = Counter()
-        self._blocked: dict[Topic, dict[Watcher, None]] = {}  # in order
+        self._blocked: dict[Topic, dict[Watcher, None]] = {}  # each in FIFO order
 
-    def available(self, shared: Sequence[tuple[Topic, int]], wanted: int, sleeper: Watcher) -> int:
-        """How many of those wanted may be woken now. shared: as of `declare.Offer`.
+    def available(self, shared: Sequence[tuple[Topic, int]], wanted: int, watcher: Watcher) -> int:
+        """Return how many of `wanted` requests may be woken now, given `Offer.shared`.
 
-        sleeper: woken when there may be room for more.
+        If woken requests limit the number, `watcher` is woken when one of them finishes.
         """
         scarcest, least = None, wanted
-        for thing, times in shared:
-            left = max(times - self._pending[thing], 0)
+        for resource, times in shared:
+            left = max(times - self._pending[resource], 0)
             if left < least:
-                scarcest, least = thing, left
-        if scarcest is not None and self._pending[scarcest]:  # else nobody but its own are under way
-            self._blocked.setdefault(scarcest, {})[sleeper] = None
+                scarcest, least = resource, left
+        if scarcest is not None and self._pending[scarcest]:  # otherwise no pending request would free anything
+            self._blocked.setdefault(scarcest, {})[watcher] = None
         return least
 
-    def begin(self, things: Sequence[Topic]) -> None:
-        """Somebody was woken who is about to take some of each."""
-        self._pending.update(things)
+    def begin(self, resources: Sequence[Topic]) -> None:
+        """Count a woken request against each resource."""
+        self._pending.update(resources)
 
-    def end(self, things: Sequence[Topic]) -> None:
-        """That one is done, with or without."""
-        for thing in things:
-            self._pending[thing] -= 1
-            if not self._pending[thing]:
-                del self._pending[thing]
-            for sleeper in self._blocked.pop(thing, ()):
-                sleeper.wake()
+    def end(self, resources: Sequence[Topic]) -> None:
+        """Stop counting a request that has finished, successfully or not, and wake the groups that it blocked."""
+        for resource in resources:
+            self._pending[resource] -= 1
+            if not self._pending[resource]:
+                del self._pending[resource]
+            for watcher in self._blocked.pop(resource, ()):
+                watcher.wake()
 
 
-# Between two proposals in vain of one crowd although nothing was touched: the first pause, and the longest. An offer
-# that the machine does not keep must not fill the log.
+# The first and longest backoff after a proposal finds nothing although no topic was touched. It keeps an inaccurate
+# offer from filling the log.
 BACKOFF_SECONDS = (0.01, 1.0)
-MIN_DELAY_SECONDS = 0.001  # clocks run differently: what is due by now, but a moment too early
+MIN_DELAY_SECONDS = 0.001  # the timer may fire slightly before the cluster's clock reaches the deadline
 
 
 class Waiter:
-    """One request in its crowd: stands in the line, or was woken, or has failed.
+    """One parked request. It is queued, woken or failed.
 
-    number: of its arrival. things: what it was woken for that others may take from. failure: what it must answer,
-    failed_at: the index of the state that says so. poll: by which it waits, once it does.
+    Attributes:
+        number: Its arrival order in the group.
+        resources: The shared resources that it was woken for.
+        failure: The error that it must return.
+        failed_at: The log index of the state that caused `failure`.
+        poll: The poll that it sleeps on, once it waits.
     """
 
     __slots__ = ("actor", "failed_at", "failure", "number", "poll", "queued", "request", "resources", "woken")
@@ -94,38 +95,38 @@ class Waiter:
         self.poll: Poll | None = None
 
     def notify(self) -> None:
-        """It stands in the line no longer."""
+        """Mark the waiter as dequeued and resume its request."""
         self.queued = False
         if self.poll is not None:
             self.poll.wake()
 
 
 class WaiterGroup:
-    """Requests that can be served by the same things. when_empty: told when nobody is left."""
+    """The requests that the same work can satisfy, in arrival order. `when_empty` is called when none is left."""
 
     def __init__(
         self,
         replica: Replica,
-        hub: WatchRegistry,
+        registry: WatchRegistry,
         contention: Contention,
         operation: str,
         space: str,
         when_empty: Callable[[], object],
     ) -> None:
         self._machine = replica.machine
-        self._registry = hub
+        self._registry = registry
         self._contention = contention
         self._operation = operation
         self._space = space
         self._when_empty = when_empty
         self._loop = asyncio.get_running_loop()
-        self._queue: list[Waiter] = []  # by number; whoever was woken comes before all that were not
+        self._queue: list[Waiter] = []  # in arrival order, so requeued waiters come first
         self._numbers = count()
-        self._woken = 0  # places that may propose and are not done
-        self._topics: tuple[Topic, ...] = ()  # that are registered
-        self._next_check: asyncio.Handle | None = None  # in the next turn of the loop
+        self._woken = 0  # waiters that were woken and have not finished
+        self._topics: tuple[Topic, ...] = ()  # registered with the WatchRegistry
+        self._next_check: asyncio.Handle | None = None  # scheduled for the next loop iteration
         self._timer: asyncio.TimerHandle | None = None
-        self._empty_index = 0  # of the last entry in which one of these found nothing
+        self._empty_index = 0  # the last entry in which a proposal of this group found nothing
         self._backoff_seconds = 0.0
         self._backoff_until = 0.0
 
@@ -133,55 +134,55 @@ class WaiterGroup:
     def empty(self) -> bool:
         return not self._queue and not self._woken
 
-    def try_wake(self, place: Waiter) -> bool:
-        """Wake it if nobody stands before it and this node's own state has something left for it.
+    def try_wake(self, waiter: Waiter) -> bool:
+        """Wake a new waiter if the queue is empty and local state has unclaimed work. Return whether it was woken.
 
-        That state may be old. Then it is woken in vain, at worst, and what may not be is refused where it is applied.
+        Stale local state is harmless: the state machine checks the proposal, which at worst finds nothing.
         """
         if self._queue or self._backoff_seconds:
             return False
         try:
-            offer = self._machine.offer(self._operation, place.request, self._space, place.actor)
+            offer = self._machine.offer(self._operation, waiter.request, self._space, waiter.actor)
         except ApiError:
             return False
         if self._count(offer) <= self._woken or not self._contention.available(offer.shared, 1, self):
             return False
-        place.number = next(self._numbers)
-        self._wake(place, offer)
+        waiter.number = next(self._numbers)
+        self._wake(waiter, offer)
         return True
 
-    def enter(self, place: Waiter, *, patient: bool) -> None:
-        """Woken at once if something is there for it. To be called behind a read index.
+    def enter(self, waiter: Waiter, *, can_wait: bool) -> None:
+        """Add a waiter, and wake it if work is available. Call this after a ReadIndex.
 
-        Raises what `offer` refuses, unless it is patient: then it has failed.
+        An error of `offer` is stored in the waiter if `can_wait`, and raised otherwise.
         """
-        place.number = next(self._numbers)
-        if not patient:  # it is told the truth about what is there, whoever else is under way
-            offer = self._machine.offer(self._operation, place.request, self._space, place.actor)
+        waiter.number = next(self._numbers)
+        if not can_wait:  # ignore woken waiters, so that a 204 really means that there is no work
+            offer = self._machine.offer(self._operation, waiter.request, self._space, waiter.actor)
             if self._count(offer):
-                self._wake(place, offer)
+                self._wake(waiter, offer)
             return
-        place.queued = True
-        self._queue.append(place)
-        if len(self._queue) == 1:  # where others stand there is nothing, or a look is to come
+        waiter.queued = True
+        self._queue.append(waiter)
+        if len(self._queue) == 1:  # with earlier waiters, either there is no work or a check is pending
             self._check()
 
-    def leave(self, place: Waiter) -> None:
-        """It is done, or wants no more."""
-        if place.queued:
-            place.queued = False
-            del self._queue[bisect_left(self._queue, place.number, key=_number)]
-        elif place.woken:
-            self._finish(place)
+    def leave(self, waiter: Waiter) -> None:
+        """Remove a waiter that has finished or given up."""
+        if waiter.queued:
+            waiter.queued = False
+            del self._queue[bisect_left(self._queue, waiter.number, key=_number)]
+        elif waiter.woken:
+            self._finish(waiter)
             self.wake()
         if not self._queue:
             self._go_idle()
 
-    def requeue(self, place: Waiter, index: int) -> None:
-        """What it was woken for was not there any more in the entry of that index."""
-        self._finish(place)
-        place.queued = True
-        insort(self._queue, place, key=_number)
+    def requeue(self, waiter: Waiter, index: int) -> None:
+        """Return a woken waiter to its position, because its proposal found nothing in the entry at `index`."""
+        self._finish(waiter)
+        waiter.queued = True
+        insort(self._queue, waiter, key=_number)
         self._empty_index = max(self._empty_index, index)
         first, longest = BACKOFF_SECONDS
         self._backoff_seconds = min(max(first, 2 * self._backoff_seconds), longest)
@@ -189,27 +190,29 @@ class WaiterGroup:
         self.wake()
 
     def wake(self) -> None:
-        """Look in the next turn of the loop, once for all that was touched until then."""
+        """Schedule one check in the next loop iteration, covering all changes until then."""
         if self._next_check is None:
             self._next_check = self._loop.call_soon(self._check)
 
     def _check(self) -> None:
-        """Wake as many as can be served."""
+        """Wake as many waiters as there is work for."""
         self._cancel_check()
         offer = self._offer()
         if offer is None:
             self._go_idle()
             return
-        there = self._count(offer)
+        available = self._count(offer)
         now = self._loop.time()
-        # The entry that came to nothing counts too: what it touched may have come later in it.
-        if self._backoff_seconds and (not there or self._registry.touched_since(self._empty_index - 1, offer.topics)):
+        # Include the entry that found nothing: a later operation in it may have touched a topic.
+        if self._backoff_seconds and (
+            not available or self._registry.touched_since(self._empty_index - 1, offer.topics)
+        ):
             self._backoff_seconds = 0.0
         paused = self._backoff_seconds > 0 and now < self._backoff_until
-        free = 0 if paused else min(max(there - self._woken, 0), len(self._queue))
+        free = 0 if paused else min(max(available - self._woken, 0), len(self._queue))
         free = self._contention.available(offer.shared, free, self)
-        for place in self._queue[:free]:
-            self._wake(place, offer)
+        for waiter in self._queue[:free]:
+            self._wake(waiter, offer)
         del self._queue[:free]
         if not self._queue:
             self._go_idle()
@@ -220,19 +223,19 @@ class WaiterGroup:
             self._registry.register(self, offer.topics)
         if paused:
             self._timer = self._loop.call_at(self._backoff_until, self._check)
-        elif not there and offer.again_at_ms is not None:
+        elif not available and offer.again_at_ms is not None:
             ahead_seconds = (offer.again_at_ms - self._machine.read_wall_ms()) / 1000
             self._timer = self._loop.call_at(now + max(ahead_seconds, MIN_DELAY_SECONDS), self._check)
 
     def _offer(self) -> Offer | None:
-        """What there is for the first in line; None when nobody is in it. Who must not wait any more has failed."""
+        """Return the offer for the first waiter, or None if none is left. Waiters whose offer raises are failed."""
         failed = 0
         offer = None
         while offer is None and failed < len(self._queue):
             first = self._queue[failed]
             try:
                 offer = self._machine.offer(self._operation, first.request, self._space, first.actor)
-            except Exception as failure:  # a refusal, or a defect, which is not worth waiting for either
+            except Exception as failure:  # an API error or a bug; waiting would fix neither
                 first.failure, first.failed_at = failure, self._machine.index
                 first.notify()
                 failed += 1
@@ -240,25 +243,29 @@ class WaiterGroup:
         return offer
 
     def _count(self, offer: Offer) -> int:
-        """How many to wake. What time alone brings is there with an entry of that time, so one is woken to make it."""
+        """Return how many waiters to wake.
+
+        Work that time alone makes available appears only with an entry of that time, so one waiter is woken to write
+        it.
+        """
         due = offer.again_at_ms is not None and offer.again_at_ms <= self._machine.read_wall_ms()
         return offer.count or int(due)
 
-    def _wake(self, place: Waiter, offer: Offer) -> None:
-        place.woken = True
+    def _wake(self, waiter: Waiter, offer: Offer) -> None:
+        waiter.woken = True
         self._woken += 1
-        place.resources = tuple(thing for thing, _ in offer.shared)
-        self._contention.begin(place.resources)
-        place.notify()
+        waiter.resources = tuple(resource for resource, _ in offer.shared)
+        self._contention.begin(waiter.resources)
+        waiter.notify()
 
-    def _finish(self, place: Waiter) -> None:
-        """It has proposed, or never will."""
-        place.woken = False
+    def _finish(self, waiter: Waiter) -> None:
+        """Stop counting a woken waiter, whether or not it proposed."""
+        waiter.woken = False
         self._woken -= 1
-        self._contention.end(place.resources)
+        self._contention.end(waiter.resources)
 
     def _cancel_check(self) -> None:
-        """No look is to come any more."""
+        """Cancel any scheduled check."""
         if self._next_check is not None:
             self._next_check.cancel()
             self._next_check = None
@@ -267,7 +274,7 @@ class WaiterGroup:
             self._timer = None
 
     def _go_idle(self) -> None:
-        """Nobody stands in the line, so nothing needs to be known."""
+        """Stop watching for changes, because the queue is empty."""
         self._cancel_check()
         self._registry.unregister(self, self._topics)
         self._topics = ()

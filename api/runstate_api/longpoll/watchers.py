@@ -1,12 +1,11 @@
-"""Long polls: who waits for what, woken by what an applied entry touched.
+"""Long polls, woken by the topics that applied entries touch.
 
-A poll registers the topics that its answer depends on and sleeps. The entry that touches one of them wakes it; nothing
-polls, and a poll that nothing wakes costs one timer and one future. It also ends when its time is up, when its client
-has gone, and when the node drains; then it is asked no more.
+A poll registers the topics that its response depends on and sleeps, at the cost of one timer and one future. It wakes
+when an entry touches one of them. It ends when it times out, when its client disconnects, or when the node drains.
 
-Everything runs on the node's loop, so between reading the machine and registering nothing can be applied. Where
-something can (the outcome of an operation reaches its caller a moment after it was applied), `since` closes the gap:
-what the last entries touched is remembered.
+Everything runs on the node's event loop, so no entry is applied between reading the state and registering. An
+operation's outcome, however, reaches its caller slightly after it was applied. The registry remembers the topics of
+recent entries, and the `since` argument covers that gap.
 """
 
 from __future__ import annotations
@@ -24,59 +23,64 @@ from runstate_statemachine.machine import ApplyResult
 from runstate_statemachine.schema.errors import RATE_LIMITED, ApiError
 from runstate_statemachine.store.tables import Topic
 
-RECENT_ENTRIES = 64  # entries; a caller learns its outcome a few entries later at most
+RECENT_ENTRIES = 64  # an outcome reaches its caller at most a few entries late
 
 
 class EndReason(Enum):
-    """Why a poll waits no longer."""
+    """Why a poll ended."""
 
-    TIMEOUT = "its time is up"
-    GONE = "its client has gone"
-    DRAINING = "the node drains"
+    TIMEOUT = "timed out"
+    GONE = "the client disconnected"
+    DRAINING = "the node is draining"
 
 
 class Watcher(Protocol):
-    """What a touched topic wakes. `wake` is called while an entry is applied, and at times for nothing: it must be
-    quick, and neither read the machine nor register anything."""
+    """An object that is woken when a topic is touched.
+
+    `wake` is called while an entry is being applied, and sometimes spuriously. It must be fast, and must neither read
+    the state machine nor register topics.
+    """
 
     def wake(self) -> None: ...
 
 
 class WatchRegistry:
-    """All polls of one node. of_key_max: how many requests of one key may wait, 0 for any number."""
+    """The polls and watchers of one node. `per_key_max` limits the waiting requests per API key; 0 is unlimited."""
 
-    def __init__(self, replica: Replica, of_key_max: int = 0) -> None:
+    def __init__(self, replica: Replica, per_key_max: int = 0) -> None:
         self._replica = replica
-        self._per_key_max = of_key_max
+        self._per_key_max = per_key_max
         self._per_key: dict[bytes, int] = {}
-        # In the order in which they came to wait: who had the last thing that was scarce stands behind all others.
+        # In registration order, so the watcher that was served last is woken last.
         self._watchers: dict[Topic, dict[Watcher, None]] = {}
         self._polls: set[Poll] = set()
         self._recent: deque[tuple[int, Sequence[Topic]]] = deque(maxlen=RECENT_ENTRIES)
-        self._snapshot_index = 0  # below it nobody knows what was touched
+        self._snapshot_index = 0  # the topics touched up to this index are unknown
         self._draining = False
         replica.subscribe(self._on_applied)
         replica.subscribe_jumps(self._on_snapshot)
 
     def __len__(self) -> int:
-        """Polls in flight."""
+        """Return the number of active polls."""
         return len(self._polls)
 
     def poll(self, presence: ClientPresence, until: float) -> Poll:
-        """A poll, to be used as a context manager, in the room of whoever waits. until: loop time in seconds."""
+        """Return a poll to use as a context manager inside `reserve`. `until` is its deadline in loop seconds."""
         return Poll(self, presence, until)
 
     @contextmanager
     def reserve(self, actor: bytes) -> Iterator[None]:
-        """For a request that may come to wait, from before it waits for anything: so many that come at once count too.
+        """Count a request against its API key's limit on long polls. Raises RATE_LIMITED.
 
-        Raises RATE_LIMITED when the key has as many of them as it may.
+        Enter this before the request's first await, so that simultaneous requests are counted too.
         """
-        there = self._per_key.get(actor, 0)
-        if 0 < self._per_key_max <= there:
-            text = f"waitMs: the key has its maximum of {self._per_key_max} requests that wait at this node"
+        active = self._per_key.get(actor, 0)
+        if 0 < self._per_key_max <= active:
+            text = (
+                f"waitMs: the API key has reached its limit of {self._per_key_max} long polls on this node; retry later"
+            )
             raise ApiError(RATE_LIMITED, text, retry_after_ms=1000)
-        self._per_key[actor] = there + 1
+        self._per_key[actor] = active + 1
         try:
             yield
         finally:
@@ -87,7 +91,7 @@ class WatchRegistry:
                 del self._per_key[actor]
 
     def drain(self) -> None:
-        """End all polls, and every later one at once."""
+        """End all current polls, and make future ones end immediately."""
         self._draining = True
         for poll in list(self._polls):
             poll.end(EndReason.DRAINING)
@@ -97,7 +101,7 @@ class WatchRegistry:
         return self._draining or self._replica.draining
 
     def touched_since(self, index: int, topics: Sequence[Topic]) -> bool:
-        """Whether an entry above the index touched one of the topics, as far as that is remembered; else True."""
+        """Return whether an entry after `index` touched one of the topics, or True if the history is too short."""
         if index < self._snapshot_index:
             return True
         recent = self._recent
@@ -114,15 +118,15 @@ class WatchRegistry:
     def leave(self, poll: Poll) -> None:
         self._polls.discard(poll)
 
-    def register(self, sleeper: Watcher, topics: Sequence[Topic]) -> None:
+    def register(self, watcher: Watcher, topics: Sequence[Topic]) -> None:
         for topic in topics:
-            self._watchers.setdefault(topic, {})[sleeper] = None
+            self._watchers.setdefault(topic, {})[watcher] = None
 
-    def unregister(self, sleeper: Watcher, topics: Sequence[Topic]) -> None:
+    def unregister(self, watcher: Watcher, topics: Sequence[Topic]) -> None:
         for topic in topics:
             waiting = self._watchers.get(topic)
             if waiting is not None:
-                waiting.pop(sleeper, None)
+                waiting.pop(watcher, None)
                 if not waiting:
                     del self._watchers[topic]
 
@@ -131,25 +135,25 @@ class WatchRegistry:
         self._recent.append((index, touched))
         if self._watchers:
             for topic in touched:
-                for sleeper in self._watchers.get(topic, ()):
-                    sleeper.wake()
+                for watcher in self._watchers.get(topic, ()):
+                    watcher.wake()
 
     def _on_snapshot(self, index: int) -> None:
-        """An image took the place of the node's state: whatever anybody waits for may have happened."""
+        """Wake every watcher, because a snapshot replaced the state and anything may have changed."""
         self._recent.clear()
         self._snapshot_index = index
         for waiting in self._watchers.values():
-            for sleeper in waiting:
-                sleeper.wake()
+            for watcher in waiting:
+                watcher.wake()
 
 
 class Poll:
-    """One poll. `over` says why it has ended, None while it has not."""
+    """One long poll. `end_reason` is None until it ends."""
 
     __slots__ = ("_loop", "_presence", "_registry", "_timer", "_until", "_wakeup", "end_reason")
 
-    def __init__(self, hub: WatchRegistry, presence: ClientPresence, until: float) -> None:
-        self._registry = hub
+    def __init__(self, registry: WatchRegistry, presence: ClientPresence, until: float) -> None:
+        self._registry = registry
         self._loop = asyncio.get_running_loop()
         self._presence = presence
         self._until = until
@@ -172,9 +176,9 @@ class Poll:
         self._registry.leave(self)
 
     async def wait_touched(self, topics: Sequence[Topic], since: int | None = None) -> bool:
-        """Wait until an entry touches one of the topics. False when the poll is over instead.
+        """Wait until an entry touches one of the topics. Return False if the poll ends instead.
 
-        since: an index of an entry; what later ones touched counts already.
+        If `since` is given, entries already applied after that index count too.
         """
         if self.end_reason is not None:
             return False
@@ -193,9 +197,9 @@ class Poll:
         if self._wakeup is not None and not self._wakeup.done():
             self._wakeup.set_result(None)
 
-    def end(self, why: EndReason) -> None:
+    def end(self, reason: EndReason) -> None:
         if self.end_reason is None:
-            self.end_reason = why
+            self.end_reason = reason
         self.wake()
 
     def _gone(self) -> None:

@@ -1,10 +1,10 @@
-"""`/metrics`: what the node counts, in the text format of Prometheus.
+"""Serve `/metrics` in the Prometheus text format.
 
-The hot path counts in plain numbers (`measures`, `runstate_cluster.runtime.metrics`); they get names, help and labels only when they are
-asked for. Names are part of the interface: dashboards and alerts read them.
+The hot path counts in plain numbers (`runstate_api.core.counters`, `runstate_cluster.runtime.metrics`). They get names,
+help texts and labels only during a scrape. Metric names are a public interface, because dashboards and alerts use them.
 
-Anybody who reaches the node may ask, and is told nothing that users have named. With `metrics_key_file` the page wants
-that key, and names spaces, queues, quotas, pools and budgets.
+By default the endpoint needs no key and omits all user-chosen names. With `metrics_key_file` it requires that key, and
+labels spaces, queues, quotas, pools and budgets by name.
 """
 
 from __future__ import annotations
@@ -33,26 +33,26 @@ TEXT_FORMAT = "text/plain; version=0.0.4; charset=utf-8"
 
 
 class NodeCollector(Collector):
-    """connections, in_flight, long_polls: how many there are now."""
+    """Collects the HTTP, Raft and membership metrics of a node. The callables return current values."""
 
     def __init__(
         self,
         replica: Replica,
-        measures: HttpCounters,
+        counters: HttpCounters,
         connections: Callable[[], int],
         in_flight: Callable[[], int],
         long_polls: Callable[[], int],
-        turned_out: Callable[[], int],
+        evicted: Callable[[], int],
         https: HttpsCertificate | None,
     ) -> None:
         self._replica = replica
-        self._counters = measures
-        self._evicted = turned_out
+        self._counters = counters
+        self._evicted = evicted
         self._https = https
         self._gauges = {
-            "runstate_connections": ("connections of clients", connections),
-            "runstate_requests_in_flight": ("requests that have no answer yet, long polls included", in_flight),
-            "runstate_long_polls": ("requests that wait for something to happen", long_polls),
+            "runstate_connections": ("Open client connections.", connections),
+            "runstate_requests_in_flight": ("Requests without a response yet, including long polls.", in_flight),
+            "runstate_long_polls": ("Requests that are waiting for a state change.", long_polls),
         }
 
     def collect(self) -> Iterator[Metric]:
@@ -63,12 +63,12 @@ class NodeCollector(Collector):
     def _members(self) -> Iterator[Metric]:
         counts = GaugeMetricFamily(
             "runstate_member_counts",
-            "1 if the votes and acknowledgements of a connected member do, with the disk that it has now",
+            "1 if a connected member is a voter with its current disk, 0 if it is a learner.",
             labels=("node",),
         )
         ends = GaugeMetricFamily(
             "runstate_certificate_expires_seconds",
-            "Unix time at which the certificate of a connected member ends, without TLS nothing",
+            "Unix time at which a connected member's peer certificate expires. Absent without TLS.",
             labels=("node",),
         )
         for member in self._replica.status().members:
@@ -80,55 +80,63 @@ class NodeCollector(Collector):
         yield ends
 
     def _http(self) -> Iterator[Metric]:
-        measures = self._counters
+        counters = self._counters
         requests = CounterMetricFamily(
-            "runstate_requests", "answered requests and operations of batches", labels=("operation", "status", "code")
+            "runstate_requests",
+            "Completed requests, including each operation of a batch.",
+            labels=("operation", "status", "code"),
         )
-        for (operation, status, code), number in sorted(measures.requests.items()):
+        for (operation, status, code), number in sorted(counters.requests.items()):
             requests.add_metric((operation, str(status), code), number)
         yield requests
         seconds = HistogramMetricFamily(
-            "runstate_request_seconds", "to the answer, without waits on purpose", labels=("operation",)
+            "runstate_request_seconds", "Request latency, excluding long polls and streams.", labels=("operation",)
         )
-        for operation, observed in sorted(measures.seconds.items()):
+        for operation, observed in sorted(counters.seconds.items()):
             seconds.add_metric((operation,), *buckets(observed))
         yield seconds
         yield histogram(
-            "runstate_commit_seconds", "from a proposal to its outcome at this node", measures.commit_seconds
+            "runstate_commit_seconds",
+            "Time from proposing an operation to its outcome on this node.",
+            counters.commit_seconds,
         )
         yield CounterMetricFamily(
-            "runstate_operations_forwarded", "operations proposed while another node led", value=measures.forwarded
+            "runstate_operations_forwarded",
+            "Operations proposed while this node was not the leader.",
+            value=counters.forwarded,
         )
         yield CounterMetricFamily(
             "runstate_requests_unanswered",
-            "connections closed because nobody knows the outcome and a repeat would not be safe",
-            value=measures.no_response,
+            "Requests closed without a response, because the outcome was unknown and a retry was not safe.",
+            value=counters.no_response,
         )
         yield CounterMetricFamily(
             "runstate_requests_woken_in_vain",
-            "times that a request which waits for something to be handed out was proposed and found nothing",
-            value=measures.empty_wakeups,
+            "Receive and admit requests that were woken and proposed, but found no work.",
+            value=counters.empty_wakeups,
         )
         yield CounterMetricFamily(
-            "runstate_requests_gone", "requests whose client left before the answer", value=measures.disconnected
+            "runstate_requests_gone",
+            "Requests whose client disconnected before the response.",
+            value=counters.disconnected,
         )
         yield CounterMetricFamily(
             "runstate_connections_turned_out",
-            "connections without a known key that were ended because the node had its maximum",
+            "Unauthenticated connections evicted because the node reached its connection limit.",
             value=self._evicted(),
         )
         if self._https is not None:
             yield GaugeMetricFamily(
                 "runstate_https_certificate_expires_seconds",
-                "Unix time at which the certificate ends that clients of this node see",
+                "Unix time at which this node's HTTPS certificate expires.",
                 value=self._https.ends_at,
             )
-        for name, (about, read) in self._gauges.items():
-            yield GaugeMetricFamily(name, about, value=read())
+        for name, (description, read) in self._gauges.items():
+            yield GaugeMetricFamily(name, description, value=read())
 
 
 class MetricsPage:
-    """credentials: with the keys that the page wants; where it wants none, it names nothing."""
+    """The `/metrics` endpoint. It includes user-chosen names only if `credentials` has metrics keys."""
 
     def __init__(self, counts: NodeCollector, replica: Replica, credentials: Credentials) -> None:
         self._credentials = credentials
@@ -147,7 +155,7 @@ class MetricsPage:
             "GET",
             "/metrics",
             None,
-            "Counters and gauges in the text format of Prometheus. With `metrics_key_file` the node wants that key.",
+            "Get metrics in the Prometheus text format. If `metrics_key_file` is set, a key from it is required.",
             self.respond,
             content_type="text/plain",
             errors=(UNAUTHENTICATED,),
@@ -157,8 +165,8 @@ class MetricsPage:
         if self._credentials.metrics is not None:
             header = None if call.request is None else call.request.headers.get("Authorization")
             if self._authenticator.actor(header) not in self._credentials.metrics:
-                raise ApiError(UNAUTHENTICATED, "this is not the key of metrics_key_file")
-        # Anybody may ask, and it takes a while: who asks meanwhile gets the page that is being made.
+                raise ApiError(UNAUTHENTICATED, "invalid metrics key; send a key from metrics_key_file")
+        # Rendering is slow and may need no key, so concurrent scrapes share one rendering.
         if self._rendering is None:
             self._rendering = asyncio.ensure_future(self._render())
             self._rendering.add_done_callback(self._on_rendered)
@@ -172,12 +180,12 @@ class MetricsPage:
         written = []
         for family in self._registry.collect():
             written.append(generate_latest(_SingleFamily(family)))
-            await asyncio.sleep(0)  # there are thousands of lines
+            await asyncio.sleep(0)  # yield to the event loop, because there are thousands of lines
         return Page(200, TEXT_FORMAT, b"".join(written))
 
 
 class _SingleFamily(Collector):
-    """One family by itself, so that it can be written by itself."""
+    """Wraps one metric family, so that it can be rendered separately."""
 
     def __init__(self, family: Metric) -> None:
         self._family = family

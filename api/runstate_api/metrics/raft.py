@@ -1,4 +1,4 @@
-"""The counters of the Raft core (`runstate_cluster.runtime.metrics`) with the names, help and labels that Prometheus gets."""
+"""Export the Raft metrics (`runstate_cluster.runtime.metrics`) with Prometheus names, help texts and labels."""
 
 from __future__ import annotations
 
@@ -9,24 +9,52 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 
 from runstate_cluster.runtime.metrics import Histogram, Metrics
 
-# Everything else there is a counter.
+# The gauges and their help texts. Every other plain number is a counter.
 GAUGES = {
-    "term": "the current term",
-    "is_leader": "1 while this node leads",
-    "commit_index": "log index up to which a majority has the log",
-    "applied_index": "log index up to which this node's state has come",
-    "last_index": "the last log index of this node",
-    "operations_waiting": "operations at this node that are not on their way yet",
-    "operations_pending": "operations of this node whose outcome is not known yet",
-    "digest_index": "at a follower: log index up to which its outcomes were compared with the leader's and the same",
-    "image_index": "log index up to which the state is in this node's last durable image",
-    "wall_clock_alarm": "1 while no majority of clocks agrees",
-    "disk_free_bytes": "free on the disk of the data directory, as it looked within the last second",
-    "disk_low_mark_bytes": "new work is refused below so many (disk_low_mib)",
-    "disk_ballast": "1 while the ballast is there",
-    "backup_every_seconds": "time between two backups in this node's backup_directory, 0 when it has none",
-    "backup_seconds": "Unix time of the newest backup there, 0 when there is none",
-    "disk_exhausted": "1 while this node leads and refuses new work for want of disk space",
+    "term": "The current Raft term.",
+    "is_leader": "1 while this node is the leader.",
+    "commit_index": "The highest log index known to be committed.",
+    "applied_index": "The highest log index that this node has applied.",
+    "last_index": "The last index in this node's log.",
+    "operations_waiting": "Operations queued on this node and not yet proposed.",
+    "operations_pending": "Operations proposed by this node whose outcome is not yet known.",
+    "digest_index": "On a follower, the log index up to which its outcomes were verified against the leader's.",
+    "image_index": "The log index of this node's last durable snapshot.",
+    "wall_clock_alarm": "1 while no majority of the members' wall clocks agrees.",
+    "disk_free_bytes": "Free space on the data directory's disk, measured every second.",
+    "disk_low_mark_bytes": "The free space below which new work is rejected (disk_low_mib).",
+    "disk_ballast": "1 while the ballast file exists.",
+    "backup_every_seconds": "The interval between scheduled backups, or 0 without a backup_directory.",
+    "backup_seconds": "Unix time of the newest backup in backup_directory, or 0 if there is none.",
+    "disk_exhausted": "1 while this node is the leader and rejects new work for lack of disk space.",
+}
+
+# Help texts of the counters, histograms and per-member gauges.
+_HELP = {
+    "elections": "Elections in which this node was a candidate.",
+    "leaderships": "Elections that this node won.",
+    "entries_proposed": "Entries that this node appended as leader, excluding no-ops.",
+    "operations_proposed": "Operations that this node appended as leader.",
+    "operations_applied": "Operations that this node applied.",
+    "operations_refused": "Operations rejected because a proposal queue was full.",
+    "operations_exhausted": "Operations of this node's clients rejected for lack of disk space.",
+    "reads": "Linearizable reads.",
+    "read_rounds": "ReadIndex rounds. One round can serve many reads.",
+    "syncs": "WAL fsyncs.",
+    "long_turns": "Iterations of the Raft loop that took over 100 ms.",
+    "malformed_frames": "Malformed messages received from peers.",
+    "due_stalls": "Entries proposed for a deadline that changed nothing.",
+    "images": "Snapshots written.",
+    "image_records": "Changed records written to snapshots.",
+    "installs": "Snapshots installed from a leader.",
+    "commit_seconds": "Time from appending an entry on the leader to its commit.",
+    "apply_seconds": "Time to apply one entry to this node's state.",
+    "sync_seconds": "WAL fsync latency.",
+    "turn_seconds": "Duration of one iteration of the Raft loop.",
+    "image_seconds": "Time from starting a snapshot until it is durable.",
+    "follower_lag": "On the leader, how many entries each follower is behind.",
+    "follower_free_bytes": "On the leader, the free space on each follower's disk.",
+    "member_clock_offset_seconds": "On the leader, how far each member's wall clock is ahead of the cluster's time.",
 }
 
 
@@ -34,26 +62,27 @@ def raft_metrics(metrics: Metrics) -> Iterator[Metric]:
     for field in fields(metrics):
         value = getattr(metrics, field.name)
         name = f"runstate_raft_{field.name}"
+        description = _HELP.get(field.name, field.name.replace("_", " "))
         if isinstance(value, Histogram):
-            yield histogram(name, field.name.replace("_", " "), value)
+            yield histogram(name, description, value)
         elif isinstance(value, dict):
-            gauge = GaugeMetricFamily(name, field.name.replace("_", " "), labels=("node",))
+            gauge = GaugeMetricFamily(name, description, labels=("node",))
             for node, number in sorted(value.items()):
                 gauge.add_metric((node,), number)
             yield gauge
         elif field.name in GAUGES:
             yield GaugeMetricFamily(name, GAUGES[field.name], value=value)
         else:
-            yield CounterMetricFamily(name, field.name.replace("_", " "), value=value)
+            yield CounterMetricFamily(name, description, value=value)
 
 
-def histogram(name: str, about: str, observed: Histogram) -> Metric:
+def histogram(name: str, description: str, observed: Histogram) -> Metric:
     bounds, total = buckets(observed)
-    return HistogramMetricFamily(name, about, buckets=bounds, sum_value=total)
+    return HistogramMetricFamily(name, description, buckets=bounds, sum_value=total)
 
 
 def buckets(observed: Histogram) -> tuple[list[tuple[str, float]], float]:
-    """Cumulative counts by upper bound, as the format wants them, and the sum."""
+    """Return the cumulative count for each upper bound, and the sum."""
     count = 0.0
     found: list[tuple[str, float]] = []
     for bound, number in zip((*map(str, observed.bounds), "+Inf"), observed.buckets, strict=True):

@@ -1,8 +1,8 @@
-"""What the replicated machine does and keeps, for `/metrics`: outcomes and events, records, due work.
+"""Metrics of the state machine: outcomes, events, records and scheduled actions.
 
-Outcomes and events are the same at every node, so only the node that leads counts them, when they happen: a sum over
-all nodes is right, and what a restarted node replays, or one that was away catches up with, is not counted again. The
-rest is of each node's own state, and read in a moment whatever there is.
+Outcomes and events are identical on every node, so only the leader counts them. A sum over all nodes is then correct,
+and entries that a node replays after a restart or while catching up are not counted again. The other metrics describe
+each node's own state, and are cheap to read at any size.
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ from runstate_statemachine.schema.errors import ERRORS
 from runstate_statemachine.store.tables import TABLES, Store
 from runstate_statemachine.tenancy.spaces import SPACES
 
-SPACES_MAX = 20  # whose events are counted apart: the first ones, for a counter must not change its labels
+SPACES_MAX = 20  # only the first spaces seen get their own series, because a counter's labels must be stable
 SPACE_LABELS = ("space_id", "space")
 
 
 class MachineMetrics:
-    """names: whether spaces are named; else all are counted as one."""
+    """Collects the state machine's metrics. Spaces get their own labels only if `names` is set."""
 
     def __init__(self, replica: Replica, names: bool) -> None:
         self._replica = replica
         self._names = names
-        self._spaces: dict[str, str] = {}  # id to name
-        # Everything from 0 on, for Prometheus takes no notice of the first value that it sees of a counter.
+        self._spaces: dict[str, str] = {}  # ID to name
+        # Start every series at 0, because Prometheus ignores the first value that it sees of a counter.
         self._outcomes = dict.fromkeys(("", *ERRORS), 0)  # by code, "" for success
         self._events = {} if names else self._zero_counts("")  # by space and type
         replica.subscribe(self._on_applied)
@@ -37,31 +37,37 @@ class MachineMetrics:
     def collect(self) -> Iterator[Metric]:
         replica, machine = self._replica, self._replica.machine
         yield CounterMetricFamily(
-            "runstate_machine_defects", "operations and due items undone for a defect", value=machine.internal_errors
+            "runstate_machine_defects",
+            "Operations and scheduled actions rolled back after an internal error.",
+            value=machine.internal_errors,
         )
         outcomes = CounterMetricFamily(
             "runstate_machine_operations",
-            "operations applied while this node led, by the code of their error",
+            "Operations applied while this node was the leader, by error code.",
             labels=("code",),
         )
         for code, number in sorted(self._outcomes.items()):
             outcomes.add_metric((code,), number)
         yield outcomes
         events = CounterMetricFamily(
-            "runstate_events", "what happened while this node led, by type of event", labels=(*SPACE_LABELS, "type")
+            "runstate_events", "Events emitted while this node was the leader, by type.", labels=(*SPACE_LABELS, "type")
         )
         for (space, type_), number in sorted(self._events.items()):
             events.add_metric((space, self._spaces.get(space, ""), type_), number)
         yield events
-        records = GaugeMetricFamily("runstate_machine_records", "records of this node's state", labels=("table",))
+        records = GaugeMetricFamily(
+            "runstate_machine_records", "Records in this node's state, by table.", labels=("table",)
+        )
         for name, table in sorted(TABLES.items()):
             records.add_metric((name,), len(machine.store.rows(table)))
         yield records
         items = GaugeMetricFamily(
-            "runstate_machine_due_items", "things that time will do something to, by clock", labels=("clock",)
+            "runstate_machine_due_items",
+            "Scheduled actions, such as lease expiries and timers, by clock.",
+            labels=("clock",),
         )
         late = GaugeMetricFamily(
-            "runstate_machine_due_late_seconds", "by how much the earliest of them is overdue", labels=("clock",)
+            "runstate_machine_due_late_seconds", "How far the earliest scheduled action is overdue.", labels=("clock",)
         )
         clocks = (
             ("lease", replica.lease_now_ms()),
@@ -86,7 +92,7 @@ class MachineMetrics:
             events[counted] = events.get(counted, 0) + 1
 
     def _label(self, store: Store, space_id: str) -> str:
-        """As which space it is counted; "" for all that are not named."""
+        """Return the `space_id` label for a space, or "" if it is aggregated with the others."""
         if space_id in self._spaces:
             return space_id
         space = store.rows(SPACES).get(space_id)

@@ -1,9 +1,11 @@
-"""How full things are, for `/metrics`: queues, quotas, pools, budgets, spaces, plans, the most notable ones by name.
+"""Utilization metrics for queues, quotas, pools, budgets, spaces and organizations.
 
-A cluster may have very many of them, and who asks needs no key. So what is told has a bound, whatever there is: of each
-kind NAMED_MAX by name, the others as one. And so has the work: it is done in small slices with the loop free in
-between, for all who ask at once, at most every ten seconds. The state is the same at every node, so the one that leads
-tells it: a sum over all nodes is right, and no node that was cut off tells what was.
+A cluster may have very many of these objects, and a scrape may need no key, so both output and work are bounded. The
+NAMED_MAX most notable objects of each kind get their own series, and the rest are aggregated. The scan runs in small
+slices, at most every ten seconds, and concurrent scrapes share it.
+
+Only the leader exports these metrics. A sum over all nodes is then correct, and a partitioned follower reports no stale
+values.
 """
 
 from __future__ import annotations
@@ -26,17 +28,21 @@ from runstate_statemachine.tenancy.spaces import SPACES
 
 ORGANIZATION_LABELS = ("organization_id", "organization")
 NAMED_MAX = 50
-OBJECTS_MAX = 10_000  # that one look goes through; how many are left out is told
-SLICE = 50  # things measured at a stretch, which takes about a millisecond
+OBJECTS_MAX = 10_000  # per scan; `runstate_levels_left_out` counts the rest
+SLICE = 50  # objects measured between pauses, which takes about a millisecond
 PAUSE_S = 0.004
 REFRESH_INTERVAL_S = 10.0
 
 
 @dataclass(frozen=True, slots=True)
 class Family:
-    """One metric. kind, amount: of `runstate_statemachine.diagnostics.utilization`. scale: what the amount is divided by.
+    """One metric family.
 
-    others: "sum" or "highest", how those that are not named are told as one; None for not at all.
+    Attributes:
+        kind: The kind of object, as in `runstate_statemachine.diagnostics.utilization`.
+        amount: The name of the measured value there.
+        scale: The divisor that converts the value to the metric's unit.
+        others: How objects without their own series are aggregated: "sum", "highest", or None to omit them.
     """
 
     name: str
@@ -48,45 +54,63 @@ class Family:
 
 
 FAMILIES = (
-    Family("organization_operations", "organization", "operations", "operations of its spaces this month"),
+    Family(
+        "organization_operations", "organization", "operations", "Operations this month in the organization's spaces."
+    ),
     Family(
         "organization_operations_used_ratio",
         "organization",
         "permille",
-        "part of the operations that its plan allows this month",
+        "Fraction of the plan's monthly operations that is used.",
         1000,
         "highest",
     ),
-    Family("organization_agents", "organization", "agents", "agents that hold something in its spaces"),
-    Family("space_records", "space", "records", "records that the space keeps"),
-    Family("space_full_ratio", "space", "permille", "part of the records or bytes that it may keep", 1000, "highest"),
-    Family("queue_ready", "queue", "ready", "messages and tasks that can be handed out"),
-    Family("queue_delayed", "queue", "delayed", "messages and tasks that will be ready by themselves"),
-    Family("queue_leased", "queue", "leased", "messages and tasks that somebody works on"),
-    Family("queue_dead", "queue", "dead", "messages that could not be handled and are kept"),
-    Family("queue_oldest_seconds", "queue", "oldest_ms", "how long the oldest has been ready", 1000, "highest"),
-    Family("quota_units", "quota", "units", "units that may be taken a window"),
-    Family("quota_units_used", "quota", "used", "units taken that count now"),
-    Family("quota_waiting", "quota", "waiting", "how many wait in its line"),
-    Family("pool_units", "pool", "units", "units that there are"),
-    Family("pool_units_used", "pool", "used", "units that somebody holds"),
-    Family("pool_waiting", "pool", "waiting", "how many wait in its line"),
-    Family("budget_limit", "budget", "limit", "the limit, in its currency", others=None),
-    Family("budget_left", "budget", "left", "neither spent nor reserved, in its currency", others=None),
-    Family("budget_used_ratio", "budget", "permille", "part that is spent or reserved", 1000, "highest"),
+    Family("organization_agents", "organization", "agents", "Agents that hold a lease in the organization's spaces."),
+    Family("space_records", "space", "records", "Records stored in the space."),
+    Family(
+        "space_full_ratio",
+        "space",
+        "permille",
+        "Fraction of the space's record or byte limit that is used.",
+        1000,
+        "highest",
+    ),
+    Family("queue_ready", "queue", "ready", "Messages and tasks that are ready for delivery."),
+    Family("queue_delayed", "queue", "delayed", "Messages and tasks that are delayed until a later time."),
+    Family("queue_leased", "queue", "leased", "Messages and tasks that are leased to a worker."),
+    Family("queue_dead", "queue", "dead", "Dead letters kept in the queue."),
+    Family(
+        "queue_oldest_seconds",
+        "queue",
+        "oldest_ms",
+        "How long the oldest ready message or task has waited.",
+        1000,
+        "highest",
+    ),
+    Family("quota_units", "quota", "units", "The quota's limit in units per window."),
+    Family("quota_units_used", "quota", "used", "Units that currently count against the quota."),
+    Family("quota_waiting", "quota", "waiting", "Waiters in the quota's wait queue."),
+    Family("pool_units", "pool", "units", "The pool's capacity in units."),
+    Family("pool_units_used", "pool", "used", "Units of the pool that are held."),
+    Family("pool_waiting", "pool", "waiting", "Waiters in the pool's wait queue."),
+    Family("budget_limit", "budget", "limit", "The budget's limit, in its currency.", others=None),
+    Family(
+        "budget_left", "budget", "left", "The amount neither spent nor reserved, in the budget's currency.", others=None
+    ),
+    Family(
+        "budget_used_ratio", "budget", "permille", "Fraction of the budget that is spent or reserved.", 1000, "highest"
+    ),
 )
 
 
 class TopObjects:
-    """Things of one kind as they are measured: the most notable ones, and the others as one."""
+    """Keeps the `most` highest-ranked objects of one kind, and aggregates the others."""
 
     def __init__(self, most: int) -> None:
         self._most = most
-        self._heap: list[
-            tuple[tuple[int, int], int, Utilization]
-        ] = []  # the least notable first; the number parts equals
+        self._heap: list[tuple[tuple[int, int], int, Utilization]] = []  # a min-heap by rank; the counter breaks ties
         self._added = 0
-        self.sums: dict[str, int] = {}  # over the others, by amount
+        self.sums: dict[str, int] = {}  # of the aggregated objects, by amount
         self.highest: dict[str, int] = {}
 
     def add(self, level: Utilization) -> None:
@@ -105,7 +129,7 @@ class TopObjects:
 
 
 class UtilizationMetrics:
-    """names: whether anything is named; else each kind is told as one."""
+    """Collects the utilization metrics. Unless `names` is set, each kind is aggregated into one series."""
 
     def __init__(self, replica: Replica, names: bool) -> None:
         self._replica = replica
@@ -116,7 +140,7 @@ class UtilizationMetrics:
         self._left_out = 0
 
     async def refresh(self) -> None:
-        """Have something to collect that is at most EVERY_S old."""
+        """On the leader, scan again if the last scan is more than REFRESH_INTERVAL_S old."""
         async with self._lock:
             now = asyncio.get_running_loop().time
             if self._replica.metrics.is_leader and now() >= self._fresh_until:
@@ -143,7 +167,7 @@ class UtilizationMetrics:
             yield self._gauge(family, self._found[family.kind])
         yield GaugeMetricFamily(
             "runstate_levels_left_out",
-            "things that are in none of these, for there are too many",
+            "Objects omitted from the utilization metrics because the scan reached its limit.",
             value=self._left_out,
         )
 

@@ -1,7 +1,7 @@
-"""The OpenAPI 3.1 document, read off the same declarations that routing and validation read.
+"""Generate the OpenAPI 3.1 document from the same declarations that routing and validation use.
 
-Nothing about a call is written here: its path, fields, bounds, answer, errors and permissions come from its
-declaration. Two errors of one status share one response that names both.
+An endpoint's path, fields, constraints, response, errors and permissions all come from its declaration. Errors with the
+same HTTP status share one response object.
 """
 
 from __future__ import annotations
@@ -35,17 +35,17 @@ _NEW_WORK = (errors.RESOURCE_EXHAUSTED,)
 _PLANNED = (errors.OPERATIONS_EXHAUSTED,)
 
 _HEADERS = {
-    "X-Request-Id": "id of this request, for the logs",
-    "X-Raft-Index": "`index/position` of the log entry that decided; of a read, the index of the state read, `index/0`",
-    "X-Raft-Leader": "URL of the node that leads",
-    "Retry-After": "seconds after which a repeat makes sense, 0.05 to 30, where that is known",
-    "Idempotency-Replayed": "`true` when this is the kept answer to an earlier request with the same key",
+    "X-Request-Id": "The ID of this request, as it appears in the node's log.",
+    "X-Raft-Index": "For a write, `index/position` of its log entry. For a read, `index/0` of the state that was read.",
+    "X-Raft-Leader": "The URL of the leader.",
+    "Retry-After": "How long to wait before retrying, from 0.05 to 30 seconds, if known.",
+    "Idempotency-Replayed": "`true` if this is the stored response to an earlier request with the same key.",
 }
 _SECURITY = {Access.SPACE: "key", Access.KEY: "key", Access.OPERATOR: "operatorKey"}
 
 
 def document(endpoints: Iterable[Endpoint], server_url: str = "/") -> dict[str, Any]:
-    """The whole document as JSON values."""
+    """Return the whole document as JSON values."""
     schemas = Schemas()
     paths: dict[str, dict[str, Any]] = {}
     for endpoint in sorted(endpoints, key=lambda e: (e.template, e.method)):
@@ -55,7 +55,7 @@ def document(endpoints: Iterable[Endpoint], server_url: str = "/") -> dict[str, 
         "info": {
             "title": "runstate",
             "version": "1",
-            "description": "Coordination for swarms of agents: claims, once, runs, events. Linearizable at every node.",
+            "description": "Coordination for agent swarms. Reads and writes are linearizable on every node.",
             "license": {"name": "MIT", "identifier": "MIT"},
         },
         "servers": [{"url": server_url}],
@@ -67,8 +67,8 @@ def document(endpoints: Iterable[Endpoint], server_url: str = "/") -> dict[str, 
                 name: {"description": text, "schema": {"type": "string"}} for name, text in sorted(_HEADERS.items())
             },
             "securitySchemes": {
-                "key": {"type": "http", "scheme": "bearer", "description": "an API key of the space"},
-                "operatorKey": {"type": "http", "scheme": "bearer", "description": "the operator key of the cluster"},
+                "key": {"type": "http", "scheme": "bearer", "description": "An API key of the space."},
+                "operatorKey": {"type": "http", "scheme": "bearer", "description": "The cluster's operator key."},
             },
         },
     }
@@ -90,7 +90,7 @@ def _operation(endpoint: Endpoint, schemas: Schemas) -> dict[str, Any]:
             if not declared.idempotent:
                 parameters.append(_parameter("header", "Idempotency-Key", _KEY_SCHEMA))
             described |= _body(endpoint.decoder, declared, schemas)
-            answer: dict[str, Any] | None = schemas.reference(declared.response)
+            response: dict[str, Any] | None = schemas.reference(declared.response)
             codes = (
                 *declared.errors,
                 *(() if declared.idempotent else _KEYED),
@@ -108,7 +108,7 @@ def _operation(endpoint: Endpoint, schemas: Schemas) -> dict[str, Any]:
                 described |= _body(endpoint.decoder.body, query, schemas)
             else:
                 parameters += _query(found, fields_of(endpoint.template))
-            answer, codes, created = schemas.reference(query.response), query.errors, "200"
+            response, codes, created = schemas.reference(query.response), query.errors, "200"
         case NodeEndpoint():
             described |= _summary_and_description(endpoint.doc)
             if endpoint.query is not None:
@@ -116,7 +116,7 @@ def _operation(endpoint: Endpoint, schemas: Schemas) -> dict[str, Any]:
             if endpoint.request is not None:
                 schema = schemas.reference(endpoint.request)
                 described["requestBody"] = {"required": True, "content": {JSON: {"schema": schema}}}
-            answer = None if endpoint.response is None else schemas.reference(endpoint.response)
+            response = None if endpoint.response is None else schemas.reference(endpoint.response)
             codes, created = endpoint.errors, "200"
         case _:
             raise AssertionError(endpoint)
@@ -125,17 +125,17 @@ def _operation(endpoint: Endpoint, schemas: Schemas) -> dict[str, Any]:
     besides: dict[str, Any] = {}
     if isinstance(endpoint, OperationEndpoint):
         besides = _NO_CONTENT if endpoint.declared.park else _WAITING if _keeps_position(endpoint.declared) else {}
-    described["responses"] = _success(created, answer, content_type) | besides | _failures(endpoint.access, codes)
+    described["responses"] = _success(created, response, content_type) | besides | _failures(endpoint.access, codes)
     return described
 
 
 _KEY_SCHEMA = {"type": "string", "minLength": 1, "maxLength": 255}
 
 
-def _body(door: OperationDecoder, declared: Operation | Query, schemas: Schemas) -> dict[str, Any]:
-    if not door.body_names:
+def _body(decoder: OperationDecoder, declared: Operation | Query, schemas: Schemas) -> dict[str, Any]:
+    if not decoder.body_names:
         return {}
-    body = schemas.request(declared.request, door.body_names, declared.name)
+    body = schemas.request(declared.request, decoder.body_names, declared.name)
     return {"requestBody": {"required": body.required, "content": {JSON: {"schema": body.schema}}}}
 
 
@@ -155,7 +155,7 @@ def _query(fields: dict[str, DescribedSchema], in_path: Iterable[str]) -> list[d
 
 
 def _bounds(parameters: list[dict[str, Any]], fields: dict[str, Any]) -> None:
-    """Give the parameters in the path the schemas of the request's fields."""
+    """Give each path parameter the schema of its request field."""
     for parameter in parameters:
         if parameter["name"] in fields:
             parameter["schema"] = fields[parameter["name"]].schema
@@ -167,21 +167,21 @@ def _headers(*names: str) -> dict[str, Any]:
 
 _NO_CONTENT = {
     "204": {
-        "description": "there is nothing to hand out, nor came anything in the time that was waited",
+        "description": "No work was available before the wait ended.",
         "headers": _headers("X-Request-Id", "X-Raft-Index", "X-Raft-Leader"),
     }
 }
 
 
 def _keeps_position(declared: Operation) -> bool:
-    """Whether a place in line outlasts its request, for a caller who asks for that."""
+    """Return whether a waiter can keep its queue position after its request ends, by setting `ttlSeconds`."""
     return declared.wait is not None and OPERATIONS[declared.wait.take].lookup is None
 
 
 _WAITING = {
     "202": {
-        "description": "the caller stands in line, and stays there for `ttlSeconds`: the same request with the same "
-        "Idempotency-Key goes on in its place",
+        "description": "The caller is in the wait queue and keeps its position for `ttlSeconds`. To keep waiting, "
+        "send the same request with the same Idempotency-Key.",
         "headers": _headers("X-Request-Id", "X-Raft-Index", "X-Raft-Leader", "Idempotency-Replayed"),
         "content": {
             JSON: {
@@ -196,14 +196,16 @@ _WAITING = {
 }
 
 
-def _success(created: str, answer: dict[str, Any] | None, content_type: str) -> dict[str, Any]:
-    schema = answer if answer is not None else {"type": "string"}
+def _success(created: str, response: dict[str, Any] | None, content_type: str) -> dict[str, Any]:
+    schema = response if response is not None else {"type": "string"}
     described = {
-        "description": "done",
+        "description": "Success.",
         "headers": _headers("X-Request-Id", "X-Raft-Index", "X-Raft-Leader", "Idempotency-Replayed"),
         "content": {content_type: {"schema": schema}},
     }
-    return {"200": described} if created == "200" else {"200": described, "201": described | {"description": "created"}}
+    return (
+        {"200": described} if created == "200" else {"200": described, "201": described | {"description": "Created."}}
+    )
 
 
 def _failures(access: Access | None, codes: Iterable[ErrorCode]) -> dict[str, Any]:
@@ -254,9 +256,10 @@ def _error_schema() -> dict[str, Any]:
 
 
 class OpenApiPages:
-    """The document as JSON and as YAML, made when it is first asked for; in a thread, for it takes long.
+    """Serves the document as JSON and YAML. It is generated on first use, in a thread, because that is slow.
 
-    It is large, and anybody may ask: one answer a pass of the loop, so that a thousand at once delay nobody else.
+    The document is large and needs no API key, so only one response is sent per loop iteration. A flood of requests
+    then does not delay other work.
     """
 
     def __init__(self) -> None:
@@ -265,11 +268,11 @@ class OpenApiPages:
         self._lock = asyncio.Lock()
 
     def bind(self, endpoints: Iterable[Endpoint]) -> None:
-        """What the document describes: all endpoints, these two included."""
+        """Set the endpoints to describe, including these two."""
         self._endpoints = endpoints
 
     def endpoints(self) -> list[NodeEndpoint]:
-        about = "This document"
+        about = "Get this document"
         return [
             NodeEndpoint("openapi.json", "GET", "/openapi.json", None, f"{about} as JSON.", self.as_json),
             NodeEndpoint(

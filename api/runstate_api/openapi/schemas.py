@@ -1,4 +1,4 @@
-"""JSON Schemas of requests and answers, from their types."""
+"""Generate the JSON Schemas of requests and responses from their types."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class DescribedSchema:
 
 
 class Schemas:
-    """Collects the types that a document names; `components` has the schema of each, once."""
+    """Collects the schemas that a document refers to. `components` returns each one once."""
 
     def __init__(self) -> None:
         self._components: dict[str, Any] = {}
@@ -31,21 +31,21 @@ class Schemas:
         return dict(sorted(self._components.items()))
 
     def request(self, request: type[Any], names: Sequence[str], operation: str) -> DescribedSchema:
-        """The body of an operation: the fields of its request with these names. required: it must not be empty."""
+        """Describe an operation's body, which has the named fields. It is required if any of them is."""
         title = "".join(word.capitalize() for word in re.split(r"[.\-_]", operation)) + "Request"
         body = partial_struct(request, names, title, lenient=False)
         needed = any(field.required for field in msgspec.structs.fields(body))
         return DescribedSchema(self.reference(body), needed)
 
-    def reference(self, answer: type[Any]) -> dict[str, Any]:
-        """A reference to the schema of a struct."""
-        (reference,), components = msgspec.json.schema_components([answer], ref_template=_REF)
+    def reference(self, struct: type[Any]) -> dict[str, Any]:
+        """Register a struct's schema and return a reference to it."""
+        (reference,), components = msgspec.json.schema_components([struct], ref_template=_REF)
         for name, schema in components.items():
             self._add(name, schema)
         return reference
 
     def fields(self, request: type[Any], place: str) -> dict[str, DescribedSchema]:
-        """The schema of each field of a request, for parameters of a path or a query."""
+        """Return the schema of each request field, for use as a path or query parameter."""
         found = {}
         for field in msgspec.structs.fields(request):
             (schema,), components = msgspec.json.schema_components([field.type], ref_template=_REF)
@@ -57,11 +57,11 @@ class Schemas:
     def _add(self, name: str, schema: dict[str, Any]) -> None:
         portable = _portable(schema)
         known = self._components.setdefault(name, portable)
-        assert known == portable, f"two types are called {name}"
+        assert known == portable, f"two different types are named {name}"
 
 
 def _without_null(schema: dict[str, Any]) -> dict[str, Any]:
-    """In a path or a query nothing can be null."""
+    """Remove null from a schema, because path and query parameters cannot be null."""
     choices = schema.get("anyOf")
     if choices is None:
         return schema
@@ -70,7 +70,7 @@ def _without_null(schema: dict[str, Any]) -> dict[str, Any]:
 
 
 def _portable(schema: Any) -> Any:
-    """Python's spelling of patterns in that of JSON Schema: `^` and `$` for the ends of a text."""
+    """Convert the patterns in a schema from Python's regular expression syntax to JSON Schema's."""
     if isinstance(schema, dict):
         return {
             key: value.replace(r"\A", "^").replace(r"\Z", "$").replace(r"\x00", r"\u0000")

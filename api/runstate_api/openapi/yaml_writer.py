@@ -1,4 +1,4 @@
-"""YAML of JSON values: block style, every scalar spelled as in JSON, which YAML 1.2 reads as it is."""
+"""Write JSON values as block-style YAML. Scalars keep their JSON spelling, which is valid YAML 1.2."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 
 def yaml_text(value: Any) -> str:
-    """The document of a value made of dicts with text keys, lists, text, numbers, booleans and None."""
+    """Return the YAML document for a value made of string-keyed dicts, lists, strings, numbers, booleans and None."""
     return "\n".join(_block(value, "")) + "\n"
 
 

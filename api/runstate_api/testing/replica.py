@@ -1,8 +1,8 @@
-"""A replica without a cluster and without a disk: the real machine behind a log of one, for tests of what stands above.
+"""An in-memory replica: the real state machine with a single-node log and no disk.
 
-It keeps the promises of `runstate_api.core.replica.Replica` as a node does: what is proposed in one turn becomes one entry, and a
-caller learns its outcome a moment after it was applied. What falls due (leases that lapse, timers, deadlines) is worked
-off at its time, as a leader does it. What is in here ends with the process.
+It implements `runstate_api.core.replica.Replica` as a node does. The operations proposed in one loop iteration become
+one entry, and callers get their outcomes just after it is applied. Lease expiries, timers and deadlines are processed
+when they are due, as on a leader.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from runstate_statemachine.schema.log_entry import FEATURE_LEVEL, decode_entry, 
 
 NODE = "n1"
 INCARNATION = 7
-ADVANCE_STEPS_MAX = 10_000  # that `advance` stops at; beyond them, all that is due happens at the end
+ADVANCE_STEPS_MAX = 10_000  # after this many stops, `advance` jumps to the end
 PAUSE_MS = 1
 
 log = logging.getLogger("api.memory_replica")
 
 
 class Clocks:
-    """Lease and wall time of one replica, in milliseconds. They run by themselves, and can be moved on."""
+    """The lease clock and wall clock of one replica, in milliseconds. They run in real time and can be advanced."""
 
     def __init__(self) -> None:
         self._ahead_ms = 0
@@ -48,13 +48,13 @@ class Clocks:
         return self._wall_began_ms + self.lease_ms
 
     def advance(self, ms: int) -> None:
-        """That much time passes at once."""
+        """Move both clocks forward by `ms`."""
         self._ahead_ms += ms
 
 
 @dataclass(frozen=True)
 class MemoryMember:
-    """As `runstate_api.core.replica.MemberStatus`."""
+    """Implements `runstate_api.core.replica.MemberStatus`."""
 
     id: str
     match_index: int | None
@@ -72,7 +72,7 @@ class MemoryMember:
 
 @dataclass(frozen=True)
 class MemoryStatus:
-    """As `runstate_api.core.replica.Status`."""
+    """Implements `runstate_api.core.replica.Status`."""
 
     node_id: str
     role: str
@@ -88,7 +88,10 @@ class MemoryStatus:
 
 
 class MemoryReplica:
-    """To be made, and used, on a running loop. url: of the server before it. members: with their incarnations."""
+    """A single-node replica. Create and use it on a running event loop.
+
+    `url` is the URL of its HTTP server. `members` maps node IDs to disk incarnations.
+    """
 
     def __init__(
         self, url: str, clocks: Clocks, members: Mapping[str, int] | None = None, feature_level: int | None = None
@@ -101,7 +104,7 @@ class MemoryReplica:
         self.machine.read_wall_ms = lambda: self.clocks.wall_ms
         self.metrics = Metrics(is_leader=1)
         self.draining = False
-        self.paused = False  # for `Schedules`, whose log this is
+        self.paused = False  # read by the cron scheduler, which appends to this replica
         self._schedules = CronScheduler(self.machine, self, Failpoints())
         self._waiting: list[tuple[bytes, bool, asyncio.Future[Outcome]]] = []
         self._subscribers: list[Callable[[int, ApplyResult], None]] = []
@@ -111,7 +114,7 @@ class MemoryReplica:
         )
         self.machine.apply(1, decode_entry(genesis))
 
-    # ------------------------------------------------------------------ what the front calls
+    # ------------------------------------------------------------------ the Replica interface
 
     @property
     def ready(self) -> bool:
@@ -127,11 +130,11 @@ class MemoryReplica:
             async with asyncio.timeout_at(deadline):
                 return await future
         except TimeoutError:
-            raise OutcomeUnknown("the deadline passed while the operation was on its way") from None
+            raise OutcomeUnknown("the deadline passed while the operation was in flight") from None
 
     async def transfer(self, node_id: str | None, deadline: float) -> str:
         if node_id not in (None, NODE):
-            raise TransferRejected(f"{node_id} does not follow at the moment, or does not count")
+            raise TransferRejected(f"{node_id} is not a connected voter")
         return NODE
 
     async def read(self, deadline: float) -> int:
@@ -154,7 +157,7 @@ class MemoryReplica:
         self._subscribers.append(callback)
 
     def subscribe_jumps(self, callback: Callable[[int], None]) -> None:
-        """It never jumps."""
+        """Do nothing, because this replica never installs a snapshot."""
 
     def status(self) -> MemoryStatus:
         index = self.machine.index
@@ -175,7 +178,7 @@ class MemoryReplica:
     # ------------------------------------------------------------------ the log
 
     def append(self, operations: list[bytes]) -> list[Outcome]:
-        """Apply one entry of these operations."""
+        """Apply these operations as one entry."""
         origins = [(NODE, 0, number) for number, _ in enumerate(operations)]
         index, clocks = self.machine.index + 1, self.clocks
         entry = encode_entry(clocks.lease_ms, clocks.wall_ms, os.urandom(16), operations, origins)
@@ -185,7 +188,7 @@ class MemoryReplica:
         return applied.outcomes
 
     def append_internal(self, operations: list[bytes]) -> int:
-        """As `append`, of what the leader says by itself. Returns the entry's index."""
+        """Apply operations that the leader itself proposes, and return the entry's index."""
         MemoryReplica.append(self, operations)
         return self.machine.index
 
@@ -200,18 +203,18 @@ class MemoryReplica:
     # ------------------------------------------------------------------ time
 
     def start(self) -> None:
-        """Work off what is due whenever it is, from now on."""
+        """Start processing scheduled actions when they are due."""
         self.subscribe(lambda index, applied: self._schedule_due())
         self._schedule_due()
 
     def stop(self) -> None:
-        """Work off nothing more by itself."""
+        """Stop processing scheduled actions."""
         self.paused = True
         if self._timer is not None:
             self._timer.cancel()
 
     def advance(self, ms: int) -> None:
-        """Let that much time pass at once. What falls due in it happens at its moment, one after the other."""
+        """Advance the clocks by `ms`, stopping at each scheduled action on the way to process it."""
         until_ms = self.clocks.lease_ms + ms
         for _ in range(ADVANCE_STEPS_MAX):
             left_ms, due_ms = max(until_ms - self.clocks.lease_ms, 0), self._due_in_ms()
@@ -225,12 +228,12 @@ class MemoryReplica:
         self.process_due()
 
     def process_due(self) -> None:
-        """Do one entry's worth of what is due, and say when timers with a cron line come next."""
+        """Schedule the next occurrences of cron timers, and apply one entry to process due actions."""
         self._schedules.step(time.monotonic())
         MemoryReplica.append(self, [])
 
     def _due_in_ms(self) -> int | None:
-        """Until something is due, less than 0 when it is overdue."""
+        """Return the time until the next scheduled action, negative if it is overdue, or None if there is none."""
         lease_ms, wall_ms = self.machine.due_lease_ms, self.machine.due_wall_ms
         ahead = [lease_ms - self.clocks.lease_ms] if lease_ms is not None else []
         ahead += [wall_ms - self.clocks.wall_ms] if wall_ms is not None else []

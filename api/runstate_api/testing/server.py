@@ -1,6 +1,6 @@
-"""Servers for the tests of users: the real HTTP API before the real machine, in the memory of one process.
+"""Servers for users' tests: the real HTTP API and state machine, in the memory of one process.
 
-`runstate.testing` starts the process and talks to it by lines of JSON, a command and its answer each:
+`runstate.testing` starts this process and exchanges JSON lines with it, one response per command:
 
     {"number": 1, "do": "open"}
     {"number": 1, "server": 1, "url": …, "space_id": …, "api_key": …}
@@ -9,7 +9,8 @@
     {"number": 3, "do": "close", "server": 1}
     {"number": 3}
 
-Each server has a state and a time of its own. The process ends with its standard input, so it never outlives the tests.
+Each server has its own state and clock. The process exits when its standard input closes, so it never outlives the
+tests.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ SECRET_BYTES = 32
 
 
 class MemoryServer:
-    """One server, listening on a port of its own, with a space and a key of all permissions."""
+    """One server on a free port, with a space and an API key that has all permissions."""
 
     def __init__(self, feature_level: int | None = None) -> None:
         self._listening = socket.create_server(("127.0.0.1", 0), backlog=1024)
@@ -56,17 +57,17 @@ class MemoryServer:
         self._http = HttpServer(self.replica)
 
     async def start(self) -> None:
-        """Answer requests, and do what falls due."""
+        """Start serving requests and processing scheduled actions."""
         self.replica.start()
         await self._http.listen(self._listening, "", 0)
 
     def advance(self, ms: int) -> None:
-        """Let that much time pass at once."""
+        """Advance the server's clocks by `ms`."""
         self.replica.advance(ms)
         self._http.responder.refresh()
 
     async def stop(self) -> None:
-        """At once: who waits is answered early, and who is not answered has no use for it."""
+        """Stop without a drain period. Long polls end early."""
         self.replica.stop()
         await self._http.stop(0.0)
 
@@ -78,14 +79,14 @@ class MemoryServer:
 
 
 class Servers:
-    """All of this process, by number."""
+    """The servers of this process, by number."""
 
     def __init__(self) -> None:
         self._servers: dict[int, MemoryServer] = {}
         self._numbers = count(1)
 
     async def execute(self, command: dict[str, Any]) -> dict[str, Any]:
-        """Follow one command. Returns its answer."""
+        """Execute one command and return its response."""
         if command["do"] == "open":
             server, number = MemoryServer(command.get("feature_level")), next(self._numbers)
             await server.start()
@@ -99,7 +100,7 @@ class Servers:
 
 
 async def serve(commands: asyncio.StreamReader) -> None:
-    """Follow commands until there are no more."""
+    """Execute commands until the input ends."""
     servers = Servers()
     while line := await commands.readline():
         command = json.loads(line)
@@ -113,6 +114,6 @@ async def _main() -> None:
 
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the tests, which end this one when they have ended
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # on Ctrl-C, keep serving until the tests have exited
     uvloop.run(_main())
-    os._exit(0)  # nothing here is worth the time to tidy it up
+    os._exit(0)  # skip interpreter cleanup; there is no state to save

@@ -1,8 +1,8 @@
-"""From what a caller sent to what the machine takes: every bound of a declared request, checked at the door.
+"""Decode and validate requests against their declarations.
 
-The body and the path (of an operation) or the query and the path (of a query) are decoded into types derived from the
-declaration. What leaves an operation's door is the canonical JSON of its arguments: no nulls for absent fields, waits
-clamped, payloads compact. A refusal is VALIDATION_FAILED with one sentence that names the field and its bound.
+The path and body of an operation, or the path and query string of a query, are decoded into types derived from the
+declaration. An operation's arguments come out as canonical JSON: absent fields are omitted, waits are clamped and
+payloads are compact. A failure is VALIDATION_FAILED, with a message that names the field and its constraint.
 """
 
 from __future__ import annotations
@@ -29,9 +29,12 @@ _encode = msgspec.json.Encoder().encode
 
 
 class DecodedOperation(NamedTuple):
-    """A call of an operation that the door let through.
+    """A validated call of an operation.
 
-    idempotency: the client's key and the fingerprint of its request. arguments: JSON. wait_ms: how long it would wait.
+    Attributes:
+        idempotency: The idempotency key and the request's fingerprint, or None.
+        arguments: The arguments as canonical JSON.
+        wait_ms: How long the client is willing to wait.
     """
 
     idempotency: tuple[str, bytes] | None
@@ -40,17 +43,18 @@ class DecodedOperation(NamedTuple):
 
 
 class OperationDecoder:
-    """Reads the arguments of an operation, or of a query by POST, which has a body too. fields: those in its path, in
-    order."""
+    """Decodes the arguments of an operation or a POST query. `fields` names the path fields, in order."""
 
     def __init__(self, declared: Operation | Query, fields: Sequence[str]) -> None:
         title = _title(declared.name)
         names = [field.encode_name for field in msgspec.structs.fields(declared.request)]
-        made_here = declared.server_fields if isinstance(declared, Operation) else ()
-        fronted = [field.encode_name for field in msgspec.structs.fields(declared.request) if field.name in made_here]
+        server_fields = declared.server_fields if isinstance(declared, Operation) else ()
+        generated = [
+            field.encode_name for field in msgspec.structs.fields(declared.request) if field.name in server_fields
+        ]
         self._fields = list(fields)
         self._bounds = bounds(declared.request)
-        self.body_names = [name for name in names if name not in fields and name not in fronted]
+        self.body_names = [name for name in names if name not in fields and name not in generated]
         self.body_type = partial_struct(declared.request, self.body_names, title)
         self._path_type = partial_struct(declared.request, fields, title + "Path") if fields else None
         self._decode = msgspec.json.Decoder(self.body_type).decode
@@ -63,9 +67,9 @@ class OperationDecoder:
     def read(
         self, values: Sequence[str], query: str, body: bytes, payload_bytes_max: int = PAYLOAD_BYTES_MAX
     ) -> tuple[bytes, int]:
-        """The arguments as JSON, and the milliseconds that the caller wants to wait.
+        """Return the arguments as JSON and the requested wait in milliseconds.
 
-        values: of the path's fields, decoded. Raises VALIDATION_FAILED.
+        `values` holds the decoded path fields. Raises VALIDATION_FAILED.
         """
         if query:
             _reject_parameters(query)
@@ -108,9 +112,10 @@ class OperationDecoder:
 
 
 class QueryDecoder:
-    """Reads the request of one query. fields: those in its path, in order.
+    """Decodes the request of a query. `fields` names the path fields, in order.
 
-    body: of a query by POST, whose request comes as that of an operation does; None for a GET, which has none.
+    Attributes:
+        body: The body decoder of a POST query, or None for a GET.
     """
 
     def __init__(self, declared: Query, fields: Sequence[str]) -> None:
@@ -128,7 +133,7 @@ class QueryDecoder:
                 self._waits[field.encode_name] = WAITS[field.name]
 
     def read(self, values: Sequence[str], query: str, body: bytes = b"") -> Any:
-        """The request. values: of the path's fields, decoded. Raises VALIDATION_FAILED."""
+        """Return the request object. `values` holds the decoded path fields. Raises VALIDATION_FAILED."""
         if self.body is not None:
             return self._decode(self.body.read(values, query, body)[0])
         given: dict[str, Any] = dict(zip(self._fields, values, strict=True))
@@ -151,7 +156,7 @@ def _convert(values: Mapping[str, Any], into: type[Any], bounds: Mapping[str, st
 
 
 def _integer(text: str) -> Any:
-    """The integer that a text is; a text that is none stays one, for the type to refuse."""
+    """Parse an integer. Other text is returned unchanged, for the type check to reject."""
     return int(text) if _INTEGER.fullmatch(text) else text
 
 
@@ -161,7 +166,7 @@ def _boolean(text: str) -> Any:
 
 def _reject_parameters(query: str) -> None:
     for name in parameters(query):
-        raise ApiError(VALIDATION_FAILED, f"{name[:100]}: unknown query parameter; this call takes none")
+        raise ApiError(VALIDATION_FAILED, f"{name[:100]}: unknown query parameter; this endpoint takes none")
 
 
 def _require_utf_8(body: bytes) -> None:

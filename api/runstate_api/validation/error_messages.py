@@ -1,8 +1,7 @@
-"""What a field must be, in words, and a validation error of msgspec as one sentence that names field and bound.
+"""Error messages for invalid requests and malformed JSON.
 
-The words are made from the declared types, once a request, so that a message cannot differ from what is checked.
-
-Decode a JSON body, or say what is wrong with it at a bounded cost.
+A validation message names the field and its constraint. The wording is generated from the declared types, once per
+request type, so it cannot disagree with the check.
 
 Naming the field of a syntax error takes a second, slow parse on the Raft loop, so only small bodies get one. For larger
 bodies the message gives the byte offset that the decoder reported.
@@ -27,7 +26,7 @@ _AT = re.compile(r" - at `\$\.?([^`]*)`\Z")
 _AT_MAX = 200
 _UNKNOWN = re.compile(r"Object contains unknown field `(.*)`", re.DOTALL)
 _MISSING = re.compile(r"Object missing required field `(.*)`", re.DOTALL)
-_SHOWN_MAX = 100  # characters of a caller's own text in a message
+_SHOWN_MAX = 100  # how many characters of client input an error message quotes
 
 
 def _pattern(alias: Any) -> str:
@@ -45,14 +44,17 @@ _PATTERNS = {
 
 
 def bounds(request: type[Any]) -> dict[str, str]:
-    """Each field by its name on the wire, nested ones as `outer.inner` and `list[].inner`, with what it must be."""
+    """Map each field's JSON name to a description of its constraint.
+
+    Nested fields are named `outer.inner` and `list[].inner`.
+    """
     info = inspect.type_info(request)
     assert isinstance(info, inspect.StructType)
     return dict(_fields(info, ""))
 
 
 def format_validation_error(message: str, bounds: Mapping[str, str], whole: str = "body") -> str:
-    """The message of a msgspec.ValidationError, for a person. whole: what holds the fields, to name when none is."""
+    """Reword a msgspec.ValidationError for the client. `whole` is named if the error concerns no single field."""
     at = _AT.search(message, max(len(message) - _AT_MAX, 0))
     reason, path = (message, "") if at is None else (message[: at.start()], at[1])
     for pattern, text in ((_UNKNOWN, "unknown field"), (_MISSING, "required")):
@@ -135,11 +137,11 @@ _BYTE = re.compile(r".*\(byte (\d+)\)")
 
 
 class _NotANumber(str):
-    """NaN, Infinity or -Infinity, which other libraries write and JSON does not have."""
+    """NaN, Infinity or -Infinity, which some libraries write although JSON does not allow them."""
 
 
 def decode_body(decode: Callable[[bytes], T], body: bytes, bounds: Mapping[str, str]) -> T:
-    """Decode a body; an empty one counts as `{}`. bounds: from `phrases.bounds`. Raises VALIDATION_FAILED."""
+    """Decode a body; an empty one counts as `{}`. `bounds` comes from `bounds()`. Raises VALIDATION_FAILED."""
     try:
         return decode(body or b"{}")
     except msgspec.ValidationError as error:
@@ -149,7 +151,7 @@ def decode_body(decode: Callable[[bytes], T], body: bytes, bounds: Mapping[str, 
 
 
 def explain(body: bytes, error: Exception) -> str:
-    """One sentence. error: with which the decoder refused the body."""
+    """Describe what is wrong with a body that the decoder rejected with `error`."""
     if isinstance(error, RecursionError):
         return f"body: is nested more than {NESTING} deep"
     if body.startswith(b"\xef\xbb\xbf"):
@@ -176,7 +178,7 @@ def _by_field(text: str) -> str:
 def _by_offset(body: bytes, reason: str) -> str:
     at = _BYTE.fullmatch(reason)
     if at is None:
-        return "body: is not valid JSON: it ends too early"
+        return "body: is not valid JSON: unexpected end of input"
     for constant in ("NaN", "Infinity"):
         if body.startswith(constant.encode(), int(at[1])):
             return f"body: has {constant} at byte {at[1]}, which is not valid JSON"
@@ -191,7 +193,7 @@ def _find_invalid_value(stack: list[Any]) -> str:
         elif isinstance(value, dict):
             stack += (*value, *value.values())
         elif isinstance(value, _NotANumber):
-            return f"has {value}, which is no JSON"
+            return f"has {value}, which is not valid JSON"
         elif isinstance(value, str) and _SURROGATE.search(value):
-            return "has half of a surrogate pair, which is no character"
+            return "has an unpaired surrogate, which is not valid Unicode"
     return ""

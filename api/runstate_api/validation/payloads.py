@@ -1,7 +1,7 @@
-"""Payloads: any JSON value, kept as its text.
+"""Normalize payloads, which are arbitrary JSON values stored as text.
 
-The text is made compact and unescaped here, once, so that every node stores and measures the same bytes. Numbers keep
-their spelling and strings their characters; nothing is ever parsed into a value, which would lose both.
+The text is compacted and unescaped once, here, so that every node stores and measures the same bytes. It is never
+parsed into Python values, so numbers and strings are preserved exactly.
 """
 
 from __future__ import annotations
@@ -15,16 +15,15 @@ from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
 from runstate_statemachine.schema.types import PAYLOAD_BYTES_MAX
 
 _STRING = re.compile(rb'"(?:[^"\\]|\\.)*+"')
-_SAVED_BYTES_MAX = 5  # by unescaping one escape
+_SAVED_BYTES_MAX = 5  # the most that removing one escape sequence can save
 
 _encode_lines = msgspec.json.Encoder().encode_lines
 
 
 def compact_payload(field: str, text: bytes, bytes_max: int = PAYLOAD_BYTES_MAX) -> bytes:
-    """The compact, unescaped text of a JSON value that is known to be well-formed.
+    """Return the compact, unescaped text of a well-formed JSON value.
 
-    field: its name, for the message. bytes_max: of the compact text. Raises VALIDATION_FAILED over that, or when it is
-    nested more than 64 deep.
+    Raises VALIDATION_FAILED, naming `field`, if the result exceeds `bytes_max` or is nested more than NESTING deep.
     """
     try:
         compact = msgspec.json.format(text, indent=-1)
@@ -42,7 +41,7 @@ def compact_payload(field: str, text: bytes, bytes_max: int = PAYLOAD_BYTES_MAX)
 
 
 def deeper_than(text: bytes, levels: int) -> bool:
-    """Whether arrays and objects of a well-formed JSON text are nested deeper than that."""
+    """Return whether the arrays and objects of a well-formed JSON text are nested more than `levels` deep."""
     if text.count(b"[") + text.count(b"{") <= levels:
         return False
     depth = 0

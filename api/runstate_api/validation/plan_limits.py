@@ -1,7 +1,7 @@
-"""The bound of a space's plan on payloads, as this node knows it.
+"""Look up the payload size limit of a space's plan in this node's state.
 
-It may be a moment behind. A call that it refuses is judged again behind a read index; one that it lets through although
-the bound was just lowered arrived before that bound was in force everywhere.
+That state may lag. A rejected request is checked again after a ReadIndex. A request accepted under an older, higher
+limit arrived before the new limit was in force on every node.
 """
 
 from __future__ import annotations

@@ -1,9 +1,10 @@
-"""The types that requests are decoded into at the door, derived from the declared ones.
+"""Derive the types that requests are decoded into from the declared request types.
 
-They differ in two points of the wire contract. `null` for an optional field means absent, so an optional field may be
-`None` here and is left out when the arguments are encoded again. A payload is any JSON value, `null` included, so its
-field is absent only when the caller left it out, and then stands for `null`; but the payload of an object within the
-body, which is there for its sake, must not be left out.
+They differ from the declared types in two ways:
+
+- `null` means absent for an optional field. The field accepts `None`, and is omitted when the arguments are encoded.
+- A payload is any JSON value, including `null`. An omitted top-level payload stands for `null`. A required payload in a
+  nested object cannot be omitted, because the object exists only to carry it.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from msgspec.structs import FieldInfo
 from runstate_statemachine.schema.types import PAYLOAD_FIELDS, WAIT_MS_MAX
 
 Path = tuple[str, ...]
-WAITS = {"wait_ms": WAIT_MS_MAX, "wait_seconds": WAIT_MS_MAX // 1000}  # clamped, never refused
+WAITS = {"wait_ms": WAIT_MS_MAX, "wait_seconds": WAIT_MS_MAX // 1000}  # a longer wait is clamped, not rejected
 
 _lenient: dict[type[Any], type[Any]] = {}
 
@@ -29,21 +30,25 @@ _lenient: dict[type[Any], type[Any]] = {}
 def partial_struct(
     request: type[Any], names: Collection[str], title: str, *, lenient: bool = True
 ) -> type[msgspec.Struct]:
-    """A struct of some of a request's fields, chosen by their names on the wire.
+    """Return a mutable struct with some of a request's fields. It rejects unknown fields.
 
-    title: its name in schemas. lenient: optional fields may be null. Not frozen, unknown fields are refused.
+    Args:
+        request: The declared request type.
+        names: The JSON names of the fields to keep.
+        title: The struct's name in schemas.
+        lenient: Whether optional fields accept null.
     """
     chosen = [field for field in msgspec.structs.fields(request) if field.encode_name in names]
     return _struct(title, chosen, lenient, within=False)
 
 
 def payload_paths(struct: type[Any]) -> list[Path]:
-    """Where the payloads of a struct made by `part` are, as attribute names."""
+    """Return the attribute path of each payload in a struct from `partial_struct`."""
     return list(_payloads(struct, ()))
 
 
 def base_types(declared: Any) -> set[Any]:
-    """The plain types that a field's type admits, without bounds and null."""
+    """Return the plain types that a field's type accepts, without constraints and null."""
     origin = get_origin(declared)
     if origin is Annotated:
         return base_types(get_args(declared)[0])
@@ -53,7 +58,7 @@ def base_types(declared: Any) -> set[Any]:
 
 
 def _struct(title: str, fields: list[FieldInfo], lenient: bool, within: bool) -> type[msgspec.Struct]:
-    """within: of an object within the body."""
+    """Define a struct with these fields. `within` is True for an object nested in the body."""
     definitions: list[Any] = []
     for field in fields:
         if field.type is Raw or Raw in base_types(field.type):
@@ -83,7 +88,7 @@ def _default(field: FieldInfo) -> Any:
 
 
 def _allow_null(declared: Any) -> Any:
-    """The type with null allowed for the optional fields of every struct in it."""
+    """Return the type with null allowed for the optional fields of every struct in it."""
     origin, args = get_origin(declared), get_args(declared)
     if origin is Annotated:
         inner, *metas = args

@@ -1,4 +1,4 @@
-"""What a header makes of a caller."""
+"""Turning the Authorization header into an actor."""
 
 from __future__ import annotations
 

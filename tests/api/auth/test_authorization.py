@@ -1,4 +1,4 @@
-"""Who may ask, from confirmed state alone."""
+"""Authorization on the node, from confirmed state only."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ async def test_who_has_a_key_that_ended_or_a_closed_space_leaves_no_trace_in_the
     token = (await api.call("POST", "/claims", body))["token"]
 
     async def renewal() -> tuple[str, int]:
-        """Its code, and how many entries it took."""
+        """Return the error code and the number of log entries written."""
         before = len(api.replica.entries)
         return (await api.call("POST", "/claims/k/renew", {"token": token})).code, len(api.replica.entries) - before
 

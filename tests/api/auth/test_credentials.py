@@ -1,4 +1,4 @@
-"""Key files: what they must hold, and how a key is changed while everybody goes on."""
+"""Key files: their format, and key rotation without downtime."""
 
 from __future__ import annotations
 
@@ -46,16 +46,16 @@ def test_the_keys_are_read_from_their_file(tmp_path: Path) -> None:
 def test_a_file_without_usable_keys_is_refused_and_not_quoted(tmp_path: Path, content: str) -> None:
     path = tmp_path / "operator.key"
     path.write_text(content, encoding="utf-8")
-    with pytest.raises(KeyFileError, match="must hold one key a line") as refused:
+    with pytest.raises(KeyFileError, match="must have 1 to 16 keys, one per line") as refused:
         read_keys(path, "operator_key_file")
     assert OLD not in str(refused.value)
 
 
 def test_a_file_that_cannot_be_read_is_named(tmp_path: Path) -> None:
-    with pytest.raises(KeyFileError, match="cannot be read: No such file"):
+    with pytest.raises(KeyFileError, match=r"failed to read .*: No such file"):
         read_keys(tmp_path / "operator.key", "operator_key_file")
     (tmp_path / "binary").write_bytes(b"\xff\xfe" * 20)
-    with pytest.raises(KeyFileError, match="cannot be read: it is no text"):
+    with pytest.raises(KeyFileError, match=r"failed to read .*: it is not UTF-8 text"):
         read_keys(tmp_path / "binary", "operator_key_file")
 
 

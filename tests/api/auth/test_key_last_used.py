@@ -1,4 +1,4 @@
-"""Which keys were used: told once an hour, whatever number of requests they made."""
+"""A key's last use is recorded once an hour, however many requests it makes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ async def test_a_use_is_told_once_an_hour(api: Api) -> None:
         return {key["lastUsedAt"] for key in listed}
 
     async def tell() -> int:
-        """How many entries that takes."""
+        """Report the used keys and return the number of log entries written."""
         before = len(api.replica.entries)
         await report_used_keys(api.server._rate_limiter, api.replica)
         return len(api.replica.entries) - before

@@ -1,4 +1,4 @@
-"""Rates of requests: whose are refused, whose never, and that it costs next to nothing."""
+"""API rate limits: which requests are rejected, which are exempt, and what the check costs."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from runstate_api.auth.rate_limits import WINDOW_SECONDS
 from runstate_api.core.limits import ClientLimits
 from tests.api.support.server import Api, Reply, serving
 
-AT_ONCE = 2 * int(WINDOW_SECONDS)  # of a rate of 2 a second
+AT_ONCE = 2 * int(WINDOW_SECONDS)  # the burst at 2 requests per second
 
 
 def limited(limits: ClientLimits, test: Callable[[Api], Coroutine[None, None, None]]) -> None:
@@ -24,7 +24,7 @@ def limited(limits: ClientLimits, test: Callable[[Api], Coroutine[None, None, No
 
 
 async def until_refused(call: Callable[[], Coroutine[None, None, Reply]]) -> Reply:
-    """The refusal behind what may come at once."""
+    """Use up the burst and return the first error response."""
     for _ in range(4 * AT_ONCE):
         reply = await call()
         if reply.status == 429:
@@ -40,7 +40,7 @@ def test_a_key_over_its_rate_waits_and_still_keeps_what_it_holds() -> None:
         token = (await api.call("POST", "/claims", body))["token"]
         refused = await until_refused(partial(api.call, "GET", "/scopes"))
         assert refused.code == "RATE_LIMITED"
-        assert refused.error["message"].startswith("the key has had its 2 requests a second here")
+        assert refused.error["message"].startswith("the API key exceeded its limit of 2 requests per second")
         assert 0.05 <= float(refused.headers["Retry-After"]) <= 1
         for _ in range(2 * AT_ONCE):
             assert (await api.call("POST", "/claims/k/renew", {"token": token})).status == 200
@@ -125,7 +125,7 @@ def test_a_key_may_have_so_many_requests_that_wait() -> None:
                 await asyncio.sleep(0)
         refused = await wait()
         assert (refused.status, refused.code) == (429, "RATE_LIMITED")
-        assert "maximum of 2 requests that wait" in refused.error["message"]
+        assert "limit of 2 long polls" in refused.error["message"]
         box = (await api.call("POST", "/mailboxes", {"name": "m"}))["id"]
         receive = {"scopeId": run, "holder": "h", "holderSession": "s", "waitMs": 1000}
         assert (await api.call("POST", f"/mailboxes/{box}/recv", receive)).code == "RATE_LIMITED"

@@ -1,4 +1,4 @@
-"""Failures of endpoints as refusals."""
+"""Converting the exceptions of endpoints to API errors."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The front over the replica that serves: a real node with its journal on disk, stopped and started again."""
+"""The HTTP server over a real replica with its WAL on disk, including a restart."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Batches: many operations in one request, each by itself."""
+"""Batches: many operations in one request, each with its own outcome."""
 
 from __future__ import annotations
 
@@ -81,16 +81,16 @@ async def test_idempotency_keys_are_those_of_the_operations(api: Api) -> None:
 @pytest.mark.parametrize(
     ("item", "message"),
     [
-        ({"method": "GET", "path": "/scopes"}, "no operation for a batch"),
-        ({"method": "POST", "path": "/batch"}, "no operation for a batch"),
-        ({"method": "POST", "path": "/nothing"}, "there is no path"),
-        ({"method": "DELETE", "path": "/claims"}, "takes GET, POST"),
+        ({"method": "GET", "path": "/scopes"}, "not allowed in a batch"),
+        ({"method": "POST", "path": "/batch"}, "not allowed in a batch"),
+        ({"method": "POST", "path": "/nothing"}, "unknown path"),
+        ({"method": "DELETE", "path": "/claims"}, "allows only GET, POST"),
         ({"method": "POST", "path": "/scopes?x=1"}, "x: unknown query parameter"),
-        ({"method": "POST", "path": "/claims/%zz/renew"}, "path: has a %"),
+        ({"method": "POST", "path": "/claims/%zz/renew"}, "path: % must be followed"),
         ({"method": "POST", "path": "/scopes", "body": [1]}, "must be a JSON object"),
         ({"method": "POST", "path": "/scopes", "idempotencyKey": ""}, "Idempotency-Key: must have 1 to 255"),
-        ({"method": "POST", "path": "/v1/spaces/spc_other/scopes"}, "there is no path"),
-        ({"method": "GET", "path": "http://host/healthz"}, "there is no path"),
+        ({"method": "POST", "path": "/v1/spaces/spc_other/scopes"}, "unknown path"),
+        ({"method": "GET", "path": "http://host/healthz"}, "unknown path"),
     ],
 )
 @served

@@ -1,4 +1,4 @@
-"""Paths and methods that nothing stands behind."""
+"""404 and 405 responses for unknown paths and methods."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ async def test_unknown_paths(api: Api) -> None:
 async def test_a_slash_too_many_is_no_redirect_but_a_hint(api: Api, path: str) -> None:
     reply = await api.call("POST", path, {})
     assert reply.status == 404
-    assert "without the slash" in reply.error["message"]
+    assert "remove the trailing slash" in reply.error["message"]
 
 
 @served

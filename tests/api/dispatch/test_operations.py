@@ -1,4 +1,4 @@
-"""The way of a write: once, in order, and never an answer that says more than is known."""
+"""The write path: idempotency, unknown outcomes, lookups and wait queues."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ CLAIM = {"key": "k", "holder": "h", "holderSession": "s"}
 
 @contextmanager
 def held_for(monkeypatch: pytest.MonkeyPatch, seconds: float) -> Iterator[None]:
-    """Let requests wait for a leader as long as this instead of 8 s."""
+    """Make requests wait `seconds` for a leader instead of 8 s."""
     with monkeypatch.context() as patch:
         patch.setattr("runstate_api.handler.LEADER_WAIT_SECONDS", seconds)
         patch.setattr("runstate_api.dispatch.proposals.LEADER_WAIT_SECONDS", seconds)
@@ -177,7 +177,7 @@ async def test_an_unknown_outcome_is_only_told_to_who_can_repeat(api: Api) -> No
     assert (settled.status, settled.headers["Idempotency-Replayed"]) == (201, "true")
 
 
-# ---------------------------------------------------------------------- look-ups
+# ---------------------------------------------------------------------- lookups
 
 
 @served
@@ -194,7 +194,7 @@ async def test_a_put_of_what_exists_makes_no_entry(api: Api) -> None:
     assert (await api.call("PUT", "/runs/other", {}, key=reader)).code == "FORBIDDEN"
 
 
-# ---------------------------------------------------------------------- standing in line
+# ---------------------------------------------------------------------- wait queues
 
 
 def waiting(api: Api, run: str, holder: str, wait_ms: int = 20_000, **options: Any) -> asyncio.Task[Reply]:
@@ -270,7 +270,7 @@ async def test_who_waits_longer_than_a_request_lasts_goes_on_in_the_same_place(a
     body = {**CLAIM, "scopeId": run, "holder": "first", "waitMs": 30, "ttlSeconds": 3600}
     waits = await api.call("POST", "/claims", body, idempotency_key="i")
     assert (waits.status, set(waits.body)) == (202, {"waiterId", "scopeId", "key"})
-    api.replica.advance(1_000_000)  # past what other answers are kept for
+    api.replica.advance(1_000_000)  # beyond the retention of other idempotency records
     second = waiting(api, run, "second")
     await eventually(lambda: len(api.server._registry) == 1)
     assert (await api.call("POST", "/claims", body, idempotency_key="i")).body == waits.body

@@ -1,4 +1,4 @@
-"""The way of a read, and polls that wait for what they read to change."""
+"""The read path and long polls."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def poll(api: Api, run: str, wait_ms: int = 20_000) -> asyncio.Task[Reply]:
 
 
 async def held(api: Api) -> tuple[str, str]:
-    """A run and the token of a once key that is being worked on."""
+    """Return a run and the token of a once key that is in progress."""
     run = await api.run()
     return run, (await api.call("POST", "/once/acquire", {**ONCE, "scopeId": run}))["token"]
 

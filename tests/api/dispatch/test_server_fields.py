@@ -1,4 +1,4 @@
-"""What the node fills in: secrets of keys, incarnations of members."""
+"""Server-generated fields: key secrets, member incarnations and cron times."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ async def test_the_incarnation_is_that_of_the_connected_node(api: Api) -> None:
     assert (await api.operate("POST", "/cluster/nodes/n1/admit", {"incarnation": 9})).code == "VALIDATION_FAILED"
 
 
-# ---------------------------------------------------------------------- the first time of a cron line
+# ---------------------------------------------------------------------- cron expressions
 
 
 @served
@@ -73,7 +73,7 @@ async def test_the_first_time_of_a_cron_line_is_told_by_the_node(api: Api) -> No
     )
     assert (again.status, again["id"]) == (200, named["id"])
     assert len(api.replica.entries) == written
-    # A batch takes them as well, and a plain timer has no first time to be told.
+    # Cron timers also work in a batch, and a plain timer gets no computed first time.
     operations = [
         {"method": "POST", "path": "/timers", "body": body},
         {"method": "POST", "path": "/timers", "body": {"scopeId": run, "everySeconds": 60}},
@@ -85,7 +85,7 @@ async def test_the_first_time_of_a_cron_line_is_told_by_the_node(api: Api) -> No
 
 @served
 async def test_the_first_time_lies_behind_what_the_cluster_says_the_time_is(api: Api) -> None:
-    """The last entry may be long ago."""
+    """The time of the last log entry may be far in the past."""
     run = await api.run()
     api.replica.machine.read_wall_ms = lambda: api.replica.clocks.wall_ms + 3_600_000
     made = await api.call("POST", "/timers", {"scopeId": run, "cron": "*/30 * * * *"})
@@ -139,7 +139,7 @@ async def test_a_repeat_with_its_idempotency_key_arms_no_second_timer(api: Api) 
 async def test_a_batch_of_lines_that_come_rarely_or_never_keeps_nobody_waiting(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each takes long to find out, and everything else goes on between two of them."""
+    """Each expression is slow to evaluate, so other work must run in between."""
     run = await api.run()
     passes = 0
     read_at: list[int] = []

@@ -1,4 +1,4 @@
-"""The operator's view of the cluster."""
+"""The operator's endpoints for cluster status and leadership transfer."""
 
 from __future__ import annotations
 
@@ -60,13 +60,13 @@ async def test_leadership_is_handed_over(api: Api) -> None:
         assert reply.body == {"leader": "n1", "leaderUrl": api.url, "term": 1}
     refused = await api.operate("POST", "/cluster/transfer", {"nodeId": "n2"})
     assert (refused.status, refused.code) == (409, "CONFLICT")
-    assert refused.error["message"] == "n2 does not follow at the moment, or does not count"
+    assert refused.error["message"] == "n2 is not a connected voter"
 
 
 @served
 async def test_a_transfer_that_cannot_be_is_refused_by_name(api: Api) -> None:
     for body, message in (
-        ({"nodeId": "n9"}, "nodeId: 'n9' is no member; the members are n1"),
+        ({"nodeId": "n9"}, "nodeId: 'n9' is not a member; the members are n1"),
         ({"nodeId": 7}, "nodeId: must be"),
         ({"nodeId": "n 2"}, "nodeId: must be"),
         ({"to": "n2"}, "to: unknown field"),
@@ -74,7 +74,7 @@ async def test_a_transfer_that_cannot_be_is_refused_by_name(api: Api) -> None:
         (b"{", "body: "),
     ):
         refused = await api.operate("POST", "/cluster/transfer", body)
-        assert refused.code == ("NOT_FOUND" if "is no member" in message else "VALIDATION_FAILED")
+        assert refused.code == ("NOT_FOUND" if "is not a member" in message else "VALIDATION_FAILED")
         assert refused.error["message"].startswith(message)
     assert (await api.operate("POST", "/cluster/transfer?x=1", {})).code == "VALIDATION_FAILED"
     assert (await api.operate("POST", "/cluster/transfer", {"to": "n2"}, key=api.key)).code == "FORBIDDEN"

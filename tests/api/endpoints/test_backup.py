@@ -1,4 +1,4 @@
-"""The backup over HTTP: whole, or visibly not."""
+"""Backups over HTTP: a download is either complete or visibly aborted."""
 
 from __future__ import annotations
 

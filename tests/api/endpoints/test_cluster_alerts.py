@@ -1,4 +1,4 @@
-"""What needs a person of the cluster is told with what needs one in a space."""
+"""Cluster alerts are listed together with a space's alerts."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from tests.api.support.server import Api, served
 
 
 def health(may_lose: int, *members: tuple[State, bool | None], refuses: bool | None = False) -> ClusterHealth:
-    """Of a cluster of nodes n1, n2, … that are and count so, as n1 sees it."""
+    """Build n1's view of nodes n1, n2, … with the given states and voter flags."""
     told = [MemberHealth(f"n{number}", None, state, 0, counts) for number, (state, counts) in enumerate(members, 1)]
     return ClusterHealth("n1", "n1", None, 1, "DEGRADED", may_lose, refuses, told)
 
@@ -28,9 +28,9 @@ def test_what_may_yet_be_lost_is_said() -> None:
     assert list(cluster_alerts(health(1, leads, follows, follows, refuses=None))) == []
     (last,) = cluster_alerts(health(0, leads, follows, gone))
     assert last.message == (
-        "The node 'n3' of the cluster is not reached. When one more node is lost, nothing is answered until it is back."
+        "Node 'n3' is unreachable. If one more node fails, the cluster loses quorum and becomes unavailable."
     )
     (first,) = cluster_alerts(health(1, leads, follows, follows, follows, gone))
-    assert first.message.endswith("It goes on when 1 more node is lost.")
+    assert first.message.endswith("The cluster can tolerate losing 1 more node.")
     (new,) = cluster_alerts(health(0, leads, follows, ("follower", False)))
-    assert "'n3' lost its disk and does not count until it is admitted" in new.message
+    assert "'n3' lost its disk and is not a voter until it is admitted" in new.message

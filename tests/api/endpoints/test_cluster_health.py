@@ -1,4 +1,4 @@
-"""How the cluster does, for a key of a space: also without a leader, and never for a key that nobody knows."""
+"""Cluster health is served to a space's key even without a leader, but never to an unknown key."""
 
 from __future__ import annotations
 

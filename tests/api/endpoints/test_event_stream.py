@@ -20,7 +20,7 @@ from tests.api.support.server import Api, served
 
 
 class Reader:
-    """One stream as a client of Server-Sent Events reads it."""
+    """A minimal client for Server-Sent Events."""
 
     def __init__(self, api: Api, query: str = "", last: str | None = None) -> None:
         headers = {"Authorization": f"Bearer {api.key}"} | ({} if last is None else {"Last-Event-ID": last})
@@ -37,7 +37,7 @@ class Reader:
         self.response.close()
 
     async def block(self) -> dict[str, str]:
-        """The next block of lines; {} at the end."""
+        """Return the fields of the next event, or {} at the end of the stream."""
         fields: dict[str, str] = {}
         async for line in self.response.content:
             text = line.decode().rstrip("\n")
@@ -96,7 +96,7 @@ async def test_the_cursor_moves_while_nothing_matches(api: Api, monkeypatch: pyt
 
 @served
 async def test_who_is_left_behind_by_retention_is_told_so(api: Api) -> None:
-    """Never a silent gap, also for one that was connected all the time."""
+    """A gap is never silent, even for a client that stayed connected."""
     async with Reader(api) as reader:
         await reader.block()
         made = await api.operate("PATCH", f"/spaces/{api.space}", {"settings": {"eventCount": 1}})
@@ -104,7 +104,7 @@ async def test_who_is_left_behind_by_retention_is_told_so(api: Api) -> None:
         actor = hashlib.sha256(api.key.encode()).digest()
         create = msgspec.json.encode({"name": "many"})
         many = [encode_operation("scopes.create", api.space, actor, 0, None, create) for _ in range(2 * TRIM)]
-        api.replica.apply(many)  # in one entry, so that the stream can have read none of them
+        api.replica.apply(many)  # in one entry, so that the stream cannot have read any of them
         last = await reader.block()
         assert last["event"] == "error"
         assert json.loads(last["data"])["error"]["code"] == "CURSOR_EXPIRED"

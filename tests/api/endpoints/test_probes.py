@@ -42,4 +42,4 @@ async def test_without_a_leader_it_lives_but_is_not_ready(api: Api) -> None:
 async def test_a_draining_node_is_not_ready(api: Api) -> None:
     api.replica.draining = True
     reply = await api.request("GET", "/readyz")
-    assert (reply.status, reply.body["reason"]) == (503, "the node drains and stops soon")
+    assert (reply.status, reply.body["reason"]) == (503, "the node is shutting down")

@@ -1,4 +1,4 @@
-"""Bodies of requests, up to their bound."""
+"""Reading request bodies within the limits on size, time and memory."""
 
 from __future__ import annotations
 
@@ -66,12 +66,12 @@ async def test_a_body_that_does_not_come_is_not_waited_for(api: Api, monkeypatch
     head = f"POST /v1/spaces/{api.space}/scopes HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {api.key}\r\n"
     answer = await api.wire(f"{head}Content-Length: 100\r\n\r\n{{".encode())
     assert answer.startswith(b"HTTP/1.1 400 ")
-    assert b"body: did not come within 0.05 s" in answer
+    assert b"body: not received within 0.05 s" in answer
 
 
 @served
 async def test_large_bodies_of_all_requests_together_have_a_bound(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else whoever reaches the port, with a key or without, has a node keep a mebibyte for every connection."""
+    """Otherwise any client, even without a key, could make the node hold 1 MiB per connection."""
     handler = api.server.handler
     monkeypatch.setattr(handler, "body_budget", BodyBudget(2 * BODY_BYTES))
     head = f"POST /v1/spaces/{api.space}/scopes HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {api.key}\r\n"
@@ -90,7 +90,7 @@ async def test_large_bodies_of_all_requests_together_have_a_bound(api: Api, monk
     assert (await api.call("POST", "/scopes", padded[: BODY_BYTES_FREE - 1] + b"}")).status == 201
     slow[0][1].write(padded[-1:])
     assert (await slow[0][0].readuntil(b"\r\n\r\n")).startswith(b"HTTP/1.1 201 ")
-    slow[1][1].transport.abort()  # who goes away gives back as well
+    slow[1][1].transport.abort()  # a disconnect also releases the memory
     async with asyncio.timeout(10):
         while handler.body_budget.bytes:
             await asyncio.sleep(0)

@@ -1,4 +1,4 @@
-"""Connections: what is no HTTP, who has gone, how many there may be."""
+"""Connections: malformed HTTP, disconnects, timeouts, pipelining and limits."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ async def test_http_1_0_is_answered_and_closed(api: Api) -> None:
 @served
 async def test_a_connection_over_the_bound_is_told_so(api: Api) -> None:
     room = api.server._http.limiter
-    await api.run()  # on a connection that is known from then on
+    await api.run()  # authenticates the connection
     room.limit = room.count
     answer = await api.wire(b"")
     assert answer.startswith(b"HTTP/1.1 429 "), answer
@@ -122,13 +122,13 @@ async def test_a_head_that_comes_byte_by_byte_is_given_up(api: Api, monkeypatch:
     for byte in b"GET /healthz HTTP/1.1\r\nHost: " + b"x" * 10_000:
         writer.write(bytes((byte,)))
         await asyncio.sleep(0.01)
-        for _ in range(5):  # what is sent to a closed socket would cost us the answer, so see first whether it is there
+        for _ in range(5):  # writing to a closed socket would lose the response, so check for it first
             await asyncio.sleep(0)
         if ended.done():
             break
     answer = await ended
     assert answer.startswith(b"HTTP/1.1 400 "), answer
-    assert "did not come within 0.3 s" in envelope(answer)["message"]
+    assert "not received within 0.3 s" in envelope(answer)["message"]
     writer.close()
 
 
@@ -141,7 +141,7 @@ async def test_whose_head_comes_in_two_parts_is_answered(api: Api, monkeypatch: 
             writer.write(part)
             await asyncio.sleep(0.05)
         assert (await reader.readuntil(b'"n1"}')).startswith(b"HTTP/1.1 200 ")
-        await asyncio.sleep(0.4)  # longer than a head may take, between two requests
+        await asyncio.sleep(0.4)  # longer than the header timeout, between two requests
     writer.close()
 
 
@@ -171,7 +171,7 @@ async def test_a_node_full_of_silent_connections_still_serves_who_works(api: Api
     silent = []
     for number in range(30):
         silent.append((await asyncio.open_connection("127.0.0.1", api.port))[1])
-        if number % 10 == 9:  # on the connection from before, and on a new one
+        if number % 10 == 9:  # on the existing connection, and on a new one
             assert (await api.call("POST", "/claims/k/renew", {"token": token})).status == 200
             answer = await api.wire(b"GET /healthz HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
             assert answer.startswith(b"HTTP/1.1 200 ")
@@ -226,7 +226,7 @@ async def test_who_offers_another_protocol_is_answered_in_this_one(api: Api, pro
 
 @served
 async def test_a_long_pipeline_is_answered_whole(api: Api) -> None:
-    """Also behind bodies that came in parts, each of which counts as one request that is under way."""
+    """This also holds after bodies that arrived in parts, each of which counts as one request in progress."""
     head = f"PUT /v1/spaces/{api.space}/runs/%d HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {api.key}\r\n"
     reader, writer = await asyncio.open_connection("127.0.0.1", api.port)
     for number in range(QUEUED + 1):
@@ -265,7 +265,7 @@ async def test_who_asks_nothing_for_long_is_closed_and_who_waits_is_not(
 
 
 async def _waiting(api: Api, run: str, wait_ms: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter, Connection]:
-    """A connection on which a request waits for the end of a piece of work, and the server's side of it."""
+    """Open a connection with a pending long poll. Return both ends of it."""
     await api.call("POST", "/once/acquire", {"key": "w", "scopeId": run, "holder": "h", "holderSession": "s"})
     poll = f"GET /v1/spaces/{api.space}/once?scopeId={run}&key=w&waitMs={wait_ms} HTTP/1.1\r\nHost: x\r\n"
     reader, writer = await asyncio.open_connection("127.0.0.1", api.port)
@@ -282,7 +282,7 @@ def post(api: Api, framing: str) -> bytes:
 
 @served
 async def test_a_trailer_is_no_header_of_the_next_request(api: Api) -> None:
-    """The parser makes it one. Behind a proxy, which shares connections, one client would lend another its key."""
+    """aiohttp would pass it on. Through a proxy that shares connections, a client could get another's key."""
     trailer = f"0\r\nAuthorization: Bearer {api.key}\r\n\r\n".encode()
     unkeyed = f"GET /v1/spaces/{api.space}/scopes HTTP/1.1\r\nHost: x\r\n\r\n".encode()
     for together in (True, False):
@@ -303,7 +303,7 @@ async def test_a_body_that_nobody_reads_keeps_no_later_request_waiting(api: Api)
     writer.write(unkeyed.encode())
     answer = await reader.readuntil(b"}}")
     assert envelope(answer)["code"] == "UNAUTHENTICATED"
-    writer.write(b" " * limits.BODY_BYTES)  # who sends it all the same sees an answer, and an end behind it
+    writer.write(b" " * limits.BODY_BYTES)  # a client that sends it anyway gets the response, then EOF
     assert await _ends(reader) == b""
     writer.close()
 
@@ -316,7 +316,7 @@ async def test_an_empty_line_behind_a_body_is_no_request(api: Api, monkeypatch: 
         writer.write(post(api, "Content-Length: 2") + b"{}")
         assert (await reader.readuntil(b"}")).startswith(b"HTTP/1.1 201 ")
         writer.write(b"\r\n")
-        await asyncio.sleep(0.3)  # longer than a head may take
+        await asyncio.sleep(0.3)  # longer than the header timeout
     writer.close()
 
 
@@ -343,7 +343,7 @@ async def test_what_waits_behind_a_request_takes_little_memory(api: Api) -> None
     writer.write((post(api, f"Content-Length: {large}") + b"{}".ljust(large)) * count)
     await eventually(lambda: connection.transport is not None and not connection.transport.is_reading())
     assert connection._read_ahead._bytes < 5 * limits.BODY_BYTES_FREE
-    assert (await api.call("POST", f"/scopes/{run}/cancel")).status == 200  # which answers the poll
+    assert (await api.call("POST", f"/scopes/{run}/cancel")).status == 200  # this ends the long poll
     writer.write(b"GET /healthz HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
     assert len(re.findall(rb"HTTP/1.1 201 ", await _ends(reader))) == count
     writer.close()

@@ -1,4 +1,4 @@
-"""Who stays and who goes when a node is full of connections."""
+"""Which connections are rejected or evicted at the connection limit."""
 
 from __future__ import annotations
 
@@ -11,59 +11,59 @@ from runstate_statemachine.schema.errors import SERVICE_RATE_LIMITED
 
 
 class FakeConnection:
-    """What a room knows of a connection."""
+    """Implements `LimitedConnection`."""
 
-    def __init__(self, address: str = "10.0.0.1", *, known: bool = False) -> None:
-        self.address, self.authenticated, self.dropped = address, known, False
+    def __init__(self, address: str = "10.0.0.1", *, authenticated: bool = False) -> None:
+        self.address, self.authenticated, self.dropped = address, authenticated, False
 
     def drop(self) -> None:
         self.dropped = True
 
 
-def connection(address: str = "10.0.0.1", *, known: bool = False) -> Any:
-    return FakeConnection(address, known=known)
+def connection(address: str = "10.0.0.1", *, authenticated: bool = False) -> Any:
+    return FakeConnection(address, authenticated=authenticated)
 
 
 def test_the_oldest_stranger_makes_room_and_who_is_known_stays() -> None:
-    room = ConnectionLimiter(most=3)
+    limiter = ConnectionLimiter(limit=3)
     old, worker, young = connection(), connection(), connection()
-    assert [room.add(one) for one in (old, worker, young)] == [None] * 3
+    assert [limiter.add(one) for one in (old, worker, young)] == [None] * 3
     worker.authenticated = True
     new = connection()
-    assert room.add(new) is None
+    assert limiter.add(new) is None
     assert (old.dropped, worker.dropped, young.dropped, new.dropped) == (True, False, False, False)
-    room.remove(old)
-    assert room.add(connection()) is None
+    limiter.remove(old)
+    assert limiter.add(connection()) is None
     assert (worker.dropped, young.dropped, new.dropped) == (False, True, False)
-    assert room.evicted == 2
+    assert limiter.evicted == 2
 
 
 def test_when_all_are_known_who_comes_is_told_so() -> None:
-    room = ConnectionLimiter(most=2)
+    limiter = ConnectionLimiter(limit=2)
     for _ in range(2):
-        assert room.add(connection(known=True)) is None
+        assert limiter.add(connection(authenticated=True)) is None
     late = connection()
-    refused = room.add(late)
+    refused = limiter.add(late)
     assert refused is not None
     assert refused.error is SERVICE_RATE_LIMITED
-    assert "maximum of 2 connections" in refused.message
-    room.remove(late)
-    assert room.count == 2
+    assert "limit of 2 connections" in refused.message
+    limiter.remove(late)
+    assert limiter.count == 2
 
 
 def test_one_address_cannot_have_them_all() -> None:
-    room = ConnectionLimiter(most=10, most_of_address=2)
+    limiter = ConnectionLimiter(limit=10, limit_per_address=2)
     first = connection("10.0.0.1")
-    assert room.add(first) is None
-    assert room.add(connection("10.0.0.1")) is None
+    assert limiter.add(first) is None
+    assert limiter.add(connection("10.0.0.1")) is None
     third = connection("10.0.0.1")
-    refused = room.add(third)
+    refused = limiter.add(third)
     assert refused is not None
-    assert refused.message == "10.0.0.1 has its maximum of 2 connections to this node"
-    room.remove(third)
-    assert room.add(connection("10.0.0.2")) is None
-    room.remove(first)
-    assert room.add(connection("10.0.0.1")) is None
+    assert refused.message == "10.0.0.1 has reached its limit of 2 connections (connections_of_address)"
+    limiter.remove(third)
+    assert limiter.add(connection("10.0.0.2")) is None
+    limiter.remove(first)
+    assert limiter.add(connection("10.0.0.1")) is None
 
 
 @pytest.mark.parametrize(

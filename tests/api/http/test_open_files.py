@@ -1,4 +1,4 @@
-"""Room for connections."""
+"""Fitting the connection limit to the open-file limit."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A loop that stood still drops what piled up."""
+"""After the event loop was paused, connections are dropped unread."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ async def test_connections_are_dropped_unread(api: Api, monkeypatch: pytest.Monk
         await asyncio.sleep(0.001)
     head = f"PUT /v1/spaces/{api.space}/runs/x HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {api.key}\r\n"
     writer.write(f"{head}Content-Length: 0\r\n\r\n".encode())
-    time.sleep(0.5)  # the loop stands still; nothing can be awaited
+    time.sleep(0.5)  # pause the event loop
     while http.limiter.count:
         await asyncio.sleep(0.001)
     assert api.replica.machine.index == index

@@ -1,4 +1,4 @@
-"""Results as bytes on the wire."""
+"""Rendering results as HTTP responses."""
 
 from __future__ import annotations
 

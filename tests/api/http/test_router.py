@@ -1,4 +1,4 @@
-"""The routing table, on paths of its own and on all that is declared."""
+"""The routing table, with synthetic paths and with all declared ones."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ assert registry.PRIMITIVES
 
 @dataclass(frozen=True)
 class FakeEndpoint:
-    """An endpoint that is only found, never called."""
+    """An endpoint that is routed to but never called."""
 
     method: str
     template: str

@@ -1,4 +1,4 @@
-"""Who reads slowly: how slowly one may, and who goes when answers fill the memory."""
+"""Slow clients: the minimum read rate, and eviction when unread responses exceed their limit."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from runstate_api.http.slow_clients import SlowClients
 
 
 class Writing:
-    """A transport with so much unsent."""
+    """A transport with `left` unsent bytes."""
 
     def __init__(self, left: int) -> None:
         self.left, self.aborted = left, False

@@ -1,4 +1,4 @@
-"""Clients over TLS: the certificate is good for them or not used, and is replaced while the node runs."""
+"""HTTPS: certificate validation, reloading at run time, and the limit on handshakes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.api.support.replica import LocalReplica
 
 
 class Files:
-    """A certificate that this node shows, with the authority that its clients believe."""
+    """A node's HTTPS certificate and the CA that its clients trust."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -63,15 +63,15 @@ def test_one_that_clients_would_refuse_is_not_used(files: Files) -> None:
     files.put("10.0.0.1", "n1.example.com")
     assert load_certificate(files.config(host="10.0.0.1")) is not None
     assert load_certificate(files.config(host="n1.example.com")) is not None
-    with pytest.raises(CertificateError, match=r"clients that come to 127\.0\.0\.1 would refuse .*IP address mismatch"):
+    with pytest.raises(CertificateError, match=r"that connect to 127\.0\.0\.1 would reject .*IP address mismatch"):
         load_certificate(files.config())
-    with pytest.raises(CertificateError, match=r"come to n2\.example\.com would refuse .*Hostname mismatch"):
+    with pytest.raises(CertificateError, match=r"connect to n2\.example\.com would reject .*Hostname mismatch"):
         load_certificate(files.config(host="n2.example.com"))
     files.put("127.0.0.1", days=-1)
     with pytest.raises(CertificateError, match="certificate has expired"):
         load_certificate(files.config())
     files.key.write_text("no key")
-    with pytest.raises(CertificateError, match="cannot be used together"):
+    with pytest.raises(CertificateError, match=r"failed to load certificate .* with key"):
         load_certificate(files.config())
     assert load_certificate(msgspec.structs.replace(files.config(), https_certificate=None)) is None
 
@@ -131,7 +131,7 @@ def test_every_kind_of_client_is_served_and_a_new_certificate_greets_who_comes_n
             async with asyncio.timeout(20):
                 while await asyncio.to_thread(ends_at, port, context) == before:
                     await asyncio.sleep(0.02)
-            async with kept.get(f"{url}/healthz") as answer:  # on the connection from before
+            async with kept.get(f"{url}/healthz") as answer:  # on the existing connection
                 assert answer.status == 200
             shutil.copy(files.authority.certificate, files.certificate)  # fits neither the key nor the host
             await asyncio.sleep(0.2)
@@ -141,7 +141,7 @@ def test_every_kind_of_client_is_served_and_a_new_certificate_greets_who_comes_n
 
 
 def test_who_never_ends_the_greeting_makes_room(files: Files) -> None:
-    """Nobody counts them as connections, but each is an open file."""
+    """Pending handshakes do not count as connections, but each holds a file descriptor."""
     files.put("127.0.0.1")
     https = load_certificate(files.config())
     assert https is not None
@@ -157,13 +157,13 @@ def test_who_never_ends_the_greeting_makes_room(files: Files) -> None:
             def connection_made(self, transport: asyncio.BaseTransport) -> None:
                 served.set_result(transport)
 
-        listening = await listen(Greeted, bound, https.context, greetings=3)
+        listening = await listen(Greeted, bound, https.context, handshakes_max=3)
         writers = []
         for _ in range(8):
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
             ended.append(asyncio.create_task(reader.read()))
             writers.append(writer)
-        async with asyncio.timeout(8):  # long before the time for a greeting is up
+        async with asyncio.timeout(8):  # before the handshake timeout
             assert await asyncio.gather(*ended[:5]) == [b""] * 5
             context = ssl.create_default_context(cafile=str(files.authority.certificate))
             writers.append((await asyncio.open_connection("127.0.0.1", port, ssl=context))[1])

@@ -59,9 +59,9 @@ def test_parameters_are_decoded() -> None:
     [
         ("a=1&a=1", "a: given twice in the query"),
         (f"{'x' * 5000}=1&{'x' * 5000}=1", f"{'x' * 100}: given twice in the query"),
-        ("a=%f", "a: has a % that two hexadecimal digits do not follow; write %25 for it"),
-        ("a=%ff", "a: is not UTF-8 once it is percent-decoded"),
-        ("%=1", "query: has a % that two hexadecimal digits do not follow; write %25 for it"),
+        ("a=%f", "a: % must be followed by two hexadecimal digits; write a literal % as %25"),
+        ("a=%ff", "a: is not valid UTF-8 after percent-decoding"),
+        ("%=1", "query: % must be followed by two hexadecimal digits; write a literal % as %25"),
     ],
 )
 def test_parameters_that_are_no_text_or_double_are_refused(query: str, message: str) -> None:

@@ -1,4 +1,4 @@
-"""Who is still there: connections that come and go."""
+"""Tracking a client's presence across disconnects and reconnects."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from runstate_api.longpoll.client_presence import ClientPresence
 
 
 class Link(Connection):
-    """A connection of which only its loss is used."""
+    """A fake connection that can only be lost."""
 
     lost = False
 

@@ -1,4 +1,4 @@
-"""Clients that go while they wait for a message, nodes without a leader or that stop: nothing is taken or lost."""
+"""No message is lost or wrongly delivered when a waiting client disconnects, the leader fails or the node stops."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ async def test_the_wake_of_one_that_goes_at_that_moment_passes_on(api: Api, monk
         real(crowd, place, offer)
         monkeypatch.undo()
         assert place.poll is not None
-        place.poll.end(EndReason.GONE)  # woken, but not yet come to run
+        place.poll.end(EndReason.GONE)  # woken, but not yet running
 
     monkeypatch.setattr(WaiterGroup, "_wake", goes)
     await box.send(1)
@@ -101,7 +101,7 @@ async def test_what_was_handed_out_to_one_who_has_gone_is_taken_back(api: Api, w
 
 @served
 async def test_what_is_handed_out_in_the_turn_in_which_the_client_goes_is_taken_back(api: Api) -> None:
-    """The loop closes the transport then, and tells of it in its next turn."""
+    """The loop closes the transport immediately, but reports it only in its next iteration."""
     box = await Box.made(api, maxAttempts=1)
     await box.send(1)
     real = api.replica.propose

@@ -1,4 +1,4 @@
-"""Operations under way, and those who wait for them."""
+"""Retries wait for the operation that is in flight."""
 
 from __future__ import annotations
 

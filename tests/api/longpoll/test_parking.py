@@ -1,4 +1,4 @@
-"""Requests that wait at their node for a message or a task: one for each that comes, in order, and nothing written."""
+"""Parked requests: one wakeup per message or task, in FIFO order, with no log entries while they wait."""
 
 from __future__ import annotations
 
@@ -174,7 +174,7 @@ async def test_a_window_that_opens_by_itself_wakes_one_to_make_the_entry(api: Ap
     await eventually(lambda: box.parked == 3)
     await settled(api)
     assert box.written("tasks.admit") == 0
-    await asyncio.sleep(0.06)  # its timer goes by the loop's clock, and asks what time it is
+    await asyncio.sleep(0.06)  # the timer runs on the loop's clock, then reads the cluster's time
     assert box.written("tasks.admit") == 0
     api.replica.clocks.wall_ms += 50
     await eventually(lambda: sum(task.done() for task in parked) == 2)

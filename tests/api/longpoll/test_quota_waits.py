@@ -1,4 +1,4 @@
-"""Waiting for units of a quota: a request that stands in line writes nothing while it waits, and is told in time."""
+"""Waiting for quota units: a queued request writes nothing while it waits, and is woken on time."""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""Crowds of parked requests against a model: things come and go, proposals take time and fail, clients leave, and time
-opens what no entry touches. Once all that is over, nobody waits for what is there.
+"""A model test of waiter groups: no wakeup is lost.nnWork appears and disappears, proposals are slow or fail, clients
+disconnect, and time alone makes work available. Once everything has settled, no request may be waiting for work that
+exists.
 """
 
 from __future__ import annotations
@@ -28,11 +29,11 @@ from tests.tiers import seeds
 
 KINDS = ("a", "b")  # what a request asks for; "any" is served by both
 OPEN_MS = 10
-BEHIND_MS = 3  # the clock of entries is behind what readers are told
+BEHIND_MS = 3  # entry timestamps lag the time that readers see
 
 
 class Shop:
-    """A replica whose machine is a few shelves of equal things, with a log of one."""
+    """A fake single-node replica whose state is a stock of identical items of each kind."""
 
     def __init__(self, seed: int, rough: str) -> None:
         self.random = random.Random(seed)
@@ -40,9 +41,9 @@ class Shop:
         self.machine: Any = self
         self.draining = False
         self.index = 0
-        self.shelf = 0  # where things are, and what is touched when there are more
+        self.shelf = 0  # part of the topic name; it changes, so that groups must register again
         self.stock = Counter[str]()
-        self.opens_ms: int | None = None  # wall time at which one more of everything is there
+        self.opens_ms: int | None = None  # wall time at which one more item of each kind appears
         self.ended = False
         self.proposals = 0
         self._subscribers: list[Any] = []
@@ -77,7 +78,7 @@ class Shop:
         return [("stock", f"{kind} {self.shelf}") for kind in kinds]
 
     def apply(self, change: Any = None, *, jump: bool = False) -> Any:
-        """One entry. jump: readers are told only that all may be different."""
+        """Apply one entry. With `jump`, report it as a snapshot instead of its topics."""
         self.index += 1
         before, known = self.stock.copy(), (self.ended, self.opens_ms)
         if self.opens_ms is not None and self.opens_ms <= self.read_wall_ms() - BEHIND_MS:
@@ -99,7 +100,7 @@ class Shop:
         return answer
 
     def take(self, kind: str) -> int:
-        """Status of a proposal, as the machine judges it."""
+        """Apply a proposal and return its status."""
         if self.ended:
             return 409
         found = [one for one in self.serving(kind) if self.stock[one]]
@@ -170,14 +171,14 @@ class Scene:
             case 6:
                 shop.apply(lambda: shop.stock.update(dice.choices(KINDS, k=dice.choice((1, 1, 2, 5)))))
             case 7 | 8:
-                shop.apply(lambda: shop.take("any"), jump=dice.random() < 0.3)  # somebody elsewhere
+                shop.apply(lambda: shop.take("any"), jump=dice.random() < 0.3)  # through another node
             case 9 if self.waiting:
                 dice.choice(list(self.waiting.values()))[1].lose()
             case 11 if shop.opens_ms is None:
                 opens_ms = shop.read_wall_ms() + dice.randrange(OPEN_MS)
                 shop.apply(lambda: setattr(shop, "opens_ms", opens_ms))
             case 12 if dice.random() < 0.3:
-                shop.apply(lambda: shop.stock.update(dice.choice(KINDS)), jump=True)  # an image
+                shop.apply(lambda: shop.stock.update(dice.choice(KINDS)), jump=True)  # a snapshot
             case 13 if dice.random() < 0.3:
                 await asyncio.sleep(0.003)
             case _:

@@ -1,4 +1,4 @@
-"""The hub of polls, by itself."""
+"""The watch registry in isolation."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def with_hub(test: Callable[[LocalReplica, WatchRegistry], Awaitable[None]]) -> 
 
 
 def touch(replica: LocalReplica, *topics: str) -> int:
-    """An entry that touched these, as far as the hub can tell."""
+    """Notify the registry of an entry that touched these topics."""
     index = replica.machine.index = replica.machine.index + 1
     for subscriber in replica._subscribers:
         subscriber(index, ApplyResult([], [("t", topic) for topic in topics]))
@@ -31,8 +31,8 @@ def touch(replica: LocalReplica, *topics: str) -> int:
 
 
 @with_hub
-async def test_only_what_it_waits_for_wakes_a_poll(replica: LocalReplica, hub: WatchRegistry) -> None:
-    with hub.poll(ClientPresence(), asyncio.get_running_loop().time() + 60) as poll:
+async def test_only_what_it_waits_for_wakes_a_poll(replica: LocalReplica, registry: WatchRegistry) -> None:
+    with registry.poll(ClientPresence(), asyncio.get_running_loop().time() + 60) as poll:
         waiting = asyncio.create_task(poll.wait_touched([("t", "a"), ("t", "b")]))
         await asyncio.sleep(0)
         touch(replica, "c")
@@ -41,69 +41,71 @@ async def test_only_what_it_waits_for_wakes_a_poll(replica: LocalReplica, hub: W
         touch(replica, "b")
         assert await waiting is True
         assert poll.end_reason is None
-    assert (len(hub), hub._watchers) == (0, {})
+    assert (len(registry), registry._watchers) == (0, {})
 
 
 @with_hub
-async def test_time_ends_a_poll_for_good(replica: LocalReplica, hub: WatchRegistry) -> None:
-    with hub.poll(ClientPresence(), asyncio.get_running_loop().time() + 0.01) as poll:
+async def test_time_ends_a_poll_for_good(replica: LocalReplica, registry: WatchRegistry) -> None:
+    with registry.poll(ClientPresence(), asyncio.get_running_loop().time() + 0.01) as poll:
         assert await poll.wait_touched([("t", "a")]) is False
         assert poll.end_reason is EndReason.TIMEOUT
         assert await poll.wait_touched([("t", "a")]) is False
 
 
 @with_hub
-async def test_what_was_touched_a_moment_ago_counts(replica: LocalReplica, hub: WatchRegistry) -> None:
+async def test_what_was_touched_a_moment_ago_counts(replica: LocalReplica, registry: WatchRegistry) -> None:
     before = touch(replica, "a")
     after = touch(replica, "b")
-    with hub.poll(ClientPresence(), asyncio.get_running_loop().time() + 0.01) as poll:
+    with registry.poll(ClientPresence(), asyncio.get_running_loop().time() + 0.01) as poll:
         assert await poll.wait_touched([("t", "b")], since=before) is True
         assert await poll.wait_touched([("t", "b")], since=after) is False
 
 
 @with_hub
-async def test_what_is_remembered_no_more_may_have_been_touched(replica: LocalReplica, hub: WatchRegistry) -> None:
+async def test_what_is_remembered_no_more_may_have_been_touched(replica: LocalReplica, registry: WatchRegistry) -> None:
     index = touch(replica, "a")
     for _ in range(RECENT_ENTRIES):
         touch(replica, "b")
-    assert hub.touched_since(index, [("t", "a")]) is False
+    assert registry.touched_since(index, [("t", "a")]) is False
     touch(replica, "b")
-    assert hub.touched_since(index, [("t", "a")]) is True
+    assert registry.touched_since(index, [("t", "a")]) is True
 
 
 @with_hub
-async def test_an_image_in_the_place_of_the_state_wakes_every_poll(replica: LocalReplica, hub: WatchRegistry) -> None:
+async def test_an_image_in_the_place_of_the_state_wakes_every_poll(
+    replica: LocalReplica, registry: WatchRegistry
+) -> None:
     before = touch(replica, "a")
     later = asyncio.get_running_loop().time() + 60
-    with hub.poll(ClientPresence(), later) as one, hub.poll(ClientPresence(), later) as other:
+    with registry.poll(ClientPresence(), later) as one, registry.poll(ClientPresence(), later) as other:
         waiting = [asyncio.create_task(poll.wait_touched([("t", "b")])) for poll in (one, other)]
         await asyncio.sleep(0)
         replica.machine.index = before + 1
         for jumped in replica._jumped:
             jumped(before + 1)
         assert await asyncio.gather(*waiting) == [True, True]
-    assert hub.touched_since(before, [("t", "c")]) is True
-    assert hub.touched_since(before + 1, [("t", "c")]) is False
+    assert registry.touched_since(before, [("t", "c")]) is True
+    assert registry.touched_since(before + 1, [("t", "c")]) is False
     touch(replica, "c")
-    assert hub.touched_since(before, [("t", "d")]) is True
-    assert hub.touched_since(before + 1, [("t", "d")]) is False
+    assert registry.touched_since(before, [("t", "d")]) is True
+    assert registry.touched_since(before + 1, [("t", "d")]) is False
 
 
 @with_hub
-async def test_draining_ends_all_polls(replica: LocalReplica, hub: WatchRegistry) -> None:
+async def test_draining_ends_all_polls(replica: LocalReplica, registry: WatchRegistry) -> None:
     later = asyncio.get_running_loop().time() + 60
-    with hub.poll(ClientPresence(), later) as poll:
+    with registry.poll(ClientPresence(), later) as poll:
         waiting = asyncio.create_task(poll.wait_touched([("t", "a")]))
         await asyncio.sleep(0)
-        hub.drain()
+        registry.drain()
         assert await waiting is False
         assert poll.end_reason is EndReason.DRAINING
-    with hub.poll(ClientPresence(), later) as poll:
+    with registry.poll(ClientPresence(), later) as poll:
         assert poll.end_reason is EndReason.DRAINING
 
 
 @with_hub
-async def test_a_draining_replica_lets_nobody_begin(replica: LocalReplica, hub: WatchRegistry) -> None:
+async def test_a_draining_replica_lets_nobody_begin(replica: LocalReplica, registry: WatchRegistry) -> None:
     replica.draining = True
-    with hub.poll(ClientPresence(), asyncio.get_running_loop().time() + 60) as poll:
+    with registry.poll(ClientPresence(), asyncio.get_running_loop().time() + 60) as poll:
         assert await poll.wait_touched([("t", "a")]) is False

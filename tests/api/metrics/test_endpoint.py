@@ -51,7 +51,7 @@ async def test_requests_and_errors_are_counted_by_operation(api: Api) -> None:
 
 @served
 async def test_what_takes_less_than_a_millisecond_is_measured_too(api: Api) -> None:
-    """The loop's own time goes in milliseconds, while a read takes some tenths of one."""
+    """The loop's clock has millisecond resolution, but a read takes only tenths of a millisecond."""
     run = await api.run()
     for _ in range(20):
         await api.call("GET", f"/scopes/{run}")

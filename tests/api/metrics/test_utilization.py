@@ -1,4 +1,4 @@
-"""Business levels in `/metrics`: by name only for who has the key, and bounded whatever there is."""
+"""Utilization metrics: names appear only with a metrics key, and the output is bounded."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ NASTY = 'a "name" \\ of\nthree\u2028lines\t😀'
 
 @asynccontextmanager
 async def naming(api: Api) -> AsyncIterator[None]:
-    """Another front of the same node, which names things; calls go there meanwhile."""
+    """Send calls to a second server on the same replica, whose metrics include names."""
     listening = socket.create_server(("127.0.0.1", 0))
     server = HttpServer(
         api.replica, Credentials(*(frozenset({sha256(key.encode()).digest()}) for key in (OPERATOR_KEY, KEY)))
@@ -36,7 +36,7 @@ async def naming(api: Api) -> AsyncIterator[None]:
 
 
 async def told(api: Api, key: str | None = None) -> dict[str, dict[tuple[str, ...], float]]:
-    """By metric and the values of its labels, the space's id left out."""
+    """Return the samples by metric and label values, without the space ID."""
     reply = await api.request("GET", "/metrics", key=key)
     assert reply.status == 200
     found: dict[str, dict[tuple[str, ...], float]] = {}
@@ -73,7 +73,7 @@ async def test_with_its_key_it_names_things_whatever_they_are_called(api: Api) -
         found = await told(api, KEY)
     assert found["runstate_pool_units"] == {(NASTY, "default"): 3, ("later", "default"): 4}
     assert found["runstate_budget_left"] == {("tokens", "EUR", "default"): 12.34}
-    assert found["runstate_events_total"]["default", "permit.created"] == 1  # it counts from its start on
+    assert found["runstate_events_total"]["default", "permit.created"] == 1  # counted since that server started
 
 
 @served

@@ -1,4 +1,4 @@
-"""The OpenAPI document: valid, whole, and the same as what is served."""
+"""The OpenAPI document is valid, complete and consistent with real responses."""
 
 from __future__ import annotations
 
@@ -114,7 +114,7 @@ async def test_requests_have_the_bounds_that_are_checked(api: Api) -> None:
     once = operations(found)["once.get"]
     required = {parameter["name"]: parameter["required"] for parameter in once["parameters"]}
     assert required == {"spaceId": True, "scopeId": True, "key": True, "waitMs": False}
-    # It is the one bound that cuts without a word, so the document has to say it.
+    # This is the only limit that clamps silently, so the document must state it.
     waits = [schema["properties"]["waitMs"], *(p["schema"] for p in once["parameters"] if p["name"] == "waitMs")]
     assert {wait["description"] for wait in waits} == {
         f"for how long to wait; above {WAIT_MS_MAX:,} it is {WAIT_MS_MAX:,}"
@@ -144,7 +144,7 @@ async def test_keys_are_asked_for_where_they_are_needed(api: Api) -> None:
 
 @served
 async def test_answers_fit_their_schemas(api: Api) -> None:
-    """A sample of real answers against the document; every field that is answered is described."""
+    """Check a sample of real responses against the document. Every returned field must be described."""
     found = await document(api)
     run = await api.run()
     claim = await api.call("POST", "/claims", {"key": "k", "scopeId": run, "holder": "h", "holderSession": "s"})

@@ -1,4 +1,4 @@
-"""JSON Schemas of requests and answers."""
+"""JSON Schemas of requests and responses."""
 
 from __future__ import annotations
 

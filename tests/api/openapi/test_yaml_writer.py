@@ -1,4 +1,4 @@
-"""YAML of JSON values."""
+"""Writing JSON values as YAML."""
 
 from __future__ import annotations
 

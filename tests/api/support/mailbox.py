@@ -1,4 +1,4 @@
-"""A mailbox for tests of the front: who asks for what is in it, waits for it, and puts something in."""
+"""A queue fixture for HTTP tests: send, receive and wait for messages and tasks."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ME = {"holder": "h", "holderSession": "s"}
 
 
 class Box:
-    """A mailbox, a run, and those who ask for what is in them."""
+    """A queue and a run, with helpers to use them."""
 
     def __init__(self, api: Api, run: str, mailbox: str) -> None:
         self.api = api
@@ -33,7 +33,7 @@ class Box:
         return await self.api.call("POST", f"/mailboxes/{self.mailbox}/recv", body, **options)
 
     async def park(self, count: int = 1, wait_ms: int = WAIT_MS, **options: Any) -> list[asyncio.Task[Reply]]:
-        """One after the other, in this order."""
+        """Start `count` waiting receives, in order, and return once all are parked."""
         tasks = []
         for _ in range(count):
             before = self.parked
@@ -46,13 +46,13 @@ class Box:
         return await self.api.call("POST", "/tasks/admit", body)
 
     async def send(self, payload: Any) -> Reply:
-        """payload: a JSON value, or the text of one as bytes."""
+        """Send a message. `payload` is a JSON value, or its text as bytes."""
         text = payload if isinstance(payload, bytes) else json.dumps(payload).encode()
         body = b'{"scopeId": "%b", "payload": %b}' % (self.run.encode(), text)
         return await self.api.call("POST", f"/mailboxes/{self.mailbox}/messages", body)
 
     async def send_all(self, payloads: list[int]) -> None:
-        """In one entry."""
+        """Send several messages in one log entry."""
         items = [
             {
                 "method": "POST",
@@ -71,11 +71,11 @@ class Box:
         return await self.api.call("POST", "/tasks", body)
 
     def take_elsewhere(self) -> int:
-        """The status of a receive at another node."""
+        """Simulate a receive through another node, and return its status."""
         return self._elsewhere("messages.receive", **ME)
 
     def send_elsewhere(self, payload: Any) -> int:
-        """The status of a message sent through another node."""
+        """Simulate a send through another node, and return its status."""
         return self._elsewhere("messages.send", payload=payload)
 
     def _elsewhere(self, name: str, **fields: Any) -> int:
@@ -89,7 +89,7 @@ class Box:
         return len(self.api.server._registry)
 
     def written(self, name: str = "messages.receive") -> int:
-        """How many operations of that name are in the log."""
+        """Count the operations with this name in the log."""
         return [decode_operation(data).name for entry in self.api.replica.entries for data in entry].count(name)
 
 
@@ -99,7 +99,7 @@ def payloads(replies: list[Reply]) -> list[Any]:
 
 
 async def settled(api: Api) -> None:
-    """Whatever was on its way is done."""
+    """Wait until no more entries are being applied."""
     for _ in range(20):
         await asyncio.sleep(0)
     index = -1

@@ -1,7 +1,6 @@
-"""The replica in memory, as tests of the HTTP front need it.
+"""The in-memory replica with fault injection for HTTP tests.
 
-Its clocks stand still unless a test moves them, and a test can take its leader away, or lose the outcomes of what is on
-its way.
+Its clocks move only when a test advances them. A test can remove the leader or lose the outcomes of proposals.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ WALL_START_MS = 1_767_225_600_000  # 2026-01-01T00:00:00Z
 
 
 class ManualClocks(Clocks):
-    """They move when they are told to."""
+    """Clocks that move only through `advance`."""
 
     lease_ms = 0
     wall_ms = WALL_START_MS
@@ -31,9 +30,13 @@ class ManualClocks(Clocks):
 
 
 class LocalReplica(MemoryReplica):
-    """exhausted: why no new work is taken. losing: outcomes of what is applied from now on reach nobody.
+    """An in-memory replica that a test controls.
 
-    entries: what callers had it apply. reads: how often they asked for a read index.
+    Attributes:
+        exhausted: If set, the reason with which new work is rejected for lack of disk space.
+        losing: If True, operations are applied but their outcomes are lost.
+        entries: The entries that were proposed and applied.
+        reads: The number of ReadIndex requests.
     """
 
     def __init__(self, url: str = "http://127.0.0.1:7070") -> None:
@@ -59,7 +62,7 @@ class LocalReplica(MemoryReplica):
         outcome = await super().propose(operation, urgent=urgent, deadline=deadline)
         if self.losing:
             await asyncio.sleep(deadline - asyncio.get_running_loop().time())
-            raise OutcomeUnknown("the deadline passed while the operation was on its way")
+            raise OutcomeUnknown("the deadline passed while the operation was in flight")
         return outcome
 
     async def transfer(self, node_id: str | None, deadline: float) -> str:
@@ -91,7 +94,7 @@ class LocalReplica(MemoryReplica):
         return super().append(operations)
 
     def apply(self, operations: list[bytes]) -> list[Outcome]:
-        """One entry of these operations, past every caller."""
+        """Apply these operations as one entry, bypassing `propose` and `entries`."""
         return MemoryReplica.append(self, operations)
 
     @property

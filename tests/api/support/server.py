@@ -1,11 +1,11 @@
-"""Tests of the HTTP front against a real server on a real socket.
+"""Run a test against a real HTTP server on a real socket.
 
     @served
     async def test_something(api: Api) -> None:
         reply = await api.call("POST", "/claims", {...})
 
-gives the test a server before a replica in this process, with a space and a key in it. Other parameters of the test
-are pytest's. A defect of the machine or an INTERNAL answer that the test did not ask for fails it.
+The test gets a server over an in-memory replica, with a space and an API key. Its other parameters come from pytest. An
+internal error in the state machine or the server fails the test.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class Reply:
 
     @property
     def error(self) -> Any:
-        """The error envelope, checked for what every one must have."""
+        """The error envelope, checked for its required fields."""
         assert self.status >= 400, (self.status, self.content)
         error = self.body["error"]
         assert set(error) <= {"code", "message", "requestId", "details"}, error
@@ -83,11 +83,11 @@ class Api:
         return port
 
     async def call(self, method: str, path: str, body: Any = _ABSENT, **options: Any) -> Reply:
-        """A call below the space, with its key. body: JSON, or bytes as they are."""
+        """Call a path of the space with its key. `body` is a JSON value, or raw bytes."""
         return await self.request(method, f"/v1/spaces/{self.space}{path}", body, **{"key": self.key, **options})
 
     async def operate(self, method: str, path: str, body: Any = _ABSENT, **options: Any) -> Reply:
-        """A call of the operator."""
+        """Call the operator API."""
         return await self.request(method, f"/admin/v1{path}", body, **{"key": OPERATOR_KEY, **options})
 
     async def request(
@@ -100,7 +100,7 @@ class Api:
         idempotency_key: str | None = None,
         headers: Mapping[str, str] | None = None,
     ) -> Reply:
-        """Any request. path: as it goes over the wire, percent-encoded by the caller."""
+        """Send any request. The caller must percent-encode `path`."""
         given = dict(headers or {})
         if key is not None:
             given["Authorization"] = f"Bearer {key}"
@@ -115,7 +115,7 @@ class Api:
             return Reply(response.status, response.headers.copy(), await response.read())
 
     async def wire(self, data: bytes, *, end: bool = False) -> bytes:
-        """Send bytes over a connection of their own and read until the server closes it. end: half-close after them."""
+        """Send raw bytes on a new connection and read until it closes. If `end` is set, half-close after sending."""
         reader, writer = await asyncio.open_connection("127.0.0.1", self.port)
         try:
             writer.write(data)
@@ -142,7 +142,7 @@ class Api:
 
 @asynccontextmanager
 async def serving(replica: LocalReplica | None = None, limits: ClientLimits | None = None) -> AsyncIterator[Api]:
-    """A server with a space and a key."""
+    """Start a server with a space and an API key."""
     replica = LocalReplica() if replica is None else replica
     listening = socket.create_server(("127.0.0.1", 0), backlog=1024)
     url = f"http://127.0.0.1:{listening.getsockname()[1]}"
@@ -160,7 +160,7 @@ async def serving(replica: LocalReplica | None = None, limits: ClientLimits | No
 
 
 def served(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
-    """Run the test in a loop of its own, with an `Api` as its first argument."""
+    """Run the test in its own event loop, with an `Api` as its first argument."""
     _, *others = inspect.signature(test).parameters.values()
 
     @wraps(test)
@@ -171,7 +171,7 @@ def served(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
                 await test(api, **arguments)
             assert not replica.defects, replica.defects
 
-        logged = _Defects()
+        logged = _ErrorLog()
         logger = logging.getLogger("runstate.http")
         logger.addHandler(logged)
         try:
@@ -186,8 +186,8 @@ def served(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
     return run
 
 
-class _Defects(logging.Handler):
-    """Keeps what the front logs as its own fault."""
+class _ErrorLog(logging.Handler):
+    """Collects the errors that the server logs."""
 
     def __init__(self) -> None:
         super().__init__(logging.ERROR)

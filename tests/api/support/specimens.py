@@ -1,6 +1,6 @@
-"""Requests made from declarations: one that fits, and every way in which one field of it can fail to.
+"""Generate requests from declarations: a valid one, and every way in which one of its fields can be invalid.
 
-Nothing here knows an operation by name, so a primitive that is declared tomorrow is tested tomorrow.
+No operation is named here, so a new primitive is tested as soon as it is declared.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ TIME = "2030-01-31T12:00:00Z"
 
 @dataclass(frozen=True)
 class Bad:
-    """A request that must be refused. field: that the message has to name. why: for the report."""
+    """An invalid request. The error must name `field`, and `why` describes the case in test reports."""
 
     why: str
     field: str
@@ -39,7 +39,7 @@ class Field:
 
     @property
     def plain(self) -> inspect.Type:
-        """The type without null and absence."""
+        """The field's type without None and UNSET."""
         if not isinstance(self.type, inspect.UnionType):
             return self.type
         kept = [_bare(one) for one in self.type.types if not isinstance(one, inspect.NoneType)]
@@ -51,7 +51,7 @@ class Field:
 
 
 def fields(declared: Operation | Query) -> list[Field]:
-    """All that a caller may send."""
+    """Return the fields that a client may send."""
     info = inspect.type_info(declared.request)
     assert isinstance(info, inspect.StructType)
     fronted = declared.server_fields if isinstance(declared, Operation) else ()
@@ -59,12 +59,12 @@ def fields(declared: Operation | Query) -> list[Field]:
 
 
 def _bare(type_: inspect.Type) -> inspect.Type:
-    """The type without what is only said of it in the document of the API."""
+    """Return the type without its OpenAPI metadata."""
     return type_.type if isinstance(type_, inspect.Metadata) else type_
 
 
 def example(type_: inspect.Type) -> Any:
-    """A value that fits."""
+    """Return a valid value of the type."""
     match type_:
         case inspect.BoolType():
             return True
@@ -93,7 +93,7 @@ def example(type_: inspect.Type) -> Any:
 
 
 class Specimen:
-    """Requests of one declaration. scope: its path in front of the template's, with the space filled in."""
+    """Generates the requests of one declaration. Its path prefix has the space ID filled in."""
 
     def __init__(self, declared: Operation | Query, space: str) -> None:
         self.declared = declared
@@ -109,14 +109,14 @@ class Specimen:
         return path
 
     def given(self, name: str, value: Any, why: str, field: str = "") -> Bad:
-        """The request that fits, with one field replaced."""
+        """Return the valid request with one field replaced."""
         if self.takes_body:
             body = json.dumps({**self.fitting(), name: value}, ensure_ascii=False).encode("utf-8", "surrogatepass")
             return Bad(f"{name} {why}", field or name, self.path(), body)
         return Bad(f"{name} {why}", field or name, f"{self.path()}?{self.query({name: value})}", None)
 
     def fitting(self) -> dict[str, Any]:
-        """What the body (or the query) of a request that fits must have."""
+        """Return the required fields of a valid body or query string."""
         return {f.name: example(f.plain) for f in self.fields if f.required and f.name not in self.in_path}
 
     def query(self, changed: dict[str, Any]) -> str:
@@ -124,7 +124,7 @@ class Specimen:
         return "&".join(f"{name}={_encoded(value)}" for name, value in values.items())
 
     def all_bad(self) -> Iterator[Bad]:
-        """Every way in which the request can fail to fit."""
+        """Generate every invalid variant of the request."""
         for field in self.fields:
             if field.name in self.in_path:
                 yield from self._bad_in_path(field)
@@ -158,7 +158,7 @@ class Specimen:
             yield self.given(field.name, "x", "stands in the body as well")
 
     def _bad_inside(self, field: Field) -> Iterator[Bad]:
-        """Fields of an object within the request."""
+        """Generate invalid variants for the fields of a nested object."""
         inner = field.plain
         if not isinstance(inner, inspect.StructType):
             return
@@ -206,7 +206,7 @@ class Specimen:
 
 
 def bad_values(field: Field, *, in_query: bool) -> Sequence[tuple[Any, str]]:
-    """Values that a field must refuse, each with why."""
+    """Return the values that a field must reject, each with a description."""
     type_ = field.plain
     if isinstance(type_, inspect.RawType):
         return _bad_payloads()

@@ -1,4 +1,4 @@
-"""The replica in memory: time that runs by itself, and time that is made to pass."""
+"""The in-memory replica, in real time and with an advanced clock."""
 
 import asyncio
 import json
@@ -14,11 +14,11 @@ from runstate_statemachine.schema.log_entry import OPERATOR, encode_operation
 from tests.api.dispatch.test_operations import eventually
 from tests.api.support.replica import ManualClocks
 
-ACTOR = b"s" * 32  # the hash of a secret that nobody needs to know
+ACTOR = b"s" * 32  # stands in for the hash of a secret
 
 
 class Shop:
-    """A replica with a space, and calls to it past every front."""
+    """A replica with a space, called directly without HTTP."""
 
     def __init__(self, clocks: Clocks) -> None:
         self.replica = MemoryReplica("http://nowhere", clocks)
@@ -35,7 +35,7 @@ class Shop:
         return json.loads(outcome.body)
 
     def events(self, type_: str) -> list[int]:
-        """When events of the type happened, by wall time."""
+        """Return the wall times of the events of this type."""
         rows = events_after(self.replica.machine.store, self.space)
         return [event.created_at_ms for event in rows if event.type == type_]
 

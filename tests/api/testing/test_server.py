@@ -1,4 +1,4 @@
-"""The process that `runstate.testing` starts, as it is spoken to."""
+"""The command protocol of the process that `runstate.testing` starts."""
 
 import json
 import subprocess
@@ -12,7 +12,7 @@ from chaos.harness.http import NoAnswer, call
 
 
 class Host:
-    """The process."""
+    """The server process."""
 
     def __init__(self) -> None:
         self.number = 0

@@ -1,7 +1,6 @@
-"""Bad input for everything that is declared: the declared error, the field by its name, and nothing changed.
-
-The requests are made from the declarations (`specimens`): wrong types, bounds and one beyond, unknown fields, Unicode,
-U+0000, payloads of 64 KiB and one byte more, nesting of 64 and 65, huge bodies.
+"""Invalid input to every declared endpoint gets the declared error, names the field and changes nothing.nnThe requests
+are generated from the declarations (`specimens`): wrong types, values at and beyond each limit, unknown fields,
+Unicode, U+0000, payloads of 64 KiB and one byte more, nesting of 64 and 65, and huge bodies.
 """
 
 from __future__ import annotations
@@ -51,7 +50,7 @@ def expect_refusal(bad: Bad, reply: Reply) -> None:
     assert (reply.status, reply.code) == (400, "VALIDATION_FAILED"), (bad.why, bad.path, reply)
     message = reply.error["message"]
     named = {bad.field, "body"} if "surrogate" in bad.why or "is null" in bad.why else {bad.field}
-    if any(damage in bad.why for damage in ("NaN", "Infinity", "surrogate")):  # of what is no JSON the outer field
+    if any(damage in bad.why for damage in ("NaN", "Infinity", "surrogate")):  # invalid JSON names the outer field
         named.add(bad.field.partition(".")[0])
     assert any(message.startswith(field) for field in named), (bad.why, bad.field, message)
     assert len(message) < 500, message
@@ -60,7 +59,7 @@ def expect_refusal(bad: Bad, reply: Reply) -> None:
 @pytest.mark.parametrize("declared", DECLARED, ids=lambda declared: declared.name)
 @served
 async def test_what_fits_is_never_a_defect(api: Api, declared: Operation | Query) -> None:
-    """A request of the right form for things that do not exist, or the smallest that makes one: a declared answer."""
+    """A valid request gets a declared response, whether it creates an object or names a missing one."""
     await all_permissions(api)
     specimen = Specimen(declared, api.space)
     for optional in (False, True):

@@ -1,4 +1,4 @@
-"""The doors of operations and queries: what goes through, as what, and what a refusal says."""
+"""The decoders of operations and queries: accepted input, canonical arguments and error messages."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ def test_waits_are_clamped_and_told() -> None:
         (b'{"payload":"\xff"}', "body: is not UTF-8 at byte 12"),
         ('{"payload":"%s"}' % ("x" * 65_535), "payload: exceeds 65536 bytes as compact UTF-8"),
         ('{"payload":%s}' % ("[" * 65 + "]" * 65), "payload: is nested more than 64 deep"),
-        ('{"payload":NaN}', "payload: has NaN, which is no JSON"),
+        ('{"payload":NaN}', "payload: has NaN, which is not valid JSON"),
         ("[", "body: must be a JSON object"),
     ],
 )
@@ -124,7 +124,7 @@ def test_keys_of_any_other_characters_go_through(key: str) -> None:
 
 
 def test_an_operation_takes_no_query_parameters() -> None:
-    assert refused("{}", query="a=1") == "a: unknown query parameter; this call takes none"
+    assert refused("{}", query="a=1") == "a: unknown query parameter; this endpoint takes none"
     assert through("{}", query="&")
 
 

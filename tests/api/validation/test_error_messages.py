@@ -1,4 +1,4 @@
-"""Bounds in words, and errors of msgspec as sentences."""
+"""Descriptions of constraints, and the rewording of msgspec's errors."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a caller is told about a body that is no JSON."""
+"""Error messages for bodies that are not valid JSON."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ def reason(body: bytes) -> str:
         (b"\xef\xbb\xbf{}", "body: begins with a byte order mark; send plain UTF-8"),
         (b'{"a":"\xff"}', "body: is not UTF-8 at byte 6"),
         (b'{"a":"\xed\xa0\x80"}', "body: is not UTF-8 at byte 6"),
-        (b'{"name":"\\ud800"}', "name: has half of a surrogate pair, which is no character"),
-        (b'{"a":1,"input":{"x":[1,"\\udc00"]}}', "input: has half of a surrogate pair, which is no character"),
-        (b'{"\\ud800":1}', "?: has half of a surrogate pair, which is no character"),
-        (b'{"result":[NaN]}', "result: has NaN, which is no JSON"),
-        (b'{"result":{"a":-Infinity}}', "result: has -Infinity, which is no JSON"),
-        (b'{"a":', "body: is not valid JSON: it ends too early"),
+        (b'{"name":"\\ud800"}', "name: has an unpaired surrogate, which is not valid Unicode"),
+        (b'{"a":1,"input":{"x":[1,"\\udc00"]}}', "input: has an unpaired surrogate, which is not valid Unicode"),
+        (b'{"\\ud800":1}', "?: has an unpaired surrogate, which is not valid Unicode"),
+        (b'{"result":[NaN]}', "result: has NaN, which is not valid JSON"),
+        (b'{"result":{"a":-Infinity}}', "result: has -Infinity, which is not valid JSON"),
+        (b'{"a":', "body: is not valid JSON: unexpected end of input"),
         (b'{"a":1,}', "body: is not valid JSON: trailing comma in object (byte 7)"),
         (b"{'a':1}", "body: is not valid JSON: object keys must be strings (byte 1)"),
         (b'{"a":01}', "body: is not valid JSON: invalid number (byte 6)"),

@@ -1,4 +1,4 @@
-"""Payloads as compact text: what is kept to the letter, and where the bounds are."""
+"""Payload compaction: what is preserved exactly, and the limits on size and depth."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The plan's bound on payloads."""
+"""The payload size limit of a plan."""
 
 from __future__ import annotations
 

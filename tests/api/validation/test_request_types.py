@@ -1,4 +1,4 @@
-"""The types of the door, derived from declared ones."""
+"""The decoding types that are derived from the declared request types."""
 
 from __future__ import annotations
 
