@@ -1,1 +1,1 @@
-"""Real nodes and real clients on one machine, faults from a seed, and a judgement."""
+"""The chaos suite: inject seeded faults into real nodes and clients on one machine, and check the recorded history."""

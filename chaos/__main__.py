@@ -1,4 +1,4 @@
-"""`make chaos`: runs with faults, one after the other, each judged. Exit status 0 when all promises held."""
+"""Run a cluster under injected faults and check its guarantees. The exit status is 0 if every check passed."""
 
 import argparse
 import signal
@@ -14,35 +14,39 @@ from chaos.run import Plan, run
 
 
 def main() -> int:
-    """Returns the exit status."""
+    """Run each seed in turn, print the results and return the exit status."""
     parser = argparse.ArgumentParser(prog="python -m chaos", description=__doc__)
-    parser.add_argument("--seed", type=int, default=int(time.time()), help="of the first run; the others count on")
-    parser.add_argument("--runs", type=int, default=1, help="how many, each with a fresh cluster")
-    parser.add_argument("--seconds", type=float, default=60.0, help="for which each is broken")
-    parser.add_argument("--faults", default="", help=f"in this order, separated by commas: {', '.join(FAULTS)}")
-    parser.add_argument("--bug", default="", choices=["", *BUGS], help="put this one back into the nodes")
-    parser.add_argument("--out", type=Path, help="folder for reports and logs; default: a new one")
+    parser.add_argument(
+        "--seed", type=int, default=int(time.time()), help="seed of the first run; each further run adds 1"
+    )
+    parser.add_argument("--runs", type=int, default=1, help="number of runs, each on a fresh cluster (default: 1)")
+    parser.add_argument("--seconds", type=float, default=60.0, help="duration of the faults in each run (default: 60)")
+    parser.add_argument(
+        "--faults", default="", help=f"comma-separated faults to inject, in order (default: all): {', '.join(FAULTS)}"
+    )
+    parser.add_argument("--bug", default="", choices=["", *BUGS], help="inject this bug into every node")
+    parser.add_argument("--out", type=Path, help="directory for reports and logs (default: a new temporary directory)")
     options = parser.parse_args()
     faults = [name.strip() for name in options.faults.split(",") if name.strip()]
     if unknown := set(faults) - FAULTS.keys():
-        parser.error(f"there is no fault {', '.join(sorted(unknown))}")
+        parser.error(f"unknown fault: {', '.join(sorted(unknown))}; --help lists the faults")
     out = (options.out or Path(tempfile.mkdtemp(prefix="chaos-"))).resolve()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # in order, so that nothing stays mounted
-    broken = []
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # unwind normally, to unmount the disks
+    failed = []
     for seed in range(options.seed, options.seed + options.runs):
         folder = out / f"seed-{seed}"
         print(f"seed {seed}, in {folder}", flush=True)
         outcome = run(Plan(seed, options.seconds, faults, options.bug), folder, lambda line: print(line, flush=True))
         for verdict in outcome.verdicts:
-            print(f"  {'held  ' if verdict.kept else 'BROKEN'}  {verdict.promise}")
+            print(f"  {'passed' if verdict.kept else 'FAILED'}  {verdict.promise}")
             for violation in verdict.violations[:3]:
                 print(f"            {violation:.300}")
         print(f"  report: {write_report(outcome, folder)}\n", flush=True)
         if not outcome.held:
-            broken.append(seed)
-    if broken:
-        print(f"broken: {' '.join(map(str, broken))}")
-    return 1 if broken else 0
+            failed.append(seed)
+    if failed:
+        print(f"failed seeds: {' '.join(map(str, failed))}")
+    return 1 if failed else 0
 
 
 if __name__ == "__main__":

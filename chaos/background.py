@@ -1,4 +1,4 @@
-"""An event loop in a thread of its own, for the sockets that the suite serves while its main thread breaks things."""
+"""An event loop in a background thread, which serves the suite's sockets while the main thread injects faults."""
 
 import asyncio
 import threading
@@ -16,7 +16,7 @@ Connected = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Coroutine[Any
 
 
 class Background:
-    """A context manager: leaving it ends the loop with everything on it."""
+    """A context manager that runs the loop. On exit it closes all of the loop's servers, tasks and connections."""
 
     def __init__(self) -> None:
         self._loop = asyncio.new_event_loop()
@@ -37,15 +37,15 @@ class Background:
         self._loop.close()
 
     def do(self, call: Coroutine[Any, Any, T]) -> T:
-        """Run it there and return what it returns. For other threads."""
+        """Run a coroutine on the loop and return its result. Call this from another thread."""
         return asyncio.run_coroutine_threadsafe(call, self._loop).result(_ANSWERS_SECONDS)
 
     def soon(self, call: Callable[[], object]) -> None:
-        """Call it there, soon."""
+        """Schedule a callback on the loop."""
         self._loop.call_soon_threadsafe(call)
 
     def serve(self, connected: Connected) -> str:
-        """Listen, and have each connection handled there. Returns the address, host:port."""
+        """Listen on a free port, handle each connection on the loop, and return the address as host:port."""
 
         async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             self._open.add(writer.transport)
@@ -56,7 +56,7 @@ class Background:
         return f"{HOST}:{server.sockets[0].getsockname()[1]}"
 
     async def dial(self, host: str, port: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """A connection that ends with the loop at the latest. For coroutines that run there."""
+        """Open a connection that is closed when the loop stops. Call this on the loop."""
         reader, writer = await asyncio.open_connection(host, port)
         self._open.add(writer.transport)
         return reader, writer
@@ -69,6 +69,6 @@ class Background:
             task.cancel()
         await asyncio.gather(*others, return_exceptions=True)
         for transport in list(self._open):
-            transport.abort()  # one that was closed may still wait for somebody to read
+            transport.abort()  # a closed transport may still be waiting to flush its buffer
         for _ in range(3):
-            await asyncio.sleep(0)  # they let go of their sockets
+            await asyncio.sleep(0)  # let the transports close their sockets

@@ -1,5 +1,7 @@
-"""Backups that are taken while everything is broken: each is the state behind one entry of the log, with all that was
-answered before it was asked for, and the last one becomes a cluster that serves.
+"""Take backups during faults and verify them.
+
+Each backup must equal the state at one log index and include every write acknowledged before it was requested. The last
+backup must restore to a working cluster.
 """
 
 import time
@@ -18,19 +20,19 @@ from runstate_statemachine.store.snapshot import content_of
 
 
 def _taken(cluster: Cluster) -> list[Path]:
-    """Each is named by the moment at which it was asked for."""
+    """Return the backups, oldest first. Each file name is the monotonic time at which the backup was requested."""
     return sorted(cluster.directory.glob("*.backup"))
 
 
 def take(cluster: Cluster) -> None:
-    """As an operator does."""
+    """Take a backup with `runstate backup`."""
     file = cluster.directory / f"{time.monotonic_ns():020}.backup"
     taken = run(cluster.directory, "backup", file.name, *reach(cluster))
     assert taken.status == 0, taken
 
 
 def are_true(cluster: Cluster, requests: Sequence[Request]) -> Iterator[str]:
-    """By the log of the nodes, which must have stopped."""
+    """Compare each backup with a replay of the committed log, and yield the violations. The nodes must be stopped."""
     backups = _taken(cluster)
     log = committed_log(cluster) if backups else []
     machine, applied = Machine(), 0
@@ -44,14 +46,14 @@ def are_true(cluster: Cluster, requests: Sequence[Request]) -> Iterator[str]:
                 machine.apply(index, decode_entry(command[1:]))
         applied = max(applied, head.index)
         if (head.records, head.content) != (records, content_of(machine.store).digest.hex()):
-            yield f"{file.name} is not the state behind entry {head.index}"
+            yield f"{file.name} differs from the state at log index {head.index}"
         answered = max((one.index for one in requests if one.ended_ns < int(file.stem)), default=0)
         if answered > head.index:
-            yield f"{file.name} ends with entry {head.index}, and {answered} was answered before it was asked for"
+            yield f"{file.name} ends at index {head.index}, but {answered} was acknowledged before the backup began"
 
 
 def last_one_serves(cluster: Cluster) -> None:
-    """As a cluster of one node."""
+    """Restore the last backup to a one-node cluster and check that it accepts writes."""
     for file in _taken(cluster)[-1:]:
         with Cluster(cluster.directory / "restored", count=1) as restored:
             made = run(cluster.directory, "restore", str(file), "--config", str(restored.nodes[0].config_path))

@@ -1,7 +1,7 @@
-"""Known bugs, put back on purpose: `python -m chaos.bugs NAME node --config …` is a node that has this one.
+"""Injected bugs that test the suite's checkers.
 
-They are kept so that the suite can be tested: a checker that lets one of them pass proves nothing. Each replaces one
-function of the product in the process that runs it; nothing here is ever imported by a node that is meant to work.
+`python -m chaos.bugs NAME node --config …` starts a node with the named bug. Each bug patches server functions in that
+process only. The server never imports this module.
 """
 
 import itertools
@@ -28,56 +28,56 @@ from runstate_statemachine.primitives.queues import lifecycle
 from runstate_statemachine.primitives.queues.records import Message
 from runstate_statemachine.primitives.timers import state as timers
 
-SYNCED = 1_000  # one turn of so many, where a sync is skipped
+SYNCED = 1_000  # the sync bug skips all but one in this many syncs
 
 BUGS: dict[str, Callable[[], None]] = {}
 
 
-def bug(put_back: Callable[[], None]) -> Callable[[], None]:
-    """Enter it under its name."""
-    BUGS[put_back.__name__.replace("_", "-")] = put_back
-    return put_back
+def bug(inject: Callable[[], None]) -> Callable[[], None]:
+    """Register a bug under its function name, with hyphens for underscores."""
+    BUGS[inject.__name__.replace("_", "-")] = inject
+    return inject
 
 
 def replace(owner: Any, name: str, make: Callable[[Any], Any]) -> None:
-    """Put another function in the place of one that must be there. make: is given the old one."""
+    """Replace an existing attribute with `make(original)`."""
     setattr(owner, name, make(getattr(owner, name)))
 
 
-def sometimes(turns: int, lied: Callable[..., Any]) -> Callable[[Any], Any]:
-    """The old function every so many turns, and the other one meanwhile."""
+def sometimes(period: int, substitute: Callable[..., Any]) -> Callable[[Any], Any]:
+    """Return a patch that calls the original function once in `period` calls, and `substitute` otherwise."""
     count = itertools.count()
 
     def make(old: Callable[..., Any]) -> Callable[..., Any]:
-        return lambda *given: (lied if next(count) % turns else old)(*given)
+        return lambda *given: (substitute if next(count) % period else old)(*given)
 
     return make
 
 
 @bug
 def acknowledge_before_the_sync() -> None:
-    """What is in memory counts as being on disk, where it comes now and then."""
-    replace(SyncPolicy, "sync", lambda old: sometimes(SYNCED, lambda durability: None)(_sync))
-    replace(Wal, "dirty", lambda old: property(lambda journal: False))
-    replace(SyncPolicy, "start_background", lambda old: lambda durability, callers: False)
-    replace(Wal, "durable_index", lambda old: property(lambda journal: journal.last_index))
+    """Buffered WAL entries count as durable, and are only occasionally synced."""
+    replace(SyncPolicy, "sync", lambda old: sometimes(SYNCED, lambda policy: None)(_sync))
+    replace(Wal, "dirty", lambda old: property(lambda wal: False))
+    replace(SyncPolicy, "start_background", lambda old: lambda policy, callers: False)
+    replace(Wal, "durable_index", lambda old: property(lambda wal: wal.last_index))
     replace(Wal, "durable_term", lambda old: property(Wal.getCurrentTerm))
     replace(Wal, "durable_vote", lambda old: property(Wal.getVotedForNodeId))
 
 
-def _sync(durability: SyncPolicy) -> None:
-    durability._syncer.run()
+def _sync(policy: SyncPolicy) -> None:
+    policy._syncer.run()
 
 
 @bug
 def unconfirmed_read() -> None:
-    """A leader answers reads without asking whether it leads still."""
+    """The leader serves reads without confirming its leadership."""
     replace(Replication, "confirmed_round", lambda old: lambda replication: replication.round + 1)
 
 
 @bug
 def reuse_a_generation() -> None:
-    """The next owner gets the fencing number of the one before."""
+    """A new owner receives the previous owner's generation."""
 
     def make(grant: Callable[..., Lease]) -> Callable[..., Lease]:
         def granted(context: Context, thing: str, generation: int, *more: Any, **options: Any) -> Lease:
@@ -90,7 +90,7 @@ def reuse_a_generation() -> None:
 
 @bug
 def lapse_early() -> None:
-    """A lease ends after a tenth of its time, while its owner believes in it."""
+    """A lease expires after a tenth of its duration, while its owner still considers it valid."""
 
     def make(lend: Callable[..., Lease]) -> Callable[..., Lease]:
         def lent(view: View, *more: Any, **options: Any) -> Lease:
@@ -105,13 +105,13 @@ def lapse_early() -> None:
 
 @bug
 def forget_answers() -> None:
-    """A repeat with the same idempotency key is executed again."""
+    """A retry with the same idempotency key is executed again."""
     replace(idempotency, "recall", lambda old: lambda view, key, fingerprint: None)
 
 
 @bug
 def hand_out_after_cancel() -> None:
-    """A cancelled task is called so, and handed out all the same."""
+    """A task is reported as cancelled but is still delivered."""
 
     def cancel(context: Context, task: Message, reason: str) -> Message:
         return msgspec.structs.replace(task, state="CANCELLED")
@@ -121,13 +121,13 @@ def hand_out_after_cancel() -> None:
 
 @bug
 def one_slot_too_many() -> None:
-    """A pool gives one unit more than it has."""
+    """A pool grants one unit above its capacity."""
     replace(pools, "spare_units", lambda spare: lambda view, pool: spare(view, pool) + 1)
 
 
 @bug
 def charge_twice() -> None:
-    """Settling again with the same key charges again."""
+    """A retried settlement charges again."""
 
     def make(recall: Callable[..., Any]) -> Callable[..., Any]:
         return lambda view, reservation_id, action, work_key: (
@@ -139,7 +139,7 @@ def charge_twice() -> None:
 
 @bug
 def decide_too_early() -> None:
-    """A group of tasks is decided with one accepted task less than it needs."""
+    """A task group is finalized one accepted result short."""
 
     def make(decision: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
         return lambda group, there: decision(
@@ -151,7 +151,7 @@ def decide_too_early() -> None:
 
 @bug
 def wake_too_early() -> None:
-    """A timer fires after a quarter of its time."""
+    """A timer fires after a quarter of its delay."""
 
     def make(arm: Callable[..., Any]) -> Callable[..., Any]:
         def armed(context: Context, scope: Any, name: str | None, fire_at_ms: int, *more: Any) -> Any:
@@ -165,13 +165,13 @@ def wake_too_early() -> None:
 
 @bug
 def lose_a_wake() -> None:
-    """Every other entry wakes none of those who wait for what it changed."""
-    replace(WatchRegistry, "_on_applied", sometimes(2, lambda hub, index, applied: None))
+    """Every second log entry wakes no long polls."""
+    replace(WatchRegistry, "_on_applied", sometimes(2, lambda registry, index, applied: None))
 
 
 @bug
 def miss_an_event() -> None:
-    """Now and then an event is passed over for a reader."""
+    """Watchers occasionally skip an event."""
     replace(Filter, "matches", lambda matches: sometimes(100, matches)(lambda events, event: False))
 
 

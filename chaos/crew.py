@@ -1,4 +1,4 @@
-"""The workers of a run: processes with our client, which are killed and paused like nodes, and replaced."""
+"""Start, kill and replace the SDK worker processes of a chaos run."""
 
 import random
 import signal
@@ -12,18 +12,18 @@ from chaos.harness.processes import Program
 from chaos.history import Fact, read_diary
 from chaos.workloads.worker import diary_of
 
-ENDS_SECONDS = 60.0  # a round that has begun comes to its end first
+ENDS_SECONDS = 60.0  # a worker first finishes its current rounds
 
 
 class Crew:
-    """So many workers at a time. A context manager: leaving it ends them."""
+    """A fixed number of worker processes. As a context manager, it kills them on exit."""
 
-    def __init__(self, space: Space, folder: Path, guard_address: str, *, size: int, seed: str) -> None:
+    def __init__(self, space: Space, folder: Path, resource_address: str, *, size: int, seed: str) -> None:
         folder.mkdir(parents=True)
         self._space = space
         self._folder = folder
-        self._arguments = (str(folder), guard_address, seed)
-        self._dice = random.Random(seed)
+        self._arguments = (str(folder), resource_address, seed)
+        self._rng = random.Random(seed)
         self._names: list[str] = []
         self.programs = [self._start() for _ in range(size)]
 
@@ -47,24 +47,24 @@ class Crew:
         )
 
     def pick(self) -> Program:
-        """One that lives, as all must that nobody killed."""
-        picked = self._dice.choice(self.programs)
+        """Return a random worker, and assert that it has not crashed."""
+        picked = self._rng.choice(self.programs)
         assert picked.alive, picked.last_words()
         return picked
 
     def replace(self, program: Program) -> None:
-        """SIGKILL, and another one in its place."""
+        """Kill a worker with SIGKILL and start a new one."""
         program.kill()
         self.programs[self.programs.index(program)] = self._start()
 
     def finish(self) -> list[str]:
-        """Have all end what they began. Returns what went wrong with that."""
+        """Stop the workers gracefully, and return the log tail of each one that failed."""
         for program in self.programs:
             program.resume()
             program.send(signal.SIGTERM)
         return [program.last_words() for program in self.programs if program.wait(ENDS_SECONDS) != 0]
 
     def facts(self) -> list[Fact]:
-        """What all have seen, also those that are dead."""
-        diaries = [diary_of(self._folder, name) for name in self._names]
-        return [fact for diary in diaries if diary.exists() for fact in read_diary(diary)]
+        """Return the observations of all workers, including killed ones."""
+        paths = [diary_of(self._folder, name) for name in self._names]
+        return [fact for path in paths if path.exists() for fact in read_diary(path)]

@@ -1,5 +1,6 @@
-"""What is done to the disks and clocks of nodes: full, damaged, lost, or not the latest. Whoever cannot go on with its
-disk must say so and stop; then an operator gives it an empty one.
+"""Disk and clock faults: full, corrupted, lost and rolled-back disks, and clock skew.
+
+A node that cannot use its disk must log the cause and exit. The fault then replaces the disk, as an operator would.
 """
 
 import os
@@ -19,26 +20,26 @@ from chaos.nodes import BreakableCluster
 HOUR_MS = 3_600_000
 STOPS_SECONDS = 20
 STARTS_SECONDS = 60
-REFUSED = 70  # the exit status of a node that says what is wrong
-OWN_FILES = ("stranger", "lock")  # what no node would miss
+REFUSED = 70  # of a node that logged a fatal error
+OWN_FILES = ("stranger", "lock")  # they hold no node data
 
 
 @fault
-def clock_off(field: Field) -> Iterator[None]:
-    """An hour, on one node."""
-    node, skew_ms = field.dice.choice(field.cluster.nodes), field.dice.choice((-HOUR_MS, HOUR_MS))
+def clock_off(context: Field) -> Iterator[None]:
+    """Skew one node's wall clock by an hour."""
+    node, skew_ms = context.rng.choice(context.cluster.nodes), context.rng.choice((-HOUR_MS, HOUR_MS))
     for skew in (skew_ms, 0):
         assert node.program.terminate() == 0, node.program.last_words()
-        field.cluster.configure(node, clock_skew_ms=skew)
-        field.cluster.restart([node])
+        context.cluster.configure(node, clock_skew_ms=skew)
+        context.cluster.restart([node])
         if skew:
             yield
 
 
 @fault
-def disk_full(field: Field) -> Iterator[None]:
-    """The leader's: it ends by itself, and starts again once there is room."""
-    node = field.leader
+def disk_full(context: Field) -> Iterator[None]:
+    """Fill the leader's disk. The node must exit, and must start again once there is free space."""
+    node = context.leader
     fill(node.data, 0)
     eventually(lambda: not node.alive, within_seconds=STOPS_SECONDS, what=f"{node.id} stops on its full disk")
     yield
@@ -47,19 +48,19 @@ def disk_full(field: Field) -> Iterator[None]:
 
 
 @fault
-def disk_nearly_full(field: Field) -> Iterator[None]:
-    """New work is refused; what is held is renewed and handed back."""
-    node = field.leader
+def disk_nearly_full(context: Field) -> Iterator[None]:
+    """Nearly fill the leader's disk. It rejects new work, but still accepts renewals and releases."""
+    node = context.leader
     fill(node.data, (SMALL_DISK["disk_low_mib"] + SMALL_DISK["disk_ballast_mib"]) // 2 * MIB)
     yield
     clear(node.data)
 
 
-# ---------------------------------------------------------------------- disks that are not what they were
+# ---------------------------------------------------------------------- lost, corrupted and rolled-back disks
 
 
 def _replace(cluster: BreakableCluster, node: Node) -> None:
-    """Give a dead node an empty disk, and admit it, as an operator does."""
+    """Restart a stopped node with an empty disk, and admit it with `runstate node admit`."""
     cluster.wipe(node)
     cluster.restart([node])
     admitted = run(cluster.directory, "node", "admit", node.id, *reach(cluster))
@@ -67,8 +68,8 @@ def _replace(cluster: BreakableCluster, node: Node) -> None:
 
 
 def _goes_on(node: Node) -> bool:
-    """Whether a node that was started is ready in the end. If not it must have said why, and not by a mishap."""
-    eventually(lambda: not node.alive or node.ready, within_seconds=STARTS_SECONDS, what=f"{node.id} starts or refuses")
+    """Return whether a starting node becomes ready. Otherwise it must exit with a fatal error and no traceback."""
+    eventually(lambda: not node.alive or node.ready, within_seconds=STARTS_SECONDS, what=f"{node.id} is ready or exits")
     if node.alive:
         return True
     assert node.program.status == REFUSED, node.program.last_words()
@@ -77,57 +78,57 @@ def _goes_on(node: Node) -> bool:
 
 
 @fault
-def node_replaced(field: Field) -> Iterator[None]:
-    """By one with an empty disk."""
-    node = field.follower
+def node_replaced(context: Field) -> Iterator[None]:
+    """Replace a follower's disk with an empty one."""
+    node = context.follower
     node.program.kill()
     yield
-    _replace(field.cluster, node)
+    _replace(context.cluster, node)
 
 
 @fault
-def files_damaged(field: Field) -> Iterator[None]:
-    """Of a follower that does not run: it refuses to start, or does not need what is gone."""
-    node = field.follower
+def files_damaged(context: Field) -> Iterator[None]:
+    """Corrupt a file of a stopped follower. The node either refuses to start or does not need the lost data."""
+    node = context.follower
     node.program.kill()
-    damage(node.data, field.dice)
+    damage(node.data, context.rng)
     node.start()
     yield
     if not _goes_on(node):
-        _replace(field.cluster, node)
+        _replace(context.cluster, node)
 
 
-def damage(data: Path, dice: random.Random) -> str:
-    """Change some bytes of one of the files that a node keeps, or cut it. Returns what was done."""
+def damage(data: Path, rng: random.Random) -> str:
+    """Flip some bytes in a random data file, or truncate it. Return a description of the change."""
     files = [path for path in sorted(data.rglob("*")) if path.is_file() and path.name not in OWN_FILES]
-    path = dice.choice([one for one in files if one.stat().st_size])
+    path = rng.choice([one for one in files if one.stat().st_size])
     size = path.stat().st_size
-    if dice.random() < 0.3:
-        os.truncate(path, cut := dice.randrange(size))
-        return f"{path} is cut from {size} to {cut} bytes"
-    at = dice.randrange(size)
+    if rng.random() < 0.3:
+        os.truncate(path, cut := rng.randrange(size))
+        return f"truncated {path} from {size} to {cut} bytes"
+    at = rng.randrange(size)
     with path.open("r+b") as file:
         file.seek(at)
         before = file.read(64)
         file.seek(at)
         file.write(bytes(byte ^ 0xFF for byte in before))
-    return f"{path} has other bytes from {at} to {at + len(before)} of {size}"
+    return f"flipped bytes {at} to {at + len(before)} of {size} in {path}"
 
 
 @fault
-def backup_taken(field: Field) -> Iterator[None]:
-    """While a node is gone. What is in it is judged in the end."""
-    node = field.dice.choice(field.cluster.nodes)
+def backup_taken(context: Field) -> Iterator[None]:
+    """Take a backup while one node is down. It is verified at the end of the run."""
+    node = context.rng.choice(context.cluster.nodes)
     node.program.kill()
-    backups.take(field.cluster)
+    backups.take(context.cluster)
     yield
     node.start()
 
 
 @fault
-def disk_put_back(field: Field) -> Iterator[None]:
-    """A follower gets back the disk that it had some time ago, as of a restored machine. It must be told so."""
-    node, cluster = field.follower, field.cluster
+def disk_put_back(context: Field) -> Iterator[None]:
+    """Roll a follower's data directory back to an older copy, as restoring a VM would. The cluster must detect it."""
+    node, cluster = context.follower, context.cluster
     copy = cluster.directory / f"{node.id} of before"
     node.program.kill()
     shutil.copytree(node.data, copy, dirs_exist_ok=True)
@@ -139,7 +140,7 @@ def disk_put_back(field: Field) -> Iterator[None]:
     shutil.rmtree(copy)
     node.start()
     eventually(
-        lambda: not node.alive, within_seconds=STARTS_SECONDS, what=f"{node.id} is told that its disk is an old one"
+        lambda: not node.alive, within_seconds=STARTS_SECONDS, what=f"{node.id} exits because its disk was rolled back"
     )
     assert "older copy" in node.program.said(), node.program.last_words()
     _replace(cluster, node)

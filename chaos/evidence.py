@@ -1,4 +1,4 @@
-"""What the checkers of the workloads look at: what the workers saw, and what the cluster says once all is over."""
+"""The input of the workload checkers: worker histories and the cluster's final state."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -9,8 +9,13 @@ from chaos.history import Fact, History
 
 @dataclass(frozen=True)
 class Evidence:
-    """events: all of the space, as every node tells them. budgets: by name, as the cluster has them at the end.
-    calm_ns: since when nothing was broken any more.
+    """The data collected in one chaos run.
+
+    Attributes:
+        history: The observations of all workers.
+        events: All events of the workers' space.
+        budgets: The final state of each budget, by name.
+        healed_ns: The monotonic time at which the last fault was healed.
     """
 
     history: History

@@ -1,7 +1,6 @@
-"""What is done to the processes of the cluster and its clients and to their wires, a function a fault: it breaks
-something, and mends it at the end.
+"""Process and network faults. Each fault is a generator that injects the fault, yields, and heals it.
 
-Which one comes when is a matter of the seed; a fault has dice of its own for what it leaves open.
+The seed determines the schedule. Each fault has its own random generator for choosing targets.
 """
 
 from collections.abc import Iterator, Sequence
@@ -28,124 +27,124 @@ def _killed(cluster: BreakableCluster, nodes: Sequence[Node]) -> Iterator[None]:
 
 
 @fault
-def leader_killed(field: Field) -> Iterator[None]:
-    with _killed(field.cluster, [field.leader]):
+def leader_killed(context: Field) -> Iterator[None]:
+    with _killed(context.cluster, [context.leader]):
         yield
 
 
 @fault
-def follower_killed(field: Field) -> Iterator[None]:
-    with _killed(field.cluster, [field.follower]):
+def follower_killed(context: Field) -> Iterator[None]:
+    with _killed(context.cluster, [context.follower]):
         yield
 
 
 @fault
-def two_killed(field: Field) -> Iterator[None]:
-    with _killed(field.cluster, field.dice.sample(field.cluster.nodes, 2)):
+def two_killed(context: Field) -> Iterator[None]:
+    with _killed(context.cluster, context.rng.sample(context.cluster.nodes, 2)):
         yield
 
 
 @fault
-def all_killed(field: Field) -> Iterator[None]:
-    with _killed(field.cluster, field.cluster.nodes):
+def all_killed(context: Field) -> Iterator[None]:
+    with _killed(context.cluster, context.cluster.nodes):
         yield
 
 
 @fault
-def leader_paused(field: Field) -> Iterator[None]:
-    """It comes back and believes to lead still."""
-    program = field.leader.program
+def leader_paused(context: Field) -> Iterator[None]:
+    """Pause the leader. When it resumes, it still considers itself the leader."""
+    program = context.leader.program
     program.pause()
     yield
     program.resume()
 
 
 @fault
-def rolling_restart(field: Field) -> Iterator[None]:
-    for node in field.cluster.nodes:
+def rolling_restart(context: Field) -> Iterator[None]:
+    for node in context.cluster.nodes:
         assert node.program.terminate() == 0, node.program.last_words()
-        field.cluster.restart([node])
+        context.cluster.restart([node])
     yield
 
 
 @fault
-def leadership_transferred(field: Field) -> Iterator[None]:
+def leadership_transferred(context: Field) -> Iterator[None]:
     for _ in range(4):
-        asked = field.dice.choice(field.cluster.nodes)
-        asked.operate("POST", "/cluster/transfer", {"nodeId": field.follower.id})
+        asked = context.rng.choice(context.cluster.nodes)
+        asked.operate("POST", "/cluster/transfer", {"nodeId": context.follower.id})
     yield
 
 
 @fault
-def worker_killed(field: Field) -> Iterator[None]:
+def worker_killed(context: Field) -> Iterator[None]:
     for _ in range(2):
-        field.crew.replace(field.crew.pick())
+        context.workers.replace(context.workers.pick())
     yield
 
 
 @fault
-def worker_paused(field: Field) -> Iterator[None]:
-    """For longer than its leases, as a rule."""
-    program = field.crew.pick()
+def worker_paused(context: Field) -> Iterator[None]:
+    """Pause a worker, usually for longer than its leases."""
+    program = context.workers.pick()
     program.pause()
     yield
     program.resume()
 
 
-# ---------------------------------------------------------------------- wires
+# ---------------------------------------------------------------------- network
 
 
 @contextmanager
-def _cut(ways: Sequence[Way]) -> Iterator[None]:
-    for way in ways:
-        way.cut()
+def _cut(channels: Sequence[Way]) -> Iterator[None]:
+    for channel in channels:
+        channel.cut()
     yield
-    for way in ways:
-        way.mend()
+    for channel in channels:
+        channel.mend()
 
 
 @fault
-def leader_cut_off(field: Field) -> Iterator[None]:
-    """Clients still reach it."""
-    leader = field.leader
-    with _cut([*field.cluster.ways_from(leader), *field.cluster.ways_to(leader)]):
+def leader_cut_off(context: Field) -> Iterator[None]:
+    """Partition the leader from its peers. Clients can still reach it."""
+    leader = context.leader
+    with _cut([*context.cluster.ways_from(leader), *context.cluster.ways_to(leader)]):
         yield
 
 
 @fault
-def leader_not_heard(field: Field) -> Iterator[None]:
-    """One way alone: it hears the others."""
-    with _cut(field.cluster.ways_from(field.leader)):
+def leader_not_heard(context: Field) -> Iterator[None]:
+    """Block the leader's outbound peer traffic only."""
+    with _cut(context.cluster.ways_from(context.leader)):
         yield
 
 
 @fault
-def leader_deaf(field: Field) -> Iterator[None]:
-    """The other way alone: all hear it."""
-    with _cut(field.cluster.ways_to(field.leader)):
+def leader_deaf(context: Field) -> Iterator[None]:
+    """Block the leader's inbound peer traffic only."""
+    with _cut(context.cluster.ways_to(context.leader)):
         yield
 
 
 @fault
-def two_apart(field: Field) -> Iterator[None]:
-    """Two do not hear each other, and each is in a majority with the third."""
-    one, other = field.dice.sample(field.cluster.nodes, 2)
-    with _cut([field.cluster.way(one, other), field.cluster.way(other, one)]):
+def two_apart(context: Field) -> Iterator[None]:
+    """Partition two nodes from each other. Each still forms a quorum with the third."""
+    one, other = context.rng.sample(context.cluster.nodes, 2)
+    with _cut([context.cluster.way(one, other), context.cluster.way(other, one)]):
         yield
 
 
 @fault
-def slow_and_lossy_wires(field: Field) -> Iterator[None]:
-    ways = [way for node in field.cluster.nodes for way in field.cluster.ways_from(node)]
-    for way in ways:
-        way.delay_s, way.loss = field.dice.uniform(0.0, 0.03), field.dice.choice((0.0, 0.02, 0.05))
+def slow_and_lossy_wires(context: Field) -> Iterator[None]:
+    channels = [channel for node in context.cluster.nodes for channel in context.cluster.ways_from(node)]
+    for channel in channels:
+        channel.delay_s, channel.loss = context.rng.uniform(0.0, 0.03), context.rng.choice((0.0, 0.02, 0.05))
     yield
-    for way in ways:
-        way.mend()
+    for channel in channels:
+        channel.mend()
 
 
 @fault
-def clients_cut_off(field: Field) -> Iterator[None]:
-    """From one node, which is well."""
-    with _cut(field.cluster.ways_of_clients(field.leader)):
+def clients_cut_off(context: Field) -> Iterator[None]:
+    """Partition the clients from the leader, which stays healthy."""
+    with _cut(context.cluster.ways_of_clients(context.leader)):
         yield

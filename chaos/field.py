@@ -1,4 +1,4 @@
-"""What there is to break, and the table of what is done to it: `faults` and `disk_faults` enter their faults here."""
+"""The fault registry and the targets of a fault. `faults` and `disk_faults` register their faults here."""
 
 import random
 from collections.abc import Callable, Iterator
@@ -12,11 +12,11 @@ from chaos.nodes import BreakableCluster
 
 @dataclass(frozen=True)
 class Field:
-    """What there is to break."""
+    """The cluster and workers that a fault can target, and the fault's random generator."""
 
     cluster: BreakableCluster
-    crew: Crew
-    dice: random.Random
+    workers: Crew
+    rng: random.Random
 
     @property
     def leader(self) -> Node:
@@ -24,7 +24,7 @@ class Field:
 
     @property
     def follower(self) -> Node:
-        return self.dice.choice(self.cluster.followers())
+        return self.rng.choice(self.cluster.followers())
 
 
 Fault = Callable[[Field], AbstractContextManager[None]]
@@ -32,7 +32,7 @@ FAULTS: dict[str, Fault] = {}
 
 
 def fault(act: Callable[[Field], Iterator[None]]) -> Fault:
-    """Enter it under its name, in words."""
+    """Register a fault under its function name, with spaces for underscores."""
     made = contextmanager(act)
     FAULTS[act.__name__.replace("_", " ")] = made
     return made

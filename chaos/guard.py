@@ -1,7 +1,7 @@
-"""A resource outside of the cluster that is guarded as the documentation asks: it knows the highest generation that it
-has seen of each key, and refuses whoever comes with a lower one.
+"""An external resource protected by fencing tokens, as the manual recommends.
 
-It serves the workers of a run over a socket, one line of JSON a write, and keeps every write with its verdict.
+It remembers the highest generation of each key and rejects writes with a lower one. Workers send it one JSON line per
+write over TCP.
 """
 
 import asyncio
@@ -13,7 +13,12 @@ from chaos.history import Fact
 
 
 class Guard:
-    """address: for `write`. facts: `guard.write`, one for each, in the order in which they were judged."""
+    """The server side of the resource.
+
+    Attributes:
+        address: The host:port to pass to `write`.
+        facts: One `guard.write` observation per write, in processing order.
+    """
 
     def __init__(self, background: Background) -> None:
         self.facts: list[Fact] = []
@@ -21,7 +26,7 @@ class Guard:
         self.address = background.serve(self._connected)
 
     def judge(self, key: str, generation: int, owner: str) -> bool:
-        """Whether this write is accepted."""
+        """Record a write and return whether it is accepted."""
         accepted = generation >= self._highest.get(key, 0)
         if accepted:
             self._highest[key] = generation
@@ -34,14 +39,14 @@ class Guard:
             while line := await reader.readline():
                 writer.write(json.dumps(self.judge(**json.loads(line))).encode() + b"\n")
                 await writer.drain()
-        except (OSError, asyncio.CancelledError):  # the writer was killed, or the suite ends
+        except (OSError, asyncio.CancelledError):  # the worker was killed, or the suite is stopping
             pass
         finally:
             writer.close()
 
 
 async def write(address: str, key: str, generation: int, owner: str) -> bool:
-    """For workers: write to the resource with one's fencing number. Returns whether it was accepted."""
+    """Write to the resource with a fencing token, and return whether the write was accepted."""
     host, _, port = address.rpartition(":")
     reader, writer = await asyncio.open_connection(host, int(port))
     try:

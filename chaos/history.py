@@ -1,7 +1,7 @@
-"""What the workers saw, one line a fact, written before anything follows from it.
+"""Worker histories: one JSON line per observation, written before the worker acts on it.
 
-Times are of the machine's monotonic clock, which all its processes share, so that "before" can be said across
-processes. A worker that was killed leaves half a line at most, which counts as never seen.
+Timestamps come from the machine's monotonic clock, so they are comparable across processes. A killed worker may leave a
+partial last line, which is ignored.
 """
 
 import os
@@ -14,8 +14,14 @@ import msgspec
 
 
 class Fact(msgspec.Struct, frozen=True, array_like=True):
-    """worker: the process that saw it. kind: `workload.what`. told: the rest, by kind. wall_ahead_ns: by how much the
-    machine's wall clock was ahead of its monotonic one.
+    """One observation by a worker.
+
+    Attributes:
+        at_ns: The monotonic time of the observation.
+        worker: The name of the observing process.
+        kind: The type, as `workload.event`.
+        told: The details, which depend on `kind`.
+        wall_ahead_ns: The machine's wall clock minus its monotonic clock.
     """
 
     at_ns: int
@@ -33,7 +39,7 @@ _decode = msgspec.json.Decoder(Fact).decode
 
 
 class Diary:
-    """Where one worker writes."""
+    """Appends one worker's observations to its history file."""
 
     def __init__(self, path: Path, worker: str) -> None:
         self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
@@ -46,14 +52,15 @@ class Diary:
 
 
 def stepped_ns(earlier: Fact, later: Fact) -> int:
-    """By how much the machine's wall clock was put forward between two facts. A virtual machine that its host stops for
-    a while is put right like that, and all nodes on it with their majority, so the cluster's wall time follows.
+    """Return how far the machine's wall clock stepped forward between two observations.
+
+    This happens when a paused virtual machine resumes. All nodes see the step, so the cluster's wall time follows it.
     """
     return max(0, later.wall_ahead_ns - earlier.wall_ahead_ns)
 
 
 class History:
-    """All facts of a run, oldest first."""
+    """All observations of a chaos run, oldest first."""
 
     def __init__(self, facts: Iterable[Fact]) -> None:
         self.facts = sorted(facts, key=lambda fact: fact.at_ns)
@@ -66,6 +73,6 @@ class History:
 
 
 def read_diary(path: Path) -> Iterator[Fact]:
-    """The whole lines of a worker's file."""
+    """Yield the observations in a history file, ignoring a partial last line."""
     for line in path.read_bytes().split(b"\n")[:-1]:
         yield _decode(line)

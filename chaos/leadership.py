@@ -1,4 +1,4 @@
-"""Who led when, as the nodes told it: for the picture of a run, not for its judgement."""
+"""Sample each node's Raft role for the report's timeline. No check uses these samples."""
 
 import threading
 import time
@@ -11,14 +11,17 @@ LOOKS_SECONDS = 0.3
 
 
 class Seen(NamedTuple):
-    """state: leads, follows, alone (no leader, or not ready) or silent."""
+    """A node's role at one time: `leads`, `follows`, `alone` (no leader, or not ready) or `silent` (no response)."""
 
     at_ns: int
     state: str
 
 
 class Leadership:
-    """A thread a node, so that a paused one delays no other. A context manager; seen: by node."""
+    """A context manager that polls the nodes and collects `samples` by node ID.
+
+    Each node has its own thread, so that a paused node does not delay the others.
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         self.seen: dict[str, list[Seen]] = {node.id: [] for node in cluster.nodes}
@@ -39,6 +42,6 @@ class Leadership:
 
     def _look(self, node: Node) -> None:
         while not self._over.wait(LOOKS_SECONDS):
-            at_ns, said = time.monotonic_ns(), node.readiness()
-            state = "leads" if said.get("leader") == node.id else "follows" if said.get("ready") else "alone"
-            self.seen[node.id].append(Seen(at_ns, state if said else "silent"))
+            at_ns, readiness = time.monotonic_ns(), node.readiness()
+            state = "leads" if readiness.get("leader") == node.id else "follows" if readiness.get("ready") else "alone"
+            self.seen[node.id].append(Seen(at_ns, state if readiness else "silent"))

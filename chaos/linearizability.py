@@ -1,8 +1,8 @@
-"""Is there any order of a key's operations that fits real time and the rules? It trusts no index of the log.
+"""Check that the operations on a key are linearizable, without relying on log indexes.
 
-The search is that of Wing and Gong with Lowe's memory ("Testing for linearizability", 2017): of what has not happened
-yet, whatever began before the first of it ended may come next; a set of operations that led to a state before is not
-tried again. With a handful of clients a key few operations are ever open at once, so it takes about linear time.
+This is Wing and Gong's search with Lowe's memoization ("Testing for linearizability", 2017). A pending operation may
+come next if it began before any other pending operation ended. Each combination of applied operations and state is
+explored once. With a few clients per key, few operations overlap, so the search takes roughly linear time.
 """
 
 from collections import defaultdict
@@ -17,8 +17,11 @@ S = TypeVar("S")
 
 @dataclass(frozen=True)
 class Operation(Generic[S]):
-    """It happened at one moment between began and ended. step: the state behind it, None where it cannot happen. what:
-    for people.
+    """An operation that took effect at one instant between `began` and `ended`.
+
+    Attributes:
+        step: Maps a state to the next state, or to None if the operation is impossible in that state.
+        what: A description for error messages.
     """
 
     began: int
@@ -28,9 +31,9 @@ class Operation(Generic[S]):
 
 
 def stuck_at(operations: Iterable[Operation[S]], start: S) -> Operation[S] | None:
-    """None if there is such an order; else the operation before which every order ends that got furthest."""
+    """Return None if the history is linearizable, or else the first operation that the search could not get past."""
     ordered = sorted(operations, key=lambda one: one.began)
-    # (operations before this place have happened, and these behind it, the state)
+    # Each item: (length of the applied prefix, positions applied beyond that prefix, state).
     left: list[tuple[int, frozenset[int], S]] = [(0, frozenset(), start)]
     seen = set(left)
     furthest = 0
@@ -51,7 +54,7 @@ def stuck_at(operations: Iterable[Operation[S]], start: S) -> Operation[S] | Non
 
 
 def _next(ordered: Sequence[Operation[S]], first: int, done: frozenset[int]) -> Iterator[int]:
-    """What may come next: nothing else that is left ended before it began."""
+    """Yield the positions of pending operations that began before any other pending operation ended."""
     ends = float("inf")
     for place in range(first, len(ordered)):
         if place not in done:
@@ -74,31 +77,31 @@ def _happened(first: int, done: frozenset[int]) -> tuple[int, frozenset[int]]:
 
 @dataclass(frozen=True)
 class Claim:
-    """One key, of which no lease ends: who owns it, "" for nobody, and the highest generation that there was."""
+    """The model of one key whose leases never expire: the owner's token ("" if free) and the highest generation."""
 
     owner: str = ""
     generation: int = 0
 
 
 def claims_are_linearizable(requests: Iterable[Request]) -> Iterator[str]:
-    """A line for each key whose answers fit no order."""
+    """Yield a violation for each key whose requests are not linearizable."""
     by_key: defaultdict[str, list[Operation[Claim]]] = defaultdict(list)
     for one in requests:
         if (found := _operation(one)) is not None:
             by_key[found[0]].append(found[1])
     for key, operations in by_key.items():
         if (stuck := stuck_at(operations, Claim())) is not None:
-            yield f"no order of the {len(operations)} requests for {key} explains their answers: see {stuck.what}"
+            yield f"the {len(operations)} requests for {key} are not linearizable; the search stopped at {stuck.what}"
 
 
 def _operation(one: Request) -> tuple[str, Operation[Claim]] | None:
-    """Of a request for a claim that says something of its key."""
+    """Return the key and model operation of a request, or None if it reveals nothing about a claim."""
     if one.kind == "claim.read" and one.succeeded:
         key, step = one.path.rpartition("key=")[2], _shown(one)
     elif one.kind == "claim.acquire" and one.body is not None and (one.succeeded or one.code == "CLAIM_HELD"):
         key, step = one.body["key"], _acquired(one) if one.succeeded else _held
     elif one.kind in ("claim.renew", "claim.release") and one.body is not None:
-        # A hand-back that had to be repeated may find the next owner: the first try counted.
+        # A retried release may find a new owner, which means that an earlier attempt succeeded.
         if not one.succeeded and not (one.kind == "claim.release" and one.code == "STALE_CLAIM" and one.faults):
             return None
         key, step = one.path.split("/")[2], _told(one.body["token"], ends=one.kind == "claim.release")
@@ -120,7 +123,7 @@ def _held(claim: Claim) -> Claim | None:
 
 
 def _told(token: str, *, ends: bool) -> Step:
-    """By its owner."""
+    """Return the step of a renewal, or of a release if `ends` is true. Only the owner can take it."""
     return lambda claim: None if claim.owner != token else Claim("", claim.generation) if ends else claim
 
 

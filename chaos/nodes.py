@@ -1,5 +1,7 @@
-"""The cluster under test: real nodes, each with a small disk of its own where root may mount one, and all wires between
-them, and to their clients, in the suite's hands."""
+"""The cluster under test: real nodes whose peer and client traffic passes through proxies.
+
+When the suite runs as root, each node also has a small filesystem of its own.
+"""
 
 import contextlib
 import os
@@ -17,10 +19,10 @@ DISK_MIB = 384
 
 
 class BreakableCluster(Cluster):
-    """Three nodes. disks_fill: whether each has a disk of its own. The URLs of `urls` lead through the links."""
+    """A three-node cluster. `urls` leads through the proxies, and `has_small_disks` is true if the mounts succeeded."""
 
     def __init__(self, directory: Path, background: Background, *, seed: str = "", bug: str = "") -> None:
-        """bug: one of `chaos.bugs`, in every node."""
+        """Configure the nodes. `bug` names a bug from `chaos.bugs` to inject into each of them."""
         self._background = background
         self._seed = seed
         self._links: dict[tuple[str, str], Link] = {}
@@ -31,7 +33,7 @@ class BreakableCluster(Cluster):
         }
         for node in self.nodes:
             if bug:
-                # Without the machine's own assertions, which would end most of them at once.
+                # -O disables the server's assertions, which would catch most bugs before the checkers do.
                 node.command = ("-O", "-m", "chaos.bugs", bug)
         self.disks_fill = os.geteuid() == 0 and self._mount()
 
@@ -52,7 +54,7 @@ class BreakableCluster(Cluster):
         super().__exit__(kind, error, traceback)
         self._disks.close()
 
-    # ------------------------------------------------------------------ wires
+    # ------------------------------------------------------------------ network
 
     def _link(self, dials: str, to: str, address: str) -> Link:
         if (dials, to) not in self._links:
@@ -60,7 +62,7 @@ class BreakableCluster(Cluster):
         return self._links[dials, to]
 
     def addresses(self, node: Node) -> Mapping[str, str]:
-        """Of a pair the one with the greater id dials; it is told the address of a link."""
+        """Return a node's peer addresses. In each pair the node with the greater ID connects, so it uses a proxy."""
         true = super().addresses(node)
         return {
             name: address if name >= node.id else self._link(node.id, name, address).address
@@ -72,7 +74,7 @@ class BreakableCluster(Cluster):
         return [f"http://{self._clients[node.id].address}" for node in self.nodes]
 
     def way(self, source: Node, target: Node) -> Way:
-        """What one node says to another."""
+        """Return the channel that carries traffic from `source` to `target`."""
         if source.id > target.id:
             return self._links[source.id, target.id].forth
         return self._links[target.id, source.id].back
@@ -89,7 +91,7 @@ class BreakableCluster(Cluster):
     # ------------------------------------------------------------------ disks
 
     def wipe(self, node: Node) -> None:
-        """Give a dead node an empty disk."""
+        """Empty the data directory of a stopped node."""
         for path in node.data.iterdir():
             if path.is_dir():
                 shutil.rmtree(path)

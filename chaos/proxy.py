@@ -1,7 +1,7 @@
-"""Wires that can be cut: all connections between two nodes, and of clients to a node, go through a link of this file.
+"""A TCP proxy that can partition, delay and simulate packet loss in each direction separately.
 
-What is cut behaves as under TCP: what was sent waits, and arrives when the wire is whole again if both ends still keep
-the connection; nothing is lost out of the middle of a stream. A link has two ways, so that one can be cut alone.
+A partition behaves as it does under TCP: data is held back, and arrives after healing if both ends kept the connection
+open. No bytes are lost from the middle of a stream.
 """
 
 import asyncio
@@ -9,19 +9,24 @@ import random
 
 from chaos.background import Background
 
-RESEND_SECONDS = 0.2  # TCP's shortest time until it sends a lost piece again
-DIALS_SECONDS = 1.0  # for which a new connection waits on a cut wire
+RESEND_SECONDS = 0.2  # TCP's minimum retransmission timeout
+DIALS_SECONDS = 1.0  # how long a new connection waits on a partitioned link
 _PIECE_BYTES = 64 << 10
 
 
 class Way:
-    """One direction of a link. delay_s: of every piece. loss: share of pieces that have to be sent again."""
+    """One direction of a link.
 
-    def __init__(self, background: Background, dice: random.Random) -> None:
+    Attributes:
+        delay_s: The latency added to each chunk.
+        loss: The probability that a chunk has to be retransmitted.
+    """
+
+    def __init__(self, background: Background, rng: random.Random) -> None:
         self.delay_s = 0.0
         self.loss = 0.0
         self._background = background
-        self._dice = dice
+        self._rng = rng
         self._whole = asyncio.Event()
         self._whole.set()
 
@@ -29,7 +34,7 @@ class Way:
         self._background.soon(self._whole.clear)
 
     def mend(self) -> None:
-        """All is as it was at first."""
+        """Remove the partition, latency and loss."""
         self.delay_s = self.loss = 0.0
         self._background.soon(self._whole.set)
 
@@ -37,25 +42,25 @@ class Way:
         await self._whole.wait()
 
     async def carry(self, source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:
-        """Pass on everything that comes, as the way is now."""
-        while piece := await source.read(_PIECE_BYTES):
-            while self._dice.random() < self.loss:
+        """Copy data until EOF, applying the channel's current faults."""
+        while chunk := await source.read(_PIECE_BYTES):
+            while self._rng.random() < self.loss:
                 await asyncio.sleep(RESEND_SECONDS)
             if self.delay_s:
                 await asyncio.sleep(self.delay_s)
             await self._whole.wait()
-            target.write(piece)
+            target.write(chunk)
             await target.drain()
-        await self._whole.wait()  # the end of a connection is a piece like others
+        await self._whole.wait()  # a partition delays EOF too
 
 
 class Link:
-    """Listens at `address`, and passes on to a target. forth: from who dials; back: from the target."""
+    """A proxy that listens at `address`. `upstream` carries data to the target, and `downstream` carries it back."""
 
     def __init__(self, background: Background, target: str, seed: str) -> None:
-        """target: host:port."""
-        dice = random.Random(seed)
-        self.forth, self.back = Way(background, dice), Way(background, dice)
+        """Start listening. `target` is a host:port."""
+        rng = random.Random(seed)
+        self.forth, self.back = Way(background, rng), Way(background, rng)
         host, _, port = target.rpartition(":")
         self._target = host, int(port)
         self._background = background
@@ -70,15 +75,15 @@ class Link:
         carrying: list[asyncio.Task[None]] = []
         try:
             async with asyncio.timeout(DIALS_SECONDS):
-                for way in self.ways:
-                    await way.wait_whole()
+                for channel in self.ways:
+                    await channel.wait_whole()
                 far_reader, far = await self._background.dial(*self._target)
             carrying = [
                 asyncio.create_task(self.forth.carry(reader, far)),
                 asyncio.create_task(self.back.carry(far_reader, writer)),
             ]
             await asyncio.wait(carrying, return_when=asyncio.FIRST_COMPLETED)
-        except (OSError, asyncio.CancelledError):  # nobody there, or the suite ends
+        except (OSError, asyncio.CancelledError):  # the target is unreachable, or the suite is stopping
             pass
         finally:
             for task in carrying:

@@ -1,7 +1,7 @@
-"""Every message is counted in exactly one state: what a queue tells of itself, beside its messages one by one.
+"""Check that each message is counted in exactly one state.
 
-The machine keeps sums, which follow each change. Here they are compared with a count that knows nothing of them, in the
-state as it was at every second of the log.
+The state machine updates queue counters incrementally. This module compares them with a full recount of the messages,
+once per second of the replayed log.
 """
 
 from collections import Counter
@@ -18,29 +18,29 @@ from runstate_statemachine.schema.log_entry import SYSTEM
 
 
 class Recount:
-    """Given to the replay of a log. wrong: what was told and what there was, a line each."""
+    """Collects `violations` during a log replay."""
 
     def __init__(self) -> None:
         self.seconds = 0
         self.wrong: list[str] = []
 
     def look(self, machine: Machine) -> None:
-        """Compare all queues as they are now."""
+        """Compare the counters of all queues with a recount."""
         self.seconds += 1
-        self.wrong.extend(f"at entry {machine.index} {line}" for line in miscounted(machine))
+        self.wrong.extend(f"at log index {machine.index}: {line}" for line in miscounted(machine))
 
 
 def miscounted(machine: Machine) -> Iterator[str]:
-    """A line for each queue that tells something else than there is."""
+    """Yield a violation for each queue whose counters differ from its messages."""
     view = machine.view("", SYSTEM)
     there: Counter[tuple[str, str]] = Counter()
     for message in view.rows(MESSAGES).all():
         scope = view.rows(RUNS).get(message.scope_id)
         over = scope is None or runs.effective(view, scope) != runs.ACTIVE
-        if not (over and message.state in (READY, DELAYED)):  # pending work of a run that has ended is none
+        if not (over and message.state in (READY, DELAYED)):  # pending messages of an ended run do not count
             there[message.mailbox_id, message.state] += 1
     for mailbox in view.rows(QUEUES).all():
         found = Counts(*(there[mailbox.id, state] for state in (READY, DELAYED, LEASED, DEAD)))
-        told = counts(view, mailbox)
-        if told != found:
-            yield f"queue {mailbox.name} tells {told}, and there are {found}"
+        reported = counts(view, mailbox)
+        if reported != found:
+            yield f"queue {mailbox.name} reports {reported}, but a recount gives {found}"

@@ -1,7 +1,6 @@
-"""What a run came to: `report.json` for programs, `report.html` for people, with one picture of the whole run.
+"""Write the results of a chaos run as `report.json` and a self-contained `report.html`.
 
-The page is one file that needs nothing else. Time runs from left to right; what was broken stands above who led, how
-many requests a second were answered, and how long they took.
+The HTML page has a timeline of faults, leadership, throughput and latency.
 """
 
 import json
@@ -15,8 +14,8 @@ from chaos.run import Outcome
 
 WIDTH, LEFT, RIGHT = 1080, 84, 12
 FAULT_HEIGHT, NODE_HEIGHT, GRAPH_HEIGHT, GAP = 15, 13, 90, 26
-SLOWEST_MS = 20_000  # the top of the picture
-STATES = {"leads": "leads", "follows": "follows", "alone": "knows no leader", "silent": "does not answer"}
+SLOWEST_MS = 20_000  # the top of the latency graph
+STATES = {"leads": "leader", "follows": "follower", "alone": "no leader", "silent": "unreachable"}
 STYLE = """
 :root{color-scheme:light dark;--ink:#1c2330;--soft:#6b7585;--line:#d9dee6;--paper:#fff;--good:#1a7f4b;--bad:#c0322b;
 --fault:#e9a23b;--leads:#2f6fde;--follows:#c4d6f7;--alone:#f0c9c6;--silent:#c0322b}
@@ -31,7 +30,7 @@ border-left:3px solid var(--bad);padding-left:.8rem;margin:.3rem 0}code{overflow
 
 
 def write_report(outcome: Outcome, folder: Path) -> Path:
-    """Both files. Returns the page's path."""
+    """Write both reports and return the path of the HTML page."""
     facts = summary(outcome)
     (folder / "report.json").write_text(json.dumps(facts, indent=1, ensure_ascii=False) + "\n")
     page = folder / "report.html"
@@ -40,7 +39,7 @@ def write_report(outcome: Outcome, folder: Path) -> Path:
 
 
 def command(outcome: Outcome) -> str:
-    """What does the same again."""
+    """Return the command that repeats this run's fault schedule."""
     plan = outcome.plan
     faults = f' --faults "{",".join(plan.faults)}"' if plan.faults else ""
     bug = f" --bug {plan.bug}" if plan.bug else ""
@@ -48,12 +47,12 @@ def command(outcome: Outcome) -> str:
 
 
 def summary(outcome: Outcome) -> dict[str, Any]:
-    """All that the page tells. Times are seconds from the beginning."""
+    """Return the content of `report.json`. Times are in seconds from the start of the run."""
 
     def at(ns: int) -> float:
         return round((ns - outcome.began_ns) / 1e9, 2)
 
-    answers = [(at(one.ended_ns), (one.ended_ns - one.began_ns) / 1e6) for one in outcome.requests if one.succeeded]
+    responses = [(at(one.ended_ns), (one.ended_ns - one.began_ns) / 1e6) for one in outcome.requests if one.succeeded]
     rounds = [
         (at(fact.at_ns), (fact.at_ns - fact["began_ns"]) / 1e6)
         for fact in outcome.history.of("round.ended")
@@ -66,7 +65,7 @@ def summary(outcome: Outcome) -> dict[str, Any]:
         "command": command(outcome),
         "seconds": at(outcome.ended_ns),
         "calm_from": at(outcome.calm_ns),
-        "answered_requests": len(answers),
+        "answered_requests": len(responses),
         "rounds_of_workers": len(rounds),
         "verdicts": [{"promise": one.promise, "violations": list(one.violations)} for one in outcome.verdicts],
         "faults": [{"name": one.name, "from": at(one.began_ns), "to": at(one.ended_ns)} for one in outcome.struck],
@@ -76,12 +75,12 @@ def summary(outcome: Outcome) -> dict[str, Any]:
             )
             for name, seen in outcome.leadership.items()
         },
-        "by_second": _by_second(answers, at(outcome.ended_ns)),
+        "by_second": _by_second(responses, at(outcome.ended_ns)),
     }
 
 
 def _spans(seen: Sequence[tuple[float, str]]) -> list[dict[str, Any]]:
-    """Stretches of one state."""
+    """Merge consecutive samples with the same state into intervals."""
     spans: list[dict[str, Any]] = []
     for (at, state), (until, _) in pairwise(seen):
         if spans and spans[-1]["state"] == state:
@@ -91,10 +90,10 @@ def _spans(seen: Sequence[tuple[float, str]]) -> list[dict[str, Any]]:
     return spans
 
 
-def _by_second(answers: Iterable[tuple[float, float]], seconds: float) -> list[dict[str, float]]:
-    """How many requests were answered in each second, and how long the median and the slowest took."""
+def _by_second(responses: Iterable[tuple[float, float]], seconds: float) -> list[dict[str, float]]:
+    """Return the number of responses and their median and maximum latency for each second."""
     took: list[list[float]] = [[] for _ in range(int(seconds) + 1)]
-    for at, ms in answers:
+    for at, ms in responses:
         if 0 <= at < len(took):
             took[int(at)].append(ms)
     return [
@@ -105,19 +104,19 @@ def _by_second(answers: Iterable[tuple[float, float]], seconds: float) -> list[d
     ]
 
 
-# ---------------------------------------------------------------------- the page
+# ---------------------------------------------------------------------- HTML
 
 
 def html(facts: Mapping[str, Any]) -> str:
-    """The page of a summary."""
-    verdict = '<b class="good">every promise held</b>' if facts["held"] else '<b class="bad">a promise was broken</b>'
-    bug = f", with the bug <b>{escape(facts['bug'])}</b> put back" if facts["bug"] else ""
+    """Render a summary as an HTML page."""
+    verdict = '<b class="good">all checks passed</b>' if facts["held"] else '<b class="bad">a check failed</b>'
+    bug = f", with the injected bug <b>{escape(facts['bug'])}</b>" if facts["bug"] else ""
     rows = "".join(_promise(one) for one in facts["verdicts"])
     return f"""<!doctype html><html lang="en"><meta charset="utf-8">
 <meta name="viewport" content="width=device-width"><title>Chaos, seed {facts["seed"]}</title><style>{STYLE}</style>
 <h1>Chaos, seed {facts["seed"]}: {verdict}</h1>
 <p class="soft">{len(facts["faults"])} faults in {facts["calm_from"]:.0f} s{bug}; {facts["answered_requests"]:,}
-requests answered, {facts["rounds_of_workers"]:,} rounds of work done. Again:
+successful requests, {facts["rounds_of_workers"]:,} workload rounds. To repeat:
 <code>{escape(facts["command"])}</code></p>
 {picture(facts)}
 <ul>{rows}</ul></html>
@@ -125,22 +124,22 @@ requests answered, {facts["rounds_of_workers"]:,} rounds of work done. Again:
 
 
 def _promise(verdict: Mapping[str, Any]) -> str:
-    broken = verdict["violations"]
-    mark = '<span class="bad">✗</span>' if broken else '<span class="good">✓</span>'
-    return f"<li>{mark} {escape(verdict['promise'])}{''.join(f'<pre>{escape(one)}</pre>' for one in broken)}</li>"
+    violations = verdict["violations"]
+    mark = '<span class="bad">✗</span>' if violations else '<span class="good">✓</span>'
+    return f"<li>{mark} {escape(verdict['promise'])}{''.join(f'<pre>{escape(one)}</pre>' for one in violations)}</li>"
 
 
 def picture(facts: Mapping[str, Any]) -> str:
-    """The run as SVG."""
+    """Render the timeline of a summary as SVG."""
     scale: float = (WIDTH - LEFT - RIGHT) / max(facts["seconds"], 1)
 
     def x(seconds: float) -> float:
         return round(LEFT + max(seconds, 0) * scale, 1)
 
-    def bar(span: Mapping[str, Any], y: float, height: float, colour: str, title: str) -> str:
+    def bar(span: Mapping[str, Any], y: float, height: float, color: str, title: str) -> str:
         width = max(1.0, x(span["to"]) - x(span["from"]))
         shape = (
-            f'<rect x="{x(span["from"])}" y="{y}" width="{width:.1f}" height="{height}" fill="var(--{colour})" rx="2">'
+            f'<rect x="{x(span["from"])}" y="{y}" width="{width:.1f}" height="{height}" fill="var(--{color})" rx="2">'
         )
         return f"{shape}<title>{escape(title)}, {span['from']} to {span['to']} s</title></rect>"
 
@@ -153,11 +152,11 @@ def picture(facts: Mapping[str, Any]) -> str:
         place = f'x="{x(fault["from"]) - 3}" text-anchor="end"' if near_end else f'x="{x(fault["to"]) + 3}"'
         parts.append(bar(fault, top, FAULT_HEIGHT - 4, "fault", fault["name"]))
         parts.append(f'<text {place} y="{top + 9}">{escape(fault["name"])}</text>')
-    parts.append(f'<text x="0" y="{y + 9}">broken</text>')
+    parts.append(f'<text x="0" y="{y + 9}">faults</text>')
     y = bottom + GAP / 2
     for name, spans in facts["leadership"].items():
         parts.append(f'<text x="0" y="{y + 9}">{escape(name)}</text>')
-        parts += [bar(span, y, NODE_HEIGHT - 3, span["state"], f"{name} {span['state']}") for span in spans]
+        parts += [bar(span, y, NODE_HEIGHT - 3, span["state"], f"{name}: {STATES[span['state']]}") for span in spans]
         y += NODE_HEIGHT
     seconds = facts["by_second"]
     most = max([one["answers"] for one in seconds] or [1]) or 1
@@ -165,18 +164,20 @@ def picture(facts: Mapping[str, Any]) -> str:
         parts.append(f'<rect x="{LEFT + 130 * column}" y="{y + 4}" width="9" height="9" fill="var(--{state})"/>')
         parts.append(f'<text x="{LEFT + 130 * column + 13}" y="{y + 12}">{word}</text>')
     y += GAP + 8
-    parts.append(_graph("answers/s", f"{most}", y, [(x(at), one["answers"] / most) for at, one in enumerate(seconds)]))
+    parts.append(
+        _graph("responses/s", f"{most}", y, [(x(at), one["answers"] / most) for at, one in enumerate(seconds)])
+    )
     y += GRAPH_HEIGHT + GAP
     slow = [(x(at), min(1.0, one["slowest_ms"] / SLOWEST_MS) ** 0.5) for at, one in enumerate(seconds)]
-    parts.append(_graph("slowest answer", f"{SLOWEST_MS // 1000} s", y, slow))
+    parts.append(_graph("max latency", f"{SLOWEST_MS // 1000} s", y, slow))
     y += GRAPH_HEIGHT
     for at in range(0, int(facts["seconds"]) + 1, 10):
         parts.append(f'<text x="{x(at)}" y="{y + 14}" text-anchor="middle">{at} s</text>')
-    return f'<svg viewBox="0 0 {WIDTH} {y + 20:.0f}" role="img" aria-label="The run over time">{"".join(parts)}</svg>'
+    return f'<svg viewBox="0 0 {WIDTH} {y + 20:.0f}" role="img" aria-label="Timeline of the run">{"".join(parts)}</svg>'
 
 
 def _graph(name: str, top: str, y: float, points: Sequence[tuple[float, float]]) -> str:
-    """A filled line; its points have heights from 0 to 1."""
+    """Render an area graph. Each point is an x coordinate and a height from 0 to 1."""
     floor = y + GRAPH_HEIGHT
     line = " ".join(f"{x},{floor - height * GRAPH_HEIGHT:.1f}" for x, height in points)
     first, last = (points[0][0], points[-1][0]) if points else (LEFT, LEFT)

@@ -1,7 +1,7 @@
-"""One run: a fresh cluster, workers, faults for so many seconds, a calm in which all must go on, and the judgement.
+"""One chaos run: start a cluster and clients, inject faults, wait for recovery, and check the results.
 
-The seed gives the faults, their order and how long each lasts. What the processes do meanwhile is up to the machine: a
-run is repeated, not replayed (for that there is `make simulate`).
+The seed determines the faults, their order and their durations. The operating system still schedules the processes, so
+a run is not exactly reproducible. Use `make simulate` for that.
 """
 
 import random
@@ -27,14 +27,21 @@ from chaos.nodes import BreakableCluster
 from chaos.workloads.table import CALM_SECONDS
 
 WORKERS, LOADS = 3, 2
-AT_WORK = 60  # answers before anything is broken
+AT_WORK = 60  # before the first fault
 LASTS_SECONDS = (1.5, 6.0)
 BETWEEN_SECONDS = (0.5, 2.0)
 
 
 @dataclass(frozen=True)
 class Plan:
-    """faults: their names, in the order of the seed when not given. bug: put back into every node, if any."""
+    """The parameters of a run.
+
+    Attributes:
+        seed: Determines the fault schedule.
+        seconds: How long to inject faults.
+        faults: The names of the faults, in order. If empty, all faults are used in a seeded order.
+        bug: The name of a bug to inject into every node, if any.
+    """
 
     seed: int
     seconds: float
@@ -44,7 +51,7 @@ class Plan:
 
 @dataclass(frozen=True)
 class Struck:
-    """A fault that was there from then to then."""
+    """A fault and the interval during which it was active."""
 
     name: str
     began_ns: int
@@ -53,7 +60,7 @@ class Struck:
 
 @dataclass
 class Outcome:
-    """All that is known of a run."""
+    """The verdicts and recorded data of a run."""
 
     plan: Plan
     began_ns: int = 0
@@ -70,40 +77,40 @@ class Outcome:
         return all(one.kept for one in self.verdicts)
 
 
-def run(plan: Plan, directory: Path, tell: Callable[[str], None]) -> Outcome:
-    """tell: is told what happens, a line at a time."""
+def run(plan: Plan, directory: Path, progress: Callable[[str], None]) -> Outcome:
+    """Carry out a plan in `directory`, passing each progress line to `progress`."""
     outcome = Outcome(plan)
     with (
         Background() as background,
         BreakableCluster(directory / "cluster", background, seed=str(plan.seed), bug=plan.bug) as cluster,
     ):
-        outcome.verdicts.append(verdict("a cluster begins", lambda: _start(cluster)))
+        outcome.verdicts.append(verdict("the cluster starts", lambda: _start(cluster)))
         if not outcome.held:
             return outcome
-        guard = Guard(background)
+        resource = Guard(background)
         agents, requests = cluster.space("agents"), cluster.space("requests")
         with (
-            Crew(agents, directory / "workers", guard.address, size=WORKERS, seed=str(plan.seed)) as crew,
+            Crew(agents, directory / "workers", resource.address, size=WORKERS, seed=str(plan.seed)) as workers,
             Load(requests, directory / "load", processes=LOADS, pause_ms=30, idle_ms=0, seed=str(plan.seed)) as load,
             Leadership(cluster) as leadership,
         ):
             load.wait_for_more(AT_WORK)
             outcome.began_ns = time.monotonic_ns()
             outcome.verdicts.append(
-                verdict("every node is ready again after every fault", lambda: _break(cluster, crew, outcome, tell))
+                verdict("all nodes recover from each fault", lambda: _break(cluster, workers, outcome, progress))
             )
             outcome.calm_ns = time.monotonic_ns()
-            tell(f"all is whole; it goes on for {CALM_SECONDS:g} s, then it is judged")
+            progress(f"running for {CALM_SECONDS:g} s without faults before the checks")
             time.sleep(CALM_SECONDS)
             outcome.ended_ns = time.monotonic_ns()
-            outcome.verdicts.append(verdict("workers end as they should", crew.finish))
-            outcome.verdicts.append(verdict("every request has an answer in the end", lambda: _finish(load)))
+            outcome.verdicts.append(verdict("workers shut down cleanly", workers.finish))
+            outcome.verdicts.append(verdict("every retried request eventually gets a response", lambda: _finish(load)))
             outcome.requests = load.requests()
             outcome.leadership = leadership.seen
-        outcome.history = History([*crew.facts(), *guard.facts])
+        outcome.history = History([*workers.facts(), *resource.facts])
         events: list[dict[str, Any]] = []
         budgets: dict[str, dict[str, Any]] = {}
-        outcome.verdicts.append(verdict("the cluster tells what happened", lambda: _told(agents, events, budgets)))
+        outcome.verdicts.append(verdict("events and budgets are readable", lambda: _told(agents, events, budgets)))
         outcome.verdicts += users_verdicts(Evidence(outcome.history, events, budgets, outcome.calm_ns))
         outcome.verdicts += requests_verdicts(outcome.requests)
         outcome.verdicts += nodes_verdicts(cluster, requests, load.scope_id, outcome.requests)
@@ -118,33 +125,33 @@ def _finish(load: Load) -> None:
     load.finish()
 
 
-def _break(cluster: BreakableCluster, crew: Crew, outcome: Outcome, tell: Callable[[str], None]) -> None:
-    """Fault after fault until the time is up. Leaves the cluster whole, or fails an assertion."""
-    plan, dice = outcome.plan, random.Random(outcome.plan.seed)
-    there = [name for name in FAULTS if cluster.disks_fill or name not in NEED_DISKS]
-    names = _in_turn(plan.faults or there, dice, shuffled=not plan.faults)
+def _break(cluster: BreakableCluster, workers: Crew, outcome: Outcome, progress: Callable[[str], None]) -> None:
+    """Inject one fault at a time until the time is up. Raises AssertionError if the cluster does not recover."""
+    plan, rng = outcome.plan, random.Random(outcome.plan.seed)
+    available = [name for name in FAULTS if cluster.disks_fill or name not in NEED_DISKS]
+    names = _in_turn(plan.faults or available, rng, shuffled=not plan.faults)
     until = time.monotonic() + plan.seconds
     while time.monotonic() < until:
-        time.sleep(dice.uniform(*BETWEEN_SECONDS))
-        name, lasts = next(names), dice.uniform(*LASTS_SECONDS)
+        time.sleep(rng.uniform(*BETWEEN_SECONDS))
+        name, lasts = next(names), rng.uniform(*LASTS_SECONDS)
         began_ns = time.monotonic_ns()
-        tell(f"{(began_ns - outcome.began_ns) / 1e9:6.1f} s  {name}")
+        progress(f"{(began_ns - outcome.began_ns) / 1e9:6.1f} s  {name}")
         try:
-            with FAULTS[name](Field(cluster, crew, random.Random(f"{plan.seed} {len(outcome.struck)}"))):
+            with FAULTS[name](Field(cluster, workers, random.Random(f"{plan.seed} {len(outcome.struck)}"))):
                 time.sleep(lasts)
             cluster.wait_ready(cluster.nodes)
         finally:
             outcome.struck.append(Struck(name, began_ns, time.monotonic_ns()))
 
 
-def _in_turn(names: Sequence[str], dice: random.Random, *, shuffled: bool) -> Iterator[str]:
-    """All of them, and again."""
+def _in_turn(names: Sequence[str], rng: random.Random, *, shuffled: bool) -> Iterator[str]:
+    """Yield the names endlessly, optionally shuffling each pass."""
     while True:
-        yield from dice.sample(names, len(names)) if shuffled else names
+        yield from rng.sample(names, len(names)) if shuffled else names
 
 
 def _told(space: Space, events: list[dict[str, Any]], budgets: dict[str, dict[str, Any]]) -> None:
-    """Put in what the cluster says now: all events of the space, and its budgets."""
+    """Add all of the space's events to `events` and its budgets to `budgets`."""
     node, cursor = space.cluster.nodes[0], ""
     while page := space.do(node, "GET", f"/events?limit=1000{cursor}"):
         if not page["events"]:

@@ -24,7 +24,7 @@ FIRST_ID = 1_310_000_000_000_000_000  # above 2^53, as database and social media
 
 @dataclass
 class Totals:
-    """What one space did. requested, executed: by workload, as its callers and its functions counted."""
+    """The totals of one space. Per workload, callers count `requested` and the functions count `executed`."""
 
     requested: Counter[str] = field(default_factory=Counter)
     executed: Counter[str] = field(default_factory=Counter)
@@ -117,5 +117,5 @@ def _answer(question_id: int) -> str:
 
 
 def send_traffic(options: dict[str, Any], seconds: float) -> Totals:
-    """Run the workloads until the time is over or a check fails. options: of a client of the space."""
+    """Run the workloads until the time is up or a check fails. `options` are the SDK client's arguments."""
     return asyncio.run(_Traffic(options).run(seconds))

@@ -1,4 +1,4 @@
-"""Options and fixtures of the whole suite."""
+"""Pytest options and fixtures shared by all tests."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from chaos.harness.cluster import Cluster
 
 pytest_plugins = ["tests.tiers"]
 
-# Containers like to set this. The suite starts some thousand processes, each of which would compile all that it
-# imports: one and a half seconds of a core for every node.
+# Containers often set this variable. The suite starts thousands of processes, and without bytecode caching each node
+# spends 1.5 s of CPU compiling its imports.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
@@ -41,13 +41,13 @@ def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster
 
 @pytest.fixture
 def hurt_cluster(shared_cluster: Cluster) -> Iterator[Cluster]:
-    """The same nodes, for a test that kills or pauses some: they are well again after it."""
+    """The shared cluster, for a test that kills or pauses nodes. It is healed after the test."""
     yield shared_cluster
     shared_cluster.heal()
 
 
 def pytest_configure() -> None:
-    """A shell lets what it starts in the background ignore Ctrl-C, and so would every program that a test starts."""
+    """Restore SIGINT. A shell starts background jobs with it ignored, and the tests' children would inherit that."""
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
@@ -60,20 +60,20 @@ def pytest_collection_finish() -> None:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
-        "--rewrite", action="store_true", help="write the outcomes of the golden scripts anew; read the difference"
+        "--rewrite", action="store_true", help="regenerate the expected output of the golden scripts; review the diff"
     )
-    parser.addoption("--costs", action="store_true", help="say at the end how long the tests of each folder took")
+    parser.addoption("--costs", action="store_true", help="print the total test duration of each directory")
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     if terminalreporter.config.getoption("--costs"):
-        terminalreporter.section("seconds by folder, of all processes together")
+        terminalreporter.section("seconds by directory, summed over all processes")
         for folder, seconds in _seconds(terminalreporter).most_common():
             terminalreporter.write_line(f"{seconds:6.0f}  {folder}")
 
 
 def _seconds(terminalreporter: pytest.TerminalReporter) -> Counter[str]:
-    """By folder, with what its fixtures took. What lies beside the folders counts under `tests`."""
+    """Sum test and fixture durations by directory. Top-level test files count under `tests`."""
     seconds: Counter[str] = Counter()
     reports = [report for some in terminalreporter.stats.values() for report in some]
     for report in reports:

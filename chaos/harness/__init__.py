@@ -1,1 +1,1 @@
-"""Start real nodes, put load on them and check the result. The chaos suite and the tests share this package."""
+"""Start real nodes, put load on them and replay their log. The chaos suite and the tests share this package."""

@@ -1,4 +1,4 @@
-"""The command run as a user runs it, beside a cluster of real nodes."""
+"""Run the `runstate` command as a subprocess against a cluster of real nodes."""
 
 import subprocess
 import sys
@@ -13,7 +13,7 @@ COMMAND_SECONDS = 60
 
 @dataclass(frozen=True)
 class Ran:
-    """status: the exit status."""
+    """The exit status, stdout and stderr of a command."""
 
     status: int
     out: str
@@ -21,7 +21,7 @@ class Ran:
 
 
 def run(folder: Path, *arguments: str, environ: dict[str, str] | None = None) -> Ran:
-    """One `runstate` command in that folder, without anything of the developer's own settings."""
+    """Run one `runstate` command in `folder`, ignoring the shell's RUNSTATE_* variables."""
     ran = subprocess.run(
         [sys.executable, "-m", "runstate_api.cli", *arguments],
         cwd=folder,
@@ -35,6 +35,6 @@ def run(folder: Path, *arguments: str, environ: dict[str, str] | None = None) ->
 
 
 def reach(cluster: Cluster) -> list[str]:
-    """Flags that name the cluster and its operator key."""
+    """Return the flags that give a command the cluster's endpoints and operator key."""
     key = cluster.directory / "operator.key"
     return ["--endpoints", ",".join(cluster.urls), "--operator-key-file", str(key)]

@@ -1,7 +1,7 @@
-"""A cluster of real node processes for a test: started, bootstrapped, hurt, asked, and ended by process id.
+"""Start, bootstrap, query and stop a cluster of real node processes.
 
-Everything is awaited by asking the nodes (`/readyz`, the operator API), never by sleeping. Nodes listen on a block of
-ports of their own and keep their data in the test's directory; they die with the test run.
+Waits poll the nodes (`/readyz` and the operator API) instead of sleeping for a fixed time. Each cluster has its own
+block of ports and keeps its data in the test's directory. The nodes die with the test process.
 """
 
 import json
@@ -24,19 +24,19 @@ OPERATOR_KEY = "rsop_of-the-integration-tests"
 READY_SECONDS = 90.0
 SMALL_DISK = {"disk_low_mib": 64, "disk_ballast_mib": 32, "disk_stop_mib": 16, "ballast_size_mib": 8}
 _LOOK_SECONDS = 1.0
-_READ_SECONDS = 20.0  # a node that does much else answers late
+_READ_SECONDS = 20.0  # a busy node responds slowly
 
 
 class Node:
-    """One member: where it is, its process while it has one, and what it answers."""
+    """One cluster member: its URL, configuration file, data directory and current process."""
 
-    command: Sequence[str] = ("-m", "runstate_api.cli")  # what Python runs
-    tree: Path = ROOT  # the build that it is of; counts from its next start on
-    by_fork = True  # born in a nursery, if these two are as they stand here
-    supervised = True  # leaves some signals to whoever started it
+    command: Sequence[str] = ("-m", "runstate_api.cli")  # arguments of the Python interpreter
+    tree: Path = ROOT  # the source tree to run; a change applies at the next start
+    by_fork = True  # use a fork server, unless `command`, `tree` or `supervised` is overridden
+    supervised = True  # pass --supervisor, which leaves some signals to the parent process
 
     def __init__(self, name: str, url: str, config_path: Path) -> None:
-        """config_path: in a folder of the node's own."""
+        """`config_path` must be in a directory that only this node uses."""
         self.id = name
         self.url = url
         self.config_path = config_path
@@ -62,9 +62,9 @@ class Node:
         return nursery(self.id) if self.by_fork and self.supervised and usual else None
 
     def start(self) -> None:
-        assert not self.alive, f"{self.id} runs already"
-        born_in = self.nursery
-        supervisor = os.getpid() if born_in is None else born_in.pid
+        assert not self.alive, f"{self.id} is already running"
+        server = self.nursery
+        supervisor = os.getpid() if server is None else server.pid
         command = ["node", "--config", str(self.config_path)]
         command += ["--supervisor", str(supervisor)] if self.supervised else []
         self._program = Program(
@@ -72,24 +72,24 @@ class Node:
             [sys.executable, *self.command, *command],
             self.config_path.parent / "log",
             environ=tree_environ(self.tree),
-            nursery=born_in,
+            fork_server=server,
         )
 
     def call(self, method: str, path: str, body: object = None, **options: Any) -> Reply:
         return call(self.url, method, path, body, **options)
 
     def text(self, path: str) -> str:
-        """A page that is no JSON."""
+        """Fetch a page that is not JSON, such as `/metrics`."""
         with urlopen(self.url + path, timeout=_READ_SECONDS) as response:
             page: bytes = response.read()
         return page.decode()
 
     def operate(self, method: str, path: str, body: object = None) -> Reply:
-        """A call of the operator API."""
+        """Call the operator API."""
         return self.call(method, f"/admin/v1{path}", body, key=OPERATOR_KEY)
 
     def readiness(self) -> dict[str, Any]:
-        """What `/readyz` says, {} when nobody answers, with "ready" added."""
+        """Return the body of `/readyz` with a "ready" key added, or {} if the node does not respond."""
         try:
             reply = self.call("GET", "/readyz", within_seconds=_LOOK_SECONDS)
         except NoAnswer:
@@ -102,14 +102,14 @@ class Node:
 
 
 class Cluster:
-    """N nodes in one directory. A context manager: leaving it ends every process."""
+    """A cluster whose nodes share one parent directory. As a context manager, it kills them on exit."""
 
     def __init__(self, directory: Path, count: int = 3, options: Mapping[str, object] | None = None) -> None:
-        """options: of every node, by the names in the configuration file."""
+        """Write the configuration files. `options` apply to every node and use the file's key names."""
         self.directory = directory
-        self.programs: list[Program] = []  # others that work with it, for the report of a failed test
+        self.programs: list[Program] = []  # related processes, whose logs a failed test also prints
         directory.mkdir(parents=True, exist_ok=True)
-        self.archive = directory / "archive"  # every committed entry of every node, for `chaos.harness.committed_log`
+        self.archive = directory / "archive"  # each node's committed entries, for `chaos.harness.committed_log`
         self._block = PortBlock()
         (directory / "operator.key").write_text(OPERATOR_KEY)
         ports, peer_ports = self._block.ports[:count], self._block.ports[count : 2 * count]
@@ -138,10 +138,10 @@ class Cluster:
                 node.program.kill()
         self._block.close()
 
-    # ------------------------------------------------------------------ life
+    # ------------------------------------------------------------------ lifecycle
 
     def configure(self, node: Node, **options: object) -> None:
-        """Write the node's file: the options of all, and these of its own. They count from its next start on."""
+        """Write a node's configuration file, overriding the shared options. It applies at the next start."""
         values: dict[str, object] = {
             "id": node.id,
             "listen": node.url.partition("://")[2],
@@ -160,18 +160,18 @@ class Cluster:
         node.config_path.write_text("\n".join(lines) + "\n")
 
     def move(self, node: Node) -> None:
-        """Give one stopped node other addresses, and write that into the files of all."""
+        """Give a stopped node new addresses, and update the configuration files of all nodes."""
         node.url = f"http://{HOST}:{self._block.ports[-1]}"
         self._peers[node.id] = free_addresses(1)[0]
         for each in self.nodes:
             self.configure(each)
 
     def addresses(self, node: Node) -> Mapping[str, str]:
-        """Where this node finds each member, itself included."""
+        """Return the peer address at which this node reaches each member, including itself."""
         return self._peers
 
     def start(self) -> "Cluster":
-        """Start all nodes, make a cluster of them, and wait until all are ready."""
+        """Start all nodes, bootstrap the cluster, and wait until all nodes are ready."""
         for node in self.nodes:
             node.start()
         self.bootstrap()
@@ -185,49 +185,49 @@ class Cluster:
             [sys.executable, "-m", cli_module(first.tree), "bootstrap", "--config", str(first.config_path)],
             self.directory / "bootstrap.log",
             environ=tree_environ(first.tree),
-            nursery=first.nursery,
+            fork_server=first.nursery,
         )
         status = program.wait(READY_SECONDS)
         assert status == 0, program.last_words()
 
     def wait_ready(self, nodes: Iterable[Node] | None = None, within_seconds: float = READY_SECONDS) -> None:
-        """Wait until these nodes (all that run) are ready. Raises AssertionError at once when one of them has died."""
+        """Wait until the nodes (default: all running ones) are ready. Raises AssertionError as soon as one exits."""
         awaited = [node for node in self.nodes if node.alive] if nodes is None else list(nodes)
-        said: dict[str, object] = {}
+        states: dict[str, object] = {}
 
-        def look() -> bool:
+        def poll() -> bool:
             for node in awaited:
                 assert node.alive, f"{node.id} died:\n{node.program.last_words()}"
-                said[node.id] = node.readiness()
-            return all(isinstance(state, dict) and state.get("ready") for state in said.values())
+                states[node.id] = node.readiness()
+            return all(isinstance(state, dict) and state.get("ready") for state in states.values())
 
-        eventually(look, within_seconds=within_seconds, what=lambda: f"all ready: {said}")
+        eventually(poll, within_seconds=within_seconds, what=lambda: f"all ready: {states}")
 
     def restart(self, nodes: Iterable[Node]) -> None:
-        """Start what has ended and wait until all that run are ready."""
+        """Start these stopped nodes, and wait until all running nodes are ready."""
         for node in nodes:
             node.start()
         self.wait_ready()
 
     def heal(self) -> None:
-        """Wake who was paused, start who has ended, and wait until all are ready."""
+        """Resume paused nodes, start stopped ones, and wait until all are ready."""
         for node in self.nodes:
             if node.alive:
                 node.program.resume()
         self.restart(node for node in self.nodes if not node.alive)
 
     def stop(self) -> None:
-        """SIGTERM to all; each must end by itself and with success."""
+        """Send SIGTERM to each node, and assert that it exits with status 0."""
         for node in self.nodes:
             if node.alive:
                 node.program.resume()
-        # One after the other, so that each but the last can hand over.
+        # Stop one at a time, so that each leader but the last can transfer leadership.
         for node in self.nodes:
             if node.alive:
                 status = node.program.terminate()
                 assert status == 0, node.program.last_words()
 
-    # ------------------------------------------------------------------ looking
+    # ------------------------------------------------------------------ inspection
 
     @property
     def urls(self) -> list[str]:
@@ -237,18 +237,18 @@ class Cluster:
         return next(node for node in self.nodes if node.id == name)
 
     def leader(self, among: Sequence[Node] | None = None, within_seconds: float = 15.0) -> Node:
-        """The node that leads, in the eyes of all nodes asked (those that run), itself included."""
+        """Wait until the nodes in `among` (default: all running ones) agree that one of them leads, and return it."""
         asked = [node for node in self.nodes if node.alive] if among is None else among
-        said: dict[str, dict[str, Any]] = {}
+        states: dict[str, dict[str, Any]] = {}
 
-        def look() -> Node | None:
-            said.update({node.id: node.readiness() for node in asked})
-            names = {state.get("leader") for state in said.values()}
-            terms = {state.get("term") for state in said.values()}
+        def poll() -> Node | None:
+            states.update({node.id: node.readiness() for node in asked})
+            names = {state.get("leader") for state in states.values()}
+            terms = {state.get("term") for state in states.values()}
             name = names.pop() if len(names) == 1 and len(terms) == 1 else None
-            return self.node(name) if name in said else None
+            return self.node(name) if name in states else None
 
-        leader = eventually(look, within_seconds=within_seconds, what=lambda: f"one leader: {said}")
+        leader = eventually(poll, within_seconds=within_seconds, what=lambda: f"one leader: {states}")
         assert leader is not None
         return leader
 
@@ -257,22 +257,22 @@ class Cluster:
         return [node for node in self.nodes if node is not leader]
 
     def digests(self, within_seconds: float = 20.0) -> dict[str, str]:
-        """Every node's chain digest, taken at one and the same applied index of all."""
+        """Return each node's chain digest at an applied index common to all nodes."""
         seen: dict[str, dict[int, str]] = {node.id: {} for node in self.nodes}
 
-        def look() -> dict[str, str] | None:
+        def poll() -> dict[str, str] | None:
             for node in self.nodes:
                 state = _success(node.operate("GET", "/cluster"))
                 seen[node.id][state["applied"]] = state["chain"]
             shared = set.intersection(*(set(chains) for chains in seen.values()))
             return {name: chains[max(shared)] for name, chains in seen.items()} if shared else None
 
-        digests = eventually(look, within_seconds=within_seconds, what=lambda: f"one applied index of all: {seen}")
+        digests = eventually(poll, within_seconds=within_seconds, what=lambda: f"a common applied index: {seen}")
         assert digests is not None
         return digests
 
     def logs(self) -> list[tuple[str, str]]:
-        """(process, end of its log), for the report of a failed test."""
+        """Return the name and log tail of each process, for the report of a failed test."""
         programs = [node.program for node in self.nodes if node.started] + self.programs
         return [(program.name, program.last_words()) for program in programs]
 
@@ -284,7 +284,7 @@ class Cluster:
         permissions: Sequence[str] = ("work", "resource_config", "read", "admin"),
         organization: str = "org_default",
     ) -> "Space":
-        """A new space with a key."""
+        """Create a space with an API key."""
         body = {"name": name, "organizationId": organization}
         made = _success(self.nodes[0].operate("POST", "/spaces", body))
         key = _success(
@@ -296,7 +296,7 @@ class Cluster:
 
 
 class Space:
-    """A space, its key, and calls in it through any node."""
+    """A space and its API key, with helpers that send requests to any node."""
 
     def __init__(self, cluster: Cluster, space_id: str, key: str) -> None:
         self.cluster = cluster
@@ -310,11 +310,11 @@ class Space:
         return node.call(method, self.path(path), body, key=self.key, **options)
 
     def do(self, node: Node, method: str, path: str, body: object = None, **options: Any) -> dict[str, Any]:
-        """A call that must succeed; its body."""
+        """Send a request, assert that it succeeds, and return the response body."""
         return _success(self.call(node, method, path, body, **options))
 
     def environ(self, node: Node | None = None) -> dict[str, str]:
-        """How programs reach this space: all nodes, the given one first."""
+        """Return the environment variables of a client of this space, with `node` as the first endpoint."""
         urls = self.cluster.urls
         if node is not None:
             urls = [node.url, *(url for url in urls if url != node.url)]
@@ -326,7 +326,7 @@ class Space:
         }
 
     def until_it_works(self, attempt: Callable[[], Reply], within_seconds: float = 30.0) -> Reply:
-        """Repeat a keyed call or a read while nobody answers or nobody leads; its first other answer."""
+        """Retry an idempotent request on connection errors and 503, and return the first other response."""
         last: list[object] = []
 
         def once() -> Reply | None:
@@ -337,7 +337,7 @@ class Space:
                 return None
             return None if reply.status == 503 else reply
 
-        reply = eventually(once, within_seconds=within_seconds, what=lambda: f"an answer; the last was {last}")
+        reply = eventually(once, within_seconds=within_seconds, what=lambda: f"a response; last attempt: {last}")
         assert reply is not None
         return reply
 

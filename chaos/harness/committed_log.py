@@ -1,11 +1,11 @@
-"""The committed log of stopped nodes and what the machine makes of it.
+"""Reconstruct the committed Raft log of stopped nodes, and replay it through a fresh state machine.
 
-Nodes forget the head of their log once it is in an image, and one that got an image never had what is in it. So the log
-is put together from what every node archived as it applied it; where two have the same index, they must agree, also
-with what is in the journals.
+No WAL is complete: nodes compact their logs, and a node that installed a snapshot never had the entries in it. The log
+is therefore merged from the archives that nodes write as they apply entries. Archives and WALs must agree wherever they
+overlap.
 
-The log is the truth that all replies are compared with: a request that was acknowledged is in it, at the place that the
-reply named, with the outcome that the reply told; a request without an idempotency key is in it at most once.
+All responses are checked against this log. An acknowledged request must be at the index that its response named, with
+the same outcome. A request without an idempotency key must appear at most once.
 """
 
 import json
@@ -25,13 +25,13 @@ from runstate_statemachine.machine import Machine
 from runstate_statemachine.schema.log_entry import decode_entry, decode_operation
 
 _SLICE = 500
-_NOT_IN_THE_LOG = (204, 503, 507)  # nothing was there to be handed out; no leader; no disk space
+_NOT_IN_THE_LOG = (204, 503, 507)  # nothing to deliver, no leader, no disk space
 
 
 def committed_log(cluster: Cluster) -> list[LogEntry]:
-    """All entries from the first on, (command, index, term) each. The nodes must have stopped.
+    """Return all committed entries as (command, index, term). The nodes must be stopped.
 
-    Raises AssertionError when two nodes have something else at the same index, or nobody has one of them.
+    Raises AssertionError if two nodes disagree at an index, or if an index is missing from all archives.
     """
     log: dict[int, LogEntry] = {}
     for node in cluster.nodes:
@@ -40,14 +40,14 @@ def committed_log(cluster: Cluster) -> list[LogEntry]:
             assert known == entry, (node.id, known, entry)
     for node in cluster.nodes:
         for entry in _journal(node):
-            # What lies behind the last committed one was promised to nobody.
+            # Entries after the last committed index were never acknowledged, so they may differ.
             assert log.get(entry[1], entry) == entry, (node.id, log[entry[1]], entry)
     assert sorted(log) == list(range(1, len(log) + 1)), "the archives have gaps"
     return [log[index] for index in sorted(log)]
 
 
 def images_installed(cluster: Cluster) -> int:
-    """How often a node got an image from the leader instead of the log: so often its archive leaves something out."""
+    """Return how many snapshots the nodes installed from a leader. Each install leaves a gap in an archive."""
     gaps = 0
     for node in cluster.nodes:
         indexes = [index for _, index, _ in read_archive(cluster.archive / f"{node.id}.log")]
@@ -56,18 +56,18 @@ def images_installed(cluster: Cluster) -> int:
 
 
 def _journal(node: Node) -> Iterator[LogEntry]:
-    journal = Wal(str(node.data / "journal"))
+    wal = Wal(str(node.data / "journal"))
     try:
-        index = journal.first_index
-        while some := journal.entries(index, _SLICE):
+        index = wal.first_index
+        while some := wal.entries(index, _SLICE):
             yield from some
             index += len(some)
     finally:
-        journal.close()
+        wal.close()
 
 
 class Decided(NamedTuple):
-    """One operation of the log: what was asked, and what it came to."""
+    """An operation in the log, with its arguments and outcome."""
 
     name: str
     arguments: dict[str, Any]
@@ -77,9 +77,9 @@ class Decided(NamedTuple):
 
 
 class Replay:
-    """A log run through a fresh machine. look: called with its state behind the first entry of every second."""
+    """A log replayed through a fresh state machine. `on_second` is called after the first entry of each second."""
 
-    def __init__(self, log: Iterable[LogEntry], look: Callable[[Machine], None] = lambda _: None) -> None:
+    def __init__(self, log: Iterable[LogEntry], on_second: Callable[[Machine], None] = lambda _: None) -> None:
         self.machine = Machine()
         self.decided: dict[tuple[int, int], Decided] = {}  # by index and position
         self.keys: Counter[str] = Counter()  # successes by idempotency key, replays not counted
@@ -90,21 +90,21 @@ class Replay:
             second = self.machine.wall_now_ms // 1000
             applied = self.machine.apply(index, entry)
             if self.machine.wall_now_ms // 1000 > second:
-                look(self.machine)
+                on_second(self.machine)
             for position, (data, outcome) in enumerate(zip(entry.operations, applied.outcomes, strict=True)):
-                asked = decode_operation(data)
+                request = decode_operation(data)
                 body = json.loads(outcome.body) if outcome.body else {}
                 self.decided[index, position] = Decided(
-                    asked.name, json.loads(asked.arguments), outcome.status, body, outcome.replayed
+                    request.name, json.loads(request.arguments), outcome.status, body, outcome.replayed
                 )
-                # What is repeatable by nature keeps no record, nor does an acquire or an admission that got nothing.
-                kept = not OPERATIONS[asked.name].idempotent and body.get("state", "ACQUIRED") == "ACQUIRED"
+                # Naturally idempotent operations and empty acquires or admissions store no idempotency record.
+                kept = not OPERATIONS[request.name].idempotent and body.get("state", "ACQUIRED") == "ACQUIRED"
                 kept = kept and outcome.status != 204
-                if asked.idempotency is not None and kept and outcome.status < 300 and not outcome.replayed:
-                    self.keys[asked.idempotency[0]] += 1
+                if request.idempotency is not None and kept and outcome.status < 300 and not outcome.replayed:
+                    self.keys[request.idempotency[0]] += 1
 
     def holds_every_reply(self, requests: Iterable[Request]) -> None:
-        """Each answered write stands where its reply said, with that outcome."""
+        """Assert that each write is at the log position that its response named, with the same outcome."""
         for one in requests:
             if one.method != "POST" or not one.status or one.status in _NOT_IN_THE_LOG:
                 continue
@@ -116,7 +116,10 @@ class Replay:
                 assert decided.body["error"]["code"] == one.code, (one, decided)
 
     def holds_nothing_twice(self, requests: Iterable[Request]) -> None:
-        """A keyed request succeeded once; a scope without a key was made at most once, and not after a refusal."""
+        """Assert that each idempotency key succeeded once, and that each task ended once.
+
+        A run requested without a key must have been created at most once, and not at all if the request was rejected.
+        """
         twice = {key: count for key, count in self.keys.items() if count > 1}
         assert not twice, twice
         ends = {"task.succeeded", "task.failed", "task.cancelled", "task.expired"}
@@ -133,20 +136,20 @@ class Replay:
             assert one.body is not None
             count = made[one.body["name"]]
             least = 1 if one.succeeded else 0
-            # A try before, of which nobody knew the outcome, may have made it.
+            # An earlier attempt with an unknown outcome may have created it.
             most = 0 if one.status == 503 or (one.status == 507 and not one.faults) else 1
             assert least <= count <= most, (one, count)
 
     def has_an_event_for_every_owner(self, events: Iterable[dict[str, Any]]) -> None:
-        """Each claim that was acquired has one event, in the order of the log."""
+        """Assert that each acquired claim has exactly one event, in log order."""
         acquired = [
             (decided.body["key"], decided.body["generation"])
             for decided in self.decided.values()
             if decided.name == "claims.acquire" and decided.status == 201 and not decided.replayed
         ]
-        told = [
+        emitted = [
             (event["payload"]["key"], event["payload"]["generation"])
             for event in events
             if event["type"] == "claim.acquired"
         ]
-        assert told == acquired
+        assert emitted == acquired

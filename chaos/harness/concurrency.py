@@ -8,7 +8,7 @@ NEVER_NS = 2**63
 
 @dataclass(frozen=True)
 class Hold:
-    """A stretch in which a worker surely held units; from its end on it has as many as it spent of them."""
+    """An interval during which a worker definitely held `units`. After it ends, `spent` of them remain in use."""
 
     took: int
     gave: int
@@ -17,7 +17,7 @@ class Hold:
 
 
 def most(found: Iterable[Hold]) -> int:
-    """The largest number of units that were held or spent at once."""
+    """Return the largest number of units that were held or spent at the same time."""
     steps = sorted(step for hold in found for step in ((hold.took, hold.units), (hold.gave, hold.spent - hold.units)))
     had = highest = 0
     for _, units in steps:

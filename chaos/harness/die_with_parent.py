@@ -1,7 +1,7 @@
-"""Run as a script: `python -IS tied.py PARENT COMMAND…` becomes the command, and is killed when the parent is gone.
+"""Execute a command that is killed when its parent exits: `python -IS die_with_parent.py PARENT_PID COMMAND…`.
 
-Programs of the tests must not outlive a pytest that was killed. The setting survives exec; it is made here because a
-process with threads must not run Python between fork and exec.
+Test processes must not outlive a killed pytest. PR_SET_PDEATHSIG survives exec. This wrapper sets it because a
+multithreaded parent cannot safely run Python between fork and exec.
 """
 
 import ctypes
@@ -17,7 +17,7 @@ def main() -> None:
     if ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0) != 0:
         raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG) failed")
     if os.getppid() != parent:
-        sys.exit("the test run that wanted this is gone")
+        sys.exit("failed to start the command: the parent process has exited")
     os.execv(command[0], command)
 
 

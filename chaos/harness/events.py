@@ -5,6 +5,6 @@ from runstate_statemachine.store.tables import Store
 
 
 def all_events(store: Store) -> list[Event]:
-    """Of all spaces; those of one are in their order."""
+    """Return the events of all spaces, grouped by space and in order within each."""
     spaces = sorted({chunk.space for chunk in store.rows(EVENTS).all()})
     return [event for space in spaces for event in events_after(store, space)]

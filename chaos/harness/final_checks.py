@@ -1,7 +1,9 @@
-"""What must be true after any series of faults, once the load has ended and all nodes are back.
+"""Checks that must pass after any series of faults, once the load has stopped and all nodes have recovered.
 
-What clients saw fits together; a repeat gets the first answer through every node; a spent token opens nothing; what was
-made is there once; events are whole; all nodes have one state and one log; and that log holds every reply.
+- The request history is consistent.
+- A retry on any node returns the original response, and stale tokens are rejected.
+- Each acknowledged run exists exactly once, and no event is missing.
+- All nodes have the same state and log, and a replay of the log reproduces every write response.
 """
 
 from collections.abc import Collection
@@ -19,7 +21,7 @@ SAMPLES = 12
 def prove(
     cluster: Cluster, space: Space, scope_id: str, requests: list[Request], tolerated: Collection[str] = ()
 ) -> None:
-    """All of it. Ends with the cluster stopped, since the last witness is the log on disk. tolerated: see `judge`."""
+    """Run all checks. This stops the cluster, to read its log from disk. For `tolerated`, see `check_history`."""
     judge(requests, tolerated)
     repeats_get_the_first_answer(cluster, space, requests)
     spent_tokens_open_nothing(cluster, space, requests)
@@ -36,7 +38,7 @@ def prove(
 
 
 def repeats_get_the_first_answer(cluster: Cluster, space: Space, requests: list[Request]) -> None:
-    """Of operations whose answer is kept, through every node, with the index that decided then."""
+    """Retry a sample of requests on every node, and assert that each returns its original response and log index."""
     for kind in ("claim.acquire", "once.acquire", "scope.create", "task.admit"):
         kept = [one for one in requests if one.kind == kind and one.key and one.status in (200, 201)]
         for one in spread([one for one in kept if one.reply.get("state", "ACQUIRED") == "ACQUIRED"]):
@@ -47,7 +49,7 @@ def repeats_get_the_first_answer(cluster: Cluster, space: Space, requests: list[
 
 
 def spent_tokens_open_nothing(cluster: Cluster, space: Space, requests: list[Request]) -> None:
-    """Every owner of the load has handed back, or its load has ended without a word and a later owner came."""
+    """Assert that every node rejects a sample of the load's claim tokens, all of which are stale by now."""
     owners = [one for one in requests if one.kind == "claim.acquire" and one.succeeded]
     for one in spread(owners):
         token, path = {"token": one.reply["token"]}, f"/claims/{one.reply['key']}"
@@ -58,19 +60,19 @@ def spent_tokens_open_nothing(cluster: Cluster, space: Space, requests: list[Req
 
 
 def scopes_are_there_once(cluster: Cluster, space: Space, scope_id: str, requests: list[Request]) -> None:
-    """Those that were acknowledged, and of those without an answer at most one each."""
+    """Assert that each acknowledged run exists once, and each run with an unknown outcome at most once."""
     created = [one for one in requests if one.kind == "scope.create"]
     made = {one.reply["id"]: one.reply["name"] for one in created if one.succeeded}
     unknown = {one.body["name"] for one in created if not one.status and one.body}
     for node in cluster.nodes:
         listed = {one["id"]: one["name"] for one in _all(space, node, f"/scopes?parentId={scope_id}", "scopes")}
         assert made.items() <= listed.items()
-        assert len(set(listed.values())) == len(listed), "one name was made twice"
+        assert len(set(listed.values())) == len(listed), "a run was created twice"
         assert {listed[extra] for extra in listed.keys() - made.keys()} <= unknown
 
 
 def events_are_the_same(cluster: Cluster, space: Space) -> list[dict[str, Any]]:
-    """All retained events, which every node gives in the same order."""
+    """Assert that all nodes return the same events in the same order, and return those events."""
     first, *others = (_all(space, node, "/events?", "events") for node in cluster.nodes)
     assert first
     assert all(other == first for other in others)
@@ -79,7 +81,7 @@ def events_are_the_same(cluster: Cluster, space: Space) -> list[dict[str, Any]]:
 
 
 def watchers_missed_nothing(requests: list[Request], events: list[dict[str, Any]]) -> None:
-    """What each watcher got, page by page through changing nodes, is what happened meanwhile: all, once, in order."""
+    """Assert that each watcher received every event once and in order, although it switched nodes between pages."""
     pages: dict[str, list[Request]] = {}
     for one in requests:
         if one.kind == "watch" and one.succeeded:
@@ -90,11 +92,11 @@ def watchers_missed_nothing(requests: list[Request], events: list[dict[str, Any]
         start, end = seen[0].reply["nextCursor"], seen[-1].reply["nextCursor"]
         expected = [event["eventId"] for event in events if start < event["eventId"] <= end]
         assert ids == expected, (client, _difference(ids, expected))
-        assert expected, f"{client} saw nothing: this proves nothing"
+        assert expected, f"{client} received no events, so the check is vacuous"
 
 
 def _difference(ids: list[str], expected: list[str]) -> dict[str, list[str]]:
-    return {"doubled or invented": sorted(set(ids) - set(expected)), "missed": sorted(set(expected) - set(ids))}
+    return {"unexpected": sorted(set(ids) - set(expected)), "missed": sorted(set(expected) - set(ids))}
 
 
 def _all(space: Space, node: Node, path: str, plural: str) -> list[dict[str, Any]]:
@@ -109,6 +111,6 @@ def _all(space: Space, node: Node, path: str, plural: str) -> list[dict[str, Any
 
 
 def spread(requests: list[Request]) -> list[Request]:
-    """Some of them, from the first to the last."""
+    """Return an evenly spaced sample of the requests."""
     assert requests
     return requests[:: max(1, len(requests) // SAMPLES)]

@@ -1,10 +1,11 @@
-"""Nodes born by fork: all that a node imports is loaded once, and each one after that saves more than half a second of
-a core. The suite starts hundreds.
+"""Start nodes by forking a process that has already imported the server.
 
-What is born runs the same command, `python -m MODULE …`, in a process of its own, with its own environment, folder and
-log, and dies with the nursery, which dies with the tests.
-Each member of a cluster has its own nursery, since processes of one hash alike, and a state that depends on how a
-process hashes must be found out. Where the very start of a process matters, nodes are started as users start them.
+This saves more than half a second of CPU per start, and the tests start hundreds of nodes. Each child runs `python -m
+MODULE …` with its own environment, working directory and log. Children die with the fork server, which dies with the
+test process.
+
+Each cluster member has its own fork server. Children of one server share a hash seed, which would hide state that
+depends on hash order. Tests of process startup itself do not use a fork server.
 """
 
 import atexit
@@ -31,18 +32,18 @@ LOADED = (
     "runstate_api.cli",
     "runstate_api.app",
     "runstate_cluster.node",
-)  # what `runstate node` imports once it runs
+)  # the modules that `runstate node` imports
 _TIED = Path(__file__).with_name("die_with_parent.py")
 _REQUEST_BYTES = 200_000
 
 
 class Born:
-    """A process of a nursery, as `subprocess.Popen` has its own ones."""
+    """A child of a fork server, with the part of the `subprocess.Popen` interface that `Program` uses."""
 
-    def __init__(self, pid: int, ends: socket.socket) -> None:
+    def __init__(self, pid: int, exit_socket: socket.socket) -> None:
         self.pid = pid
         self.returncode: int | None = None
-        self._ends = ends
+        self._ends = exit_socket
 
     def poll(self) -> int | None:
         return self._await(0)
@@ -68,27 +69,29 @@ class Born:
 
 
 class Nursery:
-    """A process that waits to be told what to give birth to."""
+    """A handle to a fork server process."""
 
     def __init__(self, environ: Mapping[str, str]) -> None:
-        self._asks, told = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        with told:
+        self._asks, server_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with server_end:
             command = [sys.executable, "-m", "chaos.harness.fork_server"]
             self._process = subprocess.Popen(
-                [sys.executable, "-IS", str(_TIED), str(os.getpid()), *command], stdin=told.fileno(), env=dict(environ)
+                [sys.executable, "-IS", str(_TIED), str(os.getpid()), *command],
+                stdin=server_end.fileno(),
+                env=dict(environ),
             )
         self.pid = self._process.pid
         atexit.register(self._close)
 
     def bear(self, command: Sequence[str], log: IO[bytes], environ: Mapping[str, str], directory: Path) -> Born:
-        """Start what `python -m MODULE …` would."""
+        """Fork a child that runs `command`, which must have the form `python -m MODULE …`."""
         interpreter, option, *module_and_arguments = command
         assert (interpreter, option) == (sys.executable, "-m"), command
-        ends, tells = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        exit_socket, status_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         asked = json.dumps([module_and_arguments, dict(environ), str(directory)]).encode()
-        with tells:
-            socket.send_fds(self._asks, [asked], [log.fileno(), tells.fileno()])
-        return Born(int(self._asks.recv(16)), ends)
+        with status_end:
+            socket.send_fds(self._asks, [asked], [log.fileno(), status_end.fileno()])
+        return Born(int(self._asks.recv(16)), exit_socket)
 
     def _close(self) -> None:
         self._asks.close()
@@ -97,12 +100,12 @@ class Nursery:
 
 @cache
 def nursery(member: str) -> Nursery:
-    """That of a member of clusters, for as long as this process lives."""
+    """Return the fork server for this node ID, starting it on first use."""
     return Nursery(tree_environ())
 
 
 def main() -> int:
-    """In the nursery: give birth whenever told to, and tell each one's end."""
+    """Run the fork server: fork a child for each request, and report each child's exit status."""
     from runstate_api.cli.node.parent_watch import die_with
     from runstate_api.dispatch.operations import decoder_for
     from runstate_statemachine.core.declarations import OPERATIONS
@@ -113,23 +116,23 @@ def main() -> int:
         if declared.path:
             decoder_for(declared)
     gc.freeze()
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the tests, which end what they started
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # on Ctrl-C, the tests stop their own processes
     asked, own_pid = socket.socket(fileno=0), os.getpid()
-    living: dict[int, tuple[int, int]] = {}  # by a descriptor that tells of its end: who, and where to say it
+    children: dict[int, tuple[int, int]] = {}  # pidfd -> (pid, socket for its exit status)
     while True:
-        for ready in select.select([asked.fileno(), *living], [], [])[0]:
+        for ready in select.select([asked.fileno(), *children], [], [])[0]:
             if ready != asked.fileno():
-                pid, tells = living.pop(ready)
+                pid, status_end = children.pop(ready)
                 status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
-                with suppress(BrokenPipeError):  # nobody wants to know
-                    os.write(tells, str(status).encode())
+                with suppress(BrokenPipeError):  # the caller closed its end
+                    os.write(status_end, str(status).encode())
                 os.close(ready)
-                os.close(tells)
+                os.close(status_end)
                 continue
             request, descriptors, _, _ = socket.recv_fds(asked, _REQUEST_BYTES, 2)
             if not request:
                 return 0
-            log, tells = descriptors
+            log, status_end = descriptors
             pid = os.fork()
             if not pid:
                 sys.argv, environ, directory = json.loads(request)
@@ -139,11 +142,11 @@ def main() -> int:
                 return 0
             asked.send(str(pid).encode())
             os.close(log)
-            living[os.pidfd_open(pid)] = (pid, tells)
+            children[os.pidfd_open(pid)] = (pid, status_end)
 
 
 def _become(log: int, environ: dict[str, str], directory: str) -> None:
-    """What exec would have made of this process."""
+    """Set the child's file descriptors, environment and working directory, as exec would."""
     nothing = os.open(os.devnull, os.O_RDONLY)
     for descriptor, place in ((nothing, 0), (log, 1), (log, 2)):
         os.dup2(descriptor, place)

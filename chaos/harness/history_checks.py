@@ -1,8 +1,7 @@
-"""What a record of requests must satisfy, whatever was done to the nodes meanwhile.
+"""Invariants of the load generators' request history, which must hold under any faults.
 
-These checks see only what clients saw, and they are written apart from the state machine: they know what a claim and a
-once key promise, not how they are kept. Leases in the load outlast the test, so nothing lapses, and whoever got a key
-holds it until it hands it back.
+The checks use only what clients observed, and are independent of the state machine's implementation. The load's leases
+outlast the test, so an owner holds a key until it releases it.
 """
 
 from collections import defaultdict
@@ -15,9 +14,9 @@ from chaos.harness.task_checks import returned_before, tasks_have_one_result
 
 
 def judge(requests: list[Request], tolerated: Collection[str] = ()) -> None:
-    """All checks of this file. Raises AssertionError with the requests that do not fit together.
+    """Run all history checks. Raises AssertionError with the conflicting requests.
 
-    tolerated: codes of refusals that the faults of the test bring about.
+    `tolerated` lists the error codes that the test's faults are expected to cause.
     """
     assert requests
     no_unexpected_answers(requests, tolerated)
@@ -29,9 +28,10 @@ def judge(requests: list[Request], tolerated: Collection[str] = ()) -> None:
 
 
 def no_unexpected_answers(requests: Iterable[Request], tolerated: Collection[str]) -> None:
-    """Only a held claim is refused, and only a request without a key may end without an answer or unapplied.
+    """Assert that every request succeeded or failed in an expected way.
 
-    A hand-back that had to be repeated may find that the key has its next owner: the first try counted.
+    An acquire may fail with CLAIM_HELD. Only a request without an idempotency key may get no response or a 503. A
+    retried release or nack may find a new owner, which means that an earlier attempt succeeded.
     """
     for one in requests:
         expected = one.succeeded or one.code == "CLAIM_HELD" or (one.key is None and one.status in (0, 503))
@@ -44,7 +44,7 @@ def _released_before(one: Request) -> bool:
 
 
 def claims_have_one_owner(requests: Iterable[Request]) -> None:
-    """Generations of a key are never given twice, rise with time, and no two owners overlap."""
+    """Assert that a key's generations are unique and increasing, and that its owners never overlap."""
     acquired: defaultdict[str, list[Request]] = defaultdict(list)
     released: dict[str, Request] = {}
     for one in requests:
@@ -54,18 +54,18 @@ def claims_have_one_owner(requests: Iterable[Request]) -> None:
             assert one.body is not None
             released[one.body["token"]] = one
     tokens = [owner.reply["token"] for owners in acquired.values() for owner in owners]
-    assert len(set(tokens)) == len(tokens), "a token was given twice"
+    assert len(set(tokens)) == len(tokens), "a token was issued twice"
     for owners in acquired.values():
         owners.sort(key=lambda one: one.reply["generation"])
         for earlier, later in pairwise(owners):
             assert earlier.reply["generation"] < later.reply["generation"], (earlier, later)
             end = released.get(earlier.reply["token"])
-            assert end is not None, ("taken over from a living owner", earlier, later)
+            assert end is not None, ("acquired before the previous owner released it", earlier, later)
             assert later.ended_ns > end.began_ns, ("two owners at once", earlier, end, later)
 
 
 def reads_see_what_was_written(requests: Iterable[Request]) -> None:
-    """A read through another node shows the write that this client finished before it."""
+    """Assert that a read on another node reflects the client's preceding write."""
     last: dict[tuple[str, str], Request] = {}
     for one in requests:
         if not one.succeeded:
@@ -82,7 +82,7 @@ def reads_see_what_was_written(requests: Iterable[Request]) -> None:
 
 
 def once_has_one_result(requests: Iterable[Request]) -> None:
-    """Every key was run by one client, and everybody who saw a result saw that one."""
+    """Assert that one client executed each `once` key, and that all clients saw the same result."""
     runners: defaultdict[str, set[str]] = defaultdict(set)
     results: defaultdict[str, list[Any]] = defaultdict(list)
     for one in requests:
@@ -103,7 +103,7 @@ def once_has_one_result(requests: Iterable[Request]) -> None:
 
 
 def log_order_respects_real_time(requests: Iterable[Request]) -> None:
-    """What ended before something else began was decided, or read, at no later place in the log."""
+    """Assert that a request's log index is at least that of every request that ended before it began."""
     known = [one for one in requests if one.status and one.index and not one.replayed]
     ended = sorted(known, key=lambda one: one.ended_ns)
     place, newest = 0, None
@@ -113,5 +113,5 @@ def log_order_respects_real_time(requests: Iterable[Request]) -> None:
                 newest = ended[place]
             place += 1
         if newest is not None:
-            # Positions count only among writes: a read is at the end of its entry.
+            # Compare indexes only. Positions order writes, but a read sees its whole entry.
             assert newest.index <= one.index, (newest, one)

@@ -1,4 +1,4 @@
-"""One HTTP request at a time, as the tests make them: plain, no retry, no redirect, every answer visible."""
+"""A minimal HTTP client for tests. It never retries or follows redirects, so a test sees every response."""
 
 import http.client
 import json
@@ -16,7 +16,7 @@ NoAnswer = (OSError, http.client.HTTPException)
 
 @dataclass(frozen=True)
 class Reply:
-    """status: of HTTP. body: the JSON object, {} of an empty one. headers: lower-case names."""
+    """An HTTP response. `body` is the JSON object, or {} if empty. Header names are in lower case."""
 
     status: int
     body: dict[str, Any]
@@ -24,7 +24,7 @@ class Reply:
 
     @property
     def code(self) -> str:
-        """Of an error answer; "" of a success."""
+        """The error code, or "" for a successful response."""
         return str(self.body["error"]["code"]) if self.status >= 400 else ""
 
     @property
@@ -33,16 +33,16 @@ class Reply:
 
     @property
     def index(self) -> tuple[int, int]:
-        """The log index that decided, or that was read at, and the position in the entry."""
+        """The log index at which the request was applied or read, and its position in that entry."""
         index, _, position = self.headers["x-raft-index"].partition("/")
         return int(index), int(position or 0)
 
 
 class OpenConnection:
-    """A connection that is kept alive: what is sent on it lies in the node's socket, whether the node runs or not."""
+    """A keep-alive connection. A request sent on it reaches the node's socket buffer even if the node is paused."""
 
     def __init__(self, url: str, key: str, within_seconds: float = ANSWER_SECONDS) -> None:
-        """Connects, and has one request answered so that the node has taken the connection in."""
+        """Connect and complete one request, to make sure that the node has accepted the connection."""
         self._connection = _connection(url, within_seconds)
         self._headers = {"Content-Type": "application/json", "Authorization": f"Bearer {key}"}
         self.send("GET", "/healthz")
@@ -52,12 +52,12 @@ class OpenConnection:
         self._connection.request(method, path, body=None if body is None else json.dumps(body), headers=self._headers)
 
     def answer(self) -> Reply:
-        """The answer to what was sent. Raises one of NoAnswer."""
+        """Read the response to the last request. Raises an exception in NO_RESPONSE if there is none."""
         return _read(self._connection)
 
     @property
     def has_answer(self) -> bool:
-        """Whether something has come that was not read."""
+        """Whether unread data has arrived."""
         readable, _, _ = select.select([self._connection.sock], [], [], 0)
         return bool(readable)
 
@@ -75,7 +75,7 @@ def call(
     idempotency_key: str | None = None,
     within_seconds: float = ANSWER_SECONDS,
 ) -> Reply:
-    """One request to one node. Raises one of NoAnswer when there is none in time."""
+    """Send one request to one node. Raises an exception in NO_RESPONSE on a timeout or connection error."""
     connection = _connection(url, within_seconds)
     headers = {"Content-Type": "application/json"}
     if key is not None:
@@ -90,7 +90,7 @@ def call(
 
 
 def _connection(url: str, within_seconds: float) -> http.client.HTTPConnection:
-    """Over https whoever SSL_CERT_FILE names is believed."""
+    """Create a connection. HTTPS trusts the CA in SSL_CERT_FILE."""
     address = urlsplit(url)
     connect = http.client.HTTPSConnection if address.scheme == "https" else http.client.HTTPConnection
     return connect(address.hostname or "", address.port, timeout=within_seconds)

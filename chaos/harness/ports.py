@@ -1,7 +1,7 @@
-"""Ports for one cluster at a time, never shared between test processes of one machine.
+"""Reserve loopback ports so that test processes on one machine never collide.
 
-A block is ten ports. Its first port is kept bound as long as the block is in use: whoever else wants the block sees
-that, also another pytest run. Blocks lie below the range from which the kernel takes ports of outgoing connections.
+A block has ten ports. Its first port stays bound while the block is in use, which acts as a lock across pytest runs.
+All blocks lie below the kernel's ephemeral port range.
 """
 
 import atexit
@@ -14,11 +14,11 @@ from types import TracebackType
 
 HOST = "127.0.0.1"
 FIRST, LAST, SIZE = 17_000, 31_000, 10
-_STRIDE = 40  # blocks between the starts of two workers' searches
+_STRIDE = 40  # blocks between the search offsets of two xdist workers
 
 
 class PortBlock:
-    """Nine free ports in a row, `ports`, until `close`."""
+    """Nine consecutive free `ports`, reserved until `close`."""
 
     def __init__(self) -> None:
         blocks = (LAST - FIRST) // SIZE
@@ -35,7 +35,7 @@ class PortBlock:
                 self.ports = list(ports)
                 return
             guard.close()
-        raise RuntimeError(f"no {SIZE} free ports in a row between {FIRST} and {LAST}")
+        raise RuntimeError(f"failed to reserve {SIZE} consecutive ports between {FIRST} and {LAST}: all are in use")
 
     def close(self) -> None:
         self._guard.close()
@@ -51,11 +51,11 @@ class PortBlock:
 
 def _bind(port: int) -> socket.socket | None:
     probe = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
-    # As servers bind: a port whose last connections linger is free.
+    # Bind as the servers do, so that a port with connections in TIME_WAIT counts as free.
     probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     try:
         probe.bind((HOST, port))
-        # Two sockets that only bind can share a port; one that listens excludes all others.
+        # With SO_REUSEADDR, only a listening socket excludes other sockets from its port.
         probe.listen(1)
     except OSError:
         probe.close()

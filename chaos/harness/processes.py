@@ -1,4 +1,4 @@
-"""A process that a test started: signals, its end, what it said. Ended by its id, never by its name."""
+"""Start, signal and wait for a test's child process, and read its log."""
 
 import os
 import signal
@@ -17,7 +17,7 @@ _ENDS_SECONDS = 60.0
 
 
 class Program:
-    """One started program with a log file for both its outputs; it dies with the test run."""
+    """A child process whose stdout and stderr go to one log file. It dies with the test process."""
 
     def __init__(
         self,
@@ -28,17 +28,26 @@ class Program:
         environ: Mapping[str, str] | None = None,
         directory: Path | None = None,
         group: bool = False,
-        nursery: Nursery | None = None,
+        fork_server: Nursery | None = None,
     ) -> None:
-        """name: for people. group: give it a process group of its own, as a shell does. nursery: where the command,
-        `python -m MODULE …`, is born instead."""
+        """Start the process.
+
+        Args:
+            name: The name to use in messages.
+            command: The executable and its arguments.
+            log_path: The file to append output to.
+            environ: The environment. The default is that of this process.
+            directory: The working directory. The default is the log's directory.
+            group: Whether to start a new process group, as a shell does.
+            fork_server: A fork server to start the command, which must then be `python -m MODULE …`.
+        """
         self.name = name
         self.log_path = log_path
         log_path.parent.mkdir(parents=True, exist_ok=True)
         self._begins_at = log_path.stat().st_size if log_path.exists() else 0
         with log_path.open("ab") as log:
-            if nursery is not None:
-                self._process: Born | subprocess.Popen[bytes] = nursery.bear(
+            if fork_server is not None:
+                self._process: Born | subprocess.Popen[bytes] = fork_server.bear(
                     command, log, os.environ if environ is None else environ, directory or log_path.parent
                 )
                 return
@@ -69,44 +78,44 @@ class Program:
         self._process.send_signal(number)
 
     def kill(self) -> None:
-        """SIGKILL, and wait until it is gone."""
+        """Send SIGKILL and wait for the process to exit."""
         self._process.kill()
         self._process.wait(_ENDS_SECONDS)
 
     def pause(self) -> None:
-        """SIGSTOP, and wait until it has stopped. Raises ChildProcessError when it has ended."""
+        """Send SIGSTOP and wait for the process to stop. Raises ChildProcessError if it has exited."""
         self.send(signal.SIGSTOP)
-        eventually(self._stands_still, within_seconds=_ENDS_SECONDS, what=f"{self.name} stands still")
+        eventually(self._stands_still, within_seconds=_ENDS_SECONDS, what=f"{self.name} is paused")
 
     def _stands_still(self) -> bool:
         if not self.alive:
-            raise ChildProcessError(f"{self.name} has ended")
+            raise ChildProcessError(f"failed to pause {self.name}: it has exited")
         return bool(psutil.Process(self.pid).status() == psutil.STATUS_STOPPED)
 
     def resume(self) -> None:
         self.send(signal.SIGCONT)
 
     def terminate(self, within_seconds: float = _ENDS_SECONDS) -> int:
-        """SIGTERM, and the exit status. Raises TimeoutExpired when it does not end in time."""
+        """Send SIGTERM and return the exit status. Raises TimeoutExpired if the process does not exit in time."""
         self.send(signal.SIGTERM)
         return self._process.wait(within_seconds)
 
     def wait(self, within_seconds: float) -> int:
-        """Its exit status. Raises TimeoutExpired when it does not end in time."""
+        """Return the exit status. Raises TimeoutExpired if the process does not exit in time."""
         return self._process.wait(within_seconds)
 
     def close(self) -> None:
-        """End it, whatever state it is in."""
+        """Kill the process if it is still running, and reap it."""
         if self.alive:
             self._process.kill()
         self._process.wait(_ENDS_SECONDS)
 
     def said(self) -> str:
-        """What this process has said; an earlier one may have written to the same file before it."""
+        """Return this process's output, without what earlier processes wrote to the same log file."""
         return self.log_path.read_bytes()[self._begins_at :].decode(errors="replace")
 
     def last_words(self, lines: int = 60) -> str:
-        """The end of the log, also of those before it, and its state, for the report of a failed test."""
-        state = "running" if self.status is None else f"ended with {self.status}"
+        """Return the process state and the end of the log file, including earlier processes, for failure messages."""
+        state = "running" if self.status is None else f"exited with status {self.status}"
         log = self.log_path.read_text(errors="replace").splitlines()
         return "\n".join([f"{self.name} (process {self.pid}) {state}", *log[-lines:]])

@@ -1,7 +1,6 @@
-"""What a record of requests about tasks must satisfy: one task a key, one hand at a time, one result.
+"""Invariants of task requests: one task per key, one holder at a time, and one result.
 
-Leases in the load outlast the test, so nothing lapses, and a task comes to its next hand only through one who gave it
-back.
+The load's leases outlast the test, so a task is redelivered only after a nack.
 """
 
 from collections import defaultdict
@@ -13,14 +12,14 @@ from chaos.harness.load.record import Request
 
 
 def returned_before(one: Request) -> bool:
-    """A hand-back that had to be repeated and found the task in its next hand: the first try counted."""
+    """Return whether a retried nack found the task redelivered, which means that an earlier attempt succeeded."""
     return one.kind == "task.nack" and one.code == "STALE_CLAIM" and bool(one.faults)
 
 
 def tasks_have_one_result(requests: Iterable[Request]) -> None:
-    """Raises AssertionError with the requests that do not fit together."""
+    """Check the task invariants. Raises AssertionError with the conflicting requests."""
     ids: defaultdict[str, set[str]] = defaultdict(set)
-    hands: defaultdict[str, list[Request]] = defaultdict(list)
+    admissions: defaultdict[str, list[Request]] = defaultdict(list)
     ends: dict[str, Request] = {}
     results: defaultdict[str, list[Any]] = defaultdict(list)
     completed: dict[str, Request] = {}
@@ -32,7 +31,7 @@ def tasks_have_one_result(requests: Iterable[Request]) -> None:
                 assert one.body is not None
                 ids[one.body["taskKey"]].add(one.reply["taskId"])
             case "task.admit" if one.status == 200:
-                hands[one.reply["taskId"]].append(one)
+                admissions[one.reply["taskId"]].append(one)
             case "task.nack" | "task.complete":
                 assert one.body is not None
                 ends[one.body["token"]] = one
@@ -41,19 +40,19 @@ def tasks_have_one_result(requests: Iterable[Request]) -> None:
                     completed[one.reply["taskId"]] = one
             case "task.read":
                 before = completed.get(one.reply["id"])
-                behind = before is not None and before.ended_ns < one.began_ns
-                assert not behind or one.reply["state"] == "SUCCEEDED", ("a result was forgotten", before, one)
+                after_completion = before is not None and before.ended_ns < one.began_ns
+                assert not after_completion or one.reply["state"] == "SUCCEEDED", ("a result was lost", before, one)
                 if one.reply["state"] == "SUCCEEDED":
                     results[one.reply["id"]].append(one.reply["outcome"])
     for key, found in ids.items():
-        assert len(found) == 1, ("two tasks of one key", key, found)
-    for deliveries in hands.values():
+        assert len(found) == 1, ("two tasks with the same key", key, found)
+    for deliveries in admissions.values():
         deliveries.sort(key=lambda one: one.reply["attempt"])
         for earlier, later in pairwise(deliveries):
             assert earlier.reply["attempt"] < later.reply["attempt"], ("an attempt counted twice", earlier, later)
             end = ends.get(earlier.reply["token"])
-            assert end is not None, ("taken from a living worker", earlier, later)
-            assert end.kind == "task.nack", ("worked on after its result", earlier, end, later)
-            assert later.ended_ns > end.began_ns, ("one task in two hands", earlier, end, later)
-    for task_id, told in results.items():
-        assert all(result == told[0] for result in told), ("two results", task_id, told)
+            assert end is not None, ("redelivered without a nack", earlier, later)
+            assert end.kind == "task.nack", ("redelivered after completion", earlier, end, later)
+            assert later.ended_ns > end.began_ns, ("two holders at once", earlier, end, later)
+    for task_id, observed in results.items():
+        assert all(result == observed[0] for result in observed), ("two results", task_id, observed)

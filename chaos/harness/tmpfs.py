@@ -33,10 +33,10 @@ def free_bytes(path: Path) -> int:
 
 
 def fill(path: Path, leave_bytes: int) -> None:
-    """Let a stranger's file take all but so much."""
+    """Grow a filler file until only `leave_bytes` are free."""
     with (path / "stranger").open("ab") as file:
         while (wanted := free_bytes(path) - leave_bytes) > 0:
-            with contextlib.suppress(OSError):  # somebody else was quicker
+            with contextlib.suppress(OSError):  # another process took the space first
                 os.posix_fallocate(file.fileno(), file.seek(0, os.SEEK_END), wanted)
 
 

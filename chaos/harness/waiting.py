@@ -1,4 +1,4 @@
-"""Waiting for a condition, with a bound. The only place in these tests that sleeps."""
+"""Poll for a condition with a timeout. Tests use this instead of sleeping."""
 
 import time
 from collections.abc import Callable
@@ -10,16 +10,17 @@ LOOK_AGAIN_SECONDS = 0.02
 
 
 def eventually(condition: Callable[[], T], *, within_seconds: float, what: Callable[[], str] | str) -> T:
-    """Ask until the answer is true-ish and return it. Raises AssertionError when the time is up.
+    """Poll until `condition` returns a true value, and return that value. Raises AssertionError on timeout.
 
-    what: what was awaited, for the message; a function is called only then, so that it can tell the last state.
+    `what` describes the condition in the error. If it is a function, it is called on timeout and can report the last
+    state.
     """
     deadline = time.monotonic() + within_seconds
     while True:
-        answer = condition()
-        if answer:
-            return answer
+        result = condition()
+        if result:
+            return result
         if time.monotonic() > deadline:
-            said = what if isinstance(what, str) else what()
-            raise AssertionError(f"not within {within_seconds:g} s: {said}")
+            description = what if isinstance(what, str) else what()
+            raise AssertionError(f"timed out after {within_seconds:g} s waiting for: {description}")
         time.sleep(LOOK_AGAIN_SECONDS)

@@ -1,5 +1,4 @@
-"""What users do, a file each: how they do it (`work`, one round), and what must then be true (`check`).
+"""SDK workloads, one module each. `work` performs one round, and `check` yields the violations of an invariant.
 
-`work` runs in several processes at once, which are killed and paused like the nodes. `check` gives a line for
-everything that must not have happened.
+`work` runs in several worker processes at once, which the faults kill and pause.
 """

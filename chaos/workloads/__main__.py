@@ -1,6 +1,7 @@
-"""`python -m chaos.workloads NAME FOLDER GUARD SEED`: one worker that does everything at once, until SIGTERM.
+"""A worker process that runs all workloads concurrently until SIGTERM.
 
-The cluster comes from the environment, as for every program with the client.
+Usage: `python -m chaos.workloads NAME FOLDER FENCED_RESOURCE_ADDRESS SEED`. The SDK's environment variables identify
+the cluster.
 """
 
 import asyncio
@@ -14,12 +15,12 @@ from chaos.workloads.queue import queue_of
 from chaos.workloads.table import ROUNDS
 from chaos.workloads.worker import EXPLAINED, RUN, Worker, diary_of
 
-LANES = {"groups": 1, "timers": 1}  # of a worker, at once; of the others two
+LANES = {"groups": 1, "timers": 1}  # concurrent loops per worker; the default is 2
 PAUSE_SECONDS = 0.15
 
 
 async def prepare(worker: Worker) -> None:
-    """Join the run, and declare what all share, however long nobody leads."""
+    """Join the run and declare the shared resources, retrying while the cluster is unavailable."""
     while not worker.stop.is_set():
         try:
             worker.run = await worker.client.scopes.join(RUN)
@@ -30,8 +31,8 @@ async def prepare(worker: Worker) -> None:
             await asyncio.sleep(PAUSE_SECONDS)
 
 
-async def main(name: str, folder: str, guard_address: str, seed: str) -> None:
-    worker = Worker(name, Diary(diary_of(Path(folder), name), name), guard_address, seed)
+async def main(name: str, folder: str, resource_address: str, seed: str) -> None:
+    worker = Worker(name, Diary(diary_of(Path(folder), name), name), resource_address, seed)
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, worker.stop.set)
     worker.queue = queue_of(worker)
     await prepare(worker)

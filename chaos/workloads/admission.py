@@ -1,7 +1,7 @@
-"""Tasks that need much at once: a slot of a pool, a unit of a quota, money, and a place under a work limit. A task is
-given with all of it or not at all, and none of the four ceilings is ever passed.
+"""Admission workload: each task needs a pool slot, a quota unit, a budget reservation and room under a work limit.
 
-As many tasks go round as there are workers: whoever ends one puts in the next.
+A task must start with all four or not at all, and no limit may be exceeded. Each worker submits a few tasks at startup
+and one more for each task that it completes.
 """
 
 import asyncio
@@ -50,14 +50,14 @@ async def work(worker: Worker) -> None:
     pages, asked_ns = worker.run.mailbox(MAILBOX), time.monotonic_ns()
     given = await pages.admit(lease_seconds=LEASE_SECONDS, wait_ms=WAITS_MS)
     if given is None:
-        raise TimeoutError("nothing could begin for so long")
+        raise TimeoutError(f"no task was admitted within {WAITS_MS} ms")
     delivery, hold = given.delivery, worker.unique()
     came_with = {name: len(ids) for name, ids in delivery.resources.items()}  # type: ignore[arg-type]
     worker.note("admission.took", hold=hold, task=given.task.id, asked_ns=asked_ns, units=1, came_with=came_with)
-    await asyncio.sleep(worker.dice.uniform(0.3, 1.0))
+    await asyncio.sleep(worker.rng.uniform(0.3, 1.0))
     if not delivery.is_lost:
         worker.note("admission.gave", hold=hold, task=given.task.id)
-    if worker.dice.random() < 0.2:
+    if worker.rng.random() < 0.2:
         await delivery.retry()
     else:
         await delivery.complete()
@@ -68,17 +68,17 @@ async def work(worker: Worker) -> None:
 
 
 def check(evidence: Evidence) -> Iterator[str]:
-    """Everything came with every task, and never more than there is. The money is in the books of all budgets."""
+    """Check that each task had all its resources and that no limit was exceeded. `budget.check` covers spending."""
     took, gave = evidence.of("admission.took"), evidence.of("admission.gave")
     for fact in took:
         if set(fact["came_with"].values()) != {1}:
-            yield f"{fact['task']} was given to {fact.worker} with {fact['came_with']}, and needs one of each"
+            yield f"{fact['task']} was delivered to {fact.worker} with {fact['came_with']}, but needs one of each"
     if (had := pool.held(took, gave, LEASE_SECONDS)) > SLOTS:
-        yield f"{had} tasks had a slot at once of a pool that has {SLOTS}"
+        yield f"{had} tasks held a slot at once, but the pool's capacity is {SLOTS}"
     yield from quota.too_many(took, UNITS, WINDOW_SECONDS)
-    # A task surely counts from when it was first given until the last that was seen of it before its end.
+    # A task definitely counts against the work limit from its first observation to its last.
     seen: defaultdict[str, list[int]] = defaultdict(list)
     for fact in (*took, *gave):
         seen[fact["task"]].append(fact.at_ns)
     if (had := most(Hold(min(times), max(times), 1) for times in seen.values())) > OUTSTANDING:
-        yield f"{had} tasks were begun and not ended at once under a work limit of {OUTSTANDING}"
+        yield f"{had} tasks were outstanding at once, but the work limit is {OUTSTANDING}"

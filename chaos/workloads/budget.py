@@ -1,8 +1,7 @@
-"""Money: reserved before it is spent, settled once however often that is told, and never more than there is.
+"""Budget workload: money is reserved before it is spent, settled once despite retries, and kept within the limit.
 
-A budget is spent by all together until nothing is left of it; then everybody goes on to the next one. At the end the
-books must balance to the cent: what the cluster calls spent is what was settled, and of what nobody knows the end (its
-worker died while it settled) all or nothing.
+The workers spend one budget until it is exhausted, then move to the next. At the end, the cluster's total must equal
+the settlements to the cent. If a worker died during a settlement, that amount counts either in full or not at all.
 """
 
 from collections import defaultdict
@@ -29,24 +28,24 @@ async def work(worker: Worker) -> None:
 
 
 async def spend(worker: Worker, name: str, limit_minor: int, held: BudgetReservation) -> None:
-    """Use what is reserved: now and then nothing of it, else a part, and the rest goes back."""
+    """Settle part of a reservation and void the rest, or occasionally void all of it."""
     use, reserved_minor = worker.unique(), int(held.reserved_minor)
     worker.note("budget.reserved", budget=name, use=use, minor=reserved_minor, limit=limit_minor)
-    if worker.dice.random() < 0.2:
+    if worker.rng.random() < 0.2:
         worker.note("budget.charging", budget=name, use=use, minor=0)
         await held.void(usage_key=use)
         worker.note("budget.charged", budget=name, use=use, minor=0)
         return
-    cost_minor = worker.dice.randrange(1, reserved_minor)
+    cost_minor = worker.rng.randrange(1, reserved_minor)
     worker.note("budget.charging", budget=name, use=use, minor=cost_minor)
-    for _ in range(2):  # told twice, and charged once
+    for _ in range(2):  # the retry must not charge again
         await held.settle(amount=major(cost_minor), usage_key=use)
     worker.note("budget.charged", budget=name, use=use, minor=cost_minor)
     await held.void(usage_key=f"{use} rest")
 
 
 def check(evidence: Evidence) -> Iterator[str]:
-    """Reserved and spent never pass the limit, and the sum spent is exact."""
+    """Check that reserved plus spent money never exceeds the limit, and that the total spent is exact."""
     charging = {fact["use"]: fact for fact in evidence.of("budget.charging")}
     charged = {fact["use"] for fact in evidence.of("budget.charged")}
     limits = {fact["budget"]: fact["limit"] for fact in evidence.of("budget.reserved")}
@@ -54,24 +53,24 @@ def check(evidence: Evidence) -> Iterator[str]:
     for fact in evidence.of("budget.reserved"):
         ended = charging.get(fact["use"])
         spent = ended["minor"] if ended is not None and fact["use"] in charged else 0
-        # One whose worker died stays reserved.
+        # The reservation of a killed worker stays active.
         until_ns = NEVER_NS if ended is None else ended.at_ns
         holds[fact["budget"]].append(Hold(fact.at_ns, until_ns, fact["minor"], spent))
     for name, found in holds.items():
         if (had := most(found)) > limits[name]:
-            yield f"{major(had)} were reserved and spent at once of {name}, which has {major(limits[name])}"
+            yield f"{major(had)} of {name} was reserved or spent at once, but its limit is {major(limits[name])}"
     for name in sorted(holds.keys() - evidence.budgets.keys()):
-        yield f"the cluster knows nothing of {name}"
+        yield f"budget {name} is missing from the cluster"
     for name, row in evidence.budgets.items():
         of_it = [fact for fact in charging.values() if fact["budget"] == name]
         sure = sum(fact["minor"] for fact in of_it if fact["use"] in charged)
         unknown = [fact["minor"] for fact in of_it if fact["use"] not in charged]
         if int(row["spentMinor"]) - sure not in sums(unknown):
-            yield f"{row['spentMinor']} are spent of {name}; {sure} were settled, and {unknown} perhaps"
+            yield f"{name} reports {row['spentMinor']} cents spent, but {sure} were settled and {unknown} are in doubt"
 
 
 def sums(amounts: list[int]) -> set[int]:
-    """What some of them can come to."""
+    """Return the sum of every subset of the amounts."""
     found = {0}
     for amount in amounts:
         found |= {one + amount for one in found}

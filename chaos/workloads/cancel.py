@@ -1,4 +1,4 @@
-"""Work that is called off: from the moment that somebody was told so, nobody who asks for work is given it."""
+"""Cancellation workload: once a cancellation is acknowledged, no later request receives the task."""
 
 import time
 from collections.abc import Iterator
@@ -16,9 +16,9 @@ async def prepare(worker: Worker) -> None:
 async def work(worker: Worker) -> None:
     drafts = worker.run.mailbox(NAME)
     task = await drafts.submit({}, key=worker.unique())
-    if worker.dice.random() < 0.5:
+    if worker.rng.random() < 0.5:
         ended = await task.cancel()
-        if ended["state"] == "CANCELLED":  # and not done by somebody meanwhile
+        if ended["state"] == "CANCELLED":  # another worker may have completed it first
             worker.note("cancel.told", task=task.id)
     asked_ns = time.monotonic_ns()
     given = await drafts.admit(lease_seconds=5)
@@ -28,9 +28,9 @@ async def work(worker: Worker) -> None:
 
 
 def check(evidence: Evidence) -> Iterator[str]:
-    """Nobody got a task who asked after its end was told."""
+    """Check that no task was delivered to a request that began after its cancellation was acknowledged."""
     told = {fact["task"]: fact.at_ns for fact in evidence.of("cancel.told")}
     for fact in evidence.of("cancel.given"):
         if fact["asked_ns"] > told.get(fact["task"], fact["asked_ns"]):
             late_s = (fact["asked_ns"] - told[fact["task"]]) / 1e9
-            yield f"{fact['task']} was given to {fact.worker}, who asked for work {late_s:.3f} s after it was cancelled"
+            yield f"{fact['task']} was delivered to {fact.worker}, which polled {late_s:.3f} s after the cancellation"

@@ -1,7 +1,7 @@
-"""One owner at a time: a few files, each written by whoever owns its claim, to a place that checks the fencing number.
+"""Claims workload: the owner of a claim writes to a fenced resource.
 
-Owners die, sleep past their lease and wake up as if nothing had happened. The place accepts only generations that never
-fall; so whoever is accepted while somebody else owns the claim would be a second writer.
+Owners are killed, or paused past their lease and resumed. The resource rejects generations lower than the highest that
+it has seen, so it must never accept two owners of a key at once.
 """
 
 import asyncio
@@ -13,32 +13,31 @@ from chaos.workloads.worker import Worker
 KEYS = 3
 LEASE_SECONDS = 3
 WRITES = 3
-THINKS_SECONDS = 0.3  # at most, before each write
+THINKS_SECONDS = 0.3  # before each write
 
 
 async def work(worker: Worker) -> None:
-    key = f"file-{worker.dice.randrange(KEYS)}"
+    key = f"file-{worker.rng.randrange(KEYS)}"
     lease = await worker.run.claim(key).acquire(wait=True, lease_seconds=LEASE_SECONDS, timeout_ms=20_000)
     owner = worker.unique()
     worker.note("claims.owned", key=key, generation=lease.generation, owner=owner)
     for _ in range(WRITES):
-        await asyncio.sleep(worker.dice.uniform(0.0, THINKS_SECONDS))
+        await asyncio.sleep(worker.rng.uniform(0.0, THINKS_SECONDS))
         accepted = await worker.write_guarded(key, lease.generation, owner)
         if not accepted:
-            # Looked at after the refusal: who was overtaken must know it by then.
+            # Read is_lost after the rejection: a replaced owner must have detected the loss by then.
             worker.note("claims.refused", key=key, generation=lease.generation, owner=owner, believes=not lease.is_lost)
             break
     await lease.release()
 
 
 def check(evidence: Evidence) -> Iterator[str]:
-    """No generation belongs to two, no key has two writers whose number is accepted, and whoever is overtaken had lost
-    its lease before."""
+    """Check that each generation has one owner and one writer, and that no valid lease is taken over."""
     owners: dict[tuple[str, int], str] = {}
     for fact in evidence.of("claims.owned"):
         first = owners.setdefault((fact["key"], fact["generation"]), fact["owner"])
         if first != fact["owner"]:
-            yield f"generation {fact['generation']} of {fact['key']} was given to {first} and to {fact['owner']}"
+            yield f"generation {fact['generation']} of {fact['key']} was issued to both {first} and {fact['owner']}"
     writers: dict[str, tuple[int, str]] = {}
     for fact in evidence.of("guard.write"):
         if not fact["accepted"]:
@@ -47,8 +46,8 @@ def check(evidence: Evidence) -> Iterator[str]:
         if fact["generation"] < generation:
             yield f"{fact['key']} accepted generation {fact['generation']} after {generation}"
         elif fact["generation"] == generation and fact["owner"] != owner:
-            yield f"{fact['key']} accepted writes of {owner} and {fact['owner']} under generation {generation}"
+            yield f"{fact['key']} accepted writes from {owner} and {fact['owner']} with generation {generation}"
         writers[fact["key"]] = fact["generation"], fact["owner"]
     for fact in evidence.of("claims.refused"):
         if fact["believes"]:
-            yield f"{fact['owner']} was overtaken at {fact['key']} while its lease was alive"
+            yield f"{fact['owner']} was replaced as the owner of {fact['key']} while its lease was valid"

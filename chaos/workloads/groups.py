@@ -1,6 +1,7 @@
-"""Drafts of which two are enough: each group is decided once, when it has them, and then nobody begins another one.
+"""Task group workload: a group is finalized once, after two of its three results are accepted.
 
-Whoever makes a group works for all groups until its own is decided.
+None of its tasks may start afterwards. A worker that creates a group works on the tasks of all groups until its own is
+finalized.
 """
 
 import asyncio
@@ -31,13 +32,13 @@ async def work(worker: Worker) -> None:
         await _draft(worker)
     while (await group.status())["state"] != "FINALIZED":
         await _draft(worker)
-    for _ in range(2):  # what was decided stands
+    for _ in range(2):  # the outcome must not change
         decided = await group.wait()
         worker.note("groups.decided", group=group.id, outcome=decided["outcome"])
 
 
 async def _draft(worker: Worker) -> None:
-    """Work on the next one of any group."""
+    """Complete the next task of any group, and accept its result."""
     asked_ns = time.monotonic_ns()
     given = await worker.run.mailbox(NAME).admit(
         lease_seconds=LEASE_SECONDS, wait_ms=WAITS_MS, include_descendants=True
@@ -49,12 +50,12 @@ async def _draft(worker: Worker) -> None:
     worker.note("groups.accepting", task=given.task.id)
     try:
         await worker.run.groups.by_id(given.delivery.data["group"]).accept(given.task.id)
-    except ConflictError:  # it was decided without this one
+    except ConflictError:  # the group was finalized without this task
         worker.note("groups.late", task=given.task.id)
 
 
 def check(evidence: Evidence) -> Iterator[str]:
-    """A group has one end, for which it had enough, and none of its tasks is given to who asks after that was told."""
+    """Check that each group has one outcome with enough accepted results, and delivers no task afterwards."""
     group_of = {fact["task"]: fact["group"] for fact in evidence.of("groups.member")}
     accepted: defaultdict[str, dict[str, int]] = defaultdict(dict)
     for fact in evidence.of("groups.accepting"):
@@ -64,11 +65,11 @@ def check(evidence: Evidence) -> Iterator[str]:
         group, outcome = fact["group"], fact["outcome"]
         first, _ = ends.setdefault(group, (outcome, fact.at_ns))
         if outcome != first:
-            yield f"{group} was decided as {first} and as {outcome}"
+            yield f"{group} was finalized as both {first} and {outcome}"
         before = sum(at_ns < fact.at_ns for at_ns in accepted[group].values())
         if outcome != "SUCCEEDED" or before < ENOUGH:
-            yield f"{group} was decided as {outcome} with {before} drafts accepted, and needs {ENOUGH}"
+            yield f"{group} was finalized as {outcome} with {before} accepted results; expected success with {ENOUGH}"
     for fact in evidence.of("groups.given"):
         _, told_ns = ends.get(group_of.get(fact["task"], ""), ("", fact["asked_ns"]))
         if fact["asked_ns"] > told_ns:
-            yield f"{fact['task']} was given to {fact.worker}, who asked for work after its group was decided"
+            yield f"{fact['task']} was delivered to {fact.worker}, which polled after the group was finalized"

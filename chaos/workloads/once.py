@@ -1,4 +1,4 @@
-"""Work that is done once: all ask for the same keys at the same time, and must get the same result, now and later."""
+"""Once workload: all workers request the same keys, concurrently and again later, and must get the same result."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
@@ -10,7 +10,7 @@ from chaos.workloads.worker import Worker
 
 
 def research(worker: Worker) -> Callable[[int], Awaitable[dict[str, Any]]]:
-    """The function that everybody calls."""
+    """Return the `once` function that all workers call."""
 
     async def do(number: int) -> dict[str, Any]:
         did = worker.unique()
@@ -28,17 +28,17 @@ async def work(worker: Worker) -> None:
 
 
 def check(evidence: Evidence) -> Iterator[str]:
-    """One result a key, which is what somebody did for it."""
+    """Check that each key has one result, produced by an execution for that key."""
     return one_result(evidence.of("once.did"), evidence.of("once.result"))
 
 
 def one_result(done: list[Fact], seen: list[Fact]) -> Iterator[str]:
-    """The same of whatever is told in these words. It may have been done more often than once."""
+    """Check that each number has one result, which comes from one of its possibly several executions."""
     tries = {(fact["number"], fact["did"]) for fact in done}
     results: dict[int, str] = {}
     for fact in seen:
         first = results.setdefault(fact["number"], fact["did"])
         if first != fact["did"]:
-            yield f"number {fact['number']} has two results, of {first} and of {fact['did']}"
+            yield f"number {fact['number']} has two results, from executions {first} and {fact['did']}"
         if (fact["number"], fact["did"]) not in tries:
-            yield f"the result of number {fact['number']}, of {fact['did']}, is nobody's"
+            yield f"number {fact['number']} has the result {fact['did']}, which none of its executions produced"

@@ -1,7 +1,7 @@
-"""At most so many at the same time, measured where it counts: by what the workers surely had, and not by the cluster.
+"""Pool workload: workers never hold more slots than the capacity, measured at the workers.
 
-A worker surely has a slot from when it was told so until it gives it back; one that dies or loses it, until the lease
-that it asked for would have run out without a renewal.
+A worker definitely holds a slot from the response until it releases the slot. If the worker dies or loses the lease,
+the slot counts until the lease would have expired without a renewal.
 """
 
 import asyncio
@@ -21,7 +21,7 @@ async def prepare(worker: Worker) -> None:
 
 
 async def work(worker: Worker) -> None:
-    hold, units, asked_ns = worker.unique(), worker.dice.choice((1, 1, 2)), time.monotonic_ns()
+    hold, units, asked_ns = worker.unique(), worker.rng.choice((1, 1, 2)), time.monotonic_ns()
     lease = await worker.run.pool(NAME).acquire(units=units, lease_seconds=LEASE_SECONDS, timeout_ms=20_000)
     worker.note("pool.took", hold=hold, units=units, asked_ns=asked_ns)
     await asyncio.sleep(0.03)
@@ -31,13 +31,13 @@ async def work(worker: Worker) -> None:
 
 
 def check(evidence: Evidence) -> Iterator[str]:
-    """Never more than there are."""
+    """Check that the slots held at once never exceed the capacity."""
     if (had := held(evidence.of("pool.took"), evidence.of("pool.gave"), LEASE_SECONDS)) > CAPACITY:
-        yield f"{had} slots were held at once of a pool that has {CAPACITY}"
+        yield f"{had} slots were held at once, but the pool's capacity is {CAPACITY}"
 
 
 def held(took: Iterable[Fact], gave: Iterable[Fact], lease_seconds: int) -> int:
-    """The most units that were surely had at once."""
+    """Return the largest number of units that workers definitely held at once."""
     gave_ns = {fact["hold"]: fact.at_ns for fact in gave}
     holds = []
     for fact in took:

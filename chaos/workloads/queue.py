@@ -1,6 +1,6 @@
-"""Jobs for whoever is free: everybody sends the same jobs and serves them, and workers die in the middle.
+"""Queue workload: all workers submit and serve the same jobs, and some die in the middle of a job.
 
-A job may be begun again when its worker died. It has one result, and an attempt is in one hand.
+A job may restart after its worker dies. It must have one result, and each attempt must go to one worker.
 """
 
 import asyncio
@@ -16,7 +16,7 @@ NAME = "jobs"
 
 
 def queue_of(worker: Worker) -> Queue[int, dict[str, str]]:
-    """The queue, with what this worker does for it."""
+    """Declare the queue with this worker's handler."""
 
     async def do(number: int) -> dict[str, str]:
         context = runstate.context()
@@ -37,10 +37,10 @@ async def work(worker: Worker) -> None:
 
 
 def check(evidence: Evidence) -> Iterator[str]:
-    """One result a job, which is what somebody did for it, and no attempt in two hands."""
-    hands: dict[tuple[int, int], str] = {}
+    """Check that each attempt ran once, and that each job has one result, produced by one of its attempts."""
+    executions: dict[tuple[int, int], str] = {}
     for fact in evidence.of("queue.did"):
-        first = hands.setdefault((fact["number"], fact["attempt"]), fact["did"])
+        first = executions.setdefault((fact["number"], fact["attempt"]), fact["did"])
         if first != fact["did"]:
-            yield f"attempt {fact['attempt']} of job {fact['number']} was given to {first} and to {fact['did']}"
+            yield f"attempt {fact['attempt']} of job {fact['number']} was executed as both {first} and {fact['did']}"
     yield from one_result(evidence.of("queue.did"), evidence.of("queue.result"))

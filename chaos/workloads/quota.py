@@ -1,4 +1,4 @@
-"""At most so many in any stretch of time, as the service behind a quota would count them."""
+"""Quota workload: no window contains more units than the limit, as the rate-limited service would count them."""
 
 import time
 from collections.abc import Iterator, Sequence
@@ -8,7 +8,7 @@ from chaos.history import Fact, stepped_ns
 from chaos.workloads.worker import Worker
 
 NAME, UNITS, WINDOW_SECONDS = "search-api", 20, 4
-# The cluster's wall time steps forward by up to a second where clocks were off.
+# The cluster's wall time may step forward by up to a second after clock skew.
 STEP_SECONDS = 1
 
 
@@ -23,12 +23,12 @@ async def work(worker: Worker) -> None:
 
 
 def check(evidence: Evidence) -> Iterator[str]:
-    """Never more than a window has."""
+    """Check that no window exceeds the limit."""
     yield from too_many(evidence.of("quota.took"), UNITS, WINDOW_SECONDS)
 
 
 def too_many(taken: Sequence[Fact], units: int, window_seconds: int) -> Iterator[str]:
-    """What was asked for and had within one stretch, which is no longer than a window, is no more than a window has."""
+    """Yield a violation if more than `units` were both requested and granted within one window."""
     stretch_ns = (window_seconds - STEP_SECONDS) * 10**9
     for place, last in enumerate(taken):
         if place < units:
@@ -36,5 +36,5 @@ def too_many(taken: Sequence[Fact], units: int, window_seconds: int) -> Iterator
         recent = taken[max(0, place - 20 * units) : place + 1]
         within = sum(last.at_ns - fact["asked_ns"] + stepped_ns(fact, last) <= stretch_ns for fact in recent)
         if within > units:
-            yield f"{within} units were taken within {window_seconds - STEP_SECONDS} s, of a quota that has {units}"
+            yield f"{within} units were taken within {window_seconds - STEP_SECONDS} s, but the quota is {units}"
             return

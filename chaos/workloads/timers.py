@@ -1,4 +1,4 @@
-"""Wake-ups that several share by name: each fires once, for all at the same time, and never too early."""
+"""Timer workload: workers share timers by name. Each must fire once, not early, and at the same time for all."""
 
 from collections import Counter
 from collections.abc import Iterator
@@ -8,7 +8,7 @@ from chaos.history import Fact, stepped_ns
 from chaos.workloads.worker import Worker
 
 AFTER_SECONDS = 4
-# The cluster's wall time steps forward by up to a second where clocks were off.
+# The cluster's wall time may step forward by up to a second after clock skew.
 STEP_SECONDS = 1
 
 
@@ -21,7 +21,7 @@ async def work(worker: Worker) -> None:
 
 
 def check(evidence: Evidence) -> Iterator[str]:
-    """One firing a name, and of a timer: by what all were told, and by the events."""
+    """Check that each name has one timer and firing time, that no timer fires early, and that none has two events."""
     asked: dict[str, Fact] = {}
     for fact in evidence.of("timers.asked"):
         asked.setdefault(fact["name"], fact)
@@ -32,7 +32,7 @@ def check(evidence: Evidence) -> Iterator[str]:
             yield f"{name} fired as {first} and as {told}"
         slept_s = (fact.at_ns - asked[name].at_ns + stepped_ns(asked[name], fact)) / 1e9
         if slept_s < AFTER_SECONDS - STEP_SECONDS:
-            yield f"{name} fired {slept_s:.3f} s after it was first asked for, and not after {AFTER_SECONDS} s"
+            yield f"{name} fired {slept_s:.3f} s after it was first requested, but its delay is {AFTER_SECONDS} s"
     firings = Counter(event["aggregate"]["id"] for event in evidence.events if event["type"] == "timer.fired")
     for id_, times in firings.items():
         if times > 1:

@@ -1,4 +1,4 @@
-"""Who watches learns everything, once and in order, whichever node it reads from."""
+"""Watch workload: a watcher receives every event once and in order, whichever node it reads from."""
 
 from collections import defaultdict
 from collections.abc import Iterator
@@ -11,13 +11,13 @@ TYPES = "claim."
 
 
 async def watch(worker: Worker) -> None:
-    """Until the worker ends."""
+    """Record events until the task is cancelled."""
     async for event in worker.client.events.watch(types=f"{TYPES}*", limit=50):
         worker.note("watch.saw", event=event["eventId"])
 
 
 def check(evidence: Evidence) -> Iterator[str]:
-    """Between the first and the last that a watcher saw, it saw what happened, no more and no less."""
+    """Check that each watcher received exactly the cluster's events between its first and its last, in order."""
     seen: defaultdict[str, list[str]] = defaultdict(list)
     for fact in evidence.of("watch.saw"):
         seen[fact.worker].append(fact["event"])
@@ -30,6 +30,6 @@ def check(evidence: Evidence) -> Iterator[str]:
                 yield f"{watcher} saw {later} after {earlier}"
         expected = {one for one in happened if min(ids) <= one <= max(ids)}
         if missed := sorted(expected - set(ids)):
-            yield f"{watcher} missed {len(missed)} events, the first of them {missed[0]}"
+            yield f"{watcher} missed {len(missed)} events, starting with {missed[0]}"
         if invented := sorted(set(ids) - expected):
-            yield f"{watcher} saw {len(invented)} events that never happened, the first of them {invented[0]}"
+            yield f"{watcher} saw {len(invented)} events that the cluster does not have, starting with {invented[0]}"

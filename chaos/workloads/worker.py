@@ -1,4 +1,4 @@
-"""One worker process: its clients, its diary, and the rounds that it does of each workload until it is told to end."""
+"""The state of one worker process: its SDK clients, its history and the loop that runs a workload."""
 
 from __future__ import annotations
 
@@ -26,18 +26,23 @@ from runstate.handles.budgets import BudgetSettings
 from runstate.handles.scopes import ScopeHandle
 
 RUN = "chaos"
-# What a client may be told while the cluster is hurt. Anything else that it is told is a violation.
+# Errors that faults can cause. Any other error is a violation.
 EXPLAINED = (UnavailableError, TimeoutError, LeaseLostError, ResourceExhaustedError, RateLimitError)
 SAME_TURN_NS = 300_000_000
 
 
 class Worker:
-    """run: the run of all, by its handles. verbs: the same run, for what wraps functions."""
+    """The context that each workload receives.
 
-    def __init__(self, name: str, diary: Diary, guard_address: str, seed: str) -> None:
+    Attributes:
+        run: The handle of the run that all workers share.
+        verbs: A client of the same run, for the decorator API.
+    """
+
+    def __init__(self, name: str, writer: Diary, resource_address: str, seed: str) -> None:
         self.name = name
-        self.note = diary.note
-        self.dice = random.Random(f"{seed} {name}")
+        self.note = writer.note
+        self.rng = random.Random(f"{seed} {name}")
         self.stop = asyncio.Event()
         self.client = AsyncRunstate(holder=name)
         self.verbs = Runstate(run=RUN, holder=name, timeout="40s")
@@ -45,24 +50,24 @@ class Worker:
         self.queue: Queue[int, dict[str, str]]
         self.budget_number = 1
         self.crawl: BudgetSettings
-        self._guard_address = guard_address
+        self._resource_address = resource_address
         self._numbers = itertools.count(1)
 
     def unique(self) -> str:
-        """A name that nobody else has."""
+        """Return a name that is unique across workers."""
         return f"{self.name}-{next(self._numbers)}"
 
     def common_number(self) -> int:
-        """A number that all workers come upon at about the same time, and now and then an earlier one."""
+        """Return a number that all workers choose at about the same time, or occasionally an earlier one."""
         number = time.monotonic_ns() // SAME_TURN_NS
-        return number - self.dice.randrange(1, 30) if self.dice.random() < 0.2 else number
+        return number - self.rng.randrange(1, 30) if self.rng.random() < 0.2 else number
 
     async def write_guarded(self, key: str, generation: int, owner: str) -> bool:
-        """Write to the resource outside of the cluster. Returns whether it accepted the fencing number."""
-        return await guard.write(self._guard_address, key, generation, owner)
+        """Write to the fenced resource, and return whether it accepted the generation."""
+        return await guard.write(self._resource_address, key, generation, owner)
 
     async def rounds(self, kind: str, lane: int, work: Callable[[Worker], Awaitable[None]], pause_s: float) -> None:
-        """Round after round until it is time to end. What must not happen to a client is noted, not raised."""
+        """Run rounds of a workload until `stop` is set. SDK errors are recorded instead of raised."""
         while not self.stop.is_set():
             began_ns, trouble = time.monotonic_ns(), ""
             self.note("round.began", kind=kind, lane=lane)
@@ -74,7 +79,7 @@ class Worker:
                 trouble = type(error).__name__
                 self.note("round.surprise", kind=kind, error=repr(error)[:500])
             self.note("round.ended", kind=kind, lane=lane, began_ns=began_ns, trouble=trouble)
-            await asyncio.sleep(pause_s * self.dice.uniform(0.5, 1.5))
+            await asyncio.sleep(pause_s * self.rng.uniform(0.5, 1.5))
 
 
 def diary_of(folder: Path, name: str) -> Path:
@@ -82,5 +87,5 @@ def diary_of(folder: Path, name: str) -> Path:
 
 
 def major(minor: int) -> str:
-    """Cents as the client takes them."""
+    """Format cents as the decimal string that the SDK accepts."""
     return f"{minor // 100}.{minor % 100:02d}"

@@ -1,1 +1,1 @@
-"""The chaos suite itself: its checkers against known-bad histories, and its parts alone."""
+"""Tests of the chaos suite: its checkers against known-bad histories, and its components in isolation."""

@@ -1,4 +1,4 @@
-"""The bugs that are put back: each still changes what it is to change, or a run with it would prove nothing."""
+"""Each injected bug still patches an existing server function."""
 
 import subprocess
 import sys

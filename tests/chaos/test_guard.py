@@ -1,4 +1,4 @@
-"""The resource that checks the fencing number."""
+"""The fenced resource rejects stale generations."""
 
 import asyncio
 

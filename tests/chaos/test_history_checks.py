@@ -1,4 +1,4 @@
-"""The judge itself: it accepts what may happen, and sees every fault that it is there for."""
+"""The request history checks accept valid histories and detect each kind of violation."""
 
 from typing import Any
 
@@ -33,7 +33,7 @@ UNAVAILABLE = {"error": {"code": "UNAVAILABLE", "message": "m", "requestId": "r"
 GOOD = [
     acquired(A, 10, 20, 1, 5),
     released(A, 30, 50, 1, 6),
-    acquired(B, 35, 60, 2, 7),  # asked while the other was handing back
+    acquired(B, 35, 60, 2, 7),  # requested while the release was in flight
     released(B, 70, 80, 2, 8),
 ]
 
@@ -83,7 +83,7 @@ def looked(client: str, began: int, state: str, index: int, outcome: Any = None)
 TASKS = [
     admitted(A, 10, 1, 2),
     returned(A, 20, 1, 3),
-    admitted(B, 22, 2, 4),  # asked while the other was handing back
+    admitted(B, 22, 2, 4),  # requested while the nack was in flight
     completed(B, 30, 2, 5),
     looked(A, 40, "SUCCEEDED", 6, 1),
 ]
@@ -95,13 +95,13 @@ TASKS = [
         pytest.param(TASKS, id="one result of a task"),
         pytest.param(
             [TASKS[0], returned(A, 20, 1, 4, status=409, reply=STALE, faults=["gone"]), *TASKS[2:]],
-            id="a repeated hand-back finds the task in its next hand",
+            id="a retried nack finds the task redelivered",
         ),
         pytest.param(GOOD, id="one owner after the other"),
         pytest.param([GOOD[0], read(A, 22, 1, 5), *GOOD[1:]], id="a read sees its own claim"),
         pytest.param(
             [GOOD[0], released(A, 30, 90, 1, 9, status=409, reply=STALE, faults=["gone"]), *GOOD[2:]],
-            id="a repeated hand-back finds the next owner",
+            id="a retried release finds the next owner",
         ),
         pytest.param(ONCE, id="one result for all"),
         pytest.param([request(A, "scope.create", 1, 2, key=None)], id="an unknown outcome without a key"),
@@ -116,7 +116,7 @@ def test_it_accepts_what_may_happen(history: list[Request]) -> None:
     [
         pytest.param([], id="nothing was recorded"),
         pytest.param([TASKS[0], *TASKS[2:]], id="a task taken from a living worker"),
-        pytest.param([*TASKS[:2], admitted(B, 1, 2, 4), *TASKS[3:]], id="one task in two hands"),
+        pytest.param([*TASKS[:2], admitted(B, 1, 2, 4), *TASKS[3:]], id="two holders of a task"),
         pytest.param([*TASKS, completed(B, 50, 2, 7, 2)], id="two results of a task"),
         pytest.param([*TASKS[:4], looked(A, 40, "SUCCEEDED", 6, 2)], id="another result than the one acknowledged"),
         pytest.param([*TASKS[:4], looked(A, 40, "RUNNING", 6)], id="a result that was forgotten"),
@@ -130,8 +130,10 @@ def test_it_accepts_what_may_happen(history: list[Request]) -> None:
         pytest.param([GOOD[0], read(A, 22, 1, 4)], id="a read at an index before the write"),
         pytest.param([*ONCE, once(B, "once.acquire", 20, "ACQUIRED", 6)], id="run twice"),
         pytest.param([*ONCE, once(B, "once.read", 20, "DONE", 6, result=2)], id="two results"),
-        pytest.param([released(A, 30, 50, 1, 6, status=409, reply=STALE)], id="a hand-back refused at once"),
-        pytest.param([request(A, "scope.create", 1, 2)], id="no answer to a request with a key"),
+        pytest.param(
+            [released(A, 30, 50, 1, 6, status=409, reply=STALE)], id="a release rejected on its first attempt"
+        ),
+        pytest.param([request(A, "scope.create", 1, 2)], id="no response to a request with a key"),
         pytest.param(
             [request(A, "scope.create", 1, 2, status=503, reply=UNAVAILABLE)], id="503 to a request with a key"
         ),

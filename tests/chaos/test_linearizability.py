@@ -1,4 +1,4 @@
-"""The search for an order: it finds one where there is one, and none in histories that no correct cluster can give."""
+"""The linearizability search accepts linearizable histories and rejects all others."""
 
 from itertools import permutations
 from typing import Any
@@ -15,7 +15,7 @@ HELD = {"error": {"code": "CLAIM_HELD", "message": "m", "requestId": "r"}}
 
 
 def of_the_key(one: Request) -> Request:
-    """As the load asks, which says the key in path or body."""
+    """Put the claim's key in the path and body, as the load generator does."""
     body = {**(one.body or {}), "key": "k"}
     path = "/claims?scopeId=s&key=k" if one.method == "GET" else f"/claims/k/{one.kind.rpartition('.')[2]}"
     return Request(**{name: getattr(one, name) for name in one.__struct_fields__} | {"body": body, "path": path})
@@ -48,7 +48,7 @@ THEN = [acquired(B, 35, 60, 2, 0), released(B, 70, 80, 2, 0)]
         pytest.param([FIRST[0], renewed(A, 21, 29, 1), FIRST[1]], id="renewed by its owner"),
         pytest.param(
             [FIRST[0], released(A, 30, 90, 1, 0, status=409, reply=STALE, faults=["gone"]), *THEN],
-            id="a repeated hand-back finds the next owner",
+            id="a retried release finds the next owner",
         ),
     ],
 )
@@ -61,13 +61,13 @@ def test_it_finds_an_order(history: list[Request]) -> None:
     [
         pytest.param([FIRST[0], acquired(B, 21, 25, 2, 0), FIRST[1]], id="two owners at once"),
         pytest.param([*FIRST, acquired(B, 60, 70, 1, 0)], id="a generation given twice"),
-        pytest.param([*FIRST, refused(B, 60, 70)], id="refused although it was handed back: a lost write"),
+        pytest.param([*FIRST, refused(B, 60, 70)], id="rejected after a release: a lost write"),
         pytest.param([*FIRST, read(60, 70, 1)], id="an old read"),
         pytest.param([*FIRST, *THEN, read(90, 95), read(96, 97, 2)], id="reads that go back"),
         pytest.param([FIRST[0], read(21, 22)], id="a read that forgets"),
         pytest.param([*FIRST, renewed(A, 60, 70, 1)], id="a spent token that counts"),
         pytest.param([*FIRST, *THEN, renewed(A, 61, 69, 1)], id="the token of the one before"),
-        pytest.param([FIRST[1], acquired(A, 60, 70, 1, 0)], id="handed back before it was had"),
+        pytest.param([FIRST[1], acquired(A, 60, 70, 1, 0)], id="released before it was acquired"),
     ],
 )
 def test_it_finds_none_where_there_is_none(history: list[Request]) -> None:
@@ -104,7 +104,7 @@ def test_it_agrees_with_trying_every_order(drawn: list[tuple[int, int, bool, int
 
 
 def test_a_long_history_takes_no_long_time() -> None:
-    """Four clients that are always at work on one register: thousands of operations, few of them open at once."""
+    """Four busy clients on one register produce thousands of operations, few of which overlap."""
     history = [Operation(at, at + 35, lambda state, value=at: value) for at in range(0, 20_000, 10)]  # type: ignore[misc]
     assert stuck_at(history, 0) is None
     history.append(Operation(20_100, 20_101, lambda state: None, "impossible"))

@@ -1,4 +1,4 @@
-"""The wires: what is cut waits and arrives, the other way goes on, and nobody gets through a cut wire anew."""
+"""The TCP proxy: a partition delays data in one direction and blocks new connections, and packet loss drops no data."""
 
 import asyncio
 import socket
@@ -60,10 +60,10 @@ def test_nobody_gets_through_a_cut_wire(link: Link, server: socket.socket) -> No
     link.back.cut()
     with dial(link) as near:
         near.sendall(b"hello")
-        assert near.recv(100) == b""  # given up, as a dial that nobody answers
+        assert near.recv(100) == b""  # the proxy closed it, like a connect timeout
     link.back.mend()
     with dial(link), server.accept()[0] as far:
-        assert hears_nothing(far)  # nothing of the one before
+        assert hears_nothing(far)  # no data from the earlier connection
 
 
 def test_a_lossy_way_is_slow_and_loses_nothing(link: Link, server: socket.socket) -> None:

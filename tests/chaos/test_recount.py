@@ -1,4 +1,4 @@
-"""The count beside the sums that a queue keeps: silent while they are right, and never when one is not."""
+"""The queue count check passes on correct counters and reports an incorrect one."""
 
 from __future__ import annotations
 
@@ -24,4 +24,4 @@ def test_a_sum_that_is_wrong_is_told() -> None:
     sums[box, READY] += 1
     recount.look(driver.first)
     assert len(recount.wrong) == 1
-    assert "queue jobs tells Counts(ready=2, delayed=1, leased=1, dead=0)" in recount.wrong[0]
+    assert "queue jobs reports Counts(ready=2, delayed=1, leased=1, dead=0)" in recount.wrong[0]

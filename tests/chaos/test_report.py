@@ -1,4 +1,4 @@
-"""The report of a run: true in numbers, and a page that is whole whatever a promise was broken with."""
+"""The report has correct numbers, a well-formed timeline and escaped violation text."""
 
 import json
 from pathlib import Path
@@ -55,7 +55,7 @@ def test_the_picture_is_a_picture_and_the_page_quotes_what_it_shows(tmp_path: Pa
     broken = outcome(Verdict("all is well", ["<script>alert(1)</script>"]))
     ElementTree.fromstring(picture(summary(broken)))
     page = write_report(broken, tmp_path).read_text()
-    assert "a promise was broken" in page
+    assert "a check failed" in page
     assert "<script>" not in page
     assert json.loads((tmp_path / "report.json").read_text())["held"] is False
 

@@ -1,4 +1,4 @@
-"""The checkers of admission, groups and timers: each accepts what may happen, and sees every anomaly that it is for."""
+"""The admission, group and timer checkers accept valid histories and detect each kind of violation."""
 
 import pytest
 from msgspec.structs import replace
@@ -11,7 +11,7 @@ ALL = {"grants": 1, "consumptions": 1, "reservations": 1}
 
 
 def began(at: float, task: str, asked: float | None = None, came_with: dict[str, int] = ALL) -> Fact:
-    """Its hold has the name of the task."""
+    """Return an admission whose hold is named after the task."""
     asked_ns = int((at if asked is None else asked) * SECOND)
     return fact(at, "admission.took", task=task, hold=task, asked_ns=asked_ns, units=1, came_with=came_with)
 
@@ -37,7 +37,7 @@ def test_tasks_one_after_the_other_pass_no_ceiling() -> None:
         ),
         pytest.param(
             "work limit",
-            # Each is tried twice, and has no slot meanwhile; but it is not over.
+            # Each task has two attempts. Between them it holds no slot, but it is still outstanding.
             [one for number in range(4) for one in (began(number, f"t{number}"), ended(number, f"t{number}"))]
             + [
                 one for number in range(4) for one in (began(number + 9, f"t{number}"), ended(number + 9, f"t{number}"))

@@ -1,4 +1,4 @@
-"""The checkers themselves: each accepts what may happen, and sees every anomaly that it is there for."""
+"""The workload checkers accept valid histories and detect each kind of violation."""
 
 from typing import Any
 
@@ -13,7 +13,7 @@ SECOND = 10**9
 
 
 def fact(at: float, kind: str, /, **told: Any) -> Fact:
-    """at: seconds."""
+    """Return an observation made at `at` seconds."""
     return Fact(int(at * SECOND), "w1", kind, told)
 
 
@@ -73,7 +73,7 @@ def test_one_result_is_all_that_counts(kind: str, check: Any) -> None:
     again = [did(1, kind, "dies"), did(2, kind, "b", 2), result(3, kind, "b"), result(9, kind, "b")]
     assert not list(check(evidence(*again)))
     assert list(check(evidence(*again, result(10, kind, "dies")))), "two results"
-    assert list(check(evidence(did(1, kind, "a"), result(2, kind, "x")))), "a result that nobody had"
+    assert list(check(evidence(did(1, kind, "a"), result(2, kind, "x")))), "a result without an execution"
 
 
 def test_an_attempt_in_two_hands_is_seen() -> None:
@@ -87,7 +87,7 @@ def test_a_task_that_is_handed_out_after_its_end_was_told_is_seen() -> None:
     assert list(cancel.check(evidence(told, fact(3, "cancel.given", task="t", asked_ns=int(2.1 * SECOND)))))
 
 
-# ---------------------------------------------------------------------- ceilings
+# ---------------------------------------------------------------------- limits
 
 
 def took(at: float, hold: str, units: int) -> Fact:
@@ -121,7 +121,7 @@ def test_a_quota_that_gives_too_much_is_seen() -> None:
 
 
 def spends(use: str, at: float, minor: int | None, known: bool = True) -> list[Fact]:
-    """minor: what it charges; None when its worker died before."""
+    """Return the observations of one charge of `minor` cents. None means that the worker died before settling."""
     about = {"budget": "b", "use": use}
     facts = [fact(at, "budget.reserved", minor=40, limit=budget.LIMIT_MINOR, **about)]
     if minor is not None:
@@ -164,7 +164,7 @@ def test_a_budget_that_the_cluster_forgot_is_seen() -> None:
 # ---------------------------------------------------------------------- watch
 
 EVENTS = [{"eventId": f"evt_{number}", "type": "claim.acquired"} for number in range(1, 6)]
-EVENTS.insert(3, {"eventId": "evt_3x", "type": "task.started"})  # nobody asked for it
+EVENTS.insert(3, {"eventId": "evt_3x", "type": "task.started"})  # outside the watch filter
 
 
 @pytest.mark.parametrize(
@@ -172,7 +172,7 @@ EVENTS.insert(3, {"eventId": "evt_3x", "type": "task.started"})  # nobody asked 
     [
         ("2345", True),
         ("245", False),  # lost
-        ("23345", False),  # doubled
+        ("23345", False),  # duplicated
         ("2435", False),  # out of order
         ("23", True),  # its worker died
     ],
@@ -201,9 +201,9 @@ def test_who_stands_still_after_the_faults_is_seen() -> None:
     well.append(fact(11, "watch.saw", event="evt_1"))
     early = [ended("claims", 1, 9, "TimeoutError"), ended("claims", 2, 19)]
     assert not list(work_goes_on(evidence(*well, *early, calm_ns=calm_ns)))
-    assert list(work_goes_on(evidence(*well[1:], calm_ns=calm_ns))), "one never came back"
+    assert list(work_goes_on(evidence(*well[1:], calm_ns=calm_ns))), "one workload never recovered"
     assert list(work_goes_on(evidence(*well[1:], ended("claims", 11, 12, "TimeoutError"), calm_ns=calm_ns)))
-    assert list(work_goes_on(evidence(*well, ended("pool", 11, 31), calm_ns=calm_ns))), "nobody woke it"
+    assert list(work_goes_on(evidence(*well, ended("pool", 11, 31), calm_ns=calm_ns))), "a lost wake-up"
 
 
 def test_an_answer_that_no_fault_explains_is_seen() -> None:

@@ -1,1 +1,1 @@
-"""Load on a cluster from processes of their own, with a record of everything that was asked and answered."""
+"""HTTP load generators that run as separate processes and record every request and response."""

@@ -1,7 +1,7 @@
-"""`python -m chaos.harness.load NAME SCOPE RECORDS [--…]`: load until SIGTERM, then end what was begun.
+"""Generate HTTP load until SIGTERM, then finish the rounds in progress.
 
-The cluster comes from the environment, as for every program: RUNSTATE_ENDPOINTS, RUNSTATE_SPACE_ID, RUNSTATE_API_KEY.
-Exit status 0 when every keyed request and read had an answer, however long the cluster was hurt; else a traceback.
+RUNSTATE_ENDPOINTS, RUNSTATE_SPACE_ID and RUNSTATE_API_KEY identify the cluster. The exit status is 0 if every read and
+every request with an idempotency key eventually got a response. Otherwise the process exits with a traceback.
 """
 
 import argparse
@@ -28,8 +28,8 @@ async def run(arguments: argparse.Namespace, records: int) -> None:
         aiohttp.ClientSession(
             headers={"Authorization": f"Bearer {os.environ['RUNSTATE_API_KEY']}"},
             timeout=aiohttp.ClientTimeout(total=ATTEMPT_SECONDS, connect=2.0),
-            # A node that stops closes connections that are idle for a second. Whoever sends on one just then gets no
-            # answer and cannot know why, so none is used again that has been idle for half as long.
+            # A stopping node closes connections that have been idle for a second. A request sent at that moment has an
+            # unknown outcome, so the client stops reusing a connection after half that time.
             connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=IDLE_DRAIN_SECONDS / 2),
         ) as session,
         asyncio.TaskGroup() as group,
@@ -37,20 +37,20 @@ async def run(arguments: argparse.Namespace, records: int) -> None:
         for kind, clients in (pair.split("=") for pair in arguments.clients.split(",")):
             for task in range(int(clients)):
                 name = f"{arguments.name}-{kind}-{task}"
-                dice = random.Random(f"{arguments.seed} {name}")
-                client = Client(name, session, urls, os.environ["RUNSTATE_SPACE_ID"], records, dice)
+                rng = random.Random(f"{arguments.seed} {name}")
+                client = Client(name, session, urls, os.environ["RUNSTATE_SPACE_ID"], records, rng)
                 group.create_task(repeat(KINDS[kind], client, arguments.scope, stop, pace))
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="tests.integration.load", description=__doc__)
-    parser.add_argument("name")
-    parser.add_argument("scope", help="id of the run that all of it happens in")
-    parser.add_argument("records", help="file that gets a line a request")
+    parser = argparse.ArgumentParser(prog="python -m chaos.harness.load", description=__doc__)
+    parser.add_argument("name", help="prefix of the client names")
+    parser.add_argument("scope", help="ID of the run to work in")
+    parser.add_argument("records", help="file to append one JSON line per request to")
     parser.add_argument(
-        "--clients", default="claims=2,once=2,tasks=2,scopes=2,runs=1,watch=1", help="how many of each kind"
+        "--clients", default="claims=2,once=2,tasks=2,scopes=2,runs=1,watch=1", help="number of clients of each kind"
     )
-    parser.add_argument("--pause-ms", type=float, default=5.0, help="between two rounds of a client")
+    parser.add_argument("--pause-ms", type=float, default=5.0, help="pause between a client's rounds")
     parser.add_argument("--idle-ms", type=float, default=0.0, help="mean additional pause outside a burst")
     parser.add_argument("--seed", default="1")
     arguments = parser.parse_args()

@@ -1,8 +1,8 @@
-"""A careful client: many nodes, one idempotency key a request, a record of everything.
+"""An HTTP client that fails over between nodes and records every request.
 
-Keyed requests and reads are repeated through the next node until there is an answer; a request without a key is sent at
-most once, but for a refused connection, over which nothing was sent. Each client has connections of its own, so that
-one killed node disturbs only requests that were with it.
+Reads and requests with an idempotency key are retried on the next node until one responds. A request without a key is
+retried only if connecting failed, because nothing was sent. Each request in flight has its own connection, so killing a
+node affects only the requests sent to it.
 """
 
 import asyncio
@@ -21,12 +21,12 @@ from chaos.harness.load.record import Request, encode_line
 ATTEMPT_SECONDS = 12.0
 REQUEST_SECONDS = 45.0
 _PAUSE_SECONDS = 0.05
-# How often a client turns to another node without need, so that no node is left alone for good.
+# The probability of switching nodes without a failure, so that every node keeps receiving traffic.
 _MOVES = 0.05
 
 
 class GaveUp(Exception):
-    """A keyed request or a read had no answer for REQUEST_SECONDS: the cluster was down for too long."""
+    """A read or a request with an idempotency key got no response within REQUEST_SECONDS."""
 
 
 class Client:
@@ -37,17 +37,17 @@ class Client:
         urls: Sequence[str],
         space_id: str,
         records: int,
-        dice: random.Random,
+        rng: random.Random,
     ) -> None:
-        """records: file descriptor that is open for appending."""
+        """`records` is a file descriptor that is open for appending."""
         self.name = name
-        self.dice = dice
-        self.cursor = ""  # how far it has read the events
+        self.rng = rng
+        self.cursor = ""  # position in the event stream
         self._session = session
         self._urls = list(urls)
         self._base = f"/v1/spaces/{space_id}"
         self._records = records
-        self._preferred = dice.randrange(len(urls))
+        self._preferred = rng.randrange(len(urls))
 
     async def ask(
         self,
@@ -59,30 +59,31 @@ class Client:
         keyed: bool = True,
         elsewhere: bool = False,
     ) -> Request:
-        """One request, recorded. keyed: with an idempotency key (reads need none). elsewhere: through any other node.
+        """Send a request, retry it if that is safe, and record it.
 
-        Raises GaveUp.
+        With `keyed`, a write carries an idempotency key. With `elsewhere`, the request goes to a node other than the
+        preferred one. Raises RetriesExhaustedError if the cluster stays unavailable.
         """
-        key = uuid.UUID(int=self.dice.getrandbits(128)).hex if keyed and method != "GET" else None
-        if self.dice.random() < _MOVES:
-            self._preferred = self.dice.randrange(len(self._urls))
-        place = self._preferred + (self.dice.randrange(1, len(self._urls)) if elsewhere and len(self._urls) > 1 else 0)
+        key = uuid.UUID(int=self.rng.getrandbits(128)).hex if keyed and method != "GET" else None
+        if self.rng.random() < _MOVES:
+            self._preferred = self.rng.randrange(len(self._urls))
+        place = self._preferred + (self.rng.randrange(1, len(self._urls)) if elsewhere and len(self._urls) > 1 else 0)
         began_ns = time.monotonic_ns()
         faults: list[str] = []
-        answer: dict[str, Any] = {}
-        while not answer:
+        result: dict[str, Any] = {}
+        while not result:
             url = self._urls[place % len(self._urls)]
             try:
-                answer = await self._attempt(url, method, path, body, key)
+                result = await self._attempt(url, method, path, body, key)
             except (aiohttp.ClientError, TimeoutError) as error:
                 faults.append(f"{url}: {error!r}")
                 if not (key or method == "GET" or isinstance(error, aiohttp.ClientConnectorError)):
                     break
             else:
-                if answer["status"] == 503 and (key or method == "GET"):
-                    faults.append(f"{url}: {answer['reply']}")
-                    answer = {}
-            if not answer:
+                if result["status"] == 503 and (key or method == "GET"):
+                    faults.append(f"{url}: {result['reply']}")
+                    result = {}
+            if not result:
                 place += 1
                 if time.monotonic_ns() - began_ns > REQUEST_SECONDS * 1e9:
                     raise GaveUp(f"{method} {path}: {faults[-3:]}")
@@ -100,7 +101,7 @@ class Client:
             began_ns=began_ns,
             ended_ns=time.monotonic_ns(),
             faults=faults,
-            **answer,
+            **result,
         )
         os.write(self._records, encode_line(request))
         return request

@@ -1,8 +1,7 @@
-"""One line a request: what was asked, through which nodes, and what came back. Written by the load, read by checks.
+"""The request record: one JSON line per request, written by the load generators and read by the checks.
 
-Times are of the machine's monotonic clock, which all its processes share, so that "ended before the other began" can be
-said across processes. A line is written when the request has ended; a file that ends in half a line belongs to a
-process that was killed, and its last request counts as never recorded.
+Timestamps come from the machine's monotonic clock, so they are comparable across processes. A line is written when its
+request ends. A killed process may leave a partial last line, which is ignored.
 """
 
 from pathlib import Path
@@ -12,11 +11,15 @@ import msgspec
 
 
 class Request(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One request of a client, with all its repeats.
+    """One request, including all of its retries.
 
-    kind: what it was for. key: idempotency key; a request without one is sent at most once. status: of the answer, 0
-    when there was none, so that nobody knows what became of it. index, position: what decided. faults: what went wrong
-    before the answer, one an attempt.
+    Attributes:
+        kind: The operation, such as `claim.acquire`.
+        key: The idempotency key. A write without one is sent at most once.
+        status: The HTTP status, or 0 if there was no response and the outcome is unknown.
+        index: The log index at which the request was applied or read.
+        position: The request's position in that log entry.
+        faults: The error of each failed attempt.
     """
 
     client: str
@@ -53,6 +56,6 @@ def encode_line(request: Request) -> bytes:
 
 
 def read_records(path: Path) -> list[Request]:
-    """All whole lines of a file, in the order in which the requests ended."""
+    """Return the complete records in a file, in the order in which the requests ended."""
     lines = path.read_bytes().split(b"\n") if path.exists() else []
     return [_decode(line) for line in lines[:-1]]

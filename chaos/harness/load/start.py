@@ -1,4 +1,4 @@
-"""Starts load processes for a test and hands over their records."""
+"""Start load generator processes and collect their records."""
 
 import signal
 import sys
@@ -12,12 +12,12 @@ from chaos.harness.load.record import Request, read_records
 from chaos.harness.processes import Program
 from chaos.harness.waiting import eventually
 
-# A request that began before the end may be held for 8 s, and be repeated.
+# A node may hold an in-flight request for 8 s, and the client may then retry it.
 _ENDS_SECONDS = 50.0
 
 
 class Load:
-    """Several load processes in one run of a space, until `finish`. A context manager: leaving it ends them."""
+    """Load generators that work in one run until `finish`. As a context manager, it kills them on exit."""
 
     def __init__(
         self,
@@ -29,13 +29,13 @@ class Load:
         idle_ms: float = 1000.0,
         seed: str = "1",
     ) -> None:
-        """idle_ms: the mean additional pause of a client outside `wait_for_more`; 0 keeps the full rate."""
+        """`idle_ms` is a client's mean additional pause outside `wait_for_more`; 0 keeps the full rate."""
         self.space = space
         leader = space.cluster.leader()
         self.scope_id: str = space.do(leader, "PUT", "/runs/load", {})["id"]
         directory.mkdir(parents=True, exist_ok=True)
         self._paths = [directory / f"c{number}.jsonl" for number in range(processes)]
-        self._read = [0] * processes  # how far each file was counted
+        self._read = [0] * processes  # bytes of each file counted so far
         self._successes = 0
         options = ["--pause-ms", str(pause_ms), "--idle-ms", str(idle_ms), "--seed", seed]
         self.programs = [
@@ -44,7 +44,7 @@ class Load:
                 [sys.executable, "-m", "chaos.harness.load", path.stem, self.scope_id, str(path), *options],
                 directory / f"{path.stem}.log",
                 environ={**tree_environ(), **space.environ()},
-                nursery=space.cluster.nodes[0].nursery,
+                fork_server=space.cluster.nodes[0].nursery,
             )
             for path in self._paths
         ]
@@ -60,11 +60,11 @@ class Load:
             program.close()
 
     def requests(self) -> list[Request]:
-        """All that is recorded so far, in the order in which it ended."""
+        """Return the requests recorded so far, ordered by end time."""
         return sorted((one for path in self._paths for one in read_records(path)), key=lambda one: one.ended_ns)
 
     def successes(self) -> int:
-        """How many requests have succeeded so far."""
+        """Return the number of successful requests so far."""
         for place, path in enumerate(self._paths):
             if path.exists():
                 with path.open("rb") as file:
@@ -75,16 +75,16 @@ class Load:
         return self._successes
 
     def wait_for_more(self, requests: int, within_seconds: float = 40.0) -> None:
-        """Run at full rate until so many more requests have succeeded, and a little longer for the next fault."""
+        """Run at full rate until this many more requests succeed, and a little longer for the next fault."""
         wanted = self.successes() + requests
         eventually(
             lambda: self._burst() and self.successes() >= wanted,
             within_seconds=within_seconds,
-            what=lambda: f"{wanted} successes; there are {self.successes()}",
+            what=lambda: f"{wanted} successful requests; got {self.successes()}",
         )
 
     def finish(self) -> list[Request]:
-        """Stop, let every request come to its end, and return the records. A process that gave up fails the test."""
+        """Stop the load gracefully and return the records. Raises AssertionError if a generator failed."""
         for program in self.programs:
             program.send(signal.SIGTERM)
             program.send(BURST_SIGNAL)

@@ -1,7 +1,7 @@
-"""What the clients do: a coroutine a kind of work, in a loop until it is told to stop.
+"""The load generators' workloads. Each coroutine performs one round.
 
-Each kind is made so that its record can be judged: names say whose they are, keys are shared between clients, leases
-outlast the test, and reads go through another node than the write that they must see.
+The workloads are designed for checking: names identify their client, clients share keys, leases outlast the test, and
+each read goes to a different node than the write that it must reflect.
 """
 
 import asyncio
@@ -19,23 +19,23 @@ Work = Callable[[Client, str, int], Awaitable[None]]
 
 
 async def hold_claim(client: Client, scope_id: str, number: int) -> None:
-    """Take one of a few keys, look at it from elsewhere, renew it, hand it back."""
-    key = f"lock-{client.dice.randrange(LOCKS)}"
+    """Acquire one of a few claims, sometimes read or renew it, and release it."""
+    key = f"lock-{client.rng.randrange(LOCKS)}"
     session = f"{client.name}-{number}"
     body: dict[str, Any] = {"key": key, "scopeId": scope_id, "holder": client.name, "holderSession": session}
     got = await client.ask("claim.acquire", "POST", "/claims", {**body, "leaseSeconds": LEASE_SECONDS})
     if not got.succeeded:
         return
     token = {"token": got.reply["token"]}
-    if client.dice.random() < 0.3:
+    if client.rng.random() < 0.3:
         await client.ask("claim.read", "GET", f"/claims?scopeId={scope_id}&key={key}", elsewhere=True)
-    if client.dice.random() < 0.3:
+    if client.rng.random() < 0.3:
         await client.ask("claim.renew", "POST", f"/claims/{key}/renew", token)
     await client.ask("claim.release", "POST", f"/claims/{key}/release", token)
 
 
 async def do_once(client: Client, scope_id: str, number: int) -> None:
-    """All clients walk through the same keys: one of them does the work, the others see its result."""
+    """Execute a `once` key or read its result. All clients use the same sequence of keys."""
     key = f"work-{number}"
     body: dict[str, Any] = {"scopeId": scope_id, "key": key, "holder": client.name, "holderSession": client.name}
     got = await client.ask("once.acquire", "POST", "/once/acquire", {**body, "leaseSeconds": LEASE_SECONDS})
@@ -49,8 +49,8 @@ async def do_once(client: Client, scope_id: str, number: int) -> None:
 
 
 async def create_scope(client: Client, scope_id: str, number: int) -> None:
-    """A child run with a name of its own, with an idempotency key or without, seen from elsewhere at once."""
-    keyed = client.dice.random() < 0.5
+    """Create a uniquely named child run, with or without an idempotency key, and read it from another node."""
+    keyed = client.rng.random() < 0.5
     name = f"{client.name}-{number}{'-keyed' if keyed else ''}"
     made = await client.ask("scope.create", "POST", "/scopes", {"name": name, "parentId": scope_id}, keyed=keyed)
     if made.succeeded:
@@ -58,12 +58,12 @@ async def create_scope(client: Client, scope_id: str, number: int) -> None:
 
 
 async def join_run(client: Client, scope_id: str, number: int) -> None:
-    """A named run that all clients join."""
+    """Join a named run that all clients share."""
     await client.ask("run.join", "PUT", f"/runs/{quote(f'of {scope_id}, {number}')}", {})
 
 
 async def watch(client: Client, scope_id: str, number: int) -> None:
-    """The next events of the space, each page through another node."""
+    """Read the next page of events from another node."""
     cursor = f"&cursor={client.cursor}" if client.cursor else ""
     page = await client.ask("watch", "GET", f"/watch?limit=1000&waitSeconds=1{cursor}", elsewhere=True)
     if page.succeeded:
@@ -71,7 +71,7 @@ async def watch(client: Client, scope_id: str, number: int) -> None:
 
 
 async def do_tasks(client: Client, scope_id: str, number: int) -> None:
-    """All clients submit the same tasks, and each works on whatever one it is given: some hand it back once more."""
+    """Submit the same task as the other clients, then receive any task and complete or nack it."""
     mailbox = await client.ask("mailbox.declare", "PUT", "/mailboxes/by-name/load", {})
     if not mailbox.succeeded:  # no disk space for new work
         return
@@ -82,7 +82,7 @@ async def do_tasks(client: Client, scope_id: str, number: int) -> None:
     got = await client.ask("task.admit", "POST", "/tasks/admit", {**place, **holder})
     if got.status == 200:
         message, token = f"/messages/{got.reply['messageId']}", {"token": got.reply["token"]}
-        if client.dice.random() < 0.2 and got.reply["attempt"] == 1:
+        if client.rng.random() < 0.2 and got.reply["attempt"] == 1:
             await client.ask("task.nack", "POST", f"{message}/nack", {**token, "retry": True})
         else:
             result = {"payload": {"by": client.name, "number": number}}
@@ -103,9 +103,9 @@ KINDS: dict[str, Work] = {
 
 
 async def repeat(work: Work, client: Client, scope_id: str, stop: asyncio.Event, pace: Pace) -> None:
-    """Do it again and again until told to stop; a round that has begun is brought to its end."""
+    """Run rounds until `stop` is set. A round in progress is completed."""
     number = 0
     while not stop.is_set():
         await work(client, scope_id, number)
         number += 1
-        await pace.pause(client.dice)
+        await pace.pause(client.rng)

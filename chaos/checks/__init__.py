@@ -1,0 +1,1 @@
+"""Checks of request histories, the final cluster state, queue counters and backups."""

@@ -1,0 +1,1 @@
+"""Fault injection: the registry, and the faults of processes, the network, disks and clocks."""

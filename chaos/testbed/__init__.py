@@ -1,0 +1,1 @@
+"""The environment of a chaos run: a proxied cluster, a fenced resource and a leadership monitor."""
