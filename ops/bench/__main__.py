@@ -1,10 +1,10 @@
-"""`make bench` and `make bench-peers`: every goal of speed, in one table.
+"""Run all benchmarks and print each result next to its target (`make bench`, `make bench-peers`).
 
     python -m ops.bench [--peers etcd,postgres,redis] [--parts claims,tasks,…] [--seconds 5] [--json FILE]
 
-Nodes, load and peers share the machine's cores and disk, so the figures are a floor, and only those of one run can be
-compared. Each part runs in a process of its own, within its time: one that fails or hangs costs the others nothing, and
-the table says so.
+The nodes, the load and the other systems share one machine's cores and disk. The results are therefore conservative,
+and comparable only within one run. Each part runs in its own process with a timeout. A part that fails or hangs is
+reported in the table and does not affect the others.
 """
 
 import argparse
@@ -44,11 +44,15 @@ _ENDING_SECONDS = 30.0
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(prog="ops.bench", description="Measure a cluster on this machine.")
-    parser.add_argument("--peers", type=_names, default=[], help=f"to measure beside ours, of {','.join(PEERS)}")
-    parser.add_argument("--parts", type=_names, default=list(PARTS), help=f"of {','.join(PARTS)}")
-    parser.add_argument("--seconds", type=float, default=5.0, help="length of a window; three make a figure")
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write everything there too")
+    parser = argparse.ArgumentParser(prog="ops.bench", description="Benchmark a cluster on this machine.")
+    parser.add_argument(
+        "--peers", type=_names, default=[], help=f"comma-separated systems to compare with: {','.join(PEERS)}"
+    )
+    parser.add_argument(
+        "--parts", type=_names, default=list(PARTS), help=f"comma-separated parts to run: {','.join(PARTS)}"
+    )
+    parser.add_argument("--seconds", type=float, default=5.0, help="duration of each of a result's three windows")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="also write the results to this file")
     parser.add_argument("--part", choices=PARTS, help=argparse.SUPPRESS)  # this process is the one of that part
     given = parser.parse_args(arguments)
     for name in set(given.parts) - set(PARTS) | set(given.peers) - set(PEERS):

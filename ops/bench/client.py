@@ -1,9 +1,9 @@
-"""What the Python client costs the process that uses it: a call, and a thousand leases that are held.
+"""Measure the Python SDK's CPU cost per call, and the cost of holding a thousand leases.
 
     python -m ops.bench.client [--calls 16] [--rounds 5] [--seconds 0.5] [--held 1000] [--held-seconds 20]
 
-The same request is made by our client, by httpx, and by a bare connection that knows nothing but the bytes it needs.
-They take turns, since the machine's moods change what each costs. Told is the processor time of this whole process.
+The SDK, httpx and a raw connection send the same request. They alternate, so that changes in machine load affect them
+equally. The result is the CPU time of the whole process.
 """
 
 import argparse
@@ -164,12 +164,12 @@ def report(costs: Costs) -> str:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(prog="ops.bench.client", description="Measure what the Python client costs.")
-    parser.add_argument("--calls", type=int, default=CALLS, help="in flight; 0: none are measured")
-    parser.add_argument("--rounds", type=int, default=ROUNDS, help="of turns")
-    parser.add_argument("--seconds", type=float, default=0.5, help="length of a window; three make a turn")
-    parser.add_argument("--held", type=int, default=HELD, help="leases; 0: none are")
-    parser.add_argument("--held-seconds", type=float, default=HELD_SECONDS)
+    parser = argparse.ArgumentParser(prog="ops.bench.client", description="Measure the Python SDK's CPU cost.")
+    parser.add_argument("--calls", type=int, default=CALLS, help="concurrent calls; 0 skips this measurement")
+    parser.add_argument("--rounds", type=int, default=ROUNDS, help="number of rounds")
+    parser.add_argument("--seconds", type=float, default=0.5, help="duration of each of a round's three windows")
+    parser.add_argument("--held", type=int, default=HELD, help="leases to hold; 0 skips this measurement")
+    parser.add_argument("--held-seconds", type=float, default=HELD_SECONDS, help="how long to hold the leases")
     given = parser.parse_args(arguments)
     print(report(run(given.calls, given.rounds, given.seconds, given.held, given.held_seconds)))
     return 0

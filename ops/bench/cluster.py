@@ -1,4 +1,4 @@
-"""The cluster that is measured: `runstate up` as a user starts it, with durable data on a real disk."""
+"""Start the cluster to benchmark with `runstate up`, with durable storage on a real disk."""
 
 import http.client
 import json

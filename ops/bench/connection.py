@@ -1,7 +1,7 @@
-"""One HTTP/1.1 connection that is kept alive, with one request in flight: what a client costs at least.
+"""A minimal keep-alive HTTP/1.1 client with one request in flight.
 
-Requests are bytes, and of an answer only what is needed is read, so that a request costs the client some 20 µs and the
-nodes are what is measured. It knows answers with Content-Length or without a body, which is all that nodes send.
+It sends raw bytes and parses as little as possible. A request costs the client about 20 µs, so the benchmark measures
+the nodes. It supports only responses with a Content-Length or no body.
 """
 
 import asyncio

@@ -1,9 +1,9 @@
-"""What it costs a queue to be deep: one with a hundred tasks in it and one with very many, in turns.
+"""Compare the performance of a deep queue with that of a queue of 100 tasks.
 
     python -m ops.bench.depth [--queued 1000000] [--workers 16,64] [--rounds 3] [--seconds 1]
 
-Each has a cluster of its own. The tasks are submitted through the API, many by a request, and stay: each round adds one
-and takes the oldest.
+Each queue has its own cluster, and their measurements alternate. The backlog is submitted through the API in batches.
+The depth stays constant, because a worker adds one task for each one that it takes.
 """
 
 import argparse
@@ -111,11 +111,11 @@ def run(queued: int = QUEUED, workers: Sequence[int] = WORKERS, rounds: int = 3,
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(prog="ops.bench.depth", description="Measure a deep queue beside a flat one.")
-    parser.add_argument("--queued", type=int, default=QUEUED)
-    parser.add_argument("--workers", type=workers_of, default=list(WORKERS), help="at once, separated by commas")
-    parser.add_argument("--rounds", type=int, default=3, help="turns of each")
-    parser.add_argument("--seconds", type=float, default=1.0, help="length of a turn")
+    parser = argparse.ArgumentParser(prog="ops.bench.depth", description="Compare a deep and a shallow queue.")
+    parser.add_argument("--queued", type=int, default=QUEUED, help="tasks in the deep queue")
+    parser.add_argument("--workers", type=workers_of, default=list(WORKERS), help="comma-separated worker counts")
+    parser.add_argument("--rounds", type=int, default=3, help="measurements of each queue")
+    parser.add_argument("--seconds", type=float, default=1.0, help="duration of one measurement")
     given = parser.parse_args(arguments)
     print(report(Run({}, run(given.queued, given.workers, given.rounds, given.seconds), {})))
     return 0

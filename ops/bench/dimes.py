@@ -1,10 +1,9 @@
-"""Very many small amounts of one budget, which must add up to the cent: 0.10 a million times is 100,000.00.
+"""Check that many small charges add up exactly: a million charges of 0.10 must total 100,000.00.
 
     python -m ops.bench.dimes [--count 1000000]
 
-Every one is reserved and settled by an operation of its own, as a caller's is, in entries of many. Every third is
-settled in two parts, and every tenth is given back and reserved anew before. One replica applies the log, with no disk
-and no network.
+Each charge is reserved and settled by separate operations, batched into log entries. Every third is settled in two
+parts, and every tenth is first voided and reserved again. One replica applies the log, without disk or network.
 """
 
 import argparse
@@ -163,8 +162,8 @@ def _text(digest: bytes) -> str:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(prog="ops.bench.dimes", description="Add up very many small amounts.")
-    parser.add_argument("--count", type=int, default=COUNT)
+    parser = argparse.ArgumentParser(prog="ops.bench.dimes", description="Check that many small charges add up.")
+    parser.add_argument("--count", type=int, default=COUNT, help="number of charges")
     print(line(run(parser.parse_args(arguments).count)))
     return 0
 

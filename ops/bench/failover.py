@@ -1,4 +1,4 @@
-"""From the death of a leader to the next write that a client gets acknowledged, through the nodes that live on."""
+"""Measure the time from killing the leader to the next write that a surviving node acknowledges."""
 
 import asyncio
 import time

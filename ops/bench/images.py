@@ -1,8 +1,8 @@
-"""What images cost: the loop while one is written, a node that restarts with many records, an empty one that gets them.
+"""Measure snapshots: event loop delay during a write, restart time with many records, and catch-up of an empty node.
 
     python -m ops.bench.images [--records 1000000] [--dirty 20000] [--rounds 5]
 
-The data directories are made here, with the code that nodes use, and then served by real node processes.
+The benchmark builds the data directories with the server's own code, then starts real nodes on them.
 """
 
 import argparse
@@ -241,10 +241,12 @@ def line(found: Starts) -> str:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(prog="ops.bench.images", description="Measure images.")
-    parser.add_argument("--records", type=int, default=1_000_000, help="of a node that starts; 0: none does")
-    parser.add_argument("--dirty", type=int, default=20_000, help="changed records of one image")
-    parser.add_argument("--rounds", type=int, default=5, help="images written; the median counts")
+    parser = argparse.ArgumentParser(prog="ops.bench.images", description="Measure the cost of snapshots.")
+    parser.add_argument(
+        "--records", type=int, default=1_000_000, help="records at node startup; 0 skips this measurement"
+    )
+    parser.add_argument("--dirty", type=int, default=20_000, help="changed records per snapshot")
+    parser.add_argument("--rounds", type=int, default=5, help="snapshots to write; the median is reported")
     given = parser.parse_args(arguments)
     _BUILD.mkdir(exist_ok=True)
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:

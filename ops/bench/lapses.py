@@ -1,10 +1,10 @@
-"""What those who renew feel when very many leases lapse in the same second.
+"""Measure renewal latency while many other leases expire in the same second.
 
     python -m ops.bench.lapses [--lapsing 20000] [--live 10000]
 
-Claims of ten seconds are taken; those that are to live are renewed every third of that, each by a request of its own,
-spread over the third. The others are taken within a second or so and never renewed. Told is how long a renewal took
-before they lapsed and meanwhile, and how long after the end of the last lease it was written down.
+All claims have ten-second leases. Each live claim is renewed by its own request after a third of its lease, and the
+renewals are spread evenly. The other claims are acquired within about a second and never renewed. The results are the
+renewal latency before and during the expiries, and the delay until the last expiry is recorded.
 """
 
 import argparse
@@ -226,9 +226,9 @@ def _expect(answer: Answer) -> dict[str, Any]:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(prog="ops.bench.lapses", description="Measure what very many lapses cost others.")
-    parser.add_argument("--lapsing", type=int, default=LAPSING)
-    parser.add_argument("--live", type=int, default=LIVE)
+    parser = argparse.ArgumentParser(prog="ops.bench.lapses", description="Measure renewals during mass expiry.")
+    parser.add_argument("--lapsing", type=int, default=LAPSING, help="leases that expire")
+    parser.add_argument("--live", type=int, default=LIVE, help="leases that are renewed")
     given = parser.parse_args(arguments)
     print(report(run(given.lapsing, given.live)))
     return 0

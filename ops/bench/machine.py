@@ -1,4 +1,4 @@
-"""What the figures were measured on: they mean nothing without it."""
+"""Describe the machine that the benchmarks run on."""
 
 import os
 import platform

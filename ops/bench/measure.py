@@ -1,6 +1,6 @@
-"""A closed loop: so many connections, each with one operation in flight, for a window of time.
+"""A closed-loop load generator: each connection keeps one operation in flight for a time window.
 
-A row is the median of its windows. CPU is what the processes used while the window ran, in cores.
+A row is the median of its windows. CPU is the processes' usage during the window, in cores.
 """
 
 import asyncio

@@ -1,8 +1,8 @@
-"""Where the memory of finished tasks is: bytes a task in each structure of a machine, which runs alone.
+"""Break down the memory of finished tasks: bytes per task in each structure of a standalone state machine.
 
     python -m ops.bench.memory [--tasks 20000]
 
-What it comes to for a process, with what Python itself needs beside it, `ops.bench.parts.finished` measures.
+`ops.bench.parts.finished` measures the total for a process, including Python's overhead.
 """
 
 import argparse
@@ -75,8 +75,8 @@ def _add_table(sizes: Sizes, rows: Rows[Any]) -> None:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(prog="ops.bench.memory", description="Where the memory of finished tasks is.")
-    parser.add_argument("--tasks", type=int, default=20_000)
+    parser = argparse.ArgumentParser(prog="ops.bench.memory", description="Break down the memory of finished tasks.")
+    parser.add_argument("--tasks", type=int, default=20_000, help="number of finished tasks")
     given = parser.parse_args(arguments)
     replica = Replica(eventCount=1)
     finished.worker(replica)(given.tasks)

@@ -1,9 +1,9 @@
-"""A queue of tasks: workers that each submit a task, admit one and complete that, over and over.
+"""Measure a task queue whose workers repeatedly submit, admit and complete a task.
 
     python -m ops.bench.queues [--workers 16,64] [--seconds 1]
 
-All workers share one queue of one run. Told are tasks a second, the time of a whole round and of each of its steps, and
-the processor time that a task costs the leader and each follower.
+All workers share one queue in one run. The results are tasks per second, the latency of a round and of each step, and
+the CPU time per task on the leader and on each follower.
 """
 
 import argparse
@@ -208,9 +208,9 @@ def workers_of(text: str) -> list[int]:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(prog="ops.bench.queues", description="Measure a queue of tasks.")
-    parser.add_argument("--workers", type=workers_of, default=list(WORKERS), help="at once, separated by commas")
-    parser.add_argument("--seconds", type=float, default=1.0, help="length of a window; three make a row")
+    parser = argparse.ArgumentParser(prog="ops.bench.queues", description="Measure task queue throughput and latency.")
+    parser.add_argument("--workers", type=workers_of, default=list(WORKERS), help="comma-separated worker counts")
+    parser.add_argument("--seconds", type=float, default=1.0, help="duration of each of a row's three windows")
     given = parser.parse_args(arguments)
     print(report(run(given.workers, given.seconds)))
     return 0

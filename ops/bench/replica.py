@@ -1,6 +1,6 @@
-"""One replica alone: entries as a leader makes them, decoded and applied as each node does it; no HTTP, log or disk.
+"""A standalone replica that decodes and applies log entries as a node does, without HTTP, WAL or disk.
 
-Told is processor time of this thread, which others on the machine change little.
+It measures thread CPU time, which other load on the machine barely affects.
 """
 
 import json

@@ -1,9 +1,9 @@
-"""What a cluster must be given: memory and disk of each kind of record, and processor time of each operation.
+"""Measure the memory and disk use of each kind of record and the CPU time of each operation, for capacity planning.
 
     python -m ops.bench.sizes [--records 10000]
 
-A record comes with its events and, for a quarter of an hour, with the answer that is kept for a repeat of the request;
-all of that is in the figures. They are of processes, so others on the machine change them little.
+The figures include a record's events and its idempotency record, which is kept for 15 minutes. They are measured per
+process, so other load on the machine barely affects them.
 """
 
 import argparse
@@ -118,8 +118,8 @@ async def run(cluster: BenchCluster, records: int) -> list[Sequence[object]]:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(prog="ops.bench.sizes", description="What records and operations take.")
-    parser.add_argument("--records", type=int, default=10_000, help="of each kind")
+    parser = argparse.ArgumentParser(prog="ops.bench.sizes", description="Measure record sizes and CPU costs.")
+    parser.add_argument("--records", type=int, default=10_000, help="number of records of each kind")
     given = parser.parse_args(arguments)
     began = time.monotonic()
     with local_cluster(3) as cluster, asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:

@@ -1,6 +1,6 @@
-"""Several that are measured in turns: one works while the others idle, so that each meets the machine's same moods.
+"""Measure several systems alternately, so that changes in machine load affect them equally.
 
-Only ratios within one run mean something. A ratio is taken in each round, and their median counts.
+Only ratios within one run are meaningful. Each round yields a ratio, and the median is reported.
 """
 
 import sys

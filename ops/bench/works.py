@@ -1,7 +1,6 @@
-"""What is measured: each work is one operation in a loop over one connection, counted and timed as a whole.
+"""Benchmark workloads. Each repeats one operation on one connection, and is counted and timed as a whole.
 
-Keys are the connection's own, so that nothing waits for anything but the cluster. Mutations carry an idempotency key,
-as those of the clients do.
+Each connection uses its own keys, so there is no contention. Writes carry an idempotency key, as the SDK's do.
 """
 
 import json

@@ -1,1 +1,1 @@
-"""What `make bench` measures: a module a part, each with a function `figures`, and each run by a process of its own."""
+"""The parts of `make bench`. Each module has a `figures` function and runs in its own process."""

@@ -1,4 +1,4 @@
-"""What one core applies: a replica alone with operations as clients send them."""
+"""Measure the apply throughput of one replica on one core, with operations as clients send them."""
 
 import gc
 import statistics

@@ -1,7 +1,7 @@
-"""Exclusive ownership and reads, beside etcd and Redis on the same disk and cores: all run at once and take turns.
+"""Compare claims and reads with etcd and Redis. All systems share the disk and cores, and receive load in turn.
 
-A claim is taken and released by two writes, as etcd's session lock is. Those who make a lease for each lock of etcd pay
-for a third one. Redis is one server that replicates nothing.
+Acquiring and releasing a claim takes two writes, like etcd's session lock. An etcd lock with its own lease takes three.
+Redis is a single server without replication.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""What the Python client costs the process that uses it."""
+"""Measure the CPU cost of the Python SDK."""
 
 from ops.bench import client
 from ops.bench.figures import Figure, Given

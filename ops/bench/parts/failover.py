@@ -1,4 +1,4 @@
-"""How long a dead leader is missed: from its SIGKILL to the next write that a client gets acknowledged."""
+"""Measure failover time: from SIGKILL of the leader to the next acknowledged write."""
 
 import asyncio
 import statistics

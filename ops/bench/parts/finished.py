@@ -1,4 +1,4 @@
-"""What is left of finished work: its memory, how soon a node is ready with it, and what writing it down delays."""
+"""Measure the cost of retaining finished tasks: memory, node startup time and delays caused by snapshots."""
 
 import asyncio
 import gc

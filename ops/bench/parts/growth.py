@@ -1,7 +1,7 @@
-"""What an operation costs when there are a million of its kind, beside a hundred: on a replica alone.
+"""Compare the cost of an operation with a million records of its kind and with a hundred, on a standalone replica.
 
-For each kind a replica is filled by the operations that clients send, and a few more of them are timed at both sizes,
-in processor time of the thread. What a request costs beside that does not grow, so its latency grows less.
+Client operations fill the replica, and a few more are timed at each size in thread CPU time. The rest of a request's
+cost is constant, so its latency grows by a smaller factor.
 """
 
 import gc

@@ -1,7 +1,7 @@
-"""Ten thousand leases of ten seconds, each renewed when a third of it has passed, and none lost.
+"""Keep 10,000 ten-second leases alive, renewing each after a third of its duration.
 
-First a hundred by a request, as the Python client does it with what one process holds; then each by a request of its
-own, as ten thousand processes that hold one thing each would.
+The first measurement sends 100 renewals per request, as the SDK does for one process. The second sends one per request,
+as 10,000 processes with one lease each would.
 """
 
 import asyncio

@@ -1,8 +1,8 @@
-"""A queue of tasks, beside PostgreSQL and Redis on the same disk and cores: all run at once and take turns.
+"""Compare a task queue with PostgreSQL and Redis. All systems share the disk and cores, and receive load in turn.
 
-Workers submit a task, take the oldest one and complete it, each step durable on its own. Two of PostgreSQL: one server,
-which is what many have and which replicates nothing, and one with two standbys of which one has each commit on its disk
-before it is answered, as a majority of three has with us. Redis is one server, and keeps no result.
+Workers submit a task, take the oldest one and complete it. Each step is durable. PostgreSQL runs as a single server,
+and as a primary with two standbys, one of which must sync each commit, like a quorum of three. Redis is a single server
+and stores no results.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""What it costs that very many wait: a thousand long polls at each node, and nothing that happens."""
+"""Measure the cost of a thousand idle long polls on each node."""
 
 import asyncio
 from collections.abc import Sequence

@@ -1,8 +1,8 @@
-"""Three etcd nodes of our own for a measurement, with their defaults (each write synced), and what is done with them.
+"""A temporary three-node etcd cluster with default settings (every write is synced), and its workloads.
 
-Exclusive ownership of a key is what etcd's own recipes make of it: a transaction that creates the key on a lease, and
-a delete. A session's lease lives on between locks; who makes a lease for each lock pays for one more write. All of it
-goes through etcd's HTTP gateway, as all that we measure of ours goes through HTTP.
+A lock follows etcd's own recipe: a transaction creates the key with a lease, and a delete releases it. A session reuses
+its lease between locks, while a lease per lock costs one more write. Requests use etcd's HTTP gateway, because runstate
+is also measured over HTTP.
 """
 
 import asyncio

@@ -1,8 +1,8 @@
-"""A queue of tasks as one builds it on PostgreSQL: a table, and `FOR UPDATE SKIP LOCKED` to take from it.
+"""A conventional PostgreSQL task queue: one table, consumed with `FOR UPDATE SKIP LOCKED`.
 
-A task is known by its key, so that it is submitted once; its result stays, as with us. One that is taken is hidden
-until its lease ends, so that a worker's death needs no sweep, and its token fences late completions. Every step is one
-statement and one transaction, prepared, on a connection that stays open: as few round trips as can be.
+As in runstate, a key deduplicates submissions and results are kept. A taken task is hidden until its lease expires, so
+a crashed worker needs no cleanup job, and a token fences late completions. To minimize round trips, each step is one
+prepared statement in its own transaction on a persistent connection.
 """
 
 from itertools import count

@@ -1,7 +1,7 @@
-"""PostgreSQL servers of our own for a measurement: new data on this disk, on loopback, with PostgreSQL's defaults.
+"""Temporary PostgreSQL servers on loopback, with fresh data and default settings.
 
-Each commit is synced before it is answered. With two standbys it is also synced by one of them: on the disks of a
-majority of three, as it is with us. PostgreSQL refuses to run as root; then it runs as the user that its package made.
+Each commit is synced before it is acknowledged. With two standbys, one of them also syncs it, which matches a quorum of
+three nodes. PostgreSQL refuses to run as root, so in that case it runs as its package's system user.
 """
 
 import contextlib

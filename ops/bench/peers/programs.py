@@ -1,4 +1,4 @@
-"""The programs of other systems, as they are found on this machine. `ops/bench/peers/install` brings them on Debian."""
+"""Locate the executables of the other systems. `ops/bench/peers/install` installs them on Debian."""
 
 import shutil
 from pathlib import Path

@@ -1,8 +1,8 @@
-"""A Redis server of our own for a measurement, which syncs each write before it answers, and what is done with it.
+"""A temporary Redis server that syncs each write before responding, and its workloads.
 
-It replicates nothing: what is on its one disk is all that there is. Locks are the recipe of its documentation: SET NX
-PX, and a script that deletes the key of who still has it. A queue is a list from which a job moves to its worker's own
-until it is done; whatever lost its worker there stays until somebody's code looks for it.
+There is no replication. Locks follow the Redis documentation: SET NX PX, and a script that deletes the key if the
+caller still owns it. A queue is a list, from which a job moves to its worker's list until it is done. The job of a
+crashed worker stays there until application code recovers it.
 """
 
 import asyncio
