@@ -1,1 +1,1 @@
-"""The released clients, unmodified, against real nodes."""
+"""Compatibility tests that run the unmodified released clients against real nodes."""

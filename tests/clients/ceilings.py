@@ -1,8 +1,8 @@
-"""The ceiling where it counts: how much workers surely had at once, by a clock that the processes of a machine share.
+"""Read the intervals during which workers definitely held units, to check limits on the worker side.
 
-A worker says {"hold": number, "units": how many, "asked": before it asked, "took": once it had them}, and later
-{"hold": number, "gave": before it gave them back}, in nanoseconds of the machine's monotonic clock. What it gives back
-may be less than it took: {"spent": how many it keeps for good}.
+After acquiring, a worker prints {"hold": ID, "units": count, "asked": time before the request, "took": time after the
+response}. Later it prints {"hold": ID, "gave": time before the release}, with "spent" if it keeps some units
+permanently. Times are nanoseconds of the machine's monotonic clock, which all processes share.
 """
 
 from collections.abc import Iterable

@@ -1,4 +1,4 @@
-"""Fixtures of the tests with released clients: a space a file, and every release installed once."""
+"""Fixtures for the released-client tests: each release is installed once, and each test file has its own space."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Programs with released clients that work together in one space, over the deaths of nodes and of their own kind."""
+"""A group of released-client programs that work in one space while nodes and workers are killed."""
 
 import signal
 from collections.abc import Callable

@@ -1,6 +1,7 @@
-"""What workers tell of the jobs they did, and what the cluster tells of the same tasks: the two must agree.
+"""Compare the jobs that workers report with the cluster's view of the same tasks.
 
-A worker says {"began": number, "attempt": of it, "by": its process, "key": the task's key, or "task": its id}.
+A worker prints {"began": job number, "attempt": attempt number, "by": its process}, with the task's "key" or its ID as
+"task".
 """
 
 from collections.abc import Iterable, Mapping

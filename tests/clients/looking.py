@@ -1,4 +1,4 @@
-"""What tests of released clients look up beside them: rows of resources, and events."""
+"""Look up resources, events and long-poll counts directly over HTTP, bypassing the client under test."""
 
 from collections.abc import Iterable
 from typing import Any

@@ -1,4 +1,4 @@
-"""Runs a program of `programs/` with one released client, and reads what it observed."""
+"""Run a program from `programs/` with one released client, and read its observations."""
 
 import json
 import os

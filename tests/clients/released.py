@@ -1,7 +1,7 @@
-"""The released clients, each installed once into a folder of its own beside the environment.
+"""Install each released client once, into its own directory next to the virtual environment.
 
-They are never imported here: a program that uses one is a process of its own, without site-packages, so that neither
-our packages nor another release can be mixed in.
+The tests never import them. Each program runs in a separate process without site-packages, so it cannot import this
+repository's packages or another release.
 """
 
 import fcntl

@@ -1,4 +1,4 @@
-"""What the committed log says of deliveries: whose token gave each result, and what became of late ones."""
+"""Read deliveries from the committed log: which token completed each task, and which late completions were rejected."""
 
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field

@@ -1,7 +1,7 @@
-"""Admission with the released clients 0.1.1 and 0.2.0: a task starts only when everything that it needs is there.
+"""Admission with the released clients 0.1.1 and 0.2.0: a task starts only when all of its resources are available.
 
-What is capped is measured at the workers, see `ceilings`. A task counts against its work limit from its first start to
-its end, through retries and the deaths of workers.
+Limits are measured at the workers (see `held_units`). A task counts against its work limit from its first start to its
+end, across retries and worker crashes.
 """
 
 import json

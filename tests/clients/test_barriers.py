@@ -1,4 +1,4 @@
-"""Barriers with the released clients: `together` of 0.3.0, the barrier calls of 0.1.1 and 0.2.0."""
+"""Barriers with the released clients: `together` in 0.3.0, and the barrier calls in 0.1.1 and 0.2.0."""
 
 from collections import defaultdict
 from itertools import count

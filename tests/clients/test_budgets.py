@@ -1,7 +1,7 @@
-"""Budgets with the released clients: `budget` of 0.3.0, the budget calls of 0.1.1 and 0.2.0.
+"""Budgets with the released clients: `budget` in 0.3.0, and the budget calls in 0.1.1 and 0.2.0.
 
-The ceiling is measured where it counts, see `ceilings`: what workers have spent and what they hold, at every instant.
-The cluster's own books are kept anew from its events, and must agree with what the workers say they spent.
+The limit is checked at the workers (see `held_units`), against spent plus reserved money at every instant. The
+cluster's totals are recomputed from its events and must match what the workers report.
 """
 
 from itertools import count

@@ -1,4 +1,4 @@
-"""`gather` of the released client 0.3.0: enough of the jobs, and what becomes of the others and of their workers."""
+"""`gather` in the released client 0.3.0: returning once enough jobs finish, and the effect on the other jobs."""
 
 import json
 from collections import Counter

@@ -1,4 +1,4 @@
-"""A leader's death is no event for the released clients: requests through the other nodes wait and succeed."""
+"""A leader crash is transparent to the released clients: requests to the other nodes wait and succeed."""
 
 from collections import Counter
 from pathlib import Path

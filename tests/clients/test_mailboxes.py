@@ -1,4 +1,4 @@
-"""Mailboxes, tasks and groups with the released clients 0.1.1 and 0.2.0."""
+"""Queues (`mailboxes`), tasks and groups with the released clients 0.1.1 and 0.2.0."""
 
 from collections import Counter
 from itertools import count

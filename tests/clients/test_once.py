@@ -1,4 +1,4 @@
-"""`@once` of the released client 0.3.0, from several processes at several nodes."""
+"""`@once` in the released client 0.3.0, called from several processes through several nodes."""
 
 from collections import Counter
 from contextlib import ExitStack

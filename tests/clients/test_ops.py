@@ -1,6 +1,4 @@
-"""Who works and who waits, as the released clients read it: `status` of 0.3.0, `diagnostics` of 0.1.1 and 0.2.0; and
-`setup`, by which 0.3.0 makes what they share.
-"""
+"""Diagnostics and setup with the released clients: `status` and `setup` in 0.3.0, `diagnostics` in 0.1.1 and 0.2.0."""
 
 from concurrent.futures import ThreadPoolExecutor
 from itertools import count

@@ -1,4 +1,4 @@
-"""What users of the released clients see of a plan's end."""
+"""How the released clients report that a plan's limit is reached."""
 
 from pathlib import Path
 from typing import Any

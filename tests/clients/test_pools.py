@@ -1,6 +1,6 @@
-"""Pools with the released clients: `slots` of 0.3.0, the pool calls of 0.1.1 and 0.2.0.
+"""Pools with the released clients: `slots` in 0.3.0, and the pool calls in 0.1.1 and 0.2.0.
 
-The ceiling is measured where it counts, see `ceilings`: no more units than there are may ever be held at once.
+The units held at once, measured at the workers (see `held_units`), must never exceed the capacity.
 """
 
 from itertools import count

@@ -1,7 +1,6 @@
-"""Queues while workers die and sleep and a leader dies: every job has exactly one result, of one who held it then.
+"""Queues under worker crashes, worker pauses and a failover: each job has one result, from its holder at that time.
 
-Judged from outside: by what the producers got, by what the workers say they did, by the events of every job, and by the
-committed log.
+The checks use the producers' results, the workers' reports, each job's events and the committed log.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""Workers that wait for a job, and the end of their run or their own: they hear of it at once, wherever they wait."""
+"""Idle workers react at once when their run ends or they are stopped, whichever node they poll."""
 
 import json
 import signal

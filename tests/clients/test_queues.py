@@ -1,4 +1,4 @@
-"""Queues with the released client 0.3.0: jobs of several producers for several workers, at all nodes of a cluster."""
+"""Queues with the released client 0.3.0: several producers and workers, spread over all nodes."""
 
 import json
 from datetime import datetime, timedelta

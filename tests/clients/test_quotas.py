@@ -1,7 +1,7 @@
-"""Quotas with the released clients: `limit` and `take` of 0.3.0, the quota calls of 0.1.1 and 0.2.0.
+"""Quotas with the released clients: `limit` and `take` in 0.3.0, and the quota calls in 0.1.1 and 0.2.0.
 
-Windows are of the cluster's wall time, which may be behind the machine's by a second and steps forward only. That what
-events say is the truth, the workers tell: how many units each was given, and from when to when it waited for them.
+Windows use the cluster's wall time, which may lag the machine's clock by a second and never goes back. The events are
+checked against the workers' reports of how many units they received and when they waited.
 """
 
 from collections import Counter, defaultdict

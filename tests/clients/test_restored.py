@@ -1,7 +1,7 @@
-"""Released clients that watch events while their cluster is lost and made anew of a backup, at the same address.
+"""Released clients watch events while their cluster is lost and restored from a backup at the same address.
 
-What they saw last is of no cluster any more. 0.3.0 goes on with what happens next, by itself; the older ones tell their
-program, which can decide.
+Their cursors become invalid. Client 0.3.0 continues with new events automatically, and older clients report the error
+to the application.
 """
 
 from __future__ import annotations

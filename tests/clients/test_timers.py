@@ -1,5 +1,6 @@
-"""Timers with the released clients: `sleep` of 0.3.0, the timer calls of 0.1.1 and 0.2.0, over leaders' and sleepers'
-deaths.
+"""Timers with the released clients, across leader and client crashes.
+
+The tests cover `sleep` in 0.3.0, and the timer calls in 0.1.1 and 0.2.0.
 """
 
 import time

@@ -1,4 +1,4 @@
-"""Work limits with the released clients 0.1.1 and 0.2.0: made and checked from several nodes at once."""
+"""Work limits with the released clients 0.1.1 and 0.2.0, created and checked through several nodes concurrently."""
 
 from pathlib import Path
 

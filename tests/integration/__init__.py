@@ -1,1 +1,1 @@
-"""Real node processes on real disks, used, hurt and judged from outside."""
+"""Black-box tests of real node processes on real disks, under load and faults."""

@@ -1,7 +1,7 @@
-"""Fixtures of the integration tests: a cluster of real processes, and what its nodes said when a test fails.
+"""Fixtures for the integration tests, and a hook that prints the nodes' logs when a test fails.
 
-Which one a test takes: `shared_cluster`, which stands already, or the same as `hurt_cluster` when it kills or pauses
-nodes; a `cluster` of its own only when it reads the log, sets options, or counts what others would add to.
+Prefer `shared_cluster`, or `hurt_cluster` if the test kills or pauses nodes. Use a dedicated `cluster` only if the test
+reads the Raft log, sets options, or counts something that other tests would add to.
 """
 
 from collections.abc import Generator, Iterator

@@ -1,8 +1,9 @@
-"""What a text shows to its readers, to be run as it stands there: programs, commands, and what they print.
+"""Extract the examples from a Markdown page, run them unchanged and compare their output.
 
-A block of Python is a program; one whose first line names a file is found there by the others, and one that serves is
-started before them and must end by itself. Blocks of `sh` are commands. A block of `text` is what the one above it
-prints, with `…` for what differs each time. A comment before a block says where else it runs, or why it cannot:
+A Python block is a program. If its first line names a file, the other blocks can use it under that name. A program that
+serves a queue is started first and must exit by itself. An `sh` block holds commands. A `text` block is the expected
+output of the preceding block, with `…` for parts that vary. A comment before a block says where else it is tested, or
+why it cannot run:
 
     <!-- runs: in sdk/README.md -->
     <!-- not run: needs three machines -->

@@ -1,4 +1,4 @@
-"""A reader of the stream of events, as a client would be: it goes on at the next node where the last one left it."""
+"""An event stream reader that fails over to the next node and resumes from its last position."""
 
 import http.client
 import threading

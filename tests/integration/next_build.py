@@ -1,7 +1,7 @@
-"""`runstate` of a build that is newer than this one: it knows the next feature level, and what came with that.
+"""A simulated future release of `runstate` that supports the next feature level, for upgrade tests.
 
-Run in place of `runstate_api.cli`, so that an upgrade can be tried without waiting for one: a new operation with records of its
-own, and a run that says something else when it is joined.
+It runs in place of `runstate_api.cli`. It adds an operation with its own records, and changes the response to joining a
+run.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""For a file whose tests need neither a log nor options of their own: imported there, this is the `cluster` of them."""
+"""Import `cluster` from here to use the shared cluster in a file whose tests need neither their own log nor options."""
 
 import pytest
 

@@ -1,6 +1,6 @@
-"""A cluster under load is backed up, lost, and made anew of the backup: first of one node, then of three.
+"""Back up a cluster under load, then restore it to one node and grow that to three.
 
-The log that the lost cluster had committed is the witness: the backup is the state behind one entry of it.
+The backup must equal the state at one index of the original cluster's committed log.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""A data directory, a backup and an export written by the baseline build open whole in this build.
+"""This build reads a data directory, a backup and an export written by the baseline build, without loss.
 
-The baseline writes them during the test: files kept in the repository would outlive their retention periods.
+The baseline writes them during the test, because records in checked-in files would outlive their retention periods.
 """
 
 import json

@@ -1,6 +1,7 @@
-"""One machine's wall clock is wrong, at its start or from one moment on: no lease ends for it, no run, no
-timer fires, no quota's window and no budget's period ends early or late, and the time that the cluster tells stays
-right."""
+"""One node's wall clock is wrong, either from startup or after a jump.
+
+Leases, runs, timers, quota windows and budget periods are unaffected, and the cluster's time stays correct.
+"""
 
 import time
 from datetime import UTC, date, datetime

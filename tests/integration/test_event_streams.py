@@ -1,5 +1,6 @@
-"""Streams of events over the death of leaders, over nodes that start from an image, with a reader that stands still:
-none is lost, doubled or out of order, and each reader goes on at another node where it was.
+"""Event streams across leader crashes, restarts from a snapshot and a stalled reader.
+
+No event is lost, duplicated or reordered, and each reader resumes on another node.
 """
 
 from pathlib import Path

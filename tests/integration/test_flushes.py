@@ -1,5 +1,7 @@
-"""The journal flushed behind the loop of a leader, by disks that are slow, fail and hang, and by nodes that end in
-the middle of it: what was acknowledged is there, and nobody waits for ever."""
+"""The leader's background WAL sync with slow, failing and hanging disks, and with crashes during a sync.
+
+No acknowledged write is lost, and no request waits forever.
+"""
 
 import signal
 from pathlib import Path

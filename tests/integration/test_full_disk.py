@@ -1,5 +1,8 @@
-"""Disks that fill up, under real nodes, each with a small file system of its own: new work is refused while what is
-held is renewed and handed back; a node without any room stops by itself, and nothing that was acknowledged is lost."""
+"""Full disks on real nodes, each with its own small filesystem.
+
+When space is low, new work is rejected but renewals and releases succeed. A node with no space exits, and no
+acknowledged write is lost.
+"""
 
 import contextlib
 import re

@@ -1,4 +1,4 @@
-"""One idempotency key is one execution: in parallel through all nodes, and while the leader dies."""
+"""A request with an idempotency key executes once, even when sent to all nodes concurrently or during a failover."""
 
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,6 +1,6 @@
-"""Disks that are not what they should be, under real nodes: nothing is lost, and each says what to do.
+"""Empty, rolled-back and misplaced data directories on real nodes: no data is lost, and each error states the remedy.
 
-How a lost disk is replaced is in `tests/api/cli/node/test_admit.py`, how the last copy goes on in `test_cli_recover.py`.
+`tests/api/cli/node/` covers disk replacement and recovery from quorum loss.
 """
 
 import shutil

@@ -1,5 +1,4 @@
-"""Two thousand requests that wait at real nodes write nothing to the log and keep no processor busy while nothing
-happens, and end with the run."""
+"""Two thousand idle long polls write no log entries, use almost no CPU, and end when their run does."""
 
 import asyncio
 import json

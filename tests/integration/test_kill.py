@@ -1,5 +1,7 @@
-"""Killed in mid-write, it loses nothing: kill -9 of one node, of two, of all three, under load; by signal while writes
-are under way, and by nodes that kill themselves at the very moment of a commit."""
+"""No acknowledged write is lost when one, two or all three nodes crash under load.
+
+Nodes are killed by SIGKILL during writes, and by failpoints at the moment of a commit.
+"""
 
 from collections.abc import Callable, Sequence
 from pathlib import Path

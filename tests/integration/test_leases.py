@@ -1,4 +1,4 @@
-"""Leases while the leader dies: what is renewed is kept, what is not lapses everywhere, and thousands stall nobody."""
+"""Leases across failovers: renewed ones survive, others expire on all nodes, and mass expiry stalls no request."""
 
 import threading
 import time

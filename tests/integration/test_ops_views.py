@@ -1,4 +1,4 @@
-"""What people are told, by real nodes: the same by each, over the death of a worker, of a leader, of two nodes."""
+"""All nodes report the same diagnostics after a worker crash, a leader crash and the loss of two nodes."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""Workers that wait at real nodes for messages: each gets to one of them, and waiting leaves nothing in the log."""
+"""Workers long-poll real nodes for messages. Each message goes to one worker, and waiting writes no log entries."""
 
 from collections import Counter
 from collections.abc import Iterator

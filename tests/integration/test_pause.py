@@ -1,5 +1,8 @@
-"""Paused nodes (SIGSTOP): a leader that comes back serves nothing old, takes nothing by itself and ends nobody's lease;
-a leader whose followers are paused promises nothing."""
+"""Nodes paused with SIGSTOP.
+
+A resumed leader serves no stale read, commits no write alone and expires no renewed lease. A leader whose followers are
+paused acknowledges nothing.
+"""
 
 import contextlib
 from collections.abc import Iterator

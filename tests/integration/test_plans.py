@@ -1,4 +1,4 @@
-"""A plan is exact over all nodes, whoever asks how often."""
+"""Plan limits are enforced exactly across all nodes, under concurrent requests."""
 
 from concurrent.futures import ThreadPoolExecutor
 from threading import Lock

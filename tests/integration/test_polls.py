@@ -1,4 +1,4 @@
-"""Long polls outlive the leader, and a place in line does not outlive the one who stands in it."""
+"""Long polls and wait queues survive a failover, and a wait queue skips waiters that have died."""
 
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any

@@ -1,5 +1,6 @@
-"""A real Prometheus scrapes three real nodes with the configuration that we ship: every metric that an alert or a graph
-names has data, and alerts are raised.
+"""A real Prometheus scrapes three nodes with the shipped configuration.
+
+Every metric used by an alert or a graph has data, and the alerts fire.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""Reads at every node see what was written through any other before they began."""
+"""Reads are linearizable: a read on any node reflects earlier writes through any other node."""
 
 from itertools import permutations
 

@@ -1,4 +1,4 @@
-"""One node after the other is moved, damaged and replaced as the runbook says, under load: nothing is lost."""
+"""Each node in turn is moved, corrupted and replaced under load, following the runbook, without data loss."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Planned restarts: one node after the other gets SIGTERM, and no client notices."""
+"""Planned restarts: a rolling restart with SIGTERM causes no client errors, and a full stop loses no data."""
 
 from pathlib import Path
 

@@ -1,6 +1,6 @@
-"""No secret leaves a cluster: every kind is used, rightly and wrongly, and then all that came out is searched.
+"""Secrets never leak: each kind is used correctly and incorrectly, and all output is then searched for it.
 
-All that talks here is encrypted, so this is also where the released clients work over HTTPS with a private authority.
+All traffic here uses TLS, so this file also tests the released clients over HTTPS with a private CA.
 """
 
 import json

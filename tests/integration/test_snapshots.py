@@ -1,4 +1,4 @@
-"""Images on real disks: nodes that kill themselves at each step of a save and of an install, and start again."""
+"""Snapshots on real disks: nodes crash at each step of a save or an install, and recover."""
 
 from __future__ import annotations
 

@@ -1,5 +1,7 @@
-"""A loop that stands still (a long collection, a slow disk) for 0.4, 3 and 15 seconds, in a process whose other threads
-go on: its absence is nobody else's, and what was acknowledged stays."""
+"""A node's event loop stalls for 0.4, 3 and 15 seconds while its other threads run, as with a slow disk or a long GC.
+
+The node does not mistake its own stall for a failure of its peers, and no acknowledged write is lost.
+"""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Timers on real nodes: fired once and promptly, with no client asking, whatever becomes of the nodes."""
+"""Timers on real nodes fire once and promptly, without a polling client, despite crashes and outages."""
 
 import time
 from collections import Counter

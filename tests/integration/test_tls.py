@@ -1,4 +1,4 @@
-"""Three real nodes that know each other by certificates: who is let in, and what happens when files are replaced."""
+"""mTLS between three real nodes: which peers are accepted, and certificate rotation without a restart."""
 
 import shutil
 import socket

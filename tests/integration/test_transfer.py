@@ -1,4 +1,4 @@
-"""Leadership handed over on an operator's word, under load: requests wait, nothing is lost, nobody is refused."""
+"""Leadership transfers under load delay requests, but lose no write and cause no error."""
 
 from itertools import cycle
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""`runstate up` as a user has it: from a shell, with Ctrl-C, and again the next day."""
+"""`runstate up` end to end: started from a shell, stopped with Ctrl-C, and restarted on the same data."""
 
 import json
 import os

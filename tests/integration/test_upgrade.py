@@ -1,4 +1,4 @@
-"""A cluster takes another release node by node, under load, and goes back while its feature level was not raised."""
+"""Rolling upgrades under load, and rollback while the feature level has not been raised."""
 
 from __future__ import annotations
 
