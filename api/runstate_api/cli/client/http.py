@@ -42,9 +42,9 @@ class NobodyAnswered(CommandError):
 class RefusedByCluster(CommandError):
     """The cluster returned an error response. `code` is the API error code."""
 
-    def __init__(self, reply: "Answer") -> None:
-        super().__init__(reply.error)
-        error = reply.body.get("error")
+    def __init__(self, response: "Answer") -> None:
+        super().__init__(response.error)
+        error = response.body.get("error")
         self.code = str(error.get("code")) if isinstance(error, dict) else ""
 
 

@@ -80,7 +80,7 @@ def _found(replica: "ReplicaSummary") -> str:
 def _made(recovered: "ReplicaSummary") -> str:
     return "\n".join(
         (
-            f"Recovered {recovered.node_id} as the only voter of the new cluster {recovered.cluster_id}: entry "
+            f"Recovered as cluster {recovered.cluster_id} with {recovered.node_id} as the only voter: entry "
             f"{recovered.last_index}, epoch {recovered.epoch}.",
             "Acknowledged writes that had not reached this node are lost. Next steps:",
             f"  1. Start {recovered.node_id} with the same configuration. It serves requests immediately.",
