@@ -1,7 +1,7 @@
-"""Everything about images that happens on the loop, put together: written behind, trimmed after, sent, taken, compared.
+"""Connect snapshot writing, log compaction, transfers, installation and the state hash check to the Raft loop.
 
-The core calls it at the right places of a turn. What it does there takes no time; the rest is done in the image thread,
-or in steps.
+The loop calls the coordinator at fixed points of each iteration. These calls are fast: slow work runs in the snapshot
+thread or in small steps.
 """
 
 import asyncio
@@ -30,26 +30,31 @@ from runstate_statemachine.machine import Machine
 
 
 class SnapshotCoordinator:
-    """image: the current one, of which the machine was made. leads: whether this node leads, with everything applied.
+    """Owns the snapshot components of one node.
 
-    installed: called when an image from the leader took the place of this node's state. behind: called with the
-    leader's commit index when such an image is on its way. tell_and_end: see `Contents`. kick: takes a turn soon.
+    Args:
+        snapshot: The current snapshot, from which the state machine was restored.
+        leads: Returns whether this node is the leader and has applied all entries of earlier terms.
+        installed: Called after a snapshot from the leader has replaced this node's state.
+        behind: Called with the leader's commit index when an installation starts.
+        tell_and_end: Sends a final message to the given nodes, then stops this node.
+        kick: Schedules an iteration of the Raft loop.
     """
 
     def __init__(
         self,
-        engine: RaftState,
+        state: RaftState,
         machine: Machine,
         outbox: Outbox,
         quorum: Quorum,
         replication: Replication,
-        intake: ProposalQueue,
+        queue: ProposalQueue,
         append_handler: AppendHandler,
         clocks: Clocks,
         metrics: Metrics,
-        ground: SnapshotResources,
-        image: Snapshot,
-        end: Fatal,
+        resources: SnapshotResources,
+        snapshot: Snapshot,
+        fatal: Fatal,
         *,
         leads: Callable[[], bool],
         installed: Callable[[SnapshotMeta], None],
@@ -57,20 +62,20 @@ class SnapshotCoordinator:
         tell_and_end: Callable[[list[str], messages.HashMismatch, str], None],
         kick: Callable[[], None],
     ) -> None:
-        limits, worker = ground.limits, ground.worker
-        self._state = engine
+        limits, worker = resources.limits, resources.worker
+        self._state = state
         self._clocks = clocks
         self._metrics = metrics
         self._worker = worker
         self._schedule = kick
         self._on_installed = installed
         self._ticked_at = clocks.monotonic()
-        metrics.image_index = image.index
-        self.compactor = LogCompactor(engine, limits, image.index, lambda: self.sender.needed_index())
+        metrics.image_index = snapshot.index
+        self.compactor = LogCompactor(state, limits, snapshot.index, lambda: self.sender.needed_index())
         self.writer = SnapshotWriter(
-            engine,
+            state,
             machine,
-            image,
+            snapshot,
             worker,
             clocks,
             metrics,
@@ -79,36 +84,36 @@ class SnapshotCoordinator:
             written=self._on_written,
         )
         self.sender = SnapshotSender(
-            engine,
+            state,
             outbox,
             replication,
             lambda: self.writer.snapshot,
             worker,
             clocks,
             limits,
-            ground.points,
+            resources.points,
             lambda: self.compactor.log_bytes,
             kick,
         )
         self.installer = SnapshotInstaller(
-            engine,
+            state,
             machine,
             outbox,
             append_handler,
             self.writer,
-            ground,
-            end,
-            installed=self._finish_install,
-            behind=behind,
-            kick=kick,
+            resources,
+            fatal,
+            on_installed=self._finish_install,
+            on_offered=behind,
+            schedule=kick,
         )
         self.hash_check = HashCheck(
-            engine,
+            state,
             outbox,
             quorum,
-            intake,
-            end,
-            ground.condemn,
+            queue,
+            fatal,
+            resources.condemn,
             leads,
             tell_and_end,
             limits.compare_every_s,
@@ -118,12 +123,12 @@ class SnapshotCoordinator:
         self._waiters: list[tuple[int, asyncio.Future[None]]] = []
 
     def handlers(self, see_term: Callable[[int, float], None]) -> dict[type[messages.Frame], Handler]:
-        """What takes which frames. see_term: told of the term of every answer."""
-        engine = self._state
+        """Return the handler for each snapshot message. `see_term` is called with the term of every response."""
+        state = self._state
 
         def on_progress(node_id: str, frame: messages.InstallProgress, now: float) -> None:
             see_term(frame.term, now)
-            if engine.is_leader and frame.term == engine.term:
+            if state.is_leader and frame.term == state.term:
                 self.sender.on_progress(node_id, frame, now)
 
         return {
@@ -134,14 +139,14 @@ class SnapshotCoordinator:
             messages.HashMismatch: lambda node_id, frame, now: self.hash_check.on_differs(node_id, frame),
         }
 
-    # ------------------------------------------------------------------ in a turn
+    # ------------------------------------------------------------------ called by the Raft loop
 
     def before_sync(self) -> None:
-        """Take an image that is ready; the log that follows it becomes durable with this turn."""
+        """Install a received snapshot if it is ready. This iteration's sync makes the WAL change durable."""
         self.installer.install_if_ready()
 
     def on_applied(self, index: int, term: int, size: int, marked: bool) -> None:
-        """A command was applied. marked: it says "image here"."""
+        """Account for an applied entry of `size` bytes. `marked` is true for a hash check's checkpoint entry."""
         self.compactor.log_bytes += size
         if marked:
             self.hash_check.on_checkpoint(self._clocks.monotonic())
@@ -159,10 +164,10 @@ class SnapshotCoordinator:
         self.installer.tick(now)
         self.hash_check.tick()
 
-    # ------------------------------------------------------------------ what came of it
+    # ------------------------------------------------------------------ completed snapshots
 
     async def wait_for_index(self, index: int) -> Snapshot:
-        """The current image, once it has everything up to this entry, which was applied."""
+        """Wait until the snapshot includes the applied entry `index`, and return the snapshot."""
         if self._metrics.image_index < index:
             reached = asyncio.get_running_loop().create_future()
             self._waiters.append((index, reached))
@@ -170,10 +175,10 @@ class SnapshotCoordinator:
         return self.writer.snapshot
 
     def _wake_waiters(self, index: int) -> None:
-        for awaited, reached in self._waiters:
-            if awaited <= index and not reached.done():
+        for wanted_index, reached in self._waiters:
+            if wanted_index <= index and not reached.done():
                 reached.set_result(None)
-        self._waiters = [one for one in self._waiters if not one[1].done()]
+        self._waiters = [waiter for waiter in self._waiters if not waiter[1].done()]
 
     def _on_written(self, meta: SnapshotMeta, marked: bool) -> None:
         self._wake_waiters(meta.index)
@@ -189,7 +194,7 @@ class SnapshotCoordinator:
         self.compactor.on_installed(meta.index)
         self._on_installed(meta)
 
-    # ------------------------------------------------------------------ others come and go
+    # ------------------------------------------------------------------ disconnection, step-down and shutdown
 
     def on_disconnected(self, node_id: str) -> None:
         self.sender.on_disconnected(node_id)
@@ -199,11 +204,11 @@ class SnapshotCoordinator:
         self.sender.stop()
 
     def close(self) -> None:
-        """The node stops: nothing begins any more."""
+        """Cancel background work at shutdown."""
         self.installer.close()
 
     def finish(self) -> None:
-        """After `close`: let go of what is open, once the image thread has done what it was asked."""
+        """After `close`, close the open files once the snapshot thread has run its queued jobs."""
         self.sender.stop()
         self.installer.close_file()
         self._worker.submit(self.writer.snapshot.close)

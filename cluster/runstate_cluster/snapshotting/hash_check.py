@@ -1,10 +1,12 @@
-"""Do all nodes keep the same? Once a minute the leader puts a mark into the log; behind it every node takes an image,
-and its content digest goes to the leader, who compares.
+"""The state hash check: verify periodically that all nodes store the same records.
 
-Chain digests (`runstate_cluster.replica.divergence_check`) say that outcomes were the same; these say that the records are, byte for byte. A node
-that differs from what a majority has stops, loudly and with its files; so does a leader that is the odd one out. What
-is wrong is in its image, where a restart would find it, so nothing starts on that directory any more. If no digest has
-a majority although all have told theirs, nobody knows who is right and all stop.
+Once a minute the leader appends a checkpoint entry (`cluster.image-here`). Each node writes a snapshot at exactly that
+entry and reports its digest to the leader. This compares the records byte for byte, whereas `replica.divergence_check`
+compares the outcomes of operations.
+
+A node that differs from the majority exits, even if it is the leader. Its data directory is preserved but permanently
+disabled, because a restart would load the same records. If all nodes have reported and no digest has a majority, the
+correct state is unknown and all nodes exit.
 """
 
 import logging
@@ -19,74 +21,77 @@ from runstate_cluster.runtime.fatal import Fatal
 from runstate_cluster.transport.rollback_detection import REPLACE_DISK_ADVICE
 from runstate_statemachine.membership.genesis import CHECKPOINT
 
-MAX_CHECKPOINTS = 8  # marks that digests may still come for
+MAX_CHECKPOINTS = 8  # recent checkpoints for which reports are accepted
 
 log = logging.getLogger("cluster.contents")
 
 
 class HashCheck:
-    """tell_and_end: sends this frame to these nodes, then ends this node for the reason, soon.
+    """One node's part in the state hash check.
 
-    condemn: keeps for ever why no node may start on this data directory any more.
-    leads: whether this node leads and has applied everything of the terms before.
+    Args:
+        condemn: Permanently disables the data directory and records the reason.
+        is_active_leader: Returns whether this node is the leader and has applied all entries of earlier terms.
+        send_and_exit: Sends a final message to the given nodes, then stops this node with the given reason.
+        every_s: Interval between checkpoints.
     """
 
     def __init__(
         self,
-        engine: RaftState,
+        state: RaftState,
         outbox: Outbox,
         quorum: Quorum,
-        intake: ProposalQueue,
-        end: Fatal,
+        queue: ProposalQueue,
+        fatal: Fatal,
         condemn: Callable[[str], None],
-        leads: Callable[[], bool],
-        tell_and_end: Callable[[list[str], HashMismatch, str], None],
+        is_active_leader: Callable[[], bool],
+        send_and_exit: Callable[[list[str], HashMismatch, str], None],
         every_s: float,
         now: float,
     ) -> None:
-        self._state = engine
+        self._state = state
         self._outbox = outbox
         self._quorum = quorum
-        self._queue = intake
-        self._fatal = end
+        self._queue = queue
+        self._fatal = fatal
         self._condemn = condemn
-        self._is_active_leader = leads
-        self._send_and_exit = tell_and_end
+        self._is_active_leader = is_active_leader
+        self._send_and_exit = send_and_exit
         self._every_s = every_s
         self._checkpoint_at = now
-        self._unreported: tuple[int, bytes] | None = None  # this node's own, while it knows no leader
-        self._digests: dict[int, dict[str, bytes]] = {}  # index of the mark to node to digest, at the leader
+        self._unreported: tuple[int, bytes] | None = None  # held until a leader is reachable
+        self._digests: dict[int, dict[str, bytes]] = {}  # on the leader: checkpoint index -> node -> digest
 
-    # ------------------------------------------------------------------ the mark
+    # ------------------------------------------------------------------ checkpoints
 
     def tick(self) -> None:
-        """Tell a digest that nobody could be told."""
+        """Retry reporting a digest for which no leader was reachable."""
         if self._unreported is not None:
             self._report(*self._unreported)
 
     def propose_if_due(self, now: float) -> None:
-        """At the leader: put a mark into the log when it is time."""
+        """On the leader, append a checkpoint entry if the interval has passed."""
         if now - self._checkpoint_at >= self._every_s and self._is_active_leader() and not self._queue.paused:
             self._checkpoint_at = now
             self._queue.append_alone(CHECKPOINT)
 
     def on_checkpoint(self, now: float) -> None:
-        """A mark was applied."""
+        """Restart the interval when a checkpoint entry is applied."""
         self._checkpoint_at = now
 
     # ------------------------------------------------------------------ digests
 
     def on_digest(self, index: int, digest: bytes) -> None:
-        """This node's image behind the mark at index is durable."""
+        """Report this node's digest once its snapshot at the checkpoint `index` is durable."""
         self._report(index, digest)
 
     def _report(self, index: int, digest: bytes) -> None:
-        engine = self._state
+        state = self._state
         self._unreported = None
-        if engine.is_leader:
-            self._record(engine.node_id, index, digest)
-        elif engine.leader_id is not None and engine.is_connected(engine.leader_id):
-            self._outbox.put(engine.leader_id, HashReport(engine.term, index, digest, self._quorum.incarnation))
+        if state.is_leader:
+            self._record(state.node_id, index, digest)
+        elif state.leader_id is not None and state.is_connected(state.leader_id):
+            self._outbox.put(state.leader_id, HashReport(state.term, index, digest, self._quorum.incarnation))
         else:
             self._unreported = (index, digest)
 
@@ -95,47 +100,48 @@ class HashCheck:
             self._record(node_id, frame.index, frame.digest)
 
     def _record(self, node_id: str, index: int, digest: bytes) -> None:
-        told = self._digests.setdefault(index, {})
-        told[node_id] = digest
+        digests = self._digests.setdefault(index, {})
+        digests[node_id] = digest
         while len(self._digests) > MAX_CHECKPOINTS:
             del self._digests[min(self._digests)]
-        for right in set(told.values()):
-            if self._quorum.is_majority(node for node, other in told.items() if other == right):
-                self._stop_diverged(index, right, [node for node, other in sorted(told.items()) if other != right])
+        for expected in set(digests.values()):
+            if self._quorum.is_majority(node for node, other in digests.items() if other == expected):
+                self._stop_diverged(
+                    index, expected, [node for node, other in sorted(digests.items()) if other != expected]
+                )
                 return
-        if told.keys() >= self._quorum.members.keys():
+        if digests.keys() >= self._quorum.members.keys():
             self._stop_all(index)
 
-    def _stop_diverged(self, index: int, right: bytes, wrong: list[str]) -> None:
+    def _stop_diverged(self, index: int, expected: bytes, diverged: list[str]) -> None:
         me = self._state.node_id
-        for node_id in wrong:
+        for node_id in diverged:
             if node_id != me:
-                log.error("%s keeps other records than the majority after entry %d: it is told to stop", node_id, index)
-                self._outbox.put(node_id, HashMismatch(self._state.term, index, right))
-        if me in wrong:
-            self._condemn_and_exit(f"this leader keeps other records than the majority after entry {index}")
+                log.error(
+                    "state hash mismatch at entry %d: %s differs from the majority; stopping that node", index, node_id
+                )
+                self._outbox.put(node_id, HashMismatch(self._state.term, index, expected))
+        if me in diverged:
+            self._condemn_and_exit(f"state hash mismatch at entry {index}: this leader differs from the majority")
 
     def _stop_all(self, index: int) -> None:
         others = [node for node in sorted(self._quorum.members) if node != self._state.node_id]
         self._send_and_exit(
             others,
             HashMismatch(self._state.term, index, b""),
-            f"no two nodes keep the same records after entry {index}: nobody knows who is right, all stop; the data "
-            "directories are left as they are",
+            f"state hash mismatch at entry {index}: no majority agrees, so all nodes are stopping; the data "
+            "directories are preserved",
         )
 
     def on_differs(self, node_id: str, frame: HashMismatch) -> None:
-        """The leader compared."""
+        """Exit when the current leader reports a mismatch. An empty `frame.right` means that no majority agrees."""
         if frame.term != self._state.term or node_id != self._state.leader_id:
             return
         if frame.right:
-            self._condemn_and_exit(f"this node keeps other records than the majority after entry {frame.index}")
-        self._fatal(
-            f"no two nodes keep the same records after entry {frame.index}: nobody knows who is right; the data "
-            "directory is left as it is"
-        )
+            self._condemn_and_exit(f"state hash mismatch at entry {frame.index}: this node differs from the majority")
+        self._fatal(f"state hash mismatch at entry {frame.index}: no majority agrees; the data directory is preserved")
 
     def _condemn_and_exit(self, reason: str) -> None:
-        reason = f"{reason}; the data directory is left as it is: {REPLACE_DISK_ADVICE}"
+        reason = f"{reason}; the data directory is preserved; {REPLACE_DISK_ADVICE}"
         self._condemn(reason)
         self._fatal(reason)

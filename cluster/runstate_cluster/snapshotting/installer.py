@@ -1,24 +1,17 @@
-"""An image from the leader takes the place of this node's own, in four steps (Raft paper, section 7).
+"""Install a snapshot received from the leader (Raft paper, section 7).
 
-1. One journal transaction marks which image is being installed, and where.
-2. The image is received into a directory of its own, synced, verified, and loaded beside the serving state
-   (`runstate_cluster.snapshotting.installer`).
-3. The images' directory switches to it.
-4. One journal transaction lets the log begin with the image's last entry and takes the mark away. Then the state is
-   exchanged.
+1. A WAL transaction writes an install marker that names the snapshot and its directory.
+2. The snapshot is received into that directory, synced, verified and loaded next to the live state
+(`IncomingSnapshot`). Nothing that the node serves depends on it yet, so it can be discarded at any time.
+3. `CURRENT` is switched to the new directory.
+4. A WAL transaction restarts the log at the snapshot's last entry and clears the marker. The state machine switches to
+the loaded store.
 
-Steps 3 and 4 follow each other in one turn, so that nothing comes between. A node that ends before step 3 forgets the
-install, after it it finishes it (`runstate_cluster.storage.crash_recovery`).
+Steps 3 and 4 run in one iteration of the Raft loop, with nothing in between. At startup, `storage.crash_recovery`
+completes an installation that had passed step 3 and discards any other.
 
-Invariants: an image at or below the commit index, or whose last entry the log holds, changes nothing and is answered
-with what this node has; commit, applied and acknowledged index never fall.
-
-An image from the leader while it is being received: step 2 of an install (`runstate_cluster.snapshotting.installer`).
-
-Chunks are put into a directory of their own in the image thread, one after the other. Behind the last one the image is
-synced, opened again and loaded, every record and the whole digest checked; then it can take the place of the node's
-own. Until then nothing that the node serves knows of it, and it can be dropped at any moment, at the latest by the next
-start.
+Invariants: a snapshot at or below the commit index, or whose last entry is in the log, changes nothing; the follower
+acknowledges what it already has. The commit, applied and acknowledged indexes never decrease.
 """
 
 import asyncio
@@ -44,20 +37,32 @@ from runstate_cluster.storage.snapshot_loader import drop_store, load_snapshot
 from runstate_statemachine.machine import Machine
 from runstate_statemachine.store.tables import Store
 
-MARKED = failpoints.declare("install.marked", "an install is marked; its directory is about to be made")
-FILLING = failpoints.declare("install.filling", "a received chunk is about to be put into the new image")
-FILLED = failpoints.declare("install.filled", "the new image has all its records and is about to be synced")
-SYNCED = failpoints.declare("install.synced", "the new image is durable and about to be verified and loaded")
+MARKED = failpoints.declare(
+    "install.marked", "the install marker is written; the snapshot directory is about to be created"
+)
+FILLING = failpoints.declare("install.filling", "a received chunk is about to be written to the new snapshot")
+FILLED = failpoints.declare("install.filled", "the new snapshot has all its records and is about to be synced")
+SYNCED = failpoints.declare("install.synced", "the new snapshot is durable and about to be verified and loaded")
+LOADED = failpoints.declare("install.loaded", "the new snapshot is loaded; CURRENT is about to be switched")
+SWITCHED = failpoints.declare("install.switched", "the new snapshot is current; the log is not yet aligned with it")
+REPLACED = failpoints.declare("install.replaced", "the log is aligned; the old snapshot is about to be removed")
+
+log = logging.getLogger("cluster.install")
 
 _records = msgspec.msgpack.Decoder(list[tuple[bytes, bytes]])
 
 
 class IncomingSnapshot:
-    """An image that arrives from leader_id, by this Install frame. mark: as it is in the journal. heard_at: when the
-    last of it came.
+    """A snapshot that is being received. The snapshot thread writes its chunks in order; then it is synced and loaded.
 
-    moved: called with (chunks put away, records loaded) whenever there are more. ready: called once it is loaded, or
-    cannot be; then `failure` says why.
+    Args:
+        frame: The leader's offer.
+        mark: The install marker in the WAL.
+        on_progress: Called with the numbers of chunks written and records loaded.
+        on_ready: Called once `loaded` or `failure` is set.
+
+    Attributes:
+        heard_at: When the latest chunk arrived.
     """
 
     def __init__(
@@ -67,31 +72,31 @@ class IncomingSnapshot:
         mark: InstallMark,
         meta: SnapshotMeta,
         now: float,
-        ground: SnapshotResources,
+        resources: SnapshotResources,
         tasks: BackgroundTasks,
         *,
-        moved: Callable[[int, int], None],
-        ready: Callable[[], None],
+        on_progress: Callable[[int, int], None],
+        on_ready: Callable[[], None],
     ) -> None:
         self.leader_id = leader_id
         self.frame = frame
         self.mark = mark
         self.meta = meta
         self.heard_at = now
-        self.complete = False  # the last chunk has come
+        self.complete = False  # the last chunk has arrived
         self.loaded: tuple[Snapshot, SnapshotMeta, Store] | None = None
         self.failure: str | None = None
-        self._resources = ground
+        self._resources = resources
         self._tasks = tasks
-        self._on_progress = moved
-        self._on_ready = ready
+        self._on_progress = on_progress
+        self._on_ready = on_ready
         self._chunks = 0
-        self._snapshot: Snapshot | None = None  # belongs to the image thread until all chunks are put away
+        self._snapshot: Snapshot | None = None  # owned by the snapshot thread until all chunks are written
         self._loading: asyncio.Task[None] | None = None
         self._dropped = False
 
     def add(self, number: int, records: bytes, last: bool, now: float) -> None:
-        """A chunk came. Any but the next one is late or doubled, and is passed over."""
+        """Queue the next chunk for writing. Late and duplicate chunks are ignored."""
         if number != self._chunks or self.complete:
             return
         self.heard_at = now
@@ -100,19 +105,19 @@ class IncomingSnapshot:
         self._resources.worker.submit(partial(self._fill, records, last), lambda _: self._on_filled(number + 1, last))
 
     def _fill(self, records: bytes, last: bool) -> None:
-        """In the image thread."""
-        ground, name = self._resources, self.mark.folder
+        """Write one chunk. Runs in the snapshot thread."""
+        resources, name = self._resources, self.mark.folder
         if self._snapshot is None:
-            ground.points.reach(MARKED)
-            self._snapshot = Snapshot(name, ground.folder.open(name, draft=True), ground.owner)
-        ground.points.reach(FILLING)
+            resources.points.reach(MARKED)
+            self._snapshot = Snapshot(name, resources.folder.open(name, draft=True), resources.owner)
+        resources.points.reach(FILLING)
         self._snapshot.fill(_records.decode(records))
         if last:
-            ground.points.reach(FILLED)
+            resources.points.reach(FILLED)
             self._snapshot.finish(self.meta)
             self._snapshot.close()
-            self._snapshot = Snapshot(name, ground.folder.open(name), ground.owner, ground.points)
-            ground.points.reach(SYNCED)
+            self._snapshot = Snapshot(name, resources.folder.open(name), resources.owner, resources.points)
+            resources.points.reach(SYNCED)
 
     def _on_filled(self, chunks: int, last: bool) -> None:
         if self._dropped:
@@ -122,16 +127,16 @@ class IncomingSnapshot:
             self._loading = self._tasks.start(self._load)
 
     async def _load(self) -> None:
-        image = self._snapshot
-        assert image is not None
+        snapshot = self._snapshot
+        assert snapshot is not None
 
         def progress(records: int) -> None:
             if self._dropped:
-                raise SnapshotError("it is not wanted any more")
+                raise SnapshotError("the installation was aborted")
             self._on_progress(self._chunks, records)
 
         try:
-            self.loaded = image, *await load_snapshot(image, self._resources.worker, progress)
+            self.loaded = snapshot, *await load_snapshot(snapshot, self._resources.worker, progress)
         except SnapshotError as error:
             self.failure = str(error)
         self._loading = None
@@ -141,7 +146,7 @@ class IncomingSnapshot:
             self._on_ready()
 
     def drop(self) -> None:
-        """It is of no use: remove it, once nobody reads it any more."""
+        """Discard the snapshot. If it is being loaded, it is removed when loading stops."""
         self._dropped = True
         if self._loading is None:
             self._remove()
@@ -153,76 +158,73 @@ class IncomingSnapshot:
         self._resources.worker.submit(self._discard)
 
     def _discard(self) -> None:
-        """In the image thread."""
+        """Close and remove the file. Runs in the snapshot thread."""
         if self._snapshot is not None:
             self._snapshot.close()
             self._resources.folder.remove(self.mark.folder)
 
     def close_file(self) -> None:
-        """The node stops: close the file and leave the rest to the next start."""
+        """Close the file at shutdown. The next startup removes it."""
         self._resources.worker.submit(lambda: None if self._snapshot is None else self._snapshot.close())
 
 
-LOADED = failpoints.declare("install.loaded", "the new image is loaded; the directory is about to switch to it")
-SWITCHED = failpoints.declare("install.switched", "the new image is the current one; the log does not follow it yet")
-REPLACED = failpoints.declare("install.replaced", "the log follows the new image; the old one is about to be removed")
-
-log = logging.getLogger("cluster.install")
-
-
 class SnapshotInstaller:
-    """installed: called with the image that took the place. behind: called with the leader's commit index when an
-    install begins. kick: takes a turn soon.
+    """The follower's side of a snapshot transfer.
+
+    Args:
+        on_installed: Called with the snapshot's metadata after it has replaced this node's state.
+        on_offered: Called with the leader's commit index when an installation starts.
+        schedule: Schedules an iteration of the Raft loop.
     """
 
     def __init__(
         self,
-        engine: RaftState,
+        state: RaftState,
         machine: Machine,
         outbox: Outbox,
         append_handler: AppendHandler,
         writer: SnapshotWriter,
-        ground: SnapshotResources,
-        end: Fatal,
+        resources: SnapshotResources,
+        fatal: Fatal,
         *,
-        installed: Callable[[SnapshotMeta], None],
-        behind: Callable[[int], None],
-        kick: Callable[[], None],
+        on_installed: Callable[[SnapshotMeta], None],
+        on_offered: Callable[[int], None],
+        schedule: Callable[[], None],
     ) -> None:
-        self._state = engine
+        self._state = state
         self._machine = machine
         self._outbox = outbox
         self._append_handler = append_handler
         self._writer = writer
-        self._resources = ground
-        self._on_installed = installed
-        self._on_behind = behind
-        self._schedule = kick
+        self._resources = resources
+        self._on_installed = on_installed
+        self._on_offered = on_offered
+        self._schedule = schedule
         self._incoming: IncomingSnapshot | None = None
-        self._tasks = BackgroundTasks(end, "installing an image")
+        self._tasks = BackgroundTasks(fatal, "installing a snapshot")
 
     # ------------------------------------------------------------------ steps 1 and 2
 
     def on_install(self, node_id: str, frame: InstallSnapshot, now: float) -> None:
-        """The leader offers an image."""
-        engine = self._state
+        """Handle the leader's offer of a snapshot."""
+        state = self._state
         if not self._append_handler.accept_leader(node_id, frame.term, now):
             self._report_progress(node_id, frame.transfer, -1)
             return
-        if frame.index <= engine.commit_index:
-            self._append_handler.acknowledge(node_id, frame.round, engine.commit_index)
+        if frame.index <= state.commit_index:
+            self._append_handler.acknowledge(node_id, frame.round, state.commit_index)
             return
-        if has_entry(engine.wal, frame.index, frame.entry_term):
+        if has_entry(state.wal, frame.index, frame.entry_term):
             self._append_handler.acknowledge(node_id, frame.round, frame.index)
             return
         if self._incoming is not None:
             if self._incoming.complete:
-                return  # it has an image already and is about to take it; then the leader learns how far it is
-            self._abandon(self._incoming, "another one is offered")
+                return  # about to install an earlier offer; its acknowledgement will update the leader
+            self._abandon(self._incoming, "the leader offered another snapshot")
         try:
             meta = decode_meta(frame.meta)
         except SnapshotError as error:
-            log.error("the image of entry %d from %s is not taken: %s", frame.index, node_id, error)
+            log.error("rejected the snapshot at index %d from %s: %s", frame.index, node_id, error)
             self._report_progress(node_id, frame.transfer, -1)
             return
         owner = meta.owner
@@ -231,7 +233,7 @@ class SnapshotInstaller:
             frame.index,
             frame.entry_term,
         ):
-            raise InvariantViolation(f"{node_id} offers the image of another cluster or entry: {meta}")
+            raise InvariantViolation(f"{node_id} offered a snapshot of another cluster or entry: {meta}")
         self._begin(node_id, frame, meta, now)
 
     def _begin(self, node_id: str, frame: InstallSnapshot, meta: SnapshotMeta, now: float) -> None:
@@ -246,23 +248,23 @@ class SnapshotInstaller:
             now,
             self._resources,
             self._tasks,
-            moved=lambda chunks, records: self._report_progress(node_id, frame.transfer, chunks, records),
-            ready=self._schedule,
+            on_progress=lambda chunks, records: self._report_progress(node_id, frame.transfer, chunks, records),
+            on_ready=self._schedule,
         )
         self._state.wal.set_mark(mark)
-        self._on_behind(frame.commit_index)
-        self._report_progress(node_id, frame.transfer, 0)  # leaves when the mark is durable; then the chunks come
+        self._on_offered(frame.commit_index)
+        self._report_progress(node_id, frame.transfer, 0)  # sent after the marker is durable; starts the chunks
         log.warning(
-            "this node is too far behind for the log: it gets the image of entry %d from %s", mark.index, node_id
+            "this node is too far behind for the log; receiving the snapshot at index %d from %s", mark.index, node_id
         )
 
     def on_chunk(self, node_id: str, frame: InstallChunk, now: float) -> None:
-        """A part of the offered image. One of another transfer is late and dropped."""
-        draft = self._incoming
-        if not self._append_handler.accept_leader(node_id, frame.term, now) or draft is None:
+        """Handle a chunk of the offered snapshot. Chunks of other transfers are dropped."""
+        incoming = self._incoming
+        if not self._append_handler.accept_leader(node_id, frame.term, now) or incoming is None:
             return
-        if (draft.leader_id, draft.frame.term, draft.frame.transfer) == (node_id, frame.term, frame.transfer):
-            draft.add(frame.number, frame.records, frame.last, now)
+        if (incoming.leader_id, incoming.frame.term, incoming.frame.transfer) == (node_id, frame.term, frame.transfer):
+            incoming.add(frame.number, frame.records, frame.last, now)
 
     def _report_progress(self, node_id: str, transfer: int, chunks: int, records: int = 0) -> None:
         self._outbox.put(node_id, InstallProgress(self._state.term, transfer, chunks, records))
@@ -271,80 +273,85 @@ class SnapshotInstaller:
     # ------------------------------------------------------------------ steps 3 and 4
 
     def install_if_ready(self) -> None:
-        """Take a loaded image, or give up one that cannot be loaded.
+        """Install a loaded snapshot, or abort one that failed to load.
 
-        Called before the sync of a turn; what is changed here becomes durable with it.
+        Called before the iteration's WAL sync, which makes these changes durable.
         """
-        draft = self._incoming
-        if draft is not None and draft.failure is not None:
-            self._report_progress(draft.leader_id, draft.frame.transfer, -1)
-            self._abandon(draft, draft.failure)
+        incoming = self._incoming
+        if incoming is not None and incoming.failure is not None:
+            self._report_progress(incoming.leader_id, incoming.frame.transfer, -1)
+            self._abandon(incoming, incoming.failure)
             return
-        if draft is None or draft.loaded is None:
+        if incoming is None or incoming.loaded is None:
             return
-        engine, mark = self._state, draft.mark
-        if engine.is_leader or mark.index <= engine.commit_index or has_entry(engine.wal, mark.index, mark.term):
-            self._abandon(draft, "the log went further meanwhile")
-        elif self._writer.pause():  # else when the image thread is done with the old image
+        state, mark = self._state, incoming.mark
+        if state.is_leader or mark.index <= state.commit_index or has_entry(state.wal, mark.index, mark.term):
+            self._abandon(incoming, "the log has caught up in the meantime")
+        elif self._writer.pause():  # otherwise retried after the write in progress
             if self._append_handler.acknowledged_index >= mark.index:
                 raise InvariantViolation(
-                    f"entry {mark.index} of term {mark.term} is committed, but this node acknowledged another one there"
+                    f"entry {mark.index} of term {mark.term} is committed, but this node acknowledged a different "
+                    "entry there"
                 )
-            self._install(draft)
+            self._install(incoming)
 
-    def _install(self, draft: IncomingSnapshot) -> None:
-        assert draft.loaded is not None
-        engine, points, mark = self._state, self._resources.points, draft.mark
-        image, meta, store = draft.loaded
+    def _install(self, incoming: IncomingSnapshot) -> None:
+        assert incoming.loaded is not None
+        state, points, mark = self._state, self._resources.points, incoming.mark
+        snapshot, meta, store = incoming.loaded
         points.reach(LOADED)
-        self._resources.folder.switch(image.name)
+        self._resources.folder.switch(snapshot.name)
         points.reach(SWITCHED)
-        align_log(engine.wal, mark)
-        engine.wal.set_mark(None)
-        engine.advance_to_snapshot(mark.index)
+        align_log(state.wal, mark)
+        state.wal.set_mark(None)
+        state.advance_to_snapshot(mark.index)
         self._incoming = None
-        old_image, old_store = self._writer.snapshot, self._machine.restore(meta.values, store)
-        self._writer.switch(image)
-        self._resources.worker.submit(partial(self._remove_old, old_image))
+        old_snapshot, old_store = self._writer.snapshot, self._machine.restore(meta.values, store)
+        self._writer.switch(snapshot)
+        self._resources.worker.submit(partial(self._remove_old, old_snapshot))
         self._tasks.start(partial(drop_store, old_store))
-        log.info("this node has the image of entry %d: %d records", meta.index, meta.records)
+        log.info("installed the snapshot at index %d (%d records)", meta.index, meta.records)
         self._on_installed(meta)
-        if engine.leader_id is not None:
-            # Rounds count within a term: one of an earlier term must never pass for an answer to a later one.
-            same = (engine.leader_id, engine.term) == (draft.leader_id, draft.frame.term)
-            self._append_handler.acknowledge(engine.leader_id, draft.frame.round if same else 0, mark.index)
+        if state.leader_id is not None:
+            # Round numbers are per term, so a round of an earlier term must not acknowledge one of a later term.
+            same = (state.leader_id, state.term) == (incoming.leader_id, incoming.frame.term)
+            self._append_handler.acknowledge(state.leader_id, incoming.frame.round if same else 0, mark.index)
 
-    def _remove_old(self, image: Snapshot) -> None:
-        """In the image thread."""
+    def _remove_old(self, snapshot: Snapshot) -> None:
+        """Close and remove the replaced snapshot. Runs in the snapshot thread."""
         self._resources.points.reach(REPLACED)
-        image.close()
-        self._resources.folder.remove(image.name)
+        snapshot.close()
+        self._resources.folder.remove(snapshot.name)
 
-    # ------------------------------------------------------------------ giving up
+    # ------------------------------------------------------------------ aborting
 
     def tick(self, now: float) -> None:
-        draft = self._incoming
-        if draft is not None and not draft.complete and now - draft.heard_at > self._resources.limits.stalled_s:
-            self._abandon(draft, f"nothing came for {self._resources.limits.stalled_s:.0f} s")
+        incoming = self._incoming
+        if (
+            incoming is not None
+            and not incoming.complete
+            and now - incoming.heard_at > self._resources.limits.stalled_s
+        ):
+            self._abandon(incoming, f"no chunk received for {self._resources.limits.stalled_s:.0f} s")
 
     def on_disconnected(self, node_id: str) -> None:
-        draft = self._incoming
-        if draft is not None and not draft.complete and draft.leader_id == node_id:
-            self._abandon(draft, f"the connection to {node_id} ended")
+        incoming = self._incoming
+        if incoming is not None and not incoming.complete and incoming.leader_id == node_id:
+            self._abandon(incoming, f"the connection to {node_id} was closed")
 
-    def _abandon(self, draft: IncomingSnapshot, why: str) -> None:
-        log.warning("the image of entry %d is not installed: %s", draft.mark.index, why)
+    def _abandon(self, incoming: IncomingSnapshot, reason: str) -> None:
+        log.warning("aborted installing the snapshot at index %d: %s", incoming.mark.index, reason)
         self._incoming = None
         self._writer.resume()
         self._state.wal.set_mark(None)
-        draft.drop()
+        incoming.drop()
         self._schedule()
 
     def close(self) -> None:
-        """The node stops; what was not finished is forgotten by the next start."""
+        """Cancel background work at shutdown. The next startup discards an unfinished installation."""
         self._tasks.cancel()
 
     def close_file(self) -> None:
-        """After `close`: close the file of an install that was under way."""
+        """After `close`, close the file of an installation in progress."""
         if self._incoming is not None:
             self._incoming.close_file()

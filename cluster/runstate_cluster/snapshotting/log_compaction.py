@@ -1,10 +1,10 @@
-"""How much of the log is kept: never less than a crash may need, and some for followers that are a little slow.
+"""Log compaction: remove entries that crash recovery, lagging followers and transfers no longer need.
 
-After a crash in the middle of an image's write the image is the one before. So the log is trimmed only to the index of
-the image before the last one that is known to be durable. Behind that so many entries and bytes are kept as
-`ImageLimits` says, and all from where a running transfer's image ends.
+A crash during a snapshot write leaves the previous snapshot. The log is therefore compacted at most up to the snapshot
+before the latest durable one. It also retains recent entries for lagging followers, within the limits of
+`SnapshotSettings`, and every entry after a snapshot that is being transferred.
 
-The entry at the place it is trimmed to stays: the log always holds the last entry of its image, by index and term.
+The entry at the compaction point is kept, so the log always contains the snapshot's last entry.
 """
 
 from collections import deque
@@ -16,59 +16,63 @@ from runstate_cluster.storage.snapshot_settings import SnapshotSettings
 
 
 class LogCompactor:
-    """image_index: of the current image. needed: the index from which a running transfer needs the log, None for none.
+    """Chooses the compaction point after each snapshot.
 
-    log_bytes: bytes of the commands that were applied since the start; how much of the log lies between two moments is
-    the difference.
+    Args:
+        snapshot_index: Index of the current snapshot.
+        needed_index: Returns the lowest index that a running transfer needs, or None.
+
+    Attributes:
+        log_bytes: Total size of the commands applied since startup. Differences give the size of a log range.
     """
 
     def __init__(
-        self, engine: RaftState, limits: SnapshotSettings, image_index: int, needed: Callable[[], int | None]
+        self, state: RaftState, limits: SnapshotSettings, snapshot_index: int, needed_index: Callable[[], int | None]
     ) -> None:
-        self._state = engine
+        self._state = state
         self._limits = limits
-        self._needed_index = needed
-        self._durable_index = image_index
-        self._previous_index = 0  # of the image before the last durable one
+        self._needed_index = needed_index
+        self._durable_index = snapshot_index
+        self._previous_index = 0  # of the snapshot before the latest durable one
         self.log_bytes = 0
-        # (index, log_bytes there) of images; what an earlier life left of the log counts as nothing until it goes.
-        self._positions: deque[tuple[int, int]] = deque([(engine.first_index, 0)])
+        # (index, log_bytes) at each snapshot. Entries from before startup count as zero bytes.
+        self._positions: deque[tuple[int, int]] = deque([(state.first_index, 0)])
 
     def on_frozen(self, index: int) -> None:
-        """An image of this entry will be written."""
+        """Record the log size at a snapshot that is about to be written."""
         self._positions.append((index, self.log_bytes))
 
     def on_durable(self, index: int) -> None:
-        """An image of this entry is durable: trim what nobody needs any more."""
+        """Compact the log now that the snapshot at `index` is durable."""
         if not self._durable_index <= index <= self._state.applied_index:
             raise InvariantViolation(
-                f"an image of entry {index} is durable, behind that of {self._durable_index}; "
-                f"{self._state.applied_index} is applied"
+                f"the durable snapshot at index {index} is not between the previous snapshot at {self._durable_index} "
+                f"and the applied index {self._state.applied_index}"
             )
         self._previous_index, self._durable_index = self._durable_index, index
-        place = min(self._oldest_retained(), self._previous_index)
-        needed = self._needed_index()
-        if needed is not None:
-            place = min(place, needed)
-        if place > self._previous_index:
+        target = min(self._oldest_retained(), self._previous_index)
+        needed_index = self._needed_index()
+        if needed_index is not None:
+            target = min(target, needed_index)
+        if target > self._previous_index:
             raise InvariantViolation(
-                f"the log would be trimmed to {place}, but a crash may need {self._previous_index}"
+                f"the log would be compacted to {target}, but crash recovery may need {self._previous_index}"
             )
-        if place > self._state.first_index:
-            self._state.compact_to(place)
+        if target > self._state.first_index:
+            self._state.compact_to(target)
 
     def _oldest_retained(self) -> int:
-        """The oldest place within the bounds of what is kept for slow followers."""
-        limits, places = self._limits, self._positions
+        """Return the oldest snapshot index within the retention limits for lagging followers."""
+        limits, positions = self._limits, self._positions
         end = self._state.applied_index
-        while len(places) > 1:
-            index, log_bytes = places[0]
+        while len(positions) > 1:
+            index, log_bytes = positions[0]
             if end - index <= limits.kept_entries and self.log_bytes - log_bytes <= limits.kept_bytes:
                 break
-            places.popleft()
-        return places[0][0]
+            positions.popleft()
+        return positions[0][0]
 
     def on_installed(self, index: int) -> None:
-        """An image came from the leader, and the log with it."""
+        """Reset after installing a snapshot from the leader."""
         self._durable_index = self._previous_index = index
         self._positions = deque([(index, self.log_bytes)])

@@ -1,11 +1,11 @@
-"""Images on their way from the leader to followers whose place in the log is gone (Raft paper, section 7).
+"""Send snapshots to followers that need entries which have been compacted (Raft paper, section 7).
 
-A transfer offers the current image, and once the follower wants it sends it in chunks, a bounded number of which may be
-unconfirmed; it is read in the image thread from a snapshot that nothing disturbs. From the image's entry on the log is
-kept while the transfer runs, so that the follower can go on from there; if the log grows too much meanwhile, or nothing
-moves for too long, the transfer is given up and a new one begins with a newer image.
+The leader offers its current snapshot. Once the follower accepts, the snapshot thread reads chunks from a consistent
+reader, with a bounded number unacknowledged. The log after the snapshot is retained during the transfer, so that the
+follower can continue from there. If the log grows too much or the transfer stalls, it restarts with a newer snapshot.
 
-It has succeeded when the follower acknowledges the image's entry as it acknowledges any (`runstate_cluster.raft.replication`).
+A transfer succeeds when the follower acknowledges the snapshot's last entry with an ordinary append response (see
+`raft.replication`).
 """
 
 import logging
@@ -25,7 +25,7 @@ from runstate_cluster.storage.snapshot import Snapshot
 from runstate_cluster.storage.snapshot_format import SnapshotMeta, encode_meta
 from runstate_cluster.storage.snapshot_settings import SnapshotSettings
 
-CHUNK = failpoints.declare("transfer.chunk", "the leader is about to read a chunk of an image for a follower")
+CHUNK = failpoints.declare("transfer.chunk", "the leader is about to read a snapshot chunk for a follower")
 
 log = logging.getLogger("cluster.transfers")
 
@@ -36,8 +36,8 @@ _encode = msgspec.msgpack.Encoder().encode
 class _Transfer:
     number: int
     meta: SnapshotMeta
-    reader: SnapshotReader | None  # None once everything was read
-    log_bytes: int  # when it began
+    reader: SnapshotReader | None  # None after the last chunk is read
+    log_bytes: int  # at the start of the transfer
     progress_at: float
     accepted: bool = False  # by the follower
     reading: bool = False
@@ -48,70 +48,76 @@ class _Transfer:
 
 
 class SnapshotSender:
-    """image: the current one. log_bytes: how much was logged since the start. kick: takes a turn soon."""
+    """The leader's side of snapshot transfers, at most one per follower.
+
+    Args:
+        snapshot: Returns the current snapshot.
+        log_bytes: Returns the total size of the commands applied since startup.
+        schedule: Schedules an iteration of the Raft loop.
+    """
 
     def __init__(
         self,
-        engine: RaftState,
+        state: RaftState,
         outbox: Outbox,
         replication: Replication,
-        image: Callable[[], Snapshot],
+        snapshot: Callable[[], Snapshot],
         worker: Worker,
         clocks: Clocks,
         limits: SnapshotSettings,
         points: failpoints.Failpoints,
         log_bytes: Callable[[], int],
-        kick: Callable[[], None],
+        schedule: Callable[[], None],
     ) -> None:
-        self._state = engine
+        self._state = state
         self._outbox = outbox
         self._replication = replication
-        self._snapshot = image
+        self._snapshot = snapshot
         self._worker = worker
         self._clocks = clocks
         self._limits = limits
         self._points = points
         self._log_bytes = log_bytes
-        self._schedule = kick
+        self._schedule = schedule
         self._running: dict[str, _Transfer] = {}
-        self._opening: dict[str, int] = {}  # node to the number that its transfer will have
+        self._opening: dict[str, int] = {}  # node ID -> transfer number, while its reader is being opened
         self._not_before: dict[str, float] = {}
         self._number = 0
 
     def needed_index(self) -> int | None:
-        """From where the log must be kept; None when no transfer runs."""
+        """Return the index from which the log must be retained, or None if no transfer is running."""
         return min((transfer.meta.index for transfer in self._running.values()), default=None)
 
-    # ------------------------------------------------------------------ begin
+    # ------------------------------------------------------------------ starting
 
     def begin(self, node_id: str, now: float) -> None:
-        """The follower needs an image. Does nothing while one is on its way to it."""
+        """Start a transfer to a follower, unless one is running or its retry delay has not passed."""
         if node_id in self._running or node_id in self._opening or now < self._not_before.get(node_id, 0.0):
             return
         self._number += 1
         self._opening[node_id] = number = self._number
         self._worker.submit(self._snapshot().reader, lambda found: self._offer(node_id, number, *found))
 
-    def _offer(self, node_id: str, number: int, meta: SnapshotMeta, snapshot: SnapshotReader) -> None:
+    def _offer(self, node_id: str, number: int, meta: SnapshotMeta, reader: SnapshotReader) -> None:
         if self._opening.get(node_id) != number:
-            self._worker.submit(snapshot.close)
+            self._worker.submit(reader.close)
             return
         del self._opening[node_id]
         now = self._clocks.monotonic()
-        self._running[node_id] = _Transfer(number, meta, snapshot, self._log_bytes(), now)
-        log.info("%s needs an image: that of entry %d, %d records", node_id, meta.index, meta.records)
-        (command, _, _), engine = self._state.records(meta.index, 1, 1)[0], self._state
+        self._running[node_id] = _Transfer(number, meta, reader, self._log_bytes(), now)
+        log.info("sending %s the snapshot at index %d (%d records)", node_id, meta.index, meta.records)
+        (command, _, _), state = self._state.records(meta.index, 1, 1)[0], self._state
         self._outbox.put(
             node_id,
             InstallSnapshot(
-                engine.term,
+                state.term,
                 number,
                 self._replication.next_round(),
                 meta.index,
                 meta.term,
                 command,
                 encode_meta(meta),
-                engine.commit_index,
+                state.commit_index,
             ),
         )
         self._schedule()
@@ -119,12 +125,12 @@ class SnapshotSender:
     # ------------------------------------------------------------------ chunks
 
     def on_progress(self, node_id: str, frame: InstallProgress, now: float) -> None:
-        """An answer of the current term."""
+        """Handle a follower's progress report of the current term. A negative `received` rejects the snapshot."""
         transfer = self._running.get(node_id)
         if transfer is None or frame.transfer != transfer.number:
             return
         if frame.received < 0:
-            self._end(node_id, f"{node_id} could not take it", again_at=now + self._limits.retry_s)
+            self._end(node_id, f"{node_id} rejected it", retry_at=now + self._limits.retry_s)
             return
         if not transfer.accepted or (frame.received, frame.loaded) > (transfer.received, transfer.loaded):
             transfer.progress_at = now
@@ -143,10 +149,10 @@ class SnapshotSender:
             lambda chunk: self._send(node_id, transfer, *chunk),
         )
 
-    def _chunk(self, snapshot: SnapshotReader, name: bytes | None) -> tuple[bytes | None, bytes]:
-        """In the image thread: the next records, encoded, and the name of the last one; None when there are no more."""
+    def _chunk(self, reader: SnapshotReader, name: bytes | None) -> tuple[bytes | None, bytes]:
+        """Read a chunk in the snapshot thread. Returns the last record's name (None at the end) and the encoding."""
         self._points.reach(CHUNK)
-        records = snapshot.after(name, self._limits.chunk_bytes)
+        records = reader.after(name, self._limits.chunk_bytes)
         return (records[-1][0] if records else None), _encode(records)
 
     def _send(self, node_id: str, transfer: _Transfer, name: bytes | None, records: bytes) -> None:
@@ -162,40 +168,40 @@ class SnapshotSender:
         self._read(node_id, transfer)
         self._schedule()
 
-    # ------------------------------------------------------------------ the end
+    # ------------------------------------------------------------------ ending
 
     def end_completed(self) -> None:
-        """End what is done: the follower acknowledged the image's entry, or does not need it any more."""
+        """End the transfers whose followers have acknowledged the snapshot or no longer need it."""
         for node_id in [node for node in self._running if not self._replication.needs_snapshot(node)]:
-            log.info("%s is caught up by the image of entry %d", node_id, self._running[node_id].meta.index)
+            log.info("%s has caught up with the snapshot at index %d", node_id, self._running[node_id].meta.index)
             self._end(node_id)
 
     def tick(self, now: float) -> None:
-        """Give up what stands still, and what makes the log too long."""
+        """Abort transfers that have stalled or that retain too much of the log."""
         limits = self._limits
         for node_id, transfer in list(self._running.items()):
             if now - transfer.progress_at > limits.stalled_s:
-                self._end(node_id, f"no progress for {limits.stalled_s:.0f} s", again_at=now + limits.retry_s)
+                self._end(node_id, f"no progress for {limits.stalled_s:.0f} s", retry_at=now + limits.retry_s)
             elif self._log_bytes() - transfer.log_bytes > limits.transfer_log_bytes:
-                self._end(node_id, "the log grew too much meanwhile")
+                self._end(node_id, "the log grew too much during the transfer")
 
     def on_disconnected(self, node_id: str) -> None:
         self._opening.pop(node_id, None)
         if node_id in self._running:
-            self._end(node_id, "the connection ended")
+            self._end(node_id, "the connection was closed")
 
     def stop(self) -> None:
-        """This node leads no more."""
+        """Abort all transfers, because this node is no longer the leader."""
         self._opening.clear()
         self._not_before.clear()
         for node_id in list(self._running):
-            self._end(node_id, "this node leads no more")
+            self._end(node_id, "this node is no longer the leader")
 
-    def _end(self, node_id: str, why: str = "", again_at: float = 0.0) -> None:
+    def _end(self, node_id: str, reason: str = "", retry_at: float = 0.0) -> None:
         transfer = self._running.pop(node_id)
-        self._not_before[node_id] = again_at
-        if why:
-            log.warning("the transfer of the image of entry %d to %s ends: %s", transfer.meta.index, node_id, why)
+        self._not_before[node_id] = retry_at
+        if reason:
+            log.warning("aborted sending the snapshot at index %d to %s: %s", transfer.meta.index, node_id, reason)
         self._close(transfer)
 
     def _close(self, transfer: _Transfer) -> None:

@@ -1,7 +1,8 @@
-"""Images written behind: twice a second the loop freezes the machine, in no time, and the image thread writes it.
+"""Write snapshots in the background.
 
-One write at a time. A freeze that must be of one exact entry ("image here") waits in a line of its own and is never
-merged with a later one. While an install is about to switch images nothing is written.
+Twice a second the Raft loop takes the state machine's changed records in O(1) (a freeze), and the snapshot thread
+writes them. Only one write runs at a time. A freeze at a hash check's checkpoint is queued and never merged with a
+later one. Writes pause while an installation is about to switch snapshots.
 """
 
 from collections import deque
@@ -16,17 +17,23 @@ from runstate_cluster.storage.snapshot_format import SnapshotMeta
 from runstate_statemachine.machine import Machine
 from runstate_statemachine.store.snapshot import FrozenState
 
-OnWritten = Callable[[SnapshotMeta, bool], None]  # what is durable now, and whether it is of a marked entry
+OnWritten = Callable[[SnapshotMeta, bool], None]  # the durable snapshot, and whether it is at a checkpoint
 
 
 class SnapshotWriter:
-    """image: the current one. frozen: called at every freeze with its index. written: called once it is durable."""
+    """Schedules incremental writes to the current snapshot.
+
+    Args:
+        every_s: Minimum interval between periodic writes.
+        frozen: Called with the index of each freeze.
+        written: Called when a write is durable.
+    """
 
     def __init__(
         self,
-        engine: RaftState,
+        state: RaftState,
         machine: Machine,
-        image: Snapshot,
+        snapshot: Snapshot,
         worker: Worker,
         clocks: Clocks,
         metrics: Metrics,
@@ -34,7 +41,7 @@ class SnapshotWriter:
         frozen: Callable[[int], None],
         written: OnWritten,
     ) -> None:
-        self._state = engine
+        self._state = state
         self._machine = machine
         self._worker = worker
         self._clocks = clocks
@@ -42,25 +49,25 @@ class SnapshotWriter:
         self._every_s = every_s
         self._on_frozen = frozen
         self._on_written = written
-        self.snapshot = image
+        self.snapshot = snapshot
         self.busy = False
         self._paused = False
-        self._frozen_index = image.index  # of the last freeze
+        self._frozen_index = snapshot.index
         self._not_before = clocks.monotonic() + every_s
         self._queue: deque[tuple[FrozenState, int, int, bool]] = deque()
 
     def write_if_due(self, now: float) -> None:
-        """Begin a write if it is time for one."""
+        """Start a write if the interval has passed or a checkpoint is queued."""
         if self.busy or self._paused:
             return
         applied_index = self._state.applied_index
         if not self._queue and now >= self._not_before and applied_index > self._frozen_index:
             self._freeze(applied_index, self._state.term_at(applied_index), marked=False)
         if self._queue:
-            self._write(*self._queue.popleft(), begun_at=now)
+            self._write(*self._queue.popleft(), started_at=now)
 
     def checkpoint(self, index: int, term: int) -> None:
-        """The entry of this index was applied just now: there will be an image of exactly here."""
+        """Queue a snapshot at exactly this entry, which was just applied."""
         self._freeze(index, term, marked=True)
 
     def _freeze(self, index: int, term: int, marked: bool) -> None:
@@ -68,37 +75,37 @@ class SnapshotWriter:
         self._frozen_index = index
         self._on_frozen(index)
 
-    def _write(self, frozen: FrozenState, index: int, term: int, marked: bool, begun_at: float) -> None:
+    def _write(self, frozen: FrozenState, index: int, term: int, marked: bool, started_at: float) -> None:
         self.busy = True
-        self._not_before = begun_at + self._every_s
+        self._not_before = started_at + self._every_s
         records = len(frozen.dirty)
         self._worker.submit(
             partial(self.snapshot.write, frozen, index, term),
-            lambda meta: self._done(meta, marked, begun_at, records),
+            lambda meta: self._done(meta, marked, started_at, records),
         )
 
-    def _done(self, meta: SnapshotMeta, marked: bool, begun_at: float, records: int) -> None:
+    def _done(self, meta: SnapshotMeta, marked: bool, started_at: float, records: int) -> None:
         self.busy = False
         self._metrics.images += 1
         self._metrics.image_records += records
         self._metrics.image_index = meta.index
-        self._metrics.image_seconds.observe(self._clocks.monotonic() - begun_at)
+        self._metrics.image_seconds.observe(self._clocks.monotonic() - started_at)
         self._on_written(meta, marked)
 
     def pause(self) -> bool:
-        """Begin no further write. Returns whether none runs, so that the image may be switched."""
+        """Start no more writes. Returns True if none is running, so that the snapshot can be switched."""
         self._paused = True
         return not self.busy
 
     def resume(self) -> None:
-        """Go on with the same image."""
+        """Resume writing to the same snapshot."""
         self._paused = False
 
-    def switch(self, image: Snapshot) -> None:
-        """Go on with another image, of a later entry; what was frozen for the old one is of no use any more."""
+    def switch(self, snapshot: Snapshot) -> None:
+        """Resume with a newly installed snapshot, discarding the changes queued for the old one."""
         assert not self.busy
         self._queue.clear()
         self._machine.freeze()
-        self.snapshot = image
-        self._frozen_index = image.index
+        self.snapshot = snapshot
+        self._frozen_index = snapshot.index
         self._paused = False

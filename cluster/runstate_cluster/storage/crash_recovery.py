@@ -1,9 +1,9 @@
-"""The beginning of a node's life: its image and its log are brought together, and the machine is as it was.
+"""Crash recovery at startup: reconcile the snapshot with the WAL and restore the state machine.
 
-Whatever the last life was doing when it ended, an install is either finished or forgotten: the journal's mark says
-which image was to be installed, and the images' directory whether it became the current one. After that the log must
-hold the very entry that the image ends with. If it does not, something was lost or pieced together, and the node does
-not start: with less than it promised it must neither vote nor acknowledge.
+An interrupted snapshot installation is completed or discarded. The WAL's install marker names the snapshot, and
+`CURRENT` shows whether the node had switched to it. After that, the log must contain the snapshot's last entry. If it
+does not, data was lost or mixed up and the node refuses to start, because a node that has lost acknowledged writes must
+not vote or acknowledge.
 """
 
 from collections.abc import Callable
@@ -22,8 +22,15 @@ from runstate_statemachine.machine import Machine
 
 @dataclass(frozen=True)
 class SnapshotResources:
-    """What images stand on. owner: the journal that they belong to. condemn: keeps for ever why no node may start on
-    this data directory any more.
+    """The dependencies of the snapshot code.
+
+    Attributes:
+        folder: The directory of snapshots.
+        worker: The snapshot thread.
+        owner: The identity of the WAL that the snapshots belong to.
+        limits: Intervals and size limits.
+        points: Faults to inject in tests.
+        condemn: Permanently disables the data directory and records the reason.
     """
 
     folder: SnapshotStore
@@ -34,48 +41,48 @@ class SnapshotResources:
     condemn: Callable[[str], None] = lambda reason: None
 
 
-async def recover(journal: WalPort, ground: SnapshotResources, machine: Machine) -> Snapshot:
-    """Restore the machine, which must be new, from the image. Returns the image, which goes on from there.
+async def recover(wal: WalPort, resources: SnapshotResources, machine: Machine) -> Snapshot:
+    """Restore a new state machine from the current snapshot, and return that snapshot for further writes.
 
-    Raises ImageError, which says what is wrong and what to do.
+    Raises SnapshotError with the cause and the remedy.
     """
     try:
-        return await _recover(journal, ground, machine)
+        return await _recover(wal, resources, machine)
     except _MismatchError as error:
         raise SnapshotError(f"{error}. {REPLACE_NODE_ADVICE}") from error
     except NewerSnapshotError:
         raise
     except SnapshotError as error:
-        advice = REPLACE_NODE_ADVICE if journal.first_index > 1 else _REBUILD_ADVICE
+        advice = REPLACE_NODE_ADVICE if wal.first_index > 1 else _REBUILD_ADVICE
         raise SnapshotError(f"{error}. {advice}") from error
 
 
 class _MismatchError(SnapshotError):
-    """Image and log are of different pasts: one of them forgot something, and nobody can say that it is the image."""
+    """The snapshot and the WAL do not match. Either may have lost data, so rebuilding the snapshot is unsafe."""
 
 
 _REBUILD_ADVICE = (
-    "The log still has everything: move the directory `image` in the data directory away and start the node again, "
-    "it makes the image anew."
+    "The WAL still has every entry: move `image/` out of the data directory and restart the node to rebuild the "
+    "snapshot."
 )
 
 
-async def _recover(journal: WalPort, ground: SnapshotResources, machine: Machine) -> Snapshot:
-    folder, worker = ground.folder, ground.worker
+async def _recover(wal: WalPort, resources: SnapshotResources, machine: Machine) -> Snapshot:
+    folder, worker = resources.folder, resources.worker
     name = folder.current()
     if name is None:
         name = next_name(folder)
         file = await worker.run(lambda: folder.open(name))
-        await worker.run(file.flush)  # or a crash could leave a current image that is none, not even an empty one
+        await worker.run(file.flush)  # otherwise a crash could leave CURRENT naming an invalid file
         await worker.run(lambda: folder.switch(name))
     else:
         file = await worker.run(lambda: folder.open(name))
     try:
-        image = Snapshot(name, file, ground.owner, ground.points)
-        _resolve_install(journal, image)
-        _check_log_covers_snapshot(journal, image)
-        if image.meta is not None:
-            meta, store = await load_snapshot(image, worker)
+        snapshot = Snapshot(name, file, resources.owner, resources.points)
+        _resolve_install(wal, snapshot)
+        _check_log_covers_snapshot(wal, snapshot)
+        if snapshot.meta is not None:
+            meta, store = await load_snapshot(snapshot, worker)
             machine.restore(meta.values, store)
     except BaseException:
         worker.submit(file.close)
@@ -83,56 +90,57 @@ async def _recover(journal: WalPort, ground: SnapshotResources, machine: Machine
     for other in folder.names():
         if other != name:
             await worker.run(partial(folder.remove, other))
-    machine.freeze()  # changes are noted from here on
-    return image
+    machine.freeze()  # start tracking changes from here
+    return snapshot
 
 
 def next_name(folder: SnapshotStore) -> str:
-    """A name that no image has or had while this directory is what it is."""
+    """Return a snapshot name with a higher number than any in the directory."""
     numbers = [int(name.partition("-")[2]) for name in (*folder.names(), folder.current() or "image-0")]
     return f"image-{max(numbers, default=0) + 1}"
 
 
-def _resolve_install(journal: WalPort, image: Snapshot) -> None:
-    """Finish an install that had switched to its image, or forget one that had not."""
-    mark = journal.mark
+def _resolve_install(wal: WalPort, snapshot: Snapshot) -> None:
+    """Complete an interrupted installation if it had switched `CURRENT`; otherwise discard it."""
+    mark = wal.mark
     if mark is None:
         return
-    if image.name == mark.folder:
-        if image.meta is None or (image.meta.index, image.meta.term, image.meta.content) != (
+    if snapshot.name == mark.folder:
+        if snapshot.meta is None or (snapshot.meta.index, snapshot.meta.term, snapshot.meta.content) != (
             mark.index,
             mark.term,
             mark.content,
         ):
-            raise SnapshotError(f"{image.name} is not the image that was installed there, of entry {mark.index}")
-        align_log(journal, mark)
-    journal.set_mark(None)
-    journal.sync()
+            raise SnapshotError(f"{snapshot.name} is not the snapshot that was installed there at index {mark.index}")
+        align_log(wal, mark)
+    wal.set_mark(None)
+    wal.sync()
 
 
-def align_log(journal: WalPort, mark: InstallMark) -> None:
-    """The log follows the installed image: it keeps what it has if that agrees, else it begins with the image's entry.
+def align_log(wal: WalPort, mark: InstallMark) -> None:
+    """Make the log continue from an installed snapshot.
 
-    Raft paper, section 7: a log that holds the image's last entry, by index and term, agrees with it up to there.
+    A log that contains the snapshot's last entry (same index and term) matches it up to there and is kept (Raft paper,
+    section 7). Any other log is replaced by that entry.
     """
-    if not has_entry(journal, mark.index, mark.term):
-        journal.clear()
-        journal.add(mark.command, mark.index, mark.term)
+    if not has_entry(wal, mark.index, mark.term):
+        wal.clear()
+        wal.add(mark.command, mark.index, mark.term)
 
 
-def has_entry(journal: WalPort, index: int, term: int) -> bool:
-    """Whether the log has the entry of this index and term."""
-    return journal.first_index <= index <= journal.last_index and journal.term_at(index) == term
+def has_entry(wal: WalPort, index: int, term: int) -> bool:
+    """Return whether the log contains an entry with this index and term."""
+    return wal.first_index <= index <= wal.last_index and wal.term_at(index) == term
 
 
-def _check_log_covers_snapshot(journal: WalPort, image: Snapshot) -> None:
-    if image.meta is None:
-        if journal.first_index > 1:
+def _check_log_covers_snapshot(wal: WalPort, snapshot: Snapshot) -> None:
+    if snapshot.meta is None:
+        if wal.first_index > 1:
             raise _MismatchError(
-                f"the log begins with entry {journal.first_index}, and there is no image of what was before"
+                f"the log starts at entry {wal.first_index}, but no snapshot covers the earlier entries"
             )
-    elif not has_entry(journal, image.meta.index, image.meta.term):
+    elif not has_entry(wal, snapshot.meta.index, snapshot.meta.term):
         raise _MismatchError(
-            f"the image ends with entry {image.meta.index} of term {image.meta.term}, which is not in the log of "
-            f"entries {journal.first_index} to {journal.last_index}: they do not belong together"
+            f"the snapshot and the WAL do not match: the snapshot ends at entry {snapshot.meta.index} of term "
+            f"{snapshot.meta.term}, which is not in the log (entries {wal.first_index} to {wal.last_index})"
         )

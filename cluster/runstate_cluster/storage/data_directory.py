@@ -1,12 +1,12 @@
-"""A node's data directory: whose it is, that nobody else uses it, and how its journal begins.
+"""A node's data directory: its identity, its lock and the creation of its WAL.
 
-`identity.json` is written when the directory is first used and gives it a random incarnation, for ever. The journal
-begins with the cluster's genesis and repeats the identity. So a directory that lost its journal, was pieced together
-from two, or belongs to another node is told apart from a new one, and refused: a node that forgot its promises must
-not vote under its old name.
+`identity.json` is written on first use and gives the directory a permanent random incarnation. The WAL repeats that
+identity. A directory that lost its WAL, mixes files from two directories or belongs to another node is therefore
+distinguishable from a new one. It is rejected, because a node that has lost its votes and acknowledgements must not
+vote under its old identity.
 
-Invariant: while a process holds the DataDirectory, its exclusive lock is held; no other process opens the journal.
-It must never make a new incarnation for a directory that had one.
+Invariants: an open `DataDirectory` holds an exclusive lock, so no other process opens the WAL. A directory never gets a
+second incarnation.
 """
 
 import fcntl
@@ -32,22 +32,27 @@ IDENTITY_FILE = "identity.json"
 LOCK_FILE = "lock"
 WAL_FOLDER = "journal"
 SNAPSHOT_FOLDER = "image"
-_CHECKSUM = "checksum"  # its name in the file; over everything else there
-BOOT_HISTORY_MAX = 256  # so many of the latest starts are kept
+_CHECKSUM = "checksum"  # JSON key of the checksum over all other fields
+BOOT_HISTORY_MAX = 256  # number of boot IDs retained
 
 _ADMIT_ADVICE = (
-    "If its disk was lost, move what is left away, start with an empty directory and admit the node's new incarnation."
+    "If the data is lost, move the directory aside, start the node with an empty one and run `runstate node admit`."
 )
 
 
 class DataDirectoryError(Exception):
-    """The data directory cannot be used. The message says why and what to do."""
+    """The data directory cannot be used. The message gives the cause and the remedy."""
 
 
 class _Identity(msgspec.Struct, frozen=True, rename="camel"):
-    """What identity.json holds. cluster_id: None until genesis was written. recovering_to: the id of the new cluster
-    while a recovery is under way (`runstate_cluster.bootstrap.force_new_cluster`). life, lives: how often a node started on it, and the ids of the
-    latest starts (`runstate_cluster.transport.rollback_detection`). condemned: why no node may start on it any more.
+    """The contents of identity.json.
+
+    Attributes:
+        cluster_id: None until the genesis entry is written.
+        recovering_to: The new cluster ID while `runstate recover` is in progress.
+        life: The boot count: how many times a node has started on this directory.
+        lives: The most recent boot IDs (see `transport.rollback_detection`).
+        condemned: The reason why the directory is permanently disabled, if it is.
     """
 
     format: int
@@ -61,32 +66,32 @@ class _Identity(msgspec.Struct, frozen=True, rename="camel"):
 
 
 def read_genesis(entry: bytes) -> Genesis:
-    """The genesis in an encoded entry. Raises ValueError when it is none."""
+    """Decode a genesis entry. Raises ValueError for any other entry."""
     try:
         operations = [decode_operation(operation) for operation in decode_entry(entry).operations]
         if [operation.name for operation in operations] != ["cluster.genesis"]:
-            raise ValueError("the entry is no genesis")
+            raise ValueError("the entry is not a genesis entry")
         return msgspec.json.decode(operations[0].arguments, type=Genesis)
     except (FormatError, msgspec.DecodeError) as error:
-        raise ValueError(f"the entry is no genesis: {error}") from error
+        raise ValueError(f"the entry is not a genesis entry: {error}") from error
 
 
 def _read(data: bytes) -> _Identity:
-    """Raises msgspec.DecodeError. A file of before there was a checksum has none; later releases may say more."""
-    said = msgspec.json.decode(data, type=dict[str, Any])
-    checksum = said.pop(_CHECKSUM, None)
-    if checksum not in (None, _checksum(said)):
-        raise msgspec.DecodeError("its checksum does not match")
-    return msgspec.convert(said, _Identity)
+    """Decode identity.json, allowing a missing checksum and unknown fields. Raises msgspec.DecodeError."""
+    fields = msgspec.json.decode(data, type=dict[str, Any])
+    checksum = fields.pop(_CHECKSUM, None)
+    if checksum not in (None, _checksum(fields)):
+        raise msgspec.DecodeError("checksum mismatch")
+    return msgspec.convert(fields, _Identity)
 
 
-def _checksum(said: dict[str, Any]) -> int:
-    """One flipped bit could have a node start that must not, or forget whose it is."""
-    return zlib.crc32(json.dumps(said, sort_keys=True).encode())
+def _checksum(fields: dict[str, Any]) -> int:
+    """Checksum the fields. One flipped bit could otherwise change the identity or enable a disabled directory."""
+    return zlib.crc32(json.dumps(fields, sort_keys=True).encode())
 
 
 def cluster_of(path: Path) -> str | None:
-    """The cluster that a data directory says it belongs to; None when it says none. Opens and locks nothing."""
+    """Return the cluster ID recorded in a data directory, or None. Does not lock the directory."""
     try:
         return _read((path / IDENTITY_FILE).read_bytes()).cluster_id
     except (OSError, msgspec.DecodeError):
@@ -94,16 +99,16 @@ def cluster_of(path: Path) -> str | None:
 
 
 def open_data_directory(path: str | Path, node_id: str, *, recovering: bool = False) -> "DataDirectory":
-    """Take the directory for this process, making it when it is not there, and check that it is this node's.
+    """Lock the directory, creating it if necessary, and check that it belongs to this node.
 
-    recovering: also one on which a recovery was interrupted. Raises DataDirectoryError when it is in use, another
-    node's, damaged, incomplete or on a network file system.
+    With `recovering`, also accept a directory that is disabled or whose recovery was interrupted. Raises
+    DataDirectoryError if it is in use, another node's, corrupt, incomplete or on a network file system.
     """
     return DataDirectory(Path(path), node_id, recovering)
 
 
 class DataDirectory:
-    """One node's directory, locked for as long as this object is open. Made by `open_data_directory`."""
+    """One node's data directory, locked while this object is open. Created by `open_data_directory`."""
 
     def __init__(self, path: Path, node_id: str, recovering: bool = False) -> None:
         self.path = path
@@ -115,11 +120,12 @@ class DataDirectory:
             self._lock = self._acquire_lock()
         except OSError as error:
             raise DataDirectoryError(
-                f"{path} cannot be used: {error.strerror}; `data` must name a directory that this user may write"
+                f"failed to open the data directory {path}: {error.strerror}; set `data` to a directory that this "
+                "user can write to"
             ) from error
         try:
             if (kind := network_file_system(path)) is not None:
-                raise DataDirectoryError(f"{path} is on {kind}: the journal needs a local disk, where a sync is a sync")
+                raise DataDirectoryError(f"{path} is on {kind}, where fsync is unreliable: the WAL needs a local disk")
             self._identity = self._load()
             self._check_identity(self._read_wal_identity())
         except BaseException:
@@ -127,7 +133,7 @@ class DataDirectory:
             raise
 
     def _acquire_lock(self) -> int:
-        """Lock the directory until this process ends."""
+        """Lock the directory and write this process's ID to the lock file."""
         lock = os.open(self.path / LOCK_FILE, os.O_RDWR | os.O_CREAT, 0o600)
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -135,7 +141,7 @@ class DataDirectory:
             holder = os.read(lock, 32).decode(errors="replace").strip() or "unknown"
             os.close(lock)
             raise DataDirectoryError(
-                f"{self.path} is in use by process {holder}: stop that one, or give this node a directory of its own"
+                f"{self.path} is in use by process {holder}: stop that process, or give this node its own directory"
             ) from None
         os.ftruncate(lock, 0)
         os.write(lock, str(os.getpid()).encode())
@@ -146,7 +152,7 @@ class DataDirectory:
         if not file.exists():
             if self._has_wal_files():
                 raise DataDirectoryError(
-                    f"{self.path} has a journal but no {IDENTITY_FILE}: put that file back where it came from. {_ADMIT_ADVICE}"
+                    f"{self.path} has a WAL but no {IDENTITY_FILE}: put that file back. {_ADMIT_ADVICE}"
                 )
             identity = _Identity(FORMAT, self.node_id, secrets.randbelow(2**63 - 1) + 1)
             self._save(identity)
@@ -154,20 +160,21 @@ class DataDirectory:
         try:
             identity = _read(file.read_bytes())
         except msgspec.DecodeError as error:
-            raise DataDirectoryError(f"{file} is damaged: {error}. {REPLACE_NODE_ADVICE}") from error
+            raise DataDirectoryError(f"{file} is corrupt: {error}. {REPLACE_NODE_ADVICE}") from error
         if identity.format != FORMAT:
             raise DataDirectoryError(
-                f"{self.path} has format {identity.format}, this release reads {FORMAT}: start the release that made it"
+                f"{self.path} has format {identity.format}, but this release reads {FORMAT}: start the release that "
+                "wrote it"
             )
         if identity.node_id != self.node_id:
             raise DataDirectoryError(
-                f"{self.path} belongs to node {identity.node_id}, this is {self.node_id}: check `data` and `id`"
+                f"{self.path} belongs to node {identity.node_id}, not {self.node_id}: check `data` and `id`"
             )
         return identity
 
     def _save(self, identity: _Identity) -> None:
-        said = msgspec.to_builtins(identity)
-        content = json.dumps({**said, _CHECKSUM: _checksum(said)}, indent=2)
+        fields = msgspec.to_builtins(identity)
+        content = json.dumps({**fields, _CHECKSUM: _checksum(fields)}, indent=2)
         write_durably(self.path / IDENTITY_FILE, content.encode() + b"\n")
         self._identity = identity
 
@@ -186,116 +193,121 @@ class DataDirectory:
         finally:
             store.close()
 
-    def _check_identity(self, journal: WalIdentity | None) -> None:
-        """Raise DataDirectoryError unless journal and identity.json are of one node, incarnation and cluster."""
-        mine = self._identity
-        if mine.recovering_to is not None and not self._recovering:
+    def _check_identity(self, wal: WalIdentity | None) -> None:
+        """Raise DataDirectoryError unless the WAL and identity.json agree on the node, incarnation and cluster."""
+        own = self._identity
+        if own.recovering_to is not None and not self._recovering:
             raise DataDirectoryError(
-                f"{self.path} is being recovered as cluster {mine.recovering_to}, and that was interrupted: run "
-                "`runstate recover` again, it goes on where it was"
+                f"the recovery of {self.path} as cluster {own.recovering_to} was interrupted: run `runstate recover` "
+                "again to resume it"
             )
-        if mine.condemned is not None and not self._recovering:
-            raise DataDirectoryError(f"{self.path} starts no more: {mine.condemned}")
-        if journal is None:
-            if mine.cluster_id is not None:
+        if own.condemned is not None and not self._recovering:
+            raise DataDirectoryError(f"{self.path} is permanently disabled: {own.condemned}")
+        if wal is None:
+            if own.cluster_id is not None:
                 raise DataDirectoryError(
-                    f"{self.path} was {self.node_id} of cluster {mine.cluster_id}, but its journal is gone. {_ADMIT_ADVICE}"
+                    f"{self.path} belongs to {self.node_id} of cluster {own.cluster_id}, but its WAL is missing. "
+                    f"{_ADMIT_ADVICE}"
                 )
             return
-        clusters = (mine.cluster_id or journal.cluster_id, mine.recovering_to)
-        if (journal.node_id, journal.incarnation) != (mine.node_id, mine.incarnation) or (
-            journal.cluster_id not in clusters
-        ):
+        clusters = (own.cluster_id or wal.cluster_id, own.recovering_to)
+        if (wal.node_id, wal.incarnation) != (own.node_id, own.incarnation) or (wal.cluster_id not in clusters):
             raise DataDirectoryError(
-                f"{self.path} was pieced together: its journal is of node {journal.node_id}, incarnation "
-                f"{journal.incarnation}, cluster {journal.cluster_id}, its {IDENTITY_FILE} says node {mine.node_id}, "
-                f"incarnation {mine.incarnation}, cluster {mine.cluster_id}. Put back what belongs together. {_ADMIT_ADVICE}"
+                f"{self.path} mixes files from different directories: the WAL has node {wal.node_id}, incarnation "
+                f"{wal.incarnation}, cluster {wal.cluster_id}, but {IDENTITY_FILE} has node {own.node_id}, "
+                f"incarnation {own.incarnation}, cluster {own.cluster_id}. Put the matching files back. "
+                f"{_ADMIT_ADVICE}"
             )
-        if mine.cluster_id is None:  # a crash between the two writes of write_genesis
-            self._save(msgspec.structs.replace(mine, cluster_id=journal.cluster_id))
+        if own.cluster_id is None:  # a crash between the two writes of write_genesis
+            self._save(msgspec.structs.replace(own, cluster_id=wal.cluster_id))
 
-    # ------------------------------------------------------------------ what it is
+    # ------------------------------------------------------------------ properties
 
     @property
     def incarnation(self) -> int:
-        """63 random bits, made when the directory was new."""
+        """A random 63-bit number, generated when the directory was first used."""
         return self._identity.incarnation
 
     @property
     def cluster_id(self) -> str | None:
-        """The cluster that it belongs to; None before genesis."""
+        """The ID of the directory's cluster; None before genesis."""
         return self._identity.cluster_id
 
     @property
     def condemned(self) -> str | None:
-        """Why no node may start on it any more; None if one may."""
+        """The reason why the directory is permanently disabled; None if it is usable."""
         return self._identity.condemned
 
     @property
     def has_wal(self) -> bool:
-        """Whether the cluster was bootstrapped as far as this node knows."""
+        """Whether the WAL has been created, which means that this node has joined a cluster."""
         return self._identity.cluster_id is not None
 
-    # ------------------------------------------------------------------ what can be done with it
+    # ------------------------------------------------------------------ changes
 
     @property
     def recovering_to(self) -> str | None:
-        """The id of the new cluster while a recovery is under way."""
+        """The new cluster ID while `runstate recover` is in progress."""
         return self._identity.recovering_to
 
     def plan_recovery(self, cluster_id: str) -> None:
-        """Note, durably, that the directory becomes this new cluster's. No node starts on it until it has."""
+        """Durably record the new cluster ID. No node can start on the directory until `finish_recovery`."""
         self._save(msgspec.structs.replace(self._identity, recovering_to=cluster_id))
 
     def finish_recovery(self) -> None:
-        """The directory is the new cluster's, durably."""
+        """Durably assign the directory to the new cluster."""
         self._save(
             msgspec.structs.replace(self._identity, cluster_id=self.recovering_to, recovering_to=None, condemned=None)
         )
 
     def record_boot(self) -> tuple[int, tuple[int, ...]]:
-        """Note, durably, that a node starts on this directory. Returns how often that was, and the latest starts' ids.
+        """Durably record a new boot ID, and return the boot count and the most recent boot IDs.
 
-        Raises DataDirectoryError when that cannot be written.
+        Raises DataDirectoryError if the write fails.
         """
         life, lives = self._identity.life + 1, (*self._identity.lives, secrets.randbits(63))[-BOOT_HISTORY_MAX:]
         try:
             self._save(msgspec.structs.replace(self._identity, life=life, lives=lives))
         except OSError as error:
-            raise DataDirectoryError(f"{self.path} cannot be written: {error.strerror}. Free space on it") from error
+            raise DataDirectoryError(
+                f"failed to write to {self.path}: {error.strerror}. Free some space and restart the node"
+            ) from error
         return life, lives
 
     def condemn(self, reason: str) -> None:
-        """No node may start on it any more: it is an older copy of itself, or keeps other records than the others."""
+        """Permanently disable the directory, because it was rolled back or its state differs from the majority's."""
         self._save(msgspec.structs.replace(self._identity, condemned=reason))
 
     def write_genesis(self, entry: bytes) -> None:
-        """Begin the journal with this entry as entry 1 of term 1 (`runstate_cluster.wal.log` says why), durable on return.
+        """Durably create the WAL with this entry as entry 1 of term 1.
 
-        Raises ValueError when the entry is no genesis that lists this node and incarnation; DataDirectoryError when
-        there is a journal already; JournalError when it cannot be written.
+        Raises:
+            ValueError: The entry is not a genesis entry that lists this node and incarnation.
+            DataDirectoryError: The directory already has a WAL.
+            WalError: The write failed.
         """
         if read_genesis(entry).members.get(self.node_id) != self.incarnation:
-            raise ValueError(f"the genesis does not list {self.node_id} with its incarnation {self.incarnation}")
+            raise ValueError(f"the genesis entry does not list {self.node_id} with its incarnation {self.incarnation}")
         self._create_wal(entry)
 
     def join(self, entry: bytes, cluster_id: str) -> None:
-        """As `write_genesis`, for a member whose disk was lost: the genesis lists an earlier incarnation of it.
+        """Like `write_genesis`, for a member that lost its disk: the entry lists an earlier incarnation of it.
 
-        cluster_id: of the cluster now; another one than in its genesis after a recovery.
-        The node follows from here and counts for nothing until the members admit its new incarnation.
+        `cluster_id` is the current ID, which differs from the one in the entry after a recovery. The node is a learner
+        until its new incarnation is admitted.
         """
         if read_genesis(entry).members.get(self.node_id) in (None, self.incarnation):
-            raise ValueError(f"the genesis does not list an earlier incarnation of {self.node_id}")
+            raise ValueError(f"the genesis entry does not list an earlier incarnation of {self.node_id}")
         self._create_wal(entry, cluster_id)
 
     def _create_wal(self, entry: bytes, cluster_id: str | None = None) -> None:
         if self.has_wal:
-            raise DataDirectoryError(f"{self.path} has a journal of cluster {self.cluster_id}: it is left as it is")
+            raise DataDirectoryError(f"{self.path} already has a WAL of cluster {self.cluster_id}; nothing was changed")
         genesis = read_genesis(entry)
         if genesis.feature_level > FEATURE_LEVEL:
             raise ValueError(
-                f"the genesis has feature level {genesis.feature_level}, {self.node_id} has {FEATURE_LEVEL}"
+                f"the genesis entry needs feature level {genesis.feature_level}, but {self.node_id} supports "
+                f"{FEATURE_LEVEL}"
             )
         cluster_id = cluster_id or genesis.cluster_id
         identity = WalIdentity(cluster_id, self.node_id, self.incarnation, FORMAT, genesis.feature_level)
@@ -305,11 +317,11 @@ class DataDirectory:
         self._save(msgspec.structs.replace(self._identity, cluster_id=cluster_id))
 
     def open_wal(self, failpoints: Failpoints | None = None) -> Wal:
-        """The journal, fully checked. Raises JournalError."""
+        """Open and verify the WAL. Raises WalError."""
         return Wal(self.wal_path, failpoints=failpoints)
 
     def close(self) -> None:
-        """Give the directory up. The journal must be closed before. A second call does nothing."""
+        """Unlock the directory. Close the WAL first. Idempotent."""
         if self._lock >= 0:
             os.close(self._lock)
             self._lock = -1

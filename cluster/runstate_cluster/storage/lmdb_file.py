@@ -1,14 +1,13 @@
-"""The LMDB file of one image: transactions that are on disk when they return, and snapshots that nothing disturbs.
+"""The LMDB file of one snapshot: durable write transactions and consistent readers.
 
-A draft (an image that is still being filled) is written without a sync for each transaction and made durable at once at
-its end; until then nobody may rely on it. Otherwise sync and metasync are on and there is no writemap, always.
+Every commit is synced (`sync` and `metasync` on, `writemap` off). The exception is a draft, a snapshot that is still
+being filled: it is synced once at the end and is unreliable until then. Only the snapshot thread writes.
 
-Snapshots are consistent and may be read while others write; LMDB keeps the pages that an open one can see, so it must
-be closed soon. Used by the image thread, which is the only one that writes.
+A reader sees a consistent view during writes. LMDB retains every page that an open reader can see, so close readers
+promptly.
 
-The pages of an LMDB file, checked before LMDB sees them.
-
-LMDB trusts its pages: a damaged or missing one would end the process by SIGABRT or SIGBUS, with no word.
+Pages are verified before LMDB opens the file. LMDB trusts its pages, so a corrupt or missing one would kill the process
+with SIGABRT or SIGBUS and no message.
 """
 
 import os
@@ -22,58 +21,57 @@ from lmdb.verify import VerifyError, verify
 from runstate_cluster.runtime.interfaces import SnapshotReader, SnapshotTransaction
 from runstate_cluster.storage.snapshot_format import FIRST_NAME, META_KEY, SnapshotError
 
+# This reserves address space only; the file grows with its content. 32-bit machines cannot map more.
+MAP_SIZE_BYTES = 64 << 30 if sys.maxsize > 2**32 else 1 << 30
+DATA_FILE = "data.mdb"
+
 
 def first_problem(path: str) -> str | None:
-    """What is wrong with the file's pages first of all; None when nothing is. Reads all of it."""
+    """Verify all pages of the file, and return the first problem or None."""
     try:
-        # A page that is in no list is lost space, not lost data.
+        # A leaked page wastes space but loses no data.
         problems = [text for text in verify(path) if "a leak" not in text]  # type: ignore[no-untyped-call]
     except (VerifyError, OSError) as error:
         return str(error)
     return problems[0] if problems else None
 
 
-# Address space, not disk: the file grows with its content. 32-bit machines have not more to give.
-MAP_SIZE_BYTES = 64 << 30 if sys.maxsize > 2**32 else 1 << 30
-DATA_FILE = "data.mdb"
-
-
 class LmdbFile:
-    """`runstate_cluster.runtime.interfaces.ImageFile` on a disk."""
+    """`SnapshotFile` on disk."""
 
     def __init__(self, path: str, *, draft: bool = False, map_size_bytes: int = MAP_SIZE_BYTES) -> None:
-        """Open the file in the directory `path`, or make it there. All pages of one that is there are checked.
+        """Verify and open the file in the directory `path`, or create it.
 
-        Raises ImageError when it is damaged or cannot be opened.
+        Raises SnapshotError if it is corrupt or cannot be opened.
         """
         self.path = path
         data_file = os.path.join(path, DATA_FILE)
         if os.path.exists(data_file) and (problem := first_problem(data_file)) is not None:
-            raise SnapshotError(f"the image in {path} is damaged: {problem}")
+            raise SnapshotError(f"the snapshot in {path} is corrupt: {problem}")
         try:
             self._env = lmdb.open(path, map_size=map_size_bytes, mode=0o700, sync=not draft, max_spare_txns=1)
         except (lmdb.Error, OSError) as error:
-            raise SnapshotError(f"the image in {path} cannot be opened: {error}") from error
+            raise SnapshotError(f"failed to open the snapshot in {path}: {error}") from error
         flags = dict(self._env.flags())
         expected = {"sync": not draft, "metasync": True, "writemap": False, "map_async": False, "lock": True}
         if wrong := {name: flags[name] for name, value in expected.items() if flags[name] is not value}:
             self._env.close()
-            raise SnapshotError(f"the image in {path} was opened with flags {wrong}, which would lose writes")
+            raise SnapshotError(f"the snapshot in {path} was opened with flags {wrong}, which could lose writes")
 
     @contextmanager
     def transaction(self) -> Iterator[SnapshotTransaction]:
-        """Everything put and removed within, or nothing; durable at the end unless this is a draft."""
+        """Open an atomic write transaction. It is durable on exit, unless the file is a draft."""
         try:
             with self._env.begin(write=True) as transaction:
                 yield _Transaction(transaction)
         except lmdb.MapFullError as error:
             raise SnapshotError(
-                f"the image in {self.path} has reached its greatest size: it needs a larger map"
+                f"the snapshot in {self.path} has reached its maximum size (the LMDB map is full)"
             ) from error
         except (lmdb.Error, OSError) as error:
             raise SnapshotError(
-                f"the image in {self.path} could not be written: {error or type(error).__name__}. "
-                "Free space on the disk or replace it, then start the node again"
+                f"failed to write the snapshot in {self.path}: {error or type(error).__name__}. Free some space or "
+                "replace the disk, then restart the node"
             ) from error
 
     def reader(self) -> SnapshotReader:
@@ -84,10 +82,10 @@ class LmdbFile:
         try:
             self._env.sync(True)
         except (lmdb.Error, OSError) as error:
-            raise SnapshotError(f"the image in {self.path} could not be synced: {error}") from error
+            raise SnapshotError(f"failed to sync the snapshot in {self.path}: {error}") from error
 
     def close(self) -> None:
-        """Every snapshot must be closed before."""
+        """Close the file. Close all readers first."""
         self._env.close()
 
 
@@ -103,7 +101,7 @@ class _Reader:
         try:
             self._transaction = env.begin()
         except lmdb.Error as error:
-            raise SnapshotError(f"the image in {path} cannot be read: {error}") from error
+            raise SnapshotError(f"failed to read the snapshot in {path}: {error}") from error
 
     def meta(self) -> bytes | None:
         return self._transaction.get(META_KEY)
@@ -119,7 +117,7 @@ class _Reader:
                     if max_bytes <= 0:
                         break
         except lmdb.Error as error:
-            raise SnapshotError(f"the image in {self._path} cannot be read: {error}") from error
+            raise SnapshotError(f"failed to read the snapshot in {self._path}: {error}") from error
         return records
 
     def close(self) -> None:

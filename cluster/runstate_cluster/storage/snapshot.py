@@ -1,10 +1,10 @@
-"""One image of the state: all records as they were behind one log entry, kept up to date from behind.
+"""A snapshot of the state machine: all records as of one log entry, updated incrementally in the background.
 
-The state in memory is what is read and the journal is what is durable; the image only lets the journal be short. Each
-write is one synced transaction that takes the image from one log entry to a later one: after a crash it is the image of
-the one or of the other. Everything here runs in the image thread, or before it has begun.
+Reads are served from memory and durability comes from the WAL. The snapshot exists so that the log can be compacted.
+Each write is one synced transaction that advances it to a later entry, so a crash leaves the old or the new version.
+This code runs in the snapshot thread, or before that thread starts.
 
-Invariants: the index never falls; the content digest and the number of records are those of the records that are there.
+Invariants: the index never decreases, and the stored digest and record count match the stored records.
 """
 
 from collections.abc import Sequence
@@ -25,59 +25,59 @@ from runstate_cluster.wal.records import WalIdentity
 from runstate_statemachine.store.snapshot import ContentDigest, FrozenState, record_name
 from runstate_statemachine.store.tables import encode_record
 
-BEFORE_COMMIT = failpoints.declare("image.before_commit", "an image transaction is filled and about to be committed")
-RECORD = failpoints.declare("image.record", "a record is about to be put into an image transaction")
-AFTER_COMMIT = failpoints.declare("image.after_commit", "an image is durable, the log is not trimmed yet")
+BEFORE_COMMIT = failpoints.declare("image.before_commit", "a snapshot transaction is about to be committed")
+RECORD = failpoints.declare("image.record", "a record is about to be written to a snapshot transaction")
+AFTER_COMMIT = failpoints.declare("image.after_commit", "a snapshot is durable; the log is not yet compacted")
 
 
-SORT_BATCH_RECORDS = 4096  # at a time: the interpreter is held while they are put in order
+SORT_BATCH_RECORDS = 4096  # limits how long one sort holds the GIL
 
 _name = itemgetter(0)
 
 
 class Snapshot:
-    """An image in its file. owner: the journal that it belongs to."""
+    """A snapshot in its file. `owner` is the identity of the WAL that it belongs to."""
 
     def __init__(
         self, name: str, file: SnapshotFile, owner: WalIdentity, points: failpoints.Failpoints | None = None
     ) -> None:
-        """Raises ImageError when it is damaged, of another release, or somebody else's."""
+        """Read the metadata. Raises SnapshotError if it is corrupt, or from another release or node."""
         self.name = name
         self._file = file
         self._owner = owner
         self._points = points or failpoints.Failpoints()
-        snapshot = file.reader()
+        reader = file.reader()
         try:
-            data = snapshot.meta()
-            if data is None and snapshot.after(None, 1):
-                raise SnapshotError("it has records and no description")
+            data = reader.meta()
+            if data is None and reader.after(None, 1):
+                raise SnapshotError("the snapshot has records but no metadata")
         finally:
-            snapshot.close()
-        self.meta = None if data is None else decode_meta(data)  # None: an empty one, of no entry
+            reader.close()
+        self.meta = None if data is None else decode_meta(data)  # None for an empty snapshot
         if self.meta is not None and self.meta.owner != owner:
-            raise SnapshotError(f"it belongs to {self.meta.owner}, this node is {owner}")
+            raise SnapshotError(f"the snapshot belongs to {self.meta.owner}, but this node is {owner}")
 
     @property
     def index(self) -> int:
-        """Of the log entry that it ends with; 0 for an empty one."""
+        """Index of the last entry that the snapshot includes; 0 if it is empty."""
         return 0 if self.meta is None else self.meta.index
 
     def write(self, frozen: FrozenState, index: int, term: int) -> SnapshotMeta:
-        """Bring the image to the log entry `index` of this term, durably.
+        """Durably advance the snapshot to the log entry with this index and term.
 
-        frozen: the machine behind that entry, with all that changed since the entry of the image. It is used up, since
-        letting go of many records at once would hold the interpreter, and so the loop, for as long.
-        Raises ImageError; then it may be either image.
+        `frozen` holds the changes since the previous write. It is consumed in batches, because freeing many records at
+        once would hold the GIL and stall the event loop. Raises SnapshotError, after which the file holds the old or
+        the new version.
         """
         if index < self.index:
-            raise SnapshotError(f"the image would go back from entry {self.index} to {index}")
+            raise SnapshotError(f"the snapshot would move back from entry {self.index} to {index}")
         content = ContentDigest() if self.meta is None else ContentDigest(self.meta.content, self.meta.records)
         with self._file.transaction() as transaction:
             dirty = frozen.dirty
             while dirty:
-                # In order of their names, so that what is new fills a page after the other.
-                some = [dirty.popitem() for _ in range(min(len(dirty), SORT_BATCH_RECORDS))]
-                for name, record in sorted([(record_name(*place), record) for place, record in some], key=_name):
+                # Insert in key order, so that new records fill pages sequentially.
+                batch = [dirty.popitem() for _ in range(min(len(dirty), SORT_BATCH_RECORDS))]
+                for name, record in sorted([(record_name(*place), record) for place, record in batch], key=_name):
                     self._points.reach(RECORD)
                     if record is None:
                         old = transaction.pop(name)
@@ -95,13 +95,13 @@ class Snapshot:
         return meta
 
     def fill(self, records: Sequence[tuple[bytes, bytes]]) -> None:
-        """Add stored records of a draft."""
+        """Add records, in their stored form, to a snapshot that is being received or restored."""
         with self._file.transaction() as transaction:
             for name, stored in records:
                 transaction.replace(name, stored)
 
     def finish(self, meta: SnapshotMeta) -> None:
-        """A draft has all its records: describe it, and make it durable."""
+        """Write the metadata after the last `fill`, and make the snapshot durable."""
         meta = SnapshotMeta(self._owner, meta.index, meta.term, meta.content, meta.records, meta.values)
         with self._file.transaction() as transaction:
             transaction.replace(META_KEY, encode_meta(meta))
@@ -109,13 +109,13 @@ class Snapshot:
         self.meta = meta
 
     def reader(self) -> tuple[SnapshotMeta, SnapshotReader]:
-        """The image as it is now. The snapshot must be closed soon: LMDB keeps every page that it can see."""
-        snapshot = self._file.reader()
-        data = snapshot.meta()
+        """Open a consistent reader. Close it promptly, because LMDB retains every page that it can see."""
+        reader = self._file.reader()
+        data = reader.meta()
         if data is None:
-            snapshot.close()
-            raise SnapshotError("there is no image yet")
-        return decode_meta(data), snapshot
+            reader.close()
+            raise SnapshotError("there is no snapshot yet")
+        return decode_meta(data), reader
 
     def close(self) -> None:
         self._file.close()

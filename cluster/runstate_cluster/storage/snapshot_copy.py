@@ -26,7 +26,7 @@ _META_BYTES = 2 * mmap.PAGESIZE  # every LMDB commit rewrites one of the first t
 def read_records(folder: Path) -> Iterator[tuple[int, str, bytes]]:
     """Yield the snapshot's log index, the table and the content of each intact record of the current snapshot.
 
-    Raises OSError or ImageError; for damaged records, only after yielding all others.
+    Raises OSError or SnapshotError; for corrupt records, only after yielding all others.
     """
     name = current_name(folder)
     if name is None:
@@ -64,14 +64,14 @@ def _meta_pages(path: Path) -> bytes:
         return file.read(_META_BYTES)
 
 
-def _verified(snapshot: SnapshotReader, raw: mmap.mmap) -> Iterator[tuple[int, str, bytes]]:
-    description = snapshot.meta()
-    if description is None:
+def _verified(reader: SnapshotReader, raw: mmap.mmap) -> Iterator[tuple[int, str, bytes]]:
+    encoded_meta = reader.meta()
+    if encoded_meta is None:
         raise SnapshotError("it contains no complete snapshot; inspect the WAL instead")
-    meta, content = decode_meta(description), ContentDigest()
+    meta, content = decode_meta(encoded_meta), ContentDigest()
     name: bytes | None = None
     damaged, offsets = 0, list[str]()
-    while records := snapshot.after(name, READ_BYTES):
+    while records := reader.after(name, READ_BYTES):
         for name, stored in records:
             if record_hash(name, data_of(stored)) == hash_of(stored):
                 content.add(hash_of(stored))
@@ -82,6 +82,6 @@ def _verified(snapshot: SnapshotReader, raw: mmap.mmap) -> Iterator[tuple[int, s
                 offset = raw.find(name + stored)  # a large value is stored apart from its name
                 offsets.append(str(offset if offset >= 0 else raw.find(stored)))
     if damaged:
-        raise SnapshotError(f"skipped {damaged} damaged record(s): hash mismatch at offset {', '.join(offsets)}")
+        raise SnapshotError(f"skipped {damaged} corrupt record(s): hash mismatch at offset {', '.join(offsets)}")
     if (content.digest, content.records) != (meta.content, meta.records):
         raise SnapshotError(f"its {content.records} records do not match the digest of the {meta.records} written")

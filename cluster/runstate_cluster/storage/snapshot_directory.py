@@ -1,7 +1,7 @@
-"""The directory of a node's images: `image-1`, `image-2`, … and `CURRENT`, which names the one that counts.
+"""The snapshot directory: `image-1`, `image-2`, … and the file `CURRENT`, which names the active snapshot.
 
-A new image is filled beside the current one and becomes current by one rename. So after a crash at any moment there is
-a whole current image, and whatever else lies there is unfinished or replaced and can be removed.
+A new snapshot is filled next to the current one and activated by one atomic rename. After a crash there is always a
+complete current snapshot. Any other is incomplete or obsolete and can be removed.
 """
 
 import os
@@ -25,25 +25,25 @@ def current_name(path: Path) -> str | None:
     except FileNotFoundError:
         return None
     except (OSError, UnicodeDecodeError) as error:
-        raise SnapshotError(f"{file} cannot be read: {error}") from error
+        raise SnapshotError(f"failed to read {file}: {error}") from error
     if not _NAME.fullmatch(name):
-        raise SnapshotError(f"{file} is damaged: it names {name[:40]!r}")
+        raise SnapshotError(f"{file} is corrupt: it contains {name[:40]!r}")
     if not (path / name).is_dir():
-        raise SnapshotError(f"{file} names {name}, which is gone")
+        raise SnapshotError(f"{file} names {name}, which does not exist")
     return name
 
 
 class SnapshotDirectory:
-    """`runstate_cluster.runtime.interfaces.ImageFolder` on a disk. The directory is made when it is not there."""
+    """`SnapshotStore` on disk. Creates the directory if necessary."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self._current = path / CURRENT_FILE
         try:
             make_directory(path)
-            sync_directory(path)  # what a killed process had switched to is seen, and perhaps not on the disk yet
+            sync_directory(path)  # a killed process may have left its switch of CURRENT unsynced
         except OSError as error:
-            raise SnapshotError(f"{path} cannot be made: {error.strerror}") from error
+            raise SnapshotError(f"failed to create {path}: {error.strerror}") from error
 
     def current(self) -> str | None:
         return current_name(self.path)
@@ -58,17 +58,17 @@ class SnapshotDirectory:
             file = LmdbFile(str(path), draft=draft)
             sync_directory(path)
         except OSError as error:
-            raise SnapshotError(f"{path} cannot be made: {error.strerror}") from error
+            raise SnapshotError(f"failed to create {path}: {error.strerror}") from error
         return file
 
     def switch(self, name: str) -> None:
         try:
             write_durably(self._current, name.encode() + b"\n")
         except OSError as error:
-            raise SnapshotError(f"{self._current} cannot be written: {error.strerror}") from error
+            raise SnapshotError(f"failed to write {self._current}: {error.strerror}") from error
 
     def remove(self, name: str) -> None:
         try:
             shutil.rmtree(self.path / name)
         except OSError as error:
-            raise SnapshotError(f"{self.path / name} cannot be removed: {error.strerror}") from error
+            raise SnapshotError(f"failed to remove {self.path / name}: {error.strerror}") from error

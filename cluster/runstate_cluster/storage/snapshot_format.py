@@ -1,7 +1,8 @@
-"""What an image of the state consists of on disk: one pair a record, and one that says what the image is.
+"""The on-disk snapshot format: one key-value pair per record, plus one for the metadata.
 
-A record stands under its name (`runstate_statemachine.store.snapshot.record_name`) as its hash followed by its content. So a
-changed record costs one hash, its old one is read from disk, and a damaged record is told apart.
+A record's key is its name (`runstate_statemachine.store.snapshot.record_name`). Its value is its hash followed by its
+content. Updating the digest for a changed record therefore takes one hash, since the old hash is read from disk. The
+hash also reveals corrupt records.
 """
 
 import zlib
@@ -12,25 +13,30 @@ from runstate_cluster.wal.records import WalIdentity
 from runstate_statemachine.store.snapshot import HASH_BYTES, SnapshotValues, record_hash
 
 META_KEY = b"\x00meta"
-FIRST_NAME = b"\x01"  # below the name of every record, above META_KEY
+FIRST_NAME = b"\x01"  # sorts after META_KEY and before every record name
 
 _MAGIC = b"runstate image\n"
 _encode = msgspec.msgpack.Encoder().encode
 
 
 class SnapshotError(Exception):
-    """The image cannot be read, trusted or written. The message says what is wrong; the node must not go on with it."""
+    """The snapshot cannot be read, trusted or written, and the node must not continue with it."""
 
 
 class NewerSnapshotError(SnapshotError):
-    """It is of a later release. Nothing is wrong with it."""
+    """The snapshot is intact, but a later release wrote it."""
 
 
 class SnapshotMeta(msgspec.Struct, frozen=True, array_like=True):
-    """What an image is.
+    """The metadata of a snapshot.
 
-    owner: the journal that it belongs to. index, term: the log entry that it ends with. content, records: content
-    digest and number of its records. values: the machine's own.
+    Attributes:
+        owner: The identity of the WAL that it belongs to.
+        index: Index of the last entry that it includes.
+        term: Term of that entry.
+        content: Digest of all records.
+        records: Number of records.
+        values: The state machine's state outside its tables.
     """
 
     owner: WalIdentity
@@ -50,29 +56,31 @@ def encode_meta(meta: SnapshotMeta) -> bytes:
 
 
 def decode_meta(data: bytes) -> SnapshotMeta:
-    """Raises ImageError for what `encode_meta` did not make."""
+    """Decode the output of `encode_meta`. Raises SnapshotError for anything else."""
     content = data[4:]
     if zlib.crc32(content).to_bytes(4, "big") != data[:4]:
-        raise SnapshotError("its description is damaged: the checksum does not match")
+        raise SnapshotError("the snapshot metadata is corrupt: checksum mismatch")
     if not content.startswith(_MAGIC):
-        raise SnapshotError("it is no image of this system")
+        raise SnapshotError("the data is not a runstate snapshot")
     try:
         return _meta_decoder.decode(content[len(_MAGIC) :])
     except msgspec.DecodeError as error:
-        raise SnapshotError(f"its description cannot be read ({error}): start the release that wrote it") from error
+        raise SnapshotError(
+            f"failed to decode the snapshot metadata ({error}): start the release that wrote it"
+        ) from error
 
 
 def seal(name: bytes, data: bytes) -> tuple[bytes, bytes]:
-    """(hash, stored value) of a record."""
+    """Return a record's hash and its stored value (the hash followed by the content)."""
     hashed = record_hash(name, data)
     return hashed, hashed + data
 
 
 def hash_of(stored: bytes) -> bytes:
-    """The hash in a stored value."""
+    """Return the hash part of a stored value."""
     return stored[:HASH_BYTES]
 
 
 def data_of(stored: bytes) -> bytes:
-    """The record in a stored value."""
+    """Return the content part of a stored value."""
     return stored[HASH_BYTES:]

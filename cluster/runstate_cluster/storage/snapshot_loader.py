@@ -1,7 +1,7 @@
-"""A store made of an image, in steps between which the loop runs, with every record and the whole digest checked.
+"""Load a snapshot into a new store, verifying every record and the overall digest.
 
-The image is read in the image thread, and the records become objects on the loop, a few at a time: another thread
-would hold the interpreter for as long, and longer at a stretch.
+The snapshot thread reads the file. Records are decoded on the event loop in small steps, because a decoding thread
+would hold the GIL just as long in total, and for longer at a time.
 """
 
 import asyncio
@@ -16,25 +16,26 @@ from runstate_statemachine.store.tables import Store
 
 READ_BYTES = 512 << 10
 STEP_RECORDS = LOADED_AT_ONCE  # about 5 ms
-INDEX_STEP_RECORDS = 8_192  # records, at the end; about as long
+INDEX_STEP_RECORDS = 8_192  # records per step when sorting the indexes; also about 5 ms
 
 
 async def load_snapshot(
-    image: Snapshot, worker: Worker, progress: Callable[[int], None] = lambda _: None
+    snapshot: Snapshot, worker: Worker, progress: Callable[[int], None] = lambda _: None
 ) -> tuple[SnapshotMeta, Store]:
-    """The store that the image holds. progress: called now and then with the number of records that are done.
+    """Return the snapshot's metadata and a store with its records.
 
-    Raises ImageError for an image that is damaged or of another release.
+    `progress` is called periodically with the number of records loaded. Raises SnapshotError if the snapshot is corrupt
+    or from another release.
     """
-    meta, snapshot = await worker.run(image.reader)
+    meta, reader = await worker.run(snapshot.reader)
     loader = Loader()
     try:
         _check_release(meta)
         name: bytes | None = None
-        while records := await worker.run(partial(snapshot.after, name, READ_BYTES)):
+        while records := await worker.run(partial(reader.after, name, READ_BYTES)):
             for place, (name, stored) in enumerate(records, start=1):
                 if loader.add(name, data_of(stored)) != hash_of(stored):
-                    raise SnapshotError(f"record {name[:80]!r} is damaged: its hash does not match")
+                    raise SnapshotError(f"snapshot record {name[:80]!r} is corrupt: hash mismatch")
                 if place % STEP_RECORDS == 0:
                     await asyncio.sleep(0)
             progress(loader.content.records)
@@ -47,11 +48,11 @@ async def load_snapshot(
     except SnapshotStateError as error:
         raise SnapshotError(str(error)) from error
     finally:
-        worker.submit(snapshot.close)
+        worker.submit(reader.close)
     if (loader.content.digest, loader.content.records) != (meta.content, meta.records):
         raise SnapshotError(
-            f"it holds {loader.content.records} records with the digest {loader.content.digest.hex()[:16]}, but "
-            f"{meta.records} with {meta.content.hex()[:16]} were written"
+            f"the snapshot is corrupt: it has {loader.content.records} records with digest "
+            f"{loader.content.digest.hex()[:16]}, expected {meta.records} with digest {meta.content.hex()[:16]}"
         )
     return meta, loader.store
 
@@ -60,10 +61,10 @@ def _check_release(meta: SnapshotMeta) -> None:
     try:
         check_values(meta.values)
     except SnapshotStateError as error:
-        raise NewerSnapshotError(f"the image is of a later release: {error}") from None
+        raise NewerSnapshotError(f"the snapshot is from a later release: {error}") from None
 
 
 async def drop_store(store: Store) -> None:
-    """Free a store that nobody uses any more, in steps between which the loop runs."""
+    """Free an unused store in small steps, yielding to the event loop between them."""
     for _ in drop(store):
         await asyncio.sleep(0)

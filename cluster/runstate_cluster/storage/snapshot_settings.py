@@ -1,6 +1,6 @@
-"""How often images are taken, how much of the log is kept behind them, and how they travel. All bounds in one place.
+"""Intervals and size limits for snapshots, log compaction and snapshot transfers.
 
-Tests make them small; a running node uses them as they are, but for `kept_entries`, which is an option.
+Tests use smaller values. A node uses the defaults, except that the `log_kept_entries` option sets `kept_entries`.
 """
 
 from dataclasses import dataclass
@@ -8,13 +8,19 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class SnapshotSettings:
-    """every_s: pause between two images, which is about how much of the log a restart applies.
+    """Snapshot settings.
 
-    kept_entries, kept_bytes: of the log, kept behind the image for followers that are a little slow; whichever is less.
-    A follower that needs more gets an image. chunk_bytes, window_chunks: how an image is sent, and how much of it may
-    be on its way. transfer_log_bytes: how much the log may grow while one is sent; then the transfer begins again, with
-    a newer image. stalled_s: a transfer without progress for so long is given up. again_s: pause after one that failed.
-    compare_every_s: how often the nodes compare the contents of their images.
+    Attributes:
+        every_s: Interval between snapshots, and so roughly how much log a restart replays.
+        kept_entries: Maximum number of entries retained for lagging followers. A follower that is further behind
+            receives a snapshot.
+        kept_bytes: Maximum size of those entries.
+        chunk_bytes: Size of one chunk of a transfer.
+        window_chunks: Maximum number of unacknowledged chunks.
+        transfer_log_bytes: How much the log may grow during a transfer before it restarts with a newer snapshot.
+        stalled_s: Time without progress after which a transfer is aborted.
+        retry_s: Delay before retrying a failed transfer.
+        compare_every_s: Interval between state hash checks.
     """
 
     every_s: float = 0.5

@@ -1,7 +1,7 @@
-"""A copy of every committed entry, for checkers that replay the log later: a file that only grows.
+"""An append-only copy of every committed entry, for test tools that replay the log later.
 
-Off unless `journal_archive` names a directory. It is written when an entry is applied, is never synced, and nothing
-ever depends on it; a restart goes on where it ends, and drops a torn end.
+The archive is enabled by the `journal_archive` option. Entries are written when they are applied. The file is never
+fsynced and the node never depends on it. After a restart, writing resumes after the last complete record.
 """
 
 from collections.abc import Iterator
@@ -18,7 +18,7 @@ _decode = msgspec.msgpack.Decoder(LogRecord).decode
 
 
 class Archive:
-    """One node's file, `NODE.log` in the directory."""
+    """One node's archive: the file `NODE.log` in the archive directory."""
 
     def __init__(self, directory: Path, node_id: str) -> None:
         directory.mkdir(parents=True, exist_ok=True)
@@ -31,7 +31,7 @@ class Archive:
         self._file.seek(end)
 
     def add(self, index: int, term: int, command: bytes) -> None:
-        """Keep a committed entry. One that is kept already (a restart replays the log) is passed over."""
+        """Append a committed entry. Entries that a restart replays are already archived, and are skipped."""
         if index <= self._last_index:
             return
         body = _encode((command, index, term))
@@ -43,13 +43,13 @@ class Archive:
 
 
 def read_archive(path: Path) -> Iterator[LogRecord]:
-    """The entries of an archive in log order, as (command, index, term), as far as they are whole."""
+    """Yield the complete entries of an archive in log order, as (command, index, term)."""
     for _, record in _records(path):
         yield record
 
 
 def _records(path: Path) -> Iterator[tuple[int, LogRecord]]:
-    """Whole records, each with the position of its end."""
+    """Yield each complete record with the file offset of its end."""
     if not path.exists():
         return
     with path.open("rb") as file:

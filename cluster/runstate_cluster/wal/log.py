@@ -1,15 +1,14 @@
-"""The Raft log with term and vote: what a node promised, durable by one transaction and one sync a turn.
+"""The Raft log with the current term and vote, backed by the write-ahead log (WAL).
 
-It has PySyncObj's journal interface, so positions count from the first entry that is kept. Changes are buffered;
-`sync` makes all of them durable together. Recent entries are held in memory, within a bound of bytes; older ones are
-read from disk.
+`Wal` implements PySyncObj's journal interface, in which positions count from the first retained entry. Changes are
+buffered until `sync` makes all of them durable in one transaction. Recent entries are cached in memory, and older ones
+are read from disk.
 
-Invariants: indexes have no gap, terms never go down, the current term is at least the last entry's, a vote is never
-taken back within its term. What is durable is always a state that the node was in. After a failed sync nobody can
-know what is durable, so every later call fails: the node has to end.
-It must never forget a change that was not written, and never say that something is durable before it is.
-
-How a journal begins: with its identity and, for whoever is there from the start, the entry of genesis.
+Invariants:
+- Indexes have no gaps, and terms never decrease along the log.
+- The current term is at least the term of the last entry, and a vote never changes within its term.
+- The durable state is always a state that the node was in. No change is reported as durable before it is.
+- After a failed sync the durable state is unknown, so every later call fails and the node must exit.
 """
 
 from collections.abc import Iterator
@@ -31,9 +30,13 @@ from runstate_cluster.wal.segments import SEGMENT_BYTES
 from runstate_cluster.wal.store import WalStore
 from runstate_cluster.wal.tail_cache import NO_BOUND, TailCache, limit_to_bytes
 
-# Raft never elects anybody in a term below 1, and nobody votes before genesis, so that term 1 belongs to the bootstrap
-# alone: the log is (1, term 1) on every node and each later leader has a term of 2 or more. Term 0 would not do: for an
-# empty log PySyncObj makes up an entry (1, term 0), which would pass for the genesis of any cluster.
+__all__ = ["ENTRY_COMMAND", "FORMAT", "LogEntry", "Wal", "WalError", "WalIdentity"]
+
+TAIL_CACHE_BYTES = 32 << 20
+
+# Term 1 is reserved for bootstrap: no node votes before genesis, so every log starts with (index 1, term 1) and every
+# leader has a term of 2 or more. Term 0 cannot be used, because PySyncObj fills an empty log with a placeholder (index
+# 1, term 0) that would match the genesis entry of any cluster.
 GENESIS_INDEX = 1
 GENESIS_TERM = 1
 
@@ -46,11 +49,11 @@ def create_wal(
     points: Failpoints | None = None,
     segment_bytes: int = SEGMENT_BYTES,
 ) -> None:
-    """Begin a journal in the directory `path`, durable when this returns. Arguments and errors: `Journal.create`."""
+    """Durably create a WAL in the directory `path`. See `Wal.create` for arguments and errors."""
     store = WalStore(path, create=True, points=points, segment_bytes=segment_bytes)
     try:
         if store.identity is not None:
-            raise WalError(f"there is a journal in {path} already, of {store.identity}: it is left as it is.")
+            raise WalError(f"failed to create the WAL: {path} already contains one, of {store.identity}.")
         if genesis is None:
             store.commit(WalState(), [], identity=identity)
         else:
@@ -58,18 +61,13 @@ def create_wal(
             state = WalState(term, None, index, first_index=index, last_index=index, last_term=term)
             store.commit(state, [(ENTRY_COMMAND + genesis, index, term)], identity=identity, genesis=genesis)
     except OSError as error:
-        raise WalError(f"the journal in {path} cannot be begun: {error}.") from error
+        raise WalError(f"failed to create the WAL in {path}: {error}.") from error
     finally:
         store.close()
 
 
-__all__ = ["ENTRY_COMMAND", "FORMAT", "LogEntry", "Wal", "WalError", "WalIdentity"]
-
-TAIL_CACHE_BYTES = 32 << 20
-
-
 class Wal:
-    """The journal of one node. Not thread-safe."""
+    """The Raft log of one node. Not thread-safe."""
 
     def __init__(
         self,
@@ -79,27 +77,33 @@ class Wal:
         window_bytes: int = TAIL_CACHE_BYTES,
         segment_bytes: int = SEGMENT_BYTES,
     ) -> None:
-        """Open the journal in the directory `path` and check every record.
+        """Open the WAL and verify every record.
 
-        window_bytes: about how much of the end of the log is kept in memory. segment_bytes: size of a new
-        file. Raises JournalError when there is none, or when it is damaged, mixed or of another format.
+        Args:
+            path: The WAL directory.
+            failpoints: Faults to inject in tests.
+            window_bytes: Approximate size of the in-memory cache of recent entries.
+            segment_bytes: Size of new segment files.
+
+        Raises:
+            WalError: The WAL is missing, corrupt, mixed with another WAL or in another format.
         """
         self._store = WalStore(path, points=failpoints, segment_bytes=segment_bytes)
         self.path = path
         self._failure: WalError | None = None
         self._dirty = False
-        self._flushing_fd: int | None = None  # the file that is flushed
+        self._flushing_fd: int | None = None  # set between begin_sync and end_sync
         try:
             if self._store.identity is None:
-                raise WalError(f"the journal in {path} was never begun: bootstrap the cluster first.")
+                raise WalError(f"the WAL in {path} is not initialized: run `runstate bootstrap` first.")
             self._identity = self._store.identity
             self._mark = self._store.mark
             state = self._store.state
             self._term, self._vote, self._commit_index = state.term, state.vote, state.commit_index
             self._first, self._last = state.first_index, state.last_index
-            self._written_index = self._last  # the file has first ... written as the log has them
+            self._written_index = self._last  # entries up to here are the same on disk
             self._head: LogEntry | None = None
-            self._cache = TailCache(window_bytes, [])  # the end of the log; empty only when the log is
+            self._cache = TailCache(window_bytes, [])  # empty only if the log is empty
             for entry in self._store.scan():
                 self._cache.append(entry)
                 self._cache.shrink(entry[1])
@@ -117,15 +121,15 @@ class Wal:
         failpoints: Failpoints | None = None,
         segment_bytes: int = SEGMENT_BYTES,
     ) -> "Wal":
-        """Begin a journal in the directory `path`, durable when this returns.
+        """Durably create a WAL in the directory `path` and open it. Raises WalError if one already exists.
 
-        genesis: the encoded entry that becomes entry 1 of term 1, known to be committed; without it the log is empty
-        (a node that joins later gets entry 1 from the leader). Raises JournalError when there is a journal already.
+        `genesis` is the encoded entry that becomes the committed entry 1 of term 1. Without it the log starts empty,
+        and the node receives entry 1 from the leader.
         """
         create_wal(path, identity, genesis, points=failpoints, segment_bytes=segment_bytes)
         return cls(path, failpoints=failpoints, segment_bytes=segment_bytes)
 
-    # ------------------------------------------------------------------ what it holds
+    # ------------------------------------------------------------------ state
 
     @property
     def identity(self) -> WalIdentity:
@@ -133,22 +137,22 @@ class Wal:
 
     @property
     def genesis(self) -> bytes | None:
-        """The encoded entry 1 of the cluster, kept also after the log's head was removed."""
+        """The cluster's encoded entry 1. It remains available after log compaction."""
         return self._store.genesis
 
     @property
     def mark(self) -> InstallMark | None:
-        """The install that is under way, if any."""
+        """The marker of the snapshot installation in progress, if any."""
         return self._mark
 
     @property
     def dirty(self) -> bool:
-        """True when there is something that is not durable."""
+        """Whether any change is not yet durable."""
         return self._dirty or self._flushing_fd is not None
 
     @property
     def first_index(self) -> int:
-        """Index of the first entry kept; 1 for an empty log."""
+        """Index of the first retained entry; 1 for an empty log."""
         return self._first
 
     @property
@@ -163,7 +167,7 @@ class Wal:
 
     @property
     def durable_index(self) -> int:
-        """Index of the last entry on disk. When the log was truncated since, that entry may be another one now."""
+        """Index of the last entry on disk. After an unsynced truncation, the log may have a different entry there."""
         self._check()
         return self._store.state.last_index
 
@@ -189,16 +193,16 @@ class Wal:
     @overload
     def __getitem__(self, item: slice) -> list[LogEntry]: ...
     def __getitem__(self, item: int | slice) -> LogEntry | list[LogEntry]:
-        """As a list of entries; positions count from the first entry kept."""
+        """Index or slice the log like a list. Positions count from the first retained entry."""
         self._check()
         if isinstance(item, slice):
             start, stop, step = item.indices(len(self))
             if step != 1:
-                raise ValueError("the log is read forwards, one by one")
+                raise ValueError("log slices must have a step of 1")
             return self.entries(self._first + start, stop - start)
         index = self._first + item if item >= 0 else self._last + 1 + item
         if not self._first <= index <= self._last:
-            raise IndexError(f"position {item} of a log of {len(self)} entries")
+            raise IndexError(f"position {item} is out of range for a log of {len(self)} entries")
         return self._entry(index)
 
     def _entry(self, index: int) -> LogEntry:
@@ -206,19 +210,19 @@ class Wal:
             return self._cache[index]
         if index != self._first:
             return self._store.read(index, 1, NO_BOUND)[0]
-        if self._head is None:  # PySyncObj asks for the first entry all the time
+        if self._head is None:  # cached because PySyncObj reads it constantly
             self._head = self._store.read(index, 1, NO_BOUND)[0]
         return self._head
 
     def entries(self, index: int, count: int, max_bytes: int = NO_BOUND) -> list[LogEntry]:
-        """Entries from `index` on: the way to read a long log in pieces.
+        """Return up to `count` entries starting at `index`, or an empty list if `index` is past the end.
 
-        count: at most so many. max_bytes: once there is one, no more than so many bytes of commands.
-        Returns an empty list behind the end of the log; raises IndexError below its first entry.
+        The commands total at most `max_bytes`, except that the first entry is always returned. Raises IndexError if
+        `index` has been compacted.
         """
         self._check()
         if index < self._first:
-            raise IndexError(f"entry {index} was removed, the first one kept is {self._first}")
+            raise IndexError(f"entry {index} has been compacted; the first retained entry is {self._first}")
         end = min(index + count, self._last + 1)
         if index >= end:
             return []
@@ -231,7 +235,7 @@ class Wal:
         return limit_to_bytes(older + self._cache.between(border, end), max_bytes)
 
     def term_at(self, index: int) -> int:
-        """Term of the entry at this index; raises IndexError when it is not in the log."""
+        """Return the term of the entry at `index`. Raises IndexError if it is not in the log."""
         self._check()
         if not self._first <= index <= self._last:
             raise IndexError(f"entry {index} is not in the log, which has {self._first} to {self._last}")
@@ -246,14 +250,14 @@ class Wal:
         return self._vote
 
     def getRaftCommitIndex(self) -> int:  # noqa: N802
-        """The newest commit index set; after a restart, one that was committed then or earlier (0: none known)."""
+        """Return the last commit index set. After a restart it may be an older one, or 0 if none is known."""
         self._check()
         return self._commit_index
 
-    # ------------------------------------------------------------------ changing; durable after the next sync
+    # ------------------------------------------------------------------ changes, durable after the next sync
 
     def add(self, command: bytes, idx: int, term: int) -> None:
-        """Append one entry. An empty log takes any index, any other the next one only."""
+        """Append one entry. Its index must follow the last one, unless the log is empty."""
         self._check_writable()
         if not self._cache:
             self._first, self._last, self._head = idx, idx - 1, None
@@ -261,7 +265,8 @@ class Wal:
             raise WalError(f"entry {idx} does not follow {self._last}: the log would have a gap")
         if not self.last_term <= term <= self._term:
             raise WalError(
-                f"entry {idx} has term {term}, but the last one {self.last_term} and the current term is {self._term}"
+                f"entry {idx} has term {term}, which is not between the last entry's term {self.last_term} and the "
+                f"current term {self._term}"
             )
         self._cache.append((command, idx, term))
         self._last = idx
@@ -292,7 +297,7 @@ class Wal:
         self._dirty = True
 
     def deleteEntriesTo(self, entryTo: int) -> None:  # noqa: N802, N803
-        """Remove the head: all entries before this position."""
+        """Compact: remove all entries before this position."""
         self._check()
         if entryTo <= 0:
             return
@@ -304,10 +309,10 @@ class Wal:
         self._dirty = True
 
     def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:  # noqa: N802, N803
-        """Set the current term and the vote in it. Raises JournalError for what Raft forbids."""
+        """Set the current term and vote. Raises WalError if the term would decrease or a vote would change."""
         self._check_writable()
         if term < self._term:
-            raise WalError(f"the current term would go down from {self._term} to {term}")
+            raise WalError(f"the current term would decrease from {self._term} to {term}")
         if term == self._term and self._vote is not None and votedForNodeId != self._vote:
             raise WalError(f"the vote of term {term} would change from {self._vote} to {votedForNodeId}")
         if (term, votedForNodeId) != (self._term, self._vote):
@@ -315,21 +320,21 @@ class Wal:
             self._dirty = True
 
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None:  # noqa: N802, N803
-        """A hint for the next start. Written along with the next change, never a reason to sync."""
+        """Set the commit index, a hint for the next startup. It is written with the next change and forces no sync."""
         self._check()
         self._commit_index = raftCommitIndex
 
     def set_mark(self, mark: InstallMark | None) -> None:
-        """Note that an install is under way, or (None) that none is."""
+        """Record that a snapshot installation is in progress, or clear the marker with None."""
         self._check_writable()
         if mark != self._mark:
             self._mark = mark
             self._dirty = True
 
     def sync(self) -> None:
-        """Make every change so far durable, by one transaction and one sync, if there is any. Blocks meanwhile.
+        """Make all buffered changes durable with one transaction and one fsync. Blocks until the disk is done.
 
-        Raises JournalError when it failed, and so does every call from then on.
+        Raises WalError on failure, as does every later call.
         """
         self._check_writable()
         if self._dirty:
@@ -339,10 +344,10 @@ class Wal:
             self._on_synced()
 
     def begin_sync(self) -> int | None:
-        """As `sync`, but the caller flushes the file that is returned, and then calls `end_sync`.
+        """Write the buffered changes and return a file descriptor for the caller to fsync before calling `end_sync`.
 
-        In between the log's head may be removed, and nothing else be changed. Returns None and does nothing when there
-        is nothing to flush, or when one flush is not enough. Raises JournalError.
+        Until then, log compaction is the only change allowed. Returns None and does nothing if there are no changes, or
+        if they need more than one fsync. Raises WalError.
         """
         self._check_writable()
         if self._dirty:
@@ -352,7 +357,7 @@ class Wal:
         return self._flushing_fd
 
     def end_sync(self, error: OSError | None) -> None:
-        """The flush ended, well or with this error. Raises JournalError."""
+        """Complete the sync started by `begin_sync`. Raises WalError if the fsync failed with `error`."""
         assert self._flushing_fd is not None
         with self._record_failure():
             if error is not None:
@@ -387,8 +392,8 @@ class Wal:
     def _check_writable(self) -> None:
         self._check()
         if self._flushing_fd is not None:
-            raise WalError("the journal would be changed while it is flushed")
+            raise WalError("the WAL cannot be changed while a sync is in progress")
 
     def close(self) -> None:
-        """Close the file. What was not synced was promised to nobody and is dropped."""
+        """Close the files and discard unsynced changes, none of which were acknowledged."""
         self._store.close()

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from runstate_cluster.wal.records import LogEntry, WalError
 from runstate_cluster.wal.sectors import SECTOR_BYTES
-from runstate_cluster.wal.segments import Segments, segment_sizes
+from runstate_cluster.wal.segments import Segments, segment_name, segment_sizes
 from runstate_cluster.wal.store import WalStore
 
 ATTEMPTS = 10
@@ -23,7 +23,7 @@ class _CopiedSegments(Segments):
         self.truncated: tuple[int, int] | None = None  # segment number and length
         self._data: dict[int, bytes] = {}
         for number, size in segment_sizes(path).items():
-            self.files[number] = Path(path, f"log-{number}-{size}")
+            self.files[number] = Path(path, segment_name(number, size))
             data = self.files[number].read_bytes()
             if len(data) < size:
                 self.truncated = number, len(data)
@@ -47,7 +47,7 @@ class _CopiedSegments(Segments):
 
 
 class WalCopy(WalStore):
-    """The log up to the first damaged record. damage: describes that record; None if the WAL is intact."""
+    """The log up to the first corrupt record. `damage` describes that record, and is None if the WAL is intact."""
 
     def __init__(self, path: str) -> None:
         self.damage: str | None = None
@@ -77,13 +77,13 @@ class WalCopy(WalStore):
             self.damage = f"{self.damage or ''} {truncated}".lstrip()
 
     def _damaged(self, number: int, offset: int, what: str) -> WalError:
-        return WalError(f"{self._copied.files[number]} is damaged at offset {offset}: {what}.")
+        return WalError(f"{self._copied.files[number]} is corrupt at offset {offset}: {what}.")
 
 
 def copy_wal(path: str) -> WalCopy:
-    """Copy the WAL of a stopped or running node. Raises JournalError or OSError.
+    """Copy the WAL of a stopped or running node. Raises WalError or OSError.
 
-    A copy that overlaps a write can look damaged, so damage counts only if the next copy has the same.
+    A copy that overlaps a write can look corrupt, so corruption is reported only if the next copy shows the same.
     """
     damage = None
     for _ in range(ATTEMPTS):

@@ -1,4 +1,4 @@
-"""What the journal writes: records, each a change of the log with the state behind it. Pure functions of bytes."""
+"""WAL record types and their encoding. A record holds one change to the log and the Raft state after it."""
 
 import zlib
 from collections.abc import Sequence
@@ -9,32 +9,33 @@ from runstate_cluster.runtime.interfaces import InstallMark
 
 FORMAT = 2
 
-# PySyncObj reads the first byte of a command as its type. Ours has one type for ever (its own number commands by
-# their place in a sorted list, which changes with the code).
+# PySyncObj reads the first byte of a command as its type. This value is fixed, whereas PySyncObj numbers its own
+# commands by their position in a sorted list, which changes with the code.
 ENTRY_COMMAND = b"\x20"
 
 LogEntry = tuple[bytes, int, int]  # command, index, term; the order is PySyncObj's
 
 REPLACE_NODE_ADVICE = (
-    "The other members still have what it acknowledged: move the data directory away, start this node with an empty "
-    "one and admit its new incarnation. Never run a node on a journal that was edited or pieced together."
+    "The other members still have every write that this node acknowledged. Move the data directory aside, start the "
+    "node with an empty one and run `runstate node admit`. Never start a node on a WAL that was edited or assembled "
+    "from several copies."
 )
 
 
 class WalError(Exception):
-    """The journal cannot be trusted or written. The message says what is wrong and what to do. The node must end."""
+    """The WAL cannot be trusted or written, and the node must exit. The message gives the cause and the remedy."""
 
 
 def write_error(path: str, error: BaseException) -> WalError:
-    """For a write or a sync that failed."""
+    """Build the error for a failed write or fsync."""
     return WalError(
-        f"the journal in {path} could not be written: {error or type(error).__name__}. Free space on the disk or "
-        "replace it, then start the node again. Nothing was acknowledged that is not on disk."
+        f"failed to write the WAL in {path}: {error or type(error).__name__}. Free some space or replace the disk, "
+        "then restart the node. No unsynced write was acknowledged."
     )
 
 
 class WalIdentity(msgspec.Struct, frozen=True, array_like=True):
-    """Whose journal this is. Written with its first transaction and equal to the directory's and every hello's."""
+    """The owner of a WAL. It is written by the first transaction and matches identity.json and the peer handshake."""
 
     cluster_id: str
     node_id: str
@@ -44,14 +45,15 @@ class WalIdentity(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def owner(self) -> int:
-        """The mark in every record: 32 bits of who wrote it."""
+        """A 32-bit hash of the identity, stored in every sector."""
         return zlib.crc32(f"{self.cluster_id}/{self.node_id}/{self.incarnation}".encode())
 
 
 class WalState(msgspec.Struct, frozen=True, array_like=True):
-    """What Raft keeps beside the log, and the log's ends. Rewritten by every transaction.
+    """Raft's persistent state and the bounds of the log. Every transaction rewrites it.
 
-    commit_index is a hint: known to be committed, maybe not the newest. An empty log has first_index 1, last_index 0.
+    `commit_index` is a hint: that entry is committed, but later ones may be too. An empty log has `first_index` 1 and
+    `last_index` 0.
     """
 
     term: int = 0
@@ -63,10 +65,14 @@ class WalState(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SegmentHeader(msgspec.Struct, frozen=True, array_like=True):
-    """What the first record of each segment says besides, so that all older ones can be removed.
+    """Metadata repeated in the first record of each segment, so that older segments can be removed.
 
-    number: of the segment. follows: the owner of the segments before it; another one than the identity's
-    only where the journal became another cluster's.
+    Attributes:
+        number: The segment's number.
+        follows: The owner hash of the preceding segment. It differs from `identity.owner` only where `runstate recover`
+            gave the WAL a new cluster ID.
+        identity: The owner of the WAL.
+        genesis: The cluster's encoded entry 1.
     """
 
     number: int
@@ -76,9 +82,14 @@ class SegmentHeader(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True):
-    """One transaction: entries that take the place of all from the first of them on, and the state behind that.
+    """One WAL transaction.
 
-    marked: whether `mark` is said anew; the first record of a segment always does.
+    Attributes:
+        state: The state after the transaction.
+        entries: Replace the log from the index of the first of them onward.
+        marked: Whether this record sets `mark`. Always true in the first record of a segment.
+        mark: The marker of the snapshot installation in progress, if any.
+        head: The segment header, in the first record of a segment only.
     """
 
     state: WalState
@@ -94,8 +105,8 @@ encode_record = _encoder.encode
 
 
 def decode_record(data: bytes) -> Record:
-    """Raises JournalError for what this release does not read."""
+    """Decode a record. Raises WalError if this release cannot read it."""
     try:
         return _record_decoder.decode(data)
     except msgspec.DecodeError as error:
-        raise WalError(f"a record of the journal cannot be read ({error}): start the release that wrote it.") from error
+        raise WalError(f"failed to decode a WAL record ({error}): start the release that wrote it.") from error

@@ -1,17 +1,18 @@
-"""How a record of the journal lies on the disk: in whole sectors, each with a checksum of its own.
+"""The on-disk layout of WAL records: whole 512-byte sectors, each with its own checksum.
 
-A sector is `checksum | owner | sequence | place | content`. The records of a journal are numbered without a gap
-(sequence), a record's sectors by their place in it. A sector that was synced is never written again while its record
-counts, and only one record at a time is not synced yet. So after a crash each sector behind the last whole record is
-one of these: zero, as its file was made; old, a whole sector of a record of a lower sequence, where a file is used
-again; a whole sector of the record that was being written, which nobody was told of. Anything else is damage: of a
-record that was promised. A reader tells the two apart as long as the disk writes a sector of 512 bytes whole or not at
-all, which every disk does that can be bought.
+A sector is `checksum | owner | sequence | place | content`. `sequence` numbers the records without gaps, and `place`
+numbers the sectors of a record. A synced sector is never overwritten while its record is live, and at most one record
+is unsynced. After a crash, each sector after the last complete record is therefore one of:
 
-The last sector of a file is kept for its end: it says, once the record `sequence` is durable in the next file, that it
-is. So a last file that is missing, or lost what it began with, is missed.
+- zeros, from preallocation;
+- a valid sector with a lower sequence number, in a recycled segment;
+- a valid sector of the record being written (a torn write), which was never acknowledged.
 
-It must never take damage for a write that was cut off.
+Anything else is corruption of a record that may have been acknowledged, and must never be treated as a torn write. The
+distinction assumes that the disk writes each 512-byte sector atomically.
+
+The last sector of a segment is reserved for an end marker, written once the next segment has a durable record. It
+reveals a final segment that is missing or has lost its first record.
 """
 
 import struct
@@ -22,15 +23,15 @@ SECTOR_BYTES = 512
 
 _CHECKSUM = struct.Struct(">I")
 _HEADER = struct.Struct(">IQI")  # owner, sequence, place
-_LENGTH = struct.Struct(">I")  # of a record, before its content
-_END = (1 << 32) - 1  # in place of a place
+_LENGTH = struct.Struct(">I")  # the record's length, stored before its content
+_END = (1 << 32) - 1  # the `place` of an end marker
 _HEAD_BYTES = _CHECKSUM.size + _HEADER.size
 CONTENT_BYTES = SECTOR_BYTES - _HEAD_BYTES
 _ZERO = bytes(SECTOR_BYTES)
 
 
 class CorruptionError(Exception):
-    """What stands there is neither whole nor what a write that was cut off leaves."""
+    """The data is neither a valid record nor the result of a torn write."""
 
 
 class Sector(NamedTuple):
@@ -41,7 +42,7 @@ class Sector(NamedTuple):
 
 
 def encode(owner: int, sequence: int, record: bytes) -> bytes:
-    """The sectors of a record."""
+    """Encode a record as sectors."""
     data = _LENGTH.pack(len(record)) + record
     data += bytes(-len(data) % CONTENT_BYTES)
     sectors = []
@@ -54,33 +55,33 @@ def encode(owner: int, sequence: int, record: bytes) -> bytes:
 
 
 def end_marker(owner: int, sequence: int) -> bytes:
-    """The last sector of a file behind which, in the next one, the record `sequence` is durable."""
+    """Return the sector that states that record `sequence` is durable in the next segment."""
     rest = _HEADER.pack(owner, sequence, _END) + bytes(CONTENT_BYTES)
     return _CHECKSUM.pack(zlib.crc32(rest)) + rest
 
 
 def has_end_marker(data: bytes, owner: int, sequence: int) -> bool:
-    """Whether the record of that sequence is known to be in the next file."""
+    """Return whether the segment ends with the marker for record `sequence`."""
     return data[-SECTOR_BYTES:] == end_marker(owner, sequence)
 
 
 def size_of(record_bytes: int) -> int:
-    """The bytes that a record of so many bytes takes on disk."""
+    """Return the size on disk of a record of `record_bytes` bytes."""
     return -(-(_LENGTH.size + record_bytes) // CONTENT_BYTES) * SECTOR_BYTES
 
 
 def decode(sector: bytes) -> Sector | None:
-    """The sector; None when it is zero. Raises Damaged when its checksum does not match."""
+    """Decode a sector, or return None if it is all zeros. Raises CorruptionError on a checksum mismatch."""
     if _CHECKSUM.unpack_from(sector)[0] != zlib.crc32(sector[_CHECKSUM.size :]) or len(sector) != SECTOR_BYTES:
         if sector == _ZERO:
             return None
-        raise CorruptionError("the checksum of a sector does not match")
+        raise CorruptionError("sector checksum mismatch")
     owner, sequence, place = _HEADER.unpack_from(sector, _CHECKSUM.size)
     return Sector(owner, sequence, place, sector[_HEAD_BYTES:])
 
 
 def sector_at(data: bytes, offset: int) -> Sector | None:
-    """The sector at this offset; None when it is zero, damaged or not all there."""
+    """Return the sector at `offset`, or None if it is all zeros, corrupt or incomplete."""
     try:
         return decode(data[offset : offset + SECTOR_BYTES])
     except (CorruptionError, struct.error):
@@ -88,12 +89,12 @@ def sector_at(data: bytes, offset: int) -> Sector | None:
 
 
 def size_at(data: bytes, offset: int) -> int:
-    """The bytes on disk of the record of which the first sector is at this offset and whole."""
+    """Return the size on disk of the record whose valid first sector is at `offset`."""
     return size_of(*_LENGTH.unpack_from(data, offset + _HEAD_BYTES))
 
 
 def record_at(data: bytes, offset: int, owner: int, sequence: int) -> bytes | None:
-    """The record of that owner and sequence which begins at this offset; None when it does not stand there whole."""
+    """Return the record with this owner and sequence number at `offset`, or None if it is absent or incomplete."""
     first = sector_at(data, offset)
     if first is None or first[:3] != (owner, sequence, 0):
         return None
@@ -111,11 +112,10 @@ def record_at(data: bytes, offset: int, owner: int, sequence: int) -> bytes | No
 
 
 def torn_write_bytes(data: bytes, offset: int, owner: int, sequence: int) -> int:
-    """How far behind offset, where no whole record begins, a write of the record `sequence` that was cut off reaches.
+    """Return the length of the torn write of record `sequence` at `offset`, where no complete record starts.
 
-    The end of the file is no part of it. The first record of a file may be of an owner that is new: there the journal
-    begins, or becomes another cluster's.
-    Raises Damaged when that is not all that can be behind the last record.
+    The end marker is not counted. The first record of a segment may have a new owner, because the WAL was created or
+    got a new cluster ID there. Raises CorruptionError if a crash cannot explain the rest of the segment.
     """
     reach = 0
     end_of_data = len(data) - SECTOR_BYTES if has_end_marker(data, owner, sequence) else len(data)
@@ -124,12 +124,12 @@ def torn_write_bytes(data: bytes, offset: int, owner: int, sequence: int) -> int
         if sector is None:
             continue
         if sector.owner != owner and (offset or sector.sequence != sequence):
-            raise CorruptionError("another journal's record stands there")
+            raise CorruptionError("found a record of another WAL")
         if sector.sequence < sequence:
             continue
         if sector.sequence > sequence:
-            raise CorruptionError(f"record {sector.sequence} stands there, but not record {sequence} before it")
+            raise CorruptionError(f"found record {sector.sequence}, but record {sequence} is missing")
         if sector.place * SECTOR_BYTES != start - offset:
-            raise CorruptionError(f"a piece of record {sequence} stands where it does not belong")
+            raise CorruptionError(f"a sector of record {sequence} is misplaced")
         reach = start - offset + SECTOR_BYTES
     return reach

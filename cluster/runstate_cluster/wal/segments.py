@@ -1,10 +1,10 @@
-"""The files of a journal: segments of one size, each written from its beginning to its end, the oldest removed first.
+"""WAL segment files: preallocated, written sequentially and removed oldest first.
 
-A segment is full of zeros (or of an older segment's records) and synced before it gets its name, so that a commit never
-changes a file's size: that would cost the disk a second write. A segment that is not needed any more becomes the spare
-from which the next one is made. All are below one directory, which is locked while it is open.
+A segment is filled with zeros (or recycled from an old segment) and synced before it gets its name. A commit therefore
+never changes a file's size, which would cost a second disk write. One obsolete segment is kept as the spare from which
+the next is made. The directory is locked while it is open.
 
-Invariant: `log-<number>-<size>` has that size from the moment it has that name; so a file that was cut off is seen.
+Invariant: `log-<number>-<size>` has that size from the moment it has that name, so truncation is detectable.
 """
 
 import errno
@@ -14,48 +14,53 @@ import re
 from pathlib import Path
 
 SEGMENT_BYTES = 4 << 20
-_FILL_CHUNK_BYTES = 1 << 20  # of zeros written at a time
+_FILL_CHUNK_BYTES = 1 << 20
 _SEGMENT = re.compile(r"log-([1-9][0-9]*)-([1-9][0-9]*)")
 SPARE = "spare"
-LMDB_FILE = "data.mdb"  # of a journal of format 1
+LMDB_FILE = "data.mdb"  # the file of a format 1 WAL
 
 
 class DirectoryInUseError(Exception):
-    """Another process, or this one, has it open."""
+    """The WAL directory is already open, in this process or another."""
+
+
+def segment_name(number: int, size_bytes: int) -> str:
+    """Return the file name of a segment. `segment_sizes` parses these names."""
+    return f"log-{number}-{size_bytes}"
 
 
 def segment_sizes(path: str) -> dict[int, int]:
-    """The segments in the directory by their names: number to size in bytes, the oldest first."""
+    """Map each segment's number to the size in its file name, oldest first."""
     names = os.listdir(path) if os.path.isdir(path) else []
     return dict(sorted((int(match[1]), int(match[2])) for name in names if (match := _SEGMENT.fullmatch(name))))
 
 
 def has_legacy_wal(path: str) -> bool:
-    """Whether there is a journal of format 1 in the directory."""
+    """Return whether the directory contains a format 1 WAL."""
     return os.path.exists(os.path.join(path, LMDB_FILE))
 
 
 class Segments:
-    """The directory `path`, made if need be and locked. segment_bytes: the least size of a new segment."""
+    """The segment files in the directory `path`. `segment_bytes` is the minimum size of a new segment."""
 
     def __init__(self, path: str, segment_bytes: int = SEGMENT_BYTES) -> None:
-        """Raises InUse, or OSError."""
+        """Create the directory if necessary and lock it. Raises DirectoryInUseError or OSError."""
         self._path = Path(path)
         self._segment_bytes = segment_bytes
         self._path.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._directory: int | None = os.open(self._path, os.O_RDONLY | os.O_DIRECTORY)
-        self._write_handle: tuple[int, int] | None = None  # number and file of the segment that is written
-        self._read_handle: tuple[int, int] | None = None  # of the one that was read last
+        self._write_handle: tuple[int, int] | None = None  # (number, descriptor) of the segment being written
+        self._read_handle: tuple[int, int] | None = None  # the same for the segment read last
         try:
             fcntl.flock(self._directory, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             os.close(self._directory)
             raise DirectoryInUseError(f"{path} is already open") from None
-        (self._path / SPARE).unlink(missing_ok=True)  # of an earlier life, perhaps not whole
+        (self._path / SPARE).unlink(missing_ok=True)  # a crash may have left it incomplete
         self.sizes = segment_sizes(path)
 
     def close(self) -> None:
-        """A second time does nothing."""
+        """Close the files and unlock the directory. Idempotent."""
         for opened in (self._write_handle, self._read_handle):
             if opened is not None:
                 os.close(opened[1])
@@ -66,22 +71,21 @@ class Segments:
 
     def _file(self, number: int) -> Path:
         if self._directory is None:
-            raise OSError(errno.EBADF, "the journal is closed")
-        return self._path / f"log-{number}-{self.sizes[number]}"
+            raise OSError(errno.EBADF, "the WAL is closed")
+        return self._path / segment_name(number, self.sizes[number])
 
     def count_stale(self) -> int:
-        """How many stand before a gap: they were being removed, the youngest of them first gone for good."""
+        """Count the segments before the last gap in the numbering. A crash interrupted their removal."""
         known = list(self.sizes)
         return next((place for place in range(len(known) - 1, 0, -1) if known[place - 1] + 1 != known[place]), 0)
 
     # ------------------------------------------------------------------ reading
 
     def read_all(self, number: int) -> bytes:
-        """All of a segment."""
         return self._file(number).read_bytes()
 
     def read(self, number: int, offset: int, count: int) -> bytes:
-        """So many bytes of a segment; fewer at its end."""
+        """Read `count` bytes of a segment, or fewer at its end."""
         if self._read_handle is None or self._read_handle[0] != number:
             opened = os.open(self._file(number), os.O_RDONLY)
             if self._read_handle is not None:
@@ -92,7 +96,7 @@ class Segments:
     # ------------------------------------------------------------------ writing
 
     def create(self, number: int, needed_bytes: int) -> int:
-        """Make the next segment, with room for so many bytes. Returns its size."""
+        """Create the next segment with at least `needed_bytes`, and return its size."""
         spare = self._path / SPARE
         size = self._segment_bytes
         if needed_bytes > size:
@@ -106,7 +110,7 @@ class Segments:
         return size
 
     def _fill(self, file: Path, size: int) -> None:
-        """A file of zeros that are on the disk. Never a file in which there was another one's unfinished write."""
+        """Create a synced file of zeros. It is always a new file, so it cannot contain an earlier torn write."""
         file.unlink(missing_ok=True)
         opened = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         try:
@@ -114,17 +118,17 @@ class Segments:
                 _write(opened, bytes(min(_FILL_CHUNK_BYTES, size - start)), start)
             os.fsync(opened)
         except OSError:
-            file.unlink()  # it may be the last room there is
+            file.unlink()  # the disk may be full
             raise
         finally:
             os.close(opened)
 
     def write(self, number: int, offset: int, data: bytes) -> None:
-        """Durable when it returns."""
+        """Write and fsync."""
         os.fdatasync(self.write_without_sync(number, offset, data))
 
     def write_without_sync(self, number: int, offset: int, data: bytes) -> int:
-        """Write, and leave it to the caller to flush the file that is returned. It is open until another is written."""
+        """Write, and return the descriptor for the caller to fsync. It stays open until another segment is written."""
         if self._write_handle is None or self._write_handle[0] != number:
             if self._write_handle is not None:
                 os.close(self._write_handle[1])
@@ -136,7 +140,7 @@ class Segments:
     # ------------------------------------------------------------------ removing
 
     def drop_last(self) -> None:
-        """Remove the youngest segment, in which nothing is."""
+        """Remove the newest segment, which must be empty."""
         number = max(self.sizes)
         if self._write_handle is not None and self._write_handle[0] == number:
             os.close(self._write_handle[1])
@@ -145,7 +149,7 @@ class Segments:
         del self.sizes[number]
 
     def drop_oldest(self, reuse: bool) -> None:
-        """Remove the oldest segment. reuse: its room may be given to the next one, in place of zeros."""
+        """Remove the oldest segment. With `reuse`, it may become the spare instead."""
         number = min(self.sizes)
         file, spare = self._file(number), self._path / SPARE
         if self._read_handle is not None and self._read_handle[0] == number:

@@ -1,18 +1,18 @@
-"""The journal on disk: a write-ahead log of records, one for each transaction, synced before `commit` returns.
+"""The on-disk WAL: one record per transaction, synced before `commit` returns.
 
-A record changes the end of the log and says the whole state behind that; records are numbered and stand one after the
-other in segments (`runstate_cluster.wal.segments`), in sectors that tell a write that was cut off from damage
-(`runstate_cluster.wal.sectors`). So a commit is one write and one sync of one place. Where each entry stands is kept in
-memory, 8 bytes an entry.
+A record changes the end of the log and carries the complete Raft state. Records are numbered and stored consecutively
+in segment files (`segments`), in checksummed sectors that distinguish a torn write from corruption (`sectors`). A
+commit is one contiguous write and one fsync. The position of each entry is kept in memory, at 8 bytes per entry.
 
-Invariants: after `commit` returned, everything up to it survives a power loss; before, nothing of it is promised. The
-entries first_index ... last_index are there without a gap. Every segment that has one of them, and the last one, are
-kept; older ones are removed, a bounded number a commit.
+Invariants:
+- Once `commit` returns, the record and all earlier ones survive a power loss.
+- The entries from `first_index` to `last_index` are present without gaps.
+- The last segment and every segment with a retained entry are kept. Each commit removes a bounded number of others.
+- Corruption is never repaired, and a WAL is never open twice.
 
-What is read at a start is made durable before it is believed: a process that was killed, or whose sync failed, leaves
-a record that the system knows and the disk does not. A sync alone is not enough: after one that failed the system holds
-the record to be clean. So the last record is written once more, as it is. It must never repair damage, nor be opened
-twice.
+At startup the last record is rewritten and synced before it is trusted. A process that was killed, or whose fsync
+failed, may have left it only in the page cache. Another fsync alone would not help, because the kernel marks pages
+clean after a failed fsync.
 """
 
 import errno
@@ -38,23 +38,23 @@ from runstate_cluster.wal.sectors import SECTOR_BYTES, CorruptionError
 from runstate_cluster.wal.segments import SEGMENT_BYTES, DirectoryInUseError, Segments, has_legacy_wal, segment_sizes
 
 BEFORE_COMMIT = failpoints.declare("journal.before_commit", "a transaction is about to be written and synced")
-AFTER_COMMIT = failpoints.declare("journal.after_commit", "a transaction is durable, nobody has been told")
+AFTER_COMMIT = failpoints.declare("journal.after_commit", "a transaction is durable but not yet acknowledged")
 
-MAX_SEGMENTS_DROPPED = 4  # removed a commit at most: a few milliseconds, and far more than a commit adds
-_SECTOR_BITS = 24  # of a position: segment number above, sector in it below; a record is smaller than 4 GiB
+MAX_SEGMENTS_DROPPED = 4  # per commit: takes a few milliseconds, and is far more than a commit adds
+_SECTOR_BITS = 24  # a position is (segment number << 24) | sector; a record is smaller than 4 GiB
 
 
 def _advice(error: OSError) -> str:
-    """What to do about a file that cannot be used. Only of a disk that fails one would part with."""
+    """Return the remedy for an I/O error. Only a failing disk (EIO) justifies replacing the node."""
     return (
         REPLACE_NODE_ADVICE
         if error.errno == errno.EIO
-        else "Nothing says that it is damaged: mend that and start again."
+        else "There is no sign of corruption: fix the cause and restart the node."
     )
 
 
 class WalStore:
-    """The records of one journal. Used by `runstate_cluster.wal.log`, and by the recovery of a last copy."""
+    """The records of one WAL. Used by `Wal`, and directly by recovery and restore."""
 
     def __init__(
         self,
@@ -65,42 +65,42 @@ class WalStore:
         segment_bytes: int = SEGMENT_BYTES,
         segments: Segments | None = None,
     ) -> None:
-        """Open the journal in the directory `path` and read all of it. segments: used in place of its files.
+        """Open the WAL in the directory `path` and read all of it. If given, `segments` replaces the files there.
 
-        Raises JournalError when it cannot be opened, is damaged, or (without `create`) is not there.
+        Raises WalError if it cannot be opened, is corrupt, or is missing and `create` is false.
         """
         self.path = path
         self._points = points or failpoints.Failpoints()
         if has_legacy_wal(path):
             raise WalError(
-                f"the journal in {path} has format 1, this release reads {FORMAT}: start the release that wrote it."
+                f"the WAL in {path} has format 1, but this release reads {FORMAT}: start the release that wrote it."
             )
         if not segment_sizes(path) and not create:
-            raise WalError(f"there is no journal in {path}.")
+            raise WalError(f"there is no WAL in {path}.")
         self.identity: WalIdentity | None = None
         self.genesis: bytes | None = None
         self.state = WalState()
         self.mark: InstallMark | None = None
         self._owner = 0
         self._sequence = 0
-        # The segment that is written, its size, where the next record goes.
+        # The current segment's number and size, and the offset of the next record.
         self._number = self._size = self._offset = 0
-        self._next_segment_has_record = False  # while loading: whether the next segment is known to have a record
-        self._first_own_segment = 1  # segments before this one are of the journal of another cluster
-        self._pending: tuple[Record, int] | None = None  # what `finish` is for, and its size in bytes
-        self._base = 1  # index of the first position
-        self._positions = array("Q")  # of the record of each entry
+        self._next_segment_has_record = False  # used while loading
+        self._first_own_segment = 1  # earlier segments have the previous cluster ID
+        self._pending: tuple[Record, int] | None = None  # record awaiting `finish`, and its size in bytes
+        self._base = 1  # log index of _positions[0]
+        self._positions = array("Q")  # for each entry, the position of its record
         try:
             self._segments = segments or Segments(path, segment_bytes)
         except DirectoryInUseError as error:
-            raise WalError(f"the journal in {error}.") from error
+            raise WalError(f"the WAL in {error}.") from error
         except OSError as error:
-            raise WalError(f"the journal in {path} cannot be opened: {error}. {_advice(error)}") from error
+            raise WalError(f"failed to open the WAL in {path}: {error}. {_advice(error)}") from error
         try:
             self._load()
         except OSError as error:
             self.close()
-            raise WalError(f"the journal in {path} cannot be read: {error}. {_advice(error)}") from error
+            raise WalError(f"failed to read the WAL in {path}: {error}. {_advice(error)}") from error
         except BaseException:
             self.close()
             raise
@@ -108,7 +108,7 @@ class WalStore:
     def close(self) -> None:
         self._segments.close()
 
-    # ------------------------------------------------------------------ at the start
+    # ------------------------------------------------------------------ startup
 
     def _load(self) -> None:
         stale = self._segments.count_stale()
@@ -122,7 +122,7 @@ class WalStore:
     def _load_segment(self, number: int, last: bool) -> None:
         data = self._segments.read_all(number)
         if len(data) != self._segments.sizes[number]:
-            raise self._damaged(number, 0, f"it has {len(data)} bytes, by its name {self._segments.sizes[number]}")
+            raise self._damaged(number, 0, f"the file has {len(data)} bytes, expected {self._segments.sizes[number]}")
         first = wal_sectors.sector_at(data, 0)
         if not self._sequence and first is not None:  # the oldest segment may begin with any record
             self._sequence, self._owner = first.sequence - 1, first.owner
@@ -131,11 +131,11 @@ class WalStore:
         while (found := wal_sectors.record_at(data, offset, owner, self._sequence + 1)) is not None:
             record = decode_record(found)
             if (record.head is None) != bool(offset):
-                raise self._damaged(number, offset, "a segment begins in its middle")
+                raise self._damaged(number, offset, "the segment header is missing or misplaced")
             if record.head is not None:
                 self._load_header(record.head, owner, number)
             if not self._is_contiguous(record):
-                raise self._damaged(number, offset, "its entries do not follow those before it")
+                raise self._damaged(number, offset, "the record's entries do not follow the previous ones")
             self._apply_record(record, number, offset)
             self._sequence += 1
             last_offset, offset = offset, offset + wal_sectors.size_of(len(found))
@@ -145,29 +145,29 @@ class WalStore:
             raise self._damaged(number, offset, str(error)) from error
         if not last:
             if cut_off or not offset:
-                raise self._damaged(number, offset, "a record is missing there, and there are later ones")
+                raise self._damaged(number, offset, "a record is missing, but later records exist")
             self._next_segment_has_record = wal_sectors.has_end_marker(data, self._owner, self._sequence + 1)
             return
         if wal_sectors.has_end_marker(data, self._owner, self._sequence + 1):
-            raise self._damaged(number, offset, "the segment that followed it is gone")
+            raise self._damaged(number, offset, "the next segment is missing")
         if self._next_segment_has_record and not offset:
-            raise self._damaged(number, offset, "a record is missing there, and it was written")
+            raise self._damaged(number, offset, "a synced record is missing")
         self._number, self._size, self._offset = number, len(data), offset
-        # Whatever was read is on the disk from here on, and nothing of the write that was cut off is.
+        # Make the last record durable and erase any torn write after it.
         self._segments.write(number, last_offset, data[last_offset:offset] + bytes(cut_off))
 
     def _load_header(self, head: SegmentHeader, owner: int, number: int) -> None:
-        """Begin to read a segment: it must be the one that follows those before it."""
+        """Check that a segment continues the previous ones, and adopt its header."""
         identity = head.identity
         if identity.format != FORMAT:
             raise WalError(
-                f"the journal has format {identity.format}, this release reads {FORMAT}: start the release that wrote "
+                f"the WAL has format {identity.format}, but this release reads {FORMAT}: start the release that wrote "
                 "it."
             )
         if head.number != number:
-            raise self._damaged(number, 0, f"it was segment {head.number}")
+            raise self._damaged(number, 0, f"the header belongs to segment {head.number}")
         if identity.owner != owner or (self.identity is not None and self.identity.owner != head.follows):
-            raise self._damaged(number, 0, "it was written by another journal: two were mixed into one directory")
+            raise self._damaged(number, 0, "the segment belongs to another WAL; the directory mixes files from two")
         if head.follows != owner:
             self._first_own_segment = number
         self.identity, self.genesis, self._owner = identity, head.genesis, owner
@@ -181,19 +181,19 @@ class WalStore:
                 f"{state.last_index} were written. {REPLACE_NODE_ADVICE}"
             )
         if self.identity is None and self._segments.sizes and list(self._segments.sizes) != [1]:
-            raise WalError(f"the journal in {self.path} has lost its identity or state. {REPLACE_NODE_ADVICE}")
+            raise WalError(f"the WAL in {self.path} has lost its identity or state. {REPLACE_NODE_ADVICE}")
 
     # ------------------------------------------------------------------ reading
 
     def scan(self) -> Iterator[LogEntry]:
-        """Every entry of the log in order, each checked; raises JournalError at the first that is not right."""
+        """Yield every entry in order, checking its term. Raises WalError at the first invalid entry."""
         index, term = self.state.first_index, 0
         while index <= self.state.last_index:
             for entry in self.read(index, 64, 1 << 20):
                 if not term <= entry[2] <= self.state.term:
                     raise WalError(
-                        f"log entry {index} has term {entry[2]}, after {term} and with a current term of "
-                        f"{self.state.term}: terms never go down. {REPLACE_NODE_ADVICE}"
+                        f"log entry {index} has term {entry[2]}, after term {term} and with current term "
+                        f"{self.state.term}: the terms are out of order. {REPLACE_NODE_ADVICE}"
                     )
                 index, term = index + 1, entry[2]
                 yield entry
@@ -201,7 +201,7 @@ class WalStore:
             raise WalError(f"the last entry has term {term}, not {self.state.last_term}. {REPLACE_NODE_ADVICE}")
 
     def read(self, index: int, count: int, max_bytes: int) -> list[LogEntry]:
-        """`count` entries from index on, as far as there are; fewer when one more command would exceed `max_bytes`."""
+        """Return up to `count` entries from `index`, stopping before the commands exceed `max_bytes` (at least one)."""
         found: list[LogEntry] = []
         position, entries = -1, list[LogEntry]()
         for following in range(index, min(index + count, self.state.last_index + 1)):
@@ -224,10 +224,10 @@ class WalStore:
             if first is not None and (size := wal_sectors.size_at(data, 0)) > SECTOR_BYTES:
                 data = self._segments.read(number, offset, size)
         except OSError as error:
-            raise WalError(f"the journal in {self.path} cannot be read: {error}. {_advice(error)}") from error
+            raise WalError(f"failed to read the WAL in {self.path}: {error}. {_advice(error)}") from error
         record = None if first is None else wal_sectors.record_at(data, 0, first.owner, first.sequence)
         if record is None:
-            raise self._damaged(number, offset, "the checksum of a sector does not match")
+            raise self._damaged(number, offset, "sector checksum mismatch")
         return list(decode_record(record).entries)
 
     # ------------------------------------------------------------------ writing
@@ -241,18 +241,24 @@ class WalStore:
         identity: WalIdentity | None = None,
         genesis: bytes | None = None,
     ) -> None:
-        """Write one record and sync it: the new state and mark, with `entries` as the end of the log.
+        """Write one record and sync it.
 
-        entries: state.last_index is the last of them; what there is from the first of them on is replaced.
-        Without any, what there is above state.last_index is removed. identity: of a new journal, or of one that becomes
-        another cluster's. Raises OSError when it failed; then nothing of it is there, or (a crash after the sync) all.
+        Args:
+            state: The new Raft state. Entries after `state.last_index` are removed.
+            entries: Replace the log from the first of them onward. They must end at `state.last_index`.
+            mark: The marker of the snapshot installation in progress, if any.
+            identity: The owner, when the WAL is created or gets a new cluster ID.
+            genesis: The cluster's encoded entry 1, when the WAL is created.
+
+        Raises:
+            OSError: The write failed. The record is then either absent or complete.
         """
         self._points.reach(BEFORE_COMMIT)
         record, data = self._record(state, entries, mark)
         before = self._number, self._size - SECTOR_BYTES, wal_sectors.end_marker(self._owner, self._sequence + 1)
         ends = self._offset + wal_sectors.size_of(len(data)) > before[1]
         if identity is not None or not self._offset or ends:
-            ends = 0 < self._offset <= before[1]  # a journal of an earlier release may have a record up to its size
+            ends = 0 < self._offset <= before[1]  # earlier releases left no space for the end marker
             record = self._begin_segment(record, mark, identity or self.identity, genesis or self.genesis)
             data = encode_record(record)
         sectors = wal_sectors.encode(self._owner, self._sequence + 1, data)
@@ -262,9 +268,9 @@ class WalStore:
         self._on_committed(record, len(sectors))
 
     def begin(self, state: WalState, entries: Sequence[LogEntry], mark: InstallMark | None) -> int | None:
-        """As `commit`, but the caller flushes the file that is returned, and then calls `finish`.
+        """Like `commit`, but return a file descriptor for the caller to fsync before calling `finish`.
 
-        Returns None and does nothing when the record does not fit into the segment: that takes more than one flush.
+        Returns None and does nothing if the record needs a new segment, because that takes more than one fsync.
         """
         record, data = self._record(state, entries, mark)
         size = wal_sectors.size_of(len(data))
@@ -277,7 +283,7 @@ class WalStore:
         return file
 
     def finish(self) -> None:
-        """What was begun is flushed."""
+        """Complete the commit started by `begin`, after its fsync."""
         assert self._pending is not None
         begun, self._pending = self._pending, None
         self._on_committed(*begun)
@@ -297,9 +303,9 @@ class WalStore:
     def _begin_segment(
         self, record: Record, mark: InstallMark | None, identity: WalIdentity | None, genesis: bytes | None
     ) -> Record:
-        """Make the next segment. Returns the record as its first one."""
-        assert identity is not None, "a journal begins with its identity"
-        if self._number and not self._offset:  # made before a crash, never used, and perhaps too small
+        """Create the next segment, and return `record` with that segment's header."""
+        assert identity is not None, "the first record of a WAL must have an identity"
+        if self._number and not self._offset:  # created before a crash, unused and possibly too small
             self._segments.drop_last()
             self._number -= 1
         number = self._number + 1
@@ -313,7 +319,7 @@ class WalStore:
         return record
 
     def _is_contiguous(self, record: Record) -> bool:
-        """Whether the log has no gap behind this record."""
+        """Return whether applying this record leaves no gap in the log."""
         state, entries = record.state, record.entries
         if not entries:
             return True
@@ -321,7 +327,7 @@ class WalStore:
         return start <= end or start == state.first_index or not self._positions
 
     def _apply_record(self, record: Record, number: int, offset: int) -> None:
-        """The state behind a record that is on disk."""
+        """Update the in-memory state and positions from a record that is on disk."""
         state, entries = record.state, record.entries
         start = entries[0][1] if entries else state.last_index + 1
         if start < self._base or start == state.first_index or not self._positions:
@@ -339,7 +345,7 @@ class WalStore:
             self.mark = record.mark
 
     def _drop_unneeded(self) -> None:
-        """Remove segments below the one that has the first entry of the log."""
+        """Remove segments older than the one that holds the first retained entry."""
         needed = self._positions[0] >> _SECTOR_BITS if self._positions else self._number
         for _ in range(MAX_SEGMENTS_DROPPED):
             oldest = next(iter(self._segments.sizes))
@@ -349,5 +355,5 @@ class WalStore:
 
     def _damaged(self, number: int, offset: int, what: str) -> WalError:
         return WalError(
-            f"the journal in {self.path} is damaged, in segment {number} at {offset}: {what}. {REPLACE_NODE_ADVICE}"
+            f"the WAL in {self.path} is corrupt in segment {number} at offset {offset}: {what}. {REPLACE_NODE_ADVICE}"
         )

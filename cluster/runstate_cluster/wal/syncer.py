@@ -1,7 +1,7 @@
-"""How a node's journal is made durable: the loop stands still for as long as the disk takes, or a thread waits for it.
+"""Sync the WAL, either blocking the event loop or with the fsync in a background thread.
 
-The thread does nothing but the flush of a file that is written already, so that it touches nothing of the journal. (The
-kernel's asynchronous I/O would need no thread; its flush waits for a worker of the kernel, and took longer.)
+The thread only calls fdatasync on a file that is already written, so it shares no WAL state with the loop. Kernel
+asynchronous I/O would avoid the thread, but it is slower because its fsync waits for a kernel worker.
 """
 
 import os
@@ -13,16 +13,16 @@ from runstate_cluster.runtime.disk_thread import DiskThread
 from runstate_cluster.runtime.fatal import SyncWatchdog
 from runstate_cluster.wal.log import Wal
 
-FLUSH = failpoints.declare("journal.flush", "a transaction is written and about to be flushed behind the loop")
+FLUSH = failpoints.declare("journal.flush", "a transaction is written and about to be synced in the background")
 
 
 class WalSyncer:
-    """`runstate_cluster.runtime.interfaces.SyncPort` over a journal on a disk. Whatever may hang there is watched."""
+    """`SyncPort` for an on-disk WAL. Every step that can hang runs under the sync watchdog."""
 
     def __init__(
-        self, journal: Wal, watch: SyncWatchdog, thread: DiskThread, points: failpoints.Failpoints | None = None
+        self, wal: Wal, watch: SyncWatchdog, thread: DiskThread, points: failpoints.Failpoints | None = None
     ) -> None:
-        self._wal = journal
+        self._wal = wal
         self._watch = watch
         self._thread = thread
         self._points = points or failpoints.Failpoints()
@@ -45,7 +45,7 @@ class WalSyncer:
                 os.fdatasync(file)
             except OSError as error:
                 failure = error
-            seconds = self._watch.end()  # here and not on the loop, whose delays are none of the disk's
+            seconds = self._watch.end()  # measured here, to exclude event loop delays
             self._flushed.set()
             return seconds, failure
 
@@ -59,8 +59,8 @@ class WalSyncer:
         return True
 
     def wait(self) -> None:
-        self._flushed.wait()  # for ever only if the thread failed; then the watch ends the node
+        self._flushed.wait()  # if the thread has failed, the watchdog stops the node
 
     def close(self) -> None:
-        """Wait for what is under way, still watched; it reaches nobody any more."""
+        """Wait for a sync in progress, still under the watchdog. Its callback is not called."""
         self._thread.close()

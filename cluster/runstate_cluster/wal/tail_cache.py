@@ -1,13 +1,13 @@
-"""The end of the log as it is kept in memory: so many bytes of recent entries, without a gap.
+"""A size-limited in-memory cache of the most recent log entries, without gaps.
 
-Nearly all reads are of the last few thousand entries; only a follower that fell far behind needs older ones, from disk.
-The window never drops an entry by itself: its owner says which are safe on disk.
+Nearly all reads are of the last few thousand entries. Only a follower that is far behind needs older ones from disk.
+The cache never evicts on its own, because only its owner knows which entries are durable.
 """
 
 from runstate_cluster.wal.records import LogEntry
 
 NO_BOUND = 1 << 62
-_OVERHEAD_BYTES = 200  # a tuple, two integers, a bytes object and a list slot, about
+_OVERHEAD_BYTES = 200  # approximately a tuple, two integers, a bytes object and a list slot
 
 
 def _cost(entry: LogEntry) -> int:
@@ -15,7 +15,7 @@ def _cost(entry: LogEntry) -> int:
 
 
 def limit_to_bytes(entries: list[LogEntry], max_bytes: int) -> list[LogEntry]:
-    """The first entry, and those after it that fit into max_bytes of commands with it."""
+    """Return the longest prefix whose commands fit in `max_bytes`, but always at least the first entry."""
     if max_bytes == NO_BOUND:
         return entries
     for position, (command, _, _) in enumerate(entries):
@@ -26,7 +26,7 @@ def limit_to_bytes(entries: list[LogEntry], max_bytes: int) -> list[LogEntry]:
 
 
 class TailCache:
-    """Entries `first_index` and following. `limit_bytes` is what `shrink` brings it below, roughly."""
+    """Consecutive entries starting at `first_index`. `shrink` keeps their size near `limit_bytes`."""
 
     def __init__(self, limit_bytes: int, entries: list[LogEntry]) -> None:
         self._limit_bytes = limit_bytes
@@ -46,11 +46,11 @@ class TailCache:
         return self._entries[-1][2] if self._entries else 0
 
     def __getitem__(self, index: int) -> LogEntry:
-        """The entry with this log index, which must be in the window."""
+        """Return the entry with this log index, which must be cached."""
         return self._entries[index - self.first_index]
 
     def between(self, index: int, end: int) -> list[LogEntry]:
-        """The entries index ... end - 1, as far as the window has them; index must not lie before it."""
+        """Return the cached entries from `index` to `end - 1`. `index` must not be below `first_index`."""
         start = index - self.first_index
         assert start >= 0, (index, self.first_index)
         return self._entries[start : max(start, end - self.first_index)]
@@ -62,7 +62,7 @@ class TailCache:
         self.size_bytes += _cost(entry)
 
     def truncate(self, last_index: int) -> None:
-        """Drop what follows last_index, which must be in the window."""
+        """Drop the entries after `last_index`, which must be cached."""
         keep = last_index + 1 - self.first_index
         assert keep > 0, (last_index, self.first_index)
         self.size_bytes -= sum(map(_cost, self._entries[keep:]))
@@ -77,9 +77,9 @@ class TailCache:
             self.first_index = index
 
     def shrink(self, durable_index: int) -> None:
-        """When it is over its limit, drop its oldest entries down to three quarters of it, so that this is rare.
+        """If over the limit, evict the oldest entries down to three quarters of it, so that eviction is rare.
 
-        durable_index: entries above it stay. The last entry always stays.
+        The last entry and entries after `durable_index` are never evicted.
         """
         if self.size_bytes <= self._limit_bytes:
             return

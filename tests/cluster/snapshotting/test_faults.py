@@ -1,7 +1,4 @@
-"""The faults of the Raft library that have to do with snapshots, one named test each (or a few).
-
-The others are in `test_faults`. `DESIGN.md` has the table.
-"""
+"""Regression tests for the snapshot-related faults of PySyncObj. The others are in `raft/test_faults.py`."""
 
 from __future__ import annotations
 
@@ -71,7 +68,7 @@ def test_f2_an_image_that_does_not_match_leaves_the_journal_as_it_is() -> None:
         node.thread.kill()
         node.disk.records[40:] = [(data, at, 2) for data, at, _ in node.disk.records[40:]]
         before = list(node.disk.records)
-        with pytest.raises(SnapshotError, match="they do not belong together"):
+        with pytest.raises(SnapshotError, match="the snapshot and the WAL do not match"):
             await node.start()
         assert node.disk.records == before
 
@@ -97,7 +94,7 @@ def test_f3_a_node_whose_image_cannot_be_read_does_not_start(tmp_path: Path, dam
         replica = Replica(config)
         with pytest.raises(SnapshotError) as raised:
             await replica.start()
-        assert "move the directory `image` in the data directory away" in str(raised.value)
+        assert "move `image/` out of the data directory" in str(raised.value)
         assert not replica.ready
         host, port = config.peers["n1"].split(":")
         with pytest.raises(ConnectionRefusedError):  # it neither votes nor answers

@@ -1,4 +1,4 @@
-"""Nodes whose records differ are found within a minute; who is the odd one out stops."""
+"""The state hash check finds nodes whose records differ and stops the minority."""
 
 from __future__ import annotations
 
@@ -116,7 +116,7 @@ def test_a_leader_that_differs_from_the_majority_stops() -> None:
     node = Node()
     node.contents.on_digest(9, ONE)
     node.hears("n2", OTHER)
-    with pytest.raises(_Ended, match="this leader keeps other records than the majority after entry 9"):
+    with pytest.raises(_Ended, match="state hash mismatch at entry 9: this leader differs from the majority"):
         node.hears("n3", OTHER)
     assert len(node.condemned) == 1
 
@@ -129,7 +129,7 @@ def test_without_a_majority_all_stop() -> None:
     assert node.last_words is not None
     to, frame, reason = node.last_words
     assert (to, frame) == (["n2", "n3"], HashMismatch(4, 9, b""))
-    assert "nobody knows who is right" in reason
+    assert "no majority agrees" in reason
 
 
 def test_digests_of_other_marks_and_of_disks_that_do_not_count_are_not_compared() -> None:
@@ -166,7 +166,7 @@ def test_a_follower_tells_the_leader_as_soon_as_there_is_one() -> None:
     assert node.sent == [("n2", HashReport(4, 9, ONE, 1))]
 
 
-@pytest.mark.parametrize(("right", "said"), [(ONE, "than the majority"), (b"", "nobody knows who is right")])
+@pytest.mark.parametrize(("right", "said"), [(ONE, "differs from the majority"), (b"", "no majority agrees")])
 def test_a_follower_that_is_told_stops(right: bytes, said: str) -> None:
     node = Node(leader_id="n2")
     node.contents.on_differs("n3", HashMismatch(4, 9, right))

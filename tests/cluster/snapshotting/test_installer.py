@@ -1,4 +1,4 @@
-"""An image takes the place of a node's state in four steps, or not at all; what the node has never becomes less."""
+"""Snapshot installation is atomic and never loses committed or acknowledged entries."""
 
 from __future__ import annotations
 
@@ -198,7 +198,7 @@ def test_another_clusters_image_ends_the_node() -> None:
         )
         await node.tell("n2", offer.install())
         assert node.ended is not None
-        assert "the image of another cluster or entry" in node.ended
+        assert "a snapshot of another cluster or entry" in node.ended
 
     alone(scenario, may_end=True)
 
@@ -217,7 +217,7 @@ def test_an_image_against_what_was_acknowledged_ends_the_node() -> None:
         node.give("n2", last)
         await pass_by(node)
         assert node.ended is not None
-        assert "acknowledged another one there" in node.ended
+        assert "acknowledged a different entry there" in node.ended
 
     alone(scenario, may_end=True)
 

@@ -1,4 +1,4 @@
-"""The log is never shorter than a crash may need, and no longer than slow followers are worth."""
+"""Log compaction retains what crash recovery needs, and a bounded amount for lagging followers."""
 
 from __future__ import annotations
 
@@ -143,7 +143,7 @@ def test_an_image_that_goes_back_or_runs_ahead_ends_the_node() -> None:
     node.apply(100)
     node.whole_image()
     for index in (99, 101):
-        with pytest.raises(InvariantViolation, match=f"an image of entry {index}"):
+        with pytest.raises(InvariantViolation, match=f"the durable snapshot at index {index}"):
             node.trimming.on_durable(index)
 
 

@@ -1,4 +1,4 @@
-"""What a leader sends to a follower whose place in its log is gone: no more than its window, of no stale image."""
+"""Sending snapshots to lagging followers: flow control, aborts and retries."""
 
 from __future__ import annotations
 

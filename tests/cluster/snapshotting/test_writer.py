@@ -1,4 +1,4 @@
-"""Images are written behind: so often, one at a time, each of exactly the entry that it says."""
+"""Background snapshot writes: periodic, one at a time, and each at exactly its recorded entry."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A node that starts has its image and its log together, or does not start and says what to do."""
+"""At startup a node reconciles its snapshot and WAL, or refuses to start and gives the remedy."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.cluster.support.snapshots import OWNER, history, run, same
 
 LOG = history()
 TERM = 2
-START_EMPTY = "start this node with an empty one and admit its new incarnation"
+REPLACE_NODE = "start the node with an empty one and run `runstate node admit`"
 
 
 class Node:
@@ -178,7 +178,7 @@ def test_a_switch_to_something_else_than_was_to_be_installed_is_refused(node: No
     wrong = msgspec.structs.replace(mark(node, new), content=b"x" * 16)
     node.change(lambda journal: (journal.deleteEntriesFrom(20), journal.set_mark(wrong)))
     node.images.switch("image-2")
-    assert "is not the image that was installed there, of entry 40" in node.refusal()
+    assert "is not the snapshot that was installed there at index 40" in node.refusal()
 
 
 # ---------------------------------------------------------------------- what does not belong together
@@ -187,8 +187,8 @@ def test_a_switch_to_something_else_than_was_to_be_installed_is_refused(node: No
 def test_a_log_whose_beginning_is_in_no_image_is_refused(node: Node) -> None:
     node.change(lambda journal: journal.deleteEntriesTo(20))
     said = node.refusal()
-    assert "the log begins with entry 21, and there is no image of what was before" in said
-    assert START_EMPTY in said
+    assert "the log starts at entry 21, but no snapshot covers the earlier entries" in said
+    assert REPLACE_NODE in said
 
 
 @pytest.mark.parametrize(("first", "last", "index"), [(20, 30, 10), (1, 30, 40)])
@@ -196,8 +196,8 @@ def test_an_image_that_ends_outside_the_log_is_refused(node: Node, first: int, l
     node.current("image-1", index)
     node.change(lambda journal: (journal.deleteEntriesFrom(last), journal.deleteEntriesTo(first - 1)))
     said = node.refusal()
-    assert f"the image ends with entry {index} of term 2, which is not in the log of entries" in said
-    assert START_EMPTY in said  # also when the log goes back to its beginning: it may be yesterday's
+    assert f"the snapshot ends at entry {index} of term 2, which is not in the log (entries" in said
+    assert REPLACE_NODE in said  # also when the log goes back to its beginning: it may be yesterday's
 
 
 def test_an_image_that_ends_with_another_entry_is_refused(node: Node) -> None:
@@ -210,16 +210,16 @@ def test_an_image_that_ends_with_another_entry_is_refused(node: Node) -> None:
             journal.add(b"\x01", index, TERM + 1)
 
     node.change(rewrite)
-    assert "they do not belong together" in node.refusal()
+    assert "the snapshot and the WAL do not match" in node.refusal()
 
 
 def test_an_unreadable_image_is_refused_and_not_taken_for_an_empty_one(node: Node) -> None:
     node.current("image-1", 30)
     data = node.path / "image" / "image-1" / "data.mdb"
     data.write_bytes(data.read_bytes()[:8192])
-    assert "move the directory `image` in the data directory away" in node.refusal()
+    assert "move `image/` out of the data directory" in node.refusal()
     node.change(lambda journal: journal.deleteEntriesTo(10))
-    assert START_EMPTY in node.refusal()
+    assert REPLACE_NODE in node.refusal()
 
 
 def test_a_lost_current_is_refused_unless_the_log_has_everything(node: Node) -> None:
@@ -231,10 +231,10 @@ def test_a_lost_current_is_refused_unless_the_log_has_everything(node: Node) -> 
     journal.sync()
     journal.close()
     (node.path / "image" / CURRENT_FILE).unlink()
-    assert "there is no image of what was before" in node.refusal()
+    assert "no snapshot covers the earlier entries" in node.refusal()
 
 
 def test_another_nodes_image_is_refused(node: Node) -> None:
     node.image("image-1", 30, msgspec.structs.replace(OWNER, node_id="n2"))
     node.images.switch("image-1")
-    assert "it belongs to" in node.refusal()
+    assert "the snapshot belongs to" in node.refusal()

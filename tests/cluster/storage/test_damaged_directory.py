@@ -1,7 +1,6 @@
-"""A node with a damaged data directory starts with all that it promised, or says what is damaged and does not.
-
-A real node's directory is damaged in many places, one at a time, and opened as at a start. What a start would go on
-with (term, vote, log, state) is compared with what was there.
+"""A node with a corrupt data directory either starts with all acknowledged state or reports the corruption.nnEach case
+corrupts one location in a real node's directory and opens it as at startup. The recovered term, vote, log and state
+are compared with the originals.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ from tests.cluster.test_resources import begin, configs, write
 pytestmark = pytest.mark.slow
 
 DAMAGES = 120
-ADVICE = ("move the data directory away", "move the directory `image`", "move what is left away")
+ADVICE = ("Move the data directory aside", "move `image/` out of", "move the directory aside")
 
 
 def end(reason: str, error: BaseException | None = None) -> NoReturn:

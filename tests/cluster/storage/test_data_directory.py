@@ -1,4 +1,4 @@
-"""Whose directory this is, and what happens when it is not."""
+"""The data directory's identity and lock, and the errors for a directory that does not match its node."""
 
 import json
 import os
@@ -92,7 +92,7 @@ def test_genesis_begins_the_journal(directory: DataDirectory, data: Path) -> Non
 
 def test_genesis_is_written_once(directory: DataDirectory) -> None:
     directory.write_genesis(_genesis(directory.incarnation))
-    with pytest.raises(DataDirectoryError, match="has a journal of cluster cluster-a: it is left as it is"):
+    with pytest.raises(DataDirectoryError, match="already has a WAL of cluster cluster-a; nothing was changed"):
         directory.write_genesis(_genesis(directory.incarnation, "cluster-b"))
 
 
@@ -105,7 +105,7 @@ def test_a_genesis_that_does_not_list_this_incarnation_is_refused(directory: Dat
 def test_a_genesis_of_a_later_release_is_refused(directory: DataDirectory) -> None:
     arguments = {"clusterId": "c", "members": {"n1": directory.incarnation}, "featureLevel": 99}
     operation = encode_operation("cluster.genesis", "", b"", 0, None, json.dumps(arguments).encode())
-    with pytest.raises(ValueError, match="feature level 99, n1 has 2"):
+    with pytest.raises(ValueError, match="feature level 99, but n1 supports 2"):
         directory.write_genesis(encode_entry(0, 0, b"", [operation], [("", 0, 0)]))
 
 
@@ -135,9 +135,9 @@ def test_a_lost_disk_joins_as_a_new_incarnation(directory: DataDirectory) -> Non
     ],
 )
 def test_what_is_no_genesis_is_refused(directory: DataDirectory, entry: bytes) -> None:
-    with pytest.raises(ValueError, match="no genesis"):
+    with pytest.raises(ValueError, match="not a genesis entry"):
         read_genesis(entry)
-    with pytest.raises(ValueError, match="no genesis"):
+    with pytest.raises(ValueError, match="not a genesis entry"):
         directory.write_genesis(entry)
 
 
@@ -145,13 +145,16 @@ def test_what_is_no_genesis_is_refused(directory: DataDirectory, entry: bytes) -
 
 
 def test_a_directory_in_use_names_the_process(directory: DataDirectory, data: Path) -> None:
-    assert f"is in use by process {os.getpid()}: stop that one" in _refusal(data)
+    assert f"is in use by process {os.getpid()}: stop that process" in _refusal(data)
     directory.close()
     open_data_directory(data, "n1").close()
 
 
 def test_the_lock_ends_with_its_process(data: Path) -> None:
-    code = f"from runstate_cluster.storage.data_directory import *; open_data_directory({str(data)!r}, 'n1'); print(1, flush=True); input()"
+    code = (
+        "from runstate_cluster.storage.data_directory import *; "
+        f"open_data_directory({str(data)!r}, 'n1'); print(1, flush=True); input()"
+    )
     with subprocess.Popen([sys.executable, "-c", code], stdin=-1, stdout=-1, text=True) as holder:
         assert holder.stdout is not None
         assert holder.stdout.readline() == "1\n"
@@ -166,7 +169,7 @@ def test_the_lock_ends_with_its_process(data: Path) -> None:
 
 def test_another_nodes_directory_is_refused(data: Path) -> None:
     _begun(data, "n2")
-    assert "belongs to node n2, this is n1: check `data` and `id`" in _refusal(data)
+    assert "belongs to node n2, not n1: check `data` and `id`" in _refusal(data)
 
 
 @pytest.mark.parametrize("gone", ["journal", f"journal/log-1-{SEGMENT_BYTES}"])
@@ -175,20 +178,20 @@ def test_a_lost_journal_is_not_a_new_node(data: Path, gone: str) -> None:
     path = data / gone
     shutil.rmtree(path) if path.is_dir() else path.unlink()
     refusal = _refusal(data)
-    assert "was n1 of cluster cluster-a, but its journal is gone" in refusal
-    assert "move what is left away, start with an empty directory and admit" in refusal
+    assert "belongs to n1 of cluster cluster-a, but its WAL is missing" in refusal
+    assert "move the directory aside, start the node with an empty one and run `runstate node admit`" in refusal
 
 
 def test_an_emptied_journal_is_not_a_new_node(data: Path) -> None:
     _begun(data)
     (data / "journal" / f"log-1-{SEGMENT_BYTES}").write_bytes(b"")
-    assert "is damaged, in segment 1" in _refusal(data)
+    assert "is corrupt in segment 1" in _refusal(data)
 
 
 def test_a_lost_identity_is_not_made_anew(data: Path) -> None:
     _begun(data)
     (data / "identity.json").unlink()
-    assert "has a journal but no identity.json" in _refusal(data)
+    assert "has a WAL but no identity.json" in _refusal(data)
     assert not (data / "identity.json").exists()
 
 
@@ -196,7 +199,7 @@ def test_a_lost_identity_is_not_made_anew(data: Path) -> None:
 def test_a_damaged_identity_is_refused(data: Path, content: bytes) -> None:
     _begun(data)
     (data / "identity.json").write_bytes(content)
-    assert "identity.json is damaged" in _refusal(data)
+    assert "identity.json is corrupt" in _refusal(data)
 
 
 def test_no_flipped_bit_has_a_node_start_that_must_not(data: Path) -> None:
@@ -217,7 +220,7 @@ def test_another_format_is_refused(data: Path) -> None:
     _begun(data)
     file = data / "identity.json"
     file.write_text(json.dumps({**json.loads(file.read_text()), "format": 9, "checksum": None}))
-    assert "has format 9, this release reads 2" in _refusal(data)
+    assert "has format 9, but this release reads 2" in _refusal(data)
 
 
 @pytest.mark.parametrize("other", [("n2", "cluster-a"), ("n1", "cluster-a"), ("n1", "cluster-b")])
@@ -226,14 +229,14 @@ def test_a_directory_pieced_together_from_two_is_refused(tmp_path: Path, data: P
     _begun(tmp_path / "other", *other)
     shutil.rmtree(data / "journal")
     shutil.copytree(tmp_path / "other" / "journal", data / "journal")
-    assert "was pieced together" in _refusal(data)
+    assert "mixes files from different directories" in _refusal(data)
 
 
 def test_a_foreign_journal_in_a_new_directory_is_refused(tmp_path: Path, data: Path) -> None:
     open_data_directory(data, "n1").close()
     _begun(tmp_path / "other")
     shutil.copytree(tmp_path / "other" / "journal", data / "journal")
-    assert "was pieced together" in _refusal(data)
+    assert "mixes files from different directories" in _refusal(data)
 
 
 def test_damage_in_the_journal_is_told(data: Path) -> None:
@@ -242,18 +245,18 @@ def test_damage_in_the_journal_is_told(data: Path) -> None:
     content = bytearray(file.read_bytes())
     content[100] ^= 1
     file.write_bytes(content)
-    assert "is damaged" in _refusal(data)
+    assert "is corrupt" in _refusal(data)
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root may write everywhere")
 def test_a_directory_without_permission_is_told(tmp_path: Path) -> None:
     tmp_path.chmod(0o500)
-    assert "may write" in _refusal(tmp_path / "data")
+    assert "can write to" in _refusal(tmp_path / "data")
 
 
 def test_a_file_in_its_place_is_told(tmp_path: Path) -> None:
     (tmp_path / "data").write_text("no directory")
-    assert "`data` must name a directory" in _refusal(tmp_path / "data")
+    assert "set `data` to a directory" in _refusal(tmp_path / "data")
 
 
 # ------------------------------------------------------------------ crashes while it begins

@@ -1,4 +1,4 @@
-"""Journal and image on a file system that is full: whatever write it is that finds no room, what was durable stays."""
+"""The WAL and the snapshot keep their durable data whichever write hits a full file system."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -50,7 +50,7 @@ def test_a_journal_that_finds_no_room_keeps_what_it_had_and_goes_on_with_more(di
         if failed is not None:
             refused += 1
             assert "No space left" in str(failed)
-            assert "Free space" in str(failed)
+            assert "Free some space" in str(failed)
             with pytest.raises(WalError):
                 journal.term_at(1)  # nobody can know what is durable: it serves no more
         journal.close()
@@ -86,7 +86,7 @@ def test_an_image_that_finds_no_room_is_the_one_before_and_goes_on_with_more(dis
         if said is not None:
             refused += 1
             assert "No space left" in said or "Input/output error" in said, said  # LMDB takes a short write for that
-            assert "Free space" in said
+            assert "Free some space" in said
             image.close()
             image = Snapshot("image-1", folder.open("image-1"), OWNER)
             assert image.index == index

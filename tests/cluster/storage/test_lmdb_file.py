@@ -1,4 +1,4 @@
-"""The file of an image: what is durable when, what a damaged one says, and that nothing is traded for speed."""
+"""The LMDB snapshot file: durability, sync flags and corruption errors."""
 
 from __future__ import annotations
 
@@ -70,13 +70,13 @@ def test_a_draft_is_there_once_it_was_flushed(tmp_path: Path) -> None:
 def test_it_is_opened_with_the_flags_that_keep_promises(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     real = lmdb.open
     monkeypatch.setattr(lmdb, "open", lambda path, **options: real(path, **{**options, "metasync": False}))
-    with pytest.raises(SnapshotError, match="would lose writes"):
+    with pytest.raises(SnapshotError, match="could lose writes"):
         LmdbFile(str(tmp_path))
 
 
 def test_a_full_map_is_told_apart(tmp_path: Path) -> None:
     file = LmdbFile(str(tmp_path), map_size_bytes=64 << 10)
-    with pytest.raises(SnapshotError, match="greatest size"):
+    with pytest.raises(SnapshotError, match="maximum size"):
         fill(file, 1000)
     file.close()
 
@@ -88,13 +88,13 @@ def test_a_file_that_was_cut_short_is_refused(tmp_path: Path, cut: float) -> Non
     file.close()
     data = (tmp_path / DATA_FILE).read_bytes()
     (tmp_path / DATA_FILE).write_bytes(data[: int(len(data) * cut) // 4096 * 4096])
-    with pytest.raises(SnapshotError, match="is damaged"):
+    with pytest.raises(SnapshotError, match="is corrupt"):
         LmdbFile(str(tmp_path))
 
 
 def test_a_file_that_is_something_else_is_refused(tmp_path: Path) -> None:
     (tmp_path / DATA_FILE).write_bytes(b"\x00" * 20_000)
-    with pytest.raises(SnapshotError, match="is damaged"):
+    with pytest.raises(SnapshotError, match="is corrupt"):
         LmdbFile(str(tmp_path))
 
 
@@ -113,7 +113,7 @@ def test_a_flipped_bit_is_refused_or_seen_in_the_records_or_harmless(tmp_path: P
     try:
         file = LmdbFile(str(tmp_path))
     except SnapshotError as error:
-        assert "is damaged" in str(error)  # noqa: PT017
+        assert "is corrupt" in str(error)  # noqa: PT017
         return
     snapshot = file.reader()
     found = snapshot.after(None, 1 << 30)

@@ -1,4 +1,4 @@
-"""An image follows its machine by whole transactions: after whatever end it is one that was written, or the next."""
+"""Snapshot writes are atomic: a crash leaves the previous or the new version."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def test_a_snapshot_stays_what_it_was(file: SnapshotFile) -> None:
     meta, snapshot = image.reader()
     before = snapshot.after(None, 1 << 30)
     run(machine, log[20:])
-    image.write(machine.freeze(), machine.index, 2)
+    snapshot.write(machine.freeze(), machine.index, 2)
     assert snapshot.after(None, 1 << 30) == before
     assert meta.index == 20
     assert len(before) == meta.records
@@ -73,7 +73,7 @@ def test_a_snapshot_is_read_in_pieces_of_bounded_bytes(file: SnapshotFile) -> No
     machine, image = Machine(), Snapshot("image-1", file, OWNER)
     machine.freeze()
     run(machine, history())
-    image.write(machine.freeze(), machine.index, 2)
+    snapshot.write(machine.freeze(), machine.index, 2)
     meta, snapshot = image.reader()
     names: list[bytes] = []
     while records := snapshot.after(names[-1] if names else None, 2000):
@@ -85,7 +85,7 @@ def test_a_snapshot_is_read_in_pieces_of_bounded_bytes(file: SnapshotFile) -> No
 
 
 def test_an_empty_image_has_no_snapshot(file: SnapshotFile) -> None:
-    with pytest.raises(SnapshotError, match="there is no image yet"):
+    with pytest.raises(SnapshotError, match="there is no snapshot yet"):
         Snapshot("image-1", file, OWNER).reader()
 
 
@@ -93,7 +93,7 @@ def test_a_filled_draft_is_the_image_that_it_was_filled_from(folder: SnapshotDir
     machine, image = Machine(), Snapshot("image-1", file, OWNER)
     machine.freeze()
     run(machine, history())
-    image.write(machine.freeze(), machine.index, 2)
+    snapshot.write(machine.freeze(), machine.index, 2)
     meta, snapshot = image.reader()
     other = msgspec.structs.replace(OWNER, node_id="n2", incarnation=102)
     draft = Snapshot("image-2", folder.open("image-2", draft=True), other)
@@ -122,14 +122,14 @@ def test_somebody_elses_image_is_refused(file: SnapshotFile) -> None:
     machine.freeze()
     image.write(run(machine, history()).freeze(), machine.index, 2)
     for changed in ({"cluster_id": "other"}, {"node_id": "n2"}, {"incarnation": 5}):
-        with pytest.raises(SnapshotError, match="it belongs to"):
+        with pytest.raises(SnapshotError, match="the snapshot belongs to"):
             Snapshot("image-1", file, msgspec.structs.replace(OWNER, **changed))
 
 
 def test_records_without_a_description_are_refused(file: SnapshotFile) -> None:
     with file.transaction() as transaction:
         transaction.replace(b"claims\x00x", b"y")
-    with pytest.raises(SnapshotError, match="no description"):
+    with pytest.raises(SnapshotError, match="no metadata"):
         Snapshot("image-1", file, OWNER)
 
 
@@ -150,7 +150,7 @@ def test_a_write_that_fails_leaves_the_image_before(folder: SnapshotDirectory, f
 
     points.arm(point, fail, 2 if point == RECORD else 1)
     run(machine, log[20:])
-    with pytest.raises(SnapshotError, match=r"No space left on device.* Free space"):
+    with pytest.raises(SnapshotError, match=r"No space left on device.* Free some space"):
         image.write(machine.freeze(), machine.index, 2)
     image.close()
     again = Snapshot("image-1", folder.open("image-1"), OWNER)
@@ -163,17 +163,17 @@ SAVES = """
 import sys
 from pathlib import Path
 from runstate_cluster.runtime.failpoints import Failpoints
-from runstate_cluster.storage.snapshot import Image
-from runstate_cluster.storage.snapshot_directory import DiskImages
+from runstate_cluster.storage.snapshot import Snapshot
+from runstate_cluster.storage.snapshot_directory import SnapshotDirectory
 from runstate_statemachine.machine import Machine
 from tests.cluster.support.snapshots import OWNER, history, run
 
-folder, log, machine = DiskImages(Path(sys.argv[1])), history(), Machine()
-image = Image("image-1", folder.open("image-1"), OWNER, Failpoints([sys.argv[2]]))
+folder, log, machine = SnapshotDirectory(Path(sys.argv[1])), history(), Machine()
+snapshot = Snapshot("image-1", folder.open("image-1"), OWNER, Failpoints([sys.argv[2]]))
 machine.freeze()
 for place in range(0, len(log), 10):
     run(machine, log[place : place + 10])
-    image.write(machine.freeze(), machine.index, 2)
+    snapshot.write(machine.freeze(), machine.index, 2)
     print(machine.index, flush=True)
 """
 

@@ -1,4 +1,4 @@
-"""Which image counts is one rename; whatever else lies in the directory does not matter."""
+"""The snapshot directory switches snapshots with one rename and ignores unrelated files."""
 
 from __future__ import annotations
 
@@ -47,10 +47,10 @@ def test_what_is_no_image_is_left_alone(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("content", "said"),
     [
-        (b"image-7\n", "names image-7, which is gone"),
-        (b"../n2/image-1\n", "is damaged: it names"),
-        (b"", "is damaged: it names ''"),
-        (b"\xff\xfe", "cannot be read"),
+        (b"image-7\n", "names image-7, which does not exist"),
+        (b"../n2/image-1\n", "is corrupt: it contains"),
+        (b"", "is corrupt: it contains ''"),
+        (b"\xff\xfe", "failed to read"),
     ],
 )
 def test_a_current_that_leads_nowhere_is_refused(tmp_path: Path, content: bytes, said: str) -> None:
@@ -63,11 +63,11 @@ def test_a_current_that_leads_nowhere_is_refused(tmp_path: Path, content: bytes,
 
 def test_a_disk_that_refuses_is_told_with_its_reason(tmp_path: Path) -> None:
     (tmp_path / "image").write_bytes(b"a file is in the way")
-    with pytest.raises(SnapshotError, match="cannot be made"):
+    with pytest.raises(SnapshotError, match="failed to create"):
         SnapshotDirectory(tmp_path / "image")
     folder = SnapshotDirectory(tmp_path / "other")
-    with pytest.raises(SnapshotError, match="cannot be removed: No such file"):
+    with pytest.raises(SnapshotError, match=r"failed to remove .*: No such file"):
         folder.remove("image-3")
     (tmp_path / "other" / "image-4").write_bytes(b"")
-    with pytest.raises(SnapshotError, match="cannot be made"):
+    with pytest.raises(SnapshotError, match="failed to create"):
         folder.open("image-4")

@@ -1,4 +1,4 @@
-"""What an image says of itself comes back or shows its damage; a stored record has its hash before it."""
+"""Snapshot metadata and stored records: round trips and corruption detection."""
 
 from __future__ import annotations
 
@@ -27,14 +27,17 @@ def test_a_description_comes_back() -> None:
 def test_a_damaged_description_is_refused(place: int) -> None:
     data = bytearray(encode_meta(META))
     data[place] ^= 1
-    with pytest.raises(SnapshotError, match="is damaged"):
+    with pytest.raises(SnapshotError, match="is corrupt"):
         decode_meta(bytes(data))
 
 
 def test_a_description_of_something_else_is_refused() -> None:
     import zlib
 
-    for content, said in ((b"something else", "no image of this system"), (b"runstate image\n\x90", "cannot be read")):
+    for content, said in (
+        (b"something else", "not a runstate snapshot"),
+        (b"runstate image\n\x90", "failed to decode"),
+    ):
         with pytest.raises(SnapshotError, match=said):
             decode_meta(zlib.crc32(content).to_bytes(4, "big") + content)
 

@@ -1,4 +1,4 @@
-"""A store is made of an image in steps, and not made of one that is not what it says."""
+"""Snapshots load in small steps, and corrupt ones are rejected."""
 
 from __future__ import annotations
 
@@ -83,13 +83,13 @@ def refusal(file: SnapshotFile) -> str:
 def test_a_damaged_record_is_named(file: SnapshotFile) -> None:
     name, stored = a_record(file)
     change(file, name, stored[:-1] + bytes([stored[-1] ^ 1]))
-    assert refusal(file).startswith(("record b'organizations", "record b'"))
+    assert refusal(file).startswith(("snapshot record b'organizations", "snapshot record b'"))
 
 
 def test_a_record_that_is_gone_or_too_much_shows_in_the_digest(file: SnapshotFile) -> None:
     name, stored = a_record(file)
     change(file, name, None)
-    assert "were written" in refusal(file)
+    assert "records with digest" in refusal(file)
     change(file, name, stored)
     _, another = seal(name + b"2", bytes(stored[16:]))
     change(file, name + b"2", another)

@@ -1,4 +1,4 @@
-"""Certificates for tests: an authority, and for each name what it signed."""
+"""A test CA and the certificates that it issues."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""What tests of connections share: both event loops, ports, and waiting for what other coroutines do."""
+"""Helpers for connection tests: both event loop implementations, free ports and waiting for conditions."""
 
 import asyncio
 from collections.abc import Callable, Coroutine

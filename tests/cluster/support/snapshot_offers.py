@@ -1,4 +1,4 @@
-"""Images as a leader offers them to `LoneNode`: made of a log of its cluster, in frames."""
+"""Builds the messages with which a leader sends a snapshot to a `LoneNode`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Machines with a history, and their images: what tests of images begin with."""
+"""State machines with sample data, and their snapshots."""
 
 from __future__ import annotations
 

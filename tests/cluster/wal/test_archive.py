@@ -1,4 +1,4 @@
-"""The archive has every entry once, over restarts and torn ends."""
+"""The archive contains every entry exactly once, across restarts and torn writes."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""The durable log: what it keeps, what survives a crash, what it refuses."""
+"""The Raft log on the WAL: reads, durability across crashes, and rejected changes."""
 
 import subprocess
 import sys
@@ -232,7 +232,7 @@ def test_a_mark_that_was_not_synced_is_gone_with_all_that_went_with_it(journal: 
 
 
 def test_a_joining_node_starts_with_an_empty_log(path: str) -> None:
-    with pytest.raises(WalError, match="no journal"):
+    with pytest.raises(WalError, match="no WAL"):
         Wal(path)
     journal = Wal.create(path, IDENTITY)
     assert (len(journal), journal.getCurrentTerm(), journal.getRaftCommitIndex(), journal.genesis) == (0, 0, 0, None)
@@ -243,7 +243,7 @@ def test_a_joining_node_starts_with_an_empty_log(path: str) -> None:
 
 def test_a_journal_is_never_begun_twice(journal: Wal) -> None:
     journal.close()
-    with pytest.raises(WalError, match=r"already, of .*n1.*left as it is"):
+    with pytest.raises(WalError, match=r"failed to create the WAL: .* already contains one, of .*n1"):
         Wal.create(journal.path, IDENTITY, b"another genesis")
 
 
@@ -268,7 +268,7 @@ def test_it_reads_as_a_list_does_from_memory_and_from_disk(journal: Wal) -> None
     assert small.term_at(2) == 2
     with pytest.raises(IndexError):
         small.term_at(301)
-    with pytest.raises(ValueError, match="forwards"):
+    with pytest.raises(ValueError, match="step of 1"):
         small[::2]
     small.close()
 
@@ -305,7 +305,7 @@ def test_a_piece_over_the_border_of_the_window_keeps_its_bound(journal: Wal) -> 
 def test_reading_below_the_head_is_an_error(journal: Wal) -> None:
     _fill(journal, 30)
     journal.deleteEntriesTo(10)
-    with pytest.raises(IndexError, match="first one kept is 11"):
+    with pytest.raises(IndexError, match="first retained entry is 11"):
         journal.entries(10, 1)
 
 
@@ -350,7 +350,7 @@ def test_it_refuses_what_raft_forbids(journal: Wal) -> None:
         journal.add(b"", 5, 4)
     with pytest.raises(WalError, match="term 6"):
         journal.add(b"", 5, 6)
-    with pytest.raises(WalError, match="go down from 5 to 4"):
+    with pytest.raises(WalError, match="decrease from 5 to 4"):
         journal.setCurrentTerm(4, None)
     with pytest.raises(WalError, match="would change from n2 to n3"):
         journal.setCurrentTerm(5, "n3")
@@ -407,8 +407,8 @@ def test_a_failed_sync_is_never_forgotten_by_the_next(journal: Wal, point: str) 
 CRASH = """
 import sys
 from runstate_cluster.runtime.failpoints import Failpoints
-from runstate_cluster.wal.log import Journal
-journal = Journal(sys.argv[1], failpoints=Failpoints([sys.argv[2]]))
+from runstate_cluster.wal.log import Wal
+journal = Wal(sys.argv[1], failpoints=Failpoints([sys.argv[2]]))
 journal.setCurrentTerm(2, "n2")
 for batch in range(10):
     for _ in range(3):
@@ -441,8 +441,8 @@ def test_killed_around_a_commit_it_has_all_or_nothing_of_it(
 
 FULL = """
 import resource, signal, sys
-from runstate_cluster.wal.log import Journal, JournalError
-journal = Journal(sys.argv[1])
+from runstate_cluster.wal.log import Wal, WalError
+journal = Wal(sys.argv[1])
 journal.setCurrentTerm(2, None)
 signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
 # Whole sectors, as a disk writes them.
@@ -451,7 +451,7 @@ while True:
     journal.add(b"x" * 5000, journal.last_index + 1, 2)
     try:
         journal.sync()
-    except JournalError as error:
+    except WalError as error:
         print(error)
         break
     print(journal.last_index, flush=True)
@@ -462,8 +462,8 @@ def test_a_disk_that_takes_no_more_keeps_what_it_has(journal: Wal, path: str) ->
     journal.close()
     run = subprocess.run([sys.executable, "-c", FULL, path], capture_output=True, text=True, check=True)
     *acknowledged, error = run.stdout.splitlines()
-    assert "could not be written" in error
-    assert "Free space on the disk or replace it" in error
+    assert "failed to write the WAL" in error
+    assert "Free some space or replace the disk" in error
     assert len(acknowledged) > 20
     again = Wal(path)
     assert again.last_index == int(acknowledged[-1])

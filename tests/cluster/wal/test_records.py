@@ -1,4 +1,4 @@
-"""Records of the journal: what was written comes back, and what this release cannot read is named as such."""
+"""WAL records: round trips, and the error for a record that this release cannot decode."""
 
 import msgspec
 import pytest
@@ -36,5 +36,5 @@ def test_a_record_comes_back_as_it_was(
 
 @pytest.mark.parametrize("data", [b"", b"\xc1", msgspec.msgpack.encode([1, 2]), msgspec.msgpack.encode({"a": 1})])
 def test_what_is_no_record_is_named(data: bytes) -> None:
-    with pytest.raises(WalError, match=r"cannot be read .* start the release that wrote it"):
+    with pytest.raises(WalError, match=r"failed to decode .* start the release that wrote it"):
         decode_record(data)

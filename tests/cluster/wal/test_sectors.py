@@ -1,4 +1,4 @@
-"""Sectors: what was written comes back, and nothing else passes for it."""
+"""WAL sectors: round trips, and rejection of altered data."""
 
 import pytest
 from hypothesis import given
@@ -39,20 +39,20 @@ def test_the_first_record_of_a_file_may_be_of_a_new_owner() -> None:
     """Only the very one that was being written, and nowhere else."""
     piece = bytes(SECTOR_BYTES) + wal_sectors.encode(2, 9, bytes(1500))[SECTOR_BYTES:]
     assert wal_sectors.torn_write_bytes(piece, 0, 1, 9) == len(piece)
-    with pytest.raises(CorruptionError, match="another journal's record"):
+    with pytest.raises(CorruptionError, match="a record of another WAL"):
         wal_sectors.torn_write_bytes(piece, 0, 1, 8)
-    with pytest.raises(CorruptionError, match="another journal's record"):
+    with pytest.raises(CorruptionError, match="a record of another WAL"):
         wal_sectors.torn_write_bytes(bytes(SECTOR_BYTES) + piece, SECTOR_BYTES, 1, 9)
 
 
 @pytest.mark.parametrize(
     ("said", "data"),
     [
-        ("record 10 stands there, but not record 9", wal_sectors.encode(1, 10, b"")),
-        ("does not belong", bytes(SECTOR_BYTES) + wal_sectors.encode(1, 9, b"")),
-        ("another journal's record", wal_sectors.encode(2, 3, b"")),
-        ("does not match", b"\1" * SECTOR_BYTES),
-        ("does not match", wal_sectors.encode(1, 9, b"")[:-1]),
+        ("found record 10, but record 9 is missing", wal_sectors.encode(1, 10, b"")),
+        ("is misplaced", bytes(SECTOR_BYTES) + wal_sectors.encode(1, 9, b"")),
+        ("a record of another WAL", wal_sectors.encode(2, 3, b"")),
+        ("checksum mismatch", b"\1" * SECTOR_BYTES),
+        ("checksum mismatch", wal_sectors.encode(1, 9, b"")[:-1]),
     ],
 )
 def test_anything_else_is_damage(said: str, data: bytes) -> None:

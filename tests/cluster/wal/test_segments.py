@@ -1,4 +1,4 @@
-"""Files of a journal: full of zeros before they are named, used again, one user at a time."""
+"""WAL segment files: preallocation, recycling and locking."""
 
 import os
 import resource

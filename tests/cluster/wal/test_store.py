@@ -1,5 +1,4 @@
-"""Damage of the journal's files: refused with a word, never opened as if nothing were wrong, never a crash. And what a
-write that was cut off leaves: the journal as it was before, or with all of the new record."""
+"""A corrupt WAL is rejected with a clear error. A torn write leaves the previous state or the complete record."""
 
 import errno
 import os
@@ -231,7 +230,7 @@ def test_a_flipped_bit_is_refused_or_harmless(path: str, expected: list[LogEntry
     bit = chance.randrange(8 * _used(bytes(data)))
     data[bit // 8] ^= 1 << bit % 8
     file.write_bytes(data)
-    assert "is damaged, in segment" in _refusal(path)
+    assert "is corrupt in segment" in _refusal(path)
 
 
 def test_every_sector_of_a_promised_record_that_is_gone_is_missed(path: str, expected: list[LogEntry]) -> None:
@@ -250,7 +249,7 @@ def test_every_sector_of_a_promised_record_that_is_gone_is_missed(path: str, exp
             if file == _segment(path, -1) and sector.sequence == newest:
                 continue
             file.write_bytes(data[:offset] + bytes(SECTOR_BYTES) + data[offset + SECTOR_BYTES :])
-            assert "is damaged" in _refusal(path)
+            assert "is corrupt" in _refusal(path)
         file.write_bytes(data)
     assert _log(path) == expected
 
@@ -261,7 +260,7 @@ def test_a_truncated_file_is_refused_at_any_length(path: str, expected: list[Log
         data = file.read_bytes()
         for length in [*range(0, len(data), 3571), SECTOR_BYTES, len(data) - 1, len(data) - SECTOR_BYTES]:
             file.write_bytes(data[:length])
-            assert "is damaged, in segment" in _refusal(path)
+            assert "is corrupt in segment" in _refusal(path)
         file.write_bytes(data)
     assert _log(path) == expected
 
@@ -275,14 +274,14 @@ def test_a_lost_segment_is_missed(path: str, place: int) -> None:
 
 def test_a_lost_last_segment_is_missed(path: str) -> None:
     _segment(path, -1).unlink()
-    assert "the segment that followed it is gone" in _refusal(path)
+    assert "the next segment is missing" in _refusal(path)
 
 
 @pytest.mark.parametrize("content", [bytes(SEGMENT), None])
 def test_a_last_segment_in_which_nothing_is_any_more_is_missed(path: str, content: bytes | None) -> None:
     """Whether it reads as zeros or as an older one under a newer name: it had a record that was promised."""
     _segment(path, -1).write_bytes(_segment(path, 0).read_bytes() if content is None else content)
-    assert "a record is missing there, and it was written" in _refusal(path)
+    assert "a synced record is missing" in _refusal(path)
 
 
 def _write_segment(path: str, number: int, entries: list[LogEntry]) -> Path:
@@ -338,7 +337,7 @@ def test_segments_before_a_gap_are_what_was_being_removed(path: str, expected: l
 
 def test_a_segment_under_another_name_is_refused(path: str) -> None:
     shutil.copy(_segment(path, 1), _segment(path, 2))
-    assert "is damaged" in _refusal(path)
+    assert "is corrupt" in _refusal(path)
 
 
 def test_a_segment_of_another_journal_is_refused(path: str, tmp_path: Path) -> None:
@@ -357,7 +356,7 @@ def test_what_another_journal_left_behind_the_records_is_refused(path: str) -> N
     data = file.read_bytes()
     foreign = wal_sectors.encode(99, 1, b"x")
     file.write_bytes(data[: -len(foreign)] + foreign)
-    assert "another journal's record" in _refusal(path)
+    assert "a record of another WAL" in _refusal(path)
 
 
 def test_damage_after_the_opening_is_seen_by_the_read(path: str) -> None:
@@ -366,7 +365,7 @@ def test_damage_after_the_opening_is_seen_by_the_read(path: str) -> None:
     data = file.read_bytes()
     file.write_bytes(bytes(len(data)))
     try:
-        with pytest.raises(WalError, match="is damaged, in segment"):
+        with pytest.raises(WalError, match="is corrupt in segment"):
             journal.entries(31, 3)
     finally:
         journal.close()
@@ -384,8 +383,8 @@ def _state(last_index: int, **fields: object) -> WalState:
     [
         ("entries 31 to 60, but 31 to 61 were written", lambda store: store.commit(_state(61), [])),
         ("entries 31 to 61, but 31 to 60 were written", lambda store: store.commit(_state(60), [(b"", 61, 2)])),
-        ("has term 1, after 2", lambda store: store.commit(_state(61, last_term=1), [(b"", 61, 1)])),
-        ("has term 3, after 2", lambda store: store.commit(_state(61, last_term=3), [(b"", 61, 3)])),
+        ("has term 1, after term 2", lambda store: store.commit(_state(61, last_term=1), [(b"", 61, 1)])),
+        ("has term 3, after term 2", lambda store: store.commit(_state(61, last_term=3), [(b"", 61, 3)])),
         ("the last entry has term 2, not 1", lambda store: store.commit(_state(61, last_term=1), [(b"", 61, 2)])),
     ],
 )
@@ -409,16 +408,18 @@ def test_another_format_is_refused(tmp_path: Path) -> None:
     store = WalStore(path, create=True)
     store.commit(WalState(), [], identity=WalIdentity("cluster-a", "n1", 1, format=3))
     store.close()
-    assert "has format 3, this release reads 2: start the release that wrote it" in _refusal(path)
+    assert "has format 3, but this release reads 2: start the release that wrote it" in _refusal(path)
     old = tmp_path / "old"
     old.mkdir()
     (old / LMDB_FILE).write_bytes(b"x")
-    assert "has format 1, this release reads 2: start the release that wrote it" in _refusal(str(old))
+    assert "has format 1, but this release reads 2: start the release that wrote it" in _refusal(str(old))
 
 
 def test_each_refusal_of_damage_says_what_to_do(path: str) -> None:
     _segment(path, 0).unlink()
-    assert "move the data directory away, start this node with an empty one and admit" in _refusal(path)
+    assert "Move the data directory aside, start the node with an empty one and run `runstate node admit`" in _refusal(
+        path
+    )
 
 
 @pytest.mark.parametrize("number", [errno.EIO, errno.EACCES, errno.EMFILE, errno.ENOENT])
@@ -434,5 +435,5 @@ def test_only_of_a_disk_that_fails_one_is_told_to_part_with(
         patched.setattr(os, "open", refuse)
         said = _refusal(path)
     assert os.strerror(number) in said
-    assert ("move the data directory away" in said) is (number == errno.EIO)
+    assert ("Move the data directory aside" in said) is (number == errno.EIO)
     _log(path)

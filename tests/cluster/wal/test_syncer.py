@@ -1,4 +1,4 @@
-"""A journal that is written by one and flushed by another: what it promises before, meanwhile and afterwards."""
+"""Background WAL syncs: what is durable and allowed before, during and after the fsync."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import errno
 import os
+import re
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -95,7 +96,7 @@ CHANGES: dict[str, Callable[[Wal], object]] = {
 def test_nothing_but_the_head_is_changed_meanwhile(journal: Wal, change: Callable[[Wal], object]) -> None:
     add(journal, 3)
     begin(journal)
-    with pytest.raises(WalError, match="while it is flushed"):
+    with pytest.raises(WalError, match="while a sync is in progress"):
         change(journal)
     journal.end_sync(None)
     assert journal.durable_index == 4
@@ -157,7 +158,7 @@ def test_there_is_nothing_to_flush_where_nothing_changed(journal: Wal) -> None:
 def test_after_a_failed_flush_nothing_is_believed(journal: Wal) -> None:
     add(journal, 3)
     begin(journal)
-    with pytest.raises(WalError, match=r"Input/output error.*Nothing was acknowledged that is not on disk"):
+    with pytest.raises(WalError, match=r"Input/output error.*No unsynced write was acknowledged"):
         journal.end_sync(OSError(errno.EIO, os.strerror(errno.EIO)))
     for use in (lambda: journal.durable_index, journal.sync, lambda: journal.entries(1, 1)):
         with pytest.raises(WalError, match="Input/output error"):
@@ -221,7 +222,7 @@ def test_a_flush_that_fails_ends_the_node(loop: LoopFactory, journal: Wal, monke
         add(journal, 3)
         monkeypatch.setattr(os, "fdatasync", broken)
         assert syncs.begin(told.append)
-        assert "could not be written: [Errno 5] Input/output error" in await ended
+        assert re.search(r"failed to write the WAL in .*: \[Errno 5\] Input/output error", await ended)
         assert told == []
         syncs.close()
 

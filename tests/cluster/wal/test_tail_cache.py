@@ -1,4 +1,4 @@
-"""The part of the log that is in memory."""
+"""The in-memory cache of recent log entries."""
 
 import pytest
 
