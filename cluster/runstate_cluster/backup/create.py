@@ -1,11 +1,11 @@
-"""A backup of the state that a node has, read from its image while it goes on.
+"""Stream a backup from a running node's snapshot.
 
-The image is what the node has on its disk anyway; a snapshot of it is consistent and disturbs nobody. Records are read,
-checked and compressed in the image thread, one part after the other and only as fast as they are taken away, so that a
-backup takes a few hundred KiB of memory and none of the loop's time.
+A consistent reader of the snapshot does not block writes. The snapshot thread reads, verifies and compresses one part
+at a time, only as fast as the consumer takes them. A backup therefore needs a few hundred KiB of memory and does not
+stall the event loop.
 
-LMDB keeps every page that an open snapshot sees, so the image's file grows while a backup is taken, for good. So
-whoever takes one must give it up when its reader stands still, and one that only creeps is ended after LONGEST_S.
+LMDB retains every page that an open reader can see, so the snapshot file grows during a backup and never shrinks. The
+caller must abort a backup whose consumer stalls, and a slow one is aborted after `MAX_DURATION_S`.
 """
 
 import asyncio
@@ -28,22 +28,28 @@ PART_BYTES = 256 << 10
 
 
 async def back_up(
-    imaging: SnapshotCoordinator, ground: SnapshotResources, index: int, node_id: str, now_ms: int
+    coordinator: SnapshotCoordinator, resources: SnapshotResources, index: int, node_id: str, now_ms: int
 ) -> AsyncGenerator[bytes, None]:
-    """The bytes of a backup that has everything up to this entry at least, in parts.
+    """Yield the parts of a backup. Close the generator if it is not read to the end.
 
-    index: applied by this node. now_ms: the cluster's wall time. Raises BackupError when the disk has damaged the
-    image, or when another one took its place meanwhile. Must be closed when it is not read to its end.
+    Args:
+        index: An applied entry that the backup must include.
+        now_ms: The cluster's wall time.
+
+    Raises:
+        BackupError: The snapshot is corrupt, lags too far or was replaced, or the consumer is too slow.
     """
-    worker, now = ground.worker, asyncio.get_running_loop().time
-    ends_at = now() + MAX_DURATION_S
+    worker, now = resources.worker, asyncio.get_running_loop().time
+    deadline = now() + MAX_DURATION_S
     try:
         async with asyncio.timeout(STALLED_S):
-            image = await imaging.wait_for_index(index)
+            snapshot = await coordinator.wait_for_index(index)
     except TimeoutError:
-        raise BackupError(f"the image of this node is more than {STALLED_S:.0f} s behind: is its disk slow?") from None
+        raise BackupError(
+            f"this node's snapshot did not catch up within {STALLED_S:.0f} s; check whether its disk is slow"
+        ) from None
     try:
-        meta, snapshot = await worker.run(image.reader)
+        meta, reader = await worker.run(snapshot.reader)
     except SnapshotError as error:
         raise BackupError(str(error)) from error
     try:
@@ -52,22 +58,24 @@ async def back_up(
         yield writer.begin()
         name: bytes | None = None
         while True:
-            name, part = await worker.run(partial(_read_part, ground, snapshot, writer, name))
+            name, part = await worker.run(partial(_read_part, resources, reader, writer, name))
             yield part
             if name is None:
                 return
-            if now() > ends_at:
+            if now() > deadline:
                 raise BackupError(
-                    f"it was taken away too slowly: after {MAX_DURATION_S / 60:.0f} minutes it was not whole"
+                    f"the backup was read too slowly and did not finish within {MAX_DURATION_S / 60:.0f} minutes"
                 )
     except (SnapshotError, OSError) as error:
-        raise BackupError(f"{error}; perhaps the leader's image took its place: try again") from error
+        raise BackupError(
+            f"{error}; a snapshot from the leader may have replaced this node's, so retry the backup"
+        ) from error
     finally:
-        worker.submit(snapshot.close)
+        worker.submit(reader.close)
 
 
 def back_up_machine(machine: Machine, node_id: str) -> Iterator[bytes]:
-    """The same of a machine that is in memory alone, and therefore small."""
+    """Yield the parts of a backup of a small state machine that exists only in memory."""
     values = machine.values
     writer = Writer(make_header(values, content_of(machine.store), values.index, 1, node_id, machine.read_wall_ms()))
     yield writer.begin()
@@ -83,9 +91,9 @@ def back_up_machine(machine: Machine, node_id: str) -> Iterator[bytes]:
 
 
 def _read_part(
-    ground: SnapshotResources, snapshot: SnapshotReader, writer: Writer, name: bytes | None
+    resources: SnapshotResources, reader: SnapshotReader, writer: Writer, name: bytes | None
 ) -> tuple[bytes | None, bytes]:
-    """In the image thread: the next part, and the name of its last record; None with the end."""
-    ground.points.reach(PART)
-    records = snapshot.after(name, ground.limits.chunk_bytes)
+    """Read a part in the snapshot thread. Returns the last record's name (None at the end) and the part."""
+    resources.points.reach(PART)
+    records = reader.after(name, resources.limits.chunk_bytes)
     return (records[-1][0], writer.add(records)) if records else (None, writer.end())

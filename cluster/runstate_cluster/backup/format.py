@@ -1,11 +1,11 @@
-"""The file of a backup: the records of one image, behind a line that says what it is, every byte under a checksum.
+"""The backup file format: a header line followed by the records of one snapshot, with every byte checksummed.
 
-The first line is JSON, for people and `jq`. Then come frames: the length of the body, a digest, and the body, which is
-some records, compressed. Each digest covers the one before it, the first one that line; so nothing can be changed, left
-out, cut off or put elsewhere unseen. A frame without a body is the end.
+The header is one line of JSON, readable with `jq`. Each following frame has a length, a digest and a body of compressed
+records. Each digest covers the previous one, and the first covers the header, so any change, omission, truncation or
+reordering is detected. A frame with an empty body ends the file.
 
-The same bytes go over the wire and lie on the disk. Pure functions of bytes and streams: who reads whom is not known
-here. All bounds are checked before memory is taken, for a file may be anybody's.
+The same bytes are sent over HTTP and stored on disk. A backup is untrusted input, so sizes are checked before memory is
+allocated.
 """
 
 import zlib
@@ -27,7 +27,7 @@ from runstate_statemachine.store.snapshot import (
 )
 
 FORMAT = 1
-FRAME_BYTES_MAX = 8 << 20  # a record has at most some MiB, and a chunk ends with the one that fills it
+FRAME_BYTES_MAX = 8 << 20  # a chunk can exceed its target size by one record of a few MiB
 HEADER_BYTES_MAX = 64 << 10
 DIGEST_BYTES = 16
 
@@ -37,7 +37,7 @@ _records = msgspec.msgpack.Decoder(list[tuple[bytes, bytes]])
 
 
 class Source(Protocol):
-    """As files have it: what comes, at most so many bytes, and nothing at the end."""
+    """A binary file-like object. Reads may be short, and return no bytes at the end."""
 
     def read(self, count: int, /) -> bytes: ...
     def readline(self, limit: int, /) -> bytes: ...
@@ -48,13 +48,24 @@ class Sink(Protocol):
 
 
 class BackupError(Exception):
-    """The backup cannot be made or used. The message says what is wrong."""
+    """A backup cannot be created or used. The message gives the cause."""
 
 
 class BackupHeader(msgspec.Struct, frozen=True, rename="camel"):
-    """What a backup is of. index, term: the log entry that it ends with; everything up to there is in it. taken_at: by
-    the cluster's time. content, records: digest and number of its records. The rest are the machine's own values;
-    machine_index is below index where the last entries were none for the machine.
+    """The first line of a backup.
+
+    Attributes:
+        runstate_backup: The version of the backup format.
+        index: Index of the last log entry that the backup includes.
+        term: Term of that entry.
+        taken_at: The cluster's wall time when the backup was taken.
+        records: Number of records.
+        content: Digest of all records.
+        image_format: The version of the snapshot format.
+        machine_index: The last entry that the state machine applied. It is below `index` if the log ends with entries
+            that are not for the state machine, such as no-ops.
+
+    The other fields, except `node`, are the state machine's `Values`.
     """
 
     runstate_backup: int
@@ -88,7 +99,7 @@ class BackupHeader(msgspec.Struct, frozen=True, rename="camel"):
 def make_header(
     values: SnapshotValues, content: ContentDigest, index: int, term: int, node_id: str, now_ms: int
 ) -> BackupHeader:
-    """content: of all records. index, term: of the log entry behind which they were so. now_ms: the wall time."""
+    """Build the header for the state at the entry `index`. `content` covers all records, and `now_ms` is wall time."""
     return BackupHeader(
         FORMAT,
         values.cluster_id,
@@ -108,10 +119,10 @@ def make_header(
 
 
 class Writer:
-    """Makes the bytes of one backup, in order: `begin`, `add` as often as there are records, `end`."""
+    """Encodes one backup. Call `begin`, then `add` for each batch of records, then `end`."""
 
-    def __init__(self, head: BackupHeader) -> None:
-        self._head = head
+    def __init__(self, header: BackupHeader) -> None:
+        self._head = header
         self._digest = b""
         self._content = ContentDigest()
 
@@ -121,17 +132,17 @@ class Writer:
         return line
 
     def add(self, records: list[tuple[bytes, bytes]]) -> bytes:
-        """records: as an image stores them. Raises BackupError for one that the disk has damaged."""
+        """Encode a batch of records in their stored form. Raises BackupError if one is corrupt."""
         for name, stored in records:
             if record_hash(name, data_of(stored)) != hash_of(stored):
-                raise BackupError(f"record {name[:80]!r} is damaged on the disk of this node")
+                raise BackupError(f"record {name[:80]!r} is corrupt in this node's snapshot")
             self._content.add(hash_of(stored))
         return self._frame(zlib.compress(_encode(records), 1))
 
     def end(self) -> bytes:
-        """Raises BackupError when these were not the records of that image."""
+        """Encode the final frame. Raises BackupError if the records do not match the header's digest."""
         if (self._content.digest.hex(), self._content.records) != (self._head.content, self._head.records):
-            raise BackupError("the image on the disk of this node has not the records that were written")
+            raise BackupError("this node's snapshot is corrupt: its records do not match its digest")
         return self._frame(b"")
 
     def _frame(self, body: bytes) -> bytes:
@@ -140,10 +151,15 @@ class Writer:
 
 
 class Reader:
-    """Reads one backup and checks every byte of it. source: read from its beginning to its end, once.
+    """Reads and verifies one backup. Raises BackupError at the first problem.
 
-    sink: gets every byte that was found right. sizes: bytes of records, by table. Raises BackupError at the first
-    thing that is wrong.
+    Args:
+        source: Read once, from start to end.
+        sink: Receives a copy of the verified bytes.
+
+    Attributes:
+        bytes: Number of bytes read so far.
+        tables: Number of records read so far, by table.
     """
 
     def __init__(self, source: Source, sink: Sink | None = None) -> None:
@@ -157,16 +173,18 @@ class Reader:
         self.tables: Counter[str] = Counter()
 
     def __iter__(self) -> Iterator[tuple[bytes, bytes]]:
-        """(name, content) of every record. The last one has come only when the iteration has ended without an error."""
+        """Yield each record's name and content. The backup is complete only if the iteration ends without an error."""
         content = ContentDigest()
         for records in self._chunks():
             for name, stored in records:
                 content.add(record_hash(name, data_of(stored)))
                 self.tables[name.partition(b"\x00")[0].decode(errors="replace")] += 1
                 yield name, data_of(stored)
-        head = self.head
-        if (content.digest.hex(), content.records) != (head.content, head.records):
-            raise BackupError(f"it has {content.records} records, and not the {head.records} that were written")
+        header = self.head
+        if (content.digest.hex(), content.records) != (header.content, header.records):
+            raise BackupError(
+                f"the backup's {content.records} records do not match the digest of the {header.records} written"
+            )
 
     def _chunks(self) -> Iterable[list[tuple[bytes, bytes]]]:
         while body := self._body():
@@ -174,23 +192,23 @@ class Reader:
             try:
                 data = inflating.decompress(body, FRAME_BYTES_MAX)
                 if inflating.unconsumed_tail or not inflating.eof:
-                    raise self._damaged("a part is larger than any that was written")
+                    raise self._damaged("a frame decompresses to more than the maximum size")
                 yield _records.decode(data)
             except (zlib.error, msgspec.DecodeError) as error:
-                raise self._damaged(f"a part cannot be read: {error}") from error
+                raise self._damaged(f"failed to decode a frame: {error}") from error
         if self._source.read(1):
-            raise self._damaged("there is more behind its end")
+            raise self._damaged("unexpected data after the final frame")
 
     def _body(self) -> bytes:
-        """Of the next frame; empty at the end."""
+        """Return the body of the next frame, which is empty for the final frame."""
         start = self._read_exactly(4 + DIGEST_BYTES)
         length = int.from_bytes(start[:4], "big")
         if length > FRAME_BYTES_MAX:
-            raise self._damaged("a part says that it is larger than any is")
+            raise self._damaged("a frame exceeds the maximum size")
         body = self._read_exactly(length)
         self._digest = _digest(self._digest, body)
         if self._digest != start[4:]:
-            raise self._damaged("a checksum does not match")
+            raise self._damaged("checksum mismatch")
         self._copy_to_sink(start + body)
         self.bytes += len(start) + length
         return body
@@ -200,7 +218,7 @@ class Reader:
         while len(data) < count:
             more = self._source.read(count - len(data))
             if not more:
-                raise BackupError(f"it is cut off after {self.bytes + len(data)} bytes: its end is missing")
+                raise BackupError(f"the backup is truncated after {self.bytes + len(data)} bytes")
             data += more
         return data
 
@@ -209,27 +227,27 @@ class Reader:
             self._sink.write(data)
 
     def _damaged(self, what: str) -> BackupError:
-        return BackupError(f"it is damaged behind byte {self.bytes}: {what}")
+        return BackupError(f"the backup is corrupt after byte {self.bytes}: {what}")
 
 
 def _read_header(line: bytes) -> BackupHeader:
     if not line:
-        raise BackupError("it is empty")
+        raise BackupError("the backup is empty")
     if not line.startswith(_HEADER_PREFIX):
-        raise BackupError("it is no backup of a runstate cluster")
+        raise BackupError("the data is not a runstate backup")
     if not line.endswith(b"\n"):
-        raise BackupError("it is cut off in its first line")
+        raise BackupError("the backup is truncated in its header")
     try:
         version = msgspec.json.decode(line, type=dict[str, object])["runstateBackup"]
         if version != FORMAT:
-            raise BackupError(f"it has format {version}, this release reads {FORMAT}: use a newer release")
-        head = msgspec.json.decode(line, type=BackupHeader)
-        check_values(head.values)
+            raise BackupError(f"the backup has format {version}, but this release reads {FORMAT}: use a newer release")
+        header = msgspec.json.decode(line, type=BackupHeader)
+        check_values(header.values)
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
-        raise BackupError(f"its first line is damaged: {error}") from error
+        raise BackupError(f"the backup header is corrupt: {error}") from error
     except SnapshotStateError as error:
         raise BackupError(str(error)) from error
-    return head
+    return header
 
 
 def _digest(before: bytes, data: bytes) -> bytes:

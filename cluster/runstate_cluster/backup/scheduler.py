@@ -1,15 +1,15 @@
-"""Backups that a node takes by itself, into a directory in which it keeps the newest ones.
+"""Scheduled backups: a node writes backups to `backup_directory` and keeps the newest ones.
 
-The directory itself says when the last one was taken and by whom. So nodes that share one (on a network file system)
-share the work: whoever comes first writes, the others see it. The followers come first, in the order of their ids, the
-leader last and a minute apart each; so one node writes, and when it is gone the next one does. Nodes with directories
-of their own keep a copy each. Other clusters may share it too, also the one that this one was restored from: each file
-names its cluster, and those of another one are neither counted nor deleted.
+File names record when each backup was taken, and by which node and cluster. Nodes that share a directory therefore need
+no other coordination. They become due a minute apart, followers in ID order and the leader last, so one node writes and
+the next takes over if it is down. Nodes with separate directories each keep their own backups. Files of other clusters,
+including the one that this cluster was restored from, are neither counted nor deleted.
 
-A backup has its name only once all of it is on the disk, and then the oldest go. Where there is no room for it, those
-that it will push out go before, but never the last one: so a disk that these backups fill does not end them, and
-whatever becomes of the new one, all the others that are to be kept are there. Whatever goes wrong is logged and tried
-again; a directory that hangs or is full never touches what the node does.
+A backup gets its final name only once it is durable, and then the oldest ones are deleted. If space is short, the
+backups that it would displace are deleted first, but never the last remaining one. Backups thus continue on a disk that
+they have filled, and a failed backup loses none of the others that should be kept.
+
+Failures are logged and retried. A full or unresponsive backup directory does not affect the node.
 """
 
 import asyncio
@@ -36,9 +36,9 @@ from runstate_cluster.runtime.metrics import Metrics
 T = TypeVar("T")
 
 CHECK_INTERVAL_S = 10.0
-RETRY_S = 60.0  # after one that failed
-STAGGER_S = 60.0  # between the moments at which two nodes would begin
-READ_INDEX_TIMEOUT_S = 8.0  # for the node to have what the cluster has
+RETRY_S = 60.0  # after a failed backup
+STAGGER_S = 60.0  # between the times at which two nodes become due
+READ_INDEX_TIMEOUT_S = 8.0  # for the node to catch up with the leader
 _BACKUP, _UNFINISHED = ".backup", ".unfinished"
 _NAME = re.compile(rf"runstate-(\d{{8}}T\d{{6}}Z)-([A-Za-z0-9_-]+)-([0-9a-f]{{8}})({_BACKUP}|{_UNFINISHED})")
 _TIME = "%Y%m%dT%H%M%SZ"
@@ -47,7 +47,7 @@ log = logging.getLogger("cluster.scheduled_backups")
 
 
 class BackupSource(Protocol):
-    """What is backed up."""
+    """The part of a replica that the scheduler uses."""
 
     @property
     def config(self) -> NodeConfig: ...
@@ -62,7 +62,7 @@ class BackupSource(Protocol):
 
 
 class BackupScheduler:
-    """replica: of a node whose configuration names a `backup_directory`. now: Unix seconds."""
+    """Takes scheduled backups of a replica that has a `backup_directory`. `now` returns Unix seconds."""
 
     def __init__(self, replica: BackupSource, now: Callable[[], float] = time.time) -> None:
         config = replica.config
@@ -75,30 +75,30 @@ class BackupScheduler:
         self._low_bytes = config.disk_low_mib << 20
         self._node_id = config.id
         self._members = list(config.peers)
-        self._first_check_s = 0.0  # when it looked first
+        self._first_check_s = 0.0
         self._thread: threading.Thread | None = None
         replica.metrics.backup_every_seconds = self._every_s
 
     async def run(self) -> None:
-        """Until it is cancelled."""
+        """Take backups until cancelled."""
         while True:
             pause_s = CHECK_INTERVAL_S
             try:
                 await self.back_up_if_due()
             except (BackupError, Unavailable, OSError) as error:  # TimeoutError is an OSError
-                log.error("no backup could be written into %s: %s", self._folder, error or "it does not answer")
+                log.error("failed to write a backup to %s: %s", self._folder, error or "timed out")
                 pause_s = RETRY_S
             await asyncio.sleep(pause_s)
 
     async def back_up_if_due(self) -> None:
-        """See how old the newest backup is, and take one if it is this node's turn. Raises what `run` logs."""
+        """Take a backup if this node is due. Raises BackupError, Unavailable or OSError."""
         newest_s, others_write = await self._in_thread(self._scan)
         self._replica.metrics.backup_seconds = newest_s
         leader_id = self._replica.status().leader_id
-        place = sorted(self._members, key=lambda member: (member == leader_id, member)).index(self._node_id)
-        # Where there was never one, everybody waits for its turn too, from its first look on.
+        rank = sorted(self._members, key=lambda member: (member == leader_id, member)).index(self._node_id)
+        # If there is no backup yet, the stagger counts from this node's first check.
         self._first_check_s = self._first_check_s or self._now()
-        due_s = max(newest_s + self._every_s, self._first_check_s) + place * STAGGER_S
+        due_s = max(newest_s + self._every_s, self._first_check_s) + rank * STAGGER_S
         if self._replica.ready and self._now() >= due_s and not others_write:
             await self._back_up()
             self._replica.metrics.backup_seconds = self._now()
@@ -106,10 +106,10 @@ class BackupScheduler:
     async def _back_up(self) -> None:
         at = datetime.fromtimestamp(self._now(), UTC).strftime(_TIME)
         path = self._folder / f"runstate-{at}-{self._node_id}-{self._cluster}{_BACKUP}"
-        draft = path.with_suffix(_UNFINISHED)
+        unfinished = path.with_suffix(_UNFINISHED)
         size = 0
         try:
-            file = await self._in_thread(partial(self._create, draft))
+            file = await self._in_thread(partial(self._create, unfinished))
             try:
                 async with aclosing(
                     await self._replica.backup(asyncio.get_running_loop().time() + READ_INDEX_TIMEOUT_S)
@@ -119,32 +119,32 @@ class BackupScheduler:
                         size += len(part)
             finally:
                 await self._in_thread(file.close)
-            await self._in_thread(partial(self._publish, draft, path))
+            await self._in_thread(partial(self._publish, unfinished, path))
         finally:
             with suppress(OSError):
-                await self._in_thread(partial(draft.unlink, missing_ok=True))
-        log.info("the cluster is backed up in %s, %d bytes", path, size)
+                await self._in_thread(partial(unfinished.unlink, missing_ok=True))
+        log.info("wrote the backup %s (%d bytes)", path, size)
 
-    # ------------------------------------------------------------------ in a thread, for the disk may hang
+    # ------------------------------------------------------------------ in a thread, because the disk may hang
 
     async def _in_thread(self, job: Callable[[], T]) -> T:
-        """Have a thread of its own do it. Raises what the job raises, and TimeoutError while one hangs."""
+        """Run `job` in a new thread. Raises the job's exception, or TimeoutError if it or an earlier job hangs."""
         if self._thread is not None and self._thread.is_alive():
             raise TimeoutError
         loop = asyncio.get_running_loop()
         done: asyncio.Future[T] = loop.create_future()
 
-        def tell(settle: Callable[[Any], None], outcome: object) -> None:
-            with suppress(RuntimeError):  # the loop has ended meanwhile
+        def post(settle: Callable[[Any], None], outcome: object) -> None:
+            with suppress(RuntimeError):  # the loop has closed
                 loop.call_soon_threadsafe(lambda: None if done.done() else settle(outcome))
 
         def work() -> None:
             try:
                 result = job()
             except Exception as error:
-                tell(done.set_exception, error)
+                post(done.set_exception, error)
             else:
-                tell(done.set_result, result)
+                post(done.set_result, result)
 
         self._thread = threading.Thread(target=work, name="backup", daemon=True)
         self._thread.start()
@@ -155,10 +155,10 @@ class BackupScheduler:
         return done.result()
 
     def _backups(self) -> list[tuple[float, Path]]:
-        """(Unix seconds, file) of each backup that there is, the oldest first.
+        """Return (Unix seconds, file) for each backup, oldest first.
 
-        One that says it was taken later than now is from a time when the clock was wrong. It counts as the oldest: else
-        no other would be taken until then, or kept.
+        A backup dated in the future was taken with a wrong clock. It counts as the oldest, because otherwise no backup
+        would be taken or kept until that date.
         """
         found, latest_s = [], self._now() + STAGGER_S
         for at_s, _, file in self._files(_BACKUP):
@@ -166,7 +166,7 @@ class BackupScheduler:
         return sorted(found)
 
     def _files(self, kind: str) -> Iterator[tuple[float, str, Path]]:
-        """(Unix seconds, node, file) of what this cluster has there."""
+        """Yield (Unix seconds, node ID, file) for this cluster's files with the suffix `kind`."""
         for file in self._folder.iterdir():
             name = _NAME.fullmatch(file.name)
             if name and name[3] == self._cluster and name[4] == kind:
@@ -175,20 +175,20 @@ class BackupScheduler:
 
     @property
     def _cluster(self) -> str:
-        """As names of files have it."""
+        """The prefix of the cluster ID that file names use."""
         return self._replica.cluster_id[:8]
 
     def _scan(self) -> tuple[float, bool]:
-        """When the newest backup was taken, 0 for none, and whether another node is writing one."""
+        """Return the time of the newest backup (0 if there is none) and whether another node is writing one."""
         newest_s = max((at_s for at_s, _ in self._backups()), default=0.0)
-        drafts = [file for _, node_id, file in self._files(_UNFINISHED) if node_id != self._node_id]
-        return newest_s, any(time.time() - file.stat().st_mtime < STAGGER_S for file in drafts)
+        unfinished = [file for _, node_id, file in self._files(_UNFINISHED) if node_id != self._node_id]
+        return newest_s, any(time.time() - file.stat().st_mtime < STAGGER_S for file in unfinished)
 
-    def _create(self, draft: Path) -> BinaryIO:
-        for _, node_id, left in list(self._files(_UNFINISHED)):
-            if node_id == self._node_id:  # by a life that was killed
-                left.unlink(missing_ok=True)
-        return os.fdopen(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb")
+    def _create(self, unfinished: Path) -> BinaryIO:
+        for _, node_id, leftover in list(self._files(_UNFINISHED)):
+            if node_id == self._node_id:  # left by a crash of this node
+                leftover.unlink(missing_ok=True)
+        return os.fdopen(os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb")
 
     def _write(self, file: BinaryIO, part: bytes) -> None:
         if free_bytes(self._folder) < self._low_bytes:
@@ -196,21 +196,21 @@ class BackupScheduler:
         file.write(part)
 
     def _free_space(self) -> None:
-        """Let go of the oldest ones that go anyway once there is one more, as far as it takes. Raises BackupError."""
+        """Delete backups that the new one would displace, until enough space is free. Raises BackupError otherwise."""
         for _, old in self._backups()[: -max(1, self._kept - 1)]:
             old.unlink(missing_ok=True)
             if free_bytes(self._folder) >= self._low_bytes:
                 return
         raise BackupError(
-            f"less than {self._low_bytes >> 20} MiB are free there (disk_low_mib), and none of the {self._kept} "
-            "backups that are to be kept (backups_kept) may go for it"
+            f"less than {self._low_bytes >> 20} MiB are free (disk_low_mib), and no more backups can be deleted "
+            f"(backups_kept = {self._kept}); enlarge the disk or lower backups_kept"
         )
 
-    def _publish(self, draft: Path, path: Path) -> None:
-        """Make it durable, give it its name, and let go of the oldest ones."""
-        with draft.open("rb") as file:
+    def _publish(self, unfinished: Path, path: Path) -> None:
+        """Sync the backup, rename it to its final name and delete the oldest backups."""
+        with unfinished.open("rb") as file:
             os.fsync(file.fileno())
-        draft.rename(path)
+        unfinished.rename(path)
         sync_directory(self._folder)
         for _, old in self._backups()[: -self._kept]:
             old.unlink(missing_ok=True)

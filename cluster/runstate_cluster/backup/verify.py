@@ -1,7 +1,7 @@
-"""What is in a backup, looked through or made into a machine again.
+"""Verify a backup, or load it into a state machine.
 
-To look through it makes every record into what it is and lets go of it again: that takes no more memory than one part
-of the backup, and a backup that passes is one that this build can restore.
+Verification decodes and discards each record. It needs memory for only one frame, and a backup that passes can be
+restored by this build.
 """
 
 from collections import deque
@@ -17,12 +17,12 @@ from runstate_statemachine.store.snapshot import Loader, SnapshotStateError
 from runstate_statemachine.store.tables import TABLES, Table
 from runstate_statemachine.tenancy.spaces import SPACES
 
-assert PRIMITIVES  # with them every table is declared
+assert PRIMITIVES  # importing them declares every table
 
 
 @dataclass
 class SpaceSummary:
-    """name: for people, "" for one that is not there any more."""
+    """A space in a backup. `name` is empty if the space has been deleted."""
 
     name: str = ""
     records: int = 0
@@ -30,7 +30,14 @@ class SpaceSummary:
 
 @dataclass(frozen=True)
 class BackupSummary:
-    """head: of the backup. bytes: its size. spaces: by id. tables: records of each kind."""
+    """The contents of a backup.
+
+    Attributes:
+        head: The backup's header.
+        bytes: The backup's size.
+        tables: Number of records by table.
+        spaces: The spaces by ID.
+    """
 
     head: BackupHeader
     bytes: int
@@ -39,7 +46,7 @@ class BackupSummary:
 
 
 def verify_backup(reader: Reader) -> BackupSummary:
-    """Raises BackupError for a backup that is not whole, or that this build cannot read."""
+    """Read and summarize a whole backup. Raises BackupError if it is corrupt or this build cannot read it."""
     spaces: dict[str, SpaceSummary] = {}
     decoders: dict[bytes, tuple[Table[Any], Any]] = {}
     for name, data in reader:
@@ -49,10 +56,10 @@ def verify_backup(reader: Reader) -> BackupSummary:
             record = decode(data)
             space = None if table.space is None else table.space(record)
         except (KeyError, UnicodeError, msgspec.DecodeError) as error:
-            raise BackupError(f"record {name[:80]!r} is none of this release: {error}") from error
+            raise BackupError(f"this release cannot decode record {name[:80]!r}: {error}") from error
         if table is SPACES:
             spaces.setdefault(record.id, SpaceSummary()).name = record.name
-        if space:  # answers to the operator's calls are of none
+        if space:  # stored responses to operator requests have no space
             spaces.setdefault(space, SpaceSummary()).records += 1
     return BackupSummary(reader.head, reader.bytes, dict(sorted(reader.tables.items())), dict(sorted(spaces.items())))
 
@@ -63,7 +70,7 @@ def _decoder(kind: bytes) -> tuple[Table[Any], Any]:
 
 
 def load_machine(source: Source) -> tuple[Machine, BackupHeader]:
-    """The machine that was backed up. It takes as much memory as a node. Raises BackupError as `look_through`."""
+    """Load a backup into a new state machine, which takes as much memory as a node. Raises BackupError."""
     loader, reader = Loader(), Reader(source)
     try:
         for name, data in reader:

@@ -1,17 +1,20 @@
-"""The last copy becomes a cluster of its own: what is left to do when a majority of the disks is lost.
+"""Recover from quorum loss by forcing a new cluster from the sole surviving replica (`runstate recover`).
 
-Run by an operator on the data directory of the one node that is left, while no node runs on it. The state that this
-node has becomes the state of a new cluster with a new id, in which its disk alone counts; the other members join with
-empty disks. What the lost disks had acknowledged and this one never got is gone, and nobody can tell what that was.
+The operator runs this on the data directory of a stopped node. Its state becomes the state of a cluster with a new ID,
+in which it is the only voter. The other members join with empty disks, and nodes of the old cluster are rejected by ID.
+Writes that only the lost disks had are gone, and there is no way to list them.
 
-The log of this node is taken as it is, to its end: what it has beyond the last entry that it knew to be committed may
-have been acknowledged. Behind it comes one entry of a new term, `cluster.recover`, which is committed because the only
-member of the new cluster has it. Nodes of the old cluster that come back are refused by the cluster's id.
+The whole log is kept, because entries after the known commit index may have been acknowledged. A `cluster.recover`
+entry is appended in a new term. It is committed because the only voter has it.
 
-The steps: (1) everything is read and checked as at a start; (2) identity.json notes the new cluster's id, from here on
-no node starts on this directory; (3) one journal transaction gives the log its new owner and its last entry; (4) one
-image transaction gives the image its new owner; (5) everything is read and checked again; (6) identity.json is of the
-new cluster. Each is durable before the next. After a crash the command goes on where it was.
+Each step is durable before the next, and running the command again resumes after a crash:
+
+1. Read and verify everything, as at startup.
+2. Record the new cluster ID in identity.json. From here on no node can start on the directory.
+3. In one WAL transaction, change the log's owner and append the recovery entry.
+4. In one snapshot transaction, change the snapshot's owner.
+5. Read and verify everything again.
+6. Assign identity.json to the new cluster.
 """
 
 import secrets
@@ -48,21 +51,26 @@ READ_ENTRIES = 64
 READ_BYTES = 1 << 20
 
 PLANNED = failpoints.declare(
-    "recovery.planned", "no node starts on the directory any more, the log is of the old cluster"
+    "recovery.planned", "identity.json records the recovery; the WAL still has the old cluster ID"
 )
-OWNED = failpoints.declare("recovery.owned", "log and image are of the new cluster, not checked yet")
-CHECKED = failpoints.declare("recovery.checked", "the directory is about to become the new cluster's")
-ENDED = failpoints.declare("recovery.ended", "the directory is the new cluster's, nobody has been told")
+OWNED = failpoints.declare("recovery.owned", "the WAL and snapshot have the new cluster ID but are not yet verified")
+CHECKED = failpoints.declare("recovery.checked", "the directory is about to be assigned to the new cluster")
+ENDED = failpoints.declare("recovery.ended", "the recovery is complete but not yet reported")
 
 
 class RecoveryError(Exception):
-    """Nothing was recovered, or not to the end. The message says why and what to do."""
+    """The recovery failed or is incomplete. The message gives the cause and the remedy."""
 
 
 @dataclass(frozen=True)
 class ReplicaSummary:
-    """What a directory holds. members: the ones that counted by its state, with their incarnations. others: every other
-    member. condemned: why no node may start on it any more; None if one may."""
+    """What a data directory contains.
+
+    Attributes:
+        members: The voters according to its state, with their incarnations.
+        others: The IDs of all other members.
+        condemned: The reason why the directory is permanently disabled, if it is.
+    """
 
     node_id: str
     incarnation: int
@@ -76,20 +84,21 @@ class ReplicaSummary:
 
     @property
     def counted(self) -> bool:
-        """Whether the votes and acknowledgements of this disk counted."""
+        """Whether this directory's incarnation is a voter."""
         return self.members.get(self.node_id) == self.incarnation
 
 
 async def inspect_replica(path: Path, node_id: str) -> ReplicaSummary:
-    """What a recovery of this directory would begin with. Changes nothing but what a start does too.
+    """Summarize the state that a recovery would start from. Changes nothing beyond normal crash recovery.
 
-    Raises RecoveryError as `recover_cluster`.
+    Raises RecoveryError like `recover_cluster`.
     """
     directory = _open(path, node_id)
     try:
         if directory.recovering_to is not None:
             raise RecoveryError(
-                f"a recovery of {path} as cluster {directory.recovering_to} was interrupted: confirm it again to go on"
+                f"the recovery of {path} as cluster {directory.recovering_to} was interrupted: confirm it again to "
+                "resume"
             )
         return await _read(directory)
     except (WalError, SnapshotError, FormatError) as error:
@@ -99,10 +108,10 @@ async def inspect_replica(path: Path, node_id: str) -> ReplicaSummary:
 
 
 async def recover_cluster(path: Path, node_id: str, points: failpoints.Failpoints | None = None) -> ReplicaSummary:
-    """Make a new cluster of the copy in this data directory, or finish what an earlier call began. Returns what it is.
+    """Force a new cluster from this data directory, or resume an interrupted recovery. Returns the new state.
 
-    Raises RecoveryError when the directory is in use, of another node, without a journal or damaged, or when its node
-    is a majority by itself.
+    Raises RecoveryError if the directory is in use, another node's, corrupt or without a WAL, or if its node already
+    forms a quorum alone.
     """
     points = points or failpoints.Failpoints()
     directory = _open(path, node_id)
@@ -111,20 +120,23 @@ async def recover_cluster(path: Path, node_id: str, points: failpoints.Failpoint
             found = await _read(directory)
             if found.counted and len(found.members) == 1:
                 raise RecoveryError(
-                    f"{node_id} is the only member of cluster {found.cluster_id} that counts: it needs no other to go "
-                    "on. Start it; there is nothing to recover"
+                    f"{node_id} is the only voter of cluster {found.cluster_id} and has a quorum alone, so there is "
+                    "nothing to recover. Start the node"
                 )
             directory.plan_recovery(secrets.token_hex(16))
             points.reach(PLANNED)
         await _change_owner(directory, points)
         points.reach(OWNED)
-        made = await _read(directory)
-        if made.cluster_id != directory.recovering_to or made.members != {node_id: directory.incarnation}:
-            raise RecoveryError(f"what was written is not what was to be: {made}. Keep the directory and report it")
+        recovered = await _read(directory)
+        if recovered.cluster_id != directory.recovering_to or recovered.members != {node_id: directory.incarnation}:
+            raise RecoveryError(
+                f"verification after the recovery found an unexpected state: {recovered}. Keep the directory and "
+                "report this bug"
+            )
         points.reach(CHECKED)
         directory.finish_recovery()
         points.reach(ENDED)
-        return made
+        return recovered
     except (WalError, SnapshotError, FormatError, lmdb.Error, OSError) as error:
         raise RecoveryError(str(error)) from error
     finally:
@@ -132,8 +144,8 @@ async def recover_cluster(path: Path, node_id: str, points: failpoints.Failpoint
 
 
 def _open(path: Path, node_id: str) -> DataDirectory:
-    if not (path / IDENTITY_FILE).exists():  # opening it would make it a new node's
-        raise RecoveryError(f"{path} holds no node: `data` must name the data directory of the node that is left")
+    if not (path / IDENTITY_FILE).exists():  # opening it would create a new identity
+        raise RecoveryError(f"{path} is not a data directory: set `data` to the directory of the surviving node")
     try:
         directory = open_data_directory(path, node_id, recovering=True)
     except DataDirectoryError as error:
@@ -141,66 +153,65 @@ def _open(path: Path, node_id: str) -> DataDirectory:
     if not directory.has_wal:
         directory.close()
         raise RecoveryError(
-            f"{path} is a node's that never had a journal: there is nothing to recover. Start its nodes and run "
-            "`runstate bootstrap`"
+            f"{path} has never had a WAL, so there is nothing to recover. Start the nodes and run `runstate bootstrap`"
         )
     return directory
 
 
 async def _read(directory: DataDirectory) -> ReplicaSummary:
-    """Bring image and log together as a start does, and apply the whole log to see that it can be."""
-    journal = directory.open_wal()
+    """Run crash recovery, replay the whole log to verify it, and summarize the result."""
+    wal = directory.open_wal()
     try:
-        machine, _ = await _replay(directory, journal)
+        machine, _ = await _replay(directory, wal)
         known = cluster(machine.store)
         assert known is not None
         return ReplicaSummary(
             directory.node_id,
             directory.incarnation,
             known.cluster_id,
-            journal.last_index,
-            journal.last_term,
+            wal.last_index,
+            wal.last_term,
             known.epoch,
             dict(known.members),
             [name for name in machine.member_ids() if name != directory.node_id],
             directory.condemned,
         )
     finally:
-        journal.close()
+        wal.close()
 
 
-async def _replay(directory: DataDirectory, journal: Wal) -> tuple[Machine, int]:
-    """The machine behind the last entry of the log, and the index of the image that it began with, 0 without one."""
+async def _replay(directory: DataDirectory, wal: Wal) -> tuple[Machine, int]:
+    """Return the state machine after the last log entry, and the index of the snapshot used (0 if none)."""
     worker, machine = DiskThread(fatal), Machine()
     try:
-        ground = SnapshotResources(SnapshotDirectory(directory.path / SNAPSHOT_FOLDER), worker, journal.identity)
-        image = await recover(journal, ground, machine)
-        worker.submit(image.close)
+        resources = SnapshotResources(SnapshotDirectory(directory.path / SNAPSHOT_FOLDER), worker, wal.identity)
+        snapshot = await recover(wal, resources, machine)
+        worker.submit(snapshot.close)
     finally:
         worker.close()
-    index = image.index + 1
-    while entries := journal.entries(index, READ_ENTRIES, READ_BYTES):
+    index = snapshot.index + 1
+    while entries := wal.entries(index, READ_ENTRIES, READ_BYTES):
         for command, index, _ in entries:
             if command[0] == ENTRY:
                 machine.apply(index, decode_entry(memoryview(command)[1:]))
             elif command[0] != NO_OP:
-                raise FormatError(f"entry {index} holds a command of type {command[0]}, which this build does not know")
-        machine.freeze()  # nobody writes an image of this: what it notes of changes is not kept
+                raise FormatError(f"entry {index} has command type {command[0]}, which this build does not support")
+        machine.freeze()  # discard the tracked changes; no snapshot is written here
         index += 1
-    return machine, image.index
+    return machine, snapshot.index
 
 
 async def _change_owner(directory: DataDirectory, points: failpoints.Failpoints) -> None:
-    """Log and image become the new cluster's, the log with the entry that makes it so."""
+    """Give the WAL and the snapshot the new cluster ID, and append the recovery entry."""
     assert directory.recovering_to is not None
-    journal = directory.open_wal()
-    old, new = journal.identity, msgspec.structs.replace(journal.identity, cluster_id=directory.recovering_to)
+    wal = directory.open_wal()
+    old, new = wal.identity, msgspec.structs.replace(wal.identity, cluster_id=directory.recovering_to)
     try:
         if old != new:
-            machine, image_index = await _replay(directory, journal)
-            state, entries = _with_recovery_entry(journal, machine, new, max(image_index, journal.first_index))
+            machine, snapshot_index = await _replay(directory, wal)
+            state, entries = _with_recovery_entry(wal, machine, new, max(snapshot_index, wal.first_index))
     finally:
-        journal.close()
+        wal.close()
     if old != new:
         store = WalStore(directory.wal_path, points=points)
         try:
@@ -211,16 +222,16 @@ async def _change_owner(directory: DataDirectory, points: failpoints.Failpoints)
 
 
 def _with_recovery_entry(
-    journal: Wal, machine: Machine, new: WalIdentity, first_index: int
+    wal: Wal, machine: Machine, new: WalIdentity, first_index: int
 ) -> tuple[WalState, list[LogEntry]]:
-    """The log from first_index on, which the image ends with, and the entry of the recovery; with term and vote.
+    """Return the new Raft state, and the log from `first_index` followed by the recovery entry.
 
-    The clocks of that entry are those of the state: nothing becomes due by it.
+    The entry repeats the state machine's clocks, so that it causes no deadline to pass.
     """
-    index, term = journal.last_index + 1, journal.getCurrentTerm() + 1
+    index, term = wal.last_index + 1, wal.getCurrentTerm() + 1
     operation = recover_operation(new.cluster_id, new.node_id, new.incarnation, time.time_ns() // 1_000_000)
     entry = encode_entry(machine.lease_now_ms, machine.wall_now_ms, secrets.token_bytes(16), [operation], [("", 0, 0)])
-    entries = journal.entries(first_index, index - first_index)
+    entries = wal.entries(first_index, index - first_index)
     entries.append((bytes((ENTRY,)) + entry, index, term))
     return WalState(term, new.node_id, index, first_index, index, term), entries
 
@@ -232,11 +243,11 @@ def _change_snapshot_owner(directory: DataDirectory, new: WalIdentity) -> None:
         return
     file = folder.open(name)
     try:
-        snapshot = file.reader()
+        reader = file.reader()
         try:
-            data = snapshot.meta()
+            data = reader.meta()
         finally:
-            snapshot.close()
+            reader.close()
         if data is not None:
             meta = decode_meta(data)
             if meta.owner != new:

@@ -1,11 +1,11 @@
-"""The beginning of a cluster: one genesis entry, made once and explicitly, written as entry 1 of every member.
+"""Bootstrap a new cluster by writing the same genesis entry as entry 1 of every member's log.
 
-`bootstrap` is the operator's side, `await_genesis` that of a node whose journal is empty. Genesis lists the members
-with the incarnations of their journals; whoever is not listed counts for nothing.
+`bootstrap` is the operator's side, and `await_genesis` the side of a node without a WAL. The genesis entry lists the
+voters with the incarnations of their data directories.
 
-It goes to the members one after the other, in the order of their ids. So of two bootstraps at once one is refused by
-the first member, before it reached any other. One that broke off is taken up by the next, with the same genesis.
-It must never replace a journal.
+The entry is delivered to one member at a time, in ID order. Of two concurrent bootstraps, one is therefore rejected by
+the first member before it reaches any other. An interrupted bootstrap is resumed by the next one, with the same entry.
+An existing WAL is never replaced.
 """
 
 import asyncio
@@ -46,62 +46,66 @@ _CONNECTION_SECONDS = 10.0
 
 
 class BootstrapError(Exception):
-    """No cluster was made, or not all of its members have their genesis. The message says which, and what to do."""
+    """Bootstrap failed or did not reach every member. The message gives the cause and the remedy."""
 
 
 async def bootstrap(
     peers: Mapping[str, str], *, context: ssl.SSLContext | None = None, timeout_seconds: float = BOOTSTRAP_SECONDS
 ) -> str:
-    """Make a cluster of these nodes, which must all be running, and return its id.
+    """Create a cluster from running nodes and return its ID. If they already form a cluster, return that ID.
 
-    peers: node id to "host:port" of all members. context: for dialling, None without TLS.
-    timeout_seconds: for the nodes to be reached, all steps together.
-    Returns the id also when these nodes are one cluster already: there is nothing left to do.
-    Raises BootstrapError when a node cannot be reached, belongs to another cluster, or lost its disk since.
+    Args:
+        peers: The "host:port" of every member, by node ID.
+        context: The client TLS context, or None without TLS.
+        timeout_seconds: Total time allowed for reaching the nodes.
+
+    Raises:
+        BootstrapError: A node is unreachable, belongs to another cluster or has lost its disk.
     """
     deadline = asyncio.get_running_loop().time() + timeout_seconds
-    asked = await asyncio.gather(*(_query(name, peers[name], context, deadline) for name in sorted(peers)))
-    standings = {standing.node_id: standing for standing in asked}
-    cluster_id, genesis = _genesis_of(standings)
-    for name, standing in standings.items():
-        if standing.genesis is None:
+    responses = await asyncio.gather(*(_query(name, peers[name], context, deadline) for name in sorted(peers)))
+    statuses = {status.node_id: status for status in responses}
+    cluster_id, genesis = _genesis_of(statuses)
+    for name, status in statuses.items():
+        if status.genesis is None:
             await _deliver(name, peers[name], context, genesis, deadline)
     return cluster_id
 
 
-def _genesis_of(standings: Mapping[str, BootstrapStatus]) -> tuple[str, bytes]:
-    """(cluster id, genesis) that some of them have already, or new ones.
+def _genesis_of(statuses: Mapping[str, BootstrapStatus]) -> tuple[str, bytes]:
+    """Return the cluster ID and genesis entry that some nodes already have, or generate new ones.
 
-    Raises BootstrapError when they are not one cluster, or one that has lost disks.
+    Raises BootstrapError if the nodes belong to different clusters, or a member has lost its disk.
     """
-    begun = {
-        name: (standing.cluster_id, standing.genesis)
-        for name, standing in standings.items()
-        if standing.genesis is not None and standing.cluster_id is not None
+    initialized = {
+        name: (status.cluster_id, status.genesis)
+        for name, status in statuses.items()
+        if status.genesis is not None and status.cluster_id is not None
     }
-    listed = {name: standing.incarnation for name, standing in standings.items()}
-    if not begun:
-        made = secrets.token_hex(16)
-        return made, genesis_entry(made, listed, time.time_ns() // 1_000_000, secrets.token_bytes(16))
-    if len(set(begun.values())) > 1:
-        clusters = ", ".join(f"{name} to {cluster_id}" for name, (cluster_id, _) in begun.items())
+    listed = {name: status.incarnation for name, status in statuses.items()}
+    if not initialized:
+        new_id = secrets.token_hex(16)
+        return new_id, genesis_entry(new_id, listed, time.time_ns() // 1_000_000, secrets.token_bytes(16))
+    if len(set(initialized.values())) > 1:
+        clusters = ", ".join(f"{name} to {cluster_id}" for name, (cluster_id, _) in initialized.items())
         raise BootstrapError(f"these nodes belong to different clusters ({clusters}): check `peers` and `data` of each")
-    cluster_id, genesis = next(iter(begun.values()))
+    cluster_id, genesis = next(iter(initialized.values()))
     members = read_genesis(genesis).members
-    if members.keys() != standings.keys():
+    if members.keys() != statuses.keys():
         raise BootstrapError(
-            f"{', '.join(begun)} belong to cluster {cluster_id} of {', '.join(members)}, not of {', '.join(standings)}"
+            f"the existing cluster {cluster_id} (on {', '.join(initialized)}) has members {', '.join(members)}, but "
+            f"`peers` lists {', '.join(statuses)}"
         )
-    for name in sorted(standings.keys() - begun.keys()):
+    for name in sorted(statuses.keys() - initialized.keys()):
         if cluster_id != read_genesis(genesis).cluster_id:
             raise BootstrapError(
-                f"{name} is a member of cluster {cluster_id}, which was recovered from its last copy: it joins by "
-                "itself once it runs with an empty data directory, there is nothing to bootstrap"
+                f"{name} is a member of cluster {cluster_id}, which was created by a recovery or restore and needs no "
+                "bootstrap: start the node with an empty data directory and it joins automatically"
             )
         if members[name] != listed[name]:
             raise BootstrapError(
-                f"{name} is a member of cluster {cluster_id}, but its journal was lost or replaced: start it, "
-                f"and when it follows, admit its new incarnation (runstate node admit {name})"
+                f"{name} is a member of cluster {cluster_id}, but its WAL was lost or replaced: start the node, wait "
+                f"until it has caught up, then run `runstate node admit {name}`"
             )
     return cluster_id, genesis
 
@@ -111,7 +115,9 @@ async def _query(name: str, address: str, context: ssl.SSLContext | None, deadli
         try:
             return await query_status(name, address, context, _REQUEST_SECONDS)
         except RequestError as error:
-            await _pause_or_raise(error, f"{name} at {address}: {error}. Start all nodes first.", deadline)
+            await _pause_or_raise(
+                error, f"failed to query {name} at {address}: {error}. Start all nodes first.", deadline
+            )
 
 
 async def _deliver(name: str, address: str, context: ssl.SSLContext | None, genesis: bytes, deadline: float) -> None:
@@ -120,7 +126,10 @@ async def _deliver(name: str, address: str, context: ssl.SSLContext | None, gene
             await deliver_genesis(name, address, context, genesis, _REQUEST_SECONDS)
             return
         except RequestError as error:
-            message = f"{name} at {address} did not take its genesis: {error}. Mend that and bootstrap again."
+            message = (
+                f"failed to deliver the genesis entry to {name} at {address}: {error}. Fix the cause and run "
+                "`runstate bootstrap` again."
+            )
             await _pause_or_raise(error, message, deadline)
 
 
@@ -139,21 +148,19 @@ async def await_genesis(
     *,
     certificates: PeerCertificates | None = None,
 ) -> None:
-    """Wait until the directory has a journal, as long as it takes: from a bootstrap, or from a member that has it.
+    """Wait, without a timeout, for the genesis entry from `runstate bootstrap` or from another member.
 
-    A node whose disk was lost finds its cluster by itself, and follows it. Raises TransportError when it cannot
-    listen, JournalError when the journal cannot be written.
+    A node that lost its disk finds its cluster this way and joins as a learner. Raises TransportError if it cannot
+    listen, or WalError if the WAL cannot be written.
     """
-    waiting = _BootstrapServer(config, directory)
+    server = _BootstrapServer(config, directory)
     listener = await listen_for_peers(
-        waiting.accept, config.peer_listen or config.peers[config.id], certificates, config.allow_plaintext_peers
+        server.accept, config.peer_listen or config.peers[config.id], certificates, config.allow_plaintext_peers
     )
-    log.info(
-        "%s has no journal yet (incarnation %d): it waits for `runstate bootstrap`", config.id, directory.incarnation
-    )
+    log.info("%s has no WAL yet (incarnation %d); waiting for `runstate bootstrap`", config.id, directory.incarnation)
     tasks = [
-        asyncio.create_task(_discover_cluster(config, directory, waiting, certificates)),
-        asyncio.create_task(waiting.written.wait(), name="genesis"),
+        asyncio.create_task(_discover_cluster(config, directory, server, certificates)),
+        asyncio.create_task(server.written.wait(), name="genesis"),
     ]
     if certificates is not None:
         tasks.append(asyncio.create_task(renew_certificates(certificates, listener)))
@@ -166,12 +173,12 @@ async def await_genesis(
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         listener.close()
-        waiting.close()
+        server.close()
     log.info("%s is a member of cluster %s", config.id, directory.cluster_id)
 
 
 class _BootstrapServer:
-    """The connections of a node without a journal; owner of each, see `runstate_cluster.transport.connection`."""
+    """Serves the peer port of a node that has no WAL. Implements `transport.connection.Owner`."""
 
     def __init__(self, config: NodeConfig, directory: DataDirectory) -> None:
         self._members = config.peers.keys()
@@ -187,22 +194,22 @@ class _BootstrapServer:
     def on_open(self, connection: Connection) -> None:
         self._connections.add(connection)
         if len(self._connections) > _CONNECTIONS_MAX:
-            connection.close("too many others are connected")
+            connection.close("too many connections")
 
     def on_frames(self, connection: Connection, frames: list[object]) -> None:
         for frame in frames:
             if connection.closed.is_set() or self.written.is_set():
                 return
             if isinstance(frame, list) and frame[:1] == [HELLO]:
-                reason = f"{self._directory.node_id} has no journal yet: it waits to be bootstrapped"
-                connection.close("it said hello before the bootstrap", encode_frame(refusal_frame(reason)))
+                reason = f"{self._directory.node_id} has no WAL yet and is waiting for bootstrap"
+                connection.close("received a peer handshake before bootstrap", encode_frame(refusal_frame(reason)))
             elif connection.certificate is not None and not connection.certificate.names & self._members:
-                connection.close("its certificate speaks for no member")
-            elif (answer := self._responder(frame)) is None:
-                connection.close("it sent something that is no bootstrap frame")
+                connection.close("its certificate does not name a member")
+            elif (response := self._responder(frame)) is None:
+                connection.close("received a frame that is not a bootstrap request")
             else:
-                connection.send(encode_frame(answer))
-                if answer == WRITTEN:
+                connection.send(encode_frame(response))
+                if response == WRITTEN:
                     self.written.set()
 
     def on_lost(self, connection: Connection, reason: str) -> None:
@@ -213,62 +220,62 @@ class _BootstrapServer:
     def close_old(self, now: float) -> None:
         for connection in list(self._connections):
             if now - connection.opened_at > _CONNECTION_SECONDS:
-                connection.close("it asked nothing for too long")
+                connection.close("the bootstrap connection timed out")
 
     def close(self) -> None:
-        """End all connections; what was answered still leaves."""
+        """Close all connections after flushing their responses."""
         for connection in list(self._connections):
             self._connections.discard(connection)
-            connection.close("no reason to complain", b"")
+            connection.close("bootstrap finished", b"")
 
 
 async def _discover_cluster(
-    config: NodeConfig, directory: DataDirectory, waiting: _BootstrapServer, certificates: PeerCertificates | None
+    config: NodeConfig, directory: DataDirectory, server: _BootstrapServer, certificates: PeerCertificates | None
 ) -> None:
-    """Ask the other members until one has a genesis that lists this node, and begin with it."""
-    complaints = ConnectionWarnings(log)
+    """Poll the other members until one has a genesis entry that lists this node, then create the WAL from it."""
+    warnings = ConnectionWarnings(log)
     while True:
         await asyncio.sleep(_DISCOVERY_SECONDS)
-        waiting.close_old(asyncio.get_running_loop().time())
+        server.close_old(asyncio.get_running_loop().time())
         for name in sorted(config.peers.keys() - {config.id}):
             try:
                 context = None if certificates is None else certificates.client
-                standing = await query_status(name, config.peers[name], context, _REQUEST_SECONDS)
+                status = await query_status(name, config.peers[name], context, _REQUEST_SECONDS)
             except RequestError:
                 continue
-            if standing.genesis is None or standing.cluster_id is None or directory.has_wal:
+            if status.genesis is None or status.cluster_id is None or directory.has_wal:
                 continue
             try:
-                _adopt_genesis(config, directory, standing.genesis, standing.cluster_id)
+                _adopt_genesis(config, directory, status.genesis, status.cluster_id)
             except (ValueError, DataDirectoryError) as error:
-                complaints.warn(name, f"its genesis does not fit this node: {error}")
+                warnings.warn(name, f"failed to join with its genesis entry: {error}")
             else:
-                waiting.written.set()
+                server.written.set()
                 return
 
 
 def _adopt_genesis(config: NodeConfig, directory: DataDirectory, entry: bytes, cluster_id: str) -> None:
     genesis = read_genesis(entry)
     if genesis.members.keys() != config.peers.keys():
-        raise ValueError(f"it lists {', '.join(genesis.members)}, the configuration {', '.join(config.peers)}")
+        raise ValueError(f"it lists {', '.join(genesis.members)}, but `peers` lists {', '.join(config.peers)}")
     if cluster_id == genesis.cluster_id and genesis.members[config.id] == directory.incarnation:
         directory.write_genesis(entry)
         return
     if genesis.members[config.id] == directory.incarnation:
         raise ValueError(
-            f"cluster {cluster_id} was recovered from its last copy, and {directory.path} is of the one before: move "
-            "it away and start with an empty directory"
+            f"{directory.path} predates the recovery of cluster {cluster_id}: move it aside and start the node with "
+            "an empty directory"
         )
     directory.join(entry, cluster_id)
     if cluster_id == genesis.cluster_id:
-        counts = f"until it is admitted (runstate node admit {config.id})"
+        promotion = f"until it is admitted with `runstate node admit {config.id}`"
     else:
-        counts = "until it has what the last copy has, of which that cluster was recovered"
+        promotion = "until it has caught up with the recovered cluster"
     log.warning(
-        "%s had a journal that is gone: it follows cluster %s now and counts for nothing %s",
+        "%s has lost its WAL and joined cluster %s as a learner; it cannot vote %s",
         config.id,
         cluster_id,
-        counts,
+        promotion,
     )
 
 

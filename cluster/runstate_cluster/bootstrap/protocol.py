@@ -1,7 +1,7 @@
-"""What is said on a peer port before a node has a cluster: who is there, and here is your genesis.
+"""The bootstrap protocol on the peer port: query a node's status, and deliver the genesis entry.
 
-Asked and answered by node and operator alike, on a connection without a hello. A node that has a journal answers the
-question too, so that a bootstrap which broke off can be finished, and a node whose disk was lost can find its cluster.
+Nodes and `runstate bootstrap` send these requests without a peer handshake. A node that has a WAL also responds to the
+status query. This lets an interrupted bootstrap resume, and lets a node that lost its disk find its cluster.
 """
 
 import asyncio
@@ -25,7 +25,7 @@ _GENESIS = "genesis"
 
 
 class BootstrapStatus(msgspec.Struct, frozen=True, array_like=True):
-    """How far a node is. cluster_id and genesis (the encoded entry 1): None while its journal is empty."""
+    """A node's identity. `cluster_id` and `genesis` (the encoded entry 1) are None until it has a WAL."""
 
     protocol: int
     node_id: str
@@ -35,7 +35,7 @@ class BootstrapStatus(msgspec.Struct, frozen=True, array_like=True):
 
 
 class BootstrapResponder:
-    """A node's side. members: the ids in its `peers`. genesis: entry 1 of its journal."""
+    """Handles bootstrap requests. `members` are the IDs in `peers`, and `genesis` is the node's entry 1, if any."""
 
     def __init__(self, directory: DataDirectory, members: Collection[str], genesis: bytes | None = None) -> None:
         self._directory = directory
@@ -43,30 +43,30 @@ class BootstrapResponder:
         self._genesis = genesis
 
     def __call__(self, frame: object) -> list[object] | None:
-        """The answer to a frame; None when it is none of ours."""
+        """Return the response to a frame, or None if it is not a bootstrap request."""
         if frame == [_QUERY]:
-            standing = BootstrapStatus(
+            status = BootstrapStatus(
                 PROTOCOL,
                 self._directory.node_id,
                 self._directory.incarnation,
                 self._directory.cluster_id,
                 self._genesis,
             )
-            return [_STATUS, *msgspec.structs.astuple(standing)]
+            return [_STATUS, *msgspec.structs.astuple(status)]
         if isinstance(frame, list) and len(frame) == 2 and frame[0] == _GENESIS and isinstance(frame[1], bytes):
             refusal = self._write(frame[1])
             return [*WRITTEN] if refusal is None else refusal_frame(refusal)
         return None
 
     def _write(self, entry: bytes) -> str | None:
-        """Begin the journal with this genesis, durably; the reason when that is refused."""
+        """Durably create the WAL with this genesis entry. Returns the reason for a rejection, or None."""
         if entry == self._genesis:
             return None
         try:
             members = read_genesis(entry).members.keys()
             if members != self._members:
                 return (
-                    f"the genesis has the members {', '.join(sorted(members))}, but {self._directory.node_id} was "
+                    f"the genesis entry lists {', '.join(sorted(members))}, but {self._directory.node_id} was "
                     f"configured with {', '.join(sorted(self._members))}"
                 )
             self._directory.write_genesis(entry)
@@ -77,41 +77,41 @@ class BootstrapResponder:
 
 
 class RequestError(Exception):
-    """A node cannot be asked, or does not answer as one of ours."""
+    """A bootstrap request failed."""
 
 
 class RequestRefused(RequestError):
-    """The node answered and said no; asking again would be in vain."""
+    """The node rejected the request or sent an invalid response. Retrying will not help."""
 
 
 async def query_status(
     node_id: str, address: str, context: ssl.SSLContext | None, timeout_seconds: float
 ) -> BootstrapStatus:
-    """Ask the node that should be at "host:port". Raises RequestError."""
-    answer = await _request(node_id, address, context, [_QUERY], timeout_seconds)
-    if not isinstance(answer, list) or answer[:1] != [_STATUS] or answer[1:2] != [PROTOCOL]:
-        raise RequestRefused("it does not answer as a node of this release")
+    """Query the node that is expected at "host:port". Raises RequestError."""
+    response = await _request(node_id, address, context, [_QUERY], timeout_seconds)
+    if not isinstance(response, list) or response[:1] != [_STATUS] or response[1:2] != [PROTOCOL]:
+        raise RequestRefused("unexpected response; it is not a node of a compatible release")
     try:
-        standing = msgspec.convert(answer[1:], BootstrapStatus, builtin_types=(bytes,))
+        status = msgspec.convert(response[1:], BootstrapStatus, builtin_types=(bytes,))
     except msgspec.ValidationError as error:
-        raise RequestRefused(f"its answer is malformed: {error}") from None
-    if standing.genesis is not None:
+        raise RequestRefused(f"malformed response: {error}") from None
+    if status.genesis is not None:
         try:
-            read_genesis(standing.genesis)
+            read_genesis(status.genesis)
         except ValueError as error:
-            raise RequestRefused(f"its journal begins strangely: {error}") from None
-    if standing.node_id != node_id:
-        raise RequestRefused(f"{standing.node_id} answers there: check the ids and addresses in `peers`")
-    return standing
+            raise RequestRefused(f"its first log entry is invalid: {error}") from None
+    if status.node_id != node_id:
+        raise RequestRefused(f"{status.node_id} is running at that address: check the IDs and addresses in `peers`")
+    return status
 
 
 async def deliver_genesis(
     node_id: str, address: str, context: ssl.SSLContext | None, entry: bytes, timeout_seconds: float
 ) -> None:
-    """Give it to the node; returns once it is durable there. Raises RequestError; repeating it is safe."""
-    answer = await _request(node_id, address, context, [_GENESIS, entry], timeout_seconds)
-    if answer != WRITTEN:
-        raise RequestRefused("it does not answer as a node of this release")
+    """Send the genesis entry and wait until it is durable on the node. Idempotent. Raises RequestError."""
+    response = await _request(node_id, address, context, [_GENESIS, entry], timeout_seconds)
+    if response != WRITTEN:
+        raise RequestRefused("unexpected response; it is not a node of a compatible release")
 
 
 async def _request(
@@ -128,18 +128,18 @@ async def _request(
             try:
                 encrypted = writer.get_extra_info("ssl_object")
                 if encrypted is not None and node_id not in peer_certificate(encrypted).names:
-                    raise RequestRefused(f"the certificate at {address} does not speak for {node_id}")
+                    raise RequestRefused(f"the certificate at {address} is not valid for {node_id}")
                 writer.write(encode_frame(frame))
                 length = body_length(await reader.readexactly(LENGTH_BYTES), FRAME_MAX_BYTES)
-                answer = decode_body(await reader.readexactly(length))
+                response = decode_body(await reader.readexactly(length))
             finally:
                 writer.transport.abort()
     except (OSError, TimeoutError, EOFError) as error:
         refused = isinstance(error, ConnectionRefusedError)
-        raise RequestError("connection refused" if refused else str(error) or "it does not answer") from None
+        raise RequestError("connection refused" if refused else str(error) or "no response") from None
     except FramingError as error:
         raise RequestRefused(str(error)) from None
-    refusal = refusal_reason(answer)
+    refusal = refusal_reason(response)
     if refusal is not None:
         raise RequestRefused(refusal)
-    return answer
+    return response

@@ -1,13 +1,13 @@
-"""A new cluster made of a backup, on the empty data directory of its first node, while no node runs there.
+"""Create a new cluster from a backup, in the empty data directory of its first node (`runstate restore`).
 
-The whole backup is read and checked, and becomes a machine again. One entry is put behind it, `cluster.restore`, which
-gives the cluster its new id, its members and its epoch, and ends all leases (`runstate_statemachine.membership.restore`). What comes of
-that is written as a node would have it: an image, and a log that begins with this entry. The other members start with
-empty directories and get the image; they count once they have it, as after a recovery of a last copy.
+The backup is verified and loaded into a state machine. One `cluster.restore` entry then sets the new cluster ID,
+members and epoch, and ends all leases (see `runstate_statemachine.membership.restore`). The result is written as a
+snapshot and a log that starts with that entry. The other members start with empty directories, receive the snapshot and
+then become voters, as after `runstate recover`.
 
-Image and journal are made in a folder of their own and moved into place when both are durable, the journal last: with
-it the directory is the new cluster's. Before that moment it is an empty one, whatever lies in it, and the restore is
-run again.
+The snapshot and the WAL are written to a staging directory and moved into place once both are durable. Moving the WAL
+is the last step and commits the restore. Until then the data directory counts as empty, and the restore can be run
+again.
 """
 
 import logging
@@ -51,14 +51,14 @@ CLOCK_TOLERANCE_MS = 10_000
 
 log = logging.getLogger("cluster.restoration")
 
-LOADED = failpoints.declare("restore.loaded", "a backup is read; nothing of the new cluster is written yet")
-WRITTEN = failpoints.declare("restore.written", "image and journal of the new cluster are durable, not in place yet")
-SNAPSHOT_IN_PLACE = failpoints.declare("restore.imaged", "the image is in place and the journal is not")
+LOADED = failpoints.declare("restore.loaded", "the backup is loaded; nothing is written yet")
+WRITTEN = failpoints.declare("restore.written", "the new snapshot and WAL are durable in the staging directory")
+SNAPSHOT_IN_PLACE = failpoints.declare("restore.imaged", "the snapshot is in place; the WAL is not")
 
 
 @dataclass(frozen=True)
 class _InitialLog:
-    """What the new cluster's log begins with."""
+    """The identity, genesis entry and first log entry of the restored cluster."""
 
     identity: WalIdentity
     genesis: bytes
@@ -76,59 +76,64 @@ async def restore_cluster(
     archive: Path | None = None,
     points: failpoints.Failpoints | None = None,
 ) -> ReplicaSummary:
-    """Make a cluster of the backup that `source` reads, on this data directory. Returns what it is.
+    """Restore a backup into an empty data directory, and return a summary of the new cluster.
 
-    members: all that it shall have, this node included. archive: the node's `journal_archive`.
-    Raises BackupError when the backup is not whole, or the directory cannot be used: then nothing was made.
+    Args:
+        source: The backup.
+        members: The IDs of all members of the new cluster, including this node.
+        archive: The node's `journal_archive` option.
+
+    Raises:
+        BackupError: The backup is incomplete or corrupt, or the directory cannot be used.
     """
     points = points or failpoints.Failpoints()
     try:
         directory = open_data_directory(path, node_id)
         try:
             _require_empty(directory)
-            machine, head = load_machine(source)
+            machine, header = load_machine(source)
             points.reach(LOADED)
-            beginning = _apply_restore_entry(machine, head, directory, members)
-            _write(machine, beginning, directory.path, points)
-            del machine  # the check below makes another one of the same size
+            initial = _apply_restore_entry(machine, header, directory, members)
+            _write(machine, initial, directory.path, points)
+            del machine  # the verification below loads another of the same size
         finally:
             directory.close()
         if archive is not None:
-            kept = Archive(archive, node_id)
-            kept.add(beginning.index, beginning.term, ENTRY_COMMAND + beginning.entry)
-            kept.close()
+            archived = Archive(archive, node_id)
+            archived.add(initial.index, initial.term, ENTRY_COMMAND + initial.entry)
+            archived.close()
         return await inspect_replica(path, node_id)
     except (DataDirectoryError, SnapshotError, WalError, RecoveryError) as error:
         raise BackupError(str(error)) from error
     except OSError as error:
         raise BackupError(
-            f"{path} cannot be written: {error.strerror or error}. Free space, and restore again"
+            f"failed to write to {path}: {error.strerror or error}. Free some space and run the restore again"
         ) from error
 
 
 def _require_empty(directory: DataDirectory) -> None:
     if directory.has_wal:
         raise BackupError(
-            f"{directory.path} holds {directory.node_id} of cluster {directory.cluster_id}, and is left as it is: a "
-            "backup is restored to an empty directory. Move it away"
+            f"{directory.path} already holds {directory.node_id} of cluster {directory.cluster_id}. A restore needs "
+            "an empty data directory: move this one aside"
         )
-    for left in (STAGING_FOLDER, SNAPSHOT_FOLDER):  # by a restore that was interrupted
-        shutil.rmtree(directory.path / left, ignore_errors=True)
+    for leftover in (STAGING_FOLDER, SNAPSHOT_FOLDER):  # from an interrupted restore
+        shutil.rmtree(directory.path / leftover, ignore_errors=True)
 
 
 def _apply_restore_entry(
-    machine: Machine, head: BackupHeader, directory: DataDirectory, members: list[str]
+    machine: Machine, header: BackupHeader, directory: DataDirectory, members: list[str]
 ) -> _InitialLog:
-    """Apply the entry with which the new cluster begins."""
+    """Build the `cluster.restore` entry and apply it to the state machine."""
     now_ms = time.time_ns() // 1_000_000
     if now_ms < machine.wall_now_ms - CLOCK_TOLERANCE_MS:
         log.warning(
-            "the clock of this machine says %s, and the backup has what was done at %s: whichever is wrong, set it "
-            "right before this backup is restored again, for ids and generations go by it",
+            "this machine's clock (%s) is behind the time in the backup (%s); correct the wrong clock before "
+            "restoring this backup again, because IDs and generations are derived from the time",
             time_text(now_ms),
             time_text(machine.wall_now_ms),
         )
-    index, term = head.index + 1, head.term + 1
+    index, term = header.index + 1, header.term + 1
     node_id, incarnation = directory.node_id, directory.incarnation
     request = Restore(
         cluster_id=secrets.token_hex(16),
@@ -142,37 +147,37 @@ def _apply_restore_entry(
     )
     (outcome,) = machine.apply(index, decode_entry(entry)).outcomes
     if outcome.code:
-        raise BackupError(f"the state of the backup cannot be made a cluster: {outcome.body.decode()}")
-    # As after a recovery, entry 1 names the first cluster, and no disk that another member comes with.
+        raise BackupError(f"failed to create a cluster from the backup: {outcome.body.decode()}")
+    # As after a recovery, entry 1 names the old cluster and matches no incarnation of another member.
     listed = {member: incarnation if member == node_id else 0 for member in members}
-    genesis = genesis_entry(head.cluster_id, listed, now_ms, secrets.token_bytes(16), machine.feature_level)
+    genesis = genesis_entry(header.cluster_id, listed, now_ms, secrets.token_bytes(16), machine.feature_level)
     identity = WalIdentity(request.cluster_id, node_id, incarnation, FORMAT, machine.feature_level)
     return _InitialLog(identity, genesis, entry, index, term)
 
 
-def _write(machine: Machine, beginning: _InitialLog, path: Path, points: failpoints.Failpoints) -> None:
-    draft = path / STAGING_FOLDER
-    make_directory(draft)
-    _write_snapshot(machine, beginning, SnapshotDirectory(draft / SNAPSHOT_FOLDER))
-    index, term = beginning.index, beginning.term
-    store = WalStore(str(draft / WAL_FOLDER), create=True)
+def _write(machine: Machine, initial: _InitialLog, path: Path, points: failpoints.Failpoints) -> None:
+    staging = path / STAGING_FOLDER
+    make_directory(staging)
+    _write_snapshot(machine, initial, SnapshotDirectory(staging / SNAPSHOT_FOLDER))
+    index, term = initial.index, initial.term
+    store = WalStore(str(staging / WAL_FOLDER), create=True)
     try:
-        state = WalState(term, beginning.identity.node_id, index, index, index, term)
-        entries = [(ENTRY_COMMAND + beginning.entry, index, term)]
-        store.commit(state, entries, identity=beginning.identity, genesis=beginning.genesis)
+        state = WalState(term, initial.identity.node_id, index, index, index, term)
+        entries = [(ENTRY_COMMAND + initial.entry, index, term)]
+        store.commit(state, entries, identity=initial.identity, genesis=initial.genesis)
     finally:
         store.close()
-    sync_directory(draft / WAL_FOLDER)
+    sync_directory(staging / WAL_FOLDER)
     points.reach(WRITTEN)
-    os.rename(draft / SNAPSHOT_FOLDER, path / SNAPSHOT_FOLDER)
+    os.rename(staging / SNAPSHOT_FOLDER, path / SNAPSHOT_FOLDER)
     sync_directory(path)
     points.reach(SNAPSHOT_IN_PLACE)
-    os.rename(draft / WAL_FOLDER, path / WAL_FOLDER)
+    os.rename(staging / WAL_FOLDER, path / WAL_FOLDER)
     sync_directory(path)
-    draft.rmdir()
+    staging.rmdir()
 
 
-def _write_snapshot(machine: Machine, beginning: _InitialLog, folder: SnapshotDirectory) -> None:
+def _write_snapshot(machine: Machine, initial: _InitialLog, folder: SnapshotDirectory) -> None:
     name, content = "image-1", ContentDigest()
 
     def sealed() -> Iterator[tuple[bytes, bytes]]:
@@ -181,15 +186,15 @@ def _write_snapshot(machine: Machine, beginning: _InitialLog, folder: SnapshotDi
             content.add(hashed)
             yield record, stored
 
-    image = Snapshot(name, folder.open(name, draft=True), beginning.identity)
+    snapshot = Snapshot(name, folder.open(name, draft=True), initial.identity)
     try:
         records = sealed()
-        while some := list(islice(records, BATCH_RECORDS)):
-            image.fill(some)
-        owner, index, term = beginning.identity, beginning.index, beginning.term
-        image.finish(SnapshotMeta(owner, index, term, content.digest, content.records, machine.values))
+        while batch := list(islice(records, BATCH_RECORDS)):
+            snapshot.fill(batch)
+        owner, index, term = initial.identity, initial.index, initial.term
+        snapshot.finish(SnapshotMeta(owner, index, term, content.digest, content.records, machine.values))
     finally:
-        image.close()
+        snapshot.close()
     folder.switch(name)
 
 

@@ -1,4 +1,4 @@
-"""A backup has all that was acknowledged before it was asked for, through whichever node, while work goes on."""
+"""A backup from any node, under load, includes every write acknowledged before it was requested."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def test_who_waits_for_an_image_that_does_not_come_is_told() -> None:
         node = await cluster.elected()
         node.core.snapshots.writer.pause()
         await cluster.write(node.id, b"x")
-        with pytest.raises(BackupError, match="more than 30 s behind"):
+        with pytest.raises(BackupError, match="did not catch up within 30 s"):
             await backed_up(cluster, node)
         node.core.snapshots.writer.resume()
         assert machine_of(await backed_up(cluster, node)).index

@@ -1,4 +1,4 @@
-"""A backup is whole or it is refused: whatever happened to its bytes."""
+"""The backup format detects any corruption or truncation."""
 
 from __future__ import annotations
 
@@ -66,13 +66,13 @@ def test_no_bit_can_flip(backup: bytes) -> None:
 def test_nothing_can_be_cut_off_or_added(backup: bytes) -> None:
     for length in (0, 1, 100, len(backup) // 2, len(backup) - 21, len(backup) - 20, len(backup) - 1):
         assert refusal(backup[:length])
-    assert "its end is missing" in refusal(backup[:-20])
-    assert "more behind its end" in refusal(backup + b"\n")
+    assert "is truncated after" in refusal(backup[:-20])
+    assert "unexpected data after the final frame" in refusal(backup + b"\n")
 
 
 @pytest.mark.parametrize("other", [b"\x7fELF", b"{}\n", b"PK\x03\x04" * 9, b"SQLite format 3\x00"])
 def test_another_file_is_no_backup(other: bytes) -> None:
-    assert refusal(other) == "it is no backup of a runstate cluster"
+    assert refusal(other) == "the data is not a runstate backup"
 
 
 def test_that_of_a_newer_release_says_so(backup: bytes) -> None:
@@ -86,24 +86,24 @@ def test_that_of_a_newer_release_says_so(backup: bytes) -> None:
 
 
 def test_a_first_line_that_never_ends_nesting_is_damaged() -> None:
-    assert "its first line is damaged" in refusal(b'{"runstateBackup":' + b"[" * 60_000 + b"\n")
+    assert "the backup header is corrupt" in refusal(b'{"runstateBackup":' + b"[" * 60_000 + b"\n")
 
 
 def test_what_unpacks_to_more_than_any_part_takes_no_memory(machine: Machine) -> None:
     writer = Writer(make_header(machine.values, ContentDigest(), 1, 1, "n1", 0))
     bomb = [seal(b"x\x00", bytes(FRAME_BYTES_MAX + 1))]
     data = writer.begin() + writer.add([(b"x\x00", bomb[0][1])])
-    assert "larger than any" in refusal(data)
+    assert "more than the maximum size" in refusal(data)
 
 
 def test_a_node_gives_no_record_that_its_disk_has_damaged(machine: Machine) -> None:
     writer = Writer(make_header(machine.values, content_of(machine.store), 1, 1, "n1", 0))
     writer.begin()
     _, stored = seal(b"runs\x00a", b"content")
-    with pytest.raises(BackupError, match="is damaged on the disk"):
+    with pytest.raises(BackupError, match="is corrupt in this node's snapshot"):
         writer.add([(b"runs\x00a", stored[:-1] + b"T")])
     writer.add([(b"runs\x00a", stored)])
-    with pytest.raises(BackupError, match="has not the records that were written"):
+    with pytest.raises(BackupError, match="its records do not match its digest"):
         writer.end()
 
 

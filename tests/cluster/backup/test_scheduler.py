@@ -1,4 +1,4 @@
-"""A node's own backups: one of those who share a directory writes, the newest are kept, and trouble stays there."""
+"""Scheduled backups: one writer per shared directory, retention, and isolation of failures."""
 
 from __future__ import annotations
 
@@ -125,7 +125,7 @@ def test_what_breaks_off_leaves_what_was_there(tmp_path: Path) -> None:
 
 def test_it_never_takes_the_room_that_the_node_needs(tmp_path: Path) -> None:
     node = Node(tmp_path, disk_low_mib=1 << 30)
-    with pytest.raises(BackupError, match="MiB are free there"):
+    with pytest.raises(BackupError, match="MiB are free"):
         node.look()
     assert list(tmp_path.iterdir()) == []
 
@@ -137,12 +137,12 @@ def test_a_disk_that_they_fill_gets_room_by_those_that_go_anyway(tmp_path: Path)
     others = sorted(tmp_path.iterdir())[1:]
     full = Node(tmp_path, disk_low_mib=1 << 30)
     for _ in range(2):
-        with pytest.raises(BackupError, match="none of the 3 backups"):
+        with pytest.raises(BackupError, match=r"no more backups can be deleted \(backups_kept = 3\)"):
             full.look(5 * HOUR_S)
         assert sorted(tmp_path.iterdir()) == others
     last = Node(tmp_path, disk_low_mib=1 << 30, backups_kept=1)
     for _ in range(2):
-        with pytest.raises(BackupError, match="none of the 1 backups"):
+        with pytest.raises(BackupError, match=r"no more backups can be deleted \(backups_kept = 1\)"):
             last.look(5 * HOUR_S)
         assert sorted(tmp_path.iterdir()) == others[1:]
 
@@ -185,7 +185,7 @@ def test_trouble_is_logged_and_the_node_goes_on(tmp_path: Path, caplog: pytest.L
         running.cancel()
 
     asyncio.run(scenario())
-    assert "no backup could be written into" in caplog.text
+    assert "failed to write a backup to" in caplog.text
 
 
 def test_what_a_wrong_clock_has_dated_into_the_future_keeps_nobody_from_writing(tmp_path: Path) -> None:

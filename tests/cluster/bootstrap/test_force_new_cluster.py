@@ -1,4 +1,4 @@
-"""The last copy becomes a cluster: all or nothing at every step, and nothing of what it has is lost."""
+"""Forcing a new cluster from the surviving replica keeps all its data and resumes after a crash."""
 
 from __future__ import annotations
 
@@ -129,7 +129,7 @@ def test_broken_off_at_any_step_no_node_starts_and_the_next_call_ends_it(node: N
         imaged(node, index)
     assert f"failpoint {step}" in refusal(node, f"{step}=fail")
     if step != ENDED:
-        with pytest.raises(DataDirectoryError, match="that was interrupted: run `runstate recover` again"):
+        with pytest.raises(DataDirectoryError, match="was interrupted: run `runstate recover` again"):
             open_data_directory(node.path, ME)
         planned = json.loads((node.path / "identity.json").read_text())["recoveringTo"]
         with pytest.raises(RecoveryError, match=f"as cluster {planned} was interrupted: confirm it again"):
@@ -137,7 +137,7 @@ def test_broken_off_at_any_step_no_node_starts_and_the_next_call_ends_it(node: N
         made = recovered(node)
         assert made.cluster_id == planned
         is_the_last_copy(node, made, first_index=index or 1)
-    assert "it needs no other to go on. Start it" in refusal(node)
+    assert "has a quorum alone, so there is nothing to recover. Start the node" in refusal(node)
     is_the_last_copy(node, asyncio.run(inspect_replica(node.path, ME)), first_index=index or 1)
 
 
@@ -177,7 +177,7 @@ def test_a_damaged_copy_is_refused_and_left_as_it_is(node: Node) -> None:
     imaged(node)
     node.change(lambda journal: journal.deleteEntriesTo(25))  # the image's entry is gone from the log
     identity = (node.path / "identity.json").read_bytes()
-    assert "they do not belong together" in refusal(node)
+    assert "the snapshot and the WAL do not match" in refusal(node)
     assert (node.path / "identity.json").read_bytes() == identity
 
 

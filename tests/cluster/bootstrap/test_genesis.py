@@ -1,4 +1,4 @@
-"""The beginning of a cluster: once, all or resumable, and never over a journal."""
+"""Bootstrap creates one cluster, resumes after an interruption and never overwrites a WAL."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
@@ -231,7 +231,7 @@ def test_a_repeated_delivery_is_no_mistake(loop: LoopFactory, tmp_path: Path) ->
         three.directory("n1").write_genesis(entry)
         async with three.running("n1"):
             await deliver_genesis("n1", three.peers["n1"], None, entry, 2)
-            with pytest.raises(RequestRefused, match="has a journal of cluster cluster-a: it is left as it is"):
+            with pytest.raises(RequestRefused, match="already has a WAL of cluster cluster-a; nothing was changed"):
                 await deliver_genesis("n1", three.peers["n1"], None, three.entry("cluster-b"), 2)
 
     nodes(loop, tmp_path, work)
@@ -286,7 +286,7 @@ def test_a_node_that_lost_its_disk_follows_as_a_new_incarnation(
                 assert told.incarnation == three.directory("n3").incarnation
 
     nodes(loop, tmp_path, work)
-    assert "counts for nothing until it is admitted (runstate node admit n3)" in caplog.text
+    assert "cannot vote until it is admitted with `runstate node admit n3`" in caplog.text
 
 
 def test_a_bootstrap_does_not_list_a_lost_disk_anew(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -299,7 +299,7 @@ def test_a_bootstrap_does_not_list_a_lost_disk_anew(tmp_path: Path, monkeypatch:
         three.lose("n3")
         async with three.running("n1"), three.running("n2"):
             three.wait("n3")
-            with pytest.raises(BootstrapError, match=r"n3 is a member of cluster cluster-a, but its journal was lost"):
+            with pytest.raises(BootstrapError, match=r"n3 is a member of cluster cluster-a, but its WAL was lost"):
                 await bootstrap(three.peers)
         assert not three.directory("n3").has_wal
 
@@ -340,7 +340,9 @@ def test_another_set_of_members_is_refused(loop: LoopFactory, tmp_path: Path) ->
     async def work(three: Nodes) -> None:
         three.directory("n1").write_genesis(three.entry())
         async with three.running("n1"):
-            with pytest.raises(BootstrapError, match="n1 belong to cluster cluster-a of n1, n2, n3, not of n1"):
+            with pytest.raises(
+                BootstrapError, match=r"cluster-a \(on n1\) has members n1, n2, n3, but `peers` lists n1"
+            ):
                 await bootstrap({"n1": three.peers["n1"]})
 
     nodes(loop, tmp_path, work)
@@ -351,7 +353,7 @@ def test_a_node_with_other_peers_refuses_its_genesis(loop: LoopFactory, tmp_path
     async def work(three: Nodes) -> None:
         three.wait()
         two = {name: three.peers[name] for name in ("n1", "n2")}
-        with pytest.raises(BootstrapError, match="has the members n1, n2, but n1 was configured with n1, n2, n3"):
+        with pytest.raises(BootstrapError, match="lists n1, n2, but n1 was configured with n1, n2, n3"):
             await bootstrap(two)
         assert not three.directory("n1").has_wal
 
@@ -363,7 +365,7 @@ def test_swapped_addresses_are_found(loop: LoopFactory, tmp_path: Path) -> None:
     async def work(three: Nodes) -> None:
         three.wait()
         swapped = {**three.peers, "n1": three.peers["n2"], "n2": three.peers["n1"]}
-        with pytest.raises(BootstrapError, match="n2 answers there: check the ids and addresses"):
+        with pytest.raises(BootstrapError, match="n2 is running at that address: check the IDs and addresses"):
             await bootstrap(swapped)
 
     nodes(loop, tmp_path, work)
@@ -379,7 +381,7 @@ def test_a_journal_that_cannot_be_written_is_told(
 
         monkeypatch.setattr(DataDirectory, "write_genesis", full)
         one.wait()
-        with pytest.raises(BootstrapError, match=r"n1 at .* did not take its genesis: the disk is full"):
+        with pytest.raises(BootstrapError, match=r"failed to deliver the genesis entry to n1 at .*: the disk is full"):
             await bootstrap(one.peers)
         assert not one.waiting["n1"].done()
 
@@ -396,7 +398,7 @@ def test_something_else_on_the_port_is_told(loop: LoopFactory, tmp_path: Path) -
 
         host, port = one.peers["n1"].split(":")
         server = await asyncio.start_server(http, host, int(port))
-        with pytest.raises(BootstrapError, match="is announced"):
+        with pytest.raises(BootstrapError, match="exceeds the limit"):
             await bootstrap(one.peers)
         server.close()
         await server.wait_closed()
@@ -428,7 +430,7 @@ def test_an_empty_disk_joins_the_recovered_cluster(
             await three.begun("n1")
         assert three.directory("n1").cluster_id == cluster_id != "cluster-a"
         assert three.genesis("n1") == three.genesis("n2")  # entry 1 of the log is what it was
-        assert "counts for nothing until it has what the last copy has" in caplog.text
+        assert "cannot vote until it has caught up with the recovered cluster" in caplog.text
 
     nodes(loop, tmp_path, work)
 
@@ -443,10 +445,10 @@ def test_a_disk_that_the_old_genesis_lists_does_not_join(
         cluster_id = await recovered(three, "n2")
         async with three.running("n2"):
             three.wait("n1")
-            advice = f"cluster {cluster_id} was recovered from its last copy, and {three.folder / 'n1'} is of the one"
+            advice = f"{three.folder / 'n1'} predates the recovery of cluster {cluster_id}"
             await until(lambda: advice in caplog.text)
             three.wait("n3")
-            with pytest.raises(BootstrapError, match="it joins by itself once it runs with an empty data directory"):
+            with pytest.raises(BootstrapError, match="with an empty data directory and it joins automatically"):
                 await bootstrap(three.peers)
         assert not three.directory("n1").has_wal
 
@@ -473,12 +475,15 @@ def test_old_and_recovered_cluster_are_different_ones(loop: LoopFactory, tmp_pat
 @pytest.mark.parametrize(
     ("data", "reason"),
     [
-        (b"GET / HTTP/1.1\r\n", "is announced"),
-        (encode_frame(["genesis"]), "no bootstrap frame"),
-        (encode_frame(["genesis", "text"]), "no bootstrap frame"),
-        (encode_frame({"type": "append_entries"}), "no bootstrap frame"),
-        (encode_frame(None), "no bootstrap frame"),
-        (encode_frame(hello_frame(PeerInfo(1, "c", "n2", 1, 1, 1, "", None))), "said hello before the bootstrap"),
+        (b"GET / HTTP/1.1\r\n", "exceeds the limit"),
+        (encode_frame(["genesis"]), "not a bootstrap request"),
+        (encode_frame(["genesis", "text"]), "not a bootstrap request"),
+        (encode_frame({"type": "append_entries"}), "not a bootstrap request"),
+        (encode_frame(None), "not a bootstrap request"),
+        (
+            encode_frame(hello_frame(PeerInfo(1, "c", "n2", 1, 1, 1, "", None))),
+            "received a peer handshake before bootstrap",
+        ),
     ],
     ids=lambda value: repr(value)[:30],
 )
@@ -497,8 +502,8 @@ def test_a_waiting_node_answers_only_bootstrap_frames(
         await dial()
         raw[0].writer.write(data)
         frames = await raw[0].frames_until_closed()
-        if reason.startswith("said hello"):
-            assert frames == [["refused", "n1 has no journal yet: it waits to be bootstrapped"]]
+        if reason.startswith("received a peer handshake"):
+            assert frames == [["refused", "n1 has no WAL yet and is waiting for bootstrap"]]
         assert await bootstrap(one.peers)
         await one.begun()
 
@@ -521,7 +526,7 @@ def test_a_bootstrap_over_mutual_tls(loop: LoopFactory, tmp_path: Path) -> None:
             three.wait(name, certificates=of(name))
         client = of("n1").client
         swapped = {**three.peers, "n1": three.peers["n2"], "n2": three.peers["n1"]}
-        with pytest.raises(BootstrapError, match="does not speak for n1"):
+        with pytest.raises(BootstrapError, match="is not valid for n1"):
             await bootstrap(swapped, context=client)
         with pytest.raises(BootstrapError):
             await bootstrap(three.peers, context=of("n9").client, timeout_seconds=0.5)

@@ -1,4 +1,4 @@
-"""What is asked and answered before there is a cluster."""
+"""The requests and responses of the bootstrap protocol."""
 
 import asyncio
 from pathlib import Path
@@ -65,10 +65,10 @@ def _answered(answer: bytes) -> list[RequestError]:
     ("frame", "reason"),
     [
         (["refused", "not now"], "not now"),
-        (["bootstrap", 9], "not answer as a node of this release"),
-        (["written?"], "not answer as a node of this release"),
-        ({"type": "x"}, "not answer as a node of this release"),
-        (7, "not answer as a node of this release"),
+        (["bootstrap", 9], "not a node of a compatible release"),
+        (["written?"], "not a node of a compatible release"),
+        ({"type": "x"}, "not a node of a compatible release"),
+        (7, "not a node of a compatible release"),
     ],
     ids=repr,
 )
@@ -85,8 +85,8 @@ def test_another_answer_is_final(frame: object, reason: str) -> None:
         (["n1"], "malformed"),
         (["n1", "7", None, None], "malformed"),
         (["n1", 7, None, "text"], "malformed"),
-        (["n1", 7, "c", b"no entry"], "begins strangely"),
-        (["n2", 7, None, None], "n2 answers there"),
+        (["n1", 7, "c", b"no entry"], "first log entry is invalid"),
+        (["n2", 7, None, None], "n2 is running at that address"),
     ],
     ids=repr,
 )

@@ -1,4 +1,4 @@
-"""A backup becomes a cluster: all of it or nothing, whatever is interrupted."""
+"""Restoring a backup is atomic, wherever it is interrupted."""
 
 from __future__ import annotations
 
@@ -89,13 +89,13 @@ def test_interrupted_at_any_step_it_is_done_again(backup: bytes, tmp_path: Path,
 
 def test_a_directory_of_a_node_is_left_as_it_is(backup: bytes, tmp_path: Path) -> None:
     made = restored(backup, tmp_path / "data")
-    with pytest.raises(BackupError, match=f"holds a of cluster {made.cluster_id}, and is left as it is"):
+    with pytest.raises(BackupError, match=f"already holds a of cluster {made.cluster_id}. A restore needs an empty"):
         restored(backup, tmp_path / "data")
     assert asyncio.run(inspect_replica(tmp_path / "data", "a")) == made
 
 
 def test_of_a_damaged_backup_nothing_is_made(backup: bytes, tmp_path: Path) -> None:
-    with pytest.raises(BackupError, match="its end is missing"):
+    with pytest.raises(BackupError, match="is truncated after"):
         restored(backup[:-1], tmp_path / "data")
     directory = open_data_directory(tmp_path / "data", "a")
     assert not directory.has_wal
@@ -103,7 +103,7 @@ def test_of_a_damaged_backup_nothing_is_made(backup: bytes, tmp_path: Path) -> N
 
 
 def test_a_full_disk_leaves_nothing_that_starts(backup: bytes, tmp_path: Path) -> None:
-    with pytest.raises(BackupError, match=r"cannot be written: .*Free space, and restore again"):
+    with pytest.raises(BackupError, match=r"failed to write to .*Free some space and run the restore again"):
         restored(backup, tmp_path / "data", f"{WRITTEN}=full")
     assert restored(backup, tmp_path / "data").last_index
 
@@ -114,7 +114,7 @@ def test_a_clock_that_is_behind_the_backup_is_told_and_gives_no_number_twice(
     """The cluster's clocks may have been the wrong ones: then there would be no way to restore anything."""
     monkeypatch.setattr("runstate_cluster.bootstrap.restore.time.time_ns", lambda: 10**18)
     made = restored(backup, tmp_path / "data")
-    assert "the clock of this machine says 2001-09-09" in caplog.text
+    assert "this machine's clock (2001-09-09" in caplog.text
     again = started(tmp_path / "data").store
     assert generation_floor(again) > generation_floor(machine.store)
     assert entry_number(again, made.last_index) > entry_number(machine.store, machine.index) + 1
