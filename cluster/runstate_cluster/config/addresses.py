@@ -1,18 +1,18 @@
-"""Addresses as people write them: `host:port`, an IPv6 host in brackets.
+"""Parse and format `host:port` addresses, with IPv6 hosts in brackets.
 
-Pure functions of text: nothing is resolved or connected to, so that no name server can decide what an option means.
+These functions never resolve names or connect, so the meaning of an option does not depend on DNS.
 """
 
 import ipaddress
 from urllib.parse import SplitResult, urlsplit
 
 _PORTS = range(1, 65536)
-_HOST_CHARACTERS = 253  # of a name, RFC 1035
-_LABEL_CHARACTERS = 63  # of each part of it
+_HOST_CHARACTERS = 253  # maximum length of a host name (RFC 1035)
+_LABEL_CHARACTERS = 63  # maximum length of one label
 
 
 def parse_address(text: str) -> tuple[str, int] | None:
-    """`("10.0.0.1", 7070)` for `10.0.0.1:7070`, `("::1", 7070)` for `[::1]:7070`; None when it is no such address."""
+    """Parse `10.0.0.1:7070` or `[::1]:7070` into (host, port). Returns None for an invalid address."""
     host, separator, port = text.rpartition(":")
     if not separator or not (port.isascii() and port.isdigit()) or len(port) > 5 or int(port) not in _PORTS:
         return None
@@ -26,7 +26,7 @@ def parse_address(text: str) -> tuple[str, int] | None:
 
 
 def parse_url(text: str) -> SplitResult | None:
-    """The parts of an http or https URL with a host, None when it is none. urllib would drop line breaks unsaid."""
+    """Parse an HTTP or HTTPS URL with a host, or return None. Rejects line breaks, which urllib silently drops."""
     try:
         url = urlsplit(text)
         fits = url.port is None or url.port in _PORTS
@@ -38,7 +38,7 @@ def parse_url(text: str) -> SplitResult | None:
 
 
 def _is_host(text: str) -> bool:
-    """Whether a name server or a socket could be asked for it."""
+    """Return whether the text could be a host name or an IP address."""
     labels = text.rstrip(".").split(".")
     short = len(text) <= _HOST_CHARACTERS and all(0 < len(label) <= _LABEL_CHARACTERS for label in labels)
     return short and text.isprintable() and not any(character in " /@[]" for character in text)
@@ -50,7 +50,7 @@ def format_address(host: str, port: int) -> str:
 
 
 def is_loopback(host: str) -> bool:
-    """True when packets to this host cannot leave the machine: 127.0.0.0/8, ::1, localhost."""
+    """Return whether the host is in 127.0.0.0/8, or is ::1 or localhost."""
     try:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:
@@ -58,7 +58,7 @@ def is_loopback(host: str) -> bool:
 
 
 def is_wildcard(host: str) -> bool:
-    """True for an address that means "all interfaces" and so is nothing that a client could connect to."""
+    """Return whether the host means "all interfaces", which is not an address that clients can connect to."""
     try:
         return ipaddress.ip_address(host).is_unspecified
     except ValueError:

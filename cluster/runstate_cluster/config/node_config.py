@@ -1,18 +1,13 @@
-"""The options of one node: declared once, read from flags, environment and file.
+"""Declare, load and validate a node's options.
 
-Every field of `NodeConfig` is one option. Its name gives the key in the file (`peer_listen`), the flag
-(`--peer-listen`) and the variable (`RUNSTATE_NODE_PEER_LISTEN`); its annotation gives the type, what `--help` and the
-reference say about it, and an example. Nothing else lists the options.
+Each field of `NodeConfig` is one option, and nothing else lists them. Its name gives the TOML key (`peer_listen`), the
+flag (`--peer-listen`) and the environment variable (`RUNSTATE_NODE_PEER_LISTEN`). Its annotation gives the type, the
+help text and an example.
 
-Invariants: a `NodeConfig` that `load` returned has passed every rule of `runstate_cluster.config.node_config`; its paths are absolute.
-A flag wins over the environment, the environment over the file. An empty variable counts as unset.
-It must never read a clock, open a socket or create a file, and it never holds a secret, only the path of one.
+A flag overrides the environment, which overrides the file. An empty variable counts as unset. A configuration returned
+by `load` has absolute paths and has passed `find_violations`, which reports all problems at once.
 
-What a node's options must satisfy, apart from their types.
-
-Each rule yields the option it speaks about and a sentence that says what is right. All rules are judged, so that an
-operator sees every problem at once. Rules read the configuration and look whether named files exist; they change
-nothing.
+This module never reads a clock, opens a socket or creates a file. Options hold the paths of secrets, never the secrets.
 """
 
 import os
@@ -39,7 +34,7 @@ from runstate_cluster.config.options import (
 _NODE_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,62}")
 _ADDRESS = "must be host:port with a port from 1 to 65535 (an IPv6 host in brackets)"
 
-# Two missed heartbeats are ordinary on a busy machine; a node that stood for election then would unseat good leaders.
+# A busy machine often misses two heartbeats. Starting an election that early would depose healthy leaders.
 MIN_HEARTBEATS_PER_ELECTION = 4
 
 CLIENTS_MAX = 1_000_000
@@ -58,12 +53,12 @@ Violations = Iterator[tuple[str, str]]
 
 
 def is_node_id(text: str) -> bool:
-    """Whether a node can have this id: it stands in file names, certificates and the log."""
+    """Return whether the text is a valid node ID. IDs appear in file names, certificates and the log."""
     return _NODE_ID.fullmatch(text) is not None
 
 
 def find_violations(config: "NodeConfig") -> list[tuple[str, str]]:
-    """Every (option, what is right) that this configuration breaks; empty when it is good."""
+    """Return (option, requirement) for every rule that the configuration violates."""
     return [
         *_identity(config),
         *_addresses(config),
@@ -82,22 +77,25 @@ def _identity(config: "NodeConfig") -> Violations:
         yield "id", "must be 1 to 63 letters, digits, - and _, starting with a letter or digit"
     for name in config.peers:
         if not is_node_id(name):
-            yield "peers", f"{name!r} is no node id: 1 to 63 letters, digits, - and _"
+            yield "peers", f"{name!r} is not a valid node ID: use 1 to 63 letters, digits, - and _"
     if config.id not in config.peers:
-        members = ", ".join(config.peers) or "nobody"
+        members = ", ".join(config.peers) or "no members"
         yield "peers", f"must list this node, {config.id!r}, as well as the others; it lists {members}"
     if len(config.peers) % 2 == 0 or len(config.peers) > 7:
-        yield "peers", f"must list 1, 3, 5 or 7 members, not {len(config.peers)}: an even one adds no safety"
+        yield (
+            "peers",
+            (f"must list 1, 3, 5 or 7 members, not {len(config.peers)}: an even number adds no fault tolerance"),
+        )
 
 
 def _addresses(config: "NodeConfig") -> Violations:
     if parse_address(config.listen) is None:
         yield "listen", _ADDRESS
     elif not config.advertise:
-        yield "advertise", f"is needed, since {config.listen} is no address that clients can use: http://HOST:PORT"
+        yield "advertise", f"is required, because clients cannot connect to {config.listen}: set it to http://HOST:PORT"
     url = parse_url(config.advertise)
     if config.advertise and (url is None or url.path or url.query or url.fragment):
-        yield "advertise", "must be http://HOST:PORT or https://HOST:PORT, with nothing behind it"
+        yield "advertise", "must be http://HOST:PORT or https://HOST:PORT, without a path, query or fragment"
     for name, address in config.peers.items():
         if parse_address(address) is None:
             yield "peers", f"the address of {name}, {address!r}, {_ADDRESS}"
@@ -112,15 +110,15 @@ def _addresses(config: "NodeConfig") -> Violations:
 def _https(config: "NodeConfig") -> Violations:
     if (config.https_certificate is None) != (config.https_key is None):
         missing = "https_certificate" if config.https_certificate is None else "https_key"
-        yield missing, "is needed as well: https_certificate and https_key go together"
+        yield missing, "is also required: set https_certificate and https_key together"
     elif config.https_certificate is not None and config.advertise.startswith("http://"):
-        yield "advertise", "must begin with https://, for clients are served over TLS (https_certificate)"
+        yield "advertise", "must start with https://, because https_certificate is set"
 
 
 def _clients(config: "NodeConfig") -> Violations:
     for name in ("rate_of_key", "rate_of_space", "rate_of_node", "polls_of_key", "connections_of_address"):
         if not 0 <= getattr(config, name) <= CLIENTS_MAX:
-            yield name, f"must be 0, for any number, or up to {CLIENTS_MAX}"
+            yield name, f"must be between 0 (no limit) and {CLIENTS_MAX}"
     if not 1 <= config.connections <= CLIENTS_MAX:
         yield "connections", f"must be 1 to {CLIENTS_MAX}"
 
@@ -129,7 +127,7 @@ def _tls(config: "NodeConfig") -> Violations:
     paths = {"tls_ca": config.tls_ca, "tls_certificate": config.tls_certificate, "tls_key": config.tls_key}
     missing = [name for name, path in paths.items() if path is None]
     if 0 < len(missing) < len(paths):
-        yield missing[0], "is needed as well: tls_ca, tls_certificate and tls_key go together"
+        yield missing[0], "is also required: set tls_ca, tls_certificate and tls_key together"
     if len(missing) < len(paths) or config.allow_plaintext_peers:
         return
     listens = {f"the address {config.peer_listen}": ("peer_listen", config.peer_listen)}
@@ -139,8 +137,8 @@ def _tls(config: "NodeConfig") -> Violations:
         if address is not None and not is_loopback(address[0]):
             yield (
                 option,
-                f"{what} is not loopback: give tls_ca, tls_certificate and tls_key, "
-                "or set allow_plaintext_peers when nobody else can reach that network",
+                f"{what} is not loopback: set tls_ca, tls_certificate and tls_key, or set allow_plaintext_peers if "
+                "the network is trusted",
             )
             return
 
@@ -152,12 +150,15 @@ def _timing(config: "NodeConfig") -> Violations:
     if config.log_kept_entries < 0:
         yield "log_kept_entries", "must be 0 or more"
     if shortest >= longest:
-        yield "election_timeout_ms", "the first must be smaller than the second, or all stand for election at once"
+        yield "election_timeout_ms", "the minimum must be less than the maximum, or all nodes start elections at once"
     if longest > 60_000:
         yield "election_timeout_ms", "must be at most 60000"
     if shortest < MIN_HEARTBEATS_PER_ELECTION * config.heartbeat_ms:
         least = MIN_HEARTBEATS_PER_ELECTION * config.heartbeat_ms
-        yield "election_timeout_ms", f"the first must be at least {MIN_HEARTBEATS_PER_ELECTION} heartbeats, {least}"
+        yield (
+            "election_timeout_ms",
+            (f"the minimum must be at least {MIN_HEARTBEATS_PER_ELECTION} heartbeats ({least} ms)"),
+        )
 
 
 def _disk(config: "NodeConfig") -> Violations:
@@ -168,7 +169,7 @@ def _disk(config: "NodeConfig") -> Violations:
         config.ballast_size_mib,
     )
     if stop < 1:
-        yield "disk_stop_mib", "must be 1 or more: a full file system can neither go on nor start"
+        yield "disk_stop_mib", "must be 1 or more: a node cannot run or start on a full file system"
     if ballast <= stop:
         yield "disk_ballast_mib", f"must be more than disk_stop_mib, {stop}"
     if low <= ballast:
@@ -176,15 +177,18 @@ def _disk(config: "NodeConfig") -> Violations:
     if size < 0:
         yield "ballast_size_mib", "must be 0 or more"
     elif ballast + size > low:
-        yield "ballast_size_mib", f"must be at most {low - ballast}, or giving it up would let new work in again"
+        yield (
+            "ballast_size_mib",
+            (f"must be at most {low - ballast}, or deleting the ballast would let the node accept new work again"),
+        )
 
 
 def _backups(config: "NodeConfig") -> Violations:
     if not 1 <= config.backup_minutes <= 525_600:
-        yield "backup_minutes", "must be 1 to 525600, a year"
+        yield "backup_minutes", "must be 1 to 525600 (one year)"
     if config.backups_kept < 1:
         yield "backups_kept", "must be 1 or more"
-    # One that is not there, because a mount failed, is no reason not to serve: the node says so while it runs.
+    # A missing directory, as after a failed mount, must not prevent startup. The node logs it while running.
     if config.backup_directory is not None and config.backup_directory.is_file():
         yield "backup_directory", "must be a directory"
 
@@ -195,7 +199,7 @@ def _files(config: "NodeConfig") -> Violations:
         if path is None:
             continue
         if not path.is_file():
-            yield name, "there is no such file"
+            yield name, "no such file"
         elif not os.access(path, os.R_OK):
             yield name, "must be readable by the user that runs the node"
     if config.data.exists() and not config.data.is_dir():
@@ -207,133 +211,159 @@ def _option(description: str, example: str) -> Meta:
 
 
 class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """What one node needs to know before it starts. Made by `load`; tests may construct it directly."""
+    """A node's options. Created by `load`; tests may construct it directly."""
 
-    id: Annotated[str, _option("stable name of this node, never an address", "n1")]
-    listen: Annotated[str, _option("address on which clients are served", "0.0.0.0:7070")]
+    id: Annotated[str, _option("permanent ID of this node, independent of its address", "n1")]
+    listen: Annotated[str, _option("address to listen on for client requests", "0.0.0.0:7070")]
     advertise: Annotated[
         str,
         _option(
-            "URL under which clients reach this node; default: the address of listen, with https:// if there is a "
-            "https_certificate",
+            "URL that clients use to reach this node; defaults to the `listen` address, with https:// if "
+            "`https_certificate` is set",
             "https://10.0.0.1:7070",
         ),
     ] = ""
     peers: Annotated[
         dict[str, str],
-        _option("all members with the address of each for the other members, itself included", "n1=10.0.0.1:7080,…"),
+        _option("ID and peer address of every member, including this node", "n1=10.0.0.1:7080,…"),
     ]
     peer_listen: Annotated[
-        str, _option("address on which the other members are heard; default: the own entry of peers", "0.0.0.0:7080")
+        str,
+        _option("address to listen on for peer traffic; defaults to this node's address in `peers`", "0.0.0.0:7080"),
     ] = ""
-    data: Annotated[Path, _option("directory that holds the journal; one node, one directory", "/var/lib/runstate")]
+    data: Annotated[
+        Path, _option("data directory for the WAL and snapshots; each node needs its own", "/var/lib/runstate")
+    ]
     operator_key_file: Annotated[
         Path | None,
-        _option("file with the operator key; without it the operator API is closed", "/etc/runstate/operator.key"),
+        _option(
+            "file that contains the operator key; without it the operator API is disabled", "/etc/runstate/operator.key"
+        ),
     ] = None
     metrics_key_file: Annotated[
         Path | None,
         _option(
-            "file with a key that `/metrics` asks for, and then names spaces, queues, quotas, pools and budgets; "
-            "without it anybody may read them, and they name none",
+            "file that contains a key required to read `/metrics`; with it, metrics include the names of spaces, "
+            "queues, quotas, pools and budgets; without it, metrics are public and omit those names",
             "/etc/runstate/metrics.key",
         ),
     ] = None
     https_certificate: Annotated[
         Path | None,
         _option(
-            "certificate that clients see, with those between it and its authority; it names the host of advertise; "
-            "without it clients are served plain HTTP",
+            "HTTPS certificate for the host in `advertise`, followed by any intermediate certificates; without it "
+            "the node serves plain HTTP",
             "/etc/runstate/n1-https.pem",
         ),
     ] = None
-    https_key: Annotated[Path | None, _option("private key of https_certificate", "/etc/runstate/n1-https.key")] = None
+    https_key: Annotated[Path | None, _option("private key for `https_certificate`", "/etc/runstate/n1-https.key")] = (
+        None
+    )
     rate_of_key: Annotated[
         int,
         _option(
-            "requests a second that this node takes of one API key, 5 seconds' worth at once; 0 for any number; "
-            "renewals and hand-backs are always taken",
+            "rate limit per API key on this node, in requests per second, with a burst of 5 seconds' worth; 0 "
+            "disables it; lease renewals, releases, acks and nacks are exempt",
             "500",
         ),
     ] = 20_000
-    rate_of_space: Annotated[int, _option("the same of all keys of a space together", "2000")] = 20_000
-    rate_of_node: Annotated[int, _option("the same of all spaces together", "5000")] = 0
+    rate_of_space: Annotated[
+        int, _option("rate limit per space on this node, in requests per second; 0 disables it", "2000")
+    ] = 20_000
+    rate_of_node: Annotated[
+        int, _option("rate limit for all spaces together on this node, in requests per second; 0 disables it", "5000")
+    ] = 0
     polls_of_key: Annotated[
-        int, _option("requests of one API key that may wait at this node at once; 0 for any number", "1000")
+        int, _option("maximum concurrent long polls per API key on this node; 0 means no limit", "1000")
     ] = 10_000
-    connections: Annotated[int, _option("connections of clients that this node holds at most", "20000")] = 20_000
+    connections: Annotated[int, _option("maximum client connections to this node", "20000")] = 20_000
     connections_of_address: Annotated[
         int,
         _option(
-            "of them from one address, or one /64 network of IPv6; 0 for any number, where all come through a proxy",
+            "maximum client connections from one IP address or IPv6 /64 network; 0 means no limit, for use behind a "
+            "proxy",
             "1000",
         ),
     ] = 10_000
     tls_ca: Annotated[
         Path | None,
-        _option("certificate of the authority that signed the members' certificates", "/etc/runstate/ca.pem"),
+        _option("CA certificate used to verify peers (mTLS)", "/etc/runstate/ca.pem"),
     ] = None
     tls_certificate: Annotated[
         Path | None,
-        _option("certificate of this node for the other members; it names the node's id", "/etc/runstate/n1.pem"),
+        _option("this node's peer certificate (mTLS); its DNS name must be the node ID", "/etc/runstate/n1.pem"),
     ] = None
-    tls_key: Annotated[Path | None, _option("private key of tls_certificate", "/etc/runstate/n1.key")] = None
+    tls_key: Annotated[Path | None, _option("private key for `tls_certificate`", "/etc/runstate/n1.key")] = None
     allow_plaintext_peers: Annotated[
         bool,
         _option(
-            "talk to other members without TLS on addresses that are not loopback: anyone there can forge the log",
+            "allow peer traffic without TLS on non-loopback addresses; anyone on that network can then forge log "
+            "entries",
             "true",
         ),
     ] = False
     election_timeout_ms: Annotated[
         tuple[int, int],
         _option(
-            "shortest and longest time in milliseconds without a leader before a node stands for election", "500,1000"
+            "minimum and maximum time without a leader before a node starts an election, in milliseconds", "500,1000"
         ),
     ] = (500, 1000)
-    heartbeat_ms: Annotated[int, _option("time in milliseconds between two heartbeats of the leader", "50")] = 50
+    heartbeat_ms: Annotated[int, _option("interval between the leader's heartbeats, in milliseconds", "50")] = 50
     log_kept_entries: Annotated[
         int,
         _option(
-            "log entries kept behind the image for members that are a little slow; one that needs more gets an image",
+            "log entries retained after compaction for lagging followers; a follower that is further behind receives "
+            "a snapshot",
             "10000",
         ),
     ] = 10_000
     disk_low_mib: Annotated[
         int,
-        _option("free MiB on the disk of `data` below which new work is refused; give all members the same", "1024"),
+        _option(
+            "free space on the `data` disk, in MiB, below which new work is rejected; use the same value on all "
+            "members",
+            "1024",
+        ),
     ] = 1024
     disk_ballast_mib: Annotated[
-        int, _option("free MiB below which the ballast is given up, to make room for renewals and hand-backs", "512")
+        int,
+        _option(
+            "free space, in MiB, below which the ballast file is deleted to leave space for lease renewals, "
+            "releases, acks and nacks",
+            "512",
+        ),
     ] = 512
     disk_stop_mib: Annotated[
-        int, _option("free MiB below which the node stops, before the file system is full, and does not start", "256")
+        int, _option("free space, in MiB, below which the node stops and refuses to start", "256")
     ] = 256
     ballast_size_mib: Annotated[
-        int, _option("MiB of `data/ballast`, a file that only keeps room; 0 for none", "256")
+        int,
+        _option("size of the `ballast` file that reserves space in the data directory, in MiB; 0 disables it", "256"),
     ] = 256
     backup_directory: Annotated[
         Path | None,
         _option(
-            "directory that gets a backup of the cluster now and then; nodes that share it take turns",
+            "directory for scheduled backups; if nodes share it, only one of them writes each backup",
             "/backup/runstate",
         ),
     ] = None
-    backup_minutes: Annotated[int, _option("time in minutes between two backups there", "60")] = 60
-    backups_kept: Annotated[int, _option("how many backups are kept there, the newest ones", "48")] = 48
-    local: Annotated[bool, _option("all members run on this machine: tell each other the process id", "true")] = False
+    backup_minutes: Annotated[int, _option("interval between scheduled backups, in minutes", "60")] = 60
+    backups_kept: Annotated[int, _option("number of scheduled backups to keep; older ones are deleted", "48")] = 48
+    local: Annotated[
+        bool, _option("all members run on this machine and report their process IDs to each other", "true")
+    ] = False
     log_level: Annotated[
-        Literal["debug", "info", "warning", "error"], _option("least severe lines that are logged", "info")
+        Literal["debug", "info", "warning", "error"], _option("minimum severity of log messages", "info")
     ] = "info"
     log_format: Annotated[
-        Literal["console", "json"], _option("how they are written: for people, or a JSON object a line", "json")
+        Literal["console", "json"],
+        _option("log format: `console` for readable text, or `json` for one object per line", "json"),
     ] = "console"
     clock_skew_ms: Annotated[int, _option("for tests: milliseconds added to the wall clock", "0")] = 0
-    failpoints: Annotated[
-        list[str], _option("for tests: named faults to switch on", "journal.before_commit=fail@2")
-    ] = []
+    failpoints: Annotated[list[str], _option("for tests: failpoints to enable", "journal.before_commit=fail@2")] = []
     journal_archive: Annotated[
-        Path | None, _option("for checkers: directory that gets a copy of every entry", "/var/lib/runstate-archive")
+        Path | None,
+        _option("for tests: directory that receives a copy of every committed log entry", "/var/lib/runstate-archive"),
     ] = None
 
 
@@ -351,24 +381,29 @@ OPTIONS: Mapping[str, Option] = _declared_options()
 
 
 class LoadedConfig(msgspec.Struct, frozen=True):
-    """A checked configuration. origins: where each value came from, by option; "default" and "derived" for the rest."""
+    """A validated configuration. `origins` maps each option to its source, or to "default" or "derived"."""
 
     config: NodeConfig
     origins: Mapping[str, str]
 
 
 def load(path: str | Path | None, environ: Mapping[str, str], flags: Mapping[str, object]) -> NodeConfig:
-    """The configuration that `configured` gives."""
+    """Like `load_with_origins`, but return only the configuration."""
     return load_with_origins(path, environ, flags).config
 
 
 def load_with_origins(path: str | Path | None, environ: Mapping[str, str], flags: Mapping[str, object]) -> LoadedConfig:
-    """Read the options of a node and check them.
+    """Read and validate a node's options.
 
-    path: a TOML file, or None for the one that `RUNSTATE_NODE_CONFIG` names, or none at all.
-    environ: usually `os.environ`. flags: by option name; None means not given; text is read as in the environment.
-    Returns a checked configuration. Raises ConfigError with every problem that was found.
-    Relative paths belong to the file's folder when they come from the file, else to the working directory.
+    Relative paths in the file are resolved against the file's directory, and others against the working directory.
+
+    Args:
+        path: A TOML file. If None, the file named by `RUNSTATE_NODE_CONFIG` is used, if any.
+        environ: Usually `os.environ`.
+        flags: Values by option name. None means not given, and strings are parsed like environment variables.
+
+    Raises:
+        ConfigError: Lists every problem found.
     """
     problems: list[str] = []
     given: dict[str, RawValue] = {}
@@ -389,8 +424,8 @@ def load_with_origins(path: str | Path | None, environ: Mapping[str, str], flags
                 problems.append(f"{name} = {show(given[name].value)} ({given[name].origin}): {error}")
         elif option.required:
             problems.append(
-                f"{name} is not set: {option.description} (for example {option.example}); "
-                f"give {option.flag}, {option.variable} or {name} in the file"
+                f"{name} is not set: {option.description} (for example {option.example}); set {option.flag}, "
+                f"{option.variable} or {name} in the file"
             )
     if problems:
         raise ConfigError("\n".join(problems))
@@ -412,7 +447,7 @@ def _origin(option: Option, given: RawValue | None, config: NodeConfig) -> str:
 
 
 def _with_defaults(config: NodeConfig) -> NodeConfig:
-    """Fill in what follows from other options; what does not follow is left empty, and a rule names it."""
+    """Fill in the options that derive from others. One that cannot be derived stays empty and fails validation."""
     advertise, peer_listen = config.advertise, config.peer_listen
     if not advertise and (address := parse_address(config.listen)) and not is_wildcard(address[0]):
         advertise = f"{'http' if config.https_certificate is None else 'https'}://{config.listen}"

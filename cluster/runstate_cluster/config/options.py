@@ -1,7 +1,7 @@
-"""One option of a node, and how its value is read from a file, the environment or a flag.
+"""Read option values from a TOML file, the environment or flags, and convert them to their types.
 
-What the options are is declared in `runstate_cluster.config.node_config`; this file knows only their types. A text says the same wherever it
-stands, and what does not fit is told with the option, its value and where that came from.
+The options are declared in `node_config`. A string is parsed the same way from every source. Errors name the option,
+its value and its source.
 """
 
 import difflib
@@ -18,24 +18,24 @@ ENVIRONMENT_PREFIX = "RUNSTATE_NODE_"
 CONFIG_FILE_VARIABLE = ENVIRONMENT_PREFIX + "CONFIG"
 
 FILE_BYTES_MAX = 1 << 20
-SHOWN_CHARACTERS = 200  # of a value that is not right
+SHOWN_CHARACTERS = 200  # maximum length of a value in an error message
 
-# Kubernetes sets these in every pod beside a service called "runstate-node". They are not ours and no mistakes.
+# Kubernetes sets these in every pod if a service is named "runstate-node". They are not misspelled options.
 _FOREIGN_VARIABLE = re.compile(r"^RUNSTATE_NODE_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT|PORT_\d+_\w+)$")
 
 Options = Mapping[str, "Option"]
 
 
 class ConfigError(ValueError):
-    """Options that do not fit. The message has one line a problem: the option, its value and origin, what is right."""
+    """The configuration is invalid. Each line of the message gives an option, its value and source, and the rule."""
 
 
 class _InvalidPathError(Exception):
-    """A text that is no path. No ValueError, for msgspec would keep its reason to itself."""
+    """A string is not a usable path. Not a ValueError, because msgspec would hide the reason."""
 
 
 class Option(msgspec.Struct, frozen=True):
-    """One option as the declaration has it, for `--help`, the reference and whoever reads values."""
+    """The declaration of one option, used for parsing, `--help` and the reference documentation."""
 
     name: str
     type: Any
@@ -57,7 +57,7 @@ class Option(msgspec.Struct, frozen=True):
 
 
 class RawValue(msgspec.Struct, frozen=True):
-    """A value as it was written, and where."""
+    """An unparsed value, its source, and the directory against which a relative path is resolved."""
 
     value: object
     origin: str
@@ -65,30 +65,30 @@ class RawValue(msgspec.Struct, frozen=True):
 
 
 def from_file(options: Options, path: Path, problems: list[str]) -> dict[str, RawValue]:
-    """What a TOML file gives, by option. problems: gets what is no option. Raises ConfigError when it is none."""
+    """Read options from a TOML file, adding unknown keys to `problems`. Raises ConfigError for an invalid file."""
     try:
         with path.open("rb") as file:
             data = file.read(FILE_BYTES_MAX + 1)
         if len(data) > FILE_BYTES_MAX:
             raise ConfigError(
-                f"config = {str(path)!r}: has more than {FILE_BYTES_MAX} bytes; name a TOML file of options"
+                f"config = {str(path)!r}: is larger than {FILE_BYTES_MAX} bytes; specify a TOML file of node options"
             )
         content = tomllib.loads(data.decode("utf-8"))
     except OSError as error:
         raise ConfigError(
-            f"config = {str(path)!r}: cannot be read: {error.strerror}; name a readable TOML file"
+            f"config = {str(path)!r}: cannot be read: {error.strerror}; specify a readable TOML file"
         ) from None
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
-        raise ConfigError(f"config = {str(path)!r}: is not TOML: {error}") from None
+        raise ConfigError(f"config = {str(path)!r}: is not valid TOML: {error}") from None
     except RecursionError:
-        raise ConfigError(f"config = {str(path)!r}: is nested too deep") from None
+        raise ConfigError(f"config = {str(path)!r}: is nested too deeply") from None
     origin, folder = f"file {path}", path.resolve().parent
     problems += [f"{name} ({origin}): {_unknown(name, list(options))}" for name in content if name not in options]
     return {name: RawValue(value, origin, folder) for name, value in content.items() if name in options}
 
 
 def from_environment(options: Options, environ: Mapping[str, str], problems: list[str]) -> dict[str, RawValue]:
-    """The same of the variables that begin with ENVIRONMENT_PREFIX."""
+    """Read options from `RUNSTATE_NODE_*` variables, adding unknown ones to `problems`."""
     by_variable = {option.variable: option for option in options.values()}
     given = {}
     for variable, value in environ.items():
@@ -103,18 +103,18 @@ def from_environment(options: Options, environ: Mapping[str, str], problems: lis
 
 def _unknown(name: str, known: list[str]) -> str:
     close = difflib.get_close_matches(name, known, n=1)
-    return "is no option" + (f"; did you mean {close[0]}?" if close else f"; the options are {', '.join(known)}")
+    return "unknown option" + (f"; did you mean {close[0]}?" if close else f"; the options are {', '.join(known)}")
 
 
 def convert(option: Option, given: RawValue) -> object:
-    """The typed value of what was written. Text such as `a=b,c=d` is split, so that every source can say everything."""
+    """Convert a raw value to the option's type. Strings like `a=b,c=d` are split, so any source can set any option."""
     value = given.value
     kind = get_origin(option.type) or option.type
     if isinstance(value, str) and kind is dict:
         pairs = [pair.partition("=") for pair in value.split(",") if pair.strip()]
         value = {name.strip(): text.strip() for name, _, text in pairs}
         if len(value) != len(pairs):
-            raise ValueError("names one member twice")
+            raise ValueError("lists a member twice")
     elif isinstance(value, str) and kind in (list, tuple):
         value = [part.strip() for part in value.split(",") if part.strip()]
     if isinstance(value, bool) and kind is not bool:
@@ -133,15 +133,15 @@ def convert(option: Option, given: RawValue) -> object:
 def _path(folder: Path) -> Callable[[type, object], Path]:
     def convert(kind: type, value: object) -> Path:
         if not isinstance(value, str) or not value:
-            raise ValueError("a path is text")
+            raise ValueError("a path must be a non-empty string")
         try:
             path = (folder / Path(value).expanduser()).resolve()
             with suppress(FileNotFoundError, NotADirectoryError):
-                path.stat()  # `exists` says no more than no from Python 3.13 on
+                path.stat()  # since Python 3.13, `exists` hides the reason
         except OSError as error:
-            raise _InvalidPathError(f"is no path that can be used: {error.strerror}") from None
-        except (RuntimeError, ValueError) as error:  # a loop of links, no such home, U+0000
-            raise _InvalidPathError(f"is no path that can be used: {error}") from None
+            raise _InvalidPathError(f"is not a usable path: {error.strerror}") from None
+        except (RuntimeError, ValueError) as error:  # symlink loop, unknown home directory or U+0000
+            raise _InvalidPathError(f"is not a usable path: {error}") from None
         return path
 
     return convert
@@ -150,10 +150,10 @@ def _path(folder: Path) -> Callable[[type, object], Path]:
 def _expected(option: Option) -> str:
     words: dict[Any, str] = {
         bool: "true or false",
-        int: "a whole number",
+        int: "an integer",
         dict: "name=host:port for each member, separated by commas (a table in the file)",
         list: "names separated by commas (an array in the file)",
-        tuple: "two whole numbers separated by a comma (an array in the file)",
+        tuple: "two integers separated by a comma (an array in the file)",
         Literal: "one of " + ", ".join(str(choice) for choice in get_args(option.type)),
     }
     return words.get(get_origin(option.type) or option.type, "text") + f", for example {option.example}"

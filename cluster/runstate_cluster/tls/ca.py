@@ -1,10 +1,10 @@
-"""The cluster's own certificate authorities: makes them in a folder, and signs certificates.
+"""Create the cluster's certificate authorities (CAs) and issue certificates.
 
-That of the members signs what `runstate_cluster.tls.contexts` asks for: the node id as the DNS name, good for both ends of a
-connection. Another one signs what clients see, with names and addresses of machines: what it signed makes nobody a
-member, whatever the machine is called. Files
-are for their owner alone, and none is ever replaced: a key that something runs with must not vanish by a command that
-was typed twice. Needs the package `cryptography`, which nothing that runs does.
+The peer CA issues certificates whose DNS name is a node ID, valid for both client and server authentication. A separate
+HTTPS CA issues certificates for host names and IP addresses, so an HTTPS certificate can never authenticate a peer.
+
+Private keys are readable only by their owner. No file is ever overwritten, so running a command twice cannot destroy a
+key that is in use. This module needs the `cryptography` package, which a running node does not.
 """
 
 import datetime
@@ -24,7 +24,7 @@ from runstate_cluster.runtime.filesystem import make_directory, sync_directory
 MEMBERS = "ca"
 CLIENTS = "https-ca"
 AUTHORITY_DAYS = 3650
-# For members whose clocks are behind; a certificate that was made a moment ago is no reason to be turned away.
+# Backdate certificates, so that a member whose clock is behind accepts a new one.
 _BACKDATE = datetime.timedelta(hours=1)
 
 _USAGES = {"content_commitment", "crl_sign", "data_encipherment", "decipher_only", "digital_signature"}
@@ -32,14 +32,14 @@ _USAGES |= {"encipher_only", "key_agreement", "key_cert_sign", "key_encipherment
 
 
 class AuthorityError(Exception):
-    """Nothing was signed. The message says why and what to do."""
+    """No certificate was issued. The message gives the cause and the remedy."""
 
 
 class Authority:
-    """A folder with the authority's certificate and key; what it signs is put beside them."""
+    """A CA whose certificate and key are in a directory. Issued certificates are written next to them."""
 
     def __init__(self, folder: Path, name: str = MEMBERS) -> None:
-        """Open the folder, making it and the authority when there is none. Raises AuthorityError."""
+        """Load the CA, creating it and the directory if necessary. Raises AuthorityError."""
         self.folder, self._name = folder, name
         self.certificate, self.key = folder / f"{name}.pem", folder / f"{name}.key"
         self.is_new = not self.certificate.exists() and not self.key.exists()
@@ -50,9 +50,9 @@ class Authority:
             self._own = x509.load_pem_x509_certificate(self.certificate.read_bytes())
             signing = serialization.load_pem_private_key(self.key.read_bytes(), None)
         except (OSError, ValueError, TypeError) as error:
-            raise AuthorityError(f"the authority in {folder} cannot be used: {error}") from error
+            raise AuthorityError(f"failed to load the CA in {folder}: {error}") from error
         if not isinstance(signing, ec.EllipticCurvePrivateKey) or signing.public_key() != self._own.public_key():
-            raise AuthorityError(f"{self.key} is not the key of {self.certificate}: put back what belongs together")
+            raise AuthorityError(f"{self.key} is not the key of {self.certificate}: put the matching files back")
         self._signing = signing
 
     def _make(self) -> None:
@@ -64,21 +64,22 @@ class Authority:
                 )
             ]
         )
-        draft = _builder(name, name, key, datetime.timedelta(days=AUTHORITY_DAYS))
-        draft = draft.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        draft = draft.add_extension(_usage("key_cert_sign", "crl_sign"), critical=True)
-        _write(self.folder, self._name, key, draft.sign(key, hashes.SHA256()))
+        builder = _builder(name, name, key, datetime.timedelta(days=AUTHORITY_DAYS))
+        builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+        builder = builder.add_extension(_usage("key_cert_sign", "crl_sign"), critical=True)
+        _write(self.folder, self._name, key, builder.sign(key, hashes.SHA256()))
 
     def sign(self, node_id: str, days: float) -> tuple[Path, Path]:
-        """Make a certificate that speaks for this node, and its key; their paths.
+        """Issue a peer certificate, and return the paths of the certificate and its key.
 
-        days: from now on, at most to the authority's own end. Raises AuthorityError when there is one already.
+        It is valid for `days`, or until the CA expires if that is sooner. Raises AuthorityError if a file already
+        exists.
         """
         purposes = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
         return self._sign(node_id, [x509.DNSName(node_id)], purposes, days)
 
     def sign_host(self, file_name: str, hosts: Sequence[str], days: float) -> tuple[Path, Path]:
-        """The same for a server at these names and IP addresses. Raises AuthorityError, also for what is none."""
+        """Like `sign`, for a server with these host names and IP addresses. An invalid host raises AuthorityError."""
         names: list[x509.GeneralName] = []
         for host in hosts:
             try:
@@ -95,18 +96,18 @@ class Authority:
         key = ec.generate_private_key(ec.SECP256R1())
         name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, file_name)])
         left = self._own.not_valid_after_utc - datetime.datetime.now(datetime.UTC)
-        draft = _builder(name, self._own.subject, key, min(datetime.timedelta(days=days), left))
-        draft = draft.add_extension(x509.SubjectAlternativeName(names), critical=False)
-        draft = draft.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-        draft = draft.add_extension(_usage("digital_signature"), critical=True)
-        draft = draft.add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
+        builder = _builder(name, self._own.subject, key, min(datetime.timedelta(days=days), left))
+        builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
+        builder = builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
+        builder = builder.add_extension(_usage("digital_signature"), critical=True)
+        builder = builder.add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
         issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(self._signing.public_key())
-        draft = draft.add_extension(issuer, critical=False)
-        return _write(self.folder, file_name, key, draft.sign(self._signing, hashes.SHA256()))
+        builder = builder.add_extension(issuer, critical=False)
+        return _write(self.folder, file_name, key, builder.sign(self._signing, hashes.SHA256()))
 
 
 def _builder(
-    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, lasts: datetime.timedelta
+    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, validity: datetime.timedelta
 ) -> x509.CertificateBuilder:
     now = datetime.datetime.now(datetime.UTC)
     return (
@@ -115,8 +116,8 @@ def _builder(
         .issuer_name(issuer)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(min(now, now + lasts) - _BACKDATE)
-        .not_valid_after(now + lasts)
+        .not_valid_before(min(now, now + validity) - _BACKDATE)
+        .not_valid_after(now + validity)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
     )
 
@@ -133,9 +134,11 @@ def _write(
     paths = folder / f"{name}.pem", folder / f"{name}.key"
     for path in paths:
         if path.exists():
-            raise AuthorityError(f"{path} is there already, and no certificate or key is ever replaced: move it away")
+            raise AuthorityError(
+                f"{path} already exists, and certificates and keys are never overwritten: move it aside first"
+            )
     try:
-        # Copies keep their mode, and whoever runs agents or Prometheus reads certificates as another user.
+        # Certificates are world-readable: copies keep their mode, and agents or Prometheus run as other users.
         contents = (certificate.public_bytes(pem), 0o644), (private, 0o600)
         for path, (content, mode) in zip(paths, contents, strict=True):
             with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
@@ -144,5 +147,5 @@ def _write(
                 os.fsync(file.fileno())
         sync_directory(folder)
     except OSError as error:
-        raise AuthorityError(f"{folder} cannot be written: {error.strerror}") from error
+        raise AuthorityError(f"failed to write to {folder}: {error.strerror}") from error
     return paths

@@ -1,52 +1,54 @@
-"""Mutual TLS between members: a certificate speaks for exactly the node whose id it names.
+"""TLS contexts for mutual TLS (mTLS) between members.
 
-The certificates' authority is the cluster's own; whoever it signed is a member, and the DNS name in the certificate
-(subjectAltName) is the node id. Host names play no part: a node may move to another address.
+Any certificate signed by the cluster's CA identifies a member, and its DNS name (subjectAltName) is the node ID. Host
+names are not checked, so a node can move to another address.
 """
 
 import ssl
 from pathlib import Path
 from typing import Any, NamedTuple
 
-_FLIGHTS_MAX = 10  # of a handshake, which has three
+_FLIGHTS_MAX = 10  # a handshake needs three flights
 
 
 class CertificateError(Exception):
-    """A certificate that does not prove what it must. The message names the file and says what to do."""
+    """A certificate or key is unusable. The message gives the cause."""
 
 
 class CertificateInfo(NamedTuple):
-    """What a verified certificate says. names: the DNS names that it speaks for. ends_at: its end in Unix seconds."""
+    """The DNS names of a verified certificate, and its expiry time (`ends_at`) in Unix seconds."""
 
     names: frozenset[str]
     ends_at: float
 
 
 def peer_certificate(connection: "ssl.SSLObject | ssl.SSLSocket") -> CertificateInfo:
-    """What the other side's verified certificate says; nothing when there is none."""
-    told: Any = connection.getpeercert() or {}
-    names = frozenset(value for kind, value in told.get("subjectAltName", ()) if kind == "DNS")
-    return CertificateInfo(names, float(ssl.cert_time_to_seconds(told["notAfter"])) if told else 0.0)
+    """Return the other side's verified certificate. It has no names if none was presented."""
+    fields: Any = connection.getpeercert() or {}
+    names = frozenset(value for kind, value in fields.get("subjectAltName", ()) if kind == "DNS")
+    return CertificateInfo(names, float(ssl.cert_time_to_seconds(fields["notAfter"])) if fields else 0.0)
 
 
 def peer_contexts(authority: Path, certificate: Path, key: Path) -> tuple[ssl.SSLContext, ssl.SSLContext]:
-    """The contexts for accepting and for dialling, from PEM files; both want the other side's certificate.
+    """Build the server and client contexts from PEM files. Both require the other side's certificate.
 
-    Raises CertificateError when a file cannot be read, or when the key is not the certificate's.
+    Raises CertificateError if a file cannot be read or the key does not match the certificate.
     """
     contexts = []
     for purpose in (ssl.Purpose.CLIENT_AUTH, ssl.Purpose.SERVER_AUTH):
         try:
             context = ssl.create_default_context(purpose, cafile=str(authority))
         except OSError as error:
-            raise CertificateError(f"{authority} is no certificate of an authority: {reason(error)}") from error
+            raise CertificateError(f"failed to load the CA certificate {authority}: {reason(error)}") from error
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.check_hostname = False
         context.verify_mode = ssl.CERT_REQUIRED
         try:
-            context.load_cert_chain(certificate, key, password="")  # never ask for one at a terminal
+            context.load_cert_chain(certificate, key, password="")  # never prompt for a password
         except OSError as error:
-            raise CertificateError(f"{certificate} and {key} do not belong together: {reason(error)}") from error
+            raise CertificateError(
+                f"failed to load the certificate {certificate} with the key {key}: {reason(error)}"
+            ) from error
         contexts.append(context)
     return contexts[0], contexts[1]
 
@@ -54,10 +56,10 @@ def peer_contexts(authority: Path, certificate: Path, key: Path) -> tuple[ssl.SS
 def verify_own_certificate(
     server: ssl.SSLContext, client: ssl.SSLContext, hostname: str | None = None
 ) -> CertificateInfo:
-    """What this node's certificate says, once it has passed what others will ask of it.
+    """Verify this node's certificate with an in-memory TLS handshake between its own contexts, and return it.
 
-    Both contexts are of the same files: they greet each other in memory, so an expired certificate, or one of another
-    authority, is found before anybody else does. hostname: for a client that checks it. Raises CertificateError.
+    This detects an expired certificate or the wrong CA before a peer does. `hostname` is for a client context that
+    checks host names. Raises CertificateError.
     """
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     dialling = client.wrap_bio(to_client, to_server, server_hostname=hostname)
@@ -72,12 +74,12 @@ def verify_own_certificate(
             except ssl.SSLError as error:
                 raise CertificateError(reason(error)) from error
     if waiting:
-        raise CertificateError("the two ends of a connection do not come to an end with their greeting")
+        raise CertificateError("the TLS handshake did not complete")
     return peer_certificate(dialling)
 
 
 def reason(error: OSError) -> str:
-    """The reason alone, without names of functions and lines of the TLS library."""
+    """Return the reason for an error, without the TLS library's function names and line numbers."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return error.verify_message
     if isinstance(error, ssl.SSLError):

@@ -1,8 +1,8 @@
-"""This node's certificate for the other members, as it is on the disk now: replaced files are taken up while it runs.
+"""Reload this node's peer certificate when its files change, without a restart.
 
-Invariant: what is in use was read whole, was signed by its authority, was valid when it was read and speaks for this
-node. Files that do not fulfil that are complained of and change nothing.
-Connections that exist go on with what they began with; new ones use what is in use now.
+Invariant: the certificate in use was read completely, is signed by the CA, was valid when loaded and names this node.
+Files that fail these checks are logged and ignored. Existing connections keep their certificates, and new connections
+use the reloaded ones.
 """
 
 import logging
@@ -19,23 +19,29 @@ log = logging.getLogger("cluster.peer_certificates")
 
 
 class PeerCertificates:
-    """server, client: the contexts for accepting and for dialling. ends_at: the certificate's end in Unix seconds."""
+    """This node's current TLS contexts for peer connections.
+
+    Attributes:
+        server: The context for accepting connections.
+        client: The context for dialling.
+        ends_at: The certificate's expiry time in Unix seconds.
+    """
 
     server: ssl.SSLContext
     client: ssl.SSLContext
     ends_at: float
 
     def __init__(self, node_id: str, authority: Path, certificate: Path, key: Path) -> None:
-        """Raises CertificateError when the files cannot be used."""
+        """Load the files. Raises CertificateError if they are unusable."""
         self._node_id = node_id
         self._paths = (authority, certificate, key)
         self._files = FileWatcher("certificates", self._paths, self._read, CertificateError)
 
     def reload(self) -> bool:
-        """Take up files that have changed. Returns whether the contexts are new."""
+        """Reload the files if they have changed. Returns whether the contexts were replaced."""
         if not self._files.poll():
             return False
-        log.info("new certificates are in use; this node's ends on %s", day(self.ends_at))
+        log.info("reloaded the peer certificates; this node's certificate expires on %s", day(self.ends_at))
         return True
 
     def _read(self) -> None:
@@ -45,24 +51,24 @@ class PeerCertificates:
             names, ends_at = verify_own_certificate(server, client)
         except CertificateError as error:
             raise CertificateError(
-                f"{certificate} would not be accepted by the other members, who ask for the authority of {authority}: "
-                f"{error}; make another one with `runstate certs {self._node_id}`"
+                f"failed to verify {certificate} against the CA {authority}: {error}; issue a new certificate with "
+                f"`runstate certs {self._node_id}`"
             ) from error
         if self._node_id not in names:
             raise CertificateError(
-                f"{certificate} speaks for {', '.join(sorted(names)) or 'nobody'}, but this node is {self._node_id}: "
-                "give it its own"
+                f"{certificate} is issued to {', '.join(sorted(names)) or 'no DNS name'}, but this node is "
+                f"{self._node_id}: set tls_certificate to this node's certificate"
             )
         self.server, self.client, self.ends_at = server, client, ends_at
 
 
 def certificates_of(config: NodeConfig) -> PeerCertificates | None:
-    """Those that the configuration names, None without TLS. Raises CertificateError."""
+    """Load the configured peer certificates, or return None without TLS. Raises CertificateError."""
     if config.tls_ca is None or config.tls_certificate is None or config.tls_key is None:
         return None
     return PeerCertificates(config.id, config.tls_ca, config.tls_certificate, config.tls_key)
 
 
 def day(at: float, gmtime: Callable[[float], time.struct_time] = time.gmtime) -> str:
-    """The day of a moment in Unix seconds."""
+    """Format Unix seconds as a UTC date."""
     return time.strftime("%Y-%m-%d", gmtime(at))

@@ -1,8 +1,8 @@
-"""One peer connection: frames in, frames out, and why it ended.
+"""One peer connection: sends and receives frames, and reports why it closed.
 
-Invariants: nothing is read or sent after `close`; what waits to be sent is bounded by its owner through
-`buffered_bytes`. The first frame of a turn leaves at once; the others of that turn leave together at its end, in the
-order in which they were sent. It knows nothing of hellos, members or Raft; its owner does.
+The first frame in an event loop iteration is written immediately. Later ones are written together, in order, on the
+next iteration. Nothing is read or sent after `close`. The owner limits the send buffer using `buffered_bytes`, and
+handles the handshake and all Raft messages.
 """
 
 import asyncio
@@ -13,11 +13,11 @@ from runstate_cluster.tls.contexts import CertificateInfo, peer_certificate
 from runstate_cluster.transport.framing import FrameReader, FramingError
 from runstate_cluster.transport.handshake import PeerInfo
 
-OTHER_SIDE_CLOSED = "the other side closed it"
+OTHER_SIDE_CLOSED = "closed by the peer"
 
 
 class Owner(Protocol):
-    """Who hears of a connection. Called on the loop; `on_lost` exactly once, after it no `on_frames`."""
+    """Receives a connection's events on the event loop. `on_lost` is called exactly once, after all `on_frames`."""
 
     def on_open(self, connection: "Connection") -> None: ...
     def on_frames(self, connection: "Connection", frames: list[object]) -> None: ...
@@ -25,16 +25,22 @@ class Owner(Protocol):
 
 
 class Connection(asyncio.Protocol):
-    """dialled: the node that this side dialled, None when the other side did. limit_bytes: of a received frame."""
+    """A framed TCP or TLS connection.
+
+    Args:
+        owner: Receives the connection's events.
+        dialled: The ID of the node that this side dialled, or None for an inbound connection.
+        limit_bytes: Maximum size of a received frame.
+    """
 
     def __init__(self, owner: Owner, dialled: str | None, limit_bytes: int) -> None:
         self._owner = owner
         self.dialled = dialled
         self.reader = FrameReader(limit_bytes)
-        self.info: PeerInfo | None = None  # what the other side said of itself, once it was accepted
+        self.info: PeerInfo | None = None  # the peer's handshake, once accepted
         self.last_promise: dict[str, Any] | None = None
-        self.host = self.remote = "nobody"
-        self.certificate: CertificateInfo | None = None  # what its certificate says, None without TLS
+        self.host = self.remote = "unknown"
+        self.certificate: CertificateInfo | None = None  # the peer's certificate; None without TLS
         self.closed = asyncio.Event()
         self.opened_at = self.heard_at = self.sent_at = 0.0
         self._loop = asyncio.get_running_loop()
@@ -43,7 +49,7 @@ class Connection(asyncio.Protocol):
         self._batch_bytes = 0
         self._batching = False
 
-    # ------------------------------------------------------------------ asyncio's side
+    # ------------------------------------------------------------------ asyncio callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
@@ -73,10 +79,10 @@ class Connection(asyncio.Protocol):
     def connection_lost(self, error: Exception | None) -> None:
         self.close(OTHER_SIDE_CLOSED if error is None else str(error))
 
-    # ------------------------------------------------------------------ its owner's side
+    # ------------------------------------------------------------------ called by the owner
 
     def send(self, frame: bytes) -> None:
-        """Never blocks. What a closed connection is given is dropped."""
+        """Send an encoded frame without blocking. Frames sent on a closed connection are dropped."""
         if self._batching:
             self._batch.append(frame)
             self._batch_bytes += len(frame)
@@ -98,13 +104,13 @@ class Connection(asyncio.Protocol):
 
     @property
     def buffered_bytes(self) -> int:
-        """What was sent and has not been taken by the kernel yet."""
+        """Bytes sent that the kernel has not yet accepted."""
         if self._transport is None or self.closed.is_set():
             return 0
         return self._batch_bytes + self._transport.get_write_buffer_size()
 
     def close(self, reason: str, last_frame: bytes | None = None) -> None:
-        """End it, at once, and tell the owner why. With a last_frame, that and what was sent before still leave."""
+        """Abort the connection and notify the owner. With `last_frame`, flush the pending frames and that one first."""
         if self.closed.is_set():
             return
         if self._transport is not None:

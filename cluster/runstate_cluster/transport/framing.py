@@ -1,7 +1,7 @@
-"""How values become bytes on a peer connection: a length of four bytes, then msgpack.
+"""Framing on peer connections: a four-byte big-endian length followed by a msgpack body.
 
-What arrives is data and never code. A frame is bounded before a byte of it is kept, and anything that is not a frame
-raises FramingError; the connection it came from is of no further use.
+Decoding never executes code. The length is checked before the body is buffered. Invalid input raises FramingError,
+after which the connection must be closed.
 """
 
 import msgspec
@@ -9,7 +9,7 @@ import msgspec
 MAX_FRAME_BYTES = 8 << 20
 LENGTH_BYTES = 4
 
-# None as a frame says "still here" when there is nothing else to say.
+# A frame that contains None, sent on idle connections.
 KEEPALIVE = b"\x00\x00\x00\x01\xc0"
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -17,42 +17,42 @@ _decode = msgspec.msgpack.Decoder().decode
 
 
 class FramingError(Exception):
-    """What came is no frame, or one over the bound."""
+    """A frame is malformed or too large."""
 
 
 def encode_frame(value: object) -> bytes:
-    """The bytes of one frame. Raises FramingError when it is over MAX_FRAME_BYTES: whoever made it has no bound."""
+    """Encode one frame. Raises FramingError above MAX_FRAME_BYTES, which means that the caller lacks a size limit."""
     body = _encode(value)
     if len(body) > MAX_FRAME_BYTES:
-        raise FramingError(f"a frame of {len(body)} bytes, at most {MAX_FRAME_BYTES} are allowed")
+        raise FramingError(f"a frame of {len(body)} bytes exceeds the limit of {MAX_FRAME_BYTES}")
     return len(body).to_bytes(LENGTH_BYTES, "big") + body
 
 
 def decode_body(body: bytes | bytearray | memoryview) -> object:
-    """The value of a frame without its length. Raises FramingError."""
+    """Decode a frame's body. Raises FramingError."""
     try:
         return _decode(body)
     except (msgspec.DecodeError, RecursionError) as error:
-        raise FramingError(f"a frame that is not msgpack: {error}") from None
+        raise FramingError(f"received a frame that is not valid msgpack: {error}") from None
 
 
 def body_length(header: bytes | bytearray | memoryview, limit_bytes: int) -> int:
-    """The length that the first four bytes of a frame announce. Raises FramingError when it is over the limit."""
+    """Decode a frame's length prefix. Raises FramingError if the length exceeds the limit."""
     length = int.from_bytes(header, "big")
     if length > limit_bytes:
-        raise FramingError(f"a frame of {length} bytes is announced, at most {limit_bytes} are allowed")
+        raise FramingError(f"an incoming frame of {length} bytes exceeds the limit of {limit_bytes}")
     return length
 
 
 class FrameReader:
-    """Cuts a stream of bytes into frames. `limit_bytes` bounds the next ones and may be raised by its owner."""
+    """Splits a byte stream into frames. The owner may raise `limit_bytes`, the maximum frame size, at any time."""
 
     def __init__(self, limit_bytes: int) -> None:
         self.limit_bytes = limit_bytes
-        self._rest = bytearray()  # the beginning of a frame whose end has not arrived
+        self._rest = bytearray()  # an incomplete frame
 
     def feed(self, data: bytes) -> list[object]:
-        """The frames that are complete now. Raises FramingError; what came before it in `data` is lost with it."""
+        """Return the frames that `data` completes. Raises FramingError, discarding earlier frames in `data`."""
         frames: list[object] = []
         rest = self._rest
         if rest:

@@ -1,7 +1,7 @@
-"""The first words on a peer connection: who is speaking, and whether these two belong together.
+"""The peer handshake: each side identifies itself, and checks that the other is a member of the same cluster.
 
-The dialling side sends its hello first; the other side answers with its own, or with a refusal that says why, so that
-the reason can be read in both logs. Nothing else is believed or answered before.
+The dialling side sends its `hello` frame first. The other side responds with its own, or with a rejection whose reason
+appears in both logs. No Raft message is accepted before the handshake.
 """
 
 from collections.abc import Callable, Collection
@@ -11,7 +11,7 @@ import msgspec
 from runstate_cluster.runtime.log_throttle import one_line
 
 PROTOCOL = 1
-ID_CHARACTERS = 64  # of a node's or a cluster's id
+ID_CHARACTERS = 64  # maximum length of a node ID or cluster ID
 URL_CHARACTERS = 2048
 
 HELLO = "hello"
@@ -20,13 +20,18 @@ OUTDATED = "outdated"
 
 
 class PeerInfo(msgspec.Struct, frozen=True, array_like=True):
-    """What a node says of itself in its hello. Later releases may add fields at the end.
+    """The contents of a `hello` frame. Later releases may append fields.
 
-    incarnation: of its journal; who counts is decided by the replicated list of members, not here. format: of its
-    journal, which is its own affair. feature_level: the highest that its build knows (`runstate_statemachine.membership.feature_level`).
-    http_url: where clients reach it. pid: its process, only told when all members run on one machine. life, lives: how
-    often it was started on its directory, and the ids of the latest starts, this one last (`runstate_cluster.transport.rollback_detection`). term: on
-    its disk. release: for people.
+    Attributes:
+        incarnation: The incarnation of the node's data directory. The replicated membership decides whether it votes.
+        format: The node's WAL format, which need not match its peers'.
+        feature_level: The highest feature level that its build supports.
+        http_url: The URL at which clients reach it.
+        pid: Its process ID, sent only if all members run on one machine.
+        life: Its boot count (see `rollback_detection`).
+        lives: Its most recent boot IDs, ending with the current one.
+        term: Its durable term.
+        release: Its version, for display.
     """
 
     protocol: int
@@ -44,7 +49,7 @@ class PeerInfo(msgspec.Struct, frozen=True, array_like=True):
 
 
 class HandshakeError(Exception):
-    """The other side is no member that this node can talk to. The message is for both operators."""
+    """The peer is not an acceptable member. The message is logged on both sides."""
 
 
 def hello_frame(info: PeerInfo) -> list[object]:
@@ -56,17 +61,17 @@ def refusal_frame(reason: str) -> list[object]:
 
 
 def refusal_reason(frame: object) -> str | None:
-    """The reason when the frame is a refusal, else None. At most 500 characters of it."""
+    """Return the reason in a rejection frame, cut to 500 characters, or None for any other frame."""
     return _reason(frame, REFUSED)
 
 
 def outdated_frame(reason: str) -> list[object]:
-    """The other node runs on an older copy of its disk, and must stop."""
+    """Build the frame that tells a peer to stop because its data directory was rolled back."""
     return [OUTDATED, reason]
 
 
 def outdated_reason(frame: object) -> str | None:
-    """As `refusal_reason`, of `outdated_frame`."""
+    """Like `refusal_reason`, for an `outdated_frame`."""
     return _reason(frame, OUTDATED)
 
 
@@ -77,25 +82,25 @@ def _reason(frame: object, kind: str) -> str | None:
 
 
 def read_hello(frame: object) -> PeerInfo:
-    """The hello in a frame. Raises HelloError when it is none, or of another protocol."""
+    """Decode a `hello` frame. Raises HandshakeError for any other frame or protocol version."""
     if not isinstance(frame, list) or len(frame) < 2 or frame[0] != HELLO:
-        raise HandshakeError("the first frame is no hello")
+        raise HandshakeError("the first frame is not a handshake")
     if frame[1] != PROTOCOL:
         raise HandshakeError(
-            f"it speaks peer protocol {frame[1]!r:.40}, this node {PROTOCOL}: their releases do not fit"
+            f"the peer uses protocol {frame[1]!r:.40}, but this node uses {PROTOCOL}: the releases are incompatible"
         )
     try:
         info = msgspec.convert(frame[1:], PeerInfo)
     except msgspec.ValidationError as error:
-        raise HandshakeError(f"its hello is malformed: {error}") from None
-    for field, text, most in (
+        raise HandshakeError(f"malformed handshake: {error}") from None
+    for field, text, limit in (
         ("cluster id", info.cluster_id, ID_CHARACTERS),
         ("node id", info.node_id, ID_CHARACTERS),
         ("HTTP address", info.http_url, URL_CHARACTERS),
         ("release", info.release, ID_CHARACTERS),
     ):
-        if len(text) > most or not text.isprintable():
-            raise HandshakeError(f"its hello is malformed: the {field} must be at most {most} printable characters")
+        if len(text) > limit or not text.isprintable():
+            raise HandshakeError(f"malformed handshake: the {field} must be at most {limit} printable characters")
     return info
 
 
@@ -103,37 +108,44 @@ def check_hello(
     frame: object,
     me: PeerInfo,
     expected: Collection[str],
-    certified: Collection[str] | None = None,
+    certificate_names: Collection[str] | None = None,
     connected: Callable[[str], PeerInfo | None] = lambda node_id: None,
 ) -> PeerInfo:
-    """What the other side says of itself, when this node talks with it. Raises HelloError when it does not.
+    """Validate a peer's `hello` frame and return its contents. Raises HandshakeError to reject the peer.
 
-    expected: the node ids that may be at the other end: those that dial this node, or the one that was dialled.
-    certified: the names that its certificate speaks for; None without TLS. connected: what a node said of itself on the
-    connection that there is with it.
+    Args:
+        frame: The first frame received.
+        me: This node's own handshake.
+        expected: The acceptable node IDs: the node that was dialled, or those that dial this node.
+        certificate_names: The DNS names in the peer's certificate, or None without TLS.
+        connected: Returns the handshake of a node's existing connection, if it has one.
     """
     other = read_hello(frame)
     if other.cluster_id != me.cluster_id:
         raise HandshakeError(
-            f"{other.node_id} belongs to cluster {other.cluster_id}, {me.node_id} to {me.cluster_id}: "
-            "check the addresses in `peers` and the data directories. If one of the two was recovered "
-            "(`runstate recover`), move the other one's directory away and start that with an empty one"
+            f"{other.node_id} belongs to cluster {other.cluster_id}, but {me.node_id} belongs to {me.cluster_id}: "
+            "check the addresses in `peers` and the data directories. If you ran `runstate recover` on one of them, "
+            "start the other with an empty data directory"
         )
     if other.node_id == me.node_id:
-        raise HandshakeError(f"two nodes call themselves {me.node_id}, or its address in `peers` leads back to itself")
-    if other.node_id not in expected:
-        names = ", ".join(sorted(expected)) or "nobody"
         raise HandshakeError(
-            f"{other.node_id} was not expected by {me.node_id}, but {names}: check ids and addresses in `peers`"
+            f"duplicate node ID {me.node_id}: two nodes have this ID, or an address in `peers` points back to this node"
         )
-    if certified is not None and other.node_id not in certified:
-        names = ", ".join(sorted(certified)) or "nobody"
-        raise HandshakeError(f"it calls itself {other.node_id}, but its certificate speaks for {names}")
+    if other.node_id not in expected:
+        names = ", ".join(sorted(expected)) or "none"
+        raise HandshakeError(
+            f"unexpected peer {other.node_id} at {me.node_id} (expected: {names}): check the IDs and addresses in "
+            "`peers`"
+        )
+    if certificate_names is not None and other.node_id not in certificate_names:
+        names = ", ".join(sorted(certificate_names)) or "none"
+        raise HandshakeError(f"the peer claims to be {other.node_id}, but its certificate is issued to: {names}")
     present = connected(other.node_id)
     if present is not None and present.incarnation == other.incarnation and present.lives[-1:] != other.lives[-1:]:
-        # A copy does not know what the one that is here has promised. If that one has ended, so does its connection.
+        # A copy lacks the connected node's later votes and writes. After a real restart, the old connection closes.
         raise HandshakeError(
-            f"{other.node_id} is connected already, and a second process says that it runs on the same disk: one of "
-            "the two runs on a copy of its data directory, and must be stopped. After a restart this ends by itself"
+            f"{other.node_id} is already connected, and a second process has the same incarnation. If the node has "
+            "just restarted, this resolves itself. Otherwise one process runs on a copy of the data directory: stop "
+            "it"
         )
     return other

@@ -1,7 +1,7 @@
-"""Where the other members are heard: a listening socket that can be given other certificates without being closed.
+"""The listening socket for peers, whose certificates can be replaced without closing it.
 
-A server of asyncio keeps its TLS context for life. So new certificates get a server of their own on the same socket,
-and then the old one is closed: nobody who dials meanwhile is turned away, and connections that exist do not notice.
+An asyncio server cannot change its TLS context. A reload therefore starts a new server on the same socket and then
+closes the old one. No incoming connection is refused meanwhile, and existing connections are unaffected.
 """
 
 import asyncio
@@ -18,15 +18,15 @@ from runstate_cluster.transport.address_policy import TransportError, peer_addre
 
 log = logging.getLogger("cluster.peer_listener")
 
-# From the connection to the end of the TLS handshake. Until then nobody else counts a connection, and each is an open
-# file; a member that dials waits for a second.
+# Timeout of the TLS handshake. Until it completes, a connection uses a file descriptor but counts toward no limit. A
+# dialling member waits only one second.
 HANDSHAKE_SECONDS = 2.0
 
 Accept = Callable[[], asyncio.BaseProtocol]
 
 
 class PeerListener:
-    """Made by `listen_for_peers`; closed once."""
+    """The listening socket. Created by `listen_for_peers`."""
 
     def __init__(self, accept: Accept, servers: list[asyncio.Server]) -> None:
         self._accept = accept
@@ -34,15 +34,15 @@ class PeerListener:
         self._closed = False
 
     async def renew(self, context: ssl.SSLContext) -> None:
-        """Greet those who come from now on with this context. Raises OSError; then nothing has changed."""
+        """Use this TLS context for new connections. Raises OSError, in which case nothing changes."""
         loop: Any = asyncio.get_running_loop()
-        begun: list[asyncio.Server] = []
+        started: list[asyncio.Server] = []
         try:
             for server in self._servers:
                 for listening in server.sockets:
                     twin = socket.socket(fileno=os.dup(listening.fileno()))
                     try:
-                        begun.append(
+                        started.append(
                             await loop.create_server(
                                 self._accept, sock=twin, ssl=context, ssl_handshake_timeout=HANDSHAKE_SECONDS
                             )
@@ -51,16 +51,16 @@ class PeerListener:
                         twin.close()
                         raise
         except BaseException:
-            _close(begun)
+            _close(started)
             raise
         if self._closed:
-            _close(begun)
+            _close(started)
             return
-        before, self._servers = self._servers, begun
+        before, self._servers = self._servers, started
         _close(before)
 
     def close(self) -> None:
-        """Accept nobody any more."""
+        """Stop accepting connections."""
         self._closed = True
         _close(self._servers)
 
@@ -77,7 +77,7 @@ def _close(servers: list[asyncio.Server]) -> None:
 async def listen_for_peers(
     accept: Accept, address: str, certificates: PeerCertificates | None, allow_plaintext: bool
 ) -> PeerListener:
-    """Accept connections at "host:port". Raises TransportError when that is impossible or unsafe."""
+    """Listen on "host:port". Raises TransportError if that fails or the address is not allowed without TLS."""
     host, port = peer_address(
         address, "the listening address", encrypted=certificates is not None, allow_plaintext=allow_plaintext
     )
@@ -90,12 +90,12 @@ async def listen_for_peers(
                 accept, host, port, ssl=certificates.server, ssl_handshake_timeout=HANDSHAKE_SECONDS
             )
     except OSError as error:
-        raise TransportError(f"cannot listen for peers on {address}: {error}") from error
+        raise TransportError(f"failed to listen for peers on {address}: {error}") from error
     return PeerListener(accept, [server])
 
 
 async def renew_certificates(certificates: PeerCertificates, listener: PeerListener) -> NoReturn:
-    """Look for replaced files now and then, and take them up. Ends by being cancelled."""
+    """Poll the certificate files and apply changes to the listener, until cancelled."""
     due = False
     while True:
         await asyncio.sleep(POLL_INTERVAL_S)
@@ -104,6 +104,6 @@ async def renew_certificates(certificates: PeerCertificates, listener: PeerListe
             try:
                 await listener.renew(certificates.server)
             except OSError as error:
-                log.error("those who dial this node are greeted with the old certificates still: %s", error)
+                log.error("failed to reload the peer listener, which keeps the previous certificates: %s", error)
             else:
                 due = False

@@ -1,12 +1,13 @@
-"""Connections to the other members: one a pair, each with a known node at its other end.
+"""The peer transport: one authenticated connection between each pair of members.
 
-The node with the greater id dials, and dials again when a connection ends. It has PySyncObj's transport interface:
-messages are dicts with a "type", delivered in the order in which they were sent on one connection, or not at all.
+The node with the greater ID dials, and redials with backoff. `PeerTransport` implements PySyncObj's transport
+interface. Messages are dicts with a "type". Those sent on one connection arrive in order or not at all.
 
-Invariants: a message is delivered only from the newest connection of a node whose hello was accepted; a frame of a
-replaced connection reaches nobody. A connection that is malformed, silent, too slow or not trusted is closed with a
-logged reason, and nothing worse happens. What a node sends is bounded in memory.
-It must never decide who may vote: `peer_info` tells the incarnation at the other end, the engine decides what counts.
+Invariants:
+- Messages are delivered only from a peer's newest connection, and only after its handshake was accepted.
+- A connection that is malformed, idle, too slow or untrusted is closed with a logged reason and has no other effect.
+- Send buffers are bounded.
+- The transport never decides who may vote. `peer_info` reports a peer's incarnation, and Raft checks it.
 """
 
 import asyncio
@@ -35,24 +36,24 @@ __all__ = ["PeerInfo", "PeerTransport", "TransportError"]
 log = logging.getLogger("cluster.transport")
 
 BUFFER_MAX_BYTES = 32 << 20
-HANDSHAKE_FRAME_BYTES = 64 << 10  # before a hello was accepted
+HANDSHAKE_FRAME_BYTES = 64 << 10  # frame size limit before the handshake
 UNIDENTIFIED_MAX = 64
 IDENTIFY_SECONDS = 10.0
 REDIAL_SECONDS = (0.05, 1.0)
 DIAL_SECONDS = 1.0
-# What was said to a node before it slept so long is of no use to it: deadlines passed, leaders changed.
+# After a process pause this long, unread messages are stale: deadlines have passed and leaders have changed.
 PAUSE_LIMIT_SECONDS = 10.0
 
 Responder = Callable[[object], list[object] | None]
 
 
 def idle_timeout_seconds(heartbeat_ms: int) -> float:
-    """For how long a connection may be silent: four heartbeats, and never less than a second."""
+    """Return how long a connection may stay silent: four heartbeats, but at least one second."""
     return max(1.0, 4 * heartbeat_ms / 1000)
 
 
 class PeerTransport(Transport):  # type: ignore[misc]
-    """The engine sets `before_send`: called with each message before it leaves, which stays here if that raises."""
+    """Connections to all other members. Raft sets `before_send`, which can block a message by raising."""
 
     def __init__(
         self,
@@ -67,19 +68,25 @@ class PeerTransport(Transport):  # type: ignore[misc]
         lives: BootHistory | None = None,
         end: Fatal = fatal,
     ) -> None:
-        """me: what this node tells of itself. addresses: node id to "host:port" of all members, this one included.
+        """Create the transport. Call `start` to listen and dial.
 
-        listen: "host:port" to be dialled at. certificates: for mutual TLS, None without.
-        allow_plaintext: without TLS also on addresses that are not loopback. answer_stranger: gives the answer to a
-        first frame that is no hello, or None when there is none. lives: what is known of the peers' disks.
-        end: called when a callback of the engine raises, and when a peer knows a later life of this node's disk.
+        Args:
+            me: This node's handshake.
+            addresses: The "host:port" of every member, including this one, by node ID.
+            listen: The "host:port" to listen on.
+            heartbeat_ms: The heartbeat interval, which determines the idle timeout.
+            certificates: The certificates for mTLS, or None without TLS.
+            allow_plaintext: Allow non-loopback addresses without TLS.
+            answer_stranger: Returns the response to a bootstrap request, or None for any other frame.
+            lives: The peers' boot history, for rollback detection.
+            end: Stops the node if a callback raises or a peer reports that this node's disk was rolled back.
         """
         self.peers: dict[str, Node] = {name: Node(name) for name in addresses if name != me.node_id}
         super().__init__(None, Node(me.node_id), list(self.peers.values()))
         self.before_send: Callable[[Message], None] = lambda message: None
         self.me = me
         self._addresses = dict(addresses)
-        self._parsed_addresses: dict[str, tuple[str, int]] = {}  # the same, checked
+        self._parsed_addresses: dict[str, tuple[str, int]] = {}
         self._listen = listen
         self._idle_timeout_seconds = idle_timeout_seconds(heartbeat_ms)
         self._certificates = certificates
@@ -87,9 +94,9 @@ class PeerTransport(Transport):  # type: ignore[misc]
         self._responder = answer_stranger
         self.boot_history = lives or BootHistory()
         self._fatal = end
-        self.on_open = guarded(end, "greeting a peer", self._opened)
+        self.on_open = guarded(end, "opening a peer connection", self._opened)
         self.on_frames = guarded(end, "receiving from a peer", self._received)
-        self.on_lost = guarded(end, "losing a peer", self._lost)
+        self.on_lost = guarded(end, "closing a peer connection", self._lost)
         self._connections: dict[str, Connection] = {}
         self._unidentified: set[Connection] = set()
         self._warnings = ConnectionWarnings(log)
@@ -100,7 +107,7 @@ class PeerTransport(Transport):  # type: ignore[misc]
     # ------------------------------------------------------------------ start and stop
 
     async def start(self) -> None:
-        """Listen, dial, watch. Raises TransportError when that is impossible or would be unsafe."""
+        """Start listening, dialling and monitoring. Raises TransportError for an unusable or disallowed address."""
         self.set_addresses(self._addresses)
         self._loop = asyncio.get_running_loop()
         self._checked_at = self._loop.time()
@@ -113,7 +120,7 @@ class PeerTransport(Transport):  # type: ignore[misc]
         self._start_task(self._watch)
 
     def set_addresses(self, addresses: Mapping[str, str]) -> None:
-        """Dial the members there from now on; connections that there are stay. Raises TransportError."""
+        """Dial these addresses from now on, keeping existing connections. Raises TransportError."""
         others = {name: addresses[name] for name in self.peers}
         self._parsed_addresses = parse_peer_addresses(others, self._certificates is not None, self._allow_plaintext)
         self._addresses = dict(addresses)
@@ -130,7 +137,7 @@ class PeerTransport(Transport):  # type: ignore[misc]
         self._tasks.append(asyncio.create_task(run()))
 
     def destroy(self) -> None:
-        """End everything at once. The engine hears no more of it."""
+        """Close everything immediately, without calling Raft's callbacks."""
         self.setOnMessageReceivedCallback(None)
         self.setOnNodeConnectedCallback(None)
         self.setOnNodeDisconnectedCallback(None)
@@ -139,48 +146,48 @@ class PeerTransport(Transport):  # type: ignore[misc]
         if self._listener is not None:
             self._listener.close()
         for connection in [*self._connections.values(), *self._unidentified]:
-            connection.close("this node stops")
+            connection.close("this node is shutting down")
 
     async def close(self) -> None:
-        """As `destroy`, and wait until tasks and sockets are gone."""
+        """Like `destroy`, but also wait for the tasks and sockets to close."""
         self.destroy()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         if self._listener is not None:
             await self._listener.wait_closed()
         await _full_pass()
 
-    # ------------------------------------------------------------------ the engine's side
+    # ------------------------------------------------------------------ called by Raft
 
     def send(self, node: Node, message: Message) -> bool:
-        """Send to a member; never blocks. Returns False when there is no connection to it."""
+        """Send a message without blocking. Returns False if the member is not connected."""
         connection = self._connections.get(node.id)
         if connection is None:
             return False
         self.before_send(message)
         connection.send(encode_frame(message))
         if connection.buffered_bytes > BUFFER_MAX_BYTES:
-            connection.close(f"it is too slow: more than {BUFFER_MAX_BYTES >> 20} MiB wait for it")
+            connection.close(f"the peer is too slow: more than {BUFFER_MAX_BYTES >> 20} MiB are buffered for it")
             return False
         return True
 
     def peer_info(self, node_id: str) -> PeerInfo | None:
-        """What a member said of itself on its present connection, None while there is none."""
+        """Return the handshake of a member's current connection, or None if it is not connected."""
         connection = self._connections.get(node_id)
         return None if connection is None else connection.info
 
     def certificate_expiries(self) -> dict[str, float]:
-        """Node id to the end of its certificate in Unix seconds: this node's, and those of the connected members."""
+        """Return the certificate expiry times of this node and the connected members, in Unix seconds by node ID."""
         if self._certificates is None:
             return {}
         ends = {name: c.certificate.ends_at for name, c in self._connections.items() if c.certificate is not None}
         return {self.me.node_id: self._certificates.ends_at, **ends}
 
     def buffered_bytes(self, node: Node) -> int:
-        """Bytes sent to a member that the network has not taken yet."""
+        """Return the bytes sent to a member that the kernel has not yet accepted."""
         connection = self._connections.get(node.id)
         return 0 if connection is None else connection.buffered_bytes
 
-    # ------------------------------------------------------------------ connections begin
+    # ------------------------------------------------------------------ opening connections
 
     def _accepted(self) -> Connection:
         return Connection(self, None, HANDSHAKE_FRAME_BYTES)
@@ -201,7 +208,7 @@ class PeerTransport(Transport):  # type: ignore[misc]
                         server_hostname=None if self._certificates is None else name,
                     )
             except (OSError, TimeoutError) as error:
-                self._warnings.warn(name, f"cannot be reached at {self._addresses[name]}: {str(error) or 'no answer'}")
+                self._warnings.warn(name, f"failed to connect to {self._addresses[name]}: {str(error) or 'timed out'}")
             else:
                 await connection.closed.wait()
                 if connection.info is not None:
@@ -211,18 +218,18 @@ class PeerTransport(Transport):  # type: ignore[misc]
 
     def _opened(self, connection: Connection) -> None:
         if connection.dialled is None and len(self._unidentified) >= UNIDENTIFIED_MAX:
-            connection.close(f"{UNIDENTIFIED_MAX} others have not said who they are")
+            connection.close(f"{UNIDENTIFIED_MAX} other connections are waiting for a handshake")
             return
         self._unidentified.add(connection)
         if connection.dialled is not None:
             connection.send(encode_frame(self.boot_history.hello(self.me)))
 
     def _handle_first_frame(self, connection: Connection, frame: object) -> None:
-        """Judge the first frame of a connection: it is accepted, answered as a stranger's, or closed."""
+        """Accept a handshake, respond to a bootstrap request, or close the connection."""
         try:
             if connection.dialled is None and self._try_responder(connection, frame):
                 return
-            # The greater id dials, so that a pair has one connection and not two that replace each other.
+            # Only the greater ID dials, so that a pair never has two connections that replace each other.
             expected = {connection.dialled} if connection.dialled else {n for n in self.peers if n > self.me.node_id}
             names = None if connection.certificate is None else connection.certificate.names
             info = handshake.check_hello(frame, self.me, expected, names, self.peer_info)
@@ -240,10 +247,10 @@ class PeerTransport(Transport):  # type: ignore[misc]
             return False
         if connection.certificate is not None and not connection.certificate.names & self._addresses.keys():
             return False
-        answer = self._responder(frame)
-        if answer is None:
+        response = self._responder(frame)
+        if response is None:
             return False
-        connection.send(encode_frame(answer))
+        connection.send(encode_frame(response))
         return True
 
     def _accept(self, connection: Connection, info: PeerInfo) -> None:
@@ -252,7 +259,7 @@ class PeerTransport(Transport):  # type: ignore[misc]
             connection.send(encode_frame(self.boot_history.hello(self.me)))
         old = self._connections.get(info.node_id)
         if old is not None:
-            old.close("a newer connection replaced it")
+            old.close("replaced by a newer connection")
         connection.info = info
         connection.reader.limit_bytes = MAX_FRAME_BYTES
         self._unidentified.discard(connection)
@@ -261,7 +268,7 @@ class PeerTransport(Transport):  # type: ignore[misc]
         log.info("%s is connected, incarnation %d, at %s", info.node_id, info.incarnation, connection.remote)
         self._onNodeConnected(self.peers[info.node_id])
 
-    # ------------------------------------------------------------------ what arrives
+    # ------------------------------------------------------------------ receiving
 
     def _received(self, connection: Connection, frames: list[object]) -> None:
         if self._close_all_if_paused():
@@ -270,7 +277,7 @@ class PeerTransport(Transport):  # type: ignore[misc]
             if connection.closed.is_set():
                 break
             if (refusal := handshake.refusal_reason(frame)) is not None:
-                connection.close(f"it refused this node: {refusal}")
+                connection.close(f"the peer refused this node: {refusal}")
             elif (outdated := handshake.outdated_reason(frame)) is not None:
                 self._stop_outdated(connection, outdated)
             elif connection.info is None:
@@ -279,17 +286,17 @@ class PeerTransport(Transport):  # type: ignore[misc]
                 if kind in PROMISES:
                     connection.last_promise = frame
                 self._onMessageReceived(self.peers[connection.info.node_id], frame)
-            elif frame is not None:  # None is "still here"
-                connection.close(f"it sent something that is no message: {frame!r:.80}")
+            elif frame is not None:  # None is a keepalive
+                connection.close(f"received an invalid message: {frame!r:.80}")
 
     def _stop_outdated(self, connection: Connection, reason: str) -> None:
-        """It is believed where it is known who says so."""
-        connection.close(f"it refused this node: {reason}")
+        """Handle a report that this node's disk was rolled back. The node stops only if the sender is identified."""
+        connection.close(f"the peer refused this node: {reason}")
         name = connection.dialled or (None if connection.info is None else connection.info.node_id)
         if name is not None:
             self._fatal(self.boot_history.on_rejected(name, reason))
 
-    # ------------------------------------------------------------------ connections end
+    # ------------------------------------------------------------------ closing connections
 
     def _lost(self, connection: Connection, reason: str) -> None:
         self._unidentified.discard(connection)
@@ -302,40 +309,40 @@ class PeerTransport(Transport):  # type: ignore[misc]
             self.boot_history.record_term(info, connection.last_promise)
         if self._connections.get(info.node_id) is connection:
             del self._connections[info.node_id]
-            log.warning("the connection to %s ended: %s", info.node_id, reason)
+            log.warning("lost the connection to %s: %s", info.node_id, reason)
             self._onNodeDisconnected(self.peers[info.node_id])
 
     async def _watch(self) -> NoReturn:
-        """Close what is silent, and let idle connections hear that this node is still here."""
+        """Close connections that have timed out, and send keepalives on idle ones."""
         interval = self._idle_timeout_seconds / 4
         while True:
             await asyncio.sleep(interval)
             self._close_all_if_paused()
             self._checked_at = self._loop.time()
-            # A loop that was late must first read what has arrived meanwhile; then silence is silence.
+            # Read pending data first, so that a late event loop is not mistaken for a silent peer.
             await _full_pass()
             now = self._loop.time()
             for connection in [*self._connections.values(), *self._unidentified]:
                 if now - connection.heard_at > self._idle_timeout_seconds:
-                    connection.close(f"silent for {now - connection.heard_at:.1f} s")
+                    connection.close(f"nothing received for {now - connection.heard_at:.1f} s")
                 elif connection.info is not None:
                     if now - connection.sent_at >= interval:
                         connection.send(KEEPALIVE)
                 elif now - connection.opened_at > IDENTIFY_SECONDS:
-                    connection.close(f"it did not say who it is within {IDENTIFY_SECONDS:.0f} s")
+                    connection.close(f"no handshake within {IDENTIFY_SECONDS:.0f} s")
 
     def _close_all_if_paused(self) -> bool:
-        """Whether the loop did not run for so long that everything unread is outdated; then all connections end."""
-        still_seconds = self._loop.time() - self._checked_at
-        if still_seconds <= PAUSE_LIMIT_SECONDS:
+        """Close all connections if the event loop was paused so long that unread data is stale. Returns True if so."""
+        paused_seconds = self._loop.time() - self._checked_at
+        if paused_seconds <= PAUSE_LIMIT_SECONDS:
             return False
         self._checked_at = self._loop.time()
         for connection in [*self._connections.values(), *self._unidentified]:
-            connection.close(f"this node stood still for {still_seconds:.1f} s: what it was sent is outdated")
+            connection.close(f"this node was paused for {paused_seconds:.1f} s, so unread messages are stale")
         return True
 
 
 async def _full_pass() -> None:
-    """Return when every socket that was readable has been read once, whatever order the loop works in."""
+    """Yield until the event loop has read every readable socket once, whatever its scheduling order."""
     for _ in range(3):
         await asyncio.sleep(0)

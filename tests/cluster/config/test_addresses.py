@@ -1,4 +1,4 @@
-"""Addresses as people write them."""
+"""Parsing and formatting of addresses and URLs."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The options of a node: where they come from, what wins, and what is said when one is wrong."""
+"""Node options: sources, precedence and error messages."""
 
 from pathlib import Path
 
@@ -161,21 +161,21 @@ def test_an_empty_variable_is_unset(file: Path) -> None:
 def test_a_file_that_is_not_there_or_not_toml_is_named(tmp_path: Path) -> None:
     missing = tmp_path / "missing.toml"
     assert refusal(missing, {}) == [
-        f"config = '{missing}': cannot be read: No such file or directory; name a readable TOML file"
+        f"config = '{missing}': cannot be read: No such file or directory; specify a readable TOML file"
     ]
     broken = tmp_path / "broken.toml"
     broken.write_text("id = n1")
-    assert refusal(broken, {})[0].startswith(f"config = '{broken}': is not TOML: Invalid value")
+    assert refusal(broken, {})[0].startswith(f"config = '{broken}': is not valid TOML: Invalid value")
 
 
 def test_a_file_that_would_use_up_the_stack_or_the_memory_is_named(tmp_path: Path) -> None:
     deep = tmp_path / "deep.toml"
     deep.write_text("id = " + "[" * 50_000 + "]" * 50_000)
-    assert refusal(deep, {}) == [f"config = '{deep}': is nested too deep"]
+    assert refusal(deep, {}) == [f"config = '{deep}': is nested too deeply"]
     large = tmp_path / "large.toml"
     large.write_bytes(b"#" * (FILE_BYTES_MAX + 1))
     assert refusal(large, {}) == [
-        f"config = '{large}': has more than {FILE_BYTES_MAX} bytes; name a TOML file of options"
+        f"config = '{large}': is larger than {FILE_BYTES_MAX} bytes; specify a TOML file of node options"
     ]
 
 
@@ -187,23 +187,23 @@ def test_a_text_that_is_no_path_is_told_with_its_origin(
     monkeypatch.chdir(tmp_path)
     (tmp_path / "loop").symlink_to("loop")
     (line,) = refusal(file, {}, {name: text})
-    assert line.startswith(f"{name} = {text!r:.200} (--{name.replace('_', '-')}): is no path that can be used: ")
+    assert line.startswith(f"{name} = {text!r:.200} (--{name.replace('_', '-')}): is not a usable path: ")
 
 
 def test_what_is_missing_is_said_with_every_way_to_give_it() -> None:
     lines = refusal(None, {})
     assert [line.split(" ")[0] for line in lines] == ["id", "listen", "peers", "data"]
     assert lines[0] == (
-        "id is not set: stable name of this node, never an address (for example n1); "
-        "give --id, RUNSTATE_NODE_ID or id in the file"
+        "id is not set: permanent ID of this node, independent of its address (for example n1); "
+        "set --id, RUNSTATE_NODE_ID or id in the file"
     )
 
 
 def test_unknown_options_are_refused_with_the_likely_one(file: Path) -> None:
     file.write_text("lisen = '127.0.0.1:1'\n" + FILE)
     assert refusal(file, {"RUNSTATE_NODE_HARTBEAT_MS": "1"}) == [
-        f"lisen (file {file}): is no option; did you mean listen?",
-        "RUNSTATE_NODE_HARTBEAT_MS: is no option; did you mean RUNSTATE_NODE_HEARTBEAT_MS?",
+        f"lisen (file {file}): unknown option; did you mean listen?",
+        "RUNSTATE_NODE_HARTBEAT_MS: unknown option; did you mean RUNSTATE_NODE_HEARTBEAT_MS?",
     ]
 
 
@@ -222,9 +222,9 @@ def test_variables_that_kubernetes_sets_for_a_service_of_that_name_are_not_ours(
     ("variable", "value", "said"),
     [
         ("LOCAL", "maybe", "local = 'maybe' (RUNSTATE_NODE_LOCAL): expected true or false"),
-        ("HEARTBEAT_MS", "1.5", "heartbeat_ms = '1.5' (RUNSTATE_NODE_HEARTBEAT_MS): expected a whole number"),
+        ("HEARTBEAT_MS", "1.5", "heartbeat_ms = '1.5' (RUNSTATE_NODE_HEARTBEAT_MS): expected an integer"),
         ("ELECTION_TIMEOUT_MS", "300", "election_timeout_ms = '300' (RUNSTATE_NODE_ELECTION_TIMEOUT_MS): expected two"),
-        ("PEERS", "a=1,a=2", "peers = 'a=1,a=2' (RUNSTATE_NODE_PEERS): names one member twice"),
+        ("PEERS", "a=1,a=2", "peers = 'a=1,a=2' (RUNSTATE_NODE_PEERS): lists a member twice"),
         (
             "LOG_LEVEL",
             "loud",

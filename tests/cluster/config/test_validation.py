@@ -1,4 +1,4 @@
-"""What a node's options must satisfy."""
+"""The validation rules for node options."""
 
 import os
 from pathlib import Path
@@ -34,29 +34,29 @@ def test_a_good_one_breaks_none(tmp_path: Path) -> None:
     [
         ({"id": "10.0.0.1:7070"}, "id", "1 to 63 letters"),
         ({"id": "n4"}, "peers", "must list this node, 'n4'"),
-        ({"peers": {**PEERS, "n 4": "127.0.0.1:1", "n5": "127.0.0.1:2"}}, "peers", "'n 4' is no node id"),
+        ({"peers": {**PEERS, "n 4": "127.0.0.1:1", "n5": "127.0.0.1:2"}}, "peers", "'n 4' is not a valid node ID"),
         ({"peers": {"n1": "127.0.0.1:1", "n2": "127.0.0.1:2"}}, "peers", "not 2"),
         ({"peers": {}}, "peers", "not 0"),
         ({"peers": {**PEERS, "n2": "nowhere"}}, "peers", "the address of n2, 'nowhere', must be host:port"),
         ({"peers": {**PEERS, "n2": "127.0.0.1:7073"}}, "peers", "a different address for each member"),
         ({"listen": "7070"}, "listen", "host:port"),
-        ({"listen": "0.0.0.0:7070", "advertise": ""}, "advertise", "is needed, since 0.0.0.0:7070 is no address"),
+        ({"listen": "0.0.0.0:7070", "advertise": ""}, "advertise", "because clients cannot connect to 0.0.0.0:7070"),
         ({"advertise": "127.0.0.1:7070"}, "advertise", "http://HOST:PORT"),
         ({"advertise": "http://[::1"}, "advertise", "http://HOST:PORT"),
         ({"advertise": "http://127.0.0.1:99999"}, "advertise", "http://HOST:PORT"),
         ({"advertise": "http://host\r\nX-Header: b:1"}, "advertise", "http://HOST:PORT"),
-        ({"advertise": "http://127.0.0.1:7070/v1"}, "advertise", "nothing behind it"),
+        ({"advertise": "http://127.0.0.1:7070/v1"}, "advertise", "without a path"),
         ({"peer_listen": "7073"}, "peer_listen", "host:port"),
         ({"peer_listen": "127.0.0.1:7070"}, "peer_listen", "must differ from listen"),
         ({"heartbeat_ms": 0}, "heartbeat_ms", "1 or more"),
-        ({"heartbeat_ms": 126}, "election_timeout_ms", "at least 4 heartbeats, 504"),
+        ({"heartbeat_ms": 126}, "election_timeout_ms", "at least 4 heartbeats (504 ms)"),
         ({"log_kept_entries": -1}, "log_kept_entries", "0 or more"),
         ({"disk_stop_mib": 0}, "disk_stop_mib", "1 or more"),
         ({"disk_ballast_mib": 256}, "disk_ballast_mib", "more than disk_stop_mib, 256"),
         ({"disk_low_mib": 512}, "disk_low_mib", "more than disk_ballast_mib, 512"),
         ({"ballast_size_mib": -1}, "ballast_size_mib", "0 or more"),
         ({"ballast_size_mib": 513}, "ballast_size_mib", "at most 512"),
-        ({"election_timeout_ms": (600, 600)}, "election_timeout_ms", "smaller than the second"),
+        ({"election_timeout_ms": (600, 600)}, "election_timeout_ms", "less than the maximum"),
         ({"election_timeout_ms": (600, 60_001)}, "election_timeout_ms", "at most 60000"),
         ({"peers": REMOTE, "peer_listen": ""}, "peers", "the address of n1, 10.0.0.1:7080, is not loopback"),
         ({"peer_listen": "0.0.0.0:7073"}, "peer_listen", "the address 0.0.0.0:7073 is not loopback"),
@@ -82,7 +82,7 @@ def test_members_elsewhere_need_tls_or_the_express_wish(tmp_path: Path) -> None:
 
 def test_named_files_must_be_there(tmp_path: Path) -> None:
     assert find_violations(config(tmp_path, operator_key_file=tmp_path / "none")) == [
-        ("operator_key_file", "there is no such file")
+        ("operator_key_file", "no such file")
     ]
     assert [name for name, _ in find_violations(config(tmp_path, operator_key_file=tmp_path))] == ["operator_key_file"]
 

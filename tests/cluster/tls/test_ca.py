@@ -1,4 +1,4 @@
-"""The cluster's certificate authority: what it makes can be used at once, and nothing is ever replaced."""
+"""The cluster's CA issues immediately usable certificates and never overwrites a file."""
 
 import stat
 import time
@@ -42,10 +42,12 @@ def test_nothing_is_replaced(tmp_path: Path) -> None:
     made = Authority(tmp_path)
     made.sign("n1", days=1)
     before = {path: path.read_bytes() for path in tmp_path.iterdir()}
-    with pytest.raises(AuthorityError, match=r"n1\.pem is there already, and no certificate or key is ever replaced"):
+    with pytest.raises(
+        AuthorityError, match=r"n1\.pem already exists, and certificates and keys are never overwritten"
+    ):
         made.sign("n1", days=1)
     (tmp_path / "n2.key").write_text("somebody's")
-    with pytest.raises(AuthorityError, match=r"n2\.key is there already"):
+    with pytest.raises(AuthorityError, match=r"n2\.key already exists"):
         made.sign("n2", days=1)
     assert {path: path.read_bytes() for path in before} == before
     assert not (tmp_path / "n2.pem").exists()
@@ -54,7 +56,7 @@ def test_nothing_is_replaced(tmp_path: Path) -> None:
 def test_half_an_authority_is_left_as_it_is(tmp_path: Path) -> None:
     Authority(tmp_path)
     (tmp_path / "ca.pem").unlink()
-    with pytest.raises(AuthorityError, match=r"cannot be used: .*No such file"):
+    with pytest.raises(AuthorityError, match=r"failed to load the CA in .*No such file"):
         Authority(tmp_path)
     assert [path.name for path in tmp_path.iterdir()] == ["ca.key"]
 
@@ -77,5 +79,5 @@ def test_no_certificate_outlives_its_authority(tmp_path: Path) -> None:
 
 def test_a_folder_that_cannot_be_written_is_told(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    with pytest.raises(AuthorityError, match="cannot be used: "):
+    with pytest.raises(AuthorityError, match="failed to load the CA in "):
         Authority(tmp_path / "file" / "certs")

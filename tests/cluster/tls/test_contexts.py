@@ -1,4 +1,4 @@
-"""Certificates between members: what they say, and what is wrong with files that cannot be used."""
+"""Peer TLS contexts: certificate contents and errors for unusable files."""
 
 import ssl
 import time
@@ -47,11 +47,13 @@ def test_files_that_cannot_be_read_are_told(authority: Authority, tmp_path: Path
     certificate, key = authority.sign("n1")
     empty = tmp_path / "empty"
     empty.touch()
-    with pytest.raises(CertificateError, match=r"none\.pem is no certificate of an authority: No such file"):
+    with pytest.raises(CertificateError, match=r"failed to load the CA certificate .*none\.pem: No such file"):
         peer_contexts(tmp_path / "none.pem", certificate, key)
-    with pytest.raises(CertificateError, match=r"empty is no certificate of an authority: no certificate"):
+    with pytest.raises(CertificateError, match=r"failed to load the CA certificate .*empty: no certificate"):
         peer_contexts(empty, certificate, key)
-    with pytest.raises(CertificateError, match="do not belong together: key values mismatch"):
+    with pytest.raises(
+        CertificateError, match=r"failed to load the certificate .* with the key .*: key values mismatch"
+    ):
         peer_contexts(authority.certificate, certificate, authority.sign("n2")[1])
-    with pytest.raises(CertificateError, match="do not belong together: No such file"):
+    with pytest.raises(CertificateError, match=r"failed to load the certificate .* with the key .*: No such file"):
         peer_contexts(authority.certificate, certificate, tmp_path / "none.key")

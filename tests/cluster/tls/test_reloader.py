@@ -1,4 +1,4 @@
-"""A node's certificate while it runs: what is refused, and how replaced files are taken up."""
+"""Reloading peer certificates while a node runs, and rejecting invalid ones."""
 
 import os
 import shutil
@@ -44,7 +44,7 @@ def files(tmp_path: Path, authority: Authority) -> Files:
 
 def test_a_certificate_of_another_node_is_refused(files: Files, authority: Authority) -> None:
     files.put(*authority.sign("n2"))
-    with pytest.raises(CertificateError, match=r"node\.pem speaks for n2, but this node is n1: give it its own"):
+    with pytest.raises(CertificateError, match=r"node\.pem is issued to n2, but this node is n1: set tls_certificate"):
         files.read()
 
 
@@ -54,7 +54,7 @@ def test_one_that_others_would_not_accept_is_refused(files: Files, tmp_path: Pat
     signing = files.authority if days < 0 else Authority(tmp_path / "another")
     files.put(*signing.sign("n1", days))
     reason = "certificate has expired" if days < 0 else "self-signed|issuer|signature"
-    with pytest.raises(CertificateError, match=rf"would not be accepted .*({reason}).*`runstate certs n1`"):
+    with pytest.raises(CertificateError, match=rf"failed to verify .*({reason}).*`runstate certs n1`"):
         files.read()
 
 

@@ -1,4 +1,4 @@
-"""Where members may talk, and where not."""
+"""Which peer addresses are allowed with and without TLS."""
 
 import pytest
 
@@ -12,7 +12,7 @@ def test_this_machine_needs_no_tls(address: str) -> None:
 
 @pytest.mark.parametrize("address", ["10.0.0.1:7080", "0.0.0.0:7080", "[::]:7080", "n1.example:7080"])
 def test_elsewhere_needs_tls_or_a_word(address: str) -> None:
-    with pytest.raises(TransportError, match=r"x, .*, is not loopback: give tls_ca, .* or set allow_plaintext_peers"):
+    with pytest.raises(TransportError, match=r"x, .*, is not loopback: set tls_ca, .* or set allow_plaintext_peers"):
         peer_address(address, "x", encrypted=False, allow_plaintext=False)
     assert peer_address(address, "x", encrypted=True, allow_plaintext=False)[1] == 7080
     assert peer_address(address, "x", encrypted=False, allow_plaintext=True)[1] == 7080

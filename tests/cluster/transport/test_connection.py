@@ -1,4 +1,4 @@
-"""One connection: what leaves when, and how it ends."""
+"""One peer connection: write batching and closing."""
 
 import asyncio
 import socket
@@ -117,6 +117,6 @@ def test_a_malformed_frame_ends_it(loop: LoopFactory) -> None:
         other.send(b"\x00\x00\x00\x01\xc1")
         await until(connection.closed.is_set)
         assert len(owner.reasons) == 1
-        assert "not msgpack" in owner.reasons[0]
+        assert "not valid msgpack" in owner.reasons[0]
 
     connected(loop, work)

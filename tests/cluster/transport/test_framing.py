@@ -1,4 +1,4 @@
-"""Frames: cut from any chunks, bounded, and nothing but frames."""
+"""Framing: reassembly from arbitrary chunks, size limits and malformed input."""
 
 import contextlib
 
@@ -43,7 +43,7 @@ def test_a_whole_batch_is_one_read() -> None:
 def test_a_frame_over_the_bound_is_refused_by_its_length_alone() -> None:
     """F9: unbounded lengths."""
     reader = FrameReader(1000)
-    with pytest.raises(FramingError, match="1001 bytes is announced, at most 1000"):
+    with pytest.raises(FramingError, match="1001 bytes exceeds the limit of 1000"):
         reader.feed((1001).to_bytes(LENGTH_BYTES, "big"))
     assert reader.feed(encode_frame(b"x" * 900)) == [b"x" * 900]
 
@@ -55,7 +55,7 @@ def test_the_bound_can_be_raised() -> None:
 
 
 def test_nothing_over_the_bound_is_made() -> None:
-    with pytest.raises(FramingError, match="at most 8388608"):
+    with pytest.raises(FramingError, match="exceeds the limit of 8388608"):
         encode_frame(b"x" * MAX_FRAME_BYTES)
     assert len(encode_frame(b"x" * (MAX_FRAME_BYTES - 5))) == MAX_FRAME_BYTES + 4
 
@@ -78,7 +78,7 @@ def test_nothing_over_the_bound_is_made() -> None:
 )
 def test_what_is_not_msgpack_is_refused(body: bytes) -> None:
     """F9: every frame is a pickle; here nothing that arrives is ever run."""
-    with pytest.raises(FramingError, match="not msgpack"):
+    with pytest.raises(FramingError, match="not valid msgpack"):
         decode_body(body)
 
 

@@ -1,4 +1,4 @@
-"""Who may talk with whom, and what both are told when they may not."""
+"""The peer handshake: which peers are accepted, and the reasons for rejections."""
 
 import msgspec
 import pytest
@@ -36,10 +36,13 @@ def test_what_differs_between_releases_is_for_others_to_judge() -> None:
 @pytest.mark.parametrize(
     ("change", "reason"),
     [
-        ({"cluster_id": "cluster-b"}, r"n2 belongs to cluster cluster-b, n1 to cluster-a: check the addresses"),
-        ({"node_id": "n1"}, r"two nodes call themselves n1"),
-        ({"node_id": "n9"}, r"n9 was not expected by n1, but n2, n3"),
-        ({"protocol": 2}, r"peer protocol 2, this node 1"),
+        (
+            {"cluster_id": "cluster-b"},
+            r"n2 belongs to cluster cluster-b, but n1 belongs to cluster-a: check the addresses",
+        ),
+        ({"node_id": "n1"}, r"duplicate node ID n1"),
+        ({"node_id": "n9"}, r"unexpected peer n9 at n1 \(expected: n2, n3\)"),
+        ({"protocol": 2}, r"uses protocol 2, but this node uses 1"),
     ],
 )
 def test_a_mismatch_is_refused_with_a_reason(change: dict[str, object], reason: str) -> None:
@@ -50,9 +53,7 @@ def test_a_mismatch_is_refused_with_a_reason(change: dict[str, object], reason: 
 @pytest.mark.parametrize("field", ["cluster_id", "node_id", "http_url", "release"])
 @pytest.mark.parametrize("text", ["x" * 3_000, "a\nb", "\x1b[31m", "http://x\r\nSet-Cookie: a"])
 def test_texts_that_no_node_has_are_refused_and_not_repeated(field: str, text: str) -> None:
-    with pytest.raises(
-        HandshakeError, match=r"^its hello is malformed: the .* must be at most \d+ printable characters$"
-    ):
+    with pytest.raises(HandshakeError, match=r"^malformed handshake: the .* must be at most \d+ printable characters$"):
         _judge(msgspec.structs.replace(OTHER, **{field: text}))
 
 
@@ -64,9 +65,9 @@ def test_the_reason_of_a_refusal_is_one_short_line() -> None:
 
 
 def test_a_certificate_speaks_only_for_the_name_in_it() -> None:
-    with pytest.raises(HandshakeError, match="calls itself n2, but its certificate speaks for n3"):
+    with pytest.raises(HandshakeError, match="claims to be n2, but its certificate is issued to: n3"):
         _judge(OTHER, {"n3"})
-    with pytest.raises(HandshakeError, match="speaks for nobody"):
+    with pytest.raises(HandshakeError, match="is issued to: none"):
         _judge(OTHER, set())
 
 
@@ -120,7 +121,5 @@ def test_a_second_process_of_a_disk_is_refused_while_the_first_is_connected(
     if accepted:
         assert check_hello(frame, ME, {OTHER.node_id}, connected=lambda node_id: present)
         return
-    with pytest.raises(
-        HandshakeError, match="is connected already, and a second process says that it runs on the same"
-    ):
+    with pytest.raises(HandshakeError, match="is already connected, and a second process has the same incarnation"):
         check_hello(frame, ME, {OTHER.node_id}, connected=lambda node_id: present)

@@ -1,4 +1,4 @@
-"""The socket on which members are heard, while its certificates are replaced."""
+"""The peer listener while its certificates are being replaced."""
 
 import asyncio
 import ssl
@@ -173,7 +173,7 @@ def test_a_port_that_is_taken_is_told() -> None:
     async def work() -> None:
         (address,) = free_addresses(1)
         listener = await listen_for_peers(_Echo, address, None, allow_plaintext=False)
-        with pytest.raises(TransportError, match=f"cannot listen for peers on {address}"):
+        with pytest.raises(TransportError, match=f"failed to listen for peers on {address}"):
             await listen_for_peers(_Echo, address, None, allow_plaintext=False)
         listener.close()
 

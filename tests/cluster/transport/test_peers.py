@@ -1,4 +1,4 @@
-"""Peer connections over real sockets: who is connected, what is delivered, and what ends a connection."""
+"""The peer transport over real sockets: connecting, message delivery and disconnection."""
 
 import asyncio
 import logging
@@ -244,8 +244,8 @@ def test_a_copy_of_a_disk_takes_the_place_of_nobody_who_runs(
         await two.transport.start()
         await until(lambda: one.connected("n2"))
         await copy.transport.start()
-        refused = "a second process says that it runs on the same disk"
-        await until(lambda: f"it refused this node: n2 is connected already, and {refused}" in caplog.text)
+        refused = "a second process has the same incarnation"
+        await until(lambda: f"the peer refused this node: n2 is already connected, and {refused}" in caplog.text)
         assert one.transport.peer_info("n2") == true
         assert one.events == ["+n2"]
         assert not two.ended
@@ -275,7 +275,7 @@ def test_what_a_disk_promised_counts_whatever_was_said_after_it(loop: LoopFactor
         copy = await Raw.dial(one.transport._listen)
         copy.say(hello_frame(info("n2", **here, term=3)))
         (refused,) = await copy.frames_until_closed()
-        assert "of term 3 though it was in term 7" in str(refused)
+        assert "an older copy (from term 7 to 3)" in str(refused)
         (await greeted(one, **here, term=7)).close()
 
     alone(loop, work)
@@ -369,7 +369,7 @@ def test_a_newer_connection_replaces_the_older_one(loop: LoopFactory, caplog: py
         second.close()
 
     alone(loop, work)
-    assert "the connection to n2 ended: a newer connection replaced it" in caplog.text
+    assert "lost the connection to n2: replaced by a newer connection" in caplog.text
 
 
 @both_loops
@@ -417,11 +417,11 @@ def test_a_connection_that_ends_within_a_batch_delivers_no_more_of_it(loop: Loop
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [
-        ({"cluster_id": "cluster-b"}, "n2 belongs to cluster cluster-b, n1 to cluster-a"),
-        ({"node_id": "n1"}, "two nodes call themselves n1"),
-        ({"node_id": "n9"}, "n9 was not expected by n1"),
-        ({"protocol": 2}, "peer protocol 2"),
-        ({"incarnation": "many"}, "hello is malformed"),
+        ({"cluster_id": "cluster-b"}, "n2 belongs to cluster cluster-b, but n1 belongs to cluster-a"),
+        ({"node_id": "n1"}, "duplicate node ID n1"),
+        ({"node_id": "n9"}, "unexpected peer n9 at n1"),
+        ({"protocol": 2}, "uses protocol 2"),
+        ({"incarnation": "many"}, "malformed handshake"),
     ],
 )
 def test_a_wrong_hello_is_refused_with_a_reason(
@@ -449,7 +449,7 @@ def test_the_lesser_id_does_not_dial(loop: LoopFactory) -> None:
         raw = await Raw.dial(two.transport._listen)
         raw.say(hello_frame(info("n1")))
         ((_, reason),) = await raw.frames_until_closed()
-        assert "n1 was not expected by n2, but n3" in reason
+        assert "unexpected peer n1 at n2 (expected: n3)" in reason
         await two.transport.close()
 
     run(loop, work())
@@ -463,16 +463,18 @@ def test_both_sides_log_why_they_do_not_fit(loop: LoopFactory, caplog: pytest.Lo
         two = Member("n2", addresses, info("n2", cluster_id="cluster-b"))
         for member in (one, two):
             await member.transport.start()
-        await until(lambda: "it refused this node" in caplog.text)
+        await until(lambda: "the peer refused this node" in caplog.text)
         for member in (one, two):
             await member.transport.close()
         assert one.events == two.events == []
 
     run(loop, work())
-    reason = "n2 belongs to cluster cluster-b, n1 to cluster-a"
+    reason = "n2 belongs to cluster cluster-b, but n1 belongs to cluster-a"
     lines = [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
     assert any(line.startswith("no connection with 127.0.0.1: refused") and reason in line for line in lines)
-    assert any(line.startswith("no connection with n1: it refused this node") and reason in line for line in lines)
+    assert any(
+        line.startswith("no connection with n1: the peer refused this node") and reason in line for line in lines
+    )
 
 
 @both_loops
@@ -494,31 +496,31 @@ def test_the_dialling_side_refuses_as_well(loop: LoopFactory, caplog: pytest.Log
         await two.transport.start()
         await until(lambda: answers)
         assert [frame[0] for frame in answers[0]] == ["hello", REFUSED]
-        assert "n9 was not expected by n2, but n1" in answers[0][1][1]
+        assert "unexpected peer n9 at n2 (expected: n1)" in answers[0][1][1]
         assert two.events == []
         await two.transport.close()
         server.close()
         await server.wait_closed()
 
     run(loop, work())
-    assert "n9 was not expected by n2" in caplog.text
+    assert "unexpected peer n9 at n2" in caplog.text
 
 
 @both_loops
 @pytest.mark.parametrize(
     ("data", "reason"),
     [
-        (b"GET / HTTP/1.1\r\nHost: x\r\n\r\n", "is announced, at most 65536"),
-        (b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03", "is announced"),
-        (b"\xff\xff\xff\xff", "4294967295 bytes is announced"),
-        ((70_000).to_bytes(4, "big"), "70000 bytes is announced, at most 65536"),
-        (b"\x00\x00\x00\x01\xc1", "not msgpack"),
-        (b"\x00\x00\x00\x00", "not msgpack"),
-        (b"\x00\x00\x13\x88" + b"\x91" * 5000, "not msgpack"),
-        (encode_frame({"type": "append_entries"}), "no hello"),
-        (encode_frame(["hello"]), "no hello"),
-        (KEEPALIVE, "no hello"),
-        (encode_frame([REFUSED, "you"]), "it refused this node: you"),
+        (b"GET / HTTP/1.1\r\nHost: x\r\n\r\n", "exceeds the limit of 65536"),
+        (b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03", "exceeds the limit"),
+        (b"\xff\xff\xff\xff", "4294967295 bytes exceeds the limit"),
+        ((70_000).to_bytes(4, "big"), "70000 bytes exceeds the limit of 65536"),
+        (b"\x00\x00\x00\x01\xc1", "not valid msgpack"),
+        (b"\x00\x00\x00\x00", "not valid msgpack"),
+        (b"\x00\x00\x13\x88" + b"\x91" * 5000, "not valid msgpack"),
+        (encode_frame({"type": "append_entries"}), "not a handshake"),
+        (encode_frame(["hello"]), "not a handshake"),
+        (KEEPALIVE, "not a handshake"),
+        (encode_frame([REFUSED, "you"]), "the peer refused this node: you"),
     ],
     ids=lambda value: repr(value)[:30],
 )
@@ -540,11 +542,11 @@ def test_a_stranger_is_closed_with_a_reason(
 @pytest.mark.parametrize(
     ("frame", "reason"),
     [
-        (["list"], "no message: ['list']"),
-        ({"no": "type"}, "no message: {'no': 'type'}"),
-        ({"type": 7}, "no message"),
-        (7, "no message: 7"),
-        ([REFUSED, "changed my mind"], "it refused this node: changed my mind"),
+        (["list"], "invalid message: ['list']"),
+        ({"no": "type"}, "invalid message: {'no': 'type'}"),
+        ({"type": 7}, "invalid message"),
+        (7, "invalid message: 7"),
+        ([REFUSED, "changed my mind"], "the peer refused this node: changed my mind"),
     ],
     ids=lambda value: repr(value)[:30],
 )
@@ -603,7 +605,7 @@ def test_strangers_are_bounded(
         await until(lambda: not one.transport._unidentified)
 
     alone(loop, work)
-    assert "3 others have not said who they are" in caplog.text
+    assert "3 other connections are waiting for a handshake" in caplog.text
 
 
 @both_loops
@@ -640,7 +642,7 @@ def test_a_silent_connection_is_closed(loop: LoopFactory, caplog: pytest.LogCapt
         assert time.monotonic() - began >= 0.99  # uvloop counts whole milliseconds
 
     alone(loop, work)
-    assert "the connection to n2 ended: silent for 1." in caplog.text
+    assert "lost the connection to n2: nothing received for 1." in caplog.text
 
 
 @both_loops
@@ -650,7 +652,7 @@ def test_a_stranger_that_says_nothing_is_closed(loop: LoopFactory, caplog: pytes
         assert await raw.frames_until_closed() == []
 
     alone(loop, work)
-    assert "no connection with 127.0.0.1: silent for" in caplog.text
+    assert "no connection with 127.0.0.1: nothing received for" in caplog.text
 
 
 @both_loops
@@ -669,7 +671,7 @@ def test_a_stranger_that_trickles_is_closed(
         assert await closed == []
 
     alone(loop, work)
-    assert "it did not say who it is within" in caplog.text
+    assert "no handshake within" in caplog.text
 
 
 @both_loops
@@ -694,7 +696,7 @@ def test_who_does_not_answer_a_hello_is_dialled_again(loop: LoopFactory, caplog:
         await server.wait_closed()
 
     run(loop, work())
-    assert "no connection with n1: silent for" in caplog.text
+    assert "no connection with n1: nothing received for" in caplog.text
 
 
 @both_loops
@@ -753,7 +755,7 @@ def test_a_node_that_stood_still_drops_what_it_was_sent_meanwhile(
         (await greeted(one)).close()
 
     alone(loop, work)
-    assert "this node stood still for 1." in caplog.text
+    assert "this node was paused for 1." in caplog.text
 
 
 @both_loops
@@ -776,7 +778,7 @@ def test_a_peer_that_is_too_slow_is_closed(
         raw.close()
 
     alone(loop, work)
-    assert "too slow: more than 4 MiB wait for it" in caplog.text
+    assert "too slow: more than 4 MiB are buffered for it" in caplog.text
 
 
 def test_silence_is_four_heartbeats_and_a_second_at_least() -> None:
@@ -829,7 +831,7 @@ def test_a_stopped_transport_is_silent(loop: LoopFactory) -> None:
 @both_loops
 def test_a_port_in_use_is_told(loop: LoopFactory) -> None:
     async def work(one: Member, two: Member) -> None:
-        with pytest.raises(TransportError, match=r"cannot listen for peers on 127\.0\.0\.1"):
+        with pytest.raises(TransportError, match=r"failed to listen for peers on 127\.0\.0\.1"):
             await Member("n1", one.transport._addresses).transport.start()
 
     cluster(loop, work)
@@ -839,7 +841,7 @@ def test_a_port_in_use_is_told(loop: LoopFactory) -> None:
     ("changes", "reason"),
     [
         ({"n1": "0.0.0.0:7080"}, r"the listening address, 0\.0\.0\.0:7080, is not loopback"),
-        ({"n2": "10.1.2.3:7080"}, r"the address of n2, 10\.1\.2\.3:7080, is not loopback: give tls_ca"),
+        ({"n2": "10.1.2.3:7080"}, r"the address of n2, 10\.1\.2\.3:7080, is not loopback: set tls_ca"),
         ({"n2": "example.org:7080"}, "the address of n2, example.org:7080, is not loopback"),
         ({"n2": "nowhere"}, "'nowhere', is not host:port"),
     ],
@@ -910,7 +912,7 @@ def test_a_certificate_speaks_for_its_own_node_only(
         two = Member("n2", addresses, **_tls(authority, dialler))
         for member in (one, two):
             await member.transport.start()
-        await until(lambda: "its certificate speaks for n3" in caplog.text)
+        await until(lambda: "its certificate is issued to: n3" in caplog.text)
         assert "+n1" not in two.events
         for member in (one, two):
             await member.transport.close()

@@ -1,4 +1,4 @@
-"""An older copy of a disk is told apart from the disk itself, and a disk never from itself."""
+"""Rollback detection rejects an old copy of a data directory, and never the original."""
 
 from pathlib import Path
 
@@ -49,7 +49,7 @@ def test_a_copy_from_before_the_life_that_was_met_is_told(copy: PeerInfo) -> Non
     known.record_boot(info(3, lives(3)))
     reason = known.detect_rollback(copy)
     assert reason is not None
-    assert "n2 runs on an older copy of its disk, from before its start number 3" in reason
+    assert "the data directory of n2 was rolled back to an older copy from before boot 3" in reason
 
 
 def test_it_is_remembered_over_a_restart(tmp_path: Path) -> None:
@@ -62,7 +62,7 @@ def test_it_is_remembered_over_a_restart(tmp_path: Path) -> None:
 def test_a_damaged_memory_is_forgotten_and_told(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / PEERS_FILE).write_bytes(b'{"n2":')
     assert BootHistory(tmp_path).detect_rollback(info(2, lives(2))) is None
-    assert "what was known of the peers' disks is forgotten" in caplog.text
+    assert "discarding the peers' boot history" in caplog.text
 
 
 def test_no_flipped_bit_of_it_ends_another_node(tmp_path: Path) -> None:
@@ -90,7 +90,7 @@ def test_a_copy_of_an_earlier_term_is_told(kind: str) -> None:
     known.record_boot(info(3, lives(3), term=4))
     known.record_term(info(3, lives(3), term=4), {"type": kind, "term": 5})
     assert known.detect_rollback(info(4, lives(4), term=5)) is None
-    assert "of term 4 though it was in term 5" in str(known.detect_rollback(info(4, lives(4), term=4)))
+    assert "an older copy (from term 5 to 4)" in str(known.detect_rollback(info(4, lives(4), term=4)))
 
 
 def test_a_new_disk_is_not_taken_for_a_copy_by_what_the_old_one_promised() -> None:
@@ -126,7 +126,7 @@ def test_a_directory_counts_its_lives(tmp_path: Path) -> None:
 def test_an_older_copy_starts_no_more(tmp_path: Path) -> None:
     directory = open_data_directory(tmp_path, "n2")
     end = BootHistory(condemn=directory.condemn).on_rejected("n1", "it is an older copy")
-    assert end == "n1 refuses this node: it is an older copy"
+    assert end == "n1 refused this node: it is an older copy"
     directory.close()
-    with pytest.raises(DataDirectoryError, match="starts no more: n1 said: it is an older copy"):
+    with pytest.raises(DataDirectoryError, match="is permanently disabled: n1 reported: it is an older copy"):
         open_data_directory(tmp_path, "n2")
