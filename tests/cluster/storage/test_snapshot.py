@@ -62,7 +62,7 @@ def test_a_snapshot_stays_what_it_was(file: SnapshotFile) -> None:
     meta, snapshot = image.reader()
     before = snapshot.after(None, 1 << 30)
     run(machine, log[20:])
-    snapshot.write(machine.freeze(), machine.index, 2)
+    image.write(machine.freeze(), machine.index, 2)
     assert snapshot.after(None, 1 << 30) == before
     assert meta.index == 20
     assert len(before) == meta.records
@@ -73,7 +73,7 @@ def test_a_snapshot_is_read_in_pieces_of_bounded_bytes(file: SnapshotFile) -> No
     machine, image = Machine(), Snapshot("image-1", file, OWNER)
     machine.freeze()
     run(machine, history())
-    snapshot.write(machine.freeze(), machine.index, 2)
+    image.write(machine.freeze(), machine.index, 2)
     meta, snapshot = image.reader()
     names: list[bytes] = []
     while records := snapshot.after(names[-1] if names else None, 2000):
@@ -93,7 +93,7 @@ def test_a_filled_draft_is_the_image_that_it_was_filled_from(folder: SnapshotDir
     machine, image = Machine(), Snapshot("image-1", file, OWNER)
     machine.freeze()
     run(machine, history())
-    snapshot.write(machine.freeze(), machine.index, 2)
+    image.write(machine.freeze(), machine.index, 2)
     meta, snapshot = image.reader()
     other = msgspec.structs.replace(OWNER, node_id="n2", incarnation=102)
     draft = Snapshot("image-2", folder.open("image-2", draft=True), other)
