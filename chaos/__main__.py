@@ -38,11 +38,11 @@ def main() -> int:
         print(f"seed {seed}, in {folder}", flush=True)
         outcome = run(Plan(seed, options.seconds, faults, options.bug), folder, lambda line: print(line, flush=True))
         for verdict in outcome.verdicts:
-            print(f"  {'passed' if verdict.kept else 'FAILED'}  {verdict.promise}")
+            print(f"  {'passed' if verdict.passed else 'FAILED'}  {verdict.invariant}")
             for violation in verdict.violations[:3]:
                 print(f"            {violation:.300}")
         print(f"  report: {write_report(outcome, folder)}\n", flush=True)
-        if not outcome.held:
+        if not outcome.passed:
             failed.append(seed)
     if failed:
         print(f"failed seeds: {' '.join(map(str, failed))}")

@@ -10,12 +10,12 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 HOST = "127.0.0.1"
-_ANSWERS_SECONDS = 10.0
+_CALL_TIMEOUT_SECONDS = 10.0
 
-Connected = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Coroutine[Any, Any, None]]
+ConnectionHandler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Coroutine[Any, Any, None]]
 
 
-class Background:
+class BackgroundLoop:
     """A context manager that runs the loop. On exit it closes all of the loop's servers, tasks and connections."""
 
     def __init__(self) -> None:
@@ -24,34 +24,34 @@ class Background:
         self._open: weakref.WeakSet[asyncio.WriteTransport] = weakref.WeakSet()
         self._thread = threading.Thread(target=self._loop.run_forever, name="background", daemon=True)
 
-    def __enter__(self) -> "Background":
+    def __enter__(self) -> "BackgroundLoop":
         self._thread.start()
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self.do(self._end())
+        self.run(self._shut_down())
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
         self._loop.close()
 
-    def do(self, call: Coroutine[Any, Any, T]) -> T:
+    def run(self, call: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the loop and return its result. Call this from another thread."""
-        return asyncio.run_coroutine_threadsafe(call, self._loop).result(_ANSWERS_SECONDS)
+        return asyncio.run_coroutine_threadsafe(call, self._loop).result(_CALL_TIMEOUT_SECONDS)
 
-    def soon(self, call: Callable[[], object]) -> None:
+    def call_soon(self, call: Callable[[], object]) -> None:
         """Schedule a callback on the loop."""
         self._loop.call_soon_threadsafe(call)
 
-    def serve(self, connected: Connected) -> str:
+    def serve(self, connected: ConnectionHandler) -> str:
         """Listen on a free port, handle each connection on the loop, and return the address as host:port."""
 
         async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             self._open.add(writer.transport)
             await connected(reader, writer)
 
-        server = self.do(asyncio.start_server(handle, HOST, 0))
+        server = self.run(asyncio.start_server(handle, HOST, 0))
         self._servers.append(server)
         return f"{HOST}:{server.sockets[0].getsockname()[1]}"
 
@@ -61,7 +61,7 @@ class Background:
         self._open.add(writer.transport)
         return reader, writer
 
-    async def _end(self) -> None:
+    async def _shut_down(self) -> None:
         for server in self._servers:
             server.close()
         others = asyncio.all_tasks() - {asyncio.current_task()}

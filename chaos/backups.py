@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from chaos.harness.cli import reach, run
+from chaos.harness.cli import operator_flags, run
 from chaos.harness.cluster import Cluster
 from chaos.harness.committed_log import committed_log
 from chaos.harness.load.record import Request
@@ -19,7 +19,7 @@ from runstate_statemachine.schema.log_entry import decode_entry
 from runstate_statemachine.store.snapshot import content_of
 
 
-def _taken(cluster: Cluster) -> list[Path]:
+def _backup_files(cluster: Cluster) -> list[Path]:
     """Return the backups, oldest first. Each file name is the monotonic time at which the backup was requested."""
     return sorted(cluster.directory.glob("*.backup"))
 
@@ -27,13 +27,13 @@ def _taken(cluster: Cluster) -> list[Path]:
 def take(cluster: Cluster) -> None:
     """Take a backup with `runstate backup`."""
     file = cluster.directory / f"{time.monotonic_ns():020}.backup"
-    taken = run(cluster.directory, "backup", file.name, *reach(cluster))
+    taken = run(cluster.directory, "backup", file.name, *operator_flags(cluster))
     assert taken.status == 0, taken
 
 
-def are_true(cluster: Cluster, requests: Sequence[Request]) -> Iterator[str]:
+def check_contents(cluster: Cluster, requests: Sequence[Request]) -> Iterator[str]:
     """Compare each backup with a replay of the committed log, and yield the violations. The nodes must be stopped."""
-    backups = _taken(cluster)
+    backups = _backup_files(cluster)
     log = committed_log(cluster) if backups else []
     machine, applied = Machine(), 0
     for file in backups:
@@ -52,9 +52,9 @@ def are_true(cluster: Cluster, requests: Sequence[Request]) -> Iterator[str]:
             yield f"{file.name} ends at index {head.index}, but {answered} was acknowledged before the backup began"
 
 
-def last_one_serves(cluster: Cluster) -> None:
+def check_restore(cluster: Cluster) -> None:
     """Restore the last backup to a one-node cluster and check that it accepts writes."""
-    for file in _taken(cluster)[-1:]:
+    for file in _backup_files(cluster)[-1:]:
         with Cluster(cluster.directory / "restored", count=1) as restored:
             made = run(cluster.directory, "restore", str(file), "--config", str(restored.nodes[0].config_path))
             assert made.status == 0, made

@@ -28,7 +28,7 @@ from runstate_statemachine.primitives.queues import lifecycle
 from runstate_statemachine.primitives.queues.records import Message
 from runstate_statemachine.primitives.timers import state as timers
 
-SYNCED = 1_000  # the sync bug skips all but one in this many syncs
+SYNC_EVERY = 1_000  # the sync bug skips all but one in this many syncs
 
 BUGS: dict[str, Callable[[], None]] = {}
 
@@ -57,7 +57,7 @@ def sometimes(period: int, substitute: Callable[..., Any]) -> Callable[[Any], An
 @bug
 def acknowledge_before_the_sync() -> None:
     """Buffered WAL entries count as durable, and are only occasionally synced."""
-    replace(SyncPolicy, "sync", lambda old: sometimes(SYNCED, lambda policy: None)(_sync))
+    replace(SyncPolicy, "sync", lambda old: sometimes(SYNC_EVERY, lambda policy: None)(_sync))
     replace(Wal, "dirty", lambda old: property(lambda wal: False))
     replace(SyncPolicy, "start_background", lambda old: lambda policy, callers: False)
     replace(Wal, "durable_index", lambda old: property(lambda wal: wal.last_index))

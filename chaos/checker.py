@@ -19,11 +19,11 @@ from chaos.harness.cluster import Cluster, Space
 from chaos.harness.committed_log import Replay, committed_log
 from chaos.harness.load.record import Request
 from chaos.linearizability import claims_are_linearizable
-from chaos.recount import Recount
-from chaos.workloads.table import PROMISES, only_explained_errors, work_goes_on
+from chaos.recount import QueueCountChecker
+from chaos.workloads.table import INVARIANTS, check_expected_errors, check_liveness
 
-SHOWN = 20  # reported for one invariant
-SHOWN_CHARACTERS = 2_000
+MAX_VIOLATIONS = 20  # reported for one invariant
+MAX_VIOLATION_CHARACTERS = 2_000
 # Error codes that the disk-space faults cause.
 TOLERATED = ("RESOURCE_EXHAUSTED",)
 
@@ -32,15 +32,15 @@ TOLERATED = ("RESOURCE_EXHAUSTED",)
 class Verdict:
     """The result of checking one invariant. `violations` is empty if the check passed."""
 
-    promise: str
+    invariant: str
     violations: Sequence[str]
 
     @property
-    def kept(self) -> bool:
+    def passed(self) -> bool:
         return not self.violations
 
 
-def verdict(invariant: str, check: Callable[[], Iterable[str] | None]) -> Verdict:
+def run_check(invariant: str, check: Callable[[], Iterable[str] | None]) -> Verdict:
     """Run a check that returns violations or raises AssertionError. Any other exception also fails the check."""
     found: list[str] = []
     try:
@@ -49,64 +49,68 @@ def verdict(invariant: str, check: Callable[[], Iterable[str] | None]) -> Verdic
         found.append(str(error) or repr(error))
     except Exception as error:  # a broken cluster can cause any exception
         found.append(f"failed to run the check: {error!r}")
-    more = [f"… and {len(found) - SHOWN} more"] if len(found) > SHOWN else []
-    return Verdict(invariant, [one[:SHOWN_CHARACTERS] for one in found[:SHOWN]] + more)
+    more = [f"… and {len(found) - MAX_VIOLATIONS} more"] if len(found) > MAX_VIOLATIONS else []
+    return Verdict(invariant, [one[:MAX_VIOLATION_CHARACTERS] for one in found[:MAX_VIOLATIONS]] + more)
 
 
-def users_verdicts(evidence: Evidence) -> Iterator[Verdict]:
+def check_workers(evidence: Evidence) -> Iterator[Verdict]:
     """Check the worker histories."""
-    for invariant, check in PROMISES.values():
-        yield verdict(invariant, partial(check, evidence))
-    yield verdict("clients receive only errors that the faults explain", lambda: only_explained_errors(evidence))
-    yield verdict("every workload makes progress after the last fault", lambda: work_goes_on(evidence))
+    for invariant, check in INVARIANTS.values():
+        yield run_check(invariant, partial(check, evidence))
+    yield run_check("clients receive only errors that the faults explain", lambda: check_expected_errors(evidence))
+    yield run_check("every workload makes progress after the last fault", lambda: check_liveness(evidence))
 
 
-def requests_verdicts(requests: list[Request]) -> Iterator[Verdict]:
+def check_requests(requests: list[Request]) -> Iterator[Verdict]:
     """Check the load generators' request records."""
-    yield verdict("HTTP: every response is expected", lambda: history_checks.no_unexpected_answers(requests, TOLERATED))
-    yield verdict("HTTP: a claim has one owner at a time", lambda: history_checks.claims_have_one_owner(requests))
-    yield verdict("HTTP: claim operations are linearizable", lambda: claims_are_linearizable(requests))
-    yield verdict("HTTP: reads reflect earlier writes", lambda: history_checks.reads_see_what_was_written(requests))
-    yield verdict("HTTP: a once key has one executor and result", lambda: history_checks.once_has_one_result(requests))
-    yield verdict("HTTP: a task has one holder at a time", lambda: task_checks.tasks_have_one_result(requests))
-    yield verdict("HTTP: log order matches real time", lambda: history_checks.log_order_respects_real_time(requests))
+    yield run_check(
+        "HTTP: every response is expected", lambda: history_checks.check_expected_responses(requests, TOLERATED)
+    )
+    yield run_check("HTTP: a claim has one owner at a time", lambda: history_checks.check_claim_owners(requests))
+    yield run_check("HTTP: claim operations are linearizable", lambda: claims_are_linearizable(requests))
+    yield run_check("HTTP: reads reflect earlier writes", lambda: history_checks.check_read_your_writes(requests))
+    yield run_check("HTTP: a once key has one executor and result", lambda: history_checks.check_once_results(requests))
+    yield run_check("HTTP: a task has one holder at a time", lambda: task_checks.check_task_results(requests))
+    yield run_check("HTTP: log order matches real time", lambda: history_checks.check_log_order(requests))
 
 
-def nodes_verdicts(cluster: Cluster, space: Space, scope_id: str, requests: list[Request]) -> Iterator[Verdict]:
+def check_nodes(cluster: Cluster, space: Space, scope_id: str, requests: list[Request]) -> Iterator[Verdict]:
     """Check the requests against the live nodes, then stop the nodes and check their log.
 
     `space` and `scope_id` are the space and run that the load generators used.
     """
-    yield verdict(
+    yield run_check(
         "a retry on any node returns the original response",
-        lambda: final_checks.repeats_get_the_first_answer(cluster, space, requests),
+        lambda: final_checks.check_retries(cluster, space, requests),
     )
-    yield verdict("stale tokens are rejected", lambda: final_checks.spent_tokens_open_nothing(cluster, space, requests))
-    yield verdict(
+    yield run_check("stale tokens are rejected", lambda: final_checks.check_stale_tokens(cluster, space, requests))
+    yield run_check(
         "every acknowledged run exists exactly once",
-        lambda: final_checks.scopes_are_there_once(cluster, space, scope_id, requests),
+        lambda: final_checks.check_runs_exist_once(cluster, space, scope_id, requests),
     )
-    yield verdict("all nodes have the same state", lambda: _one_state(cluster))
-    yield verdict("nodes shut down cleanly on SIGTERM", cluster.stop)
+    yield run_check("all nodes have the same state", lambda: _check_digests(cluster))
+    yield run_check("nodes shut down cleanly on SIGTERM", cluster.stop)
     replays: list[Replay] = []
-    recount = Recount()
-    yield verdict("all nodes have the same log", lambda: replays.append(Replay(committed_log(cluster), recount.look)))
+    recount = QueueCountChecker()
+    yield run_check(
+        "all nodes have the same log", lambda: replays.append(Replay(committed_log(cluster), recount.check))
+    )
     for replay in replays:
-        yield verdict("a log replay reproduces every write response", partial(replay.holds_every_reply, requests))
-        yield verdict("no request is applied twice", partial(_nothing_twice, replay, requests))
-        yield verdict("each message is counted in exactly one state", lambda: recount.wrong)
-    yield verdict("each backup equals the state at one log index", lambda: backups.are_true(cluster, requests))
-    yield verdict("the last backup restores to a working cluster", lambda: backups.last_one_serves(cluster))
+        yield run_check("a log replay reproduces every write response", partial(replay.check_responses, requests))
+        yield run_check("no request is applied twice", partial(_check_no_duplicates, replay, requests))
+        yield run_check("each message is counted in exactly one state", lambda: recount.violations)
+    yield run_check("each backup equals the state at one log index", lambda: backups.check_contents(cluster, requests))
+    yield run_check("the last backup restores to a working cluster", lambda: backups.check_restore(cluster))
 
 
-def _one_state(cluster: Cluster) -> Iterator[str]:
+def _check_digests(cluster: Cluster) -> Iterator[str]:
     digests = cluster.digests()
     if len(set(digests.values())) > 1:
         yield f"the nodes' digests differ at the same log index: {digests}"
 
 
-def _nothing_twice(replay: Replay, requests: list[Request]) -> None:
+def _check_no_duplicates(replay: Replay, requests: list[Request]) -> None:
     # Check only the load generators' keys: the SDK may leave a wait queue and rejoin it with the same key.
     theirs = {one.key for one in requests}
     replay.keys = Counter({key: count for key, count in replay.keys.items() if key in theirs})
-    replay.holds_nothing_twice(requests)
+    replay.check_no_duplicates(requests)

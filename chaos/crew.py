@@ -9,13 +9,13 @@ from types import TracebackType
 from chaos.harness.builds import tree_environ
 from chaos.harness.cluster import Space
 from chaos.harness.processes import Program
-from chaos.history import Fact, read_diary
-from chaos.workloads.worker import diary_of
+from chaos.history import Observation, read_history
+from chaos.workloads.worker import history_path
 
-ENDS_SECONDS = 60.0  # a worker first finishes its current rounds
+EXIT_TIMEOUT_SECONDS = 60.0  # a worker first finishes its current rounds
 
 
-class Crew:
+class WorkerProcesses:
     """A fixed number of worker processes. As a context manager, it kills them on exit."""
 
     def __init__(self, space: Space, folder: Path, resource_address: str, *, size: int, seed: str) -> None:
@@ -27,7 +27,7 @@ class Crew:
         self._names: list[str] = []
         self.programs = [self._start() for _ in range(size)]
 
-    def __enter__(self) -> "Crew":
+    def __enter__(self) -> "WorkerProcesses":
         return self
 
     def __exit__(
@@ -49,7 +49,7 @@ class Crew:
     def pick(self) -> Program:
         """Return a random worker, and assert that it has not crashed."""
         picked = self._rng.choice(self.programs)
-        assert picked.alive, picked.last_words()
+        assert picked.alive, picked.log_tail()
         return picked
 
     def replace(self, program: Program) -> None:
@@ -62,9 +62,9 @@ class Crew:
         for program in self.programs:
             program.resume()
             program.send(signal.SIGTERM)
-        return [program.last_words() for program in self.programs if program.wait(ENDS_SECONDS) != 0]
+        return [program.log_tail() for program in self.programs if program.wait(EXIT_TIMEOUT_SECONDS) != 0]
 
-    def facts(self) -> list[Fact]:
+    def facts(self) -> list[Observation]:
         """Return the observations of all workers, including killed ones."""
-        paths = [diary_of(self._folder, name) for name in self._names]
-        return [fact for path in paths if path.exists() for fact in read_diary(path)]
+        paths = [history_path(self._folder, name) for name in self._names]
+        return [fact for path in paths if path.exists() for fact in read_history(path)]

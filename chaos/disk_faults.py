@@ -10,26 +10,26 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from chaos import backups
-from chaos.field import Field, fault
-from chaos.harness.cli import reach, run
+from chaos.field import FaultContext, fault
+from chaos.harness.cli import operator_flags, run
 from chaos.harness.cluster import SMALL_DISK, Node
 from chaos.harness.tmpfs import MIB, clear, fill
 from chaos.harness.waiting import eventually
-from chaos.nodes import BreakableCluster
+from chaos.nodes import ProxiedCluster
 
 HOUR_MS = 3_600_000
-STOPS_SECONDS = 20
-STARTS_SECONDS = 60
-REFUSED = 70  # of a node that logged a fatal error
-OWN_FILES = ("stranger", "lock")  # they hold no node data
+STOP_TIMEOUT_SECONDS = 20
+START_TIMEOUT_SECONDS = 60
+FATAL_EXIT_STATUS = 70  # of a node that logged a fatal error
+IGNORED_FILES = ("stranger", "lock")  # they hold no node data
 
 
 @fault
-def clock_off(context: Field) -> Iterator[None]:
+def clock_off(context: FaultContext) -> Iterator[None]:
     """Skew one node's wall clock by an hour."""
     node, skew_ms = context.rng.choice(context.cluster.nodes), context.rng.choice((-HOUR_MS, HOUR_MS))
     for skew in (skew_ms, 0):
-        assert node.program.terminate() == 0, node.program.last_words()
+        assert node.program.terminate() == 0, node.program.log_tail()
         context.cluster.configure(node, clock_skew_ms=skew)
         context.cluster.restart([node])
         if skew:
@@ -37,18 +37,18 @@ def clock_off(context: Field) -> Iterator[None]:
 
 
 @fault
-def disk_full(context: Field) -> Iterator[None]:
+def disk_full(context: FaultContext) -> Iterator[None]:
     """Fill the leader's disk. The node must exit, and must start again once there is free space."""
     node = context.leader
     fill(node.data, 0)
-    eventually(lambda: not node.alive, within_seconds=STOPS_SECONDS, what=f"{node.id} stops on its full disk")
+    eventually(lambda: not node.alive, within_seconds=STOP_TIMEOUT_SECONDS, what=f"{node.id} stops on its full disk")
     yield
     clear(node.data)
     node.start()
 
 
 @fault
-def disk_nearly_full(context: Field) -> Iterator[None]:
+def disk_nearly_full(context: FaultContext) -> Iterator[None]:
     """Nearly fill the leader's disk. It rejects new work, but still accepts renewals and releases."""
     node = context.leader
     fill(node.data, (SMALL_DISK["disk_low_mib"] + SMALL_DISK["disk_ballast_mib"]) // 2 * MIB)
@@ -59,26 +59,28 @@ def disk_nearly_full(context: Field) -> Iterator[None]:
 # ---------------------------------------------------------------------- lost, corrupted and rolled-back disks
 
 
-def _replace(cluster: BreakableCluster, node: Node) -> None:
+def _replace(cluster: ProxiedCluster, node: Node) -> None:
     """Restart a stopped node with an empty disk, and admit it with `runstate node admit`."""
     cluster.wipe(node)
     cluster.restart([node])
-    admitted = run(cluster.directory, "node", "admit", node.id, *reach(cluster))
+    admitted = run(cluster.directory, "node", "admit", node.id, *operator_flags(cluster))
     assert admitted.status == 0, admitted
 
 
-def _goes_on(node: Node) -> bool:
+def _becomes_ready(node: Node) -> bool:
     """Return whether a starting node becomes ready. Otherwise it must exit with a fatal error and no traceback."""
-    eventually(lambda: not node.alive or node.ready, within_seconds=STARTS_SECONDS, what=f"{node.id} is ready or exits")
+    eventually(
+        lambda: not node.alive or node.ready, within_seconds=START_TIMEOUT_SECONDS, what=f"{node.id} is ready or exits"
+    )
     if node.alive:
         return True
-    assert node.program.status == REFUSED, node.program.last_words()
-    assert "Traceback" not in node.program.said(), node.program.last_words()
+    assert node.program.status == FATAL_EXIT_STATUS, node.program.log_tail()
+    assert "Traceback" not in node.program.output(), node.program.log_tail()
     return False
 
 
 @fault
-def node_replaced(context: Field) -> Iterator[None]:
+def node_replaced(context: FaultContext) -> Iterator[None]:
     """Replace a follower's disk with an empty one."""
     node = context.follower
     node.program.kill()
@@ -87,20 +89,20 @@ def node_replaced(context: Field) -> Iterator[None]:
 
 
 @fault
-def files_damaged(context: Field) -> Iterator[None]:
+def files_damaged(context: FaultContext) -> Iterator[None]:
     """Corrupt a file of a stopped follower. The node either refuses to start or does not need the lost data."""
     node = context.follower
     node.program.kill()
-    damage(node.data, context.rng)
+    corrupt_file(node.data, context.rng)
     node.start()
     yield
-    if not _goes_on(node):
+    if not _becomes_ready(node):
         _replace(context.cluster, node)
 
 
-def damage(data: Path, rng: random.Random) -> str:
+def corrupt_file(data: Path, rng: random.Random) -> str:
     """Flip some bytes in a random data file, or truncate it. Return a description of the change."""
-    files = [path for path in sorted(data.rglob("*")) if path.is_file() and path.name not in OWN_FILES]
+    files = [path for path in sorted(data.rglob("*")) if path.is_file() and path.name not in IGNORED_FILES]
     path = rng.choice([one for one in files if one.stat().st_size])
     size = path.stat().st_size
     if rng.random() < 0.3:
@@ -116,7 +118,7 @@ def damage(data: Path, rng: random.Random) -> str:
 
 
 @fault
-def backup_taken(context: Field) -> Iterator[None]:
+def backup_taken(context: FaultContext) -> Iterator[None]:
     """Take a backup while one node is down. It is verified at the end of the run."""
     node = context.rng.choice(context.cluster.nodes)
     node.program.kill()
@@ -126,7 +128,7 @@ def backup_taken(context: Field) -> Iterator[None]:
 
 
 @fault
-def disk_put_back(context: Field) -> Iterator[None]:
+def disk_put_back(context: FaultContext) -> Iterator[None]:
     """Roll a follower's data directory back to an older copy, as restoring a VM would. The cluster must detect it."""
     node, cluster = context.follower, context.cluster
     copy = cluster.directory / f"{node.id} of before"
@@ -140,10 +142,12 @@ def disk_put_back(context: Field) -> Iterator[None]:
     shutil.rmtree(copy)
     node.start()
     eventually(
-        lambda: not node.alive, within_seconds=STARTS_SECONDS, what=f"{node.id} exits because its disk was rolled back"
+        lambda: not node.alive,
+        within_seconds=START_TIMEOUT_SECONDS,
+        what=f"{node.id} exits because its disk was rolled back",
     )
-    assert "older copy" in node.program.said(), node.program.last_words()
+    assert "older copy" in node.program.output(), node.program.log_tail()
     _replace(cluster, node)
 
 
-NEED_DISKS = {"disk full", "disk nearly full"}
+DISK_SPACE_FAULTS = {"disk full", "disk nearly full"}

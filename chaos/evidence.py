@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from chaos.history import Fact, History
+from chaos.history import History, Observation
 
 
 @dataclass(frozen=True)
@@ -21,7 +21,7 @@ class Evidence:
     history: History
     events: Sequence[Mapping[str, Any]] = ()
     budgets: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
-    calm_ns: int = 2**63
+    healed_ns: int = 2**63
 
-    def of(self, kind: str) -> list[Fact]:
+    def of(self, kind: str) -> list[Observation]:
         return self.history.of(kind)

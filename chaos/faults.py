@@ -6,19 +6,18 @@ The seed determines the schedule. Each fault has its own random generator for ch
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-from chaos.disk_faults import NEED_DISKS
-from chaos.field import FAULTS, Field, fault
+from chaos.field import FAULTS, FaultContext, fault
 from chaos.harness.cluster import Node
-from chaos.nodes import BreakableCluster
-from chaos.proxy import Way
+from chaos.nodes import ProxiedCluster
+from chaos.proxy import Channel
 
-__all__ = ["FAULTS", "NEED_DISKS"]
+__all__ = ["DISK_SPACE_FAULTS", "FAULTS"]
 
 # ---------------------------------------------------------------------- processes
 
 
 @contextmanager
-def _killed(cluster: BreakableCluster, nodes: Sequence[Node]) -> Iterator[None]:
+def _killed(cluster: ProxiedCluster, nodes: Sequence[Node]) -> Iterator[None]:
     for node in nodes:
         node.program.kill()
     yield
@@ -27,31 +26,31 @@ def _killed(cluster: BreakableCluster, nodes: Sequence[Node]) -> Iterator[None]:
 
 
 @fault
-def leader_killed(context: Field) -> Iterator[None]:
+def leader_killed(context: FaultContext) -> Iterator[None]:
     with _killed(context.cluster, [context.leader]):
         yield
 
 
 @fault
-def follower_killed(context: Field) -> Iterator[None]:
+def follower_killed(context: FaultContext) -> Iterator[None]:
     with _killed(context.cluster, [context.follower]):
         yield
 
 
 @fault
-def two_killed(context: Field) -> Iterator[None]:
+def two_killed(context: FaultContext) -> Iterator[None]:
     with _killed(context.cluster, context.rng.sample(context.cluster.nodes, 2)):
         yield
 
 
 @fault
-def all_killed(context: Field) -> Iterator[None]:
+def all_killed(context: FaultContext) -> Iterator[None]:
     with _killed(context.cluster, context.cluster.nodes):
         yield
 
 
 @fault
-def leader_paused(context: Field) -> Iterator[None]:
+def leader_paused(context: FaultContext) -> Iterator[None]:
     """Pause the leader. When it resumes, it still considers itself the leader."""
     program = context.leader.program
     program.pause()
@@ -60,30 +59,30 @@ def leader_paused(context: Field) -> Iterator[None]:
 
 
 @fault
-def rolling_restart(context: Field) -> Iterator[None]:
+def rolling_restart(context: FaultContext) -> Iterator[None]:
     for node in context.cluster.nodes:
-        assert node.program.terminate() == 0, node.program.last_words()
+        assert node.program.terminate() == 0, node.program.log_tail()
         context.cluster.restart([node])
     yield
 
 
 @fault
-def leadership_transferred(context: Field) -> Iterator[None]:
+def leadership_transferred(context: FaultContext) -> Iterator[None]:
     for _ in range(4):
         asked = context.rng.choice(context.cluster.nodes)
-        asked.operate("POST", "/cluster/transfer", {"nodeId": context.follower.id})
+        asked.operator_call("POST", "/cluster/transfer", {"nodeId": context.follower.id})
     yield
 
 
 @fault
-def worker_killed(context: Field) -> Iterator[None]:
+def worker_killed(context: FaultContext) -> Iterator[None]:
     for _ in range(2):
         context.workers.replace(context.workers.pick())
     yield
 
 
 @fault
-def worker_paused(context: Field) -> Iterator[None]:
+def worker_paused(context: FaultContext) -> Iterator[None]:
     """Pause a worker, usually for longer than its leases."""
     program = context.workers.pick()
     program.pause()
@@ -95,56 +94,56 @@ def worker_paused(context: Field) -> Iterator[None]:
 
 
 @contextmanager
-def _cut(channels: Sequence[Way]) -> Iterator[None]:
+def _cut(channels: Sequence[Channel]) -> Iterator[None]:
     for channel in channels:
         channel.cut()
     yield
     for channel in channels:
-        channel.mend()
+        channel.heal()
 
 
 @fault
-def leader_cut_off(context: Field) -> Iterator[None]:
+def leader_cut_off(context: FaultContext) -> Iterator[None]:
     """Partition the leader from its peers. Clients can still reach it."""
     leader = context.leader
-    with _cut([*context.cluster.ways_from(leader), *context.cluster.ways_to(leader)]):
+    with _cut([*context.cluster.channels_from(leader), *context.cluster.channels_to(leader)]):
         yield
 
 
 @fault
-def leader_not_heard(context: Field) -> Iterator[None]:
+def leader_not_heard(context: FaultContext) -> Iterator[None]:
     """Block the leader's outbound peer traffic only."""
-    with _cut(context.cluster.ways_from(context.leader)):
+    with _cut(context.cluster.channels_from(context.leader)):
         yield
 
 
 @fault
-def leader_deaf(context: Field) -> Iterator[None]:
+def leader_deaf(context: FaultContext) -> Iterator[None]:
     """Block the leader's inbound peer traffic only."""
-    with _cut(context.cluster.ways_to(context.leader)):
+    with _cut(context.cluster.channels_to(context.leader)):
         yield
 
 
 @fault
-def two_apart(context: Field) -> Iterator[None]:
+def two_apart(context: FaultContext) -> Iterator[None]:
     """Partition two nodes from each other. Each still forms a quorum with the third."""
     one, other = context.rng.sample(context.cluster.nodes, 2)
-    with _cut([context.cluster.way(one, other), context.cluster.way(other, one)]):
+    with _cut([context.cluster.channel(one, other), context.cluster.channel(other, one)]):
         yield
 
 
 @fault
-def slow_and_lossy_wires(context: Field) -> Iterator[None]:
-    channels = [channel for node in context.cluster.nodes for channel in context.cluster.ways_from(node)]
+def slow_and_lossy_wires(context: FaultContext) -> Iterator[None]:
+    channels = [channel for node in context.cluster.nodes for channel in context.cluster.channels_from(node)]
     for channel in channels:
         channel.delay_s, channel.loss = context.rng.uniform(0.0, 0.03), context.rng.choice((0.0, 0.02, 0.05))
     yield
     for channel in channels:
-        channel.mend()
+        channel.heal()
 
 
 @fault
-def clients_cut_off(context: Field) -> Iterator[None]:
+def clients_cut_off(context: FaultContext) -> Iterator[None]:
     """Partition the clients from the leader, which stays healthy."""
-    with _cut(context.cluster.ways_of_clients(context.leader)):
+    with _cut(context.cluster.client_channels(context.leader)):
         yield

@@ -5,17 +5,17 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 
-from chaos.crew import Crew
+from chaos.crew import WorkerProcesses
 from chaos.harness.cluster import Node
-from chaos.nodes import BreakableCluster
+from chaos.nodes import ProxiedCluster
 
 
 @dataclass(frozen=True)
-class Field:
+class FaultContext:
     """The cluster and workers that a fault can target, and the fault's random generator."""
 
-    cluster: BreakableCluster
-    workers: Crew
+    cluster: ProxiedCluster
+    workers: WorkerProcesses
     rng: random.Random
 
     @property
@@ -27,11 +27,11 @@ class Field:
         return self.rng.choice(self.cluster.followers())
 
 
-Fault = Callable[[Field], AbstractContextManager[None]]
+Fault = Callable[[FaultContext], AbstractContextManager[None]]
 FAULTS: dict[str, Fault] = {}
 
 
-def fault(act: Callable[[Field], Iterator[None]]) -> Fault:
+def fault(act: Callable[[FaultContext], Iterator[None]]) -> Fault:
     """Register a fault under its function name, with spaces for underscores."""
     made = contextmanager(act)
     FAULTS[act.__name__.replace("_", " ")] = made

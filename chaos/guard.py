@@ -8,11 +8,11 @@ import asyncio
 import json
 import time
 
-from chaos.background import Background
-from chaos.history import Fact
+from chaos.background import BackgroundLoop
+from chaos.history import Observation
 
 
-class Guard:
+class FencedResource:
     """The server side of the resource.
 
     Attributes:
@@ -20,24 +20,24 @@ class Guard:
         facts: One `guard.write` observation per write, in processing order.
     """
 
-    def __init__(self, background: Background) -> None:
-        self.facts: list[Fact] = []
+    def __init__(self, background: BackgroundLoop) -> None:
+        self.facts: list[Observation] = []
         self._highest: dict[str, int] = {}
-        self.address = background.serve(self._connected)
+        self.address = background.serve(self._handle_connection)
 
-    def judge(self, key: str, generation: int, owner: str) -> bool:
+    def try_write(self, key: str, generation: int, owner: str) -> bool:
         """Record a write and return whether it is accepted."""
         accepted = generation >= self._highest.get(key, 0)
         if accepted:
             self._highest[key] = generation
         told = {"key": key, "generation": generation, "owner": owner, "accepted": accepted}
-        self.facts.append(Fact(time.monotonic_ns(), "guard", "guard.write", told))
+        self.facts.append(Observation(time.monotonic_ns(), "guard", "guard.write", told))
         return accepted
 
-    async def _connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _handle_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
             while line := await reader.readline():
-                writer.write(json.dumps(self.judge(**json.loads(line))).encode() + b"\n")
+                writer.write(json.dumps(self.try_write(**json.loads(line))).encode() + b"\n")
                 await writer.drain()
         except (OSError, asyncio.CancelledError):  # the worker was killed, or the suite is stopping
             pass

@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 
-class Fact(msgspec.Struct, frozen=True, array_like=True):
+class Observation(msgspec.Struct, frozen=True, array_like=True):
     """One observation by a worker.
 
     Attributes:
@@ -35,23 +35,23 @@ class Fact(msgspec.Struct, frozen=True, array_like=True):
 
 
 _encode = msgspec.json.Encoder().encode
-_decode = msgspec.json.Decoder(Fact).decode
+_decode = msgspec.json.Decoder(Observation).decode
 
 
-class Diary:
+class HistoryWriter:
     """Appends one worker's observations to its history file."""
 
     def __init__(self, path: Path, worker: str) -> None:
         self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
         self._worker = worker
 
-    def note(self, kind: str, /, **told: Any) -> None:
+    def record(self, kind: str, /, **told: Any) -> None:
         now_ns = time.monotonic_ns()
-        fact = Fact(now_ns, self._worker, kind, told, time.time_ns() - now_ns)
+        fact = Observation(now_ns, self._worker, kind, told, time.time_ns() - now_ns)
         os.write(self._file, _encode(fact) + b"\n")
 
 
-def stepped_ns(earlier: Fact, later: Fact) -> int:
+def clock_step_ns(earlier: Observation, later: Observation) -> int:
     """Return how far the machine's wall clock stepped forward between two observations.
 
     This happens when a paused virtual machine resumes. All nodes see the step, so the cluster's wall time follows it.
@@ -62,17 +62,17 @@ def stepped_ns(earlier: Fact, later: Fact) -> int:
 class History:
     """All observations of a chaos run, oldest first."""
 
-    def __init__(self, facts: Iterable[Fact]) -> None:
+    def __init__(self, facts: Iterable[Observation]) -> None:
         self.facts = sorted(facts, key=lambda fact: fact.at_ns)
-        self._by_kind: dict[str, list[Fact]] = {}
+        self._by_kind: dict[str, list[Observation]] = {}
         for fact in self.facts:
             self._by_kind.setdefault(fact.kind, []).append(fact)
 
-    def of(self, kind: str) -> list[Fact]:
+    def of(self, kind: str) -> list[Observation]:
         return self._by_kind.get(kind, [])
 
 
-def read_diary(path: Path) -> Iterator[Fact]:
+def read_history(path: Path) -> Iterator[Observation]:
     """Yield the observations in a history file, ignoring a partial last line."""
     for line in path.read_bytes().split(b"\n")[:-1]:
         yield _decode(line)

@@ -7,28 +7,28 @@ from typing import NamedTuple
 
 from chaos.harness.cluster import Cluster, Node
 
-LOOKS_SECONDS = 0.3
+POLL_SECONDS = 0.3
 
 
-class Seen(NamedTuple):
+class RoleSample(NamedTuple):
     """A node's role at one time: `leads`, `follows`, `alone` (no leader, or not ready) or `silent` (no response)."""
 
     at_ns: int
     state: str
 
 
-class Leadership:
+class LeadershipMonitor:
     """A context manager that polls the nodes and collects `samples` by node ID.
 
     Each node has its own thread, so that a paused node does not delay the others.
     """
 
     def __init__(self, cluster: Cluster) -> None:
-        self.seen: dict[str, list[Seen]] = {node.id: [] for node in cluster.nodes}
-        self._over = threading.Event()
-        self._threads = [threading.Thread(target=self._look, args=(node,), daemon=True) for node in cluster.nodes]
+        self.samples: dict[str, list[RoleSample]] = {node.id: [] for node in cluster.nodes}
+        self._stopped = threading.Event()
+        self._threads = [threading.Thread(target=self._poll, args=(node,), daemon=True) for node in cluster.nodes]
 
-    def __enter__(self) -> "Leadership":
+    def __enter__(self) -> "LeadershipMonitor":
         for thread in self._threads:
             thread.start()
         return self
@@ -36,12 +36,12 @@ class Leadership:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self._over.set()
+        self._stopped.set()
         for thread in self._threads:
             thread.join()
 
-    def _look(self, node: Node) -> None:
-        while not self._over.wait(LOOKS_SECONDS):
+    def _poll(self, node: Node) -> None:
+        while not self._stopped.wait(POLL_SECONDS):
             at_ns, readiness = time.monotonic_ns(), node.readiness()
             state = "leads" if readiness.get("leader") == node.id else "follows" if readiness.get("ready") else "alone"
-            self.seen[node.id].append(Seen(at_ns, state if readiness else "silent"))
+            self.samples[node.id].append(RoleSample(at_ns, state if readiness else "silent"))

@@ -30,7 +30,7 @@ class Operation(Generic[S]):
     what: object = ""
 
 
-def stuck_at(operations: Iterable[Operation[S]], start: S) -> Operation[S] | None:
+def find_violation(operations: Iterable[Operation[S]], start: S) -> Operation[S] | None:
     """Return None if the history is linearizable, or else the first operation that the search could not get past."""
     ordered = sorted(operations, key=lambda one: one.began)
     # Each item: (length of the applied prefix, positions applied beyond that prefix, state).
@@ -42,18 +42,18 @@ def stuck_at(operations: Iterable[Operation[S]], start: S) -> Operation[S] | Non
         if first == len(ordered):
             return None
         furthest = max(furthest, first)
-        for place in _next(ordered, first, done):
+        for place in _candidates(ordered, first, done):
             after = ordered[place].step(state)
             if after is None:
                 continue
-            found = (*_happened(first, done | {place}), after)
+            found = (*_advance_prefix(first, done | {place}), after)
             if found not in seen:
                 seen.add(found)
                 left.append(found)
     return ordered[furthest]
 
 
-def _next(ordered: Sequence[Operation[S]], first: int, done: frozenset[int]) -> Iterator[int]:
+def _candidates(ordered: Sequence[Operation[S]], first: int, done: frozenset[int]) -> Iterator[int]:
     """Yield the positions of pending operations that began before any other pending operation ended."""
     ends = float("inf")
     for place in range(first, len(ordered)):
@@ -65,7 +65,7 @@ def _next(ordered: Sequence[Operation[S]], first: int, done: frozenset[int]) -> 
             yield place
 
 
-def _happened(first: int, done: frozenset[int]) -> tuple[int, frozenset[int]]:
+def _advance_prefix(first: int, done: frozenset[int]) -> tuple[int, frozenset[int]]:
     while first in done:
         done -= {first}
         first += 1
@@ -90,21 +90,21 @@ def claims_are_linearizable(requests: Iterable[Request]) -> Iterator[str]:
         if (found := _operation(one)) is not None:
             by_key[found[0]].append(found[1])
     for key, operations in by_key.items():
-        if (stuck := stuck_at(operations, Claim())) is not None:
+        if (stuck := find_violation(operations, Claim())) is not None:
             yield f"the {len(operations)} requests for {key} are not linearizable; the search stopped at {stuck.what}"
 
 
 def _operation(one: Request) -> tuple[str, Operation[Claim]] | None:
     """Return the key and model operation of a request, or None if it reveals nothing about a claim."""
     if one.kind == "claim.read" and one.succeeded:
-        key, step = one.path.rpartition("key=")[2], _shown(one)
+        key, step = one.path.rpartition("key=")[2], _read_step(one)
     elif one.kind == "claim.acquire" and one.body is not None and (one.succeeded or one.code == "CLAIM_HELD"):
-        key, step = one.body["key"], _acquired(one) if one.succeeded else _held
+        key, step = one.body["key"], _acquire_step(one) if one.succeeded else _conflict_step
     elif one.kind in ("claim.renew", "claim.release") and one.body is not None:
         # A retried release may find a new owner, which means that an earlier attempt succeeded.
         if not one.succeeded and not (one.kind == "claim.release" and one.code == "STALE_CLAIM" and one.faults):
             return None
-        key, step = one.path.split("/")[2], _told(one.body["token"], ends=one.kind == "claim.release")
+        key, step = one.path.split("/")[2], _owner_step(one.body["token"], ends=one.kind == "claim.release")
     else:
         return None
     return key, Operation(one.began_ns, one.ended_ns, step, one)
@@ -113,20 +113,20 @@ def _operation(one: Request) -> tuple[str, Operation[Claim]] | None:
 Step = Callable[[Claim], Claim | None]
 
 
-def _acquired(one: Request) -> Step:
+def _acquire_step(one: Request) -> Step:
     token, generation = one.reply["token"], one.reply["generation"]
     return lambda claim: Claim(token, generation) if not claim.owner and generation > claim.generation else None
 
 
-def _held(claim: Claim) -> Claim | None:
+def _conflict_step(claim: Claim) -> Claim | None:
     return claim if claim.owner else None
 
 
-def _told(token: str, *, ends: bool) -> Step:
+def _owner_step(token: str, *, ends: bool) -> Step:
     """Return the step of a renewal, or of a release if `ends` is true. Only the owner can take it."""
     return lambda claim: None if claim.owner != token else Claim("", claim.generation) if ends else claim
 
 
-def _shown(one: Request) -> Step:
+def _read_step(one: Request) -> Step:
     held = [row["generation"] for row in one.reply["claims"] if row["state"] == "HELD"]
     return lambda claim: claim if held == ([claim.generation] if claim.owner else []) else None

@@ -10,18 +10,18 @@ from collections.abc import Mapping
 from pathlib import Path
 from types import TracebackType
 
-from chaos.background import Background
+from chaos.background import BackgroundLoop
 from chaos.harness.cluster import Cluster, Node
 from chaos.harness.tmpfs import MIB, MountError, small_disk
-from chaos.proxy import Link, Way
+from chaos.proxy import Channel, Link
 
 DISK_MIB = 384
 
 
-class BreakableCluster(Cluster):
+class ProxiedCluster(Cluster):
     """A three-node cluster. `urls` leads through the proxies, and `has_small_disks` is true if the mounts succeeded."""
 
-    def __init__(self, directory: Path, background: Background, *, seed: str = "", bug: str = "") -> None:
+    def __init__(self, directory: Path, background: BackgroundLoop, *, seed: str = "", bug: str = "") -> None:
         """Configure the nodes. `bug` names a bug from `chaos.bugs` to inject into each of them."""
         self._background = background
         self._seed = seed
@@ -35,7 +35,7 @@ class BreakableCluster(Cluster):
             if bug:
                 # -O disables the server's assertions, which would catch most bugs before the checkers do.
                 node.command = ("-O", "-m", "chaos.bugs", bug)
-        self.disks_fill = os.geteuid() == 0 and self._mount()
+        self.has_small_disks = os.geteuid() == 0 and self._mount()
 
     def _mount(self) -> bool:
         try:
@@ -45,7 +45,7 @@ class BreakableCluster(Cluster):
             return False
         return True
 
-    def __enter__(self) -> "BreakableCluster":
+    def __enter__(self) -> "ProxiedCluster":
         return self
 
     def __exit__(
@@ -73,20 +73,20 @@ class BreakableCluster(Cluster):
     def urls(self) -> list[str]:
         return [f"http://{self._clients[node.id].address}" for node in self.nodes]
 
-    def way(self, source: Node, target: Node) -> Way:
+    def channel(self, source: Node, target: Node) -> Channel:
         """Return the channel that carries traffic from `source` to `target`."""
         if source.id > target.id:
-            return self._links[source.id, target.id].forth
-        return self._links[target.id, source.id].back
+            return self._links[source.id, target.id].upstream
+        return self._links[target.id, source.id].downstream
 
-    def ways_from(self, node: Node) -> list[Way]:
-        return [self.way(node, other) for other in self.nodes if other is not node]
+    def channels_from(self, node: Node) -> list[Channel]:
+        return [self.channel(node, other) for other in self.nodes if other is not node]
 
-    def ways_to(self, node: Node) -> list[Way]:
-        return [self.way(other, node) for other in self.nodes if other is not node]
+    def channels_to(self, node: Node) -> list[Channel]:
+        return [self.channel(other, node) for other in self.nodes if other is not node]
 
-    def ways_of_clients(self, node: Node) -> list[Way]:
-        return list(self._clients[node.id].ways)
+    def client_channels(self, node: Node) -> list[Channel]:
+        return list(self._clients[node.id].channels)
 
     # ------------------------------------------------------------------ disks
 

@@ -7,14 +7,14 @@ open. No bytes are lost from the middle of a stream.
 import asyncio
 import random
 
-from chaos.background import Background
+from chaos.background import BackgroundLoop
 
-RESEND_SECONDS = 0.2  # TCP's minimum retransmission timeout
-DIALS_SECONDS = 1.0  # how long a new connection waits on a partitioned link
-_PIECE_BYTES = 64 << 10
+RETRANSMIT_SECONDS = 0.2  # TCP's minimum retransmission timeout
+CONNECT_TIMEOUT_SECONDS = 1.0  # how long a new connection waits on a partitioned link
+_CHUNK_BYTES = 64 << 10
 
 
-class Way:
+class Channel:
     """One direction of a link.
 
     Attributes:
@@ -22,65 +22,65 @@ class Way:
         loss: The probability that a chunk has to be retransmitted.
     """
 
-    def __init__(self, background: Background, rng: random.Random) -> None:
+    def __init__(self, background: BackgroundLoop, rng: random.Random) -> None:
         self.delay_s = 0.0
         self.loss = 0.0
         self._background = background
         self._rng = rng
-        self._whole = asyncio.Event()
-        self._whole.set()
+        self._healthy = asyncio.Event()
+        self._healthy.set()
 
     def cut(self) -> None:
-        self._background.soon(self._whole.clear)
+        self._background.call_soon(self._healthy.clear)
 
-    def mend(self) -> None:
+    def heal(self) -> None:
         """Remove the partition, latency and loss."""
         self.delay_s = self.loss = 0.0
-        self._background.soon(self._whole.set)
+        self._background.call_soon(self._healthy.set)
 
-    async def wait_whole(self) -> None:
-        await self._whole.wait()
+    async def wait_healthy(self) -> None:
+        await self._healthy.wait()
 
-    async def carry(self, source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:
+    async def forward(self, source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:
         """Copy data until EOF, applying the channel's current faults."""
-        while chunk := await source.read(_PIECE_BYTES):
+        while chunk := await source.read(_CHUNK_BYTES):
             while self._rng.random() < self.loss:
-                await asyncio.sleep(RESEND_SECONDS)
+                await asyncio.sleep(RETRANSMIT_SECONDS)
             if self.delay_s:
                 await asyncio.sleep(self.delay_s)
-            await self._whole.wait()
+            await self._healthy.wait()
             target.write(chunk)
             await target.drain()
-        await self._whole.wait()  # a partition delays EOF too
+        await self._healthy.wait()  # a partition delays EOF too
 
 
 class Link:
     """A proxy that listens at `address`. `upstream` carries data to the target, and `downstream` carries it back."""
 
-    def __init__(self, background: Background, target: str, seed: str) -> None:
+    def __init__(self, background: BackgroundLoop, target: str, seed: str) -> None:
         """Start listening. `target` is a host:port."""
         rng = random.Random(seed)
-        self.forth, self.back = Way(background, rng), Way(background, rng)
+        self.upstream, self.downstream = Channel(background, rng), Channel(background, rng)
         host, _, port = target.rpartition(":")
         self._target = host, int(port)
         self._background = background
-        self.address = background.serve(self._connected)
+        self.address = background.serve(self._handle_connection)
 
     @property
-    def ways(self) -> tuple[Way, Way]:
-        return self.forth, self.back
+    def channels(self) -> tuple[Channel, Channel]:
+        return self.upstream, self.downstream
 
-    async def _connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _handle_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         far: asyncio.StreamWriter | None = None
         carrying: list[asyncio.Task[None]] = []
         try:
-            async with asyncio.timeout(DIALS_SECONDS):
-                for channel in self.ways:
-                    await channel.wait_whole()
+            async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
+                for channel in self.channels:
+                    await channel.wait_healthy()
                 far_reader, far = await self._background.dial(*self._target)
             carrying = [
-                asyncio.create_task(self.forth.carry(reader, far)),
-                asyncio.create_task(self.back.carry(far_reader, writer)),
+                asyncio.create_task(self.upstream.forward(reader, far)),
+                asyncio.create_task(self.downstream.forward(far_reader, writer)),
             ]
             await asyncio.wait(carrying, return_when=asyncio.FIRST_COMPLETED)
         except (OSError, asyncio.CancelledError):  # the target is unreachable, or the suite is stopping

@@ -17,20 +17,20 @@ from runstate_statemachine.runs.state import RUNS
 from runstate_statemachine.schema.log_entry import SYSTEM
 
 
-class Recount:
+class QueueCountChecker:
     """Collects `violations` during a log replay."""
 
     def __init__(self) -> None:
         self.seconds = 0
-        self.wrong: list[str] = []
+        self.violations: list[str] = []
 
-    def look(self, machine: Machine) -> None:
+    def check(self, machine: Machine) -> None:
         """Compare the counters of all queues with a recount."""
         self.seconds += 1
-        self.wrong.extend(f"at log index {machine.index}: {line}" for line in miscounted(machine))
+        self.violations.extend(f"at log index {machine.index}: {line}" for line in find_miscounts(machine))
 
 
-def miscounted(machine: Machine) -> Iterator[str]:
+def find_miscounts(machine: Machine) -> Iterator[str]:
     """Yield a violation for each queue whose counters differ from its messages."""
     view = machine.view("", SYSTEM)
     there: Counter[tuple[str, str]] = Counter()

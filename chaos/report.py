@@ -59,16 +59,16 @@ def summary(outcome: Outcome) -> dict[str, Any]:
         if not fact["trouble"]
     ]
     return {
-        "held": outcome.held,
+        "held": outcome.passed,
         "seed": outcome.plan.seed,
         "bug": outcome.plan.bug,
         "command": command(outcome),
         "seconds": at(outcome.ended_ns),
-        "calm_from": at(outcome.calm_ns),
+        "calm_from": at(outcome.healed_ns),
         "answered_requests": len(responses),
         "rounds_of_workers": len(rounds),
-        "verdicts": [{"promise": one.promise, "violations": list(one.violations)} for one in outcome.verdicts],
-        "faults": [{"name": one.name, "from": at(one.began_ns), "to": at(one.ended_ns)} for one in outcome.struck],
+        "verdicts": [{"promise": one.invariant, "violations": list(one.violations)} for one in outcome.verdicts],
+        "faults": [{"name": one.name, "from": at(one.began_ns), "to": at(one.ended_ns)} for one in outcome.faults],
         "leadership": {
             name: _spans(
                 [(at(one.at_ns), one.state) for one in seen if outcome.began_ns <= one.at_ns <= outcome.ended_ns]
@@ -111,25 +111,25 @@ def html(facts: Mapping[str, Any]) -> str:
     """Render a summary as an HTML page."""
     verdict = '<b class="good">all checks passed</b>' if facts["held"] else '<b class="bad">a check failed</b>'
     bug = f", with the injected bug <b>{escape(facts['bug'])}</b>" if facts["bug"] else ""
-    rows = "".join(_promise(one) for one in facts["verdicts"])
+    rows = "".join(_verdict_html(one) for one in facts["verdicts"])
     return f"""<!doctype html><html lang="en"><meta charset="utf-8">
 <meta name="viewport" content="width=device-width"><title>Chaos, seed {facts["seed"]}</title><style>{STYLE}</style>
 <h1>Chaos, seed {facts["seed"]}: {verdict}</h1>
 <p class="soft">{len(facts["faults"])} faults in {facts["calm_from"]:.0f} s{bug}; {facts["answered_requests"]:,}
 successful requests, {facts["rounds_of_workers"]:,} workload rounds. To repeat:
 <code>{escape(facts["command"])}</code></p>
-{picture(facts)}
+{timeline_svg(facts)}
 <ul>{rows}</ul></html>
 """
 
 
-def _promise(verdict: Mapping[str, Any]) -> str:
+def _verdict_html(verdict: Mapping[str, Any]) -> str:
     violations = verdict["violations"]
     mark = '<span class="bad">✗</span>' if violations else '<span class="good">✓</span>'
     return f"<li>{mark} {escape(verdict['promise'])}{''.join(f'<pre>{escape(one)}</pre>' for one in violations)}</li>"
 
 
-def picture(facts: Mapping[str, Any]) -> str:
+def timeline_svg(facts: Mapping[str, Any]) -> str:
     """Render the timeline of a summary as SVG."""
     scale: float = (WIDTH - LEFT - RIGHT) / max(facts["seconds"], 1)
 

@@ -11,25 +11,25 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from chaos.background import Background
-from chaos.checker import Verdict, nodes_verdicts, requests_verdicts, users_verdicts, verdict
-from chaos.crew import Crew
+from chaos.background import BackgroundLoop
+from chaos.checker import Verdict, check_nodes, check_requests, check_workers, run_check
+from chaos.crew import WorkerProcesses
 from chaos.evidence import Evidence
-from chaos.faults import FAULTS, NEED_DISKS
-from chaos.field import Field
-from chaos.guard import Guard
+from chaos.faults import DISK_SPACE_FAULTS, FAULTS
+from chaos.field import FaultContext
+from chaos.guard import FencedResource
 from chaos.harness.cluster import Space
 from chaos.harness.load.record import Request
 from chaos.harness.load.start import Load
 from chaos.history import History
-from chaos.leadership import Leadership, Seen
-from chaos.nodes import BreakableCluster
-from chaos.workloads.table import CALM_SECONDS
+from chaos.leadership import LeadershipMonitor, RoleSample
+from chaos.nodes import ProxiedCluster
+from chaos.workloads.table import RECOVERY_SECONDS
 
-WORKERS, LOADS = 3, 2
-AT_WORK = 60  # before the first fault
-LASTS_SECONDS = (1.5, 6.0)
-BETWEEN_SECONDS = (0.5, 2.0)
+WORKERS, LOAD_GENERATORS = 3, 2
+WARM_UP_RESPONSES = 60  # before the first fault
+FAULT_SECONDS = (1.5, 6.0)
+FAULT_GAP_SECONDS = (0.5, 2.0)
 
 
 @dataclass(frozen=True)
@@ -50,7 +50,7 @@ class Plan:
 
 
 @dataclass(frozen=True)
-class Struck:
+class InjectedFault:
     """A fault and the interval during which it was active."""
 
     name: str
@@ -64,60 +64,70 @@ class Outcome:
 
     plan: Plan
     began_ns: int = 0
-    calm_ns: int = 0
+    healed_ns: int = 0
     ended_ns: int = 0
-    struck: list[Struck] = field(default_factory=list)
+    faults: list[InjectedFault] = field(default_factory=list)
     verdicts: list[Verdict] = field(default_factory=list)
     requests: list[Request] = field(default_factory=list)
     history: History = field(default_factory=lambda: History([]))
-    leadership: dict[str, list[Seen]] = field(default_factory=dict)
+    leadership: dict[str, list[RoleSample]] = field(default_factory=dict)
 
     @property
-    def held(self) -> bool:
-        return all(one.kept for one in self.verdicts)
+    def passed(self) -> bool:
+        return all(one.passed for one in self.verdicts)
 
 
 def run(plan: Plan, directory: Path, progress: Callable[[str], None]) -> Outcome:
     """Carry out a plan in `directory`, passing each progress line to `progress`."""
     outcome = Outcome(plan)
     with (
-        Background() as background,
-        BreakableCluster(directory / "cluster", background, seed=str(plan.seed), bug=plan.bug) as cluster,
+        BackgroundLoop() as background,
+        ProxiedCluster(directory / "cluster", background, seed=str(plan.seed), bug=plan.bug) as cluster,
     ):
-        outcome.verdicts.append(verdict("the cluster starts", lambda: _start(cluster)))
-        if not outcome.held:
+        outcome.verdicts.append(run_check("the cluster starts", lambda: _start(cluster)))
+        if not outcome.passed:
             return outcome
-        resource = Guard(background)
+        resource = FencedResource(background)
         agents, requests = cluster.space("agents"), cluster.space("requests")
         with (
-            Crew(agents, directory / "workers", resource.address, size=WORKERS, seed=str(plan.seed)) as workers,
-            Load(requests, directory / "load", processes=LOADS, pause_ms=30, idle_ms=0, seed=str(plan.seed)) as load,
-            Leadership(cluster) as leadership,
+            WorkerProcesses(
+                agents, directory / "workers", resource.address, size=WORKERS, seed=str(plan.seed)
+            ) as workers,
+            Load(
+                requests, directory / "load", processes=LOAD_GENERATORS, pause_ms=30, idle_ms=0, seed=str(plan.seed)
+            ) as load,
+            LeadershipMonitor(cluster) as leadership,
         ):
-            load.wait_for_more(AT_WORK)
+            load.wait_for_more(WARM_UP_RESPONSES)
             outcome.began_ns = time.monotonic_ns()
             outcome.verdicts.append(
-                verdict("all nodes recover from each fault", lambda: _break(cluster, workers, outcome, progress))
+                run_check(
+                    "all nodes recover from each fault", lambda: _inject_faults(cluster, workers, outcome, progress)
+                )
             )
-            outcome.calm_ns = time.monotonic_ns()
-            progress(f"running for {CALM_SECONDS:g} s without faults before the checks")
-            time.sleep(CALM_SECONDS)
+            outcome.healed_ns = time.monotonic_ns()
+            progress(f"running for {RECOVERY_SECONDS:g} s without faults before the checks")
+            time.sleep(RECOVERY_SECONDS)
             outcome.ended_ns = time.monotonic_ns()
-            outcome.verdicts.append(verdict("workers shut down cleanly", workers.finish))
-            outcome.verdicts.append(verdict("every retried request eventually gets a response", lambda: _finish(load)))
+            outcome.verdicts.append(run_check("workers shut down cleanly", workers.finish))
+            outcome.verdicts.append(
+                run_check("every retried request eventually gets a response", lambda: _finish(load))
+            )
             outcome.requests = load.requests()
-            outcome.leadership = leadership.seen
+            outcome.leadership = leadership.samples
         outcome.history = History([*workers.facts(), *resource.facts])
         events: list[dict[str, Any]] = []
         budgets: dict[str, dict[str, Any]] = {}
-        outcome.verdicts.append(verdict("events and budgets are readable", lambda: _told(agents, events, budgets)))
-        outcome.verdicts += users_verdicts(Evidence(outcome.history, events, budgets, outcome.calm_ns))
-        outcome.verdicts += requests_verdicts(outcome.requests)
-        outcome.verdicts += nodes_verdicts(cluster, requests, load.scope_id, outcome.requests)
+        outcome.verdicts.append(
+            run_check("events and budgets are readable", lambda: _read_final_state(agents, events, budgets))
+        )
+        outcome.verdicts += check_workers(Evidence(outcome.history, events, budgets, outcome.healed_ns))
+        outcome.verdicts += check_requests(outcome.requests)
+        outcome.verdicts += check_nodes(cluster, requests, load.scope_id, outcome.requests)
     return outcome
 
 
-def _start(cluster: BreakableCluster) -> None:
+def _start(cluster: ProxiedCluster) -> None:
     cluster.start()
 
 
@@ -125,32 +135,34 @@ def _finish(load: Load) -> None:
     load.finish()
 
 
-def _break(cluster: BreakableCluster, workers: Crew, outcome: Outcome, progress: Callable[[str], None]) -> None:
+def _inject_faults(
+    cluster: ProxiedCluster, workers: WorkerProcesses, outcome: Outcome, progress: Callable[[str], None]
+) -> None:
     """Inject one fault at a time until the time is up. Raises AssertionError if the cluster does not recover."""
     plan, rng = outcome.plan, random.Random(outcome.plan.seed)
-    available = [name for name in FAULTS if cluster.disks_fill or name not in NEED_DISKS]
-    names = _in_turn(plan.faults or available, rng, shuffled=not plan.faults)
+    available = [name for name in FAULTS if cluster.has_small_disks or name not in DISK_SPACE_FAULTS]
+    names = _cycle(plan.faults or available, rng, shuffled=not plan.faults)
     until = time.monotonic() + plan.seconds
     while time.monotonic() < until:
-        time.sleep(rng.uniform(*BETWEEN_SECONDS))
-        name, lasts = next(names), rng.uniform(*LASTS_SECONDS)
+        time.sleep(rng.uniform(*FAULT_GAP_SECONDS))
+        name, lasts = next(names), rng.uniform(*FAULT_SECONDS)
         began_ns = time.monotonic_ns()
         progress(f"{(began_ns - outcome.began_ns) / 1e9:6.1f} s  {name}")
         try:
-            with FAULTS[name](Field(cluster, workers, random.Random(f"{plan.seed} {len(outcome.struck)}"))):
+            with FAULTS[name](FaultContext(cluster, workers, random.Random(f"{plan.seed} {len(outcome.faults)}"))):
                 time.sleep(lasts)
             cluster.wait_ready(cluster.nodes)
         finally:
-            outcome.struck.append(Struck(name, began_ns, time.monotonic_ns()))
+            outcome.faults.append(InjectedFault(name, began_ns, time.monotonic_ns()))
 
 
-def _in_turn(names: Sequence[str], rng: random.Random, *, shuffled: bool) -> Iterator[str]:
+def _cycle(names: Sequence[str], rng: random.Random, *, shuffled: bool) -> Iterator[str]:
     """Yield the names endlessly, optionally shuffling each pass."""
     while True:
         yield from rng.sample(names, len(names)) if shuffled else names
 
 
-def _told(space: Space, events: list[dict[str, Any]], budgets: dict[str, dict[str, Any]]) -> None:
+def _read_final_state(space: Space, events: list[dict[str, Any]], budgets: dict[str, dict[str, Any]]) -> None:
     """Add all of the space's events to `events` and its budgets to `budgets`."""
     node, cursor = space.cluster.nodes[0], ""
     while page := space.do(node, "GET", f"/events?limit=1000{cursor}"):

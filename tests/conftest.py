@@ -40,7 +40,7 @@ def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster
 
 
 @pytest.fixture
-def hurt_cluster(shared_cluster: Cluster) -> Iterator[Cluster]:
+def crashable_cluster(shared_cluster: Cluster) -> Iterator[Cluster]:
     """The shared cluster, for a test that kills or pauses nodes. It is healed after the test."""
     yield shared_cluster
     shared_cluster.heal()

@@ -15,7 +15,7 @@ import runstate_cluster
 from runstate_cluster.replica.inbox import RECEIVED
 from runstate_cluster.runtime.failpoints import POINTS
 from tests.simulation.cluster import SimulatedCluster, simulate
-from tests.simulation.trouble import Trouble
+from tests.simulation.trouble import FaultSchedule
 from tests.source_files import parse
 
 TESTS = Path(__file__).resolve().parent
@@ -143,6 +143,6 @@ def test_every_behaviour_and_every_fault_has_a_proof_that_exists(heading: str, l
 @functools.cache
 def simulated_faults() -> frozenset[str]:
     async def names(cluster: SimulatedCluster) -> frozenset[str]:
-        return frozenset(name for part in Trouble(cluster).parts for name in part.kinds())
+        return frozenset(name for part in FaultSchedule(cluster).parts for name in part.kinds())
 
     return simulate(names, start=False)

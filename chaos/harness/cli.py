@@ -12,7 +12,7 @@ COMMAND_SECONDS = 60
 
 
 @dataclass(frozen=True)
-class Ran:
+class CommandResult:
     """The exit status, stdout and stderr of a command."""
 
     status: int
@@ -20,7 +20,7 @@ class Ran:
     err: str
 
 
-def run(folder: Path, *arguments: str, environ: dict[str, str] | None = None) -> Ran:
+def run(folder: Path, *arguments: str, environ: dict[str, str] | None = None) -> CommandResult:
     """Run one `runstate` command in `folder`, ignoring the shell's RUNSTATE_* variables."""
     ran = subprocess.run(
         [sys.executable, "-m", "runstate_api.cli", *arguments],
@@ -31,10 +31,10 @@ def run(folder: Path, *arguments: str, environ: dict[str, str] | None = None) ->
         timeout=COMMAND_SECONDS,
         check=False,
     )
-    return Ran(ran.returncode, ran.stdout, ran.stderr)
+    return CommandResult(ran.returncode, ran.stdout, ran.stderr)
 
 
-def reach(cluster: Cluster) -> list[str]:
+def operator_flags(cluster: Cluster) -> list[str]:
     """Return the flags that give a command the cluster's endpoints and operator key."""
     key = cluster.directory / "operator.key"
     return ["--endpoints", ",".join(cluster.urls), "--operator-key-file", str(key)]

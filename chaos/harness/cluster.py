@@ -14,8 +14,8 @@ from typing import Any
 from urllib.request import urlopen
 
 from chaos.harness.builds import ROOT, cli_module, tree_environ
-from chaos.harness.fork_server import Nursery, nursery
-from chaos.harness.http import NoAnswer, Reply, call
+from chaos.harness.fork_server import ForkServer, fork_server_for
+from chaos.harness.http import NO_RESPONSE, Reply, call
 from chaos.harness.ports import HOST, PortBlock, free_addresses
 from chaos.harness.processes import Program
 from chaos.harness.waiting import eventually
@@ -23,8 +23,8 @@ from chaos.harness.waiting import eventually
 OPERATOR_KEY = "rsop_of-the-integration-tests"
 READY_SECONDS = 90.0
 SMALL_DISK = {"disk_low_mib": 64, "disk_ballast_mib": 32, "disk_stop_mib": 16, "ballast_size_mib": 8}
-_LOOK_SECONDS = 1.0
-_READ_SECONDS = 20.0  # a busy node responds slowly
+_READINESS_TIMEOUT_SECONDS = 1.0
+_READ_TIMEOUT_SECONDS = 20.0  # a busy node responds slowly
 
 
 class Node:
@@ -57,13 +57,13 @@ class Node:
         return self._program is not None and self._program.alive
 
     @property
-    def nursery(self) -> Nursery | None:
+    def fork_server(self) -> ForkServer | None:
         usual = (self.command, self.tree) == (Node.command, ROOT)
-        return nursery(self.id) if self.by_fork and self.supervised and usual else None
+        return fork_server_for(self.id) if self.by_fork and self.supervised and usual else None
 
     def start(self) -> None:
         assert not self.alive, f"{self.id} is already running"
-        server = self.nursery
+        server = self.fork_server
         supervisor = os.getpid() if server is None else server.pid
         command = ["node", "--config", str(self.config_path)]
         command += ["--supervisor", str(supervisor)] if self.supervised else []
@@ -80,19 +80,19 @@ class Node:
 
     def text(self, path: str) -> str:
         """Fetch a page that is not JSON, such as `/metrics`."""
-        with urlopen(self.url + path, timeout=_READ_SECONDS) as response:
+        with urlopen(self.url + path, timeout=_READ_TIMEOUT_SECONDS) as response:
             page: bytes = response.read()
         return page.decode()
 
-    def operate(self, method: str, path: str, body: object = None) -> Reply:
+    def operator_call(self, method: str, path: str, body: object = None) -> Reply:
         """Call the operator API."""
         return self.call(method, f"/admin/v1{path}", body, key=OPERATOR_KEY)
 
     def readiness(self) -> dict[str, Any]:
         """Return the body of `/readyz` with a "ready" key added, or {} if the node does not respond."""
         try:
-            reply = self.call("GET", "/readyz", within_seconds=_LOOK_SECONDS)
-        except NoAnswer:
+            reply = self.call("GET", "/readyz", within_seconds=_READINESS_TIMEOUT_SECONDS)
+        except NO_RESPONSE:
             return {}
         return {**reply.body, "ready": reply.status == 200}
 
@@ -185,10 +185,10 @@ class Cluster:
             [sys.executable, "-m", cli_module(first.tree), "bootstrap", "--config", str(first.config_path)],
             self.directory / "bootstrap.log",
             environ=tree_environ(first.tree),
-            fork_server=first.nursery,
+            fork_server=first.fork_server,
         )
         status = program.wait(READY_SECONDS)
-        assert status == 0, program.last_words()
+        assert status == 0, program.log_tail()
 
     def wait_ready(self, nodes: Iterable[Node] | None = None, within_seconds: float = READY_SECONDS) -> None:
         """Wait until the nodes (default: all running ones) are ready. Raises AssertionError as soon as one exits."""
@@ -197,7 +197,7 @@ class Cluster:
 
         def poll() -> bool:
             for node in awaited:
-                assert node.alive, f"{node.id} died:\n{node.program.last_words()}"
+                assert node.alive, f"{node.id} died:\n{node.program.log_tail()}"
                 states[node.id] = node.readiness()
             return all(isinstance(state, dict) and state.get("ready") for state in states.values())
 
@@ -225,7 +225,7 @@ class Cluster:
         for node in self.nodes:
             if node.alive:
                 status = node.program.terminate()
-                assert status == 0, node.program.last_words()
+                assert status == 0, node.program.log_tail()
 
     # ------------------------------------------------------------------ inspection
 
@@ -262,7 +262,7 @@ class Cluster:
 
         def poll() -> dict[str, str] | None:
             for node in self.nodes:
-                state = _success(node.operate("GET", "/cluster"))
+                state = _success(node.operator_call("GET", "/cluster"))
                 seen[node.id][state["applied"]] = state["chain"]
             shared = set.intersection(*(set(chains) for chains in seen.values()))
             return {name: chains[max(shared)] for name, chains in seen.items()} if shared else None
@@ -274,7 +274,7 @@ class Cluster:
     def logs(self) -> list[tuple[str, str]]:
         """Return the name and log tail of each process, for the report of a failed test."""
         programs = [node.program for node in self.nodes if node.started] + self.programs
-        return [(program.name, program.last_words()) for program in programs]
+        return [(program.name, program.log_tail()) for program in programs]
 
     # ------------------------------------------------------------------ spaces
 
@@ -286,9 +286,9 @@ class Cluster:
     ) -> "Space":
         """Create a space with an API key."""
         body = {"name": name, "organizationId": organization}
-        made = _success(self.nodes[0].operate("POST", "/spaces", body))
+        made = _success(self.nodes[0].operator_call("POST", "/spaces", body))
         key = _success(
-            self.nodes[0].operate(
+            self.nodes[0].operator_call(
                 "POST", f"/spaces/{made['id']}/keys", {"name": name, "permissions": list(permissions)}
             )
         )
@@ -325,14 +325,14 @@ class Space:
             "RUNSTATE_SPACE_ID": self.id,
         }
 
-    def until_it_works(self, attempt: Callable[[], Reply], within_seconds: float = 30.0) -> Reply:
+    def retry_while_unavailable(self, attempt: Callable[[], Reply], within_seconds: float = 30.0) -> Reply:
         """Retry an idempotent request on connection errors and 503, and return the first other response."""
         last: list[object] = []
 
         def once() -> Reply | None:
             try:
                 last[:] = [reply := attempt()]
-            except NoAnswer as error:
+            except NO_RESPONSE as error:
                 last[:] = [error]
                 return None
             return None if reply.status == 503 else reply

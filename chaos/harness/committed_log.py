@@ -39,14 +39,14 @@ def committed_log(cluster: Cluster) -> list[LogEntry]:
             known = log.setdefault(entry[1], entry)
             assert known == entry, (node.id, known, entry)
     for node in cluster.nodes:
-        for entry in _journal(node):
+        for entry in _wal_entries(node):
             # Entries after the last committed index were never acknowledged, so they may differ.
             assert log.get(entry[1], entry) == entry, (node.id, log[entry[1]], entry)
     assert sorted(log) == list(range(1, len(log) + 1)), "the archives have gaps"
     return [log[index] for index in sorted(log)]
 
 
-def images_installed(cluster: Cluster) -> int:
+def count_snapshot_installs(cluster: Cluster) -> int:
     """Return how many snapshots the nodes installed from a leader. Each install leaves a gap in an archive."""
     gaps = 0
     for node in cluster.nodes:
@@ -55,7 +55,7 @@ def images_installed(cluster: Cluster) -> int:
     return gaps
 
 
-def _journal(node: Node) -> Iterator[LogEntry]:
+def _wal_entries(node: Node) -> Iterator[LogEntry]:
     wal = Wal(str(node.data / "journal"))
     try:
         index = wal.first_index
@@ -66,7 +66,7 @@ def _journal(node: Node) -> Iterator[LogEntry]:
         wal.close()
 
 
-class Decided(NamedTuple):
+class AppliedOperation(NamedTuple):
     """An operation in the log, with its arguments and outcome."""
 
     name: str
@@ -81,7 +81,7 @@ class Replay:
 
     def __init__(self, log: Iterable[LogEntry], on_second: Callable[[Machine], None] = lambda _: None) -> None:
         self.machine = Machine()
-        self.decided: dict[tuple[int, int], Decided] = {}  # by index and position
+        self.operations: dict[tuple[int, int], AppliedOperation] = {}  # by index and position
         self.keys: Counter[str] = Counter()  # successes by idempotency key, replays not counted
         for command, index, _ in log:
             if command[0] != ENTRY:
@@ -94,7 +94,7 @@ class Replay:
             for position, (data, outcome) in enumerate(zip(entry.operations, applied.outcomes, strict=True)):
                 request = decode_operation(data)
                 body = json.loads(outcome.body) if outcome.body else {}
-                self.decided[index, position] = Decided(
+                self.operations[index, position] = AppliedOperation(
                     request.name, json.loads(request.arguments), outcome.status, body, outcome.replayed
                 )
                 # Naturally idempotent operations and empty acquires or admissions store no idempotency record.
@@ -103,19 +103,19 @@ class Replay:
                 if request.idempotency is not None and kept and outcome.status < 300 and not outcome.replayed:
                     self.keys[request.idempotency[0]] += 1
 
-    def holds_every_reply(self, requests: Iterable[Request]) -> None:
+    def check_responses(self, requests: Iterable[Request]) -> None:
         """Assert that each write is at the log position that its response named, with the same outcome."""
         for one in requests:
             if one.method != "POST" or not one.status or one.status in _NOT_IN_THE_LOG:
                 continue
-            decided = self.decided[one.index, one.position]
+            decided = self.operations[one.index, one.position]
             assert decided.status == one.status, (one, decided)
             if one.succeeded:
                 assert decided.body == one.reply, (one, decided)
             else:
                 assert decided.body["error"]["code"] == one.code, (one, decided)
 
-    def holds_nothing_twice(self, requests: Iterable[Request]) -> None:
+    def check_no_duplicates(self, requests: Iterable[Request]) -> None:
         """Assert that each idempotency key succeeded once, and that each task ended once.
 
         A run requested without a key must have been created at most once, and not at all if the request was rejected.
@@ -127,7 +127,7 @@ class Replay:
         assert all(count == 1 for count in ended.values()), ended
         made = Counter(
             decided.arguments["name"]
-            for decided in self.decided.values()
+            for decided in self.operations.values()
             if decided.name == "scopes.create" and decided.status < 300 and not decided.replayed
         )
         for one in requests:
@@ -140,11 +140,11 @@ class Replay:
             most = 0 if one.status == 503 or (one.status == 507 and not one.faults) else 1
             assert least <= count <= most, (one, count)
 
-    def has_an_event_for_every_owner(self, events: Iterable[dict[str, Any]]) -> None:
+    def check_claim_events(self, events: Iterable[dict[str, Any]]) -> None:
         """Assert that each acquired claim has exactly one event, in log order."""
         acquired = [
             (decided.body["key"], decided.body["generation"])
-            for decided in self.decided.values()
+            for decided in self.operations.values()
             if decided.name == "claims.acquire" and decided.status == 201 and not decided.replayed
         ]
         emitted = [

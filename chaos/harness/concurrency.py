@@ -10,15 +10,17 @@ NEVER_NS = 2**63
 class Hold:
     """An interval during which a worker definitely held `units`. After it ends, `spent` of them remain in use."""
 
-    took: int
-    gave: int
+    acquired_ns: int
+    released_ns: int
     units: int
     spent: int = 0
 
 
-def most(found: Iterable[Hold]) -> int:
+def peak_units(found: Iterable[Hold]) -> int:
     """Return the largest number of units that were held or spent at the same time."""
-    steps = sorted(step for hold in found for step in ((hold.took, hold.units), (hold.gave, hold.spent - hold.units)))
+    steps = sorted(
+        step for hold in found for step in ((hold.acquired_ns, hold.units), (hold.released_ns, hold.spent - hold.units))
+    )
     had = highest = 0
     for _, units in steps:
         had += units

@@ -12,46 +12,46 @@ from typing import Any
 
 from chaos.harness.cluster import Cluster, Node, Space
 from chaos.harness.committed_log import Replay, committed_log
-from chaos.harness.history_checks import judge
+from chaos.harness.history_checks import check_history
 from chaos.harness.load.record import Request
 
 SAMPLES = 12
 
 
-def prove(
+def check_final_state(
     cluster: Cluster, space: Space, scope_id: str, requests: list[Request], tolerated: Collection[str] = ()
 ) -> None:
     """Run all checks. This stops the cluster, to read its log from disk. For `tolerated`, see `check_history`."""
-    judge(requests, tolerated)
-    repeats_get_the_first_answer(cluster, space, requests)
-    spent_tokens_open_nothing(cluster, space, requests)
-    scopes_are_there_once(cluster, space, scope_id, requests)
-    events = events_are_the_same(cluster, space)
-    watchers_missed_nothing(requests, events)
+    check_history(requests, tolerated)
+    check_retries(cluster, space, requests)
+    check_stale_tokens(cluster, space, requests)
+    check_runs_exist_once(cluster, space, scope_id, requests)
+    events = check_events_match(cluster, space)
+    check_watchers(requests, events)
     digests = cluster.digests()
     assert len(set(digests.values())) == 1, digests
     cluster.stop()
     replay = Replay(committed_log(cluster))
-    replay.holds_every_reply(requests)
-    replay.holds_nothing_twice(requests)
-    replay.has_an_event_for_every_owner(events)
+    replay.check_responses(requests)
+    replay.check_no_duplicates(requests)
+    replay.check_claim_events(events)
 
 
-def repeats_get_the_first_answer(cluster: Cluster, space: Space, requests: list[Request]) -> None:
+def check_retries(cluster: Cluster, space: Space, requests: list[Request]) -> None:
     """Retry a sample of requests on every node, and assert that each returns its original response and log index."""
     for kind in ("claim.acquire", "once.acquire", "scope.create", "task.admit"):
         kept = [one for one in requests if one.kind == kind and one.key and one.status in (200, 201)]
-        for one in spread([one for one in kept if one.reply.get("state", "ACQUIRED") == "ACQUIRED"]):
+        for one in sample_evenly([one for one in kept if one.reply.get("state", "ACQUIRED") == "ACQUIRED"]):
             for node in cluster.nodes:
                 again = space.call(node, one.method, one.path, one.body, idempotency_key=one.key)
                 assert (again.status, again.body, again.replayed) == (one.status, one.reply, True), (one, again)
                 assert again.index == (one.index, one.position), (one, again)
 
 
-def spent_tokens_open_nothing(cluster: Cluster, space: Space, requests: list[Request]) -> None:
+def check_stale_tokens(cluster: Cluster, space: Space, requests: list[Request]) -> None:
     """Assert that every node rejects a sample of the load's claim tokens, all of which are stale by now."""
     owners = [one for one in requests if one.kind == "claim.acquire" and one.succeeded]
-    for one in spread(owners):
+    for one in sample_evenly(owners):
         token, path = {"token": one.reply["token"]}, f"/claims/{one.reply['key']}"
         for node in cluster.nodes:
             refused = space.call(node, "POST", f"{path}/renew", token)
@@ -59,7 +59,7 @@ def spent_tokens_open_nothing(cluster: Cluster, space: Space, requests: list[Req
             assert space.do(node, "POST", f"{path}/verify", token) == {"valid": False}
 
 
-def scopes_are_there_once(cluster: Cluster, space: Space, scope_id: str, requests: list[Request]) -> None:
+def check_runs_exist_once(cluster: Cluster, space: Space, scope_id: str, requests: list[Request]) -> None:
     """Assert that each acknowledged run exists once, and each run with an unknown outcome at most once."""
     created = [one for one in requests if one.kind == "scope.create"]
     made = {one.reply["id"]: one.reply["name"] for one in created if one.succeeded}
@@ -71,7 +71,7 @@ def scopes_are_there_once(cluster: Cluster, space: Space, scope_id: str, request
         assert {listed[extra] for extra in listed.keys() - made.keys()} <= unknown
 
 
-def events_are_the_same(cluster: Cluster, space: Space) -> list[dict[str, Any]]:
+def check_events_match(cluster: Cluster, space: Space) -> list[dict[str, Any]]:
     """Assert that all nodes return the same events in the same order, and return those events."""
     first, *others = (_all(space, node, "/events?", "events") for node in cluster.nodes)
     assert first
@@ -80,7 +80,7 @@ def events_are_the_same(cluster: Cluster, space: Space) -> list[dict[str, Any]]:
     return first
 
 
-def watchers_missed_nothing(requests: list[Request], events: list[dict[str, Any]]) -> None:
+def check_watchers(requests: list[Request], events: list[dict[str, Any]]) -> None:
     """Assert that each watcher received every event once and in order, although it switched nodes between pages."""
     pages: dict[str, list[Request]] = {}
     for one in requests:
@@ -110,7 +110,7 @@ def _all(space: Space, node: Node, path: str, plural: str) -> list[dict[str, Any
         cursor = f"&cursor={page['nextCursor']}"
 
 
-def spread(requests: list[Request]) -> list[Request]:
+def sample_evenly(requests: list[Request]) -> list[Request]:
     """Return an evenly spaced sample of the requests."""
     assert requests
     return requests[:: max(1, len(requests) // SAMPLES)]

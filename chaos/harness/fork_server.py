@@ -27,23 +27,23 @@ from typing import IO
 
 from chaos.harness.builds import tree_environ
 
-LOADED = (
+PRELOADED_MODULES = (
     "uvloop",
     "runstate_api.cli",
     "runstate_api.app",
     "runstate_cluster.node",
 )  # the modules that `runstate node` imports
-_TIED = Path(__file__).with_name("die_with_parent.py")
+_DIE_WITH_PARENT = Path(__file__).with_name("die_with_parent.py")
 _REQUEST_BYTES = 200_000
 
 
-class Born:
+class ForkedProcess:
     """A child of a fork server, with the part of the `subprocess.Popen` interface that `Program` uses."""
 
     def __init__(self, pid: int, exit_socket: socket.socket) -> None:
         self.pid = pid
         self.returncode: int | None = None
-        self._ends = exit_socket
+        self._exit_socket = exit_socket
 
     def poll(self) -> int | None:
         return self._await(0)
@@ -62,46 +62,48 @@ class Born:
         self.send_signal(signal.SIGKILL)
 
     def _await(self, timeout: float | None) -> int | None:
-        if self.returncode is None and select.select([self._ends], [], [], timeout)[0]:
-            self.returncode = int(self._ends.recv(16) or -signal.SIGKILL)
-            self._ends.close()
+        if self.returncode is None and select.select([self._exit_socket], [], [], timeout)[0]:
+            self.returncode = int(self._exit_socket.recv(16) or -signal.SIGKILL)
+            self._exit_socket.close()
         return self.returncode
 
 
-class Nursery:
+class ForkServer:
     """A handle to a fork server process."""
 
     def __init__(self, environ: Mapping[str, str]) -> None:
-        self._asks, server_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._socket, server_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with server_end:
             command = [sys.executable, "-m", "chaos.harness.fork_server"]
             self._process = subprocess.Popen(
-                [sys.executable, "-IS", str(_TIED), str(os.getpid()), *command],
+                [sys.executable, "-IS", str(_DIE_WITH_PARENT), str(os.getpid()), *command],
                 stdin=server_end.fileno(),
                 env=dict(environ),
             )
         self.pid = self._process.pid
         atexit.register(self._close)
 
-    def bear(self, command: Sequence[str], log: IO[bytes], environ: Mapping[str, str], directory: Path) -> Born:
+    def spawn(
+        self, command: Sequence[str], log: IO[bytes], environ: Mapping[str, str], directory: Path
+    ) -> ForkedProcess:
         """Fork a child that runs `command`, which must have the form `python -m MODULE …`."""
         interpreter, option, *module_and_arguments = command
         assert (interpreter, option) == (sys.executable, "-m"), command
         exit_socket, status_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         asked = json.dumps([module_and_arguments, dict(environ), str(directory)]).encode()
         with status_end:
-            socket.send_fds(self._asks, [asked], [log.fileno(), status_end.fileno()])
-        return Born(int(self._asks.recv(16)), exit_socket)
+            socket.send_fds(self._socket, [asked], [log.fileno(), status_end.fileno()])
+        return ForkedProcess(int(self._socket.recv(16)), exit_socket)
 
     def _close(self) -> None:
-        self._asks.close()
+        self._socket.close()
         self._process.wait()
 
 
 @cache
-def nursery(member: str) -> Nursery:
+def fork_server_for(member: str) -> ForkServer:
     """Return the fork server for this node ID, starting it on first use."""
-    return Nursery(tree_environ())
+    return ForkServer(tree_environ())
 
 
 def main() -> int:
@@ -110,7 +112,7 @@ def main() -> int:
     from runstate_api.dispatch.operations import decoder_for
     from runstate_statemachine.core.declarations import OPERATIONS
 
-    for module in LOADED:
+    for module in PRELOADED_MODULES:
         import_module(module)
     for declared in OPERATIONS.values():
         if declared.path:
@@ -136,7 +138,7 @@ def main() -> int:
             pid = os.fork()
             if not pid:
                 sys.argv, environ, directory = json.loads(request)
-                _become(log, environ, directory)
+                _set_up_child(log, environ, directory)
                 if die_with(own_pid):
                     run_module(sys.argv[0], run_name="__main__", alter_sys=True)
                 return 0
@@ -145,7 +147,7 @@ def main() -> int:
             children[os.pidfd_open(pid)] = (pid, status_end)
 
 
-def _become(log: int, environ: dict[str, str], directory: str) -> None:
+def _set_up_child(log: int, environ: dict[str, str], directory: str) -> None:
     """Set the child's file descriptors, environment and working directory, as exec would."""
     nothing = os.open(os.devnull, os.O_RDONLY)
     for descriptor, place in ((nothing, 0), (log, 1), (log, 2)):

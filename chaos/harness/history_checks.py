@@ -10,24 +10,24 @@ from itertools import pairwise
 from typing import Any
 
 from chaos.harness.load.record import Request
-from chaos.harness.task_checks import returned_before, tasks_have_one_result
+from chaos.harness.task_checks import check_task_results, nacked_before
 
 
-def judge(requests: list[Request], tolerated: Collection[str] = ()) -> None:
+def check_history(requests: list[Request], tolerated: Collection[str] = ()) -> None:
     """Run all history checks. Raises AssertionError with the conflicting requests.
 
     `tolerated` lists the error codes that the test's faults are expected to cause.
     """
     assert requests
-    no_unexpected_answers(requests, tolerated)
-    claims_have_one_owner(requests)
-    reads_see_what_was_written(requests)
-    once_has_one_result(requests)
-    tasks_have_one_result(requests)
-    log_order_respects_real_time(requests)
+    check_expected_responses(requests, tolerated)
+    check_claim_owners(requests)
+    check_read_your_writes(requests)
+    check_once_results(requests)
+    check_task_results(requests)
+    check_log_order(requests)
 
 
-def no_unexpected_answers(requests: Iterable[Request], tolerated: Collection[str]) -> None:
+def check_expected_responses(requests: Iterable[Request], tolerated: Collection[str]) -> None:
     """Assert that every request succeeded or failed in an expected way.
 
     An acquire may fail with CLAIM_HELD. Only a request without an idempotency key may get no response or a 503. A
@@ -36,14 +36,14 @@ def no_unexpected_answers(requests: Iterable[Request], tolerated: Collection[str
     for one in requests:
         expected = one.succeeded or one.code == "CLAIM_HELD" or (one.key is None and one.status in (0, 503))
         expected = expected or one.code in tolerated
-        assert expected or _released_before(one) or returned_before(one), one
+        assert expected or _released_before(one) or nacked_before(one), one
 
 
 def _released_before(one: Request) -> bool:
     return one.kind == "claim.release" and one.code == "STALE_CLAIM" and bool(one.faults)
 
 
-def claims_have_one_owner(requests: Iterable[Request]) -> None:
+def check_claim_owners(requests: Iterable[Request]) -> None:
     """Assert that a key's generations are unique and increasing, and that its owners never overlap."""
     acquired: defaultdict[str, list[Request]] = defaultdict(list)
     released: dict[str, Request] = {}
@@ -64,7 +64,7 @@ def claims_have_one_owner(requests: Iterable[Request]) -> None:
             assert later.ended_ns > end.began_ns, ("two owners at once", earlier, end, later)
 
 
-def reads_see_what_was_written(requests: Iterable[Request]) -> None:
+def check_read_your_writes(requests: Iterable[Request]) -> None:
     """Assert that a read on another node reflects the client's preceding write."""
     last: dict[tuple[str, str], Request] = {}
     for one in requests:
@@ -81,7 +81,7 @@ def reads_see_what_was_written(requests: Iterable[Request]) -> None:
         last[one.client, one.kind] = one
 
 
-def once_has_one_result(requests: Iterable[Request]) -> None:
+def check_once_results(requests: Iterable[Request]) -> None:
     """Assert that one client executed each `once` key, and that all clients saw the same result."""
     runners: defaultdict[str, set[str]] = defaultdict(set)
     results: defaultdict[str, list[Any]] = defaultdict(list)
@@ -102,7 +102,7 @@ def once_has_one_result(requests: Iterable[Request]) -> None:
         assert all(result == seen[0] for result in seen), (key, seen)
 
 
-def log_order_respects_real_time(requests: Iterable[Request]) -> None:
+def check_log_order(requests: Iterable[Request]) -> None:
     """Assert that a request's log index is at least that of every request that ended before it began."""
     known = [one for one in requests if one.status and one.index and not one.replayed]
     ended = sorted(known, key=lambda one: one.ended_ns)

@@ -9,9 +9,9 @@ from typing import Any
 from urllib.parse import urlsplit
 
 # A node without a leader holds a request for up to 8 s.
-ANSWER_SECONDS = 12.0
+RESPONSE_TIMEOUT_SECONDS = 12.0
 
-NoAnswer = (OSError, http.client.HTTPException)
+NO_RESPONSE = (OSError, http.client.HTTPException)
 
 
 @dataclass(frozen=True)
@@ -41,22 +41,22 @@ class Reply:
 class OpenConnection:
     """A keep-alive connection. A request sent on it reaches the node's socket buffer even if the node is paused."""
 
-    def __init__(self, url: str, key: str, within_seconds: float = ANSWER_SECONDS) -> None:
+    def __init__(self, url: str, key: str, within_seconds: float = RESPONSE_TIMEOUT_SECONDS) -> None:
         """Connect and complete one request, to make sure that the node has accepted the connection."""
         self._connection = _connection(url, within_seconds)
         self._headers = {"Content-Type": "application/json", "Authorization": f"Bearer {key}"}
         self.send("GET", "/healthz")
-        assert self.answer().status == 200
+        assert self.read_response().status == 200
 
     def send(self, method: str, path: str, body: object = None) -> None:
         self._connection.request(method, path, body=None if body is None else json.dumps(body), headers=self._headers)
 
-    def answer(self) -> Reply:
+    def read_response(self) -> Reply:
         """Read the response to the last request. Raises an exception in NO_RESPONSE if there is none."""
         return _read(self._connection)
 
     @property
-    def has_answer(self) -> bool:
+    def has_response(self) -> bool:
         """Whether unread data has arrived."""
         readable, _, _ = select.select([self._connection.sock], [], [], 0)
         return bool(readable)
@@ -73,7 +73,7 @@ def call(
     *,
     key: str | None = None,
     idempotency_key: str | None = None,
-    within_seconds: float = ANSWER_SECONDS,
+    within_seconds: float = RESPONSE_TIMEOUT_SECONDS,
 ) -> Reply:
     """Send one request to one node. Raises an exception in NO_RESPONSE on a timeout or connection error."""
     connection = _connection(url, within_seconds)

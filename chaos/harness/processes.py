@@ -9,11 +9,11 @@ from pathlib import Path
 
 import psutil
 
-from chaos.harness.fork_server import Born, Nursery
+from chaos.harness.fork_server import ForkedProcess, ForkServer
 from chaos.harness.waiting import eventually
 
-_TIED = Path(__file__).with_name("die_with_parent.py")
-_ENDS_SECONDS = 60.0
+_DIE_WITH_PARENT = Path(__file__).with_name("die_with_parent.py")
+_EXIT_TIMEOUT_SECONDS = 60.0
 
 
 class Program:
@@ -28,7 +28,7 @@ class Program:
         environ: Mapping[str, str] | None = None,
         directory: Path | None = None,
         group: bool = False,
-        fork_server: Nursery | None = None,
+        fork_server: ForkServer | None = None,
     ) -> None:
         """Start the process.
 
@@ -44,15 +44,15 @@ class Program:
         self.name = name
         self.log_path = log_path
         log_path.parent.mkdir(parents=True, exist_ok=True)
-        self._begins_at = log_path.stat().st_size if log_path.exists() else 0
+        self._log_offset = log_path.stat().st_size if log_path.exists() else 0
         with log_path.open("ab") as log:
             if fork_server is not None:
-                self._process: Born | subprocess.Popen[bytes] = fork_server.bear(
+                self._process: ForkedProcess | subprocess.Popen[bytes] = fork_server.spawn(
                     command, log, os.environ if environ is None else environ, directory or log_path.parent
                 )
                 return
             self._process = subprocess.Popen(
-                [sys.executable, "-IS", str(_TIED), str(os.getpid()), *command],
+                [sys.executable, "-IS", str(_DIE_WITH_PARENT), str(os.getpid()), *command],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -80,14 +80,14 @@ class Program:
     def kill(self) -> None:
         """Send SIGKILL and wait for the process to exit."""
         self._process.kill()
-        self._process.wait(_ENDS_SECONDS)
+        self._process.wait(_EXIT_TIMEOUT_SECONDS)
 
     def pause(self) -> None:
         """Send SIGSTOP and wait for the process to stop. Raises ChildProcessError if it has exited."""
         self.send(signal.SIGSTOP)
-        eventually(self._stands_still, within_seconds=_ENDS_SECONDS, what=f"{self.name} is paused")
+        eventually(self._is_stopped, within_seconds=_EXIT_TIMEOUT_SECONDS, what=f"{self.name} is paused")
 
-    def _stands_still(self) -> bool:
+    def _is_stopped(self) -> bool:
         if not self.alive:
             raise ChildProcessError(f"failed to pause {self.name}: it has exited")
         return bool(psutil.Process(self.pid).status() == psutil.STATUS_STOPPED)
@@ -95,7 +95,7 @@ class Program:
     def resume(self) -> None:
         self.send(signal.SIGCONT)
 
-    def terminate(self, within_seconds: float = _ENDS_SECONDS) -> int:
+    def terminate(self, within_seconds: float = _EXIT_TIMEOUT_SECONDS) -> int:
         """Send SIGTERM and return the exit status. Raises TimeoutExpired if the process does not exit in time."""
         self.send(signal.SIGTERM)
         return self._process.wait(within_seconds)
@@ -108,13 +108,13 @@ class Program:
         """Kill the process if it is still running, and reap it."""
         if self.alive:
             self._process.kill()
-        self._process.wait(_ENDS_SECONDS)
+        self._process.wait(_EXIT_TIMEOUT_SECONDS)
 
-    def said(self) -> str:
+    def output(self) -> str:
         """Return this process's output, without what earlier processes wrote to the same log file."""
-        return self.log_path.read_bytes()[self._begins_at :].decode(errors="replace")
+        return self.log_path.read_bytes()[self._log_offset :].decode(errors="replace")
 
-    def last_words(self, lines: int = 60) -> str:
+    def log_tail(self, lines: int = 60) -> str:
         """Return the process state and the end of the log file, including earlier processes, for failure messages."""
         state = "running" if self.status is None else f"exited with status {self.status}"
         log = self.log_path.read_text(errors="replace").splitlines()

@@ -11,12 +11,12 @@ from typing import Any
 from chaos.harness.load.record import Request
 
 
-def returned_before(one: Request) -> bool:
+def nacked_before(one: Request) -> bool:
     """Return whether a retried nack found the task redelivered, which means that an earlier attempt succeeded."""
     return one.kind == "task.nack" and one.code == "STALE_CLAIM" and bool(one.faults)
 
 
-def tasks_have_one_result(requests: Iterable[Request]) -> None:
+def check_task_results(requests: Iterable[Request]) -> None:
     """Check the task invariants. Raises AssertionError with the conflicting requests."""
     ids: defaultdict[str, set[str]] = defaultdict(set)
     admissions: defaultdict[str, list[Request]] = defaultdict(list)
@@ -24,7 +24,7 @@ def tasks_have_one_result(requests: Iterable[Request]) -> None:
     results: defaultdict[str, list[Any]] = defaultdict(list)
     completed: dict[str, Request] = {}
     for one in requests:
-        if not (one.succeeded or returned_before(one)):
+        if not (one.succeeded or nacked_before(one)):
             continue
         match one.kind:
             case "task.submit":

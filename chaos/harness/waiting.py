@@ -6,7 +6,7 @@ from typing import TypeVar
 
 T = TypeVar("T")
 
-LOOK_AGAIN_SECONDS = 0.02
+POLL_SECONDS = 0.02
 
 
 def eventually(condition: Callable[[], T], *, within_seconds: float, what: Callable[[], str] | str) -> T:
@@ -23,4 +23,4 @@ def eventually(condition: Callable[[], T], *, within_seconds: float, what: Calla
         if time.monotonic() > deadline:
             description = what if isinstance(what, str) else what()
             raise AssertionError(f"timed out after {within_seconds:g} s waiting for: {description}")
-        time.sleep(LOOK_AGAIN_SECONDS)
+        time.sleep(POLL_SECONDS)

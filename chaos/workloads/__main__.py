@@ -9,11 +9,11 @@ import signal
 import sys
 from pathlib import Path
 
-from chaos.history import Diary
+from chaos.history import HistoryWriter
 from chaos.workloads import admission, cancel, groups, pool, quota, watch
-from chaos.workloads.queue import queue_of
+from chaos.workloads.queue import declare_queue
 from chaos.workloads.table import ROUNDS
-from chaos.workloads.worker import EXPLAINED, RUN, Worker, diary_of
+from chaos.workloads.worker import EXPECTED_ERRORS, RUN, Worker, history_path
 
 LANES = {"groups": 1, "timers": 1}  # concurrent loops per worker; the default is 2
 PAUSE_SECONDS = 0.15
@@ -27,14 +27,14 @@ async def prepare(worker: Worker) -> None:
             for workload in (cancel, pool, quota, admission, groups):
                 await workload.prepare(worker)
             return
-        except EXPLAINED:
+        except EXPECTED_ERRORS:
             await asyncio.sleep(PAUSE_SECONDS)
 
 
 async def main(name: str, folder: str, resource_address: str, seed: str) -> None:
-    worker = Worker(name, Diary(diary_of(Path(folder), name), name), resource_address, seed)
+    worker = Worker(name, HistoryWriter(history_path(Path(folder), name), name), resource_address, seed)
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, worker.stop.set)
-    worker.queue = queue_of(worker)
+    worker.queue = declare_queue(worker)
     await prepare(worker)
     always = [asyncio.create_task(worker.verbs.aserve()), asyncio.create_task(watch.watch(worker))]
     rounds = [

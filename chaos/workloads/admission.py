@@ -10,27 +10,27 @@ from collections import defaultdict
 from collections.abc import Iterator
 
 from chaos.evidence import Evidence
-from chaos.harness.concurrency import Hold, most
+from chaos.harness.concurrency import Hold, peak_units
 from chaos.workloads import budget, pool, quota
-from chaos.workloads.worker import Worker, major
+from chaos.workloads.worker import Worker, format_cents
 from runstate import TimeoutError
 from runstate.handles.mailboxes import MailboxRef
 from runstate.handles.reservations import BudgetReservation
 
-MAILBOX, POOL, QUOTA, BUDGET, WORK_LIMIT = "pages", "tabs", "fetches", "crawl", "crawling"
+QUEUE, POOL, QUOTA, BUDGET, WORK_LIMIT = "pages", "tabs", "fetches", "crawl", "crawling"
 SLOTS, UNITS, WINDOW_SECONDS, OUTSTANDING = 2, 20, 4, 3
 LIMIT_MINOR, RESERVED_MINOR = 1_000_000, 40
-LEASE_SECONDS, TASKS, WAITS_MS = 4, 2, 8_000
+LEASE_SECONDS, TASKS, WAIT_MS = 4, 2, 8_000
 
 
 async def prepare(worker: Worker) -> None:
     client = worker.client
     await client.pools.ensure(POOL, capacity=SLOTS)
     await client.quotas.ensure(QUOTA, units_per_window=UNITS, window_seconds=WINDOW_SECONDS, mode="SLIDING")
-    worker.crawl = await client.budgets.ensure(BUDGET, currency="USD", scale=2, limit=major(LIMIT_MINOR))
+    worker.crawl = await client.budgets.ensure(BUDGET, currency="USD", scale=2, limit=format_cents(LIMIT_MINOR))
     await client.work_limits.ensure(WORK_LIMIT, scope_id=worker.run.id, max_outstanding=OUTSTANDING)
     await client.mailboxes.ensure(
-        MAILBOX,
+        QUEUE,
         max_attempts=100,
         requirements={
             "pools": [{"name": POOL, "units": 1}],
@@ -39,7 +39,7 @@ async def prepare(worker: Worker) -> None:
         },
     )
     for _ in range(TASKS):
-        await _submit(worker, worker.run.mailbox(MAILBOX))
+        await _submit(worker, worker.run.mailbox(QUEUE))
 
 
 async def _submit(worker: Worker, pages: MailboxRef) -> None:
@@ -47,16 +47,16 @@ async def _submit(worker: Worker, pages: MailboxRef) -> None:
 
 
 async def work(worker: Worker) -> None:
-    pages, asked_ns = worker.run.mailbox(MAILBOX), time.monotonic_ns()
-    given = await pages.admit(lease_seconds=LEASE_SECONDS, wait_ms=WAITS_MS)
+    pages, asked_ns = worker.run.mailbox(QUEUE), time.monotonic_ns()
+    given = await pages.admit(lease_seconds=LEASE_SECONDS, wait_ms=WAIT_MS)
     if given is None:
-        raise TimeoutError(f"no task was admitted within {WAITS_MS} ms")
+        raise TimeoutError(f"no task was admitted within {WAIT_MS} ms")
     delivery, hold = given.delivery, worker.unique()
     came_with = {name: len(ids) for name, ids in delivery.resources.items()}  # type: ignore[arg-type]
-    worker.note("admission.took", hold=hold, task=given.task.id, asked_ns=asked_ns, units=1, came_with=came_with)
+    worker.record("admission.took", hold=hold, task=given.task.id, asked_ns=asked_ns, units=1, came_with=came_with)
     await asyncio.sleep(worker.rng.uniform(0.3, 1.0))
     if not delivery.is_lost:
-        worker.note("admission.gave", hold=hold, task=given.task.id)
+        worker.record("admission.gave", hold=hold, task=given.task.id)
     if worker.rng.random() < 0.2:
         await delivery.retry()
     else:
@@ -73,12 +73,12 @@ def check(evidence: Evidence) -> Iterator[str]:
     for fact in took:
         if set(fact["came_with"].values()) != {1}:
             yield f"{fact['task']} was delivered to {fact.worker} with {fact['came_with']}, but needs one of each"
-    if (had := pool.held(took, gave, LEASE_SECONDS)) > SLOTS:
+    if (had := pool.peak_held(took, gave, LEASE_SECONDS)) > SLOTS:
         yield f"{had} tasks held a slot at once, but the pool's capacity is {SLOTS}"
-    yield from quota.too_many(took, UNITS, WINDOW_SECONDS)
+    yield from quota.check_window(took, UNITS, WINDOW_SECONDS)
     # A task definitely counts against the work limit from its first observation to its last.
     seen: defaultdict[str, list[int]] = defaultdict(list)
     for fact in (*took, *gave):
         seen[fact["task"]].append(fact.at_ns)
-    if (had := most(Hold(min(times), max(times), 1) for times in seen.values())) > OUTSTANDING:
+    if (had := peak_units(Hold(min(times), max(times), 1) for times in seen.values())) > OUTSTANDING:
         yield f"{had} tasks were outstanding at once, but the work limit is {OUTSTANDING}"

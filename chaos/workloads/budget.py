@@ -8,8 +8,8 @@ from collections import defaultdict
 from collections.abc import Iterator
 
 from chaos.evidence import Evidence
-from chaos.harness.concurrency import NEVER_NS, Hold, most
-from chaos.workloads.worker import Worker, major
+from chaos.harness.concurrency import NEVER_NS, Hold, peak_units
+from chaos.workloads.worker import Worker, format_cents
 from runstate import BudgetExceededError
 from runstate.handles.reservations import BudgetReservation
 
@@ -18,9 +18,9 @@ LIMIT_MINOR, RESERVED_MINOR = 500, 40
 
 async def work(worker: Worker) -> None:
     name = f"llm-{worker.budget_number}"
-    await worker.client.budgets.ensure(name, currency="USD", scale=2, limit=major(LIMIT_MINOR))
+    await worker.client.budgets.ensure(name, currency="USD", scale=2, limit=format_cents(LIMIT_MINOR))
     try:
-        held = await worker.run.budget(name).reserve(amount=major(RESERVED_MINOR))
+        held = await worker.run.budget(name).reserve(amount=format_cents(RESERVED_MINOR))
     except BudgetExceededError:
         worker.budget_number += 1
         return
@@ -30,17 +30,17 @@ async def work(worker: Worker) -> None:
 async def spend(worker: Worker, name: str, limit_minor: int, held: BudgetReservation) -> None:
     """Settle part of a reservation and void the rest, or occasionally void all of it."""
     use, reserved_minor = worker.unique(), int(held.reserved_minor)
-    worker.note("budget.reserved", budget=name, use=use, minor=reserved_minor, limit=limit_minor)
+    worker.record("budget.reserved", budget=name, use=use, minor=reserved_minor, limit=limit_minor)
     if worker.rng.random() < 0.2:
-        worker.note("budget.charging", budget=name, use=use, minor=0)
+        worker.record("budget.charging", budget=name, use=use, minor=0)
         await held.void(usage_key=use)
-        worker.note("budget.charged", budget=name, use=use, minor=0)
+        worker.record("budget.charged", budget=name, use=use, minor=0)
         return
     cost_minor = worker.rng.randrange(1, reserved_minor)
-    worker.note("budget.charging", budget=name, use=use, minor=cost_minor)
+    worker.record("budget.charging", budget=name, use=use, minor=cost_minor)
     for _ in range(2):  # the retry must not charge again
-        await held.settle(amount=major(cost_minor), usage_key=use)
-    worker.note("budget.charged", budget=name, use=use, minor=cost_minor)
+        await held.settle(amount=format_cents(cost_minor), usage_key=use)
+    worker.record("budget.charged", budget=name, use=use, minor=cost_minor)
     await held.void(usage_key=f"{use} rest")
 
 
@@ -57,19 +57,19 @@ def check(evidence: Evidence) -> Iterator[str]:
         until_ns = NEVER_NS if ended is None else ended.at_ns
         holds[fact["budget"]].append(Hold(fact.at_ns, until_ns, fact["minor"], spent))
     for name, found in holds.items():
-        if (had := most(found)) > limits[name]:
-            yield f"{major(had)} of {name} was reserved or spent at once, but its limit is {major(limits[name])}"
+        if (had := peak_units(found)) > limits[name]:
+            yield f"{format_cents(had)} of {name} was reserved or spent at once, but its limit is {format_cents(limits[name])}"
     for name in sorted(holds.keys() - evidence.budgets.keys()):
         yield f"budget {name} is missing from the cluster"
     for name, row in evidence.budgets.items():
         of_it = [fact for fact in charging.values() if fact["budget"] == name]
         sure = sum(fact["minor"] for fact in of_it if fact["use"] in charged)
         unknown = [fact["minor"] for fact in of_it if fact["use"] not in charged]
-        if int(row["spentMinor"]) - sure not in sums(unknown):
+        if int(row["spentMinor"]) - sure not in subset_sums(unknown):
             yield f"{name} reports {row['spentMinor']} cents spent, but {sure} were settled and {unknown} are in doubt"
 
 
-def sums(amounts: list[int]) -> set[int]:
+def subset_sums(amounts: list[int]) -> set[int]:
     """Return the sum of every subset of the amounts."""
     found = {0}
     for amount in amounts:

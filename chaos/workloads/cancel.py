@@ -19,11 +19,11 @@ async def work(worker: Worker) -> None:
     if worker.rng.random() < 0.5:
         ended = await task.cancel()
         if ended["state"] == "CANCELLED":  # another worker may have completed it first
-            worker.note("cancel.told", task=task.id)
+            worker.record("cancel.told", task=task.id)
     asked_ns = time.monotonic_ns()
     given = await drafts.admit(lease_seconds=5)
     if given is not None:
-        worker.note("cancel.given", task=given.task.id, asked_ns=asked_ns)
+        worker.record("cancel.given", task=given.task.id, asked_ns=asked_ns)
         await given.delivery.complete()
 
 

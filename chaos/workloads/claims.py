@@ -13,20 +13,22 @@ from chaos.workloads.worker import Worker
 KEYS = 3
 LEASE_SECONDS = 3
 WRITES = 3
-THINKS_SECONDS = 0.3  # before each write
+MAX_THINK_SECONDS = 0.3  # before each write
 
 
 async def work(worker: Worker) -> None:
     key = f"file-{worker.rng.randrange(KEYS)}"
     lease = await worker.run.claim(key).acquire(wait=True, lease_seconds=LEASE_SECONDS, timeout_ms=20_000)
     owner = worker.unique()
-    worker.note("claims.owned", key=key, generation=lease.generation, owner=owner)
+    worker.record("claims.owned", key=key, generation=lease.generation, owner=owner)
     for _ in range(WRITES):
-        await asyncio.sleep(worker.rng.uniform(0.0, THINKS_SECONDS))
-        accepted = await worker.write_guarded(key, lease.generation, owner)
+        await asyncio.sleep(worker.rng.uniform(0.0, MAX_THINK_SECONDS))
+        accepted = await worker.write_fenced(key, lease.generation, owner)
         if not accepted:
             # Read is_lost after the rejection: a replaced owner must have detected the loss by then.
-            worker.note("claims.refused", key=key, generation=lease.generation, owner=owner, believes=not lease.is_lost)
+            worker.record(
+                "claims.refused", key=key, generation=lease.generation, owner=owner, believes=not lease.is_lost
+            )
             break
     await lease.release()
 

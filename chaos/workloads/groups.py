@@ -14,7 +14,7 @@ from chaos.workloads.worker import Worker
 from runstate import ConflictError
 
 NAME, MEMBERS, ENOUGH = "angles", 3, 2
-LEASE_SECONDS, WAITS_MS = 4, 500
+LEASE_SECONDS, WAIT_MS = 4, 500
 
 
 async def prepare(worker: Worker) -> None:
@@ -27,31 +27,29 @@ async def work(worker: Worker) -> None:
     )
     keys = [worker.unique() for _ in range(MEMBERS)]
     for member in await asyncio.gather(*(group.submit({"group": group.id}, key=key) for key in keys)):
-        worker.note("groups.member", group=group.id, task=member.id)
+        worker.record("groups.member", group=group.id, task=member.id)
     for _ in range(ENOUGH):
-        await _draft(worker)
+        await _work_on_next_task(worker)
     while (await group.status())["state"] != "FINALIZED":
-        await _draft(worker)
+        await _work_on_next_task(worker)
     for _ in range(2):  # the outcome must not change
         decided = await group.wait()
-        worker.note("groups.decided", group=group.id, outcome=decided["outcome"])
+        worker.record("groups.decided", group=group.id, outcome=decided["outcome"])
 
 
-async def _draft(worker: Worker) -> None:
+async def _work_on_next_task(worker: Worker) -> None:
     """Complete the next task of any group, and accept its result."""
     asked_ns = time.monotonic_ns()
-    given = await worker.run.mailbox(NAME).admit(
-        lease_seconds=LEASE_SECONDS, wait_ms=WAITS_MS, include_descendants=True
-    )
+    given = await worker.run.mailbox(NAME).admit(lease_seconds=LEASE_SECONDS, wait_ms=WAIT_MS, include_descendants=True)
     if given is None:
         return
-    worker.note("groups.given", task=given.task.id, asked_ns=asked_ns)
+    worker.record("groups.given", task=given.task.id, asked_ns=asked_ns)
     await given.delivery.complete()
-    worker.note("groups.accepting", task=given.task.id)
+    worker.record("groups.accepting", task=given.task.id)
     try:
         await worker.run.groups.by_id(given.delivery.data["group"]).accept(given.task.id)
     except ConflictError:  # the group was finalized without this task
-        worker.note("groups.late", task=given.task.id)
+        worker.record("groups.late", task=given.task.id)
 
 
 def check(evidence: Evidence) -> Iterator[str]:

@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from typing import Any
 
 from chaos.evidence import Evidence
-from chaos.history import Fact
+from chaos.history import Observation
 from chaos.workloads.worker import Worker
 
 
@@ -14,7 +14,7 @@ def research(worker: Worker) -> Callable[[int], Awaitable[dict[str, Any]]]:
 
     async def do(number: int) -> dict[str, Any]:
         did = worker.unique()
-        worker.note("once.did", number=number, did=did)
+        worker.record("once.did", number=number, did=did)
         await asyncio.sleep(0.02)
         return {"did": did}
 
@@ -24,15 +24,15 @@ def research(worker: Worker) -> Callable[[int], Awaitable[dict[str, Any]]]:
 async def work(worker: Worker) -> None:
     number = worker.common_number()
     result = await research(worker)(number)
-    worker.note("once.result", number=number, did=result["did"])
+    worker.record("once.result", number=number, did=result["did"])
 
 
 def check(evidence: Evidence) -> Iterator[str]:
     """Check that each key has one result, produced by an execution for that key."""
-    return one_result(evidence.of("once.did"), evidence.of("once.result"))
+    return check_one_result(evidence.of("once.did"), evidence.of("once.result"))
 
 
-def one_result(done: list[Fact], seen: list[Fact]) -> Iterator[str]:
+def check_one_result(done: list[Observation], seen: list[Observation]) -> Iterator[str]:
     """Check that each number has one result, which comes from one of its possibly several executions."""
     tries = {(fact["number"], fact["did"]) for fact in done}
     results: dict[int, str] = {}

@@ -8,21 +8,21 @@ from collections.abc import Iterator
 
 import runstate
 from chaos.evidence import Evidence
-from chaos.workloads.once import one_result
+from chaos.workloads.once import check_one_result
 from chaos.workloads.worker import Worker
 from runstate import Queue
 
 NAME = "jobs"
 
 
-def queue_of(worker: Worker) -> Queue[int, dict[str, str]]:
+def declare_queue(worker: Worker) -> Queue[int, dict[str, str]]:
     """Declare the queue with this worker's handler."""
 
     async def do(number: int) -> dict[str, str]:
         context = runstate.context()
         assert context is not None
         did = worker.unique()
-        worker.note("queue.did", number=number, did=did, attempt=context.attempt)
+        worker.record("queue.did", number=number, did=did, attempt=context.attempt)
         await asyncio.sleep(0.02)
         return {"did": did}
 
@@ -33,7 +33,7 @@ async def work(worker: Worker) -> None:
     number = worker.common_number()
     job = await worker.queue.asend(number)
     result = await job.aresult(timeout="40s")
-    worker.note("queue.result", number=number, did=result["did"])
+    worker.record("queue.result", number=number, did=result["did"])
 
 
 def check(evidence: Evidence) -> Iterator[str]:
@@ -43,4 +43,4 @@ def check(evidence: Evidence) -> Iterator[str]:
         first = executions.setdefault((fact["number"], fact["attempt"]), fact["did"])
         if first != fact["did"]:
             yield f"attempt {fact['attempt']} of job {fact['number']} was executed as both {first} and {fact['did']}"
-    yield from one_result(evidence.of("queue.did"), evidence.of("queue.result"))
+    yield from check_one_result(evidence.of("queue.did"), evidence.of("queue.result"))

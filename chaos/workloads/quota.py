@@ -4,7 +4,7 @@ import time
 from collections.abc import Iterator, Sequence
 
 from chaos.evidence import Evidence
-from chaos.history import Fact, stepped_ns
+from chaos.history import Observation, clock_step_ns
 from chaos.workloads.worker import Worker
 
 NAME, UNITS, WINDOW_SECONDS = "search-api", 20, 4
@@ -19,22 +19,22 @@ async def prepare(worker: Worker) -> None:
 async def work(worker: Worker) -> None:
     asked_ns = time.monotonic_ns()
     await worker.run.quota(NAME).take(timeout_ms=20_000)
-    worker.note("quota.took", asked_ns=asked_ns)
+    worker.record("quota.took", asked_ns=asked_ns)
 
 
 def check(evidence: Evidence) -> Iterator[str]:
     """Check that no window exceeds the limit."""
-    yield from too_many(evidence.of("quota.took"), UNITS, WINDOW_SECONDS)
+    yield from check_window(evidence.of("quota.took"), UNITS, WINDOW_SECONDS)
 
 
-def too_many(taken: Sequence[Fact], units: int, window_seconds: int) -> Iterator[str]:
+def check_window(taken: Sequence[Observation], units: int, window_seconds: int) -> Iterator[str]:
     """Yield a violation if more than `units` were both requested and granted within one window."""
     stretch_ns = (window_seconds - STEP_SECONDS) * 10**9
     for place, last in enumerate(taken):
         if place < units:
             continue
         recent = taken[max(0, place - 20 * units) : place + 1]
-        within = sum(last.at_ns - fact["asked_ns"] + stepped_ns(fact, last) <= stretch_ns for fact in recent)
+        within = sum(last.at_ns - fact["asked_ns"] + clock_step_ns(fact, last) <= stretch_ns for fact in recent)
         if within > units:
             yield f"{within} units were taken within {window_seconds - STEP_SECONDS} s, but the quota is {units}"
             return

@@ -18,11 +18,11 @@ ROUNDS: dict[str, Callable[[Worker], Awaitable[None]]] = {
     "groups": groups.work,
     "timers": timers.work,
 }
-CALM_SECONDS = 15.0  # how long the clients continue after the last fault
+RECOVERY_SECONDS = 15.0  # how long the clients continue after the last fault
 ROUND_SECONDS = 10.0  # the maximum duration of a round during recovery, on an idle machine
 
 # For each workload: its invariant as the report prints it, and its checker.
-PROMISES: dict[str, tuple[str, Callable[[Evidence], Iterator[str]]]] = {
+INVARIANTS: dict[str, tuple[str, Callable[[Evidence], Iterator[str]]]] = {
     "claims": ("a fenced resource never accepts two owners of a key at once", claims.check),
     "once": ("all callers of a once key receive the same result", once.check),
     "queue": ("a job has one result, however many workers die", queue.check),
@@ -37,19 +37,19 @@ PROMISES: dict[str, tuple[str, Callable[[Evidence], Iterator[str]]]] = {
 }
 
 
-def only_explained_errors(evidence: Evidence) -> Iterator[str]:
+def check_expected_errors(evidence: Evidence) -> Iterator[str]:
     """Yield a violation for each error that the faults do not explain."""
     for fact in evidence.of("round.surprise"):
         yield f"{fact.worker} received an unexpected error in {fact['kind']}: {fact['error']}"
 
 
-def work_goes_on(evidence: Evidence) -> Iterator[str]:
+def check_liveness(evidence: Evidence) -> Iterator[str]:
     """Check that each workload succeeds after the last fault, and that no round stalls."""
-    after = [fact for fact in evidence.of("round.ended") if fact["began_ns"] >= evidence.calm_ns]
+    after = [fact for fact in evidence.of("round.ended") if fact["began_ns"] >= evidence.healed_ns]
     # Budget rounds never wait for other workers, so their latency measures how loaded the machine is.
     spent = sorted(fact.at_ns - fact["began_ns"] for fact in after if fact["kind"] == "budget")
     longest_s = ROUND_SECONDS + 4 * (spent[len(spent) // 2] / 1e9 if spent else 0.0)
-    if not any(fact.at_ns >= evidence.calm_ns for fact in evidence.of("watch.saw")):
+    if not any(fact.at_ns >= evidence.healed_ns for fact in evidence.of("watch.saw")):
         yield "watch: no worker received an event after the last fault"
     for kind in ROUNDS:
         mine = [fact for fact in after if fact["kind"] == kind]

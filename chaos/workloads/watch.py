@@ -13,7 +13,7 @@ TYPES = "claim."
 async def watch(worker: Worker) -> None:
     """Record events until the task is cancelled."""
     async for event in worker.client.events.watch(types=f"{TYPES}*", limit=50):
-        worker.note("watch.saw", event=event["eventId"])
+        worker.record("watch.saw", event=event["eventId"])
 
 
 def check(evidence: Evidence) -> Iterator[str]:

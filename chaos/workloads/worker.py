@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 from chaos import guard
-from chaos.history import Diary
+from chaos.history import HistoryWriter
 from runstate import (
     AsyncRunstate,
     LeaseLostError,
@@ -27,8 +27,8 @@ from runstate.handles.scopes import ScopeHandle
 
 RUN = "chaos"
 # Errors that faults can cause. Any other error is a violation.
-EXPLAINED = (UnavailableError, TimeoutError, LeaseLostError, ResourceExhaustedError, RateLimitError)
-SAME_TURN_NS = 300_000_000
+EXPECTED_ERRORS = (UnavailableError, TimeoutError, LeaseLostError, ResourceExhaustedError, RateLimitError)
+SHARED_NUMBER_PERIOD_NS = 300_000_000
 
 
 class Worker:
@@ -39,9 +39,9 @@ class Worker:
         verbs: A client of the same run, for the decorator API.
     """
 
-    def __init__(self, name: str, writer: Diary, resource_address: str, seed: str) -> None:
+    def __init__(self, name: str, writer: HistoryWriter, resource_address: str, seed: str) -> None:
         self.name = name
-        self.note = writer.note
+        self.record = writer.record
         self.rng = random.Random(f"{seed} {name}")
         self.stop = asyncio.Event()
         self.client = AsyncRunstate(holder=name)
@@ -59,10 +59,10 @@ class Worker:
 
     def common_number(self) -> int:
         """Return a number that all workers choose at about the same time, or occasionally an earlier one."""
-        number = time.monotonic_ns() // SAME_TURN_NS
+        number = time.monotonic_ns() // SHARED_NUMBER_PERIOD_NS
         return number - self.rng.randrange(1, 30) if self.rng.random() < 0.2 else number
 
-    async def write_guarded(self, key: str, generation: int, owner: str) -> bool:
+    async def write_fenced(self, key: str, generation: int, owner: str) -> bool:
         """Write to the fenced resource, and return whether it accepted the generation."""
         return await guard.write(self._resource_address, key, generation, owner)
 
@@ -70,22 +70,22 @@ class Worker:
         """Run rounds of a workload until `stop` is set. SDK errors are recorded instead of raised."""
         while not self.stop.is_set():
             began_ns, trouble = time.monotonic_ns(), ""
-            self.note("round.began", kind=kind, lane=lane)
+            self.record("round.began", kind=kind, lane=lane)
             try:
                 await work(self)
-            except EXPLAINED as error:
+            except EXPECTED_ERRORS as error:
                 trouble = type(error).__name__
             except RunstateError as error:
                 trouble = type(error).__name__
-                self.note("round.surprise", kind=kind, error=repr(error)[:500])
-            self.note("round.ended", kind=kind, lane=lane, began_ns=began_ns, trouble=trouble)
+                self.record("round.surprise", kind=kind, error=repr(error)[:500])
+            self.record("round.ended", kind=kind, lane=lane, began_ns=began_ns, trouble=trouble)
             await asyncio.sleep(pause_s * self.rng.uniform(0.5, 1.5))
 
 
-def diary_of(folder: Path, name: str) -> Path:
+def history_path(folder: Path, name: str) -> Path:
     return folder / f"{name}.jsonl"
 
 
-def major(minor: int) -> str:
+def format_cents(minor: int) -> str:
     """Format cents as the decimal string that the SDK accepts."""
     return f"{minor // 100}.{minor % 100:02d}"

@@ -98,8 +98,8 @@ async def open_resources(config: NodeConfig, end: Fatal = fatal) -> NodeResource
         heartbeat_ms=config.heartbeat_ms,
         certificates=certificates,
         allow_plaintext=config.allow_plaintext_peers,
-        answer_stranger=BootstrapResponder(directory, config.peers.keys(), wal.genesis),
-        lives=BootHistory(directory.path, lambda: wal.durable_term, directory.condemn),
+        responder=BootstrapResponder(directory, config.peers.keys(), wal.genesis),
+        boot_history=BootHistory(directory.path, lambda: wal.durable_term, directory.condemn),
         end=end,
     )
     settings = SnapshotSettings(kept_entries=config.log_kept_entries)

@@ -2,13 +2,13 @@
 
 import asyncio
 
-from chaos.background import Background
-from chaos.guard import Guard, write
+from chaos.background import BackgroundLoop
+from chaos.guard import FencedResource, write
 
 
 def test_it_accepts_only_generations_that_do_not_fall() -> None:
-    with Background() as background:
-        guard = Guard(background)
+    with BackgroundLoop() as background:
+        guard = FencedResource(background)
         asked = [("k", 2, "a"), ("k", 1, "b"), ("k", 2, "a"), ("other", 1, "b"), ("k", 3, "b")]
         accepted = [asyncio.run(write(guard.address, *one)) for one in asked]
     assert accepted == [True, False, True, True, True]

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from chaos.harness.history_checks import judge
+from chaos.harness.history_checks import check_history
 from chaos.harness.load.record import Request
 
 A, B = "a", "b"
@@ -108,7 +108,7 @@ TASKS = [
     ],
 )
 def test_it_accepts_what_may_happen(history: list[Request]) -> None:
-    judge(history)
+    check_history(history)
 
 
 @pytest.mark.parametrize(
@@ -144,4 +144,4 @@ def test_it_accepts_what_may_happen(history: list[Request]) -> None:
 )
 def test_it_sees_what_must_not_happen(history: list[Request]) -> None:
     with pytest.raises(AssertionError):
-        judge(history)
+        check_history(history)

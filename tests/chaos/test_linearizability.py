@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from chaos.harness.load.record import Request
-from chaos.linearizability import Operation, claims_are_linearizable, stuck_at
+from chaos.linearizability import Operation, claims_are_linearizable, find_violation
 from tests.chaos.test_history_checks import STALE, A, B, acquired, released, request
 
 HELD = {"error": {"code": "CLAIM_HELD", "message": "m", "requestId": "r"}}
@@ -100,14 +100,14 @@ def test_it_agrees_with_trying_every_order(drawn: list[tuple[int, int, bool, int
             state = one.step(state)
         return state is not None
 
-    assert (stuck_at(history, 0) is None) == any(map(explains, permutations(history)))
+    assert (find_violation(history, 0) is None) == any(map(explains, permutations(history)))
 
 
 def test_a_long_history_takes_no_long_time() -> None:
     """Four busy clients on one register produce thousands of operations, few of which overlap."""
     history = [Operation(at, at + 35, lambda state, value=at: value) for at in range(0, 20_000, 10)]  # type: ignore[misc]
-    assert stuck_at(history, 0) is None
+    assert find_violation(history, 0) is None
     history.append(Operation(20_100, 20_101, lambda state: None, "impossible"))
-    stuck = stuck_at(history, 0)
+    stuck = find_violation(history, 0)
     assert stuck is not None
     assert stuck.what == "impossible"

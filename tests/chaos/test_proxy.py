@@ -8,7 +8,7 @@ from contextlib import suppress
 
 import pytest
 
-from chaos.background import Background
+from chaos.background import BackgroundLoop
 from chaos.proxy import Link
 
 HOST = "127.0.0.1"
@@ -23,7 +23,7 @@ def server() -> Iterator[socket.socket]:
 
 @pytest.fixture
 def link(server: socket.socket) -> Iterator[Link]:
-    with Background() as background:
+    with BackgroundLoop() as background:
         yield Link(background, f"{HOST}:{server.getsockname()[1]}", "seed")
 
 
@@ -47,27 +47,27 @@ def test_a_cut_way_keeps_what_it_is_given_and_the_other_way_goes_on(link: Link, 
         far.settimeout(10)
         near.sendall(b"one")
         assert far.recv(100) == b"one"
-        link.forth.cut()
+        link.upstream.cut()
         near.sendall(b"two")
         assert hears_nothing(far)
         far.sendall(b"back")
         assert near.recv(100) == b"back"
-        link.forth.mend()
+        link.upstream.heal()
         assert far.recv(100) == b"two"
 
 
 def test_nobody_gets_through_a_cut_wire(link: Link, server: socket.socket) -> None:
-    link.back.cut()
+    link.downstream.cut()
     with dial(link) as near:
         near.sendall(b"hello")
         assert near.recv(100) == b""  # the proxy closed it, like a connect timeout
-    link.back.mend()
+    link.downstream.heal()
     with dial(link), server.accept()[0] as far:
         assert hears_nothing(far)  # no data from the earlier connection
 
 
 def test_a_lossy_way_is_slow_and_loses_nothing(link: Link, server: socket.socket) -> None:
-    link.forth.loss, link.forth.delay_s = 0.3, 0.001
+    link.upstream.loss, link.upstream.delay_s = 0.3, 0.001
     sent = bytes(range(256)) * 400
     with dial(link) as near, server.accept()[0] as far:
         far.settimeout(30)
@@ -88,7 +88,7 @@ def test_no_connection_outlives_the_loop_that_serves_it() -> None:
         kept.append(writer)
         handled.set()
 
-    with Background() as background:
+    with BackgroundLoop() as background:
         host, _, port = background.serve(leave).rpartition(":")
         near = socket.create_connection((host, int(port)), timeout=10)
         assert handled.wait(10)

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from chaos.recount import Recount
+from chaos.recount import QueueCountChecker
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import READY, STATE_COUNTS
 from tests.statemachine.support.driver import Driver
 
 
 def test_a_sum_that_is_wrong_is_told() -> None:
-    driver, recount = Driver(), Recount()
+    driver, recount = Driver(), QueueCountChecker()
     box = driver.do("mailboxes.create", name="jobs")["id"]
     run, over = (driver.do("scopes.create")["id"] for _ in range(2))
     for scope_id in (run, run, over):
@@ -17,11 +17,11 @@ def test_a_sum_that_is_wrong_is_told() -> None:
     driver.do("messages.send", mailbox_id=box, scope_id=run, payload=1, delay_seconds=60)
     driver.do("messages.receive", mailbox_id=box, scope_id=run, holder="ann", holder_session="s1")
     driver.do("scopes.cancel", scope_id=over)
-    recount.look(driver.first)
-    assert (recount.seconds, recount.wrong) == (1, [])
+    recount.check(driver.first)
+    assert (recount.seconds, recount.violations) == (1, [])
 
     sums = driver.first.store.rows(MESSAGES)._indexes[STATE_COUNTS].sums  # type: ignore[attr-defined]
     sums[box, READY] += 1
-    recount.look(driver.first)
-    assert len(recount.wrong) == 1
-    assert "queue jobs reports Counts(ready=2, delayed=1, leased=1, dead=0)" in recount.wrong[0]
+    recount.check(driver.first)
+    assert len(recount.violations) == 1
+    assert "queue jobs reports Counts(ready=2, delayed=1, leased=1, dead=0)" in recount.violations[0]

@@ -4,12 +4,12 @@ import json
 from pathlib import Path
 from xml.etree import ElementTree
 
-from chaos.checker import Verdict, verdict
+from chaos.checker import Verdict, run_check
 from chaos.harness.load.record import Request
-from chaos.history import Fact, History
-from chaos.leadership import Seen
-from chaos.report import picture, summary, write_report
-from chaos.run import Outcome, Plan, Struck
+from chaos.history import History, Observation
+from chaos.leadership import RoleSample
+from chaos.report import summary, timeline_svg, write_report
+from chaos.run import InjectedFault, Outcome, Plan
 
 SECOND = 10**9
 
@@ -31,13 +31,15 @@ def outcome(*verdicts: Verdict) -> Outcome:
     return Outcome(
         Plan(7, 60, ["leader killed"], "lose-a-wake"),
         began_ns=10 * SECOND,
-        calm_ns=13 * SECOND,
+        healed_ns=13 * SECOND,
         ended_ns=15 * SECOND,
-        struck=[Struck("leader killed", 11 * SECOND, 12 * SECOND)],
+        faults=[InjectedFault("leader killed", 11 * SECOND, 12 * SECOND)],
         verdicts=list(verdicts),
         requests=[request(10, 10.1), request(10, 10.5), request(11, 12.5)],
-        history=History([Fact(11 * SECOND, "w1", "round.ended", {"began_ns": 10 * SECOND, "trouble": ""})]),
-        leadership={"n1": [Seen(at * SECOND, state) for at, state in ((10, "leads"), (11, "silent"), (12, "silent"))]},
+        history=History([Observation(11 * SECOND, "w1", "round.ended", {"began_ns": 10 * SECOND, "trouble": ""})]),
+        leadership={
+            "n1": [RoleSample(at * SECOND, state) for at, state in ((10, "leads"), (11, "silent"), (12, "silent"))]
+        },
     )
 
 
@@ -53,7 +55,7 @@ def test_it_tells_the_run_in_numbers() -> None:
 
 def test_the_picture_is_a_picture_and_the_page_quotes_what_it_shows(tmp_path: Path) -> None:
     broken = outcome(Verdict("all is well", ["<script>alert(1)</script>"]))
-    ElementTree.fromstring(picture(summary(broken)))
+    ElementTree.fromstring(timeline_svg(summary(broken)))
     page = write_report(broken, tmp_path).read_text()
     assert "a check failed" in page
     assert "<script>" not in page
@@ -64,8 +66,8 @@ def test_a_verdict_takes_lines_and_failed_assertions() -> None:
     def fails() -> None:
         raise AssertionError("two owners")
 
-    assert verdict("p", lambda: None).kept
-    assert not verdict("p", lambda: [str(1 // 0)]).kept
-    assert verdict("p", lambda: ["a"]).violations == ["a"]
-    assert verdict("p", fails).violations == ["two owners"]
-    assert len(verdict("p", lambda: map(str, range(100))).violations) == 21
+    assert run_check("p", lambda: None).passed
+    assert not run_check("p", lambda: [str(1 // 0)]).passed
+    assert run_check("p", lambda: ["a"]).violations == ["a"]
+    assert run_check("p", fails).violations == ["two owners"]
+    assert len(run_check("p", lambda: map(str, range(100))).violations) == 21

@@ -3,20 +3,20 @@
 import pytest
 from msgspec.structs import replace
 
-from chaos.history import Fact
+from chaos.history import Observation
 from chaos.workloads import admission, groups, timers
 from tests.chaos.test_workloads import SECOND, evidence, fact
 
 ALL = {"grants": 1, "consumptions": 1, "reservations": 1}
 
 
-def began(at: float, task: str, asked: float | None = None, came_with: dict[str, int] = ALL) -> Fact:
+def began(at: float, task: str, asked: float | None = None, came_with: dict[str, int] = ALL) -> Observation:
     """Return an admission whose hold is named after the task."""
     asked_ns = int((at if asked is None else asked) * SECOND)
     return fact(at, "admission.took", task=task, hold=task, asked_ns=asked_ns, units=1, came_with=came_with)
 
 
-def ended(at: float, task: str) -> Fact:
+def ended(at: float, task: str) -> Observation:
     return fact(at, "admission.gave", task=task, hold=task)
 
 
@@ -46,7 +46,7 @@ def test_tasks_one_after_the_other_pass_no_ceiling() -> None:
         ),
     ],
 )
-def test_a_ceiling_that_is_passed_is_seen(said: str, facts: list[Fact]) -> None:
+def test_a_ceiling_that_is_passed_is_seen(said: str, facts: list[Observation]) -> None:
     found = list(admission.check(evidence(*facts)))
     assert any(said in one for one in found), found
 
@@ -58,11 +58,11 @@ MEMBERS = [fact(0, "groups.member", group="g", task=task) for task in "abc"]
 ENOUGH = [fact(1, "groups.accepting", task="a"), fact(2, "groups.accepting", task="b")]
 
 
-def decided(at: float, outcome: str = "SUCCEEDED") -> Fact:
+def decided(at: float, outcome: str = "SUCCEEDED") -> Observation:
     return fact(at, "groups.decided", group="g", outcome=outcome)
 
 
-def given(at: float, asked: float) -> Fact:
+def given(at: float, asked: float) -> Observation:
     return fact(at, "groups.given", task="c", asked_ns=int(asked * SECOND))
 
 
@@ -81,14 +81,14 @@ def test_a_group_that_is_decided_with_enough_is_no_anomaly() -> None:
         pytest.param([*ENOUGH, decided(3), given(5, asked=4)], id="handed out after the end"),
     ],
 )
-def test_a_group_that_ends_wrongly_is_seen(facts: list[Fact]) -> None:
+def test_a_group_that_ends_wrongly_is_seen(facts: list[Observation]) -> None:
     assert list(groups.check(evidence(*MEMBERS, *facts)))
 
 
 # ---------------------------------------------------------------------- timers
 
 
-def fired(at: float, timer: str = "t", told: str = "noon") -> Fact:
+def fired(at: float, timer: str = "t", told: str = "noon") -> Observation:
     return fact(at, "timers.fired", name="wake", timer=timer, told=told)
 
 
@@ -104,7 +104,7 @@ ASKED = fact(1, "timers.asked", name="wake")
         pytest.param([fired(5), fired(5, timer="u")], False, id="two timers of one name"),
     ],
 )
-def test_a_timer_that_fires_wrongly_is_seen(facts: list[Fact], held: bool) -> None:
+def test_a_timer_that_fires_wrongly_is_seen(facts: list[Observation], held: bool) -> None:
     found = list(timers.check(evidence(ASKED, *facts)))
     assert (not found) == held, found
 

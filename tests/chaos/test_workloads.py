@@ -5,34 +5,34 @@ from typing import Any
 import pytest
 
 from chaos.evidence import Evidence
-from chaos.history import Fact, History
+from chaos.history import History, Observation
 from chaos.workloads import budget, cancel, claims, once, pool, queue, quota, watch
-from chaos.workloads.table import ROUNDS, only_explained_errors, work_goes_on
+from chaos.workloads.table import ROUNDS, check_expected_errors, check_liveness
 
 SECOND = 10**9
 
 
-def fact(at: float, kind: str, /, **told: Any) -> Fact:
+def fact(at: float, kind: str, /, **told: Any) -> Observation:
     """Return an observation made at `at` seconds."""
-    return Fact(int(at * SECOND), "w1", kind, told)
+    return Observation(int(at * SECOND), "w1", kind, told)
 
 
-def evidence(*facts: Fact, **more: Any) -> Evidence:
+def evidence(*facts: Observation, **more: Any) -> Evidence:
     return Evidence(History(facts), **more)
 
 
 # ---------------------------------------------------------------------- claims
 
 
-def owned(at: float, owner: str, generation: int) -> Fact:
+def owned(at: float, owner: str, generation: int) -> Observation:
     return fact(at, "claims.owned", key="k", owner=owner, generation=generation)
 
 
-def wrote(at: float, owner: str, generation: int, accepted: bool = True) -> Fact:
+def wrote(at: float, owner: str, generation: int, accepted: bool = True) -> Observation:
     return fact(at, "guard.write", key="k", owner=owner, generation=generation, accepted=accepted)
 
 
-def refused(at: float, owner: str, believes: bool) -> Fact:
+def refused(at: float, owner: str, believes: bool) -> Observation:
     return fact(at, "claims.refused", key="k", owner=owner, generation=1, believes=believes)
 
 
@@ -53,18 +53,18 @@ def test_a_late_owner_that_is_refused_is_no_anomaly() -> None:
         pytest.param([*TAKEN_OVER, refused(7, "a", believes=True)], id="taken from a living owner"),
     ],
 )
-def test_two_owners_are_seen(facts: list[Fact]) -> None:
+def test_two_owners_are_seen(facts: list[Observation]) -> None:
     assert list(claims.check(evidence(*facts)))
 
 
 # ---------------------------------------------------------------------- one result
 
 
-def did(at: float, kind: str, who: str, attempt: int = 1) -> Fact:
+def did(at: float, kind: str, who: str, attempt: int = 1) -> Observation:
     return fact(at, f"{kind}.did", number=7, did=who, attempt=attempt)
 
 
-def result(at: float, kind: str, who: str) -> Fact:
+def result(at: float, kind: str, who: str) -> Observation:
     return fact(at, f"{kind}.result", number=7, did=who)
 
 
@@ -90,11 +90,11 @@ def test_a_task_that_is_handed_out_after_its_end_was_told_is_seen() -> None:
 # ---------------------------------------------------------------------- limits
 
 
-def took(at: float, hold: str, units: int) -> Fact:
+def took(at: float, hold: str, units: int) -> Observation:
     return fact(at, "pool.took", hold=hold, units=units, asked_ns=int((at - 0.5) * SECOND))
 
 
-def gave(at: float, hold: str) -> Fact:
+def gave(at: float, hold: str) -> Observation:
     return fact(at, "pool.gave", hold=hold)
 
 
@@ -110,7 +110,7 @@ def test_the_slots_of_a_dead_worker_stay_taken_until_its_lease_ends() -> None:
     assert not list(pool.check(evidence(dies, took(4.6, "b", 1))))
 
 
-def units(number: int, asked: float, at: float) -> list[Fact]:
+def units(number: int, asked: float, at: float) -> list[Observation]:
     return [fact(at, "quota.took", asked_ns=int(asked * SECOND)) for _ in range(number)]
 
 
@@ -120,7 +120,7 @@ def test_a_quota_that_gives_too_much_is_seen() -> None:
     assert list(quota.check(evidence(*window, *units(1, 1.2, 2))))
 
 
-def spends(use: str, at: float, minor: int | None, known: bool = True) -> list[Fact]:
+def spends(use: str, at: float, minor: int | None, known: bool = True) -> list[Observation]:
     """Return the observations of one charge of `minor` cents. None means that the worker died before settling."""
     about = {"budget": "b", "use": use}
     facts = [fact(at, "budget.reserved", minor=40, limit=budget.LIMIT_MINOR, **about)]
@@ -142,13 +142,13 @@ def spends(use: str, at: float, minor: int | None, known: bool = True) -> list[F
         pytest.param(40, [*spends("a", 1, 30), *spends("b", 2, 20, known=False)], False, id="died, charged in part"),
     ],
 )
-def test_the_books_balance(spent: int, facts: list[Fact], held: bool) -> None:
+def test_the_books_balance(spent: int, facts: list[Observation], held: bool) -> None:
     found = list(budget.check(evidence(*facts, budgets={"b": {"spentMinor": str(spent)}})))
     assert (not found) == held, found
 
 
 def test_more_than_there_is_in_a_budget_is_seen() -> None:
-    def found(facts: list[Fact], spent: int) -> list[str]:
+    def found(facts: list[Observation], spent: int) -> list[str]:
         return list(budget.check(evidence(*facts, budgets={"b": {"spentMinor": str(spent)}})))
 
     reserved = [one for number in range(12) for one in spends(f"dies {number}", number, None)]
@@ -191,20 +191,20 @@ def test_an_event_that_never_happened_is_seen() -> None:
 # ---------------------------------------------------------------------- all workloads
 
 
-def ended(kind: str, began: float, at: float, trouble: str = "") -> Fact:
+def ended(kind: str, began: float, at: float, trouble: str = "") -> Observation:
     return fact(at, "round.ended", kind=kind, lane=0, began_ns=int(began * SECOND), trouble=trouble)
 
 
 def test_who_stands_still_after_the_faults_is_seen() -> None:
     well, calm_ns = [ended(kind, 11, 12) for kind in ROUNDS], 10 * SECOND
-    assert list(work_goes_on(evidence(*well, calm_ns=calm_ns))), "no events"
+    assert list(check_liveness(evidence(*well, calm_ns=calm_ns))), "no events"
     well.append(fact(11, "watch.saw", event="evt_1"))
     early = [ended("claims", 1, 9, "TimeoutError"), ended("claims", 2, 19)]
-    assert not list(work_goes_on(evidence(*well, *early, calm_ns=calm_ns)))
-    assert list(work_goes_on(evidence(*well[1:], calm_ns=calm_ns))), "one workload never recovered"
-    assert list(work_goes_on(evidence(*well[1:], ended("claims", 11, 12, "TimeoutError"), calm_ns=calm_ns)))
-    assert list(work_goes_on(evidence(*well, ended("pool", 11, 31), calm_ns=calm_ns))), "a lost wake-up"
+    assert not list(check_liveness(evidence(*well, *early, calm_ns=calm_ns)))
+    assert list(check_liveness(evidence(*well[1:], calm_ns=calm_ns))), "one workload never recovered"
+    assert list(check_liveness(evidence(*well[1:], ended("claims", 11, 12, "TimeoutError"), calm_ns=calm_ns)))
+    assert list(check_liveness(evidence(*well, ended("pool", 11, 31), calm_ns=calm_ns))), "a lost wake-up"
 
 
 def test_an_answer_that_no_fault_explains_is_seen() -> None:
-    assert list(only_explained_errors(evidence(fact(1, "round.surprise", kind="once", error="InternalError()"))))
+    assert list(check_expected_errors(evidence(fact(1, "round.surprise", kind="once", error="InternalError()"))))

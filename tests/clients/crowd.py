@@ -14,7 +14,7 @@ from tests.clients.program import ClientProgram
 PROGRESS_SECONDS = 90.0
 
 
-class Crowd:
+class WorkerGroup:
     """The programs of one test. A context manager: leaving it ends those that still run."""
 
     def __init__(self, space: Space, directory: Path, mortal: int | None = None, **environ: str) -> None:
@@ -28,7 +28,7 @@ class Crowd:
         self._known: list[Node] = []
         self._stack = ExitStack()
 
-    def __enter__(self) -> "Crowd":
+    def __enter__(self) -> "WorkerGroup":
         return self
 
     def __exit__(
@@ -76,7 +76,7 @@ class Crowd:
         self._killed.append(program)
 
     def last_words(self) -> str:
-        return "\n".join(program.program.last_words() for program in self.living)
+        return "\n".join(program.program.log_tail() for program in self.living)
 
     def count(self, fact: str) -> int:
         """How often the fact was said, by all of them."""
@@ -87,7 +87,7 @@ class Crowd:
 
         def look() -> bool:
             for program in self.living:
-                assert program.program.status in (None, 0), program.program.last_words()
+                assert program.program.status in (None, 0), program.program.log_tail()
             return bool(condition())
 
         eventually(look, within_seconds=within_seconds, what=self.last_words)
@@ -104,7 +104,10 @@ class Crowd:
         self.more(measure, number)
         # On a busy machine another one may lead by now.
         self.until(
-            lambda: cluster.leader() is leader or not leader.operate("POST", "/cluster/transfer", {"nodeId": leader.id})
+            lambda: (
+                cluster.leader() is leader
+                or not leader.operator_call("POST", "/cluster/transfer", {"nodeId": leader.id})
+            )
         )
         leader.program.kill()
         self.more(measure, number)
@@ -116,4 +119,4 @@ class Crowd:
         for program in self.living:
             program.program.send(signal.SIGTERM)
         for program in self.living:
-            assert program.program.wait(PROGRESS_SECONDS) == 0, program.program.last_words()
+            assert program.program.wait(PROGRESS_SECONDS) == 0, program.program.log_tail()

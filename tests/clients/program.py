@@ -59,7 +59,7 @@ class ClientProgram:
 
     def seen(self) -> list[dict[str, Any]]:
         """What it has said so far."""
-        lines = self.program.said().splitlines(keepends=True)
+        lines = self.program.output().splitlines(keepends=True)
         return [json.loads(line) for line in lines if line.startswith("{") and line.endswith("}\n")]
 
     def wait_for(self, fact: str, within_seconds: float = STARTS_SECONDS) -> Any:
@@ -67,15 +67,13 @@ class ClientProgram:
 
         def look() -> list[Any]:
             found = [line[fact] for line in self.seen() if fact in line]
-            assert found or self.program.status in (None, 0), self.program.last_words()
+            assert found or self.program.status in (None, 0), self.program.log_tail()
             return found
 
-        return eventually(look, within_seconds=within_seconds, what=lambda: f"{fact!r} of {self.program.last_words()}")[
-            0
-        ]
+        return eventually(look, within_seconds=within_seconds, what=lambda: f"{fact!r} of {self.program.log_tail()}")[0]
 
     def finish(self, within_seconds: float = 60.0) -> dict[str, Any]:
         """Wait for its end, which must be a success, and return all facts it said."""
         status = self.program.wait(within_seconds)
-        assert status == 0, self.program.last_words()
+        assert status == 0, self.program.log_tail()
         return {fact: value for line in self.seen() for fact, value in line.items()}

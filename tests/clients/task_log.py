@@ -3,7 +3,7 @@
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 
-from chaos.harness.committed_log import Decided, Replay
+from chaos.harness.committed_log import AppliedOperation, Replay
 
 HAND_OUTS = ("tasks.admit", "messages.receive")
 HAND_BACKS = ("messages.complete", "messages.nack")
@@ -14,7 +14,7 @@ class Deliveries:
     """Of one message or task. tokens: oldest first. accepted: the hand-backs that counted, with their token."""
 
     tokens: list[str] = field(default_factory=list)
-    accepted: list[tuple[str, Decided]] = field(default_factory=list)
+    accepted: list[tuple[str, AppliedOperation]] = field(default_factory=list)
 
 
 def deliveries(replay: Replay) -> dict[str, Deliveries]:
@@ -22,7 +22,7 @@ def deliveries(replay: Replay) -> dict[str, Deliveries]:
     anything counted behind a completion."""
     found: defaultdict[str, Deliveries] = defaultdict(Deliveries)
     given: set[str] = set()
-    for decided in replay.decided.values():
+    for decided in replay.operations.values():
         if decided.status >= 300 or decided.replayed:
             continue
         if decided.name in HAND_OUTS and decided.body:
@@ -51,7 +51,7 @@ def refused_late(replay: Replay) -> Counter[str]:
     """How many calls with a token that was not the newest any more were refused as such, by operation."""
     return Counter(
         decided.name
-        for decided in replay.decided.values()
+        for decided in replay.operations.values()
         if decided.name in (*HAND_BACKS, "messages.renew")
         and decided.status == 409
         and decided.body["error"]["code"] == "STALE_CLAIM"

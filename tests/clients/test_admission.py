@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 
 from chaos.harness.cluster import Cluster
-from chaos.harness.concurrency import Hold, most
+from chaos.harness.concurrency import Hold, peak_units
 from runstate_statemachine.schema.types import time_ms
 from tests.clients.ceilings import all_holds, holds
-from tests.clients.crowd import Crowd
+from tests.clients.crowd import WorkerGroup
 from tests.clients.jobs import lives, require_sound, require_told_truly, said
 from tests.clients.looking import events, row
 from tests.clients.program import ClientProgram
@@ -39,7 +39,10 @@ def _outstanding(programs: Iterable[ClientProgram]) -> list[Hold]:
         numbers = [line["hold"].partition("/")[0] for line in program.seen() if "took" in line]
         for task, hold in zip(numbers, holds(program), strict=True):
             of_task.setdefault(task, []).append(hold)
-    return [Hold(min(hold.took for hold in some), max(hold.gave for hold in some), 1) for some in of_task.values()]
+    return [
+        Hold(min(hold.acquired_ns for hold in some), max(hold.released_ns for hold in some), 1)
+        for some in of_task.values()
+    ]
 
 
 @pytest.mark.timeout(600)
@@ -66,7 +69,7 @@ def test_no_cap_is_exceeded_and_every_page_is_done(
     # Some are handed back for another try, which needs it all once more but the slot of the work limit.
     jobs = [{"number": number, "ms": 300, "good": 1 + (number % 4 == 1)} for number in range(10)]
     jobs[2]["until"] = [str(tmp_path / "may end")]
-    with Crowd(space, tmp_path) as crowd:
+    with WorkerGroup(space, tmp_path) as crowd:
         wait_ms = 20_000 if version == "0.2.0" else 0
         workers = [
             crowd.start(version, "admit_on_and_on.py", node, name, run, LEASE_SECONDS, wait_ms) for node in nodes * 2
@@ -89,8 +92,8 @@ def test_no_cap_is_exceeded_and_every_page_is_done(
     require_told_truly(found, workers, [dead])
 
     lease_ns = LEASE_SECONDS * 1_000_000_000
-    assert most(all_holds(workers, lease_ns)) == BROWSERS, "never more, and all of them at times"
-    assert most(_outstanding(workers)) <= OUTSTANDING
+    assert peak_units(all_holds(workers, lease_ns)) == BROWSERS, "never more, and all of them at times"
+    assert peak_units(_outstanding(workers)) <= OUTSTANDING
     starts = [event for life in found.values() for event in life if event["type"] == "task.started"]
     taken = [
         (time_ms(datetime.fromisoformat(event["createdAt"])), event["payload"]["units"])
@@ -115,14 +118,14 @@ def test_a_work_limit_counts_what_is_retried(shared_cluster: Cluster, tmp_path: 
     limit = {"name": "pipeline", "scopeId": run, "maxOutstanding": OUTSTANDING}
     space.do(nodes[1], "POST", "/work-limits", limit)
     jobs = [{"number": number, "ms": 20, "good": 4} for number in range(12)]
-    with Crowd(space, tmp_path) as crowd:
+    with WorkerGroup(space, tmp_path) as crowd:
         workers = [crowd.start("0.2.0", "admit_on_and_on.py", node, name, run, 30, 1_000) for node in nodes * 2]
         producer = crowd.start(
             "0.2.0", "admit_submit.py", nodes[2], name, run, json.dumps(jobs), json.dumps({"work_limit": "pipeline"})
         )
         assert {one["state"] for one in producer.finish()["results"]} == {"SUCCEEDED"}
         crowd.terminate()
-    assert most(_outstanding(workers)) == OUTSTANDING, "never more, and all of them at times"
+    assert peak_units(_outstanding(workers)) == OUTSTANDING, "never more, and all of them at times"
     assert len(said(workers, "began")) == 4 * 12
     (shown,) = space.do(nodes[1], "GET", "/work-limits")["workLimits"]
     assert shown["outstanding"] == 0

@@ -8,7 +8,7 @@ from urllib.parse import quote
 import pytest
 
 from chaos.harness.cluster import Cluster, Space
-from tests.clients.crowd import Crowd
+from tests.clients.crowd import WorkerGroup
 from tests.clients.looking import events
 from tests.clients.program import ClientProgram
 
@@ -23,7 +23,7 @@ def run() -> str:
     return f"barriers {next(_names)}"
 
 
-def _check_meetings(crowd: Crowd, members: int) -> int:
+def _check_meetings(crowd: WorkerGroup, members: int) -> int:
     """Nobody went on before all had come. Returns how many meetings were complete."""
     came: dict[int, list[int]] = defaultdict(list)
     went: dict[int, list[int]] = defaultdict(list)
@@ -43,7 +43,7 @@ def _check_meetings(crowd: Crowd, members: int) -> int:
 def test_workers_at_all_nodes_go_on_together_also_over_a_leaders_death(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, run: str
 ) -> None:
-    with Crowd(shared_space, tmp_path, RUNSTATE_RUN=run) as crowd:
+    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=run) as crowd:
         for node in shared_cluster.followers():
             for _ in range(2):
                 crowd.start("0.3.0", "together_rounds.py", node, "größe/1 %", 4)
@@ -92,7 +92,7 @@ def test_barriers_hold_over_a_leaders_death(shared_cluster: Cluster, shared_spac
     made = [{"method": "POST", "path": "/barriers", "body": body}] * ROUNDS
     results = shared_space.do(node, "POST", "/batch", {"operations": made})["results"]
     barriers = [result["body"]["id"] for result in results]
-    with Crowd(shared_space, tmp_path) as crowd:
+    with WorkerGroup(shared_space, tmp_path) as crowd:
         for version, follower in zip(("0.1.1", "0.2.0"), shared_cluster.followers(), strict=True):
             for number in range(2):
                 crowd.start(version, "barrier_rounds.py", follower, scope, f"{follower.id}-{number}", *barriers)

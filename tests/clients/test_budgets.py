@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from chaos.harness.cluster import Cluster, Node, Space
-from chaos.harness.concurrency import NEVER_NS, most
+from chaos.harness.concurrency import NEVER_NS, peak_units
 from tests.clients.ceilings import all_holds
-from tests.clients.crowd import Crowd
+from tests.clients.crowd import WorkerGroup
 from tests.clients.looking import events, row
 from tests.clients.program import ClientProgram
 from tests.statemachine.support.ledger import Ledger
@@ -56,7 +56,7 @@ def test_deaths_of_a_leader_and_a_worker_lose_no_money_and_make_none(
     limit = 12_000  # a fast machine's workers spend 3,000 before the dead leader is back
     _make(shared_space, shared_cluster.nodes[0], name, limit)
     first, second = shared_cluster.followers()
-    with Crowd(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
+    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
         for node in (first, second):
             crowd.start("0.3.0", "budget_on_and_on.py", node, name, 10, 7)
             crowd.start("0.3.0", "budget_on_and_on.py", node, name, 10, 10)
@@ -72,7 +72,7 @@ def test_deaths_of_a_leader_and_a_worker_lose_no_money_and_make_none(
             program.seen()[-2:] == [{"exceeded": "INSUFFICIENT_BUDGET"}, {"done": True}] for program in crowd.living
         )
     # Whoever died holds what it reserved until it would have to be settled, which is an hour away.
-    highest = most(all_holds(crowd.programs, NEVER_NS // 2))
+    highest = peak_units(all_holds(crowd.programs, NEVER_NS // 2))
     assert limit - 25 < highest <= limit
     books = _books(shared_space, shared_cluster.nodes[0], name)
     assert books.limit - books.spent - books.reserved < 25, "enough for the one that was refused last, when none held"
@@ -86,7 +86,7 @@ def test_workers_that_spend_the_last_of_a_budget_at_once(
 ) -> None:
     """Each call costs more than it reserves: charged is what there is, and not a cent above."""
     _make(shared_space, shared_cluster.nodes[0], name, 200)
-    with Crowd(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
+    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
         for node in shared_cluster.nodes:
             crowd.start("0.3.0", "budget_on_and_on.py", node, name, 7, 23)
             crowd.start("0.3.0", "budget_on_and_on.py", node, name, 3, 1)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from chaos.harness.cluster import Cluster, Node, Space
-from tests.clients.crowd import Crowd
+from tests.clients.crowd import WorkerGroup
 from tests.clients.jobs import ENDS, Lives, lives, require_sound, said
 from tests.clients.looking import events
 from tests.clients.program import ClientProgram
@@ -25,11 +25,11 @@ def name() -> str:
     return f"gather/ü {next(_names)}"
 
 
-def _worker(crowd: Crowd, node: Node, name: str, kind: str = "plain", **options: Any) -> ClientProgram:
+def _worker(crowd: WorkerGroup, node: Node, name: str, kind: str = "plain", **options: Any) -> ClientProgram:
     return crowd.start("0.3.0", "queue_serve.py", node, name, kind, json.dumps({**LEASE, **options}))
 
 
-def _gather(crowd: Crowd, node: Node, name: str, jobs: list[dict[str, Any]], **want: Any) -> ClientProgram:
+def _gather(crowd: WorkerGroup, node: Node, name: str, jobs: list[dict[str, Any]], **want: Any) -> ClientProgram:
     return crowd.start("0.3.0", "queue_gather.py", node, name, json.dumps(jobs), json.dumps(want))
 
 
@@ -60,7 +60,7 @@ def test_enough_is_gathered(
         (jobs, {"need": 3, "accept": [1, 2]}, {"too many results were rejected", "not enough results were accepted"}),
         (failing, {"need": 5}, {"handler_error: ValueError: try 2 is bad ✗"}),
     ]
-    with Crowd(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
+    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
         for node, kind in ((first, "plain"), (second, "async")):
             _worker(crowd, node, name, kind, attempts=2)
         programs = [_gather(crowd, third, name, items, plain=plain, **want) for items, want, _ in cases]
@@ -109,7 +109,7 @@ def test_the_workers_of_what_is_left_over_serve_on(
     first, second, third = shared_cluster.nodes
     never = str(tmp_path / "never")
     jobs = [{"number": "quick"}, *({"number": number, "until": [never]} for number in range(6))]
-    with Crowd(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
+    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
         workers = [
             _worker(crowd, node, name, kind, concurrency=2) for node, kind in ((first, "plain"), (second, "async"))
         ]
@@ -138,7 +138,7 @@ def test_a_gather_that_takes_too_long_leaves_nothing_behind(
     first, second, third = shared_cluster.nodes
     never = str(tmp_path / "never")
     jobs = [{"number": number, "until": [never]} for number in range(4)]
-    with Crowd(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
+    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
         assert _gather(crowd, second, name, jobs, timeout=0.5).finish() == {"error": "TimeoutError"}
         assert _ends(lives(shared_space, first, name)) == [("cancelled", "scope_cancelled")] * 4
         worker = _worker(crowd, first, name)
@@ -158,7 +158,7 @@ def test_a_stopped_child_run_does_not_stop_the_workers_of_its_parent(
 ) -> None:
     first, second, third = shared_cluster.nodes
     may_end = tmp_path / "may end"
-    with Crowd(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
+    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
         worker = _worker(crowd, first, name)
         producer = crowd.start("0.3.0", "queue_child.py", second, name, may_end)
         running, pending = producer.wait_for("sent")
@@ -189,7 +189,7 @@ def test_a_stopped_child_run_does_not_stop_the_workers_of_its_parent(
 def test_a_leaders_death_is_no_event_for_those_who_gather(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str
 ) -> None:
-    with Crowd(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
+    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
         for node in shared_cluster.followers():
             for kind in ("plain", "async"):
                 _worker(crowd, node, name, kind, concurrency=3)

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from chaos.harness.cluster import Cluster, Space
-from tests.clients.crowd import Crowd
+from tests.clients.crowd import WorkerGroup
 
 ROUNDS = 3
 
@@ -20,7 +20,7 @@ def test_once_sees_no_error(shared_cluster: Cluster, shared_space: Space, tmp_pa
         return executions.read_text().splitlines()
 
     for number in range(ROUNDS):
-        with Crowd(shared_space, tmp_path / f"round-{number}", RUNSTATE_RUN=f"round {number}") as crowd:
+        with WorkerGroup(shared_space, tmp_path / f"round-{number}", RUNSTATE_RUN=f"round {number}") as crowd:
             for node in shared_cluster.followers():
                 crowd.start("0.3.0", "once_on_and_on.py", node, f"round-{number}-{node.id}", executions)
             crowd.over_a_leaders_death(lambda: len(done()), 20)
@@ -30,7 +30,7 @@ def test_once_sees_no_error(shared_cluster: Cluster, shared_space: Space, tmp_pa
 
 @pytest.mark.timeout(600)
 def test_a_claim_renewed_by_its_client_is_kept(shared_cluster: Cluster, shared_space: Space, tmp_path: Path) -> None:
-    with Crowd(shared_space, tmp_path) as crowd:
+    with WorkerGroup(shared_space, tmp_path) as crowd:
         for version, node in zip(("0.1.1", "0.2.0"), shared_cluster.followers(), strict=True):
             crowd.start(version, "claim_on_and_on.py", node, node.id)
         crowd.over_a_leaders_death(lambda: min(len(program.seen()) for program in crowd.programs), 20)

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from chaos.harness.cluster import Cluster, Space
-from chaos.harness.concurrency import most
+from chaos.harness.concurrency import peak_units
 from tests.clients.ceilings import all_holds
-from tests.clients.crowd import Crowd
+from tests.clients.crowd import WorkerGroup
 from tests.clients.jobs import said
 from tests.clients.looking import row
 from tests.clients.program import ClientProgram
@@ -147,7 +147,7 @@ def test_consumers_of_both_releases_share_a_mailbox(
     first, second, third = shared_cluster.nodes
     box = shared_space.do(first, "POST", "/mailboxes", {"name": name})["id"]
     scope_id = shared_space.do(first, "POST", "/scopes", {})["id"]
-    with Crowd(shared_space, tmp_path) as crowd:
+    with WorkerGroup(shared_space, tmp_path) as crowd:
         consumers = [
             crowd.start("0.1.1", "consume.py", first, name, scope_id, 30),
             crowd.start("0.2.0", "consume.py", second, name, scope_id, 30),
@@ -186,7 +186,7 @@ def test_deaths_of_a_leader_and_a_consumer_lose_no_message(
     first, second = shared_cluster.followers()
     box = shared_space.do(first, "POST", "/mailboxes", {"name": name})["id"]
     scope_id = shared_space.do(first, "POST", "/scopes", {})["id"]
-    with Crowd(shared_space, tmp_path) as crowd:
+    with WorkerGroup(shared_space, tmp_path) as crowd:
         consumers = [
             crowd.start(version, "consume.py", node, name, scope_id, 5)
             for version in ("0.1.1", "0.2.0")
@@ -232,7 +232,7 @@ def test_an_inbox_is_handled_in_order_whoever_dies(
     box = shared_space.do(nodes[0], "POST", "/mailboxes", {"name": name, "mode": "INBOX"})["id"]
     runs = [shared_space.do(nodes[0], "POST", "/scopes", {})["id"] for _ in range(2)]
     may_end = tmp_path / "may end"
-    with Crowd(shared_space, tmp_path) as crowd:
+    with WorkerGroup(shared_space, tmp_path) as crowd:
         of_run = {
             run: [
                 crowd.start(version, "consume.py", node, name, run, 5) for version, node in zip(mix, nodes, strict=True)
@@ -260,7 +260,7 @@ def test_an_inbox_is_handled_in_order_whoever_dies(
     for run, consumers in of_run.items():
         held = all_holds(consumers, 3_000_000_000)  # of the lease of the dead one, surely
         assert len(held) == 20 + 4 + (run == runs[0])
-        assert most(held) == 1, "one at a time"
+        assert peak_units(held) == 1, "one at a time"
         ended = said(consumers, "ended")
         assert sorted(line["ended"] for line in ended) == list(range(20))
         took = {line["hold"]: line["took"] for line in said(consumers, "took")}

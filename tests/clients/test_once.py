@@ -184,7 +184,7 @@ def test_a_run_is_watched(shared_cluster: Cluster, shared_space: Space, tmp_path
             return not watcher.program.alive
 
         # It begins to watch a moment after it joined; what it sees is whole from its first event on.
-        eventually(saw_enough, within_seconds=20, what=watcher.program.last_words)
+        eventually(saw_enough, within_seconds=20, what=watcher.program.log_tail)
         seen = watcher.finish()["seen"]
     assert all(aware for _, _, aware in seen)
     completed = [key for kind, key, _ in seen if kind == "once.completed"]

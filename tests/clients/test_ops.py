@@ -10,7 +10,7 @@ import pytest
 
 from chaos.harness.cluster import Cluster, Space
 from chaos.harness.waiting import eventually
-from tests.clients.crowd import Crowd
+from tests.clients.crowd import WorkerGroup
 from tests.clients.looking import process_of, row
 from tests.clients.program import ClientProgram
 
@@ -31,7 +31,7 @@ def test_the_status_of_a_run_with_workers_at_all_nodes(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, run: str, end: str
 ) -> None:
     first, second, third = shared_cluster.nodes
-    with Crowd(shared_space, tmp_path, RUNSTATE_RUN=run) as crowd:
+    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=run) as crowd:
         watcher = crowd.start("0.3.0", "status_on_and_on.py", third, run)
 
         def shows(holding: dict[int, int], waiting: list[list[Any]]) -> None:
@@ -85,7 +85,7 @@ def test_who_may_not_read_sees_the_state_of_a_run_and_no_workers(
         watcher.wait_for("status")
         scope = space.do(second, "PUT", f"/runs/{quote(run)}", {})["id"]
         space.do(second, "POST", "/claims", {**held, "scopeId": scope})
-        eventually(lambda: len(watcher.seen()) > 5, within_seconds=20, what=watcher.program.last_words)
+        eventually(lambda: len(watcher.seen()) > 5, within_seconds=20, what=watcher.program.log_tail)
         space.do(second, "POST", f"/scopes/{scope}/cancel", {})
         assert watcher.finish()["done"]
     assert {(*line["status"]["workers"], *line["status"]["waiting"]) for line in watcher.seen()[:-1]} == {()}
@@ -178,7 +178,7 @@ def test_many_set_up_the_same_at_once(shared_cluster: Cluster, tmp_path: Path) -
         "unknown": "NOT_FOUND",
         "new": "fine",
     }
-    with Crowd(space, tmp_path) as crowd:
+    with WorkerGroup(space, tmp_path) as crowd:
         for node in shared_cluster.nodes * 2:
             crowd.start("0.3.0", "setup_all.py", node)
         assert [program.finish() for program in crowd.programs] == [expected] * 6
@@ -198,7 +198,7 @@ def test_who_may_not_configure_checks_what_others_have_set_up(shared_cluster: Cl
     with ClientProgram("0.3.0", "setup_all.py", space, first, tmp_path, name="owner") as owner:
         assert owner.finish()["all"] == "fine"
     given = {"name": "worker", "permissions": ["work"]}
-    key = first.operate("POST", f"/spaces/{space.id}/keys", given).body["key"]
+    key = first.operator_call("POST", f"/spaces/{space.id}/keys", given).body["key"]
     worker = Space(shared_cluster, space.id, key)
     with ClientProgram("0.3.0", "setup_all.py", worker, second, tmp_path, name="worker") as program:
         seen = program.finish()

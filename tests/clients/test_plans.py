@@ -12,7 +12,7 @@ from tests.clients.program import ClientProgram
 def planned(cluster: Cluster, **plan: int) -> tuple[Space, str]:
     """A space of an organization with that plan, and the path of the organization."""
     node = cluster.nodes[0]
-    organization = node.operate("POST", "/organizations", {"name": "acme", "plan": plan}).body["id"]
+    organization = node.operator_call("POST", "/organizations", {"name": "acme", "plan": plan}).body["id"]
     return cluster.space(permissions=("work", "read"), organization=organization), f"/organizations/{organization}"
 
 
@@ -32,7 +32,7 @@ def test_an_agent_waits_for_room_and_hears_of_the_end(
         assert program.wait_for("crowded") == [limited, "CONCURRENCY_LIMITED"]
         assert program.wait_for("exhausted") == [limited, "OPERATIONS_EXHAUSTED"]
         assert program.wait_for("handed back") is True
-        assert third.operate("PATCH", organization, {"suspended": True}).status == 200
+        assert third.operator_call("PATCH", organization, {"suspended": True}).status == 200
         assert program.finish()["suspended"] == [refused, "SPACE_SUSPENDED"]
 
 

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from chaos.harness.cluster import Cluster, Node, Space
-from chaos.harness.concurrency import most
+from chaos.harness.concurrency import peak_units
 from chaos.harness.waiting import eventually
 from tests.clients.ceilings import LEASE_NS, all_holds, holds
-from tests.clients.crowd import Crowd
+from tests.clients.crowd import WorkerGroup
 from tests.clients.looking import events, process_of, row
 from tests.clients.program import ClientProgram
 from tests.clients.released import OURS
@@ -32,12 +32,12 @@ def pool() -> str:
     return f"pool {next(_names)}"
 
 
-def _kept(crowd: Crowd, node: Node, pool: str, slots: int) -> ClientProgram:
+def _kept(crowd: WorkerGroup, node: Node, pool: str, slots: int) -> ClientProgram:
     """A worker that holds one unit until it is told to end, or has lost it."""
     return crowd.start("0.3.0", "slots_hold.py", node, pool, slots)
 
 
-def _worker(crowd: Crowd, version: str, node: Node, pool: str, slots: int, units: int = 1) -> ClientProgram:
+def _worker(crowd: WorkerGroup, version: str, node: Node, pool: str, slots: int, units: int = 1) -> ClientProgram:
     """A worker that takes and gives back units on and on."""
     if version == "0.3.0":
         return crowd.start(version, "slots_on_and_on.py", node, pool, slots)
@@ -50,12 +50,12 @@ def _worker(crowd: Crowd, version: str, node: Node, pool: str, slots: int, units
 def test_slots_are_shared_by_processes_at_all_nodes(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, run: str
 ) -> None:
-    with Crowd(shared_space, tmp_path, RUNSTATE_RUN=run) as crowd:
+    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=run) as crowd:
         for node in shared_cluster.nodes:
             for units in (1, 3):
                 crowd.start("0.3.0", "slots_many.py", node, 2, 4, units)
         assert [program.finish()["done"] for program in crowd.programs] == [6] * 6
-    assert most(all_holds(crowd.programs)) == 4, "never more, and all of them at times"
+    assert peak_units(all_holds(crowd.programs)) == 4, "never more, and all of them at times"
     found = row(shared_space, shared_cluster.nodes[0], "permits", "größe/1 %")
     assert (found["unitsInUse"], found["waiting"], found["grants"]) == (0, 0, [])
     assert not events(shared_space, shared_cluster.nodes[1], "grant.lapsed", "größe/1 %")
@@ -64,7 +64,7 @@ def test_slots_are_shared_by_processes_at_all_nodes(
 def test_workers_of_all_releases_share_a_pool(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, run: str, pool: str
 ) -> None:
-    with Crowd(shared_space, tmp_path, RUNSTATE_RUN=run) as crowd:
+    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=run) as crowd:
         holders = [
             crowd.start(version, "pool_on_and_on.py", node, pool, 3, units, 6)
             for version, node in zip(("0.1.1", "0.2.0"), shared_cluster.nodes, strict=False)
@@ -75,7 +75,7 @@ def test_workers_of_all_releases_share_a_pool(
         crowd.until(lambda: all(len(holds(program)) >= 6 for program in slots))
         assert [program.program.terminate() for program in slots] == [0, 0]
         assert all(program.finish()["done"] for program in holders)
-    assert most(all_holds(crowd.programs)) == 3
+    assert peak_units(all_holds(crowd.programs)) == 3
 
 
 @pytest.mark.timeout(600)
@@ -84,7 +84,7 @@ def test_deaths_of_a_leader_and_a_worker_break_no_ceiling_and_lose_no_slot(
 ) -> None:
     leader = shared_cluster.leader()
     first, second = shared_cluster.followers()
-    with Crowd(shared_space, tmp_path, RUNSTATE_RUN=run) as crowd:
+    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=run) as crowd:
         keeper = _kept(crowd, first, pool, 3)
         keeper.wait_for("took", within_seconds=40)
         for version, node in (("0.1.1", first), ("0.2.0", second), *[("0.3.0", node) for node in (first, second)] * 2):
@@ -97,7 +97,7 @@ def test_deaths_of_a_leader_and_a_worker_break_no_ceiling_and_lose_no_slot(
         crowd.terminate()
         assert "gave" in keeper.seen()[-1]
     found = all_holds(crowd.programs)
-    assert most(found) == 3
+    assert peak_units(found) == 3
     eventually(
         lambda: row(shared_space, leader, "permits", pool)["unitsInUse"] == 0, within_seconds=15, what="all given back"
     )
@@ -116,7 +116,7 @@ def test_deaths_of_a_leader_and_a_worker_break_no_ceiling_and_lose_no_slot(
 def test_a_killed_workers_units_come_back_when_its_lease_has_run_out(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, run: str, pool: str, version: str
 ) -> None:
-    with Crowd(shared_space, tmp_path, RUNSTATE_RUN=run) as crowd:
+    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=run) as crowd:
         workers = [_worker(crowd, version, node, pool, 2) for node in shared_cluster.nodes]
         dying = _worker(crowd, version, shared_cluster.nodes[0], pool, 2)
 
@@ -128,12 +128,12 @@ def test_a_killed_workers_units_come_back_when_its_lease_has_run_out(
             dying.program.resume()
             return False
 
-        eventually(holds_one, within_seconds=30, what=dying.program.last_words)
+        eventually(holds_one, within_seconds=30, what=dying.program.log_tail)
         crowd.kill(dying)
         last = holds(dying)[-1]
-        crowd.until(lambda: most(hold for hold in all_holds(workers) if hold.took > last.took) == 2)
+        crowd.until(lambda: peak_units(hold for hold in all_holds(workers) if hold.acquired_ns > last.acquired_ns) == 2)
         crowd.terminate()
-    assert most(all_holds(crowd.programs)) == 2
+    assert peak_units(all_holds(crowd.programs)) == 2
     assert len(events(shared_space, shared_cluster.nodes[0], "grant.lapsed", pool)) == 1
 
 
@@ -142,7 +142,7 @@ def test_a_place_in_line_whose_worker_was_killed_passes_on(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, run: str, pool: str
 ) -> None:
     first, second, third = shared_cluster.nodes
-    with Crowd(shared_space, tmp_path, RUNSTATE_RUN=run) as crowd:
+    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=run) as crowd:
 
         def in_line(waiting: int) -> None:
             crowd.until(lambda: row(shared_space, first, "permits", pool)["waiting"] == waiting)
@@ -159,7 +159,7 @@ def test_a_place_in_line_whose_worker_was_killed_passes_on(
         heir.wait_for("took", within_seconds=30)
         crowd.terminate()
     (gave,) = [line["gave"] for line in holder.seen() if "gave" in line]
-    assert holds(heir)[0].took - gave >= 10_000_000_000
+    assert holds(heir)[0].acquired_ns - gave >= 10_000_000_000
     signalled = events(shared_space, first, "permit.waiter-signaled", pool)
     assert [process_of(event["payload"]["holder"]) for event in signalled] == [dying.program.pid, heir.program.pid]
     assert row(shared_space, first, "permits", pool)["waiting"] == 0
@@ -170,14 +170,14 @@ def test_a_worker_that_slept_past_its_lease_hears_it_and_takes_nothing_from_the_
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, run: str, pool: str
 ) -> None:
     first, second, third = shared_cluster.nodes
-    with Crowd(shared_space, tmp_path, RUNSTATE_RUN=run) as crowd:
+    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=run) as crowd:
         sleeper = _kept(crowd, first, pool, 1)
         sleeper.wait_for("took")
         sleeper.program.pause()
         heir = _kept(crowd, second, pool, 1)
         heir.wait_for("took")
         (asked,) = [line["asked"] for line in sleeper.seen() if "asked" in line]
-        assert holds(heir)[0].took >= asked + LEASE_NS
+        assert holds(heir)[0].acquired_ns >= asked + LEASE_NS
         sleeper.program.resume()
         assert sleeper.finish()["lost"] == "LEASE_LOST"
         # Its late release is of no effect on the unit that another holds.

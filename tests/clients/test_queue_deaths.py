@@ -15,10 +15,10 @@ import pytest
 
 from chaos.harness.cluster import Cluster, Node, Space
 from chaos.harness.committed_log import Replay, committed_log
-from chaos.harness.concurrency import most
+from chaos.harness.concurrency import peak_units
 from chaos.harness.waiting import eventually
 from tests.clients.ceilings import all_holds
-from tests.clients.crowd import Crowd
+from tests.clients.crowd import WorkerGroup
 from tests.clients.jobs import (
     ENDS,
     by_key,
@@ -58,7 +58,7 @@ class Workers:
     """Some at each node, of which every now and then one is killed, and replaced."""
 
     def __init__(
-        self, crowd: Crowd, name: str, places: list[tuple[Node, bool]], version: str = "0.3.0", **options: Any
+        self, crowd: WorkerGroup, name: str, places: list[tuple[Node, bool]], version: str = "0.3.0", **options: Any
     ) -> None:
         """places: the node of each, and whether it survives. options: of the queue, beside those of all."""
         self._version = version
@@ -119,7 +119,7 @@ class Workers:
 @pytest.mark.parametrize("version", ["0.3.0", OURS])
 def test_every_job_has_exactly_one_result(cluster: Cluster, space: Space, tmp_path: Path, version: str) -> None:
     name = "deaths/ü"
-    with Crowd(space, tmp_path, RUNSTATE_RUN=name, mortal=DIED) as crowd:
+    with WorkerGroup(space, tmp_path, RUNSTATE_RUN=name, mortal=DIED) as crowd:
         leader, (first, second) = cluster.leader(), cluster.followers()
         places = [(first, True), (second, True), (first, True), (second, True), (leader, False)]
         workers = Workers(crowd, name, places, version)
@@ -190,7 +190,7 @@ def test_deaths_break_no_ceiling_of_what_jobs_need(cluster: Cluster, space: Spac
     money = {"name": "budget", "currency": "USD", "scale": 2, "limitMinor": "100000"}
     budget = space.do(cluster.nodes[0], "POST", "/budgets", money)["id"]
     needs = {"slots": "pool", "limit": "quota", "budget": {"name": "budget", "reserve": "0.30"}}
-    with Crowd(space, tmp_path, RUNSTATE_RUN=name, mortal=DIED) as crowd:
+    with WorkerGroup(space, tmp_path, RUNSTATE_RUN=name, mortal=DIED) as crowd:
         leader, (first, second) = cluster.leader(), cluster.followers()
         places = [(first, True), (second, True), (first, True), (second, True), (leader, False)]
         workers = Workers(crowd, name, places, **needs)
@@ -211,7 +211,7 @@ def test_deaths_break_no_ceiling_of_what_jobs_need(cluster: Cluster, space: Spac
     require_sound(found)
     require_told_truly(found, workers.all, [*workers.dead, *workers.stranded])
     # When the dead were given what they held they could not tell: for a part of their lease they surely had it.
-    assert most(all_holds(workers.all, 3_000_000_000)) == slots, "never more, and all of them at times"
+    assert peak_units(all_holds(workers.all, 3_000_000_000)) == slots, "never more, and all of them at times"
     starts = sum(event["type"] == "task.started" for life in found.values() for event in life)
     taken = Counter(event["createdAt"][:19] for event in events(space, first, "allowance.consumed"))
     assert taken.total() == starts
@@ -240,7 +240,7 @@ def test_a_late_completion_is_refused_and_changes_nothing(cluster: Cluster, spac
     space.do(second, "PUT", f"/mailboxes/by-name/{named(name)}", {})
     awake, may_end = tmp_path / "awake", tmp_path / "may end"
     jobs = [{"number": number, "until": [str(awake), str(may_end)]} for number in range(3)]
-    with Crowd(space, tmp_path, RUNSTATE_RUN=name) as crowd:
+    with WorkerGroup(space, tmp_path, RUNSTATE_RUN=name) as crowd:
         sleepers = [
             crowd.start("0.3.0", "queue_serve.py", first, name, "async", json.dumps({"lease": LEASE})),
             crowd.start("0.2.0", "admit_on_and_on.py", second, name, scope_id, 5, 1_000),
@@ -292,7 +292,7 @@ def test_a_job_that_ends_every_worker_fails_in_the_end(cluster: Cluster, space: 
     node = cluster.nodes[1]
     jobs = [{"number": "poison", "dies": 99}, *({"number": number} for number in range(5))]
     options = json.dumps({"lease": LEASE, "attempts": 2})
-    with Crowd(space, tmp_path, RUNSTATE_RUN=name, mortal=DIED) as crowd:
+    with WorkerGroup(space, tmp_path, RUNSTATE_RUN=name, mortal=DIED) as crowd:
         workers = [crowd.start("0.3.0", "queue_serve.py", node, name, "plain", options)]
         producer = crowd.start("0.3.0", "queue_send.py", cluster.nodes[2], name, "async", json.dumps(jobs), "{}")
 

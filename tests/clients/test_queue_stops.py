@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from chaos.harness.cluster import Cluster, Node, Space
-from tests.clients.crowd import Crowd
+from tests.clients.crowd import WorkerGroup
 from tests.clients.jobs import lives, require_sound, said
 from tests.clients.looking import named, waiting
 from tests.clients.program import ClientProgram
@@ -28,7 +28,7 @@ def name() -> str:
 
 
 def _serve(
-    crowd: Crowd, node: Node, name: str, kind: str = "plain", *, version: str = "0.3.0", **options: object
+    crowd: WorkerGroup, node: Node, name: str, kind: str = "plain", *, version: str = "0.3.0", **options: object
 ) -> ClientProgram:
     return crowd.start(version, "queue_serve.py", node, name, kind, json.dumps(options))
 
@@ -37,7 +37,9 @@ def _in_seconds(seconds: float) -> str:
     return (datetime.now(UTC) + timedelta(seconds=seconds)).isoformat()
 
 
-def _crowd_that_waits(crowd: Crowd, space: Space, name: str, scope_id: str, nodes: list[Node]) -> list[ClientProgram]:
+def _crowd_that_waits(
+    crowd: WorkerGroup, space: Space, name: str, scope_id: str, nodes: list[Node]
+) -> list[ClientProgram]:
     """At each of these nodes a worker of each kind and release, all of which wait for something to come."""
     space.do(nodes[0], "PUT", f"/mailboxes/by-name/{named(name)}", {})
     crowd.until(lambda: not waiting(nodes))  # nobody of an earlier test
@@ -56,7 +58,7 @@ def test_the_end_of_a_run_ends_those_who_wait_in_it(
     # A deadline comes whether they are ready or not: so there it is few of them.
     deadline, places = ({"deadline": _in_seconds(9)}, nodes[:1]) if end == "deadline" else ({}, nodes)
     scope_id = shared_space.do(nodes[0], "PUT", f"/runs/{named(name)}", deadline)["id"]
-    with Crowd(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
+    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
         workers = _crowd_that_waits(crowd, shared_space, name, scope_id, places)
         if end != "deadline":
             shared_space.do(nodes[1], "POST", f"/scopes/{scope_id}/{end}")
@@ -71,7 +73,7 @@ def test_what_runs_at_the_end_of_its_run_is_still_recorded(
 ) -> None:
     first, second, third = shared_cluster.nodes
     may_end = tmp_path / "may end"
-    with Crowd(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
+    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
         worker = _serve(crowd, first, name)
         jobs = [{"number": number, "until": [str(may_end)]} for number in range(2)]
         producer = crowd.start("0.3.0", "queue_send.py", second, name, "send", json.dumps(jobs), "{}")
@@ -109,7 +111,7 @@ def test_a_worker_that_is_gone_takes_no_job(
 ) -> None:
     """Its place in line goes with it: what comes then is somebody else's at once, at its first attempt."""
     nodes = shared_cluster.nodes
-    with Crowd(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
+    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
         crowd.until(lambda: not waiting(nodes))  # nobody of an earlier test
         leavers = [_serve(crowd, node, name, version=version) for node in nodes for version in ("0.3.0", OURS)]
         crowd.until(lambda: waiting(nodes) == 6)
@@ -131,7 +133,7 @@ def test_a_worker_that_is_told_to_end_finishes_what_it_has(
 ) -> None:
     first, second, _ = shared_cluster.nodes
     may_end = tmp_path / "may end"
-    with Crowd(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
+    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
         worker = _serve(crowd, first, name, version=version, concurrency=3)
         jobs = [{"number": number, "until": [str(may_end)]} for number in range(5)]
         producer = crowd.start("0.3.0", "queue_send.py", second, name, "send", json.dumps(jobs), "{}")

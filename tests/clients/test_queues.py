@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from chaos.harness.cluster import Cluster, Node, Space
-from chaos.harness.concurrency import most
+from chaos.harness.concurrency import peak_units
 from tests.clients.ceilings import all_holds
-from tests.clients.crowd import Crowd
+from tests.clients.crowd import WorkerGroup
 from tests.clients.jobs import by_key, lives, require_result, require_sound, require_told_truly, said
 from tests.clients.looking import events, named, process_of, row
 from tests.clients.program import ClientProgram
@@ -28,7 +28,7 @@ def name() -> str:
 
 
 def _worker(
-    crowd: Crowd, node: Node, name: str, kind: str = "plain", *, version: str = "0.3.0", **options: Any
+    crowd: WorkerGroup, node: Node, name: str, kind: str = "plain", *, version: str = "0.3.0", **options: Any
 ) -> ClientProgram:
     program = crowd.start(version, "queue_serve.py", node, name, kind, json.dumps(options))
     program.wait_for("serves")
@@ -36,7 +36,7 @@ def _worker(
 
 
 def _producer(
-    crowd: Crowd,
+    crowd: WorkerGroup,
     node: Node,
     name: str,
     jobs: list[dict[str, Any]],
@@ -61,7 +61,7 @@ def test_each_job_is_done_once_whoever_sends_it_and_however_often(
     one, other = versions
     jobs = [{"number": number, "ms": 10} for number in range(30)]
     nodes = shared_cluster.nodes
-    with Crowd(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
+    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
         workers = [
             _worker(crowd, node, name, kind, version=version, concurrency=3)
             for node, version in zip(nodes, (one, other, one), strict=True)
@@ -95,7 +95,7 @@ def test_a_failing_job_is_tried_as_often_as_allowed(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str, kind: str
 ) -> None:
     jobs = [{"number": number, "good": good} for number, good in enumerate((1, 2, 3, 4, 99))]
-    with Crowd(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
+    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
         workers = [_worker(crowd, node, name, kind, attempts=3) for node in shared_cluster.nodes]
         producer = _producer(crowd, shared_cluster.nodes[0], name, jobs)
         outcomes = _outcomes(producer)
@@ -115,7 +115,7 @@ def test_a_failing_job_is_tried_as_often_as_allowed(
 def test_a_result_has_its_bound(shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str) -> None:
     first, second, _ = shared_cluster.nodes
     jobs = [{"number": size, "bytes": size} for size in (65_536, 65_537, 200_000)]
-    with Crowd(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
+    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
         worker = _worker(crowd, first, name)
         fits, *others = _outcomes(_producer(crowd, second, name, jobs))
         crowd.terminate()
@@ -126,7 +126,7 @@ def test_a_result_has_its_bound(shared_cluster: Cluster, shared_space: Space, tm
 
 def test_jobs_of_one_key_are_one(shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str) -> None:
     first, second, third = shared_cluster.nodes
-    with Crowd(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
+    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
         # Sent before there is a worker: the queue is made by whoever comes first.
         sent = [
             _producer(crowd, node, name, [{"number": "größe", "good": good}], keyed=True)
@@ -147,7 +147,7 @@ def test_workers_must_agree_on_what_a_queue_is(
     first, second, third = shared_cluster.nodes
     shared_space.do(first, "POST", "/permits", {"name": f"pool of {name}", "units": 2})
     assert shared_space.do(first, "PUT", f"/mailboxes/by-name/{named(name)}", {})["maxAttempts"] == 5, "undeclared"
-    with Crowd(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
+    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
         wanted = {"attempts": 3, "slots": f"pool of {name}"}
         worker = _worker(crowd, first, name, **wanted)
         crowd.until(lambda: row(shared_space, third, "mailboxes", name)["maxAttempts"] == 3)
@@ -176,7 +176,7 @@ def test_what_jobs_need_is_never_exceeded(
     money = {"name": budget, "currency": "USD", "scale": 2, "limitMinor": "1000"}
     shared_space.do(nodes[0], "POST", "/budgets", money)
     needs = {"slots": pool, "limit": quota, "budget": {"name": budget, "reserve": "0.30"}}
-    with Crowd(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
+    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
         jobs = [{"number": number, "ms": 250, "cost": "0.20", "good": 1 + (number % 7 == 3)} for number in range(24)]
         before = _producer(crowd, nodes[0], name, jobs[:8])
         before.wait_for("sent")
@@ -188,7 +188,7 @@ def test_what_jobs_need_is_never_exceeded(
         outcomes = [one for program in (before, after, with_needs) for one in _outcomes(program)]
         crowd.terminate()
     assert [one["result"]["number"] for one in outcomes] == list(range(24))
-    assert most(all_holds(workers)) == 3, "never more, and all of them at times"
+    assert peak_units(all_holds(workers)) == 3, "never more, and all of them at times"
     attempts = len(said(workers, "began"))
     assert attempts == 24 + 3
     taken = events(shared_space, nodes[1], "allowance.consumed", quota)
@@ -208,7 +208,7 @@ def test_a_job_keeps_what_it_needs_for_as_long_as_it_takes(
     shared_space.do(first, "POST", "/permits", {"name": name, "units": 1})
     may_end = tmp_path / "may end"
     jobs = [{"number": number, "until": [str(may_end)]} for number in range(2)]
-    with Crowd(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
+    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
         workers = [_worker(crowd, node, name, slots=name, lease="5s") for node in (first, second)]
         producer = _producer(crowd, third, name, jobs)
         crowd.until(lambda: said(workers, "began"))
@@ -224,7 +224,7 @@ def test_a_job_keeps_what_it_needs_for_as_long_as_it_takes(
         may_end.touch()
         assert [one["result"]["attempt"] for one in _outcomes(producer)] == [1, 1]
         crowd.terminate()
-    assert most(all_holds(workers)) == 1
+    assert peak_units(all_holds(workers)) == 1
 
 
 def test_what_a_job_says_that_does_not_end_well(
@@ -253,7 +253,7 @@ def test_the_status_of_a_run_shows_who_works_on_its_jobs(
     shared_space.do(first, "POST", "/permits", {"name": name, "units": 2})
     scope_id = shared_space.do(first, "PUT", f"/runs/{named(name)}", {})["id"]
     may_end = tmp_path / "may end"
-    with Crowd(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
+    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
         worker = _worker(crowd, first, name, concurrency=5, slots=name)
         jobs = [{"number": number, "until": [str(may_end)]} for number in range(3)]
         producer = _producer(crowd, second, name, jobs)

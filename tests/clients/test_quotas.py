@@ -15,7 +15,7 @@ import pytest
 from chaos.harness.cluster import Cluster, Space
 from chaos.harness.waiting import eventually
 from runstate_statemachine.schema.types import time_ms
-from tests.clients.crowd import Crowd
+from tests.clients.crowd import WorkerGroup
 from tests.clients.looking import events, process_of, row
 from tests.clients.program import ClientProgram
 
@@ -64,7 +64,7 @@ def _require_rate(taken: list[tuple[int, int]], mode: str, limit: int) -> None:
                     assert units * WINDOW_MS <= limit * (WINDOW_MS + at_ms - from_ms), (from_ms, at_ms, units)
 
 
-def _require_told_truly(found: list[dict[str, Any]], crowd: Crowd, limit: int) -> None:
+def _require_told_truly(found: list[dict[str, Any]], crowd: WorkerGroup, limit: int) -> None:
     """Each worker was given just what it says, at a moment between its asking and its getting it, as near as clocks
     are; and by the machine's clock no more units went than windows fit into the time.
 
@@ -90,7 +90,7 @@ def _require_told_truly(found: list[dict[str, Any]], crowd: Crowd, limit: int) -
 def test_a_limit_is_shared_by_processes_at_all_nodes(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, run: str
 ) -> None:
-    with Crowd(shared_space, tmp_path, RUNSTATE_RUN=run) as crowd:
+    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=run) as crowd:
         for node in shared_cluster.nodes:
             crowd.start("0.3.0", "quota_many.py", node, 4, 10, "2s", 2)
         assert [program.finish()["made"] for program in crowd.programs] == [list(range(4))] * 3
@@ -156,7 +156,7 @@ def test_deaths_of_a_leader_and_a_worker_break_no_limit_and_are_no_error(
     settings = {"name": name, "unitsLimit": limit, "windowSeconds": WINDOW_MS // 1_000, "mode": mode}
     shared_space.do(shared_cluster.nodes[0], "POST", "/allowances", settings)
     first, second = shared_cluster.followers()
-    with Crowd(shared_space, tmp_path, RUNSTATE_RUN=run) as crowd:
+    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=run) as crowd:
         # The ones who take several units, the ones who look the limit up, the ones who declare it.
         for node in (first, second):
             crowd.start("0.3.0", "quota_on_and_on.py", node, name, 2)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from chaos.harness.cli import reach, run
+from chaos.harness.cli import operator_flags, run
 from chaos.harness.cluster import Cluster, Node, Space
 from chaos.harness.waiting import eventually
 from tests.clients.program import ClientProgram
@@ -41,9 +41,9 @@ def test_readers_of_events_go_on_or_are_told(tmp_path: Path) -> None:
                 begin(space, node, scope_id, f"before {next(numbers)}")
                 return False
 
-            assert run(tmp_path, "backup", "b", *reach(cluster)).status == 0
-            eventually(lambda: told(newer, "event 1"), within_seconds=60, what=newer.program.last_words)
-            eventually(lambda: told(older, "once.acquired"), within_seconds=60, what=older.program.last_words)
+            assert run(tmp_path, "backup", "b", *operator_flags(cluster)).status == 0
+            eventually(lambda: told(newer, "event 1"), within_seconds=60, what=newer.program.log_tail)
+            eventually(lambda: told(older, "once.acquired"), within_seconds=60, what=older.program.log_tail)
             node.program.kill()
             node.data.rename(tmp_path / "lost")
             assert run(tmp_path, "restore", "b", "--config", str(node.config_path)).status == 0
@@ -55,6 +55,6 @@ def test_readers_of_events_go_on_or_are_told(tmp_path: Path) -> None:
                 space.do(node, "POST", "/once/complete", begin(space, node, scope_id, f"after {next(numbers)}"))
                 return newer.program.status is not None
 
-            eventually(over, within_seconds=60, what=newer.program.last_words)
+            eventually(over, within_seconds=60, what=newer.program.log_tail)
             ended = [key for kind, key, _ in newer.finish()["seen"] if kind == "once.completed"]
             assert all(key.startswith("after ") for key in ended)

@@ -15,7 +15,7 @@ import pytest
 
 from chaos.harness.cluster import Cluster, Node, Space
 from chaos.harness.waiting import eventually
-from tests.clients.crowd import Crowd
+from tests.clients.crowd import WorkerGroup
 from tests.clients.looking import events
 from tests.clients.program import ClientProgram
 
@@ -64,7 +64,7 @@ def test_sleepers_at_all_nodes_wake_together_although_the_leader_dies_meanwhile(
 ) -> None:
     leader = shared_cluster.leader()
     awake = shared_cluster.followers()
-    with Crowd(shared_space, tmp_path, RUNSTATE_RUN=run) as crowd:
+    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=run) as crowd:
         sleepers = [crowd.start("0.3.0", "sleep_once.py", node, "nap", "6s") for node in awake for _ in range(2)]
         for program in sleepers:
             program.wait_for("sleeps")
@@ -86,7 +86,7 @@ def test_a_stopped_run_wakes_its_sleepers(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, run: str
 ) -> None:
     first, second, third = shared_cluster.nodes
-    with Crowd(shared_space, tmp_path, RUNSTATE_RUN=run) as crowd:
+    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=run) as crowd:
         sleepers = [crowd.start("0.3.0", "sleep_once.py", node, "long", "10s") for node in (first, second)]
         for program in sleepers:
             program.wait_for("sleeps")
@@ -116,7 +116,7 @@ def test_the_life_of_timers(shared_cluster: Cluster, shared_space: Space, tmp_pa
 
 @pytest.mark.timeout(600)
 def test_timers_fire_on_over_a_leaders_death(shared_cluster: Cluster, shared_space: Space, tmp_path: Path) -> None:
-    with Crowd(shared_space, tmp_path) as crowd:
+    with WorkerGroup(shared_space, tmp_path) as crowd:
         for version, node in zip(("0.1.1", "0.2.0"), shared_cluster.followers(), strict=True):
             crowd.start(version, "timer_on_and_on.py", node)
         crowd.over_a_leaders_death(lambda: crowd.count("timer"), 4)
@@ -136,7 +136,7 @@ def test_a_timer_that_recurs_wakes_clients_that_know_nothing_of_it(
     scope = _scope(shared_space, node, run)
     timer = shared_space.do(node, "POST", "/timers", {"scopeId": scope, "everySeconds": 1, "missed": "CATCH_UP"})["id"]
     shared_space.do(node, "POST", "/timers", {"scopeId": scope, "cron": "* * * * *"})
-    with Crowd(shared_space, tmp_path) as crowd:
+    with WorkerGroup(shared_space, tmp_path) as crowd:
         for version, follower in zip(("0.1.1", "0.2.0"), shared_cluster.followers(), strict=True):
             crowd.start(version, "timer_recurs.py", follower, scope, timer)
         crowd.over_a_leaders_death(lambda: crowd.count("fired"), 4)

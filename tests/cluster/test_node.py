@@ -8,7 +8,7 @@ from runstate_cluster.node import Replica, Unavailable
 from runstate_cluster.raft.state import Role
 from runstate_statemachine.machine import ApplyResult
 from tests.simulation.cluster import SimulatedCluster, simulate
-from tests.simulation.lone import LoneNode, alone
+from tests.simulation.lone import SingleNode, alone
 
 
 def test_status_says_who_leads_and_how_far_everybody_is() -> None:
@@ -218,7 +218,7 @@ def test_every_node_stops_in_bounded_time_also_without_a_majority() -> None:
 
 
 def test_a_stopped_node_refuses_at_once() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await node.replica.stop(0.0)
         assert not node.replica.ready
         for call in (node.replica.read(node.loop.now + 5), node.replica.propose(b"x", urgent=False, deadline=9e9)):

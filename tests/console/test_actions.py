@@ -124,7 +124,7 @@ def test_a_key_that_may_only_read_is_told_what_it_lacks(
     browser: Browser, cluster: Cluster, space: Space, swarm: Swarm
 ) -> None:
     path = f"/spaces/{space.id}/keys"
-    key = cluster.nodes[0].operate("POST", path, {"name": "looker", "permissions": ["read"]}).body["key"]
+    key = cluster.nodes[0].operator_call("POST", path, {"name": "looker", "permissions": ["read"]}).body["key"]
     with screen(browser, cluster.nodes[0].url) as console:
         console.sign_in(key)
         console.open("tasks", swarm.tasks["verify:globex-revenue"])

@@ -79,7 +79,7 @@ def run(blocks: Sequence[Block], environ: Mapping[str, str], folder: Path, begin
                 pattern = re.escape(block.printed.strip()).replace("…", ".+")
                 assert re.fullmatch(pattern, done.stdout.strip()), f"{block.text}\nprints\n{done.stdout}"
         for program in serving:
-            assert program.wait(30) == 0, program.last_words()
+            assert program.wait(30) == 0, program.log_tail()
     finally:
         for program in serving:
             program.close()

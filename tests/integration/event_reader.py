@@ -8,7 +8,7 @@ from types import TracebackType
 from urllib.parse import urlsplit
 
 from chaos.harness.cluster import Node, Space
-from chaos.harness.http import NoAnswer
+from chaos.harness.http import NO_RESPONSE
 
 SILENCE_SECONDS = 30.0  # a node says something every ten
 
@@ -49,7 +49,7 @@ class EventReader(threading.Thread):
     def run(self) -> None:
         for turn in count():
             node = self._space.cluster.nodes[turn % len(self._space.cluster.nodes)]
-            with suppress(*NoAnswer):
+            with suppress(*NO_RESPONSE):
                 self._read(node)
             if self._left or self.failure:
                 return

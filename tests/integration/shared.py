@@ -6,6 +6,6 @@ from chaos.harness.cluster import Cluster
 
 
 @pytest.fixture
-def cluster(hurt_cluster: Cluster) -> Cluster:
+def cluster(crashable_cluster: Cluster) -> Cluster:
     """The nodes that stand already, well again after each test."""
-    return hurt_cluster
+    return crashable_cluster

@@ -39,7 +39,7 @@ def runstate(*arguments: str | Path, status: int = 0) -> str:
 
 def back_up(cluster: Cluster, node: Node, file: Path) -> None:
     key = cluster.directory / "operator.key"
-    assert "is whole" in runstate("backup", file, "--endpoints", node.url, "--operator-key-file", key)
+    assert "Backup saved to" in runstate("backup", file, "--endpoints", node.url, "--operator-key-file", key)
 
 
 def restored(cluster: Cluster, file: Path) -> Cluster:
@@ -146,23 +146,23 @@ def test_one_node_becomes_three(alone: Space, tmp_path: Path) -> None:
         space = Space(cluster, alone.id, alone.key)
 
         def all_count() -> bool:
-            members = cluster.nodes[0].operate("GET", "/cluster").body["members"]
+            members = cluster.nodes[0].operator_call("GET", "/cluster").body["members"]
             return [member["counts"] for member in members] == [True] * 3
 
         eventually(all_count, within_seconds=60, what="all three count")
         cluster.leader().program.kill()  # the two that joined have everything, and are a majority
         left = cluster.leader()
-        assert space.until_it_works(lambda: space.call(left, "PUT", "/runs/before-it-grew")).body["id"] == made
+        assert space.retry_while_unavailable(lambda: space.call(left, "PUT", "/runs/before-it-grew")).body["id"] == made
 
 
 def test_a_node_takes_backups_by_itself(alone: Space) -> None:
     (node,) = alone.cluster.nodes
-    assert node.operate("GET", "/cluster").body["backupMinutes"] == 60
+    assert node.operator_call("GET", "/cluster").body["backupMinutes"] == 60
     written = eventually(
         lambda: list((alone.cluster.directory / "backups").glob("*.backup")), within_seconds=60, what="a backup"
     )
-    assert "is whole" in runstate("verify", written[0])
-    eventually(lambda: node.operate("GET", "/cluster").body["lastBackupAt"], within_seconds=30, what="it is told")
+    assert "is a valid backup" in runstate("verify", written[0])
+    eventually(lambda: node.operator_call("GET", "/cluster").body["lastBackupAt"], within_seconds=30, what="it is told")
 
 
 def test_one_flipped_bit_and_nothing_is_restored(lost: Lost, tmp_path: Path) -> None:
@@ -170,7 +170,7 @@ def test_one_flipped_bit_and_nothing_is_restored(lost: Lost, tmp_path: Path) -> 
     flipped = bytearray(lost.file.read_bytes())
     flipped[len(flipped) // 2] ^= 1
     (tmp_path / "flipped").write_bytes(flipped)
-    assert "is no whole backup" in runstate("verify", tmp_path / "flipped", status=1)
+    assert "is not a valid backup" in runstate("verify", tmp_path / "flipped", status=1)
     with Cluster(tmp_path / "empty", count=1) as cluster:
         config = cluster.nodes[0].config_path
-        assert "nothing was restored" in runstate("restore", tmp_path / "flipped", "--config", config, status=70)
+        assert "failed to restore" in runstate("restore", tmp_path / "flipped", "--config", config, status=70)

@@ -115,7 +115,7 @@ def test_up_opens_the_data_directory_and_raises_the_feature_level(written, port)
     folder, variables = written
     with up(folder, port) as started, connect(variables) as rs:
         assert started.wait_ready() == variables
-        assert "raised the feature level to 2" in started.program.said()
+        assert "raised the feature level to 2" in started.program.output()
         assert json.loads(command(folder, "cluster", "feature-level", "--json"))["featureLevel"] == 2
         check_contents(rs)
         assert rs.once(lambda: "computed again", name="late")() == "in the WAL"
@@ -127,7 +127,7 @@ def test_the_backup_restores(written, port, tmp_path):
     folder, variables = written
     with up(tmp_path, port, "--restore", str(folder / "backup")) as started, connect(variables) as rs:
         started.wait_ready()
-        assert "raised the feature level to 2" in started.program.said()
+        assert "raised the feature level to 2" in started.program.output()
         check_contents(rs)
 
 

@@ -32,7 +32,7 @@ def today() -> date:
 
 def told_offset_ms(through: Node, of: Node) -> float:
     (offset_ms,) = [
-        one["clockOffsetMs"] for one in through.operate("GET", "/cluster").body["members"] if one["id"] == of.id
+        one["clockOffsetMs"] for one in through.operator_call("GET", "/cluster").body["members"] if one["id"] == of.id
     ]
     return 0.0 if offset_ms is None else float(offset_ms)
 
@@ -40,7 +40,7 @@ def told_offset_ms(through: Node, of: Node) -> float:
 def lead(node: Node) -> None:
     """Make it the leader, or have it stand for election as often as it is asked to."""
     eventually(
-        lambda: node.operate("POST", "/cluster/transfer", {"nodeId": node.id}).status == 200,
+        lambda: node.operator_call("POST", "/cluster/transfer", {"nodeId": node.id}).status == 200,
         within_seconds=15,
         what=f"{node.id} leads",
     )
@@ -107,7 +107,7 @@ def test_a_leader_whose_clock_is_wrong_ends_nothing(tmp_path: Path, step_ms: int
         made: list[float] = []
         until = float("inf") if when == "within a term" else time.monotonic() + 4
         while time.monotonic() < until:
-            if until == float("inf") and "clock steps" in wrong.program.said():
+            if until == float("inf") and "clock steps" in wrong.program.output():
                 until = time.monotonic() + 4
             node = cluster.nodes[len(made) % 3]
             made.append(told_ms(space.do(node, "POST", "/scopes", {"parentId": scope})["createdAt"]))

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from chaos.harness.cluster import Cluster, Space
-from chaos.harness.committed_log import images_installed
-from chaos.harness.final_checks import events_are_the_same
+from chaos.harness.committed_log import count_snapshot_installs
+from chaos.harness.final_checks import check_events_match
 from chaos.harness.load.start import Load
 from chaos.harness.waiting import eventually
 from tests.integration.event_reader import EventReader
@@ -39,7 +39,7 @@ def test_no_event_is_lost_doubled_or_reordered(cluster: Cluster, space: Space, t
             slow.go_on()
         load.wait_for_more(60)
         load.finish()
-        happened = [event["eventId"] for event in events_are_the_same(cluster, space) if event["eventId"] > start]
+        happened = [event["eventId"] for event in check_events_match(cluster, space) if event["eventId"] > start]
         for reader in (quick, slow):
             eventually(
                 lambda reader=reader: reader.failure or reader.cursor >= happened[-1],  # type: ignore[misc]
@@ -50,4 +50,4 @@ def test_no_event_is_lost_doubled_or_reordered(cluster: Cluster, space: Space, t
             assert reader.ids[: len(happened)] == happened
             assert len(set(reader.read_from)) > 1, "it read from one node alone: this proves nothing"
     cluster.stop()
-    assert images_installed(cluster), "nobody needed an image: this proves nothing"
+    assert count_snapshot_installs(cluster), "nobody needed an image: this proves nothing"

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from chaos.harness.cluster import Cluster, Node, Space
-from chaos.harness.final_checks import prove
+from chaos.harness.final_checks import check_final_state
 from chaos.harness.load.start import Load
 from chaos.harness.waiting import eventually
 from runstate_cluster.runtime.fatal import EXIT_STATUS
@@ -23,7 +23,7 @@ FLUSHES = 30
 
 def flushes(node: Node) -> int:
     """Behind the loop, of this process."""
-    return node.program.said().count("failpoint journal.flush: stands still")
+    return node.program.output().count("failpoint journal.flush: stalling")
 
 
 def await_flushes(cluster: Cluster, more: int = FLUSHES) -> Node:
@@ -65,7 +65,7 @@ def test_nodes_that_end_in_a_flush_lose_nothing(cluster: Cluster, space: Space, 
             cluster.restart(cluster.nodes)
             load.wait_for_more(40)
         requests = load.finish()
-    prove(cluster, space, load.scope_id, requests)
+    check_final_state(cluster, space, load.scope_id, requests)
 
 
 def with_fault(cluster: Cluster, fault: str) -> Node:
@@ -81,7 +81,7 @@ def with_fault(cluster: Cluster, fault: str) -> Node:
 def lead(node: Node) -> None:
     asked = {"nodeId": node.id}
     eventually(
-        lambda: node.operate("POST", "/cluster/transfer", asked).status == 200,
+        lambda: node.operator_call("POST", "/cluster/transfer", asked).status == 200,
         within_seconds=15,
         what=f"{node.id} leads",
     )
@@ -90,10 +90,10 @@ def lead(node: Node) -> None:
 @pytest.mark.parametrize(
     ("fault", "words"),
     [
-        ("fail", "could not be written: [Errno 5]"),
-        ("hang", "a journal sync hangs for 5 s"),
-        ("stall:3", "stands still for 3 s"),
-        ("stall:0.4", "stands still for 0.4 s"),
+        ("fail", "journal: [Errno 5]"),
+        ("hang", "a WAL sync has hung for 5 s"),
+        ("stall:3", "stalling for 3 s"),
+        ("stall:0.4", "stalling for 0.4 s"),
     ],
 )
 def test_a_flush_that_fails_hangs_or_takes_seconds_loses_nothing(
@@ -102,7 +102,7 @@ def test_a_flush_that_fails_hangs_or_takes_seconds_loses_nothing(
     node = with_fault(cluster, fault)
     with Load(space, tmp_path / "load") as load:
         lead(node)
-        eventually(lambda: words in node.program.said(), within_seconds=60, what=f"{words!r}")
+        eventually(lambda: words in node.program.output(), within_seconds=60, what=f"{words!r}")
         load.wait_for_more(60)
         if fault in ("fail", "hang"):
             assert node.program.wait(10) == EXIT_STATUS
@@ -111,7 +111,7 @@ def test_a_flush_that_fails_hangs_or_takes_seconds_loses_nothing(
         cluster.wait_ready()
         load.wait_for_more(60)
         requests = load.finish()
-    prove(cluster, space, load.scope_id, requests)
+    check_final_state(cluster, space, load.scope_id, requests)
 
 
 def test_a_node_that_is_told_to_stop_while_its_flush_hangs_ends(cluster: Cluster, space: Space, tmp_path: Path) -> None:
@@ -124,4 +124,4 @@ def test_a_node_that_is_told_to_stop_while_its_flush_hangs_ends(cluster: Cluster
         load.wait_for_more(60)
         cluster.restart([node])
         requests = load.finish()
-    prove(cluster, space, load.scope_id, requests)
+    check_final_state(cluster, space, load.scope_id, requests)

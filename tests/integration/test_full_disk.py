@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from chaos.harness.cluster import Cluster, Node, Space
-from chaos.harness.final_checks import prove
+from chaos.harness.final_checks import check_final_state
 from chaos.harness.load.start import Load
 from chaos.harness.tmpfs import MIB, clear, fill
 from chaos.harness.waiting import eventually
@@ -82,7 +82,7 @@ def test_below_the_low_mark_what_is_held_goes_on_and_new_work_waits_for_room(clu
     assert gauge(leader, "disk_exhausted") == 1
     assert gauge(leader, "disk_free_bytes") < LOW * MIB == gauge(leader, "disk_low_mark_bytes")
     for node in cluster.nodes:  # each knows all
-        view = node.operate("GET", "/cluster").body
+        view = node.operator_call("GET", "/cluster").body
         assert f"{leader.id} has" in view["refusesNewWork"]
         known = {one["id"]: one["freeBytes"] for one in view["members"]}
         assert [name for name, free in known.items() if free < LOW * MIB] == [leader.id]
@@ -91,7 +91,7 @@ def test_below_the_low_mark_what_is_held_goes_on_and_new_work_waits_for_room(clu
     assert held_by_all(space, scope, "kept") == {("HELD", 1)}
     for node in cluster.nodes:
         eventually(
-            lambda node=node: node.operate("GET", "/cluster").body["refusesNewWork"] is None,
+            lambda node=node: node.operator_call("GET", "/cluster").body["refusesNewWork"] is None,
             within_seconds=WITHIN_S,
             what=f"{node.id} knows of it",
         )
@@ -118,7 +118,7 @@ def test_one_full_follower_keeps_nobody_from_working(cluster: Cluster, space: Sp
     scope = space.do(leader, "PUT", "/runs/full", {})["id"]
     fill(full.data, 0)
     assert full.program.wait(WITHIN_S) == ENDED
-    assert "free space" in full.program.said().lower()
+    assert "free some space" in full.program.output().lower()
     assert not exhausted(space, other, scope, "new")
     clear(full.data)
     cluster.restart([full])
@@ -134,13 +134,13 @@ def test_a_full_leader_stops_by_itself_and_nothing_acknowledged_is_lost(
             full = cluster.leader()
             fill(full.data, 0)
             assert full.program.wait(WITHIN_S) == ENDED
-            assert "free space" in full.program.said().lower()
+            assert "free some space" in full.program.output().lower()
             load.wait_for_more(100)  # the other two serve on
             full.start()  # without room it does not start, and says why
             assert full.program.wait(WITHIN_S) == ENDED
-            assert "a node does not start below" in full.program.said()
+            assert "a node does not start below" in full.program.output()
             clear(full.data)
             cluster.restart([full])
         load.wait_for_more(100)
         requests = load.finish()
-    prove(cluster, space, load.scope_id, requests, tolerated=("RESOURCE_EXHAUSTED",))
+    check_final_state(cluster, space, load.scope_id, requests, tolerated=("RESOURCE_EXHAUSTED",))

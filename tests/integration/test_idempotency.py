@@ -20,7 +20,9 @@ def test_the_same_key_at_once_through_all_nodes_is_one_execution(cluster: Cluste
         places = [(number + step) % 3 for step in range(1000)]
         node = (cluster.nodes[place] for place in places)
         body = {"name": "made once", "parentId": scope}
-        return space.until_it_works(lambda: space.call(next(node), "POST", "/scopes", body, idempotency_key="the key"))
+        return space.retry_while_unavailable(
+            lambda: space.call(next(node), "POST", "/scopes", body, idempotency_key="the key")
+        )
 
     with ThreadPoolExecutor(AT_ONCE) as pool:
         repeats = [pool.submit(repeat, number) for number in range(AT_ONCE)]

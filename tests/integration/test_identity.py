@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from chaos.harness.builds import tree_environ
-from chaos.harness.cli import Ran, reach, run
+from chaos.harness.cli import CommandResult, operator_flags, run
 from chaos.harness.cluster import Cluster, Node, Space
 from chaos.harness.ports import free_addresses
 from chaos.harness.processes import Program
@@ -25,15 +25,15 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 def ends(node: Node) -> str:
     """What the node said when it stopped because of its disk."""
     eventually(lambda: not node.alive, within_seconds=30, what=f"the end of {node.id}")
-    assert node.program.status == 70, node.program.last_words()
-    return node.program.said()
+    assert node.program.status == 70, node.program.log_tail()
+    return node.program.output()
 
 
 def says(node: Node, words: str) -> None:
-    eventually(lambda: words in node.program.said(), within_seconds=20, what=f"{node.id} saying {words!r}")
+    eventually(lambda: words in node.program.output(), within_seconds=20, what=f"{node.id} saying {words!r}")
 
 
-def bootstrap(node: Node) -> Ran:
+def bootstrap(node: Node) -> CommandResult:
     return run(node.config_path.parent, "bootstrap", "--config", str(node.config_path))
 
 
@@ -50,7 +50,7 @@ def test_a_new_disk_helps_nobody_to_a_majority_before_it_is_admitted(cluster: Cl
     replaced.program.kill()
     shutil.rmtree(replaced.data)
     cluster.restart([replaced])
-    says(replaced, f"counts for nothing until it is admitted (runstate node admit {replaced.id})")
+    says(replaced, f"cannot vote until it is admitted with `runstate node admit {replaced.id}`")
     other.program.kill()
     # Two of three run, but only one of them counts: the leader steps down, and nobody is elected.
     both = (leader, replaced)
@@ -84,14 +84,14 @@ def test_a_disk_of_earlier_in_this_term_is_refused_by_the_leader(
     shutil.copytree(tmp_path / "copy", old.data)
     old.start()
     said = ends(old)
-    assert f"{leader.id} refuses this node: {old.id} reports a log up to " in said
-    assert "its disk lost what it had promised" in said
+    assert f"{leader.id} refused this node: {old.id} reports a log up to " in said
+    assert "its disk lost acknowledged entries" in said
     assert cluster.leader() is leader
 
     # As with a lost disk, an empty one is the way back.
     shutil.rmtree(old.data)
     cluster.restart([old])
-    admitted = run(tmp_path, "node", "admit", old.id, *reach(cluster))
+    admitted = run(tmp_path, "node", "admit", old.id, *operator_flags(cluster))
     assert (admitted.status, admitted.err) == (0, "")
     assert len(set(cluster.digests().values())) == 1
 
@@ -107,15 +107,15 @@ def stays_out(cluster: Cluster, node: Node, why: str, tmp_path: Path) -> None:
     """The node stops, does not start on this disk again, and comes back with an empty one."""
     node.start()
     said = ends(node)
-    assert "refuses this node: " in said
+    assert "refused this node: " in said
     assert why in said
-    assert "start it with an empty one and admit it (runstate node admit)" in said
+    assert "start the node with an empty one and run `runstate node admit`" in said
     node.start()
-    assert f"{node.data} starts no more: " in ends(node)
+    assert f"{node.data} is permanently disabled: " in ends(node)
     shutil.rmtree(node.data)
     node.start()
     cluster.wait_ready()
-    admitted = run(tmp_path, "node", "admit", node.id, *reach(cluster))
+    admitted = run(tmp_path, "node", "admit", node.id, *operator_flags(cluster))
     assert (admitted.status, admitted.err) == (0, "")
     assert len(set(cluster.digests().values())) == 1
 
@@ -134,7 +134,7 @@ def test_yesterdays_disk_is_refused_also_after_all_have_restarted(
     cluster.restart([node for node in cluster.nodes if node is not old])
     shutil.rmtree(old.data)
     shutil.copytree(tmp_path / "copy", old.data)
-    stays_out(cluster, old, f"{name} runs on an older copy of its disk, from before its start number 2", tmp_path)
+    stays_out(cluster, old, f"{name} was rolled back to an older copy from before boot 2", tmp_path)
 
 
 def test_a_disk_of_an_earlier_term_is_refused(cluster: Cluster, space: Space, tmp_path: Path) -> None:
@@ -148,7 +148,7 @@ def test_a_disk_of_an_earlier_term_is_refused(cluster: Cluster, space: Space, tm
     cluster.restart([leader])
     write(cluster, space, other, 5, "later")
     put_back(old, tmp_path / "copy")
-    stays_out(cluster, old, f"{old.id} runs on an older copy of its disk, of term ", tmp_path)
+    stays_out(cluster, old, f"{old.id} was rolled back to an older copy (from term ", tmp_path)
 
 
 def test_a_directory_that_moved_to_another_machine_is_the_same_disk(cluster: Cluster, space: Space) -> None:
@@ -194,7 +194,7 @@ def test_another_nodes_directory_is_refused_and_left_as_it_is(cluster: Cluster, 
     other.program.terminate()
     cluster.configure(one, data=str(other.data))
     one.start()
-    assert f"{other.data} belongs to node {other.id}, this is {one.id}: check `data` and `id`" in ends(one)
+    assert f"{other.data} belongs to node {other.id}, not {one.id}: check `data` and `id`" in ends(one)
     cluster.configure(one)
     cluster.restart([one, other])
     assert space.do(one, "PUT", "/runs/after", {})
@@ -209,7 +209,8 @@ def test_two_processes_on_one_directory(cluster: Cluster, space: Space, tmp_path
     try:
         assert second.wait(20) == 70
         assert (
-            f"{node.data} is in use by process {node.program.pid}: stop that one, or give this node a" in second.said()
+            f"{node.data} is in use by process {node.program.pid}: stop that process, or give this node its"
+            in second.output()
         )
     finally:
         second.close()
@@ -236,7 +237,7 @@ def test_a_bootstrap_that_broke_off_is_ended_with_the_same_cluster(tmp_path: Pat
         ended = bootstrap(cluster.nodes[1])
         assert (ended.status, ended.out) == (0, "cluster begun-before of n1, n2, n3\n")
         cluster.wait_ready()
-        assert cluster.nodes[2].operate("GET", "/cluster").body["clusterId"] == "begun-before"
+        assert cluster.nodes[2].operator_call("GET", "/cluster").body["clusterId"] == "begun-before"
 
 
 def test_a_bootstrap_of_fewer_nodes_than_its_cluster_has_is_refused(cluster: Cluster) -> None:
@@ -245,4 +246,4 @@ def test_a_bootstrap_of_fewer_nodes_than_its_cluster_has_is_refused(cluster: Clu
     alone = next(line.replace(" ", "").replace('"', "") for line in peers if line.startswith("n2"))
     refused = run(left.config_path.parent, "bootstrap", "--config", str(left.config_path), "--peers", alone)
     assert refused.status == 70, refused.err
-    assert "of n1, n2, n3, not of n2" in refused.err
+    assert "has members n1, n2, n3, but `peers` lists n2" in refused.err

@@ -93,7 +93,7 @@ def busy_seconds(node: Node) -> float:
 
 
 def applied(cluster: Cluster) -> int:
-    return int(max(node.operate("GET", "/cluster").body["applied"] for node in cluster.nodes))
+    return int(max(node.operator_call("GET", "/cluster").body["applied"] for node in cluster.nodes))
 
 
 def names_in(command: bytes) -> list[str]:

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from chaos.harness.cluster import Cluster, Node, Space
-from chaos.harness.committed_log import images_installed
-from chaos.harness.final_checks import prove
+from chaos.harness.committed_log import count_snapshot_installs
+from chaos.harness.final_checks import check_final_state
 from chaos.harness.load.start import Load
 from chaos.harness.waiting import eventually
 
@@ -75,9 +75,9 @@ def test_nothing_acknowledged_is_lost(
             cluster.restart(victims)
         load.wait_for_more(60)
         requests = load.finish()
-    prove(cluster, space, load.scope_id, requests)
+    check_final_state(cluster, space, load.scope_id, requests)
     if choices == [stale_follower]:
-        assert images_installed(cluster) >= times / 2, "hardly anybody needed an image: this proves nothing"
+        assert count_snapshot_installs(cluster) >= times / 2, "hardly anybody needed an image: this proves nothing"
 
 
 def wait_for_images(node: Node, count: int) -> None:
@@ -123,7 +123,7 @@ def test_nothing_is_lost_by_death_at_the_worst_moment(
                 what="the next death at a commit",
             )
             for node in dead:
-                assert node.program.status == -9, node.program.last_words()
+                assert node.program.status == -9, node.program.log_tail()
                 node.start()
         for node in cluster.nodes:
             node.program.kill()
@@ -132,4 +132,4 @@ def test_nothing_is_lost_by_death_at_the_worst_moment(
         cluster.wait_ready()
         load.wait_for_more(60)
         requests = load.finish()
-    prove(cluster, space, load.scope_id, requests)
+    check_final_state(cluster, space, load.scope_id, requests)

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from chaos.harness.cluster import Cluster, Node, Space
-from chaos.harness.http import NoAnswer
+from chaos.harness.http import NO_RESPONSE
 from chaos.harness.waiting import eventually
 from tests.integration.shared import cluster as cluster
 
@@ -82,7 +82,7 @@ def test_over_many_failovers_a_renewed_lease_is_never_lost_and_an_unrenewed_one_
 
     def renew(node: Node) -> None:
         while not done.wait(0.5):
-            with suppress(*NoAnswer):
+            with suppress(*NO_RESPONSE):
                 reply = space.call(node, "POST", "/claims/kept/renew", {"token": kept["token"]})
                 if reply.status == 200:
                     renewals.append(reply.body["generation"])

@@ -87,7 +87,7 @@ def pooled() -> Iterator[ThreadPoolExecutor]:
 def receives(cluster: Cluster) -> Counter[int]:
     """How many receives are in the log, by the status of their outcome. The nodes must have stopped."""
     replay = Replay(committed_log(cluster))
-    return Counter(one.status for one in replay.decided.values() if one.name == "messages.receive")
+    return Counter(one.status for one in replay.operations.values() if one.name == "messages.receive")
 
 
 def payload(reply: Reply) -> Any:

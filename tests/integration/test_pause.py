@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from chaos.harness.cluster import Cluster, Node, Space
-from chaos.harness.http import NoAnswer, OpenConnection, Reply
+from chaos.harness.http import NO_RESPONSE, OpenConnection, Reply
 from chaos.harness.waiting import eventually
 from tests.integration.shared import cluster as cluster
 
@@ -45,8 +45,8 @@ def _answers(connections: list[OpenConnection]) -> list[Reply]:
     """The answers of those that got one."""
     answers = []
     for connection in connections:
-        with contextlib.suppress(*NoAnswer):
-            answers.append(connection.answer())
+        with contextlib.suppress(*NO_RESPONSE):
+            answers.append(connection.read_response())
     return answers
 
 
@@ -96,7 +96,7 @@ def test_a_leader_alone_acknowledges_nothing_and_answers_no_read(cluster: Cluste
         for reader in readers:
             reader.send("GET", space.path(f"/scopes/{scope}"))
         assert not _answers(writers[:1] + readers[:1])
-        assert not [connection for connection in writers + readers if connection.has_answer]
+        assert not [connection for connection in writers + readers if connection.has_response]
     for follower in followers:
         follower.program.resume()
     cluster.wait_ready()

@@ -15,7 +15,7 @@ def test_a_months_operations_are_exact_through_all_nodes(shared_cluster: Cluster
     """Each request is sent through two nodes at once, with one idempotency key."""
     nodes = shared_cluster.nodes
     plan = {"operationsPerMonth": ALLOWED}
-    organization = nodes[0].operate("POST", "/organizations", {"name": "acme", "plan": plan}).body["id"]
+    organization = nodes[0].operator_call("POST", "/organizations", {"name": "acme", "plan": plan}).body["id"]
     spaces = [shared_cluster.space(organization=organization) for _ in range(2)]
 
     def ask(number: int) -> Reply:
@@ -35,7 +35,7 @@ def test_a_months_operations_are_exact_through_all_nodes(shared_cluster: Cluster
 def test_more_workers_than_may_work_at_once_do_all_the_work(shared_cluster: Cluster) -> None:
     """They wait at all nodes for the same tasks, and never more of them have one than the plan allows."""
     nodes = shared_cluster.nodes
-    made = nodes[0].operate("POST", "/organizations", {"name": "acme", "plan": {"agentsAtOnce": 2}})
+    made = nodes[0].operator_call("POST", "/organizations", {"name": "acme", "plan": {"agentsAtOnce": 2}})
     space = shared_cluster.space(organization=made.body["id"])
     run = space.do(nodes[0], "POST", "/scopes", {})["id"]
     queue = {"scopeId": run, "mailboxId": space.do(nodes[0], "PUT", "/mailboxes/by-name/q", {})["id"]}

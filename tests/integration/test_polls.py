@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from chaos.harness.cluster import Cluster, Node, Space
-from chaos.harness.http import NoAnswer, Reply
+from chaos.harness.http import NO_RESPONSE, Reply
 from chaos.harness.waiting import eventually
 from tests.integration.shared import cluster as cluster
 
@@ -63,7 +63,7 @@ def test_a_line_outlives_the_leader_and_passes_over_the_dead(cluster: Cluster, s
         last = wait_in_line(pool, first, 22)
         leader.program.kill()
         for dead in die_with_the_leader:
-            with pytest.raises(NoAnswer):
+            with pytest.raises(NO_RESPONSE):
                 dead.result(5)
         leader = cluster.leader()
         space.do(leader, "POST", "/claims/lock/release", {"token": held["token"]})

@@ -114,7 +114,7 @@ def fill(space: Space) -> None:
             case "/budgets":
                 space.do(node, "POST", f"/budgets/{made}/reserve", {**who, "amountMinor": "950"})
     full = space.cluster.space("full")
-    assert node.operate("PATCH", f"/spaces/{full.id}", {"settings": {"maxRecords": 1}}).status == 200
+    assert node.operator_call("PATCH", f"/spaces/{full.id}", {"settings": {"maxRecords": 1}}).status == 200
     eventually(lambda: full.call(node, "POST", "/scopes", {}).status == 507, within_seconds=10, what="a refusal")
 
 
@@ -128,7 +128,7 @@ def work(space: Space) -> None:
 def test_every_alert_and_every_graph_has_data(watched: tuple[Space, Prometheus]) -> None:
     space, prometheus = watched
     eventually(
-        lambda: "Server is ready" in prometheus.program.said(), within_seconds=30, what=prometheus.program.last_words
+        lambda: "Server is ready" in prometheus.program.output(), within_seconds=30, what=prometheus.program.log_tail
     )
     rules = [rule for group in prometheus.get("rules")["groups"] for rule in group["rules"]]
     graphs = [

@@ -20,10 +20,14 @@ def test_a_write_through_one_node_is_seen_through_another_at_once(cluster: Clust
 
 
 def test_a_key_revoked_at_one_node_is_refused_at_all(cluster: Cluster, space: Space) -> None:
-    made = cluster.nodes[0].operate("POST", f"/spaces/{space.id}/keys", {"name": "short", "permissions": ["read"]}).body
+    made = (
+        cluster.nodes[0]
+        .operator_call("POST", f"/spaces/{space.id}/keys", {"name": "short", "permissions": ["read"]})
+        .body
+    )
     for node in cluster.nodes:
         assert node.call("GET", "/v1/whoami", key=made["key"]).body["keyId"] == made["id"]
-    deleted = cluster.nodes[1].operate("DELETE", f"/spaces/{space.id}/keys/{made['id']}")
+    deleted = cluster.nodes[1].operator_call("DELETE", f"/spaces/{space.id}/keys/{made['id']}")
     assert deleted.status < 300, deleted
     for node in cluster.nodes:
         assert node.call("GET", "/v1/whoami", key=made["key"]).code == "UNAUTHENTICATED"

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from chaos.harness.cli import reach, run
+from chaos.harness.cli import operator_flags, run
 from chaos.harness.cluster import Cluster, Node
-from chaos.harness.final_checks import prove
+from chaos.harness.final_checks import check_final_state
 from chaos.harness.load.start import Load
 from tests.integration.test_identity import ends, says
 
@@ -25,20 +25,20 @@ def flip(file: Path, place: int) -> None:
 
 
 def move(cluster: Cluster, node: Node) -> None:
-    assert node.program.terminate() == 0, node.program.last_words()
+    assert node.program.terminate() == 0, node.program.log_tail()
     cluster.move(node)
     for other in cluster.nodes:
         if other is not node:
             other.program.send(signal.SIGHUP)
-            says(other, f"SIGHUP: the members are at {node.id}={cluster.addresses(other)[node.id]}")
+            says(other, f"SIGHUP: reloaded peer addresses: {node.id}={cluster.addresses(other)[node.id]}")
     cluster.restart([node])
 
 
 def damage_image(cluster: Cluster, node: Node) -> None:
-    assert node.program.terminate() == 0, node.program.last_words()
+    assert node.program.terminate() == 0, node.program.log_tail()
     flip(node.data / "image" / "CURRENT", 1)
     node.start()
-    assert "move the directory `image` in the data directory away and start the node again" in ends(node)
+    assert "move `image/` out of the data directory and restart the node" in ends(node)
     shutil.move(node.data / "image", cluster.directory / "image of before")
     cluster.restart([node])
 
@@ -47,10 +47,10 @@ def damage_journal(cluster: Cluster, node: Node) -> None:
     node.program.kill()
     flip(max((node.data / "journal").glob("log-*")), 40_000)
     node.start()
-    assert "start this node with an empty one and admit its new incarnation" in ends(node)
+    assert "start the node with an empty one and run `runstate node admit`" in ends(node)
     shutil.move(node.data, cluster.directory / "data of before")
     cluster.restart([node])
-    admitted = run(cluster.directory, "node", "admit", node.id, *reach(cluster))
+    admitted = run(cluster.directory, "node", "admit", node.id, *operator_flags(cluster))
     assert admitted.status == 0, admitted
 
 
@@ -66,4 +66,4 @@ def test_each_node_in_turn(tmp_path: Path) -> None:
                 happens(cluster, node)
                 load.wait_for_more(30)
             requests = load.finish()
-        prove(cluster, space, load.scope_id, requests)
+        check_final_state(cluster, space, load.scope_id, requests)

@@ -6,7 +6,7 @@ import pytest
 
 from chaos.harness.cluster import Cluster, Space
 from chaos.harness.committed_log import Replay, committed_log
-from chaos.harness.history_checks import judge
+from chaos.harness.history_checks import check_history
 from chaos.harness.load.start import Load
 
 pytestmark = pytest.mark.slow
@@ -18,11 +18,11 @@ def test_a_rolling_restart_gives_no_client_an_error(cluster: Cluster, space: Spa
         # The leader last and then first: both the node that leads and those that follow it are asked to go.
         for node in [*cluster.followers(), cluster.leader(), cluster.leader()]:
             load.wait_for_more(60)
-            assert node.program.terminate() == 0, node.program.last_words()
+            assert node.program.terminate() == 0, node.program.log_tail()
             load.wait_for_more(60)
             cluster.restart([node])
         requests = load.finish()
-    judge(requests)
+    check_history(requests)
     refused = [one for one in requests for fault in one.faults if "UNAVAILABLE" in fault]
     assert not refused, refused[:3]
     unknown = [one for one in requests if not one.status]
@@ -30,14 +30,14 @@ def test_a_rolling_restart_gives_no_client_an_error(cluster: Cluster, space: Spa
     assert len(set(cluster.digests().values())) == 1
     cluster.stop()
     replay = Replay(committed_log(cluster))
-    replay.holds_every_reply(requests)
-    replay.holds_nothing_twice(requests)
+    replay.check_responses(requests)
+    replay.check_no_duplicates(requests)
 
 
 def test_a_leader_that_is_asked_to_go_hands_over_first(cluster: Cluster, space: Space) -> None:
     old = cluster.leader()
     term = old.readiness()["term"]
-    assert old.program.terminate() == 0, old.program.last_words()
+    assert old.program.terminate() == 0, old.program.log_tail()
     new = cluster.leader()
     assert new is not old
     # One election, the one that the old leader asked for.

@@ -137,7 +137,7 @@ def test_no_secret_comes_out(cluster: Cluster, space: Space, tmp_path: Path) -> 
             page += answer.read().decode()
     assert "runstate_https_certificate_expires_seconds" in page
     events = json.dumps(space.do(cluster.nodes[0], "GET", "/events?limit=1000"))
-    audit = json.dumps(cluster.nodes[0].operate("GET", "/audit?limit=1000").body)
+    audit = json.dumps(cluster.nodes[0].operator_call("GET", "/audit?limit=1000").body)
     assert "claim.acquired" in events
     assert "keys.rotate" in audit
     outputs = {"an answer or a command": "".join(said), "/metrics": page, "the events": events, "the audit": audit}

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from chaos.harness.cluster import Cluster, Node, Space
-from chaos.harness.committed_log import ENTRY, committed_log, images_installed
-from chaos.harness.final_checks import prove
+from chaos.harness.committed_log import ENTRY, committed_log, count_snapshot_installs
+from chaos.harness.final_checks import check_final_state
 from chaos.harness.load.start import Load
 from chaos.harness.waiting import eventually
 from runstate_cluster.snapshotting.installer import FILLED, FILLING, LOADED, MARKED, REPLACED, SWITCHED, SYNCED
@@ -51,7 +51,7 @@ def check_images(cluster: Cluster) -> None:
 
 def die(node: Node) -> None:
     eventually(lambda: not node.alive, within_seconds=30, what=f"the death of {node.id}")
-    assert node.program.status == -9, node.program.last_words()
+    assert node.program.status == -9, node.program.log_tail()
 
 
 @pytest.mark.parametrize("cluster", [SHORT_LOG], indirect=True)
@@ -70,9 +70,9 @@ def test_killed_at_every_step_of_an_install_it_catches_up_and_loses_nothing(
             cluster.restart([late])
         load.wait_for_more(60)
         requests = load.finish()
-    prove(cluster, space, load.scope_id, requests)
+    check_final_state(cluster, space, load.scope_id, requests)
     check_images(cluster)
-    assert images_installed(cluster) >= len(STEPS_OF_AN_INSTALL) - 2
+    assert count_snapshot_installs(cluster) >= len(STEPS_OF_AN_INSTALL) - 2
 
 
 @pytest.mark.parametrize("cluster", [SHORT_LOG], indirect=True)
@@ -90,7 +90,7 @@ def test_all_nodes_killed_around_a_save_start_again_from_their_images(
                 node.start()
             for node in cluster.nodes[:2]:  # the last one alone does nothing any more
                 eventually(lambda: sum(not n.alive for n in cluster.nodes) >= 2, within_seconds=30, what="two deaths")
-                assert node.alive or node.program.status == -9, node.program.last_words()
+                assert node.alive or node.program.status == -9, node.program.log_tail()
         for node in cluster.nodes:
             if node.alive:
                 node.program.kill()
@@ -98,5 +98,5 @@ def test_all_nodes_killed_around_a_save_start_again_from_their_images(
         cluster.restart(cluster.nodes)
         load.wait_for_more(60)
         requests = load.finish()
-    prove(cluster, space, load.scope_id, requests)
+    check_final_state(cluster, space, load.scope_id, requests)
     check_images(cluster)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from chaos.harness.cluster import Cluster, Node, Space
-from chaos.harness.final_checks import prove
+from chaos.harness.final_checks import check_final_state
 from chaos.harness.load.start import Load
 from chaos.harness.waiting import eventually
 
@@ -22,16 +22,16 @@ ELECTIONS_A_STALL = 3
 
 
 def stalls(node: Node) -> int:
-    return node.program.said().count("failpoint loop.turn: stands still")
+    return node.program.output().count("failpoint loop.turn: stalling")
 
 
 def leads(node: Node) -> bool:
-    return node.operate("POST", "/cluster/transfer", {"nodeId": node.id}).status == 200
+    return node.operator_call("POST", "/cluster/transfer", {"nodeId": node.id}).status == 200
 
 
 def long_turns(nodes: list[Node]) -> int:
     """Turns that took so long, on a machine with too much to do, that they may have cost an election too."""
-    return sum(node.program.said().count("a turn took") for node in nodes)
+    return sum(node.program.output().count("a Raft loop iteration took") for node in nodes)
 
 
 def term(nodes: list[Node]) -> int:
@@ -59,10 +59,10 @@ def test_a_stall_is_no_election_storm_and_loses_nothing(
             cluster.leader()
             elections = term(cluster.nodes) - before
             allowed = (ELECTIONS_A_STALL if role == "leader" else 0) + long_turns(cluster.nodes) - long_before
-            assert elections <= allowed, victim.program.last_words()
+            assert elections <= allowed, victim.program.log_tail()
         requests = load.finish()
-    assert victim.alive, victim.program.last_words()
+    assert victim.alive, victim.program.log_tail()
     # After the longest one, what was in its sockets is dropped unread.
-    assert "this node stood still for 15" in victim.program.said()
+    assert "this node was paused for 15" in victim.program.output()
     assert all(node.alive for node in others)
-    prove(cluster, space, load.scope_id, requests)
+    check_final_state(cluster, space, load.scope_id, requests)

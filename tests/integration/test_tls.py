@@ -56,7 +56,7 @@ def encrypted(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Encrypted]:
 
 
 def says(node: Node, text: str, within_seconds: float = 20) -> None:
-    eventually(lambda: text in node.program.said(), within_seconds=within_seconds, what=node.program.last_words)
+    eventually(lambda: text in node.program.output(), within_seconds=within_seconds, what=node.program.log_tail)
 
 
 def greet(encrypted: Encrypted, node: Node, context: ssl.SSLContext | None, said: bytes) -> bytes:
@@ -101,10 +101,10 @@ def _without_alert(received: bytes) -> bytes:
 def test_a_certificate_speaks_for_its_own_node_alone(encrypted: Encrypted) -> None:
     one, two, _ = encrypted.cluster.nodes
     _, context = peer_contexts(*encrypted.files(two))
-    cluster_id = one.operate("GET", "/cluster").body["clusterId"]
+    cluster_id = one.operator_call("GET", "/cluster").body["clusterId"]
     hello = hello_frame(PeerInfo(PROTOCOL, cluster_id, "n3", 1, FORMAT, 1, "http://x", None))
     (answer,) = FrameReader(1 << 20).feed(greet(encrypted, one, context, encode_frame(hello)))
-    assert answer == [REFUSED, "it calls itself n3, but its certificate speaks for n2"]
+    assert answer == [REFUSED, "the peer claims to be n3, but its certificate is issued to: n2"]
 
 
 def test_another_authority_lets_nobody_in(encrypted: Encrypted, tmp_path: Path) -> None:
@@ -114,8 +114,8 @@ def test_another_authority_lets_nobody_in(encrypted: Encrypted, tmp_path: Path) 
     stranger = Authority(tmp_path / "another")
     encrypted.give(three, stranger, *stranger.sign("n3"))
     three.start()
-    says(three, "no connection with n1: cannot be reached at")
-    assert "certificate verify failed" in three.program.said()
+    says(three, "no connection with n1: failed to connect to")
+    assert "certificate verify failed" in three.program.output()
     encrypted.works(encrypted.cluster.nodes[0], "without-n3")
     assert not three.ready
     three.program.terminate()
@@ -131,9 +131,9 @@ def test_a_node_does_not_start_with_what_others_would_refuse(encrypted: Encrypte
     encrypted.give(three, encrypted.authority, *signed)
     three.start()
     assert three.program.wait(20) == 70
-    last = three.program.said().splitlines()[-1]
+    last = three.program.output().splitlines()[-1]
     assert "CRITICAL runstate.node: this node cannot start: " in last
-    expected = "speaks for n2, but this node is n3: give it its own" if wrong == "name" else "certificate has expired"
+    expected = "is issued to n2, but this node is n3: set tls_cert" if wrong == "name" else "certificate has expired"
     assert expected in last
     encrypted.give(three, encrypted.authority, *encrypted.authority.sign("n3"))
     encrypted.cluster.restart([three])
@@ -147,7 +147,7 @@ def test_replaced_files_are_used_without_a_restart(encrypted: Encrypted, tmp_pat
     for node in cluster.nodes:
         encrypted.give(node, encrypted.authority, *encrypted.authority.sign(node.id, days=40))
     for node in cluster.nodes:
-        says(node, "new certificates are in use; this node's ends on ")
+        says(node, "reloaded the peer certificates; this node's certificate expires on ")
     assert {node.id: node.program.pid for node in cluster.nodes} == pids
     encrypted.works(cluster.nodes[0], "after-the-replacement")
     for node in cluster.nodes:
@@ -162,7 +162,7 @@ def test_files_that_cannot_be_used_change_nothing(encrypted: Encrypted) -> None:
     _, _, key = encrypted.files(two)
     right = key.read_bytes()
     key.write_text("half a file")
-    says(two, "the new certificates are not used, the old ones stay: ")
+    says(two, "failed to reload the certificates, keeping the previous ones: ")
     three = cluster.node("n3")
     three.program.kill()
     cluster.restart([three])

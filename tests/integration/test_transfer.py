@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from chaos.harness.cluster import Cluster, Space
-from chaos.harness.final_checks import prove
+from chaos.harness.final_checks import check_final_state
 from chaos.harness.load.start import Load
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -22,7 +22,7 @@ def test_nothing_is_lost_and_every_transfer_is_one_election(cluster: Cluster, sp
             load.wait_for_more(60)
             target = cluster.followers()[number % 2]
             named = {"nodeId": target.id} if number % 3 else {}
-            led = next(asked).operate("POST", "/cluster/transfer", named)
+            led = next(asked).operator_call("POST", "/cluster/transfer", named)
             assert led.status == 200, led
             assert led.body["leader"] == target.id or not named
             leader = cluster.leader()
@@ -32,4 +32,4 @@ def test_nothing_is_lost_and_every_transfer_is_one_election(cluster: Cluster, sp
         load.wait_for_more(60)
         requests = load.finish()
     assert not [one for one in requests if one.faults or one.status in (0, 503)]
-    prove(cluster, space, load.scope_id, requests)
+    check_final_state(cluster, space, load.scope_id, requests)

@@ -18,7 +18,7 @@ import pytest
 
 from chaos.harness.builds import ROOT, cli_module, tree_environ
 from chaos.harness.cli import run as cli
-from chaos.harness.http import NoAnswer, call
+from chaos.harness.http import NO_RESPONSE, call
 from chaos.harness.ports import HOST, PortBlock
 from chaos.harness.processes import Program
 from chaos.harness.waiting import eventually
@@ -43,11 +43,11 @@ class Up:
         """Wait for the lines to paste, and return them as variables."""
 
         def look() -> bool:
-            assert self.program.alive, self.program.last_words()
-            return "Ctrl-C stops" in self.program.said()
+            assert self.program.alive, self.program.log_tail()
+            return "Ctrl-C stops" in self.program.output()
 
-        eventually(look, within_seconds=READY_SECONDS, what=self.program.last_words)
-        lines = [line for line in self.program.said().splitlines() if line.startswith("export ")]
+        eventually(look, within_seconds=READY_SECONDS, what=self.program.log_tail)
+        lines = [line for line in self.program.output().splitlines() if line.startswith("export ")]
         return dict(line.removeprefix("export ").split("=", 1) for line in lines)
 
     def children(self) -> list[psutil.Process]:
@@ -96,18 +96,18 @@ def test_ready_stopped_by_ctrl_c_and_resumed(tmp_path: Path, nodes: int) -> None
             environment = first.wait_ready()
             assert environment["RUNSTATE_BASE_URL"] == urls[0]
             assert environment["RUNSTATE_ENDPOINTS"] == ",".join(urls)
-            assert f" {urls[0]}/console, with the key above" in first.program.said()
+            assert f" {urls[0]}/console (sign in with the API key above)" in first.program.output()
             file = first.data / "env"
             assert stat.S_IMODE(file.stat().st_mode) == 0o600
             written = dict(line.split("=", 1) for line in file.read_text().splitlines())
             assert written.items() > environment.items()
             assert "RUNSTATE_OPERATOR_KEY" in written
-            assert written.items() <= _exported_by_what_it_says(first.program.said()).items()
+            assert written.items() <= _exported_by_what_it_says(first.program.output()).items()
             held = _hold(environment, urls[-1])
             children = first.children()
             assert len(children) == nodes
             first.press_ctrl_c()
-            assert first.program.wait(20) == 0, first.program.last_words()
+            assert first.program.wait(20) == 0, first.program.log_tail()
             gone, alive = psutil.wait_procs(children, timeout=5)
             assert not alive
             assert len(gone) == nodes
@@ -144,13 +144,13 @@ def test_a_killed_node_is_started_again_and_a_killed_up_leaves_none(tmp_path: Pa
         def whole() -> bool:
             try:
                 ready = [call(url, "GET", "/readyz", within_seconds=1).status == 200 for url in urls]
-            except NoAnswer:
+            except NO_RESPONSE:
                 return False
             now = {child.pid for child in running.children()}
             return all(ready) and victim not in now and len(now) == len(urls)
 
-        eventually(whole, within_seconds=READY_SECONDS, what=running.program.last_words)
-        assert "died: SIGKILL" in running.program.said()
+        eventually(whole, within_seconds=READY_SECONDS, what=running.program.log_tail)
+        assert "died: SIGKILL" in running.program.output()
         for url in urls:
             assert _do(environment, url, "POST", "/claims/lock/renew", {"token": held["token"]})["generation"] == 1
 
@@ -188,17 +188,17 @@ def test_a_recovered_cluster_is_taken_up(tmp_path: Path) -> None:
             shutil.rmtree(first.data / name / "data")
         with up(tmp_path, port) as refused:
             assert refused.program.wait(20) == 70
-            said = f"`runstate recover --config {first.data}/n2/node.toml` goes on with what n2 has"
-            assert said in refused.program.said()
+            said = f"`runstate recover --config {first.data}/n2/node.toml` to recover from n2"
+            assert said in refused.program.output()
         config = str(first.data / "n2" / "node.toml")
         recovered = cli(tmp_path, "recover", "--config", config, ACCEPT_FLAG)
         assert recovered.status == 0, recovered.err
         cluster_id = recovered.out.split()[3]
         with up(tmp_path, port) as killed:  # before anybody has joined; n2 alone counts
             eventually(
-                lambda: f"n2 was recovered: this is cluster {cluster_id} now" in killed.program.said(),
+                lambda: f"n2 was recovered: the cluster ID is now {cluster_id}" in killed.program.output(),
                 within_seconds=20,
-                what=killed.program.last_words,
+                what=killed.program.log_tail,
             )
             killed.program.kill()
         for name in ("n1", "n3"):

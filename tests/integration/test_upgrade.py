@@ -10,7 +10,7 @@ import pytest
 
 from chaos.harness.builds import ROOT, cli_module
 from chaos.harness.cluster import Cluster, Node
-from chaos.harness.final_checks import prove
+from chaos.harness.final_checks import check_final_state
 from chaos.harness.load.start import Load
 from chaos.harness.waiting import eventually
 from tests.earlier_build import unpack
@@ -42,13 +42,13 @@ def begun(tmp_path: Path) -> Iterator[Callable[[Build], Cluster]]:
 
 def give(cluster: Cluster, node: Node, build: Build) -> None:
     """Stop the node as an operator does, and start it with another release."""
-    assert node.program.terminate() == 0, node.program.last_words()
+    assert node.program.terminate() == 0, node.program.log_tail()
     node.tree, node.command = build
     cluster.restart([node])
 
 
 def supported_levels(cluster: Cluster) -> list[int | None]:
-    return [member["featureLevel"] for member in cluster.leader().operate("GET", "/cluster").body["members"]]
+    return [member["featureLevel"] for member in cluster.leader().operator_call("GET", "/cluster").body["members"]]
 
 
 def upgrade_under_load(cluster: Cluster, folder: Path, old: Build, new: Build) -> None:
@@ -64,7 +64,7 @@ def upgrade_under_load(cluster: Cluster, folder: Path, old: Build, new: Build) -
             give(cluster, leader, build)
         load.wait_for_more(30)
         requests = load.finish()
-    prove(cluster, space, load.scope_id, requests)
+    check_final_state(cluster, space, load.scope_id, requests)
 
 
 def test_this_release_takes_over_from_the_one_before(begun: Callable[[Build], Cluster], tmp_path: Path) -> None:
@@ -77,7 +77,7 @@ def test_this_release_takes_over_from_the_one_before(begun: Callable[[Build], Cl
     cluster.restart(cluster.nodes)
     space, leader = cluster.space("new"), cluster.leader()
     assert space.call(leader, "POST", "/idempotency/acknowledge", {"keys": []}).code == "NOT_FOUND"
-    assert leader.operate("POST", "/cluster/feature-level", {"featureLevel": 2}).body == {"featureLevel": 2}
+    assert leader.operator_call("POST", "/cluster/feature-level", {"featureLevel": 2}).body == {"featureLevel": 2}
     assert space.do(leader, "POST", "/idempotency/acknowledge", {"keys": []}) == {"deleted": 0}
     assert len(set(cluster.digests().values())) == 1
 
@@ -93,12 +93,12 @@ def test_the_next_release_takes_over_and_what_is_new_comes_with_the_level(
     give(cluster, first, THIS)
     for node in cluster.nodes:
         assert space.call(node, "POST", "/greetings", {"name": "ann"}).code == "NOT_FOUND"
-    refused = leader.operate("POST", "/cluster/feature-level", {"featureLevel": 3})
+    refused = leader.operator_call("POST", "/cluster/feature-level", {"featureLevel": 3})
     assert refused.code == "CONFLICT"
     assert f"{first.id} up to 2" in refused.body["error"]["message"]
 
     give(cluster, first, NEXT)
-    assert leader.operate("POST", "/cluster/feature-level", {"featureLevel": 3}).body == {"featureLevel": 3}
+    assert leader.operator_call("POST", "/cluster/feature-level", {"featureLevel": 3}).body == {"featureLevel": 3}
     for times, node in enumerate(cluster.nodes, start=1):
         assert space.do(node, "POST", "/greetings", {"name": "ann"}) == {"times": times}
     assert space.do(first, "POST", "/scopes", {"name": "a"})["name"] == "a of the next release"
@@ -108,8 +108,8 @@ def test_the_next_release_takes_over_and_what_is_new_comes_with_the_level(
     first.tree, first.command = THIS
     first.start()
     eventually(lambda: not first.alive, within_seconds=30, what="the end of a node of the older release")
-    assert "start a newer build" in first.program.last_words()
-    assert "away" not in first.program.last_words(), "nothing is wrong with its disk"
+    assert "start a newer build" in first.program.log_tail()
+    assert "away" not in first.program.log_tail(), "nothing is wrong with its disk"
     first.tree, first.command = NEXT
     cluster.restart([first])
     assert len(set(cluster.digests().values())) == 1

@@ -47,9 +47,9 @@ def test_a_node_runs_in_it_as_nobody_special_and_writes_to_its_volume_alone(imag
             assert "cluster " in image.run(*image.entrypoint, "bootstrap", environ=environ)
             image.run(*image.healthcheck, "--ready", "--wait", "60", environ=environ)
             assert image.run("stat", "-c", "%u:%g", f"{image.volume}/data/identity.json").strip() == image.user
-            assert program.terminate() == 0, program.last_words()
+            assert program.terminate() == 0, program.log_tail()
         finally:
-            print(program.last_words())  # shown when it fails
+            print(program.log_tail())  # shown when it fails
             program.close()
 
 

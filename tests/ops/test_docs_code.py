@@ -101,7 +101,7 @@ def test_the_quickstart_works_word_by_word(tmp_path: Path) -> None:
         cluster = Program("up", command, tmp_path / "up.log", environ=tree_environ(), directory=tmp_path)
         try:
             for commands in (install.text, run_twice.text + no_operator_key):
-                eventually(lambda: "Ctrl-C stops" in cluster.said(), within_seconds=60, what=cluster.last_words)
+                eventually(lambda: "Ctrl-C stops" in cluster.output(), within_seconds=60, what=cluster.log_tail)
                 done = subprocess.run(
                     ["sh", "-ec", commands], cwd=tmp_path, env=clean, capture_output=True, text=True, check=False
                 )

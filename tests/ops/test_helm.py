@@ -139,7 +139,7 @@ def test_its_pods_become_a_cluster(tmp_path: Path, ports: list[int]) -> None:
         assert first.status == 0, first.err
         for pod, program in zip(pods, programs, strict=True):
             ready = run(tmp_path, "node", "probe", "--ready", "--wait", "60", environ=here(node, pod))
-            assert ready.status == 0, ready.err + program.last_words()
+            assert ready.status == 0, ready.err + program.log_tail()
         assert run(tmp_path, *bootstrap["args"], environ=here(bootstrap, pods[0])) == first
     finally:
         for program in programs:

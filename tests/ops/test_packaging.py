@@ -121,10 +121,10 @@ def test_a_cluster_runs_from_the_installed_command(binaries: Path, tmp_path: Pat
         command = [str(binaries / "runstate"), "up", "--nodes", "1", "--port", str(block.ports[0])]
         up = Program("up", command, tmp_path / "up.log", environ=environ(), directory=tmp_path)
         try:
-            eventually(lambda: "Ctrl-C stops" in up.said(), within_seconds=60, what=up.last_words)
+            eventually(lambda: "Ctrl-C stops" in up.output(), within_seconds=60, what=up.log_tail)
             status = [binaries / "runstate", "status", "--data", tmp_path / ".runstate"]
             assert "leader" in run(status, tmp_path)
-            assert up.terminate() == 0, up.last_words()
+            assert up.terminate() == 0, up.log_tail()
         finally:
             up.close()
 

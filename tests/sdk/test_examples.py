@@ -49,8 +49,8 @@ def start(cluster_space: Space, tmp_path: Path, request: pytest.FixtureRequest) 
 def said(*programs: Program) -> str:
     """Wait for the programs to exit successfully, and return their combined output."""
     for program in programs:
-        assert program.wait(END_SECONDS) == 0, program.last_words()
-    return "".join(program.said() for program in programs)
+        assert program.wait(END_SECONDS) == 0, program.log_tail()
+    return "".join(program.output() for program in programs)
 
 
 def test_every_example_is_run_here() -> None:
@@ -85,7 +85,7 @@ def test_agents_never_overdraw_their_budget(start: Start) -> None:
 def test_a_fleet_reviews_everything(start: Start) -> None:
     workers = [start("worker_fleet") for _ in range(2)]
     for worker in workers:
-        eventually(lambda worker=worker: "started in run" in worker.said(), within_seconds=30, what=worker.last_words)
+        eventually(lambda worker=worker: "started in run" in worker.output(), within_seconds=30, what=worker.log_tail)
     assert "30 documents reviewed" in said(start("worker_fleet", "send"))
     assert len(set(re.findall(r"(report-\d+).pdf: reviewed", said(*workers)))) == 30
 
@@ -98,10 +98,10 @@ def test_the_best_drafts_are_picked_and_the_others_called_off(start: Start) -> N
 
 def test_a_leader_that_slept_writes_nothing(start: Start, tmp_path: Path) -> None:
     sleeper = start("leader")
-    eventually(lambda: "is the leader, term" in sleeper.said(), within_seconds=30, what=sleeper.last_words)
+    eventually(lambda: "is the leader, term" in sleeper.output(), within_seconds=30, what=sleeper.log_tail)
     sleeper.pause()
     other = start("leader")
-    eventually(lambda: "is the leader, term" in other.said(), within_seconds=30, what=other.last_words)
+    eventually(lambda: "is the leader, term" in other.output(), within_seconds=30, what=other.log_tail)
     sleeper.resume()
     assert re.search(r"lost leadership: term \d+ is over", said(sleeper, other))
     (path,) = tmp_path.glob("ledger-*.db")

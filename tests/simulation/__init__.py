@@ -13,5 +13,5 @@ The simulation checks that:
 - Work resumes within a bounded time after all faults heal, and continues without needless elections when one more node
   then fails.
 
-`lone` drives a single node frame by frame. `mutants` breaks one rule at a time, to test the tests.
+`single_node` drives one node frame by frame. `mutants` breaks one rule at a time, to test the tests.
 """

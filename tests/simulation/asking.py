@@ -18,7 +18,7 @@ ACTOR = bytes(32)  # of the one API key
 OPERATION_MS = 10_000  # as the HTTP layer gives
 
 
-class Asking:
+class Requester:
     """ends_at: when nobody asks any more. scope: the id of the run, "" until there is one."""
 
     def __init__(self, cluster: SimulatedCluster, ends_at: float = float("inf")) -> None:

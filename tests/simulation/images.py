@@ -163,7 +163,7 @@ class SimulatedThread:
         except NodeEnded:
             return
         except BaseException as error:
-            guarded(self._end, "the image thread", _raised(error))()
+            guarded(self._end, "the snapshot thread", _raised(error))()
             return
         self._done = True
         told_in = self._rng.uniform(*self._takes_s) / 4

@@ -133,7 +133,7 @@ class ScriptedSyncs:
             self._guard(end)
 
 
-class LoneNode:
+class SingleNode:
     """Node n1; n2 and n3 are played. The journal survives `restart`."""
 
     def __init__(self, loop: VirtualLoop) -> None:
@@ -287,12 +287,12 @@ class _Resources:
         pass
 
 
-def alone(scenario: Callable[[LoneNode], Coroutine[Any, Any, T]], *, may_end: bool = False) -> T:
+def alone(scenario: Callable[[SingleNode], Coroutine[Any, Any, T]], *, may_end: bool = False) -> T:
     """Run a scenario on a node that has just started. may_end: the test expects it to end by itself."""
     loop = VirtualLoop()
 
     async def run() -> T:
-        node = LoneNode(loop)
+        node = SingleNode(loop)
         await node.start()
         try:
             result = await scenario(node)

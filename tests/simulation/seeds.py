@@ -16,7 +16,7 @@ from types import FrameType
 from runstate_cluster.node import OutcomeUnknown, Unavailable
 from runstate_cluster.storage.snapshot_settings import SnapshotSettings
 from tests.simulation.cluster import SimulatedCluster, simulate
-from tests.simulation.trouble import Trouble
+from tests.simulation.trouble import FaultSchedule
 from tests.simulation.work import Workers
 
 TROUBLE_S = (5.0, 10.0, 10.0, 20.0, 60.0)
@@ -92,7 +92,7 @@ async def storm(cluster: SimulatedCluster) -> tuple[float, Counter[str]]:
         for place in range(2)
     ]
     workers = Workers(cluster, ends_at, pace)
-    trouble = Trouble(cluster)
+    trouble = FaultSchedule(cluster)
     await trouble.make(ends_at)
     async with asyncio.timeout(NOBODY_WAITS_S):
         await asyncio.gather(*clients)

@@ -10,7 +10,7 @@ import random
 import pytest
 
 from runstate_statemachine.primitives.claims.state import CLAIMS, HELD
-from tests.simulation.asking import Asking
+from tests.simulation.asking import Requester
 from tests.simulation.cluster import SimulatedCluster, simulate
 from tests.simulation.faults import awake
 from tests.simulation.node import SimulatedNode
@@ -113,7 +113,7 @@ def test_over_many_failovers_an_unrenewed_lease_ends_in_time_and_a_renewed_one_i
 
     async def scenario(cluster: SimulatedCluster) -> None:
         rng = random.Random(f"{seed} lease time")
-        asking = Asking(cluster)
+        asking = Requester(cluster)
         await asking.prepare()
 
         async def acquire(key: str, seconds: int) -> tuple[float, str]:

@@ -22,7 +22,7 @@ RARE = ("all machines suspended", "power lost everywhere", "sync hung", "no spac
 SELDOM = {"machine suspended for two hours": 0.05}  # so many of the seeds that would have it: the others wait for it
 
 
-class Trouble:
+class FaultSchedule:
     def __init__(self, cluster: SimulatedCluster) -> None:
         self.cluster = cluster
         self.rng = random.Random(f"{cluster.seed} trouble")

@@ -15,7 +15,7 @@ from itertools import pairwise
 from typing import Any
 
 from runstate_statemachine.machine import Outcome
-from tests.simulation.asking import Asking
+from tests.simulation.asking import Requester
 from tests.simulation.cluster import SimulatedCluster
 from tests.simulation.queue_work import QueueWork
 
@@ -60,7 +60,7 @@ class Told:
             assert len(answers) == 1, ("one key, two answers", key, answers)
 
 
-class Workers(Asking):
+class Workers(Requester):
     """Clients of primitives, at every node, in one space and one run that the first of them makes."""
 
     def __init__(self, cluster: SimulatedCluster, ends_at: float, pause_s: float) -> None:

@@ -28,8 +28,8 @@ class Word(msgspec.Struct, frozen=True):
     """
 
     names: tuple[str, ...]
-    said: str
-    takes: bool = False
+    description: str
+    takes_value: bool = False
     values: tuple[str, ...] = ()
     kind: str = ""
 
@@ -45,10 +45,10 @@ def bash(commands: Sequence[Command]) -> str:
     """Return the script for bash 4 or newer."""
     offers = {"file": "files=-f", "folder": "files=-d", "": "return"}
     values = [
-        f"        {cases}) {f'words={shlex.quote(_spaced(values))}' if values else offers[kind]} ;;"
+        f"        {cases}) {f'words={shlex.quote(_join(values))}' if values else offers[kind]} ;;"
         for (kind, values), cases in _values(commands).items()
     ]
-    words = [f"        {shlex.quote(one.name)}) words={shlex.quote(_spaced(_names(one)))} ;;" for one in commands]
+    words = [f"        {shlex.quote(one.name)}) words={shlex.quote(_join(_names(one)))} ;;" for one in commands]
     return _script(
         "bash",
         "_runstate() {",
@@ -56,7 +56,7 @@ def bash(commands: Sequence[Command]) -> str:
         "    local at=runstate words= files= index",
         "    COMPREPLY=()",
         "    for ((index = 1; index < COMP_CWORD; index++)); do",
-        f'        case "$at ${{COMP_WORDS[index]}}" in {_below(commands)}) at="$at ${{COMP_WORDS[index]}}" ;; esac',
+        f'        case "$at ${{COMP_WORDS[index]}}" in {_subcommand_pattern(commands)}) at="$at ${{COMP_WORDS[index]}}" ;; esac',
         "    done",
         '    case "$at $before" in',
         *values,
@@ -79,20 +79,20 @@ def zsh(commands: Sequence[Command]) -> str:
     """Return the script for zsh, which works with `eval` or as the file `_runstate` in an `fpath` directory."""
     offers = {"file": "_files", "folder": "_files -/", "": "_message value"}
     values = [
-        f"        {cases}) {f'compadd -- {_spaced(values)}' if values else offers[kind]}; return ;;"
+        f"        {cases}) {f'compadd -- {_join(values)}' if values else offers[kind]}; return ;;"
         for (kind, values), cases in _values(commands).items()
     ]
     words = []
     for one in commands:
-        described = (shlex.quote(f"{name}:{word.said}") for word in one.words for name in word.names)
-        words.append(f"        {shlex.quote(one.name)}) found=({_spaced(described)}) ;;")
+        described = (shlex.quote(f"{name}:{word.description}") for word in one.words for name in word.names)
+        words.append(f"        {shlex.quote(one.name)}) found=({_join(described)}) ;;")
     return _script(
         "zsh",
         "_runstate() {",
         '    local at=runstate before="${words[CURRENT-1]}" index',
         "    local -a found",
         "    for ((index = 2; index < CURRENT; index++)); do",
-        f'        case "$at ${{words[index]}}" in {_below(commands)}) at="$at ${{words[index]}}" ;; esac',
+        f'        case "$at ${{words[index]}}" in {_subcommand_pattern(commands)}) at="$at ${{words[index]}}" ;; esac',
         "    done",
         '    case "$at $before" in',
         *values,
@@ -112,18 +112,18 @@ def fish(commands: Sequence[Command]) -> str:
     offers = {"file": " -r -F", "folder": " -x -a '(__fish_complete_directories)'", "": " -x"}
     lines = []
     for command in commands:
-        at = f"complete -c runstate -n {_fish(f'__runstate_at {_fish(command.name)}')}"
+        at = f"complete -c runstate -n {_fish_quote(f'__runstate_at {_fish_quote(command.name)}')}"
         for word in command.words:
-            taken = f" -x -a {_fish(_spaced(word.values))}" if word.values else offers[word.kind]
-            spelled = _spaced(map(_fish_word, word.names))
-            lines.append(f"{at} {spelled}{taken if word.takes else ''} -d {_fish(word.said)}")
+            taken = f" -x -a {_fish_quote(_join(word.values))}" if word.values else offers[word.kind]
+            spelled = _join(map(_fish_word, word.names))
+            lines.append(f"{at} {spelled}{taken if word.takes_value else ''} -d {_fish_quote(word.description)}")
     return _script(
         "fish",
         "function __runstate_at",
         "    set -l at runstate",
         "    for word in (commandline -opc)[2..]",
         '        switch "$at $word"',
-        f"            case {_spaced(_fish(command.name) for command in commands[1:])}",
+        f"            case {_join(_fish_quote(command.name) for command in commands[1:])}",
         '                set at "$at $word"',
         "        end",
         "    end",
@@ -144,13 +144,13 @@ def _values(commands: Iterable[Command]) -> dict[tuple[str, tuple[str, ...]], st
     found: dict[tuple[str, tuple[str, ...]], list[str]] = {}
     for command in commands:
         for word in command.words:
-            if word.takes:
+            if word.takes_value:
                 cases = found.setdefault((word.kind, word.values), [])
                 cases += [shlex.quote(f"{command.name} {name}") for name in word.names]
     return {taken: "|".join(cases) for taken, cases in found.items()}
 
 
-def _below(commands: Sequence[Command]) -> str:
+def _subcommand_pattern(commands: Sequence[Command]) -> str:
     """Return a `case` pattern that matches every subcommand."""
     return "|".join(shlex.quote(command.name) for command in commands[1:])
 
@@ -159,11 +159,11 @@ def _names(command: Command) -> list[str]:
     return [name for word in command.words for name in word.names]
 
 
-def _spaced(words: Iterable[str]) -> str:
+def _join(words: Iterable[str]) -> str:
     return " ".join(words)
 
 
-def _fish(text: str) -> str:
+def _fish_quote(text: str) -> str:
     """Quote text for fish, which recognizes two escapes inside single quotes."""
     return "'" + text.replace("\\", "\\\\").replace("'", "\\'") + "'"
 
@@ -171,13 +171,13 @@ def _fish(text: str) -> str:
 def _fish_word(name: str) -> str:
     if name.startswith("--"):
         return f"-l {name[2:]}"
-    return f"-s {name[1:]}" if name.startswith("-") else f"-a {_fish(name)}"
+    return f"-s {name[1:]}" if name.startswith("-") else f"-a {_fish_quote(name)}"
 
 
 SCRIPTS = {"bash": bash, "zsh": zsh, "fish": fish}
 
 # The kind of path that a flag takes, by its metavar.
-FILES = {"PATH": "file", "DIR": "folder"}
+PATH_KINDS = {"PATH": "file", "DIR": "folder"}
 
 
 def register(commands: "Commands", root: argparse.ArgumentParser) -> None:
@@ -204,12 +204,12 @@ def commands(name: str, parser: argparse.ArgumentParser) -> Iterator[Command]:
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
             below |= action.choices
-            words += [Word((choice.dest,), _said(choice)) for choice in action._choices_actions]
+            words += [Word((choice.dest,), _help_text(choice)) for choice in action._choices_actions]
         elif action.option_strings:
             takes = action.nargs != 0 and not isinstance(action, argparse.BooleanOptionalAction)
             values = tuple(map(str, action.choices or ()))
-            kind = FILES.get(str(action.metavar), "") if takes else ""
-            words.append(Word(tuple(action.option_strings), _said(action), takes, values, kind))
+            kind = PATH_KINDS.get(str(action.metavar), "") if takes else ""
+            words.append(Word(tuple(action.option_strings), _help_text(action), takes, values, kind))
         else:
             words += [Word((str(value),), "") for value in action.choices or ()]
     yield Command(name, tuple(words))
@@ -217,6 +217,6 @@ def commands(name: str, parser: argparse.ArgumentParser) -> Iterator[Command]:
         yield from commands(f"{name} {word}", inner)
 
 
-def _said(action: argparse.Action) -> str:
+def _help_text(action: argparse.Action) -> str:
     """Return the help text of a flag or command, without the name of its environment variable."""
     return (action.help or "").replace("%(default)s", str(action.default)).partition(" [RUNSTATE_")[0]

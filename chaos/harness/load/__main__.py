@@ -13,7 +13,7 @@ import signal
 import aiohttp
 
 from chaos.harness.load.client import ATTEMPT_SECONDS, Client
-from chaos.harness.load.pace import BURST_SIGNAL, Pace
+from chaos.harness.load.pace import BURST_SIGNAL, Pacer
 from chaos.harness.load.work import KINDS, repeat
 from runstate_api.core.limits import IDLE_DRAIN_SECONDS
 
@@ -22,7 +22,7 @@ async def run(arguments: argparse.Namespace, records: int) -> None:
     urls = os.environ["RUNSTATE_ENDPOINTS"].split(",")
     stop = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
-    pace = Pace(arguments.pause_ms / 1000, arguments.idle_ms / 1000)
+    pace = Pacer(arguments.pause_ms / 1000, arguments.idle_ms / 1000)
     asyncio.get_running_loop().add_signal_handler(BURST_SIGNAL, pace.burst)
     async with (
         aiohttp.ClientSession(

@@ -22,10 +22,10 @@ ATTEMPT_SECONDS = 12.0
 REQUEST_SECONDS = 45.0
 _PAUSE_SECONDS = 0.05
 # The probability of switching nodes without a failure, so that every node keeps receiving traffic.
-_MOVES = 0.05
+_SWITCH_PROBABILITY = 0.05
 
 
-class GaveUp(Exception):
+class RetriesExhaustedError(Exception):
     """A read or a request with an idempotency key got no response within REQUEST_SECONDS."""
 
 
@@ -49,7 +49,7 @@ class Client:
         self._records = records
         self._preferred = rng.randrange(len(urls))
 
-    async def ask(
+    async def request(
         self,
         kind: str,
         method: str,
@@ -65,7 +65,7 @@ class Client:
         preferred one. Raises RetriesExhaustedError if the cluster stays unavailable.
         """
         key = uuid.UUID(int=self.rng.getrandbits(128)).hex if keyed and method != "GET" else None
-        if self.rng.random() < _MOVES:
+        if self.rng.random() < _SWITCH_PROBABILITY:
             self._preferred = self.rng.randrange(len(self._urls))
         place = self._preferred + (self.rng.randrange(1, len(self._urls)) if elsewhere and len(self._urls) > 1 else 0)
         began_ns = time.monotonic_ns()
@@ -86,7 +86,7 @@ class Client:
             if not result:
                 place += 1
                 if time.monotonic_ns() - began_ns > REQUEST_SECONDS * 1e9:
-                    raise GaveUp(f"{method} {path}: {faults[-3:]}")
+                    raise RetriesExhaustedError(f"{method} {path}: {faults[-3:]}")
                 await asyncio.sleep(_PAUSE_SECONDS)
         if not elsewhere:
             self._preferred = place % len(self._urls)

@@ -13,7 +13,7 @@ BURST_SIGNAL = signal.SIGURG  # ignored by default, so it cannot kill a process 
 BURST_SECONDS = 0.3
 
 
-class Pace:
+class Pacer:
     """The pauses between a client's rounds: `pause_seconds` in a burst, and about `idle_seconds` more otherwise."""
 
     def __init__(self, pause_seconds: float, idle_seconds: float) -> None:

@@ -13,7 +13,7 @@ from chaos.harness.processes import Program
 from chaos.harness.waiting import eventually
 
 # A node may hold an in-flight request for 8 s, and the client may then retry it.
-_ENDS_SECONDS = 50.0
+_EXIT_TIMEOUT_SECONDS = 50.0
 
 
 class Load:
@@ -44,7 +44,7 @@ class Load:
                 [sys.executable, "-m", "chaos.harness.load", path.stem, self.scope_id, str(path), *options],
                 directory / f"{path.stem}.log",
                 environ={**tree_environ(), **space.environ()},
-                fork_server=space.cluster.nodes[0].nursery,
+                fork_server=space.cluster.nodes[0].fork_server,
             )
             for path in self._paths
         ]
@@ -89,11 +89,11 @@ class Load:
             program.send(signal.SIGTERM)
             program.send(BURST_SIGNAL)
         for program in self.programs:
-            assert program.wait(_ENDS_SECONDS) == 0, program.last_words()
+            assert program.wait(_EXIT_TIMEOUT_SECONDS) == 0, program.log_tail()
         return self.requests()
 
     def _burst(self) -> bool:
         for program in self.programs:
-            assert program.alive, program.last_words()
+            assert program.alive, program.log_tail()
             program.send(BURST_SIGNAL)
         return True

@@ -10,7 +10,7 @@ from typing import Any
 from urllib.parse import quote
 
 from chaos.harness.load.client import Client
-from chaos.harness.load.pace import Pace
+from chaos.harness.load.pace import Pacer
 
 LOCKS = 8
 LEASE_SECONDS = 600
@@ -23,73 +23,73 @@ async def hold_claim(client: Client, scope_id: str, number: int) -> None:
     key = f"lock-{client.rng.randrange(LOCKS)}"
     session = f"{client.name}-{number}"
     body: dict[str, Any] = {"key": key, "scopeId": scope_id, "holder": client.name, "holderSession": session}
-    got = await client.ask("claim.acquire", "POST", "/claims", {**body, "leaseSeconds": LEASE_SECONDS})
+    got = await client.request("claim.acquire", "POST", "/claims", {**body, "leaseSeconds": LEASE_SECONDS})
     if not got.succeeded:
         return
     token = {"token": got.reply["token"]}
     if client.rng.random() < 0.3:
-        await client.ask("claim.read", "GET", f"/claims?scopeId={scope_id}&key={key}", elsewhere=True)
+        await client.request("claim.read", "GET", f"/claims?scopeId={scope_id}&key={key}", elsewhere=True)
     if client.rng.random() < 0.3:
-        await client.ask("claim.renew", "POST", f"/claims/{key}/renew", token)
-    await client.ask("claim.release", "POST", f"/claims/{key}/release", token)
+        await client.request("claim.renew", "POST", f"/claims/{key}/renew", token)
+    await client.request("claim.release", "POST", f"/claims/{key}/release", token)
 
 
 async def do_once(client: Client, scope_id: str, number: int) -> None:
     """Execute a `once` key or read its result. All clients use the same sequence of keys."""
     key = f"work-{number}"
     body: dict[str, Any] = {"scopeId": scope_id, "key": key, "holder": client.name, "holderSession": client.name}
-    got = await client.ask("once.acquire", "POST", "/once/acquire", {**body, "leaseSeconds": LEASE_SECONDS})
+    got = await client.request("once.acquire", "POST", "/once/acquire", {**body, "leaseSeconds": LEASE_SECONDS})
     if got.reply.get("state") == "ACQUIRED":
         result = {"by": client.name, "number": number}
         done = {"scopeId": scope_id, "key": key, "token": got.reply["token"], "result": result}
-        await client.ask("once.complete", "POST", "/once/complete", done)
-        await client.ask("once.read", "GET", f"/once?scopeId={scope_id}&key={key}", elsewhere=True)
+        await client.request("once.complete", "POST", "/once/complete", done)
+        await client.request("once.read", "GET", f"/once?scopeId={scope_id}&key={key}", elsewhere=True)
     elif got.reply.get("state") == "HELD":
-        await client.ask("once.read", "GET", f"/once?scopeId={scope_id}&key={key}&waitMs=2000", elsewhere=True)
+        await client.request("once.read", "GET", f"/once?scopeId={scope_id}&key={key}&waitMs=2000", elsewhere=True)
 
 
 async def create_scope(client: Client, scope_id: str, number: int) -> None:
     """Create a uniquely named child run, with or without an idempotency key, and read it from another node."""
     keyed = client.rng.random() < 0.5
     name = f"{client.name}-{number}{'-keyed' if keyed else ''}"
-    made = await client.ask("scope.create", "POST", "/scopes", {"name": name, "parentId": scope_id}, keyed=keyed)
+    made = await client.request("scope.create", "POST", "/scopes", {"name": name, "parentId": scope_id}, keyed=keyed)
     if made.succeeded:
-        await client.ask("scope.read", "GET", f"/scopes/{made.reply['id']}", elsewhere=True)
+        await client.request("scope.read", "GET", f"/scopes/{made.reply['id']}", elsewhere=True)
 
 
 async def join_run(client: Client, scope_id: str, number: int) -> None:
     """Join a named run that all clients share."""
-    await client.ask("run.join", "PUT", f"/runs/{quote(f'of {scope_id}, {number}')}", {})
+    await client.request("run.join", "PUT", f"/runs/{quote(f'of {scope_id}, {number}')}", {})
 
 
 async def watch(client: Client, scope_id: str, number: int) -> None:
     """Read the next page of events from another node."""
     cursor = f"&cursor={client.cursor}" if client.cursor else ""
-    page = await client.ask("watch", "GET", f"/watch?limit=1000&waitSeconds=1{cursor}", elsewhere=True)
+    page = await client.request("watch", "GET", f"/watch?limit=1000&waitSeconds=1{cursor}", elsewhere=True)
     if page.succeeded:
         client.cursor = page.reply["nextCursor"]
 
 
 async def do_tasks(client: Client, scope_id: str, number: int) -> None:
     """Submit the same task as the other clients, then receive any task and complete or nack it."""
-    mailbox = await client.ask("mailbox.declare", "PUT", "/mailboxes/by-name/load", {})
+    mailbox = await client.request("mailbox.declare", "PUT", "/mailboxes/by-name/load", {})
     if not mailbox.succeeded:  # no disk space for new work
         return
     place = {"scopeId": scope_id, "mailboxId": mailbox.reply["id"]}
     submit = {**place, "taskKey": f"task-{number}", "input": number}
-    submitted = await client.ask("task.submit", "POST", "/tasks", submit)
+    submitted = await client.request("task.submit", "POST", "/tasks", submit)
     holder = {"holder": client.name, "holderSession": client.name, "leaseSeconds": LEASE_SECONDS}
-    got = await client.ask("task.admit", "POST", "/tasks/admit", {**place, **holder})
+    got = await client.request("task.admit", "POST", "/tasks/admit", {**place, **holder})
     if got.status == 200:
         message, token = f"/messages/{got.reply['messageId']}", {"token": got.reply["token"]}
         if client.rng.random() < 0.2 and got.reply["attempt"] == 1:
-            await client.ask("task.nack", "POST", f"{message}/nack", {**token, "retry": True})
+            await client.request("task.nack", "POST", f"{message}/nack", {**token, "retry": True})
         else:
             result = {"payload": {"by": client.name, "number": number}}
-            await client.ask("task.complete", "POST", f"{message}/complete", {**token, "result": result})
-            await client.ask("task.read", "GET", f"/tasks/{got.reply['taskId']}", elsewhere=True)
+            await client.request("task.complete", "POST", f"{message}/complete", {**token, "result": result})
+            await client.request("task.read", "GET", f"/tasks/{got.reply['taskId']}", elsewhere=True)
     if submitted.succeeded:
-        await client.ask("task.read", "GET", f"/tasks/{submitted.reply['taskId']}", elsewhere=True)
+        await client.request("task.read", "GET", f"/tasks/{submitted.reply['taskId']}", elsewhere=True)
 
 
 KINDS: dict[str, Work] = {
@@ -102,7 +102,7 @@ KINDS: dict[str, Work] = {
 }
 
 
-async def repeat(work: Work, client: Client, scope_id: str, stop: asyncio.Event, pace: Pace) -> None:
+async def repeat(work: Work, client: Client, scope_id: str, stop: asyncio.Event, pace: Pacer) -> None:
     """Run rounds until `stop` is set. A round in progress is completed."""
     number = 0
     while not stop.is_set():

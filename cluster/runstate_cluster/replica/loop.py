@@ -304,11 +304,11 @@ class RaftLoop:
             deps.snapshot_resources,
             deps.snapshot,
             deps.fatal,
-            leads=self.is_active_leader,
-            installed=self._on_installed,
-            behind=self._on_snapshot_offered,
-            tell_and_end=self._final_message.send_and_exit,
-            kick=self.schedule,
+            is_active_leader=self.is_active_leader,
+            on_installed=self._on_installed,
+            on_offered=self._on_snapshot_offered,
+            send_and_exit=self._final_message.send_and_exit,
+            schedule=self.schedule,
         )
         if deps.snapshot.meta is not None:
             self.divergence_check.on_restored(deps.machine.index, deps.machine.chain)

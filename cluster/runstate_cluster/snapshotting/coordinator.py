@@ -34,11 +34,11 @@ class SnapshotCoordinator:
 
     Args:
         snapshot: The current snapshot, from which the state machine was restored.
-        leads: Returns whether this node is the leader and has applied all entries of earlier terms.
-        installed: Called after a snapshot from the leader has replaced this node's state.
-        behind: Called with the leader's commit index when an installation starts.
-        tell_and_end: Sends a final message to the given nodes, then stops this node.
-        kick: Schedules an iteration of the Raft loop.
+        is_active_leader: Returns whether this node is the leader and has applied all entries of earlier terms.
+        on_installed: Called after a snapshot from the leader has replaced this node's state.
+        on_offered: Called with the leader's commit index when an installation starts.
+        send_and_exit: Sends a final message to the given nodes, then stops this node.
+        schedule: Schedules an iteration of the Raft loop.
     """
 
     def __init__(
@@ -56,19 +56,19 @@ class SnapshotCoordinator:
         snapshot: Snapshot,
         fatal: Fatal,
         *,
-        leads: Callable[[], bool],
-        installed: Callable[[SnapshotMeta], None],
-        behind: Callable[[int], None],
-        tell_and_end: Callable[[list[str], messages.HashMismatch, str], None],
-        kick: Callable[[], None],
+        is_active_leader: Callable[[], bool],
+        on_installed: Callable[[SnapshotMeta], None],
+        on_offered: Callable[[int], None],
+        send_and_exit: Callable[[list[str], messages.HashMismatch, str], None],
+        schedule: Callable[[], None],
     ) -> None:
         limits, worker = resources.limits, resources.worker
         self._state = state
         self._clocks = clocks
         self._metrics = metrics
         self._worker = worker
-        self._schedule = kick
-        self._on_installed = installed
+        self._schedule = schedule
+        self._on_installed = on_installed
         self._ticked_at = clocks.monotonic()
         metrics.image_index = snapshot.index
         self.compactor = LogCompactor(state, limits, snapshot.index, lambda: self.sender.needed_index())
@@ -93,7 +93,7 @@ class SnapshotCoordinator:
             limits,
             resources.points,
             lambda: self.compactor.log_bytes,
-            kick,
+            schedule,
         )
         self.installer = SnapshotInstaller(
             state,
@@ -104,8 +104,8 @@ class SnapshotCoordinator:
             resources,
             fatal,
             on_installed=self._finish_install,
-            on_offered=behind,
-            schedule=kick,
+            on_offered=on_offered,
+            schedule=schedule,
         )
         self.hash_check = HashCheck(
             state,
@@ -114,12 +114,11 @@ class SnapshotCoordinator:
             queue,
             fatal,
             resources.condemn,
-            leads,
-            tell_and_end,
+            is_active_leader,
+            send_and_exit,
             limits.compare_every_s,
             clocks.monotonic(),
         )
-        replication.on_snapshot_needed = self.sender.begin
         self._waiters: list[tuple[int, asyncio.Future[None]]] = []
 
     def handlers(self, see_term: Callable[[int, float], None]) -> dict[type[messages.Frame], Handler]:

@@ -64,8 +64,8 @@ class PeerTransport(Transport):  # type: ignore[misc]
         heartbeat_ms: int = 50,
         certificates: PeerCertificates | None = None,
         allow_plaintext: bool = False,
-        answer_stranger: Responder | None = None,
-        lives: BootHistory | None = None,
+        responder: Responder | None = None,
+        boot_history: BootHistory | None = None,
         end: Fatal = fatal,
     ) -> None:
         """Create the transport. Call `start` to listen and dial.
@@ -77,8 +77,8 @@ class PeerTransport(Transport):  # type: ignore[misc]
             heartbeat_ms: The heartbeat interval, which determines the idle timeout.
             certificates: The certificates for mTLS, or None without TLS.
             allow_plaintext: Allow non-loopback addresses without TLS.
-            answer_stranger: Returns the response to a bootstrap request, or None for any other frame.
-            lives: The peers' boot history, for rollback detection.
+            responder: Returns the response to a bootstrap request, or None for any other frame.
+            boot_history: The peers' boot history, for rollback detection.
             end: Stops the node if a callback raises or a peer reports that this node's disk was rolled back.
         """
         self.peers: dict[str, Node] = {name: Node(name) for name in addresses if name != me.node_id}
@@ -91,8 +91,8 @@ class PeerTransport(Transport):  # type: ignore[misc]
         self._idle_timeout_seconds = idle_timeout_seconds(heartbeat_ms)
         self._certificates = certificates
         self._allow_plaintext = allow_plaintext
-        self._responder = answer_stranger
-        self.boot_history = lives or BootHistory()
+        self._responder = responder
+        self.boot_history = boot_history or BootHistory()
         self._fatal = end
         self.on_open = guarded(end, "opening a peer connection", self._opened)
         self.on_frames = guarded(end, "receiving from a peer", self._received)

@@ -204,14 +204,14 @@ def operation(
     *,
     access: Access = Access.SPACE,
     permissions: frozenset[Permission] = WORK,
-    repeatable: bool = False,
+    idempotent: bool = False,
     urgent: bool = False,
     errors: tuple[ErrorCode, ...] = (),
     events: tuple[str, ...] = (),
     wait: Wait | None = None,
     park: Park | None = None,
     audited: bool | None = None,
-    front_fields: tuple[str, ...] = (),
+    server_fields: tuple[str, ...] = (),
     lookup: Callable[[View, Any], Response | None] | None = None,
     since: int = 1,
     later_fields: Mapping[str, int] = NO_FIELDS,
@@ -231,7 +231,7 @@ def operation(
         for event in events:
             assert event in EVENT_TYPES, f"{name} emits {event}, which is not declared with event_types()"
         optional = {field.name for field in fields(request) if not field.required}
-        assert optional.issuperset(front_fields), f"{name}: server fields need defaults"
+        assert optional.issuperset(server_fields), f"{name}: server fields need defaults"
         assert optional.issuperset(path.split(".")[0] for path in later_fields), f"{name}: later_fields need defaults"
         OPERATIONS[name] = Operation(
             name=name,
@@ -241,14 +241,14 @@ def operation(
             permissions=permissions,
             request=request,
             response=response,
-            idempotent=repeatable,
+            idempotent=idempotent,
             urgent=urgent,
             errors=errors if since == 1 or NOT_FOUND in errors else (*errors, NOT_FOUND),
             events=events,
             wait=wait,
             park=park,
             audited=access is Access.OPERATOR or permissions == ADMIN if audited is None else audited,
-            server_fields=front_fields,
+            server_fields=server_fields,
             lookup=lookup,
             since=since,
             later_fields=later_fields,

@@ -203,7 +203,7 @@ class ResponsesAcknowledged(Response, frozen=True):
 @operation(
     "idempotency.acknowledge",
     "POST /idempotency/acknowledge",
-    repeatable=True,
+    idempotent=True,
     urgent=True,
     since=2,
 )

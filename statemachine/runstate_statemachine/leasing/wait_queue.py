@@ -67,14 +67,14 @@ def declare(
     kind: str,
     moved: Callable[[Context, str], None],
     *,
-    told: Callable[[View, str], dict[str, Any]],
+    describe: Callable[[View, str], dict[str, Any]],
     kept: bool = False,
     leased: bool = False,
     check: Callable[[Context, Any], None] = _never_signalled,
 ) -> None:
     """Register a primitive's kind of wait queue. See `Kind` for the arguments."""
     assert kind not in KINDS, kind
-    KINDS[kind] = Kind(moved, kept, told, leased, check)
+    KINDS[kind] = Kind(moved, kept, describe, leased, check)
 
 
 WAITING = "WAITING"

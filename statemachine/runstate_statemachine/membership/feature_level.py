@@ -84,10 +84,10 @@ class Raised(Response, frozen=True):
     "cluster.raise-feature-level",
     "POST /cluster/feature-level",
     access=Access.OPERATOR,
-    repeatable=True,
+    idempotent=True,
     urgent=True,
     errors=(CONFLICT,),
-    front_fields=("spoken",),
+    server_fields=("spoken",),
 )
 def raise_feature_level(context: Context, request: RaiseLevel) -> Raised:
     """Raise the feature level after a rolling upgrade.

@@ -43,7 +43,7 @@ class CheckpointResponse(Response, frozen=True):
     index: int
 
 
-@operation("cluster.image-here", repeatable=True)
+@operation("cluster.image-here", idempotent=True)
 def checkpoint(context: Context, request: Checkpoint) -> CheckpointResponse:
     """Mark a checkpoint without changing state. Every node snapshots here, and the leader compares their digests."""
     return CheckpointResponse(index=context.index)

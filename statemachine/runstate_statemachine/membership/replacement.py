@@ -49,10 +49,10 @@ class Admitted(Response, frozen=True):
     "cluster.admit-node",
     "POST /cluster/nodes/{nodeId}/admit",
     access=Access.OPERATOR,
-    repeatable=True,
+    idempotent=True,
     urgent=True,
     errors=(CONFLICT, NOT_FOUND),
-    front_fields=("incarnation",),
+    server_fields=("incarnation",),
 )
 def admit_node(context: Context, request: AdmitNode) -> Admitted:
     """Admit a member whose disk was replaced.
@@ -91,7 +91,7 @@ class PromoteNode(Request, frozen=True):
     incarnation: Incarnation
 
 
-@operation("cluster.list-node", access=Access.SYSTEM, repeatable=True)
+@operation("cluster.list-node", access=Access.SYSTEM, idempotent=True)
 def promote_node(context: Context, request: PromoteNode) -> Admitted:
     """Promote a learner to a voter with this incarnation.
 
@@ -121,7 +121,7 @@ class Recovered(Response, frozen=True):
     awaited: list[str]
 
 
-@operation("cluster.recover", access=Access.SYSTEM, repeatable=True)
+@operation("cluster.recover", access=Access.SYSTEM, idempotent=True)
 def recover(context: Context, request: Recover) -> Recovered:
     """Force a new cluster from this state, with the surviving replica as its only voter.
 

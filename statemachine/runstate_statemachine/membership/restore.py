@@ -49,7 +49,7 @@ class Restored(Response, frozen=True):
     leases: int
 
 
-@operation("cluster.restore", access=Access.SYSTEM, repeatable=True)
+@operation("cluster.restore", access=Access.SYSTEM, idempotent=True)
 def restore(context: Context, request: Restore) -> Restored:
     """Start a new cluster from this state, with one voter and the other members as learners."""
     others = sorted(name for name in request.members if name != request.node_id)

@@ -133,7 +133,7 @@ def _joined(view: View, request: JoinRun) -> ScopeView | None:
     return None if run is None or own_state(view, run) != ACTIVE else _view(view, run)
 
 
-@operation("runs.join", "PUT /runs/{name}", repeatable=True, lookup=_joined, events=("scope.created", "scope.expired"))
+@operation("runs.join", "PUT /runs/{name}", idempotent=True, lookup=_joined, events=("scope.created", "scope.expired"))
 def join(context: Context, request: JoinRun) -> ScopeView:
     """Join or create the active root run with this name. `deadline` applies only if the request creates the run."""
     past = context.rows(RUNS).find(BY_NAME, (context.space, request.name))
@@ -159,7 +159,7 @@ def _end(context: Context, scope_id: str, state: str) -> ScopeView:
     "scopes.cancel",
     "POST /scopes/{scopeId}/cancel",
     audited=True,
-    repeatable=True,
+    idempotent=True,
     urgent=True,
     errors=(NOT_FOUND,),
     events=("scope.cancelled",),
@@ -172,7 +172,7 @@ def cancel(context: Context, request: OneRun) -> ScopeView:
 @operation(
     "scopes.complete",
     "POST /scopes/{scopeId}/complete",
-    repeatable=True,
+    idempotent=True,
     urgent=True,
     errors=(NOT_FOUND,),
     events=("scope.completed",),

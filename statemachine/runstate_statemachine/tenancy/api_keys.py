@@ -221,7 +221,7 @@ def _revoke(context: Context, space_id: str, request: RevokeKey) -> Revoked:
 _CREATE_ERRORS = (CONFLICT, RESOURCE_EXHAUSTED)
 
 
-@operation("keys.create", "POST /keys", permissions=ADMIN, errors=_CREATE_ERRORS, front_fields=("hash",))
+@operation("keys.create", "POST /keys", permissions=ADMIN, errors=_CREATE_ERRORS, server_fields=("hash",))
 def create(context: Context, request: CreateKey) -> KeyView:
     """Create an API key for this space. The secret appears only in this response."""
     return _create(context, context.space, request)
@@ -247,7 +247,7 @@ def revoke(context: Context, request: RevokeKey) -> Revoked:
     "POST /spaces/{spaceId}/keys",
     access=Access.OPERATOR,
     errors=(NOT_FOUND, *_CREATE_ERRORS),
-    front_fields=("hash",),
+    server_fields=("hash",),
 )
 def create_of(context: Context, request: CreateKeyOf) -> KeyView:
     """Create an API key for a space. The secret appears only in this response."""
@@ -285,7 +285,7 @@ class Noted(Response, frozen=True):
     pass
 
 
-@operation("keys.note-uses", access=Access.SYSTEM, repeatable=True)
+@operation("keys.note-uses", access=Access.SYSTEM, idempotent=True)
 def note_uses(context: Context, request: NoteUses) -> Noted:
     """Update the last-used time of keys. Deleted keys are ignored."""
     for key_id in request.keys:
@@ -349,7 +349,7 @@ def _rotate(context: Context, space_id: str, request: RotateKey) -> RotatedKey:
     return RotatedKey(**_view_fields(new), replaces=old.id, replaced_expires_at=time_text(ends_at_ms))
 
 
-@operation("keys.rotate", "POST /keys/{keyId}/rotate", permissions=ADMIN, errors=_ERRORS, front_fields=("hash",))
+@operation("keys.rotate", "POST /keys/{keyId}/rotate", permissions=ADMIN, errors=_ERRORS, server_fields=("hash",))
 def rotate(context: Context, request: RotateKey) -> RotatedKey:
     """Rotate an API key of this space.
 
@@ -364,7 +364,7 @@ def rotate(context: Context, request: RotateKey) -> RotatedKey:
     "POST /spaces/{spaceId}/keys/{keyId}/rotate",
     access=Access.OPERATOR,
     errors=_ERRORS,
-    front_fields=("hash",),
+    server_fields=("hash",),
 )
 def rotate_of(context: Context, request: RotateKeyOf) -> RotatedKey:
     """Rotate an API key of a space.

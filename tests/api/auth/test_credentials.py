@@ -85,7 +85,7 @@ def test_a_key_is_changed_with_both_open_meanwhile(
         await becomes(NEW, NEW)
         path.write_text("half")
         async with asyncio.timeout(20):
-            while "the new operator keys are not used, the old ones stay" not in caplog.text:
+            while "failed to reload the operator keys, keeping the previous ones" not in caplog.text:
                 await asyncio.sleep(0.01)
         assert credentials.operators == digests(NEW)
         keeping.cancel()

@@ -180,8 +180,8 @@ def demo(tmp_path: Path) -> Iterator[Program]:
 
 def children_at_work(demo: Program) -> list[psutil.Process]:
     """Wait until the demo has started all its processes, and return them."""
-    eventually(lambda: "Submitted" in demo.said() or not demo.alive, within_seconds=HANG_SECONDS, what=demo.last_words)
-    assert demo.alive, demo.last_words()
+    eventually(lambda: "Submitted" in demo.output() or not demo.alive, within_seconds=HANG_SECONDS, what=demo.log_tail)
+    assert demo.alive, demo.log_tail()
     children = psutil.Process(demo.pid).children(recursive=True)
     assert len(children) >= NODES + WORKERS - 2  # the demo may already have killed two
     return children
@@ -196,8 +196,8 @@ def is_running(process: psutil.Process) -> bool:
 @pytest.mark.slow
 def test_demo_survives_both_faults_and_cleans_up(demo: Program, tmp_path: Path) -> None:
     children = children_at_work(demo)
-    assert demo.wait(HANG_SECONDS) == 0, demo.last_words()
-    output = demo.said()
+    assert demo.wait(HANG_SECONDS) == 0, demo.log_tail()
+    output = demo.output()
     assert re.search(r"SIGKILL worker-\d, which holds job .*SIGKILL n\d, the leader", output, re.DOTALL)
     assert re.search(rf"{JOBS} results for {JOBS} jobs; [1-9]\d* attempts? redelivered", output)
     assert re.search(r"the cluster charged (\$0\.\d+); the workers recorded \1\n", output)
@@ -217,9 +217,9 @@ def test_interrupt_removes_all_processes_and_files(demo: Program, tmp_path: Path
         for child in children:
             with suppress(psutil.NoSuchProcess):
                 child.send_signal(number)
-    assert demo.wait(HANG_SECONDS) == 128 + number, demo.last_words()
-    assert demo.said().endswith(f"runstate: the demo was interrupted by {number.name} and has cleaned up\n")
-    assert "Traceback" not in demo.said()
+    assert demo.wait(HANG_SECONDS) == 128 + number, demo.log_tail()
+    assert demo.output().endswith(f"runstate: the demo was interrupted by {number.name} and has cleaned up\n")
+    assert "Traceback" not in demo.output()
     assert not any(map(is_running, children))
     assert not list((tmp_path / "tmp").iterdir())
 
@@ -235,7 +235,7 @@ def test_no_process_outlives_a_killed_demo(demo: Program) -> None:
 def test_unexpected_exit_of_a_process_stops_the_demo(demo: Program, tmp_path: Path) -> None:
     children = children_at_work(demo)
     min(children, key=psutil.Process.create_time).kill()
-    assert demo.wait(HANG_SECONDS) == EXIT_FAILED, demo.last_words()
-    assert "runstate: the demo stopped because a process failed: n" in demo.said()
+    assert demo.wait(HANG_SECONDS) == EXIT_FAILED, demo.log_tail()
+    assert "runstate: the demo stopped because a process failed: n" in demo.output()
     assert not any(map(is_running, children))
     assert not list((tmp_path / "tmp").iterdir())

@@ -97,9 +97,9 @@ async def test_a_cron_line_that_cannot_be_used_is_refused_before_it_is_written(a
     run = await api.run()
     written = len(api.replica.entries)
     for body, message in (
-        ({"cron": "61 * * * *"}, "cron: cannot be read: bad minute"),
+        ({"cron": "61 * * * *"}, "cron: invalid expression: bad minute"),
         ({"cron": "* * *"}, "cron: must have 5 fields: minute, hour, day of month, month and day of week"),
-        ({"cron": "0 0 30 2 *"}, "cron: cannot be read: bad day-of-month"),
+        ({"cron": "0 0 30 2 *"}, "cron: invalid expression: bad day-of-month"),
         (
             {"cron": "* * * * *", "timeZone": "Mars/Olympus"},
             "timeZone: must be a name of the IANA time zone database, such as Europe/Berlin",
@@ -164,6 +164,8 @@ async def test_a_batch_of_lines_that_come_rarely_or_never_keeps_nobody_waiting(
     results = (await api.call("POST", "/batch", {"operations": operations}))["results"]
     going.cancel()
     assert [result["status"] for result in results] == [400] * 8 + [201] * 8
-    assert {result["body"]["error"]["message"] for result in results[:8]} == {"cron: has no time within fifty years"}
+    assert {result["body"]["error"]["message"] for result in results[:8]} == {
+        "cron: does not fire within the next fifty years"
+    }
     assert len(read_at) >= len(lines) + 8
     assert read_at == sorted(set(read_at)), "two of them in one pass of the loop"

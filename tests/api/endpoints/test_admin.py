@@ -86,7 +86,7 @@ async def test_the_feature_level_is_raised_only_once_all_members_know_it(api: Ap
     assert (await api.operate("POST", "/cluster/feature-level", {"featureLevel": 2})).body == {"featureLevel": 2}
     refused = await api.operate("POST", "/cluster/feature-level", {"featureLevel": 3})
     assert refused.code == "CONFLICT"
-    assert refused.error["message"] == "n2 is not connected, so nobody knows its release: start it first"
+    assert refused.error["message"] == "failed to check the release of n2: not connected; start all nodes first"
     for body in ({}, {"featureLevel": 0}, {"featureLevel": 3, "spoken": {"n1": 3, "n2": 3}}):
         assert (await api.operate("POST", "/cluster/feature-level", body)).code == "VALIDATION_FAILED"
     assert (await api.operate("POST", "/cluster/feature-level", {"featureLevel": 3}, key=api.key)).code == "FORBIDDEN"

@@ -47,7 +47,7 @@ def test_parameters_are_never_null_and_patterns_are_portable() -> None:
     assert fields["waitMs"].schema == {
         "type": "integer",
         "minimum": 0,
-        "description": "for how long to wait; above 30,000 it is 30,000",
+        "description": "How long to wait, in milliseconds. Capped at 30,000.",
     }
     assert fields["scopeId"].schema["pattern"] == "^[A-Za-z0-9_-]+$"
     assert (fields["scopeId"].required, fields["waitMs"].required) == (True, False)

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 import runstate.testing
-from chaos.harness.cli import Ran
+from chaos.harness.cli import CommandResult
 from chaos.harness.http import call
 from runstate_api.cli import main
 
@@ -17,11 +17,11 @@ class Space:
         self.server = server
         self._capsys = capsys
 
-    def run(self, *arguments: str) -> Ran:
+    def run(self, *arguments: str) -> CommandResult:
         """Run one command line. An uncaught exception fails the test."""
         status = main(arguments)
         output = self._capsys.readouterr()
-        return Ran(status, output.out, output.err)
+        return CommandResult(status, output.out, output.err)
 
     def do(self, method: str, path: str, body: object = None) -> Any:
         """Make an API call that must succeed."""

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from chaos.harness.http import NoAnswer, call
+from chaos.harness.http import NO_RESPONSE, call
 
 
 class Host:
@@ -53,6 +53,6 @@ def test_each_server_has_a_state_and_a_time_of_its_own(host: Host) -> None:
     assert timer(first, "GET", f"/timers/{made[first['server']]}")["state"] == "FIRED"
     assert timer(second, "GET", f"/timers/{made[second['server']]}")["state"] == "ARMED"
     assert host.do("close", server=first["server"]) == {}
-    with pytest.raises(NoAnswer):
+    with pytest.raises(NO_RESPONSE):
         call(first["url"], "GET", "/readyz")
     assert call(second["url"], "GET", "/readyz").status == 200

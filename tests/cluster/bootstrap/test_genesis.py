@@ -94,7 +94,7 @@ class Nodes:
         journal = directory.open_wal()
         me = PeerInfo(PROTOCOL, journal.identity.cluster_id, name, directory.incarnation, 1, 1, "http://x", None)
         answers = BootstrapResponder(directory, self.peers.keys(), journal.genesis)
-        transport = PeerTransport(me, self.peers, listen=self.peers[name], answer_stranger=answers)
+        transport = PeerTransport(me, self.peers, listen=self.peers[name], responder=answers)
         await transport.start()
         try:
             yield transport

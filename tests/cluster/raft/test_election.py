@@ -7,7 +7,7 @@ import pytest
 from runstate_cluster.raft.messages import AppendResponse, PreVote, PreVoteResponse, RequestVote, TimeoutNow, Vote
 from runstate_cluster.raft.state import Role
 from tests.simulation.cluster import ELECTION_TIMEOUT_MS, SimulatedCluster, simulate
-from tests.simulation.lone import INCARNATIONS, LoneNode, alone, command
+from tests.simulation.lone import INCARNATIONS, SingleNode, alone, command
 
 SHORTEST_S, LONGEST_S = (ms / 1000 for ms in ELECTION_TIMEOUT_MS)
 
@@ -26,7 +26,7 @@ def support(term: int, last_index: int = 99, last_term: int = 9, incarnation: in
 def test_a_pre_vote_changes_no_state() -> None:
     """F10: no pre-vote."""
 
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         engine, deadline, syncs = node.core.state, node.core.election.deadline, node.disk.syncs
         answer = await node.answer("n2", support(50), PreVoteResponse)
         assert (answer.term, answer.nonce, answer.granted) == (1, 77, True)
@@ -48,7 +48,7 @@ def test_a_pre_vote_changes_no_state() -> None:
     ],
 )
 def test_support_is_given_as_a_vote_would_be(frame: PreVote, granted: bool) -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await node.tell("n3", node.append(3, (1, 1), [(3, command("x"))]))
         node.core.election._heard_at = float("-inf")
         assert (await node.answer("n2", frame, PreVoteResponse)).granted is granted
@@ -59,7 +59,7 @@ def test_support_is_given_as_a_vote_would_be(frame: PreVote, granted: bool) -> N
 def test_a_follower_that_hears_its_leader_refuses_and_keeps_its_term() -> None:
     """F10: no stickiness of followers."""
 
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await node.tell("n3", node.append(3, (1, 1), []))
         await asyncio.sleep(SHORTEST_S * 0.9)
         node.take()
@@ -74,7 +74,7 @@ def test_a_follower_that_hears_its_leader_refuses_and_keeps_its_term() -> None:
 def test_a_leader_that_a_majority_answers_refuses_and_keeps_its_term() -> None:
     """F10: no stickiness of the leader."""
 
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         term = await node.lead()
         assert not (await node.answer("n3", PreVote(term + 5, 7, 99, 99, 1003), PreVoteResponse)).granted
         assert not (await node.answer("n3", RequestVote(term + 5, 99, 99, 1003, 0), Vote)).granted
@@ -86,7 +86,7 @@ def test_a_leader_that_a_majority_answers_refuses_and_keeps_its_term() -> None:
 
 
 def test_answers_to_an_earlier_attempt_count_for_nothing() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         election = node.core.election
         while not election._pre_vote_nonce:
             await asyncio.sleep(0.01)
@@ -137,7 +137,7 @@ def test_a_node_that_sees_the_leader_only_through_others_disturbs_nobody() -> No
 
 
 def test_a_vote_goes_to_one_candidate_a_term() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         assert (await node.answer("n2", request(5), Vote)).granted
         assert (await node.answer("n2", request(5), Vote)).granted
         assert not (await node.answer("n3", RequestVote(5, 99, 9, 1003, 0), Vote)).granted
@@ -149,7 +149,7 @@ def test_a_vote_goes_to_one_candidate_a_term() -> None:
 def test_who_has_not_heard_yet_that_it_counts_votes() -> None:
     """Else a new disk that was just admitted and one other node, a majority of three, could elect nobody."""
 
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         node.core.quorum.incarnation = 4711
         vote = await node.answer("n2", request(5), Vote)
         assert (vote.granted, vote.incarnation) == (True, 4711)
@@ -158,7 +158,7 @@ def test_who_has_not_heard_yet_that_it_counts_votes() -> None:
 
 
 def test_a_request_for_votes_leaves_after_the_own_vote_is_durable() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         while not node.core.election._pre_vote_nonce:
             await asyncio.sleep(0.01)
         node.take()
@@ -254,7 +254,7 @@ def test_a_node_with_a_bad_clock_lets_the_others_stand_first() -> None:
 
 
 def test_only_the_leader_of_the_term_can_ask_for_an_election_and_only_once() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await node.tell("n2", node.append(3, (1, 1), [(3, command("x"))]))
         for sender, frame in [
             ("n3", TimeoutNow(3, 8, 2)),  # not the leader
@@ -273,7 +273,7 @@ def test_only_the_leader_of_the_term_can_ask_for_an_election_and_only_once() -> 
 def test_who_is_asked_to_lead_before_it_has_applied_what_is_committed_stands_once_it_has() -> None:
     """Under load the request nearly always comes with news of a commit. It was dropped, and the handover undone."""
 
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await node.tell("n2", node.append(3, (1, 1), [(3, command("x"))]))
         node.take()
         node.give("n2", node.append(3, (2, 3), [(3, command("y"))], commit=3, round=2))
@@ -287,7 +287,7 @@ def test_who_is_asked_to_lead_before_it_has_applied_what_is_committed_stands_onc
 
 
 def test_a_request_to_lead_is_forgotten_with_its_term() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await node.tell("n2", node.append(3, (1, 1), [(3, command("x"))]))
         node.give("n2", node.append(3, (2, 3), [(3, command("y"))], commit=3, round=2))
         node.give("n2", TimeoutNow(3, 9, 3))
@@ -300,7 +300,7 @@ def test_a_request_to_lead_is_forgotten_with_its_term() -> None:
 
 
 def test_a_higher_term_in_an_answer_ends_a_candidacy() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         while not node.core.election._pre_vote_nonce:
             await asyncio.sleep(0.01)
         node.give("n2", PreVoteResponse(1, node.core.election._pre_vote_nonce, True, INCARNATIONS["n2"]))
@@ -321,7 +321,7 @@ def test_votes_that_come_late_make_a_leader_whom_its_own_next_attempt_does_not_u
     proposed again, and so be done twice.
     """
 
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         engine, election = node.core.state, node.core.election
 
         async def asked() -> int:

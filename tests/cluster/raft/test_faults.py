@@ -23,13 +23,13 @@ from runstate_cluster.raft.messages import (
 from runstate_cluster.raft.state import ENTRY, NO_OP
 from runstate_statemachine.machine import ApplyResult, Machine, Outcome
 from tests.simulation.cluster import SimulatedCluster, SimulatedNode, attempt, simulate
-from tests.simulation.lone import INCARNATIONS, LoneNode, alone, command
+from tests.simulation.lone import INCARNATIONS, SingleNode, alone, command
 
 # ---------------------------------------------------------------------- F1: nothing is ever synced
 
 
 def test_f1_an_acknowledgement_says_only_what_a_power_loss_leaves() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         entries = [(3, command(f"o{number}")) for number in range(3)]
         node.give("n2", node.append(3, (1, 1), entries))
         assert node.disk.records[-1][1] == 1  # nothing is durable before the turn,
@@ -44,7 +44,7 @@ def test_f1_an_acknowledgement_says_only_what_a_power_loss_leaves() -> None:
 
 
 def test_f1_a_vote_survives_a_power_loss() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         first = await node.answer("n2", RequestVote(5, 9, 4, INCARNATIONS["n2"], 0), Vote)
         assert (first.term, first.granted) == (5, True)
         await node.restart()
@@ -57,7 +57,7 @@ def test_f1_a_vote_survives_a_power_loss() -> None:
 
 
 def test_f1_one_sync_a_turn_however_much_arrived() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         before = node.disk.syncs
         for number in range(10):
             node.give("n2", node.append(3, (1 + number, 3 if number else 1), [(3, command("o"))], round=number + 1))
@@ -73,7 +73,7 @@ def test_f1_a_failed_sync_ends_the_node_before_anything_leaves() -> None:
     def broken() -> None:
         raise OSError("no space left on device")
 
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         node.disk.fault = broken
         sent = await node.tell("n2", node.append(3, (1, 1), [(3, command("o"))]))
         assert node.ended is not None
@@ -124,7 +124,7 @@ def test_f4_a_deposed_leader_reports_no_success_for_what_never_committed() -> No
 
 
 def test_f4_a_late_refusal_below_match_is_ignored() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         term = await node.lead()
         last = node.core.state.last_index
         progress = node.core.replication.progress["n2"]
@@ -150,7 +150,7 @@ def test_f4_a_late_refusal_below_match_is_ignored() -> None:
     ],
 )
 def test_f4_a_snapshot_drops_no_acknowledged_tail(snapshot: dict[str, Any]) -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await node.tell("n2", node.append(3, (1, 1), [(3, command(f"o{n}")) for n in range(20)], commit=11))
         assert await node.tell("n2", snapshot) == []
         engine = node.core.state
@@ -166,7 +166,7 @@ def test_f4_a_snapshot_drops_no_acknowledged_tail(snapshot: dict[str, Any]) -> N
 
 
 def test_f5_a_late_frame_cuts_nothing_off() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         entries = [(3, command(f"o{number}")) for number in range(9)]
         await node.tell("n2", node.append(3, (1, 1), entries, round=5))
         late = await node.answer("n2", node.append(3, (1, 1), entries[:2], round=2), AppendResponse)
@@ -180,7 +180,7 @@ def test_f5_a_late_frame_cuts_nothing_off() -> None:
 
 
 def test_f5_a_real_conflict_is_cut_off_and_replaced() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await node.tell("n2", node.append(3, (1, 1), [(3, command(f"o{n}")) for n in range(9)], commit=4))
         refused = await node.answer("n3", node.append(5, (12, 5), []), AppendResponse)
         assert (refused.success, refused.hint) == (False, 11)
@@ -194,7 +194,7 @@ def test_f5_a_real_conflict_is_cut_off_and_replaced() -> None:
 
 
 def test_f5_a_conflict_with_what_is_committed_ends_the_node() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await node.tell("n2", node.append(3, (1, 1), [(3, command(f"o{n}")) for n in range(9)], commit=8))
         assert await node.tell("n3", node.append(5, (4, 3), [(5, command("x"))])) == []
         assert node.ended is not None
@@ -222,7 +222,7 @@ def test_f5_an_acknowledged_write_survives_late_frames_of_a_replaced_connection(
 
 
 def test_f6_a_lower_term_is_answered_with_the_own_one() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await node.tell("n2", node.append(9, (1, 1), []))
         answer = await node.answer("n3", node.append(4, (1, 1), []), AppendResponse)
         assert (answer.term, answer.success) == (9, False)
@@ -237,7 +237,7 @@ def test_f6_a_lower_term_is_answered_with_the_own_one() -> None:
 
 
 def test_f6_a_leader_that_sees_a_higher_term_steps_down() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         term = await node.lead()
         node.give("n3", AppendResponse(term + 4, 1, INCARNATIONS["n3"], False, 0, 0, 1, 0))
         assert not node.core.state.is_leader
@@ -280,7 +280,7 @@ def test_f6_one_voter_is_one_vote_and_an_unlisted_disk_none() -> None:
 
 
 def test_f6_an_acknowledgement_of_an_earlier_term_or_an_unlisted_disk_commits_nothing() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         term = await node.lead()
         committed, last = node.core.state.commit_index, node.core.state.last_index
         write = asyncio.ensure_future(propose(node, 0.3))
@@ -375,7 +375,7 @@ def test_f7_an_exception_out_of_a_subscriber_ends_the_node_and_nothing_is_applie
 
 
 def test_f8_the_log_has_one_command_type_of_ours_and_an_unknown_one_ends_the_node() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         entries = [(3, bytes((NO_OP,))), (3, command("x"))]
         await node.tell("n2", node.append(3, (1, 1), entries, commit=3))
         assert {data[0] for data, _, _ in node.disk.records} == {ENTRY, NO_OP}
@@ -390,7 +390,7 @@ def test_f8_the_log_has_one_command_type_of_ours_and_an_unknown_one_ends_the_nod
 # ---------------------------------------------------------------------- F11: a waiting call can hang for ever
 
 
-async def propose(node: LoneNode, seconds: float) -> Outcome:
+async def propose(node: SingleNode, seconds: float) -> Outcome:
     deadline = node.loop.now + seconds
     return await node.replica.propose(SimulatedCluster.operation(b"x"), urgent=False, deadline=deadline)
 
@@ -428,7 +428,7 @@ def test_f11_a_call_that_waits_over_a_change_of_leader_is_settled_by_it() -> Non
 
 
 def test_f11_the_library_s_own_queue_and_forwarding_are_closed() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         raft = node.core.state._raft
         with pytest.raises(RuntimeError):
             raft._applyCommand(b"x", None, 0)
@@ -466,7 +466,7 @@ def test_f12_a_leader_that_was_cut_off_answers_no_read() -> None:
 
 
 def test_f12_a_new_leader_answers_no_read_before_its_own_entry_is_applied() -> None:
-    async def behind(node: LoneNode) -> None:
+    async def behind(node: SingleNode) -> None:
         engine = node.core.state
         await node.tell("n3", node.append(4, (1, 1), [(4, command("committed, as far as n3 knew"))], commit=1))
         while not engine.is_leader:

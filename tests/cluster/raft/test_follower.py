@@ -7,11 +7,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from runstate_cluster.raft.messages import AppendResponse
-from tests.simulation.lone import LoneNode, alone, command
+from tests.simulation.lone import SingleNode, alone, command
 
 
 def test_the_commit_index_rises_to_what_the_frame_proved_and_never_falls() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         engine = node.core.state
         await node.tell("n2", node.append(3, (1, 1), [(3, command(f"o{n}")) for n in range(9)], commit=1))
         await node.tell("n2", node.append(3, (3, 3), [], commit=99))
@@ -25,7 +25,7 @@ def test_the_commit_index_rises_to_what_the_frame_proved_and_never_falls() -> No
 
 
 def test_the_answer_to_an_earlier_term_counts_for_no_round_of_a_later_one() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await node.tell("n2", node.append(5, (1, 1), []))
         answer = await node.answer("n3", node.append(4, (1, 1), [], round=1000), AppendResponse)
         assert (answer.term, answer.round, answer.success) == (5, 0, False)
@@ -34,7 +34,7 @@ def test_the_answer_to_an_earlier_term_counts_for_no_round_of_a_later_one() -> N
 
 
 def test_a_frame_before_the_first_entry_agrees_and_proves_nothing() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         answer = await node.answer("n2", node.append(3, (0, 0), [], commit=9), AppendResponse)
         assert (answer.success, answer.match_index) == (True, 0)
         assert node.core.state.commit_index == 1
@@ -43,7 +43,7 @@ def test_a_frame_before_the_first_entry_agrees_and_proves_nothing() -> None:
 
 
 def test_a_quiet_frame_is_answered_only_when_it_does_not_fit() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         def quiet(previous: tuple[int, int]) -> dict[str, object]:
             frame = node.append(3, previous, [], commit=2)
             return {**_dict(frame), "quiet": True}
@@ -63,7 +63,7 @@ def _dict(frame: object) -> dict[str, object]:
 
 
 def test_two_leaders_of_one_term_end_the_node() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await node.tell("n2", node.append(3, (1, 1), []))
         await node.tell("n3", node.append(3, (1, 1), []))
         assert "two leaders" in (node.ended or "")
@@ -72,7 +72,7 @@ def test_two_leaders_of_one_term_end_the_node() -> None:
 
 
 def test_a_leader_that_differs_in_what_is_committed_ends_the_node() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await node.tell("n2", node.append(3, (1, 1), [(3, command(f"o{n}")) for n in range(9)], commit=8))
         await node.tell("n3", node.append(4, (6, 2), []))
         assert "entry 6 is committed" in (node.ended or "")
@@ -81,7 +81,7 @@ def test_a_leader_that_differs_in_what_is_committed_ends_the_node() -> None:
 
 
 def test_a_log_that_got_shorter_than_what_was_acknowledged_ends_the_node() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await node.tell("n2", node.append(3, (1, 1), [(3, command(f"o{n}")) for n in range(9)]))
         node.wal.deleteEntriesFrom(7)
         node.wal.sync()
@@ -117,7 +117,7 @@ def test_whatever_arrives_in_whatever_order_the_log_becomes_the_leaders(
     terms = LEADERS_LOG[:held]
     terms += [term for term in strays if term >= terms[-1]]
 
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         node.disk.records += [(command(f"o{index}"), index, term) for index, term in enumerate(terms[1:], 2)]
         node.disk.term = 6
         await node.restart()
@@ -146,7 +146,7 @@ def test_whatever_arrives_in_whatever_order_the_log_becomes_the_leaders(
 
 @pytest.mark.parametrize("lease_now_ms", [5_000])
 def test_clocks_are_heard(lease_now_ms: int) -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         frame = {**_dict(node.append(3, (1, 1), [])), "lease_now_ms": lease_now_ms}
         await node.tell("n2", frame)
         assert node.replica.lease_now_ms() == lease_now_ms

@@ -4,7 +4,7 @@ import asyncio
 
 from runstate_cluster.raft.messages import TimeoutNow
 from tests.simulation.cluster import ELECTION_TIMEOUT_MS, SimulatedCluster, simulate
-from tests.simulation.lone import LoneNode, alone
+from tests.simulation.lone import SingleNode, alone
 
 
 def test_a_leader_that_stops_hands_over_first() -> None:
@@ -43,7 +43,7 @@ def test_writes_at_the_leader_itself_survive_its_stop() -> None:
 
 
 def test_requests_wait_while_it_is_under_way_and_go_on_when_it_is_undone() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         term = await node.lead()
         ended: list[bool] = []
         assert node.core.transfer.begin(node.loop.now, ended.append)
@@ -73,7 +73,7 @@ def test_requests_wait_while_it_is_under_way_and_go_on_when_it_is_undone() -> No
 def test_the_target_is_asked_once_it_has_everything() -> None:
     """F10: a transfer cannot pass stickiness, nor waits for its target."""
 
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await node.lead()
         node.core.state.append(b"entry")
         assert node.core.transfer.begin(node.loop.now, lambda _: None)
@@ -91,7 +91,7 @@ def test_the_target_is_asked_once_it_has_everything() -> None:
 
 
 def test_there_is_nobody_to_hand_over_to() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         assert not node.core.transfer.begin(node.loop.now, lambda _: None)
         await node.lead()
         node.core.replication.progress["n2"].responded_at = float("-inf")
@@ -101,7 +101,7 @@ def test_there_is_nobody_to_hand_over_to() -> None:
 
 
 def test_a_target_that_is_gone_is_not_waited_for() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await node.lead()
         ended: list[bool] = []
         assert node.core.transfer.begin(node.loop.now, ended.append)

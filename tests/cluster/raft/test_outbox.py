@@ -5,7 +5,7 @@ import pytest
 from runstate_cluster.raft.messages import AppendResponse, RequestVote, Vote
 from runstate_cluster.raft.outbox import check_barrier
 from runstate_cluster.runtime.fatal import InvariantViolation
-from tests.simulation.lone import LoneNode, alone, command
+from tests.simulation.lone import SingleNode, alone, command
 
 
 def acknowledgement(term: int, match_index: int, round: int = 1, success: bool = True) -> AppendResponse:
@@ -13,7 +13,7 @@ def acknowledgement(term: int, match_index: int, round: int = 1, success: bool =
 
 
 def test_the_last_acknowledgement_of_a_turn_stands_for_those_before() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         outbox = node.core.outbox
         refusal = acknowledgement(1, 0, round=2, success=False)
         outbox.put("n2", acknowledgement(1, 1, round=1))
@@ -33,7 +33,7 @@ def test_the_last_acknowledgement_of_a_turn_stands_for_those_before() -> None:
 
 
 def test_a_heartbeat_behind_the_end_of_an_install_takes_nothing_back() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await node.tell("n2", node.append(1, (1, 1), [(1, command("x"))] * 4))
         node.take()
         node.core.outbox.put("n2", acknowledgement(1, 5, round=1))
@@ -47,7 +47,7 @@ def test_a_heartbeat_behind_the_end_of_an_install_takes_nothing_back() -> None:
 
 
 def test_a_promise_of_a_term_that_has_passed_is_dropped() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         node.core.outbox.put("n2", acknowledgement(1, 1))
         node.core.outbox.put("n3", Vote(1, True, 1, 0))
         node.core.state.adopt_term(2)
@@ -63,7 +63,7 @@ def test_a_promise_of_a_term_that_has_passed_is_dropped() -> None:
     [("n2", acknowledgement(1, 2)), ("n2", Vote(1, True, 1, 0)), ("n2", RequestVote(1, 1, 1, 1, 0))],
 )
 def test_a_promise_that_is_not_durable_ends_the_node(to: str, frame: AppendResponse | Vote | RequestVote) -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         node.core.outbox.put(to, frame)
         with pytest.raises(InvariantViolation, match="more than is durable"):
             node.core.outbox.flush()
@@ -72,7 +72,7 @@ def test_a_promise_that_is_not_durable_ends_the_node(to: str, frame: AppendRespo
 
 
 def test_the_barrier_stands_before_whoever_sends() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         engine = node.core.state
         engine.wal.add(command("x"), 2, 1)
         check_barrier(engine, {"type": "append_entries"})

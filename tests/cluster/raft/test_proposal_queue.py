@@ -14,10 +14,10 @@ from runstate_cluster.raft.proposal_queue import (
     Capacity,
 )
 from runstate_statemachine.schema.log_entry import OPERATOR, Entry, decode_entry, decode_operation, encode_operation
-from tests.simulation.lone import LoneNode, alone
+from tests.simulation.lone import SingleNode, alone
 
 
-def entries(node: LoneNode) -> list[Entry]:
+def entries(node: SingleNode) -> list[Entry]:
     """Of the log after genesis, no-ops not counted."""
     records = [command for command, _, _ in node.wal.entries(2, 1 << 30)]
     return [decode_entry(command[1:]) for command in records if command[0] == 0x20]
@@ -40,12 +40,12 @@ def proposal(term: int, *operations: tuple[int, bool, bytes], session: int = 5, 
     return Propose(term, session, floor, list(operations))
 
 
-async def refused(node: LoneNode, frame: Propose) -> list[ProposalRejection]:
+async def refused(node: SingleNode, frame: Propose) -> list[ProposalRejection]:
     return [sent for _, sent in await node.tell("n3", frame) if isinstance(sent, ProposalRejection)]
 
 
 def test_all_that_waits_in_one_turn_is_one_entry_and_urgent_operations_come_first() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         term = await node.lead()
         operations = [(number, number % 3 == 2, named(str(number))) for number in range(9)]
         node.give("n3", proposal(term, *operations[:5]))
@@ -61,7 +61,7 @@ def test_all_that_waits_in_one_turn_is_one_entry_and_urgent_operations_come_firs
 
 
 def test_entries_are_bounded_and_a_large_operation_goes_alone() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         term = await node.lead()
         await node.tell(
             "n3", proposal(term, *((number, False, named("x")) for number in range(MAX_ENTRY_OPERATIONS + 1)))
@@ -83,7 +83,7 @@ def test_entries_are_bounded_and_a_large_operation_goes_alone() -> None:
 
 
 def test_two_entries_are_in_flight_and_the_next_waits_for_a_commit() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         term = await node.lead()
         for number in range(5):
             await node.tell("n3", proposal(term, (number, False, named(str(number)))))
@@ -96,7 +96,7 @@ def test_two_entries_are_in_flight_and_the_next_waits_for_a_commit() -> None:
 
 
 def test_an_operation_that_is_sent_again_is_appended_once() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         term = await node.lead()
         await node.tell("n3", proposal(term, (0, False, named("a")), (1, False, named("b"))))
         assert (
@@ -116,7 +116,7 @@ def test_an_operation_that_is_sent_again_is_appended_once() -> None:
 
 
 def test_what_is_refused_for_want_of_room_stays_refused_when_it_is_sent_again() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         term = await node.lead()
         node.core.proposal_queue.paused = True
         last = MAX_QUEUED_OPERATIONS * 2 // 3 + 1
@@ -137,7 +137,7 @@ def test_what_is_refused_for_want_of_room_stays_refused_when_it_is_sent_again() 
 
 
 def test_whoever_does_not_lead_that_term_refuses_all_of_it() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         (frame,) = await refused(node, proposal(1, (3, False, named("a")), (4, True, named("b"))))
         assert (frame.sequences, frame.reason, frame.session) == ([3, 4], NOT_LEADER, 5)
         term = await node.lead()
@@ -149,7 +149,7 @@ def test_whoever_does_not_lead_that_term_refuses_all_of_it() -> None:
 
 
 def test_what_waits_when_leadership_ends_is_given_back_and_never_appended() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         term = await node.lead()
         node.core.proposal_queue.paused = True
         mine = asyncio.ensure_future(node.replica.propose(named("own"), urgent=False, deadline=node.loop.now + 5))
@@ -188,7 +188,7 @@ def test_an_empty_room_takes_what_is_larger_than_itself() -> None:
 
 
 def test_without_disk_space_new_operations_are_refused_for_good_and_urgent_ones_taken() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         term = await node.lead()
         node.core.proposal_queue.exhausted = "the disk is full"
         operations = ((0, False, named("new")), (1, True, named("urgent")), (2, False, named("newer")))
@@ -204,7 +204,7 @@ def test_without_disk_space_new_operations_are_refused_for_good_and_urgent_ones_
 
 
 def test_a_copy_of_what_was_taken_is_not_refused_for_want_of_disk_space() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         term = await node.lead()
         frame = proposal(term, (0, False, named("taken")))
         assert await refused(node, frame) == []

@@ -15,33 +15,33 @@ from runstate_cluster.transport.peers import BUFFER_MAX_BYTES
 from runstate_statemachine.machine import Outcome
 from runstate_statemachine.schema.log_entry import decode_entry, encode_entry
 from tests.simulation.cluster import SimulatedCluster, attempt, simulate
-from tests.simulation.lone import LoneNode, alone
+from tests.simulation.lone import SingleNode, alone
 
 OPERATION = SimulatedCluster.operation(b"x")
 
 
-def propose(node: LoneNode, seconds: float = 5.0) -> asyncio.Task[Outcome]:
+def propose(node: SingleNode, seconds: float = 5.0) -> asyncio.Task[Outcome]:
     deadline = node.loop.now + seconds
     return asyncio.ensure_future(node.replica.propose(OPERATION, urgent=False, deadline=deadline))
 
 
-async def follow(node: LoneNode, leader: str = "n2", term: int = 3) -> None:
+async def follow(node: SingleNode, leader: str = "n2", term: int = 3) -> None:
     await node.tell(leader, node.append(term, (1, 1), [(term, b"\x01")], commit=2))
 
 
-def proposals(node: LoneNode, leader: str = "n2") -> list[tuple[int, list[int]]]:
+def proposals(node: SingleNode, leader: str = "n2") -> list[tuple[int, list[int]]]:
     """(term, sequences) of the frames that went to the leader."""
     sent = [frame for to, frame in node.take() if to == leader and isinstance(frame, Propose)]
     return [(frame.term, [sequence for sequence, _, _ in frame.operations]) for frame in sent]
 
 
-def entry_of(node: LoneNode, sequence: int, wall_now_ms: int = 1) -> bytes:
+def entry_of(node: SingleNode, sequence: int, wall_now_ms: int = 1) -> bytes:
     origins = [("n1", node.core.proposer._session, sequence)]
     return b"\x20" + encode_entry(0, wall_now_ms, bytes(16), [OPERATION], origins)
 
 
 def test_what_waits_in_one_turn_goes_in_one_frame_and_its_own_apply_settles_it() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await follow(node)
         waiting = [propose(node) for _ in range(3)]
         await node.turn()
@@ -58,7 +58,7 @@ def test_what_waits_in_one_turn_goes_in_one_frame_and_its_own_apply_settles_it()
 
 
 def test_without_a_leader_it_waits_and_is_definitely_not_applied_at_its_deadline() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         waiting = propose(node, 2.0)
         begun = node.loop.now
         with pytest.raises(Unavailable):
@@ -69,7 +69,7 @@ def test_without_a_leader_it_waits_and_is_definitely_not_applied_at_its_deadline
 
 
 def test_what_was_sent_may_yet_be_applied_after_its_deadline() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await follow(node)
         with pytest.raises(OutcomeUnknown):
             await propose(node, 0.2)
@@ -78,7 +78,7 @@ def test_what_was_sent_may_yet_be_applied_after_its_deadline() -> None:
 
 
 def test_an_entry_of_a_later_term_tells_that_it_was_not_applied() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await follow(node)
         waiting = propose(node)
         await node.turn()
@@ -100,7 +100,7 @@ def test_an_entry_of_a_later_term_tells_that_it_was_not_applied() -> None:
 
 
 def test_an_entry_of_the_old_term_that_the_new_leader_kept_settles_it() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await follow(node)
         waiting = propose(node)
         await node.turn()
@@ -112,7 +112,7 @@ def test_an_entry_of_the_old_term_that_the_new_leader_kept_settles_it() -> None:
 
 
 def test_what_is_refused_waits_again_and_is_not_sent_to_the_same_leadership() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await follow(node)
         waiting = propose(node, 1.0)
         await node.turn()
@@ -128,7 +128,7 @@ def test_what_is_refused_waits_again_and_is_not_sent_to_the_same_leadership() ->
 
 
 def test_what_is_refused_for_want_of_room_is_tried_again_with_the_next_tick() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await follow(node)
         waiting = propose(node)
         await node.turn()
@@ -143,7 +143,7 @@ def test_what_is_refused_for_want_of_room_is_tried_again_with_the_next_tick() ->
 
 
 def test_after_a_reconnection_all_is_sent_again_in_order_and_once() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await follow(node)
         waiting = [propose(node) for _ in range(2)]
         await node.turn()
@@ -167,7 +167,7 @@ def test_after_a_reconnection_all_is_sent_again_in_order_and_once() -> None:
 def test_a_refusal_of_the_second_copy_says_nothing_of_the_first() -> None:
     """The leader took the first copy, lost its leadership, and refuses the one that was sent again."""
 
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await follow(node)
         waiting = propose(node)
         await node.turn()
@@ -185,7 +185,7 @@ def test_a_refusal_of_the_second_copy_says_nothing_of_the_first() -> None:
 
 
 def test_refusals_for_another_process_or_an_older_tag_are_ignored() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await follow(node)
         waiting = propose(node, 0.3)
         await node.turn()
@@ -200,7 +200,7 @@ def test_refusals_for_another_process_or_an_older_tag_are_ignored() -> None:
 
 
 def test_operations_of_an_earlier_life_settle_nobody() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await follow(node)
         old = entry_of(node, 0)
         await node.restart()
@@ -216,7 +216,7 @@ def test_operations_of_an_earlier_life_settle_nobody() -> None:
 
 
 def test_a_caller_that_gave_up_is_not_sent_if_it_was_not_yet() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         waiting = propose(node)
         await node.turn()
         waiting.cancel()
@@ -229,7 +229,7 @@ def test_a_caller_that_gave_up_is_not_sent_if_it_was_not_yet() -> None:
 
 
 def test_at_the_leader_what_waits_past_its_deadline_is_taken_back() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await node.lead()
         node.core.proposal_queue.paused = True
         with pytest.raises(Unavailable):
@@ -243,7 +243,7 @@ def test_at_the_leader_what_waits_past_its_deadline_is_taken_back() -> None:
     alone(scenario)
 
 
-def fill_the_leader(node: LoneNode, term: int) -> None:
+def fill_the_leader(node: SingleNode, term: int) -> None:
     """As much new work of n3 as there is room for."""
     node.core.proposal_queue.paused = True
     usual = [(number, False, OPERATION) for number in range(MAX_QUEUED_OPERATIONS * 2 // 3 + 1)]
@@ -251,7 +251,7 @@ def fill_the_leader(node: LoneNode, term: int) -> None:
 
 
 def test_at_the_leader_no_new_work_without_room_stands_before_a_renewal() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         fill_the_leader(node, await node.lead())
         usual = propose(node)
         await node.turn()
@@ -273,7 +273,7 @@ def test_at_the_leader_no_new_work_without_room_stands_before_a_renewal() -> Non
 
 
 def test_many_that_expire_together_at_the_leader_are_taken_back_in_one_go() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         term = await node.lead()
         node.core.proposal_queue.paused = True
         waiting = [propose(node, 0.2) for _ in range(2000)]
@@ -292,7 +292,7 @@ def test_many_that_expire_together_at_the_leader_are_taken_back_in_one_go() -> N
 def test_what_is_on_its_way_fits_into_a_connection_also_after_it_broke() -> None:
     """All that a node may hold would not: the connection would be cut as too slow, over and over."""
 
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         large = OPERATION + bytes(1 << 20)
         waiting = [
             asyncio.ensure_future(node.replica.propose(large, urgent=False, deadline=node.loop.now + 5))
@@ -326,7 +326,7 @@ def test_what_is_on_its_way_fits_into_a_connection_also_after_it_broke() -> None
 
 
 def test_what_is_held_is_bounded() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         waiting = [propose(node) for _ in range(MAX_HELD_OPERATIONS)]
         await node.turn()
         turned_away = [task for task in waiting if task.done()]
@@ -373,7 +373,7 @@ def test_a_write_is_visible_at_the_node_that_took_it() -> None:
 
 
 def test_a_node_that_stops_tells_everybody_who_waits() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await follow(node)
         sent = propose(node)
         await node.turn()
@@ -421,7 +421,7 @@ def test_a_leader_killed_at_any_moment_leaves_no_caller_in_doubt_for_long() -> N
 
 
 def test_append_entries_leave_before_the_leaders_own_sync() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await node.lead()
         durable: list[int] = []
         original = node.transport.send

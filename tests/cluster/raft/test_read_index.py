@@ -7,23 +7,23 @@ import pytest
 from runstate_cluster.node import Unavailable
 from runstate_cluster.raft.messages import AppendEntries, ReadIndex, ReadIndexResponse
 from tests.simulation.cluster import SimulatedCluster, simulate
-from tests.simulation.lone import LoneNode, alone
+from tests.simulation.lone import SingleNode, alone
 
 
-def read(node: LoneNode, seconds: float = 5.0) -> asyncio.Task[int]:
+def read(node: SingleNode, seconds: float = 5.0) -> asyncio.Task[int]:
     return asyncio.ensure_future(node.replica.read(node.loop.now + seconds))
 
 
-async def follow(node: LoneNode, leader: str = "n2", term: int = 3, commit: int = 2) -> None:
+async def follow(node: SingleNode, leader: str = "n2", term: int = 3, commit: int = 2) -> None:
     await node.tell(leader, node.append(term, (1, 1), [(3, b"\x01")], commit=commit))
 
 
-def questions(node: LoneNode, leader: str) -> list[int]:
+def questions(node: SingleNode, leader: str) -> list[int]:
     return [frame.number for to, frame in node.take() if to == leader and isinstance(frame, ReadIndex)]
 
 
 def test_a_leader_waits_for_a_round_that_left_after_the_question() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await node.lead()
         asked_in = node.core.replication.round
         reading = read(node)
@@ -40,7 +40,7 @@ def test_a_leader_waits_for_a_round_that_left_after_the_question() -> None:
 
 
 def test_while_a_round_is_out_the_next_readers_gather_for_the_following() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await node.lead()
         first = read(node)
         await node.turn()
@@ -62,7 +62,7 @@ def test_while_a_round_is_out_the_next_readers_gather_for_the_following() -> Non
 
 
 def test_a_follower_asks_once_a_turn_and_waits_until_it_has_applied_so_far() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await follow(node, commit=1)
         readers = [read(node) for _ in range(3)]
         await node.turn()
@@ -76,7 +76,7 @@ def test_a_follower_asks_once_a_turn_and_waits_until_it_has_applied_so_far() -> 
 
 
 def test_the_next_leader_and_a_new_connection_are_asked_again() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await follow(node)
         reading = read(node)
         await node.turn()
@@ -104,7 +104,7 @@ def test_the_next_leader_and_a_new_connection_are_asked_again() -> None:
 def test_the_answer_to_a_process_that_has_ended_is_none_for_the_next() -> None:
     """The leader kept the question until a majority had confirmed it; a write may have ended meanwhile."""
 
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await follow(node)
         with pytest.raises(Unavailable):
             await read(node, 0.1)
@@ -124,7 +124,7 @@ def test_the_answer_to_a_process_that_has_ended_is_none_for_the_next() -> None:
 
 
 def test_who_does_not_lead_sends_the_asker_on() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         answer = await node.answer("n3", ReadIndex(1, 7), ReadIndexResponse)
         assert (answer.number, answer.index) == (7, 0)
         term = await node.lead()
@@ -137,7 +137,7 @@ def test_who_does_not_lead_sends_the_asker_on() -> None:
 
 
 def test_a_read_without_a_leader_ends_at_its_deadline() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         begun = node.loop.now
         with pytest.raises(Unavailable):
             await read(node, 1.0)

@@ -6,25 +6,25 @@ from runstate_cluster.raft.messages import AppendEntries, AppendResponse, Expuls
 from runstate_cluster.raft.proposal_queue import MAX_IN_FLIGHT
 from runstate_cluster.raft.replication import COMMIT_NOTICE_DELAY_S, WINDOW_BYTES, WINDOW_FRAMES, Progress
 from tests.simulation.cluster import SimulatedCluster, simulate
-from tests.simulation.lone import INCARNATIONS, LoneNode, alone, command
+from tests.simulation.lone import INCARNATIONS, SingleNode, alone, command
 
 
-def refuse(node: LoneNode, peer: str, round: int, last_index: int, hint: int) -> None:
+def refuse(node: SingleNode, peer: str, round: int, last_index: int, hint: int) -> None:
     node.give(peer, AppendResponse(node.core.state.term, round, INCARNATIONS[peer], False, 0, hint, last_index, 0))
 
 
-def progress(node: LoneNode, peer: str) -> Progress:
+def progress(node: SingleNode, peer: str) -> Progress:
     return node.core.replication.progress[peer]
 
 
-def log_of(node: LoneNode, count: int, size: int) -> None:
+def log_of(node: SingleNode, count: int, size: int) -> None:
     """Entries of term 1 that this node has before it leads."""
     for index in range(2, count + 2):
         node.disk.records.append((command("x" * size), index, 1))
 
 
 def test_a_follower_that_does_not_answer_costs_a_bounded_window() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         log_of(node, 3000, 4000)
         await node.restart()
         await node.lead()
@@ -48,7 +48,7 @@ def test_a_follower_that_does_not_answer_costs_a_bounded_window() -> None:
 
 
 def test_small_frames_are_bounded_by_their_number() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await node.lead()
         node.acknowledge("n3", node.core.state.last_index)
         for number in range(3 * WINDOW_FRAMES):
@@ -61,7 +61,7 @@ def test_small_frames_are_bounded_by_their_number() -> None:
 
 
 def test_a_follower_that_is_behind_is_found_in_a_few_probes_and_caught_up() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         log_of(node, 500, 10)
         await node.restart()
         await node.lead()
@@ -77,7 +77,7 @@ def test_a_follower_that_is_behind_is_found_in_a_few_probes_and_caught_up() -> N
 
 
 def test_commit_needs_a_majority_and_the_own_disk() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await node.lead()
         engine = node.core.state
         index = engine.append(b"entry")
@@ -95,7 +95,7 @@ def test_commit_needs_a_majority_and_the_own_disk() -> None:
 def test_a_late_acknowledgement_takes_nothing_back() -> None:
     """What a follower has on its disk stays there, so the highest that it told counts for the rest of the term."""
 
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await node.lead()
         engine, progress = node.core.state, node.core.replication.progress["n2"]
         before, index = engine.last_index, engine.append(b"entry")
@@ -111,7 +111,7 @@ def test_a_late_acknowledgement_takes_nothing_back() -> None:
 
 
 def test_entries_of_an_earlier_term_are_committed_only_with_one_of_the_own_term() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         log_of(node, 5, 1)
         await node.restart()
         engine = node.core.state
@@ -122,7 +122,7 @@ def test_entries_of_an_earlier_term_are_committed_only_with_one_of_the_own_term(
 
     alone(scenario)
 
-    async def older_only(node: LoneNode) -> None:
+    async def older_only(node: SingleNode) -> None:
         log_of(node, 5, 1)
         await node.restart()
         replication, engine = node.core.replication, node.core.state
@@ -143,7 +143,7 @@ def test_entries_of_an_earlier_term_are_committed_only_with_one_of_the_own_term(
 
 
 def test_a_follower_whose_disk_lost_what_it_acknowledged_is_refused_and_counts_no_more() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         log_of(node, 5, 1)
         await node.restart()
         term = await node.lead()
@@ -191,7 +191,7 @@ def test_an_expelled_node_stops_and_says_why() -> None:
 
 
 def test_a_node_that_came_back_with_another_disk_starts_anew() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         log_of(node, 5, 1)
         await node.restart()
         term = await node.lead()

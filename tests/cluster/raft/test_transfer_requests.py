@@ -7,7 +7,7 @@ import pytest
 from runstate_cluster.node import TransferRejected, Unavailable
 from runstate_cluster.raft.messages import TimeoutNow, TransferFailure, TransferRequest
 from tests.simulation.cluster import SimulatedCluster, SimulatedNode, simulate
-from tests.simulation.lone import LoneNode, alone
+from tests.simulation.lone import SingleNode, alone
 
 SECONDS = 8.0
 
@@ -158,7 +158,7 @@ def test_a_node_that_stops_keeps_nobody_waiting() -> None:
 
 
 def test_the_leader_answers_only_where_it_comes_to_nothing() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         frame = TransferRequest(1, 5, None)
         answer = await node.answer("n3", frame, TransferFailure)
         assert (answer.number, answer.reason, answer.final) == (5, "n1 is not the leader", False)

@@ -9,11 +9,11 @@ from runstate_cluster.raft.messages import AppendResponse
 from runstate_cluster.replica.applier import SLICE_S
 from runstate_statemachine.machine import ApplyResult, Machine
 from runstate_statemachine.schema.log_entry import Entry
-from tests.simulation.lone import LoneNode, alone, command
+from tests.simulation.lone import SingleNode, alone, command
 
 
 def test_a_long_log_is_applied_in_slices_and_others_are_answered_between(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         original, cost_s = Machine.apply, 0.004
 
         def slow(machine: Machine, index: int, entry: Entry) -> ApplyResult:
@@ -39,7 +39,7 @@ def test_a_long_log_is_applied_in_slices_and_others_are_answered_between(monkeyp
 
 
 def test_commands_are_applied_in_order_and_once_in_slices() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         seen: list[int] = []
         node.replica.subscribe(lambda index, applied: seen.append(index))
         await node.tell("n2", node.append(3, (1, 1), [(3, command(f"o{n}")) for n in range(300)], commit=301))

@@ -16,7 +16,7 @@ from runstate_statemachine.primitives.timers.cron_scheduling import awaiting_sch
 from runstate_statemachine.primitives.timers.state import FIRINGS, TIMERS, Firing, Timer, next_fire_ms
 from runstate_statemachine.schema.log_entry import OPERATOR, decode_entry, decode_operation, encode_operation
 from tests.simulation.cluster import WALL_MS, SimulatedCluster, simulate
-from tests.simulation.lone import LoneNode, alone
+from tests.simulation.lone import SingleNode, alone
 from tests.simulation.node import SimulatedNode
 from tests.simulation.test_random import EARLY
 
@@ -301,7 +301,7 @@ def test_a_line_that_the_leader_cannot_read_keeps_no_other_waiting_and_is_looked
 
 
 def test_nothing_is_said_before_the_firing_is_committed_nor_twice_meanwhile() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await node.lead()
 
         async def done(name: str, actor: bytes, space: str, /, **arguments: Any) -> Any:

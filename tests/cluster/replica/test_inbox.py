@@ -12,7 +12,7 @@ from runstate_cluster.runtime.failpoints import Failpoints
 from runstate_cluster.runtime.interfaces import SystemClocks
 from runstate_cluster.runtime.metrics import Metrics
 from tests.cluster.raft.test_messages import EXAMPLES
-from tests.simulation.lone import LoneNode, alone
+from tests.simulation.lone import SingleNode, alone
 from tests.simulation.virtual_loop import VirtualLoop
 
 
@@ -50,7 +50,7 @@ class Desk:
 
 
 def test_every_kind_of_frame_has_a_handler() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         assert node.core._dispatcher.handlers().keys() == set(AnyFrame.__args__)
 
     alone(scenario)

@@ -3,11 +3,11 @@
 import asyncio
 
 from tests.simulation.cluster import SimulatedCluster, simulate
-from tests.simulation.lone import LoneNode, alone, command
+from tests.simulation.lone import SingleNode, alone, command
 
 
 def test_clocks_go_on_from_the_last_entry_of_the_log_applied_or_not() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         entries = [(3, command("applied", 4_000)), (3, command("not yet", 9_000)), (3, b"\x01")]
         await node.tell("n2", node.append(3, (1, 1), entries, commit=2))
         assert node.replica.machine.lease_now_ms == 4_000
@@ -19,7 +19,7 @@ def test_clocks_go_on_from_the_last_entry_of_the_log_applied_or_not() -> None:
 
 
 def test_a_later_leadership_knows_nothing_of_an_earlier_one() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         term = await node.lead()
         node.core.proposal_queue.paused = True
         assert node.core.replication.progress["n2"].match_index > 0

@@ -7,11 +7,11 @@ import pytest
 from runstate_cluster.raft.messages import AppendEntries, RequestVote
 from runstate_cluster.raft.replication import COMMIT_NOTICE_DELAY_S
 from tests.simulation.cluster import SimulatedCluster, simulate
-from tests.simulation.lone import LoneNode, alone, command
+from tests.simulation.lone import SingleNode, alone, command
 
 
 def test_what_arrives_after_the_end_is_ignored() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         node.core.close()
         node.give("n2", RequestVote(9, 9, 9, 1002, 0))
         node.transport.connect("n2")
@@ -24,7 +24,7 @@ def test_what_arrives_after_the_end_is_ignored() -> None:
 
 
 def test_a_turn_that_takes_long_is_counted(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         sync = node.wal.sync
 
         def slow() -> None:
@@ -39,7 +39,7 @@ def test_a_turn_that_takes_long_is_counted(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def test_the_commit_travels_with_the_next_entries_or_alone() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await node.lead()
         node.acknowledge("n3")
         await node.turn()

@@ -9,7 +9,7 @@ from runstate_cluster.raft.messages import AppendResponse, PreVote, PreVoteRespo
 from runstate_statemachine.membership.replacement import promote_operation
 from runstate_statemachine.schema.log_entry import OPERATOR, decode_entry, encode_entry, encode_operation
 from tests.simulation.cluster import ELECTION_TIMEOUT_MS, WALL_MS
-from tests.simulation.lone import INCARNATIONS, LoneNode, alone, command
+from tests.simulation.lone import INCARNATIONS, SingleNode, alone, command
 
 OLD, NEW = INCARNATIONS["n3"], 5003
 LONGEST_S = ELECTION_TIMEOUT_MS[1] / 1000
@@ -24,14 +24,14 @@ def entry(operation: bytes) -> bytes:
     return b"\x20" + encode_entry(0, WALL_MS, bytes(16), [operation], [("", 0, 0)])
 
 
-def acknowledge(node: LoneNode, index: int, incarnation: int) -> None:
+def acknowledge(node: SingleNode, index: int, incarnation: int) -> None:
     """n3 acknowledges the log up to index, with this disk."""
     engine, round_ = node.core.state, node.core.replication.round
     frame = AppendResponse(engine.term, round_, incarnation, True, index, index + 1, index, node.clocks.wall_ms())
     node.give("n3", frame)
 
 
-async def admitted(node: LoneNode) -> int:
+async def admitted(node: SingleNode) -> int:
     """n1 leads with n2, and the admission of n3's new disk is committed. Returns its index."""
     await node.lead()
     proposal = asyncio.ensure_future(node.replica.propose(admission(), urgent=True, deadline=node.loop.now + 5))
@@ -42,7 +42,7 @@ async def admitted(node: LoneNode) -> int:
     return outcome.index
 
 
-def proposed(node: LoneNode) -> list[bytes]:
+def proposed(node: SingleNode) -> list[bytes]:
     """The operations in the last entry of the log."""
     engine = node.core.state
     ((last, _, _),) = engine.records(engine.last_index, 1, 1 << 20)
@@ -55,7 +55,7 @@ def proposed(node: LoneNode) -> list[bytes]:
 def test_it_is_listed_once_it_has_what_the_others_had(caplog: pytest.LogCaptureFixture) -> None:
     """F13: an empty disk votes."""
 
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         index = await admitted(node)
         for behind in (1, index - 1):
             acknowledge(node, behind, NEW)
@@ -78,7 +78,7 @@ def test_it_is_listed_once_it_has_what_the_others_had(caplog: pytest.LogCaptureF
 def test_neither_disk_counts_in_between() -> None:
     """F13: membership changes are unsafe over a restart."""
 
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         index = await admitted(node)
         writing = asyncio.ensure_future(_write(node))
         await node.turn()
@@ -95,13 +95,13 @@ def test_neither_disk_counts_in_between() -> None:
     alone(scenario)
 
 
-async def _write(node: LoneNode) -> object:
+async def _write(node: SingleNode) -> object:
     operation = encode_operation("organizations.create", "", OPERATOR, 0, None, b'{"name":"x"}')
     return await node.replica.propose(operation, urgent=False, deadline=node.loop.now + 5)
 
 
 def test_the_old_disk_is_not_listed_again_by_itself() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         index = await admitted(node)
         acknowledge(node, index, OLD)
         await asyncio.sleep(0.2)
@@ -111,7 +111,7 @@ def test_the_old_disk_is_not_listed_again_by_itself() -> None:
 
 
 def test_the_next_leader_lists_it_if_the_first_one_did_not() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await node.tell("n2", node.append(2, (1, 1), [(2, entry(admission()))], commit=2))
         assert node.replica.machine.learners().keys() == {"n3"}
         await node.lead()
@@ -125,7 +125,7 @@ def test_the_next_leader_lists_it_if_the_first_one_did_not() -> None:
 # ------------------------------------------------------------------ at a node that did not hear of it
 
 
-async def supported_by(node: LoneNode, incarnation: int) -> bool:
+async def supported_by(node: SingleNode, incarnation: int) -> bool:
     """Whether the support of n3 with this disk, and nobody else's, makes this node stand for election."""
     node.take()
     ends_at = node.loop.now + 4 * LONGEST_S
@@ -147,7 +147,7 @@ def test_who_has_the_second_entry_asks_the_old_disk_no_more(knows: bool) -> None
     the new disk and the third node, which are one of the new list.
     """
 
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         entries = [(2, entry(admission()))]
         await node.tell("n2", node.append(2, (1, 1), entries, commit=1))
         if knows:
@@ -163,7 +163,7 @@ def test_who_has_the_second_entry_asks_the_old_disk_no_more(knows: bool) -> None
 def test_nobody_stands_before_it_has_applied_what_it_knows(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its list of members may be an old one until then."""
 
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await node.tell("n2", node.append(2, (1, 1), [(2, command("a")), (2, command("b"))], commit=1))
         slices = node.core.applier.apply_slice
         monkeypatch.setattr(node.core.applier, "apply_slice", lambda: False)

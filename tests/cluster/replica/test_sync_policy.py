@@ -27,12 +27,12 @@ from runstate_cluster.runtime.failpoints import Failpoints
 from runstate_statemachine.machine import Outcome
 from tests.cluster.support.snapshot_offers import Offer
 from tests.simulation.cluster import SimulatedCluster
-from tests.simulation.lone import LoneNode, alone
+from tests.simulation.lone import SingleNode, alone
 
 Calls = list["asyncio.Task[Outcome]"]
 
 
-def call(node: LoneNode, names: Sequence[str]) -> Calls:
+def call(node: SingleNode, names: Sequence[str]) -> Calls:
     return [
         asyncio.ensure_future(
             node.replica.propose(SimulatedCluster.operation(name.encode()), urgent=False, deadline=node.clocks.now + 5)
@@ -50,7 +50,7 @@ def many(letter: str, number: int = BUSY_CALLERS) -> list[str]:
     return [f"{letter}{count}" for count in range(number)]
 
 
-async def busy(node: LoneNode) -> Calls:
+async def busy(node: SingleNode) -> Calls:
     """A leader with a flush under way for as many callers as it takes."""
     await node.lead()
     node.acknowledge("n3")
@@ -63,12 +63,12 @@ async def busy(node: LoneNode) -> Calls:
     return calls
 
 
-def entries_sent(node: LoneNode) -> list[AppendEntries]:
+def entries_sent(node: SingleNode) -> list[AppendEntries]:
     return [frame for _, frame in node.take() if isinstance(frame, AppendEntries) and frame.entries]
 
 
 def test_entries_leave_before_the_flush_and_the_rest_of_the_turn_waits_for_it() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         calls = await busy(node)
         engine = node.core.state
         assert len(entries_sent(node)) == 2, "disks of leader and followers work at the same time"
@@ -88,7 +88,7 @@ def test_entries_leave_before_the_flush_and_the_rest_of_the_turn_waits_for_it() 
 
 
 def test_callers_are_taken_in_meanwhile_and_come_with_the_next_entry() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         first = await busy(node)
         node.take()
         second = call(node, many("b", 3))
@@ -109,7 +109,7 @@ def test_callers_are_taken_in_meanwhile_and_come_with_the_next_entry() -> None:
 
 
 def test_no_vote_of_a_later_term_is_given_nor_remembered_before_the_end() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         calls = await busy(node)
         term = node.core.state.term
         node.take()
@@ -131,7 +131,7 @@ def test_no_vote_of_a_later_term_is_given_nor_remembered_before_the_end() -> Non
 def test_timeouts_wait_and_are_judged_after_what_arrived() -> None:
     """A disk that takes seconds: the followers answered all the time, so that this leader is not deposed by itself."""
 
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         calls = await busy(node)
         term = node.core.state.term
         for _ in range(40):
@@ -149,7 +149,7 @@ def test_timeouts_wait_and_are_judged_after_what_arrived() -> None:
 
 
 def test_operations_of_other_nodes_wait_in_line_too() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         calls = await busy(node)
         node.take()
         operation = SimulatedCluster.operation(b"theirs")
@@ -169,7 +169,7 @@ def test_operations_of_other_nodes_wait_in_line_too() -> None:
 
 
 def test_a_flush_that_fails_ends_the_node_and_nobody_is_answered() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         calls = await busy(node)
         node.acknowledge("n2")
         node.take()
@@ -190,7 +190,7 @@ def test_a_flush_that_fails_ends_the_node_and_nobody_is_answered() -> None:
 
 
 def test_a_node_that_stops_meanwhile_goes_on_with_no_turn() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         calls = await busy(node)
         node.core.close()
         node.take()
@@ -203,7 +203,7 @@ def test_a_node_that_stops_meanwhile_goes_on_with_no_turn() -> None:
 
 
 def test_a_head_that_is_removed_meanwhile_is_written_down_before_anything_leaves() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         calls = await busy(node)
         engine = node.core.state
         node.acknowledge("n2")
@@ -220,7 +220,7 @@ def test_a_head_that_is_removed_meanwhile_is_written_down_before_anything_leaves
 
 
 def test_with_few_callers_and_a_fast_disk_the_loop_stands_still() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await node.lead()
         node.syncs.behind = True
         calls = call(node, many("a", BUSY_CALLERS - 1))
@@ -237,7 +237,7 @@ def test_with_few_callers_and_a_fast_disk_the_loop_stands_still() -> None:
 def test_what_the_timer_brings_is_not_put_off_by_flushes_that_follow_each_other() -> None:
     """A busy leader on a slow disk: one flush begins as the other ends, and the disk is full all the same."""
 
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         calls = await busy(node)
         node.disk.free_bytes = MIB
         flushes = 0
@@ -258,7 +258,7 @@ def test_what_the_timer_brings_is_not_put_off_by_flushes_that_follow_each_other(
 
 
 def test_callers_have_their_deadline_under_flushes_that_follow_each_other() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         calls = await busy(node)
         late = asyncio.ensure_future(node.replica.read(node.clocks.now + 1))
         for number in range(60):
@@ -280,7 +280,7 @@ def test_callers_have_their_deadline_under_flushes_that_follow_each_other() -> N
 def test_a_loop_that_stood_still_in_a_flush_reads_before_it_judges() -> None:
     """The timer rang, then all stood still; the followers' answers come with the end of the flush."""
 
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         calls = await busy(node)
         await asyncio.sleep(0.2)
         node.loop.now += 30.0
@@ -296,7 +296,7 @@ def test_a_loop_that_stood_still_in_a_flush_reads_before_it_judges() -> None:
 
 
 def test_a_flush_costs_no_turns_while_news_of_a_commit_wait() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         calls = await busy(node)
         node.acknowledge("n2")
         node.acknowledge("n3")
@@ -322,7 +322,7 @@ def test_a_flush_costs_no_turns_while_news_of_a_commit_wait() -> None:
 def test_what_waits_in_line_is_bounded_and_keeps_its_order() -> None:
     """Operations of others, from connections that broke and came again, until the loop stands still for the disk."""
 
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         calls = await busy(node)
         term, size = node.core.state.term, MAX_FRAME_BYTES // 4
         sequence = 0
@@ -349,7 +349,7 @@ def test_what_waits_in_line_is_bounded_and_keeps_its_order() -> None:
 
 
 def test_small_messages_are_bounded_too() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         calls = await busy(node)
         given = 0
         while not node.syncs.waits:
@@ -363,7 +363,7 @@ def test_small_messages_are_bounded_too() -> None:
 
 
 def test_a_frame_that_comes_late_waits_in_line_like_any_other() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await node.lead()
         term = node.core.state.term
         node.core._inbox._failpoints = points = Failpoints([f"{RECEIVED['request_vote']}=late"])
@@ -387,7 +387,7 @@ def test_a_frame_that_comes_late_waits_in_line_like_any_other() -> None:
 def test_an_image_that_cannot_be_loaded_is_given_up_after_the_flush_of_a_new_leader() -> None:
     """The image was on its way when its leader died; this node was chosen, and its journal has the mark yet."""
 
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         offer = Offer()
         await node.answer("n2", offer.install(), InstallProgress)
         *chunks, last = offer.chunks()
@@ -429,7 +429,7 @@ def test_an_image_that_cannot_be_loaded_is_given_up_after_the_flush_of_a_new_lea
 
 
 def test_a_last_word_is_said_after_the_flush() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         calls = await busy(node)
         node.take()
         node.core._final_message.send_and_exit(["n2", "n3"], HashMismatch(node.core.state.term, 5, b""), "nobody knows")
@@ -446,7 +446,7 @@ def test_a_last_word_is_said_after_the_flush() -> None:
 
 
 def test_a_leader_that_is_stopped_in_a_long_flush_hands_over_after_it() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         calls = await busy(node)
         term = node.core.state.term
         await asyncio.sleep(1.5)  # for longer than a follower may be silent; it was not

@@ -21,7 +21,7 @@ from tests.cluster.support.snapshot_offers import Offer
 from tests.cluster.support.snapshots import same
 from tests.cluster.test_resources import begin, configs, write
 from tests.simulation.cluster import SimulatedCluster, simulate
-from tests.simulation.lone import INCARNATIONS, LoneNode, alone
+from tests.simulation.lone import INCARNATIONS, SingleNode, alone
 from tests.simulation.test_installs import Load, settle, trimmed
 from tests.simulation.test_random import EARLY
 
@@ -29,7 +29,7 @@ from tests.simulation.test_random import EARLY
 
 
 def test_f2_trimming_changes_no_entry_that_stays() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         node.limits = SnapshotSettings(kept_entries=0)
         await node.restart()
         offer, seen = Offer(), []
@@ -45,7 +45,7 @@ def test_f2_trimming_changes_no_entry_that_stays() -> None:
 
 
 def test_f2_a_trim_is_one_transaction() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         offer = Offer()
         await node.tell("n2", follow(node, offer.log[1:50]))
         before = node.disk.syncs
@@ -59,7 +59,7 @@ def test_f2_a_trim_is_one_transaction() -> None:
 
 
 def test_f2_an_image_that_does_not_match_leaves_the_journal_as_it_is() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         offer = Offer()
         await node.tell("n2", follow(node, offer.log[1:50]))
         await asyncio.sleep(0.6)
@@ -158,7 +158,7 @@ def test_f4_a_deposed_leader_never_reports_success_for_what_was_not_committed() 
 
 
 def test_f4_a_late_image_takes_nothing_of_an_acknowledged_tail() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         offer = Offer(100, further=20)
         answer = await node.answer("n2", follow(node, offer.log[1:], commit=120), AppendResponse)
         assert answer.match_index == 120
@@ -216,7 +216,7 @@ def test_f4_a_node_killed_and_caught_up_again_and_again_never_has_less() -> None
 
 
 def test_f14_what_changed_is_handed_over_and_not_copied() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         await node.tell("n2", follow(node, Offer().log[1:50]))
         store = node.replica.machine.store
         changed = store.dirty
@@ -260,7 +260,7 @@ def test_f14_a_receiver_that_stalls_costs_a_window_and_is_given_up() -> None:
 
 
 def test_f14_no_frame_has_to_hold_the_whole_state() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         offer = Offer(200)
         assert len(offer.chunks(size=3)) > 50
         await node.tell("n2", offer.install())

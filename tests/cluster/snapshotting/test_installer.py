@@ -15,21 +15,21 @@ from runstate_cluster.storage.snapshot_settings import SnapshotSettings
 from runstate_statemachine.machine import Machine
 from tests.cluster.support.snapshot_offers import Offer, run
 from tests.cluster.support.snapshots import same
-from tests.simulation.lone import LoneNode, alone, command
+from tests.simulation.lone import SingleNode, alone, command
 
 
-async def pass_by(node: LoneNode, turns: int = 20) -> None:
+async def pass_by(node: SingleNode, turns: int = 20) -> None:
     """Let the image thread and what follows it run, without time passing."""
     for _ in range(turns):
         await node.turn()
 
 
-async def offered(node: LoneNode, offer: Offer, **how: Any) -> None:
+async def offered(node: SingleNode, offer: Offer, **how: Any) -> None:
     progress = await node.answer("n2", offer.install(**how), InstallProgress)
     assert (progress.received, progress.loaded) == (0, 0)
 
 
-async def installed(node: LoneNode, offer: Offer, **how: Any) -> AppendResponse:
+async def installed(node: SingleNode, offer: Offer, **how: Any) -> AppendResponse:
     """Have it take the image; returns the acknowledgement."""
     await offered(node, offer, **how)
     term, transfer = how.get("term", 4), how.get("transfer", 1)
@@ -42,12 +42,12 @@ async def installed(node: LoneNode, offer: Offer, **how: Any) -> AppendResponse:
     return acknowledged
 
 
-def state(node: LoneNode) -> tuple[int, int, int, int]:
+def state(node: SingleNode) -> tuple[int, int, int, int]:
     engine = node.core.state
     return engine.first_index, engine.last_index, engine.commit_index, engine.applied_index
 
 
-def follow(node: LoneNode, log: list[LogRecord], term: int = 4, commit: int | None = None) -> AppendEntries:
+def follow(node: SingleNode, log: list[LogRecord], term: int = 4, commit: int | None = None) -> AppendEntries:
     """These entries, which follow each other, from the leader."""
     index = log[0][1]
     previous = (index - 1, 1 if index == 2 else log[0][2])
@@ -55,7 +55,7 @@ def follow(node: LoneNode, log: list[LogRecord], term: int = 4, commit: int | No
 
 
 def test_an_image_takes_the_place_and_the_log_goes_on_from_it() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         offer = Offer()
         acknowledged = await installed(node, offer)
         assert (acknowledged.success, acknowledged.match_index, acknowledged.round) == (True, 50, 7)
@@ -79,7 +79,7 @@ def run_to(offer: Offer, index: int) -> Machine:
 
 
 def test_nothing_is_sent_before_the_install_is_marked() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         offer = Offer()
         node.give("n2", offer.install())
         assert node.disk.mark is None
@@ -94,7 +94,7 @@ def test_nothing_is_sent_before_the_install_is_marked() -> None:
 
 
 def test_what_it_serves_is_the_old_state_until_it_is_the_new_one() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         offer = Offer()
         await node.tell("n2", follow(node, offer.log[1:10]))
         await offered(node, offer)
@@ -116,7 +116,7 @@ def test_what_it_serves_is_the_old_state_until_it_is_the_new_one() -> None:
 
 
 def test_an_image_at_or_below_the_commit_index_is_answered_with_what_it_has() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         offer = Offer()
         await node.tell("n2", follow(node, offer.log[1:60], commit=55))
         answer = await node.answer("n2", offer.install(), AppendResponse)
@@ -128,7 +128,7 @@ def test_an_image_at_or_below_the_commit_index_is_answered_with_what_it_has() ->
 
 
 def test_a_log_that_holds_the_last_entry_of_the_image_keeps_everything() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         offer = Offer()
         await node.tell("n2", follow(node, offer.log[1:60], commit=20))
         answer = await node.answer("n2", offer.install(), AppendResponse)
@@ -139,7 +139,7 @@ def test_a_log_that_holds_the_last_entry_of_the_image_keeps_everything() -> None
 
 
 def test_the_log_of_another_leader_gives_way_where_it_differs() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         offer = Offer()
         other = [(command(f"never-{at}"), at, 2) for at in range(2, 70)]
         await node.tell("n3", follow(node, other, term=2, commit=1))
@@ -152,7 +152,7 @@ def test_the_log_of_another_leader_gives_way_where_it_differs() -> None:
 
 
 def test_a_leader_of_an_earlier_term_learns_of_it() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         offer = Offer()
         await node.tell("n3", node.append(5, (1, 1), []))
         answer = await node.answer("n2", offer.install(term=4), InstallProgress)
@@ -164,7 +164,7 @@ def test_a_leader_of_an_earlier_term_learns_of_it() -> None:
 
 
 def test_an_image_that_is_not_what_it_says_is_not_taken() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         offer = Offer()
         name = max(offer.records)
         offer.records[name] = offer.records[name][:-1] + bytes([offer.records[name][-1] ^ 1])
@@ -182,7 +182,7 @@ def test_an_image_that_is_not_what_it_says_is_not_taken() -> None:
 
 
 def test_a_description_that_cannot_be_read_is_answered_and_changes_nothing() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         install = msgspec.structs.replace(Offer().install(), meta=b"what is this")
         assert (await node.answer("n2", install, InstallProgress)).received == -1
         assert node.disk.mark is None
@@ -191,7 +191,7 @@ def test_a_description_that_cannot_be_read_is_answered_and_changes_nothing() -> 
 
 
 def test_another_clusters_image_ends_the_node() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         offer = Offer()
         offer.meta = msgspec.structs.replace(
             offer.meta, owner=msgspec.structs.replace(offer.meta.owner, cluster_id="another")
@@ -204,7 +204,7 @@ def test_another_clusters_image_ends_the_node() -> None:
 
 
 def test_an_image_against_what_was_acknowledged_ends_the_node() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         offer = Offer()
         await offered(node, offer)
         *chunks, last = offer.chunks()
@@ -226,7 +226,7 @@ def test_an_image_against_what_was_acknowledged_ends_the_node() -> None:
 
 
 def test_doubled_and_late_chunks_are_passed_over() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         offer = Offer()
         await offered(node, offer, transfer=2)
         chunks = offer.chunks(transfer=2)
@@ -245,7 +245,7 @@ def test_doubled_and_late_chunks_are_passed_over() -> None:
 
 
 def test_a_newer_offer_takes_the_place_of_one_that_is_not_complete() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         early, late = Offer(40), Offer(50)
         await offered(node, early)
         node.give("n2", early.chunks()[0])
@@ -259,7 +259,7 @@ def test_a_newer_offer_takes_the_place_of_one_that_is_not_complete() -> None:
 
 
 def test_an_offer_while_one_is_complete_waits_for_the_outcome() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         offer = Offer()
         await offered(node, offer)
         for chunk in offer.chunks():
@@ -274,7 +274,7 @@ def test_an_offer_while_one_is_complete_waits_for_the_outcome() -> None:
 
 
 def test_the_answer_to_another_leader_counts_no_round_of_the_one_before() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         offer = Offer()
         await offered(node, offer)
         for chunk in offer.chunks():
@@ -291,7 +291,7 @@ def test_the_answer_to_another_leader_counts_no_round_of_the_one_before() -> Non
 
 @pytest.mark.parametrize("how", ["stalled", "connection", "log"])
 def test_an_install_that_is_given_up_leaves_nothing(how: str) -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         node.limits = SnapshotSettings(stalled_s=0.4)
         await node.restart()
         offer = Offer()
@@ -325,7 +325,7 @@ def test_an_install_that_is_given_up_leaves_nothing(how: str) -> None:
 
 
 def test_what_was_on_its_way_ends_unknown_and_what_was_not_waits_on() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         offer = Offer()
         await node.tell("n2", node.append(3, (1, 1), []))
         operation = b"an operation of this node"
@@ -341,7 +341,7 @@ def test_what_was_on_its_way_ends_unknown_and_what_was_not_waits_on() -> None:
         node.replica.subscribe_jumps(jumps.append)
         await installed(node, offer)
         assert jumps == [50]
-        with pytest.raises(OutcomeUnknown, match="by an image"):
+        with pytest.raises(OutcomeUnknown, match="caught up from a snapshot"):
             await sent
         assert not of_this_term.done()  # entries of term 4 are behind the image: its outcome will be met
         assert not node.replica.ready  # 60 was committed when the image was offered

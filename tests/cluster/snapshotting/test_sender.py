@@ -13,7 +13,7 @@ from runstate_cluster.snapshotting.sender import SnapshotSender
 from runstate_cluster.storage.snapshot_format import decode_meta
 from runstate_cluster.storage.snapshot_settings import SnapshotSettings
 from runstate_statemachine.schema.log_entry import OPERATOR, encode_operation
-from tests.simulation.lone import INCARNATIONS, LoneNode, alone
+from tests.simulation.lone import INCARNATIONS, SingleNode, alone
 
 LIMITS = SnapshotSettings(
     every_s=0.1,
@@ -29,7 +29,7 @@ LIMITS = SnapshotSettings(
 class Leader:
     """n1 leads, n2 has everything, n3 has nothing but the entry of genesis, and the log begins far behind that."""
 
-    def __init__(self, node: LoneNode) -> None:
+    def __init__(self, node: SingleNode) -> None:
         self.node = node
         self.number = 0
 
@@ -93,7 +93,7 @@ class Leader:
 
 
 def leading(scenario: Callable[[Leader], Coroutine[Any, Any, None]]) -> None:
-    async def run(node: LoneNode) -> None:
+    async def run(node: SingleNode) -> None:
         leader = Leader(node)
         await leader.begin()
         await scenario(leader)

@@ -17,14 +17,14 @@ from tests.cluster.snapshotting.test_installer import follow, pass_by
 from tests.cluster.support.snapshot_offers import Offer
 from tests.simulation import lone
 from tests.simulation.images import SimulatedThread
-from tests.simulation.lone import LoneNode, alone
+from tests.simulation.lone import SingleNode, alone
 
 
-def writer(node: LoneNode) -> SnapshotWriter:
+def writer(node: SingleNode) -> SnapshotWriter:
     return node.core.snapshots.writer
 
 
-def written(node: LoneNode) -> list[int]:
+def written(node: SingleNode) -> list[int]:
     """From now on: the indexes of the images that became durable."""
     indexes: list[int] = []
     before = writer(node)._on_written
@@ -38,7 +38,7 @@ def written(node: LoneNode) -> list[int]:
 
 
 def test_an_image_follows_what_was_applied_twice_a_second_and_not_more_often() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         offer, indexes = Offer(), written(node)
         for at in range(2, 52):
             await node.tell("n2", follow(node, [offer.log[at - 1]]))
@@ -56,7 +56,7 @@ def test_an_image_follows_what_was_applied_twice_a_second_and_not_more_often() -
 
 
 def test_an_image_holds_what_changed_and_its_digest() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         offer = Offer()
         await node.tell("n2", follow(node, offer.log[1:50]))
         await asyncio.sleep(0.6)
@@ -77,7 +77,7 @@ def slow_thread(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_marked_entry_has_an_image_of_exactly_itself(slow_thread: None) -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         offer, indexes = Offer(), written(node)
         mark = b"\x20" + encode_entry(9, 9, bytes(16), [CHECKPOINT], [("", 0, 0)])
         log = [(mark, at, 3) if at in (20, 21, 33) else (data, at, 3) for data, at, _ in offer.log[1:50]]
@@ -90,7 +90,7 @@ def test_a_marked_entry_has_an_image_of_exactly_itself(slow_thread: None) -> Non
 
 
 def test_writes_do_not_overlap_and_none_begins_while_it_is_held(slow_thread: None) -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         offer = Offer()
         await node.tell("n2", follow(node, offer.log[1:20]))
         await asyncio.sleep(0.55)
@@ -109,7 +109,7 @@ def test_writes_do_not_overlap_and_none_begins_while_it_is_held(slow_thread: Non
 
 
 def test_a_write_that_fails_ends_the_node() -> None:
-    async def scenario(node: LoneNode) -> None:
+    async def scenario(node: SingleNode) -> None:
         def refuse(what: str) -> None:
             if what == "before image":
                 raise OSError("no space left on device")
@@ -118,6 +118,6 @@ def test_a_write_that_fails_ends_the_node() -> None:
         await node.tell("n2", follow(node, Offer().log[1:20]))
         await asyncio.sleep(1.0)
         assert node.ended is not None
-        assert "the image thread failed: OSError: no space left on device" in node.ended
+        assert "the snapshot thread failed: OSError: no space left on device" in node.ended
 
     alone(scenario, may_end=True)

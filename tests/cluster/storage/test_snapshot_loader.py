@@ -93,7 +93,7 @@ def test_a_record_that_is_gone_or_too_much_shows_in_the_digest(file: SnapshotFil
     change(file, name, stored)
     _, another = seal(name + b"2", bytes(stored[16:]))
     change(file, name + b"2", another)
-    assert "is there twice" in refusal(file)
+    assert "duplicate key" in refusal(file)
 
 
 def test_another_format_says_to_start_a_newer_build(file: SnapshotFile) -> None:

@@ -624,7 +624,7 @@ def test_a_stranger_may_ask_what_the_node_answers(loop: LoopFactory) -> None:
         await until(lambda: one.events == ["+n2"])
         raw.close()
 
-    alone(loop, work, answer_stranger=answer)
+    alone(loop, work, responder=answer)
 
 
 # ------------------------------------------------------------------ silence and slowness

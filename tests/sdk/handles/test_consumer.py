@@ -297,8 +297,8 @@ def test_a_consumer_ends_with_its_client(shared_space: Space) -> None:
 
 
 @pytest.mark.slow
-def test_a_consumer_outlives_a_node(hurt_cluster: Any) -> None:
-    space = hurt_cluster.space()
+def test_a_consumer_outlives_a_node(crashable_cluster: Any) -> None:
+    space = crashable_cluster.space()
     with Runstate(**options(space)) as client:
         client.mailboxes.ensure("jobs")
         run, stop = client.scopes.create(), threading.Event()
@@ -309,7 +309,7 @@ def test_a_consumer_outlives_a_node(hurt_cluster: Any) -> None:
             kwargs={"stop_event": stop},
         )
         consumer.start()
-        for number, node in enumerate(hurt_cluster.nodes):
+        for number, node in enumerate(crashable_cluster.nodes):
             assert box.submit(number, key=str(number)).result()["outcome"] == number
             node.program.kill()
             assert box.submit(number, key=f"{number} again").result()["outcome"] == number

@@ -175,8 +175,8 @@ def test_a_client_that_is_closed_ends_the_watch(memory_server: Server) -> None:
 
 
 @pytest.mark.slow
-def test_every_event_comes_once_and_in_order_whichever_node_dies(hurt_cluster: Cluster) -> None:
-    space = hurt_cluster.space()
+def test_every_event_comes_once_and_in_order_whichever_node_dies(crashable_cluster: Cluster) -> None:
+    space = crashable_cluster.space()
     told: dict[str, list[int]] = {"blocking": [], "asynchronous": []}
 
     def generation(event: Any) -> int:
@@ -207,10 +207,10 @@ def test_every_event_comes_once_and_in_order_whichever_node_dies(hurt_cluster: C
             thread.start()
         while not begun.is_set():
             own(run, "k")
-        for node in list(hurt_cluster.nodes):
+        for node in list(crashable_cluster.nodes):
             node.program.kill()
             own(run, *["k"] * 20)
-            hurt_cluster.restart([node])
+            crashable_cluster.restart([node])
         own(run, "k", "end")
         for thread in watching:
             thread.join(60)

@@ -117,7 +117,7 @@ def test_the_blocking_life_of_slots(shared_space: Space, blocking: Runstate, poo
 
 def test_what_can_never_be_had_is_refused_at_once(blocking: Runstate, pool: str) -> None:
     run = blocking.scopes.create()
-    with pytest.raises(ValidationError, match="units: 3 are asked for"):
+    with pytest.raises(ValidationError, match=r"units: must be at most 2, .* not 3"):
         run.pool(pool).acquire(units=3)
     with pytest.raises(ValidationError, match="units"):
         run.pool(pool).acquire(units=0)

@@ -149,7 +149,7 @@ def test_a_wait_that_runs_out_leaves_the_line(shared_space: Space, blocking: Run
     calls = blocking.scopes.create().quota(quota)
     calls.take(units=2)
     begun = time.monotonic()
-    with pytest.raises(WaitTimeoutError, match="2 units did not come"):
+    with pytest.raises(WaitTimeoutError, match="failed to take 2 units"):
         calls.take(units=2, timeout_ms=300)
     assert time.monotonic() - begun >= 0.3
     assert calls.take(timeout_ms=0)["remaining"] == 0

@@ -121,11 +121,11 @@ def test_a_cancelled_create_leaves_no_timer(shared_space: Space) -> None:
 
 
 @pytest.mark.slow
-def test_a_wait_goes_on_at_another_node(hurt_cluster: Any) -> None:
-    space = hurt_cluster.space()
+def test_a_wait_goes_on_at_another_node(crashable_cluster: Any) -> None:
+    space = crashable_cluster.space()
     with Runstate(**options(space)) as client:
         timer = client.scopes.create().timers.create(after_seconds=6)
         begun = time.monotonic()
-        hurt_cluster.leader().program.kill()
+        crashable_cluster.leader().program.kill()
         assert timer.wait(timeout_ms=60_000)["fired_at"] >= timer.fire_at
         assert time.monotonic() - begun >= 3

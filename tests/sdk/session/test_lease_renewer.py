@@ -96,17 +96,17 @@ def test_a_short_silence_costs_no_lease(shared_cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
-def test_a_dead_node_costs_no_lease(hurt_cluster: Cluster) -> None:
-    space = hurt_cluster.space()
+def test_a_dead_node_costs_no_lease(crashable_cluster: Cluster) -> None:
+    space = crashable_cluster.space()
     with Runstate(**options(space)) as client:
         run = client.scopes.create()
         leases = [run.claim(f"k{number}").acquire(lease_seconds=3) for number in range(20)]
-        hurt_cluster.leader().program.pause()
+        crashable_cluster.leader().program.pause()
         assert not leases[0].signal.wait(6)
         assert not any(lease.is_lost for lease in leases)
         for lease in leases:
             lease.release()
-        for node in hurt_cluster.nodes:
+        for node in crashable_cluster.nodes:
             node.program.resume()
 
 

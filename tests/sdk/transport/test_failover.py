@@ -34,9 +34,9 @@ async def work(run: ScopeHandle, worker: int, until: asyncio.Event) -> int:
 
 
 @pytest.mark.parametrize("hurt", ["killed", "paused"])
-def test_calls_go_on_without_the_leader(hurt_cluster: Cluster, hurt: str) -> None:
-    space = hurt_cluster.space()
-    leader = hurt_cluster.leader()
+def test_calls_go_on_without_the_leader(crashable_cluster: Cluster, hurt: str) -> None:
+    space = crashable_cluster.space()
+    leader = crashable_cluster.leader()
 
     async def main() -> None:
         async with AsyncRunstate(**options(space)) as client:
@@ -49,8 +49,8 @@ def test_calls_go_on_without_the_leader(hurt_cluster: Cluster, hurt: str) -> Non
             else:
                 leader.program.pause()
             # Not before every worker has got on under the next leader.
-            others = [node for node in hurt_cluster.nodes if node is not leader]
-            await asyncio.to_thread(hurt_cluster.leader, others)
+            others = [node for node in crashable_cluster.nodes if node is not leader]
+            await asyncio.to_thread(crashable_cluster.leader, others)
             for number in range(8):
                 await run.claim(f"other{number}").run(lambda lease: None)
             until.set()
@@ -202,16 +202,16 @@ def test_a_cancelled_call_closes_its_connection(shared_cluster: Cluster) -> None
         asyncio.run(main(proxy))
 
 
-def test_a_place_in_line_outlives_the_node_through_which_it_was_taken(hurt_cluster: Cluster) -> None:
-    space = hurt_cluster.space()
-    leader = hurt_cluster.leader()
+def test_a_place_in_line_outlives_the_node_through_which_it_was_taken(crashable_cluster: Cluster) -> None:
+    space = crashable_cluster.space()
+    leader = crashable_cluster.leader()
 
     async def main() -> None:
         async with AsyncRunstate(**options(space)) as client, AsyncRunstate(**options(space)) as other:
             run = await client.scopes.create()
             held = await run.claim("k").acquire(lease_seconds=30)
             waiting = asyncio.ensure_future(other.scope(run.id).claim("k").acquire(wait=True, timeout_ms=25_000))
-            follower = next(node for node in hurt_cluster.nodes if node is not leader)
+            follower = next(node for node in crashable_cluster.nodes if node is not leader)
 
             def in_line() -> Any:
                 return space.do(follower, "GET", f"/claims?scopeId={run.id}&key=k")["claims"][0]["waiting"]
@@ -219,7 +219,7 @@ def test_a_place_in_line_outlives_the_node_through_which_it_was_taken(hurt_clust
             while await asyncio.to_thread(in_line) != 1:
                 await asyncio.sleep(0.01)
             leader.program.kill()
-            await asyncio.to_thread(hurt_cluster.leader, [n for n in hurt_cluster.nodes if n is not leader])
+            await asyncio.to_thread(crashable_cluster.leader, [n for n in crashable_cluster.nodes if n is not leader])
             await held.release()
             lease = await waiting
             assert lease.generation == 2

@@ -40,25 +40,25 @@ def test_connections_are_used_again(shared_cluster: Cluster) -> None:
         assert proxy.open == 1
 
 
-def test_a_node_that_stops_costs_nothing_but_a_repeat(hurt_cluster: Cluster) -> None:
+def test_a_node_that_stops_costs_nothing_but_a_repeat(crashable_cluster: Cluster) -> None:
     """One after the other, under calls at all distances: also one that meets a connection which is just closing."""
-    space = hurt_cluster.space()
+    space = crashable_cluster.space()
     with Runstate(**options(space)) as client:
         run = client.scopes.create()
         generation = 0
-        for node in list(hurt_cluster.nodes):
+        for node in list(crashable_cluster.nodes):
             node.program.send(15)
             while node.alive:
                 generation += 1
                 assert run.claim("k").run(lambda lease: lease.generation) == generation
-            hurt_cluster.restart([node])
+            crashable_cluster.restart([node])
 
 
 @pytest.mark.slow
-def test_a_majority_that_is_gone_is_told_as_an_unknown_outcome(hurt_cluster: Cluster) -> None:
-    space = hurt_cluster.space()
-    leader = hurt_cluster.leader()
-    for node in hurt_cluster.nodes:
+def test_a_majority_that_is_gone_is_told_as_an_unknown_outcome(crashable_cluster: Cluster) -> None:
+    space = crashable_cluster.space()
+    leader = crashable_cluster.leader()
+    for node in crashable_cluster.nodes:
         if node is not leader:
             node.program.kill()
     with Runstate(**options(space, [leader.url], timeout=3)) as client, pytest.raises(UnavailableError) as caught:

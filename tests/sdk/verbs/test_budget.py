@@ -248,16 +248,16 @@ def test_setup_checks_everything_before_it_sends_anything(shared_space: Space, c
 
 
 @pytest.mark.slow
-def test_a_call_that_ends_while_no_node_answers_is_charged_once_they_do(hurt_cluster: Cluster, name: str) -> None:
-    space = hurt_cluster.space()
+def test_a_call_that_ends_while_no_node_answers_is_charged_once_they_do(crashable_cluster: Cluster, name: str) -> None:
+    space = crashable_cluster.space()
     with Runstate(**options(space, timeout="2s")) as client:
 
         @client.budget(name, reserve="0.30", cost=lambda _: "0.25", limit=5)
         def ask() -> str:
-            for node in hurt_cluster.nodes:
+            for node in crashable_cluster.nodes:
                 node.program.kill()
             return "done"
 
         assert ask() == "done"
-        hurt_cluster.restart(hurt_cluster.nodes)
+        crashable_cluster.restart(crashable_cluster.nodes)
         eventually(lambda: sums(space, name) == (25, 0), within_seconds=60, what="charged")

@@ -183,7 +183,7 @@ def test_who_waits_outlasts_a_cut_network(
             thread.start()
         eventually(lambda: len(begun) == 4, within_seconds=20, what="all jobs have begun")
         proxy.freeze()
-        eventually(lambda: caplog.text.count("no node answered") >= 3, within_seconds=20, what="nobody got an answer")
+        eventually(lambda: caplog.text.count("no node served") >= 3, within_seconds=20, what="nobody got an answer")
         proxy.resume()
         go_on.set()
         for thread in threads:

@@ -10,7 +10,7 @@ import pytest
 
 from chaos.harness.cluster import Cluster, Space
 from runstate import ConfigError, ConflictError, Runstate, StoppedError, TimeoutError, ValidationError
-from tests.clients.crowd import Crowd
+from tests.clients.crowd import WorkerGroup
 from tests.clients.program import ClientProgram
 from tests.sdk.handles.test_quotas import looked, until_waiting, widen
 from tests.sdk.settings import options
@@ -63,7 +63,7 @@ def test_a_call_waits_for_its_units(shared_space: Space, client: Runstate, quota
         ran.append(number)
 
     call(0)
-    with pytest.raises(TimeoutError, match="1 unit did not come within 300 ms"):
+    with pytest.raises(TimeoutError, match="failed to take 1 unit within 300 ms"):
         client.limit(quota, call, timeout="300ms")(1)
     waiting = threading.Thread(target=call, args=[2])
     waiting.start()
@@ -137,7 +137,7 @@ def test_processes_with_this_client_and_a_released_one_share_a_limit(
     shared_cluster: Cluster, cluster_space: Space, tmp_path: Path, quota: str
 ) -> None:
     begun = cluster_space.do(shared_cluster.nodes[0], "GET", "/watch?waitSeconds=0")["nextCursor"]
-    with Crowd(cluster_space, tmp_path, RUNSTATE_RUN=quota) as crowd:
+    with WorkerGroup(cluster_space, tmp_path, RUNSTATE_RUN=quota) as crowd:
         for version, node in zip(("ours", "ours", "0.3.0"), shared_cluster.nodes, strict=True):
             crowd.start(version, "quota_on_and_on.py", node, quota, 2, 10)
         crowd.more(lambda: crowd.count("called"), 20)

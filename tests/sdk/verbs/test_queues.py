@@ -28,7 +28,7 @@ from runstate import (
     TaskFailedError,
     TimeoutError,
 )
-from tests.clients.crowd import Crowd
+from tests.clients.crowd import WorkerGroup
 from tests.clients.jobs import said
 from tests.clients.released import OURS
 from tests.sdk.settings import options
@@ -415,7 +415,7 @@ def test_ctrl_c_finishes_what_runs_and_a_second_one_hands_it_back(
 ) -> None:
     first, second, third = shared_cluster.nodes
     slow, interrupted = [str(tmp_path / "may end")], [str(tmp_path / "may end elsewhere")]
-    with Crowd(cluster_space, tmp_path, RUNSTATE_RUN=name) as crowd:
+    with WorkerGroup(cluster_space, tmp_path, RUNSTATE_RUN=name) as crowd:
         for kind in ("plain", "async"):
             worker = crowd.start(OURS, "queue_serve.py", first, name, kind, json.dumps({"concurrency": 2}))
             jobs = [{"number": f"{kind} slow", "until": slow}, {"number": f"{kind} interrupted", "until": interrupted}]

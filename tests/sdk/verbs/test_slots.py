@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from chaos.harness.cluster import Cluster, Space
-from chaos.harness.concurrency import most
+from chaos.harness.concurrency import peak_units
 from chaos.harness.waiting import eventually
 from runstate import (
     ConfigError,
@@ -25,7 +25,7 @@ from runstate import (
     ValidationError,
 )
 from tests.clients.ceilings import all_holds
-from tests.clients.crowd import Crowd
+from tests.clients.crowd import WorkerGroup
 from tests.clients.program import ClientProgram
 from tests.sdk.settings import options
 
@@ -149,7 +149,7 @@ def test_what_does_not_fit(client: Runstate, pool: str) -> None:
     with pytest.raises(ConflictError, match="units is 2, not 3") as caught, client.slots(pool, max=3):
         pass
     assert caught.value.details["differs"] == ["units"]
-    with pytest.raises(ValidationError, match="units: 3 are asked for"), client.slots(pool, units=3):
+    with pytest.raises(ValidationError, match=r"units: must be at most 2, .* not 3"), client.slots(pool, units=3):
         pass
     with client.slots(pool, units=2), pytest.raises(TimeoutError), client.slots(pool, timeout="300ms"):
         pass
@@ -261,7 +261,7 @@ def test_a_slot_that_is_lost_is_told(shared_space: Space, client: Runstate, pool
 def test_processes_with_this_client_and_released_ones_share_slots(
     shared_cluster: Cluster, cluster_space: Space, tmp_path: Path, pool: str
 ) -> None:
-    with Crowd(cluster_space, tmp_path, RUNSTATE_RUN=pool) as crowd:
+    with WorkerGroup(cluster_space, tmp_path, RUNSTATE_RUN=pool) as crowd:
         for version, node in zip(("ours", "ours", "0.3.0"), shared_cluster.nodes, strict=True):
             crowd.start(version, "slots_on_and_on.py", node, pool, 2)
         dying = crowd.start("ours", "slots_on_and_on.py", shared_cluster.nodes[0], pool, 2)
@@ -269,7 +269,7 @@ def test_processes_with_this_client_and_released_ones_share_slots(
         crowd.kill(dying)
         crowd.more(lambda: crowd.count("took"), 30)
         crowd.terminate()
-    assert most(all_holds(crowd.programs)) == 2
+    assert peak_units(all_holds(crowd.programs)) == 2
     until_free(cluster_space, pool)
 
 
@@ -278,14 +278,14 @@ def test_processes_with_this_client_and_released_ones_share_slots(
 def test_a_leaders_death_is_no_error_and_breaks_no_ceiling(
     shared_cluster: Cluster, cluster_space: Space, tmp_path: Path, pool: str
 ) -> None:
-    with Crowd(cluster_space, tmp_path, RUNSTATE_RUN=pool) as crowd:
+    with WorkerGroup(cluster_space, tmp_path, RUNSTATE_RUN=pool) as crowd:
         for node in shared_cluster.followers() * 2:
             crowd.start("ours", "slots_on_and_on.py", node, pool, 2)
             crowd.start("ours", "quota_on_and_on.py", node, pool, 1, 10)
         crowd.over_a_leaders_death(lambda: min(crowd.count("took") - crowd.count("called"), crowd.count("called")), 15)
         crowd.terminate()
     slots = [program for program in crowd.programs if "slots" in program.program.name]
-    assert most(all_holds(slots)) == 2
+    assert peak_units(all_holds(slots)) == 2
     until_free(cluster_space, pool)
 
 

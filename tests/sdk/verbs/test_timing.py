@@ -202,7 +202,7 @@ def test_workers_with_the_released_client_meet_ours(
         eventually(
             lambda: all(sum("goes" in line for line in program.seen()) >= 5 for program in programs),
             within_seconds=60,
-            what=lambda: "\n".join(program.program.last_words() for program in programs),
+            what=lambda: "\n".join(program.program.log_tail() for program in programs),
         )
         client.stop()
         assert [program.finish().get("stopped") for program in programs] == [True] * 3

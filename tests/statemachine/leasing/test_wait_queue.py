@@ -61,7 +61,7 @@ def counter(driver: Driver) -> Iterator[Counter]:
     wait_queue.declare(
         KIND,
         lambda context, line: counter.moved.append(line),
-        told=lambda _, line: {"line": line},
+        describe=lambda _, line: {"line": line},
         check=waiter_probes.check,
     )
     yield counter
@@ -257,7 +257,7 @@ def kept(counter: Counter) -> Counter:
     wait_queue.declare(
         KIND,
         lambda context, line: counter.moved.append(line),
-        told=lambda _, line: {"line": line},
+        describe=lambda _, line: {"line": line},
         kept=True,
         check=waiter_probes.check,
     )

@@ -130,7 +130,7 @@ def _declare() -> SimpleNamespace:
             raise FAULTS[request.fault]
         return Done(id=request.id, token=context.token(request.id, 1))
 
-    @operation("specimens.remove", "POST /specimens/{id}/remove", repeatable=True, urgent=True)
+    @operation("specimens.remove", "POST /specimens/{id}/remove", idempotent=True, urgent=True)
     def remove(context: Context, request: Remove) -> Done | None:
         """Remove a specimen; 204 also when there is none."""
         if request.id in context.rows(table):

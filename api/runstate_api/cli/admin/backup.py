@@ -9,7 +9,14 @@ import json
 import sys
 from typing import TYPE_CHECKING
 
-from runstate_api.cli.client.backup_io import NOT_WHOLE, STDOUT, back_up_to, file_at, opened, take_backup
+from runstate_api.cli.client.backup_io import (
+    EXIT_INVALID_BACKUP,
+    STDOUT,
+    back_up_to,
+    open_backup,
+    parse_file_path,
+    take_backup,
+)
 from runstate_api.cli.client.settings import add_connection_options, find_connection
 from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.core.table import table
@@ -51,11 +58,11 @@ def _backup(arguments: argparse.Namespace) -> int:
             sys.stdout.buffer.flush()
         except OSError as error:
             raise CommandError(f"failed to write to standard output: {error.strerror}") from None
-        print(_shown(summary), file=sys.stderr)
+        print(_format_summary(summary), file=sys.stderr)
         return 0
-    path = file_at(arguments.file)
+    path = parse_file_path(arguments.file)
     summary = back_up_to(connection, path)
-    print(_as_json(summary) if arguments.json else f"Backup saved to {path}.\n{_shown(summary)}")
+    print(_as_json(summary) if arguments.json else f"Backup saved to {path}.\n{_format_summary(summary)}")
     return 0
 
 
@@ -63,18 +70,18 @@ def _verify(arguments: argparse.Namespace) -> int:
     from runstate_cluster.backup.format import BackupError, Reader
     from runstate_cluster.backup.verify import verify_backup
 
-    with opened(arguments.file) as source:
+    with open_backup(arguments.file) as source:
         try:
             summary = verify_backup(Reader(source))
         except BackupError as error:
-            raise CommandError(f"{arguments.file} is not a valid backup: {error}", NOT_WHOLE) from None
+            raise CommandError(f"{arguments.file} is not a valid backup: {error}", EXIT_INVALID_BACKUP) from None
         except OSError as error:
-            raise CommandError(f"failed to read {arguments.file}: {error.strerror}", NOT_WHOLE) from None
-    print(_as_json(summary) if arguments.json else f"{arguments.file} is a valid backup.\n{_shown(summary)}")
+            raise CommandError(f"failed to read {arguments.file}: {error.strerror}", EXIT_INVALID_BACKUP) from None
+    print(_as_json(summary) if arguments.json else f"{arguments.file} is a valid backup.\n{_format_summary(summary)}")
     return 0
 
 
-def _shown(summary: "BackupSummary") -> str:
+def _format_summary(summary: "BackupSummary") -> str:
     head = summary.head
     lines = [
         f"cluster {head.cluster_id} at {head.taken_at}, up to entry {head.index} of term {head.term}",

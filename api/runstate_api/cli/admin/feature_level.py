@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from runstate_api.cli.client.http import operator_call
-from runstate_api.cli.client.settings import calls_operator, find_connection
+from runstate_api.cli.client.settings import configure_operator_command, find_connection
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
@@ -31,7 +31,7 @@ def register(actions: "Commands") -> None:
         type=int,
         help="level to raise the cluster to (default: show the current level)",
     )
-    calls_operator(level, _run)
+    configure_operator_command(level, _run)
 
 
 def _run(arguments: argparse.Namespace) -> int:
@@ -48,21 +48,21 @@ def _run(arguments: argparse.Namespace) -> int:
         return 0
     print(f"the cluster uses feature level {view['featureLevel']}")
     for member in view["members"]:
-        print(f"{member['id']}: {_build(member)}")
-    if step := _last_step(view):
+        print(f"{member['id']}: {_describe_build(member)}")
+    if step := _raise_advice(view):
         print(step)
     return 0
 
 
-def upgrade_of(view: Mapping[str, Any]) -> str:
+def describe_upgrade(view: Mapping[str, Any]) -> str:
     """Describe an unfinished upgrade, or return "" if there is none. `view` is the body of `GET /admin/v1/cluster`."""
     builds = {(member["featureLevel"], member["release"]) for member in view["members"]} - {(None, None)}
     if len(builds) > 1:
         return "the nodes run different releases; run `runstate cluster feature-level` for details"
-    return _last_step(view)
+    return _raise_advice(view)
 
 
-def _last_step(view: Mapping[str, Any]) -> str:
+def _raise_advice(view: Mapping[str, Any]) -> str:
     """Return advice to raise the feature level if every node supports a higher one, and "" otherwise."""
     levels = [member["featureLevel"] for member in view["members"]]
     if None in levels or min(levels) <= view["featureLevel"]:
@@ -73,7 +73,7 @@ def _last_step(view: Mapping[str, Any]) -> str:
     )
 
 
-def _build(member: Mapping[str, Any]) -> str:
+def _describe_build(member: Mapping[str, Any]) -> str:
     if member["featureLevel"] is None:
         return "not connected"
     release = f"release {member['release']}, " if member["release"] else ""

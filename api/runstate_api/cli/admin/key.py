@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 from runstate_api.cli.client.http import new_key, operator_call, operator_list
-from runstate_api.cli.client.settings import Connection, calls_operator, find_connection
+from runstate_api.cli.client.settings import Connection, configure_operator_command, find_connection
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 from runstate_api.cli.core.table import table
 from runstate_statemachine.core.declarations import Permission
@@ -37,9 +37,9 @@ def register(commands: "Commands") -> None:
     create.add_argument(
         "--expires-at", metavar="TIME", help="expiry time in RFC 3339 format, such as 2030-01-31T12:00:00Z"
     )
-    _finish(create, _create)
+    _configure_command(create, _create)
 
-    _finish(key.add_parser("list", help="list a space's API keys, without their secrets"), _list)
+    _configure_command(key.add_parser("list", help="list a space's API keys, without their secrets"), _list)
 
     rotate = key.add_parser(
         "rotate",
@@ -58,16 +58,16 @@ def register(commands: "Commands") -> None:
     rotate.add_argument(
         "--expires-at", metavar="TIME", help="expiry time of the new key; required if the old key has one"
     )
-    _finish(rotate, _rotate)
+    _configure_command(rotate, _rotate)
 
     revoke = key.add_parser("revoke", help="revoke an API key permanently")
     revoke.add_argument("key_id", metavar="KEY_ID", help="ID of the key (not its secret), from `runstate key list`")
-    _finish(revoke, _revoke)
+    _configure_command(revoke, _revoke)
 
 
-def _finish(parser: argparse.ArgumentParser, run: object) -> None:
+def _configure_command(parser: argparse.ArgumentParser, run: object) -> None:
     parser.add_argument("--space", metavar="ID", help="ID of the space [RUNSTATE_SPACE_ID]")
-    calls_operator(parser, run)
+    configure_operator_command(parser, run)
 
 
 def _path(connection: Connection, key_id: str | None = None) -> str:
@@ -76,11 +76,11 @@ def _path(connection: Connection, key_id: str | None = None) -> str:
             "no space selected: pass --space or set RUNSTATE_SPACE_ID; run `runstate space list` to see the IDs",
             EXIT_USAGE,
         )
-    path = f"/admin/v1/spaces/{_quoted(connection.space_id)}/keys"
-    return path if key_id is None else f"{path}/{_quoted(key_id)}"
+    path = f"/admin/v1/spaces/{_quote_id(connection.space_id)}/keys"
+    return path if key_id is None else f"{path}/{_quote_id(key_id)}"
 
 
-def _quoted(id_: str) -> str:
+def _quote_id(id_: str) -> str:
     # Preserve bytes that are not valid UTF-8, so that the node reports the invalid ID.
     return quote(id_, safe="", errors="surrogateescape")
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 from runstate_api.cli.client.http import operator_call, operator_list
-from runstate_api.cli.client.settings import calls_operator, find_connection
+from runstate_api.cli.client.settings import configure_operator_command, find_connection
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 from runstate_api.cli.core.table import table
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 PATH = "/admin/v1/organizations"
 # Maps each flag to its plan field and help text.
-BOUNDS = {
+LIMITS = {
     "operations": ("operationsPerMonth", "operations per UTC month"),
     "agents": ("agentsAtOnce", "agents holding a lease at the same time"),
     "spaces": ("spaces", "spaces"),
@@ -30,24 +30,24 @@ def register(commands: "Commands") -> None:
     )
     create = org.add_parser("create", help="create an organization and print its ID")
     create.add_argument("name", metavar="NAME", help="display name, 1 to 256 characters")
-    _add_bounds(create)
-    calls_operator(create, _create)
+    _add_limit_options(create)
+    configure_operator_command(create, _create)
 
-    calls_operator(org.add_parser("list", help="list organizations with their usage and limits"), _list)
+    configure_operator_command(org.add_parser("list", help="list organizations with their usage and limits"), _list)
 
     show = org.add_parser("show", help="show an organization's usage by space")
-    calls_operator(_add_id(show), _show)
+    configure_operator_command(_add_id(show), _show)
 
     change = org.add_parser("change", help="change an organization's name or limits; omitted limits are unchanged")
     change.add_argument("--name", metavar="NAME", help="new display name")
-    _add_bounds(change)
-    calls_operator(_add_id(change), _change)
+    _add_limit_options(change)
+    configure_operator_command(_add_id(change), _change)
 
     for word, suspended, help_ in (
         ("suspend", True, "reject all requests to an organization's spaces"),
         ("resume", False, "resume a suspended organization"),
     ):
-        calls_operator(_add_id(org.add_parser(word, help=help_)), _change, suspended=suspended)
+        configure_operator_command(_add_id(org.add_parser(word, help=help_)), _change, suspended=suspended)
 
 
 def _add_id(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
@@ -55,35 +55,39 @@ def _add_id(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
     return parser
 
 
-def _add_bounds(parser: argparse.ArgumentParser) -> None:
-    for flag, (field, what) in BOUNDS.items():
+def _add_limit_options(parser: argparse.ArgumentParser) -> None:
+    for flag, (field, what) in LIMITS.items():
         parser.add_argument(
-            f"--{flag}", dest=field, metavar="N", type=_bound, help=f"allow at most N {what}; `none` means unlimited"
+            f"--{flag}",
+            dest=field,
+            metavar="N",
+            type=_parse_limit,
+            help=f"allow at most N {what}; `none` means unlimited",
         )
 
 
-def _bound(text: str) -> int | str:
+def _parse_limit(text: str) -> int | str:
     return text if text == "none" else int(text)
 
 
-def _given(arguments: argparse.Namespace) -> dict[str, int | str]:
-    found = {field: getattr(arguments, field, None) for field, _ in BOUNDS.values()}
+def _limits_from_flags(arguments: argparse.Namespace) -> dict[str, int | str]:
+    found = {field: getattr(arguments, field, None) for field, _ in LIMITS.values()}
     return {field: bound for field, bound in found.items() if bound is not None}
 
 
-def _bounded(bounds: dict[str, Any]) -> dict[str, int]:
+def _without_unlimited(bounds: dict[str, Any]) -> dict[str, int]:
     return {field: bound for field, bound in bounds.items() if bound not in (None, "none")}
 
 
 def _create(arguments: argparse.Namespace) -> int:
-    body = {"name": arguments.name, "plan": _bounded(_given(arguments))}
+    body = {"name": arguments.name, "plan": _without_unlimited(_limits_from_flags(arguments))}
     created = operator_call(find_connection(arguments), "POST", PATH, body)
     print(json.dumps(created, indent=2) if arguments.json else created["id"])
     return 0
 
 
 def _change(arguments: argparse.Namespace) -> int:
-    connection, given = find_connection(arguments), _given(arguments)
+    connection, given = find_connection(arguments), _limits_from_flags(arguments)
     body: dict[str, Any] = {}
     if getattr(arguments, "name", None) is not None:
         body["name"] = arguments.name
@@ -94,7 +98,7 @@ def _change(arguments: argparse.Namespace) -> int:
     if not body:
         raise CommandError("nothing to change: pass --name or a limit such as --agents", EXIT_USAGE)
     changed = operator_call(connection, "PATCH", _path(arguments), body)
-    plan = ", ".join(f"{field} {bound}" for field, bound in _bounded(changed["plan"]).items()) or "no limits"
+    plan = ", ".join(f"{field} {bound}" for field, bound in _without_unlimited(changed["plan"]).items()) or "no limits"
     state = " (suspended)" if changed["suspended"] else ""
     print(json.dumps(changed, indent=2) if arguments.json else f"{changed['id']}{state}: {plan}")
     return 0
@@ -129,7 +133,7 @@ def usage_table(organizations: list[dict[str, Any]]) -> str:
             one["id"],
             one["name"],
             "suspended" if one["suspended"] else "",
-            *[_of(one[what]) for what in ("operations", "agents", "spaces")],
+            *[_format_usage(one[what]) for what in ("operations", "agents", "spaces")],
             one["resetsAt"][:10],
         )
         for one in organizations
@@ -137,5 +141,5 @@ def usage_table(organizations: list[dict[str, Any]]) -> str:
     return table(("ID", "NAME", "STATE", "OPERATIONS", "AGENTS", "SPACES", "RESETS"), rows)
 
 
-def _of(used: dict[str, Any]) -> str:
+def _format_usage(used: dict[str, Any]) -> str:
     return str(used["used"]) if used["limit"] is None else f"{used['used']} of {used['limit']}"

@@ -19,11 +19,11 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from runstate_api.cli.admin.feature_level import upgrade_of
+from runstate_api.cli.admin.feature_level import describe_upgrade
 from runstate_api.cli.client.http import operator_call
 from runstate_api.cli.client.readiness import Probe, probe
 from runstate_api.cli.client.settings import Connection, add_connection_options, find_connection
-from runstate_api.cli.core.durations import span
+from runstate_api.cli.core.durations import format_duration
 from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.core.table import table
 from runstate_statemachine.schema.types import time_text
@@ -31,7 +31,7 @@ from runstate_statemachine.schema.types import time_text
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
 
-ALL_WELL, DEGRADED, NO_LEADER = 0, 1, 2
+HEALTHY, DEGRADED, NO_LEADER = 0, 1, 2
 
 EXPIRES_SOON = timedelta(days=30)
 
@@ -39,7 +39,7 @@ EXPIRES_SOON = timedelta(days=30)
 FAR_BEHIND_ENTRIES = 5_000
 
 # A clock with a larger offset is excluded from the cluster's time.
-WRONG_CLOCK_MS = 2_000
+CLOCK_SKEW_MAX_MS = 2_000
 
 # The `problem` of a learner in `--json` output, which scripts may match. The table shows "learner".
 LEARNER_PROBLEM = "does not count"
@@ -63,7 +63,7 @@ class Row(msgspec.Struct, frozen=True, rename="camel"):
     https_certificate_expires_at: str | None = None
 
 
-class Told(msgspec.Struct, frozen=True):
+class ClusterDetails(msgspec.Struct, frozen=True):
     """Cluster details that require the operator key.
 
     Attributes:
@@ -74,8 +74,8 @@ class Told(msgspec.Struct, frozen=True):
     """
 
     members: list[dict[str, Any]] = []
-    complaint: str = ""
-    refusal: str | None = None
+    notice: str = ""
+    rejection: str | None = None
     backup: str = ""
     upgrade: str = ""
 
@@ -94,53 +94,53 @@ def register(commands: "Commands") -> None:
 
 def _run(arguments: argparse.Namespace) -> int:
     connection = find_connection(arguments)
-    probes = _ask(connection.endpoints)
-    probes += _ask(_led_from(probes))
-    details = _told(connection, probes)
+    probes = _probe_all(connection.endpoints)
+    probes += _probe_all(_unprobed_leader(probes))
+    details = _fetch_details(connection, probes)
     asked = {found.endpoint for found in probes}
-    probes += _ask([member["url"] for member in details.members if member["url"] and member["url"] not in asked])
-    rows = [_row(found, _known_as(found, probes, details.members)) for found in probes]
-    verdict = _verdict(rows, _is_led(probes), details)
+    probes += _probe_all([member["url"] for member in details.members if member["url"] and member["url"] not in asked])
+    rows = [_row(found, _find_member(found, probes, details.members)) for found in probes]
+    verdict = _exit_status(rows, _has_leader(probes), details)
     if arguments.json:
         print(
             json.dumps(
-                {"nodes": msgspec.to_builtins(rows), "refusesNewWork": details.refusal, "verdict": verdict}, indent=2
+                {"nodes": msgspec.to_builtins(rows), "refusesNewWork": details.rejection, "verdict": verdict}, indent=2
             )
         )
     else:
-        print(_shown(rows))
-        for line in _remarks(rows, verdict, details):
+        print(_format_table(rows))
+        for line in _notes(rows, verdict, details):
             print(line)
     return verdict
 
 
-def _ask(endpoints: Sequence[str]) -> list[Probe]:
+def _probe_all(endpoints: Sequence[str]) -> list[Probe]:
     with ThreadPoolExecutor(max_workers=max(1, len(endpoints))) as threads:
         return list(threads.map(probe, endpoints))
 
 
-def _told(connection: Connection, probes: Sequence[Probe]) -> Told:
-    if not _is_led(probes):
-        return Told()
+def _fetch_details(connection: Connection, probes: Sequence[Probe]) -> ClusterDetails:
+    if not _has_leader(probes):
+        return ClusterDetails()
     if connection.operator_key is None:
-        return Told(complaint="to see replication lag, pass --operator-key-file or set RUNSTATE_OPERATOR_KEY")
+        return ClusterDetails(notice="to see replication lag, pass --operator-key-file or set RUNSTATE_OPERATOR_KEY")
     # Send the key only to the configured endpoints, never to addresses that nodes report. Prefer the leader: a
     # follower's view is slightly stale and does not say whether new work is rejected.
-    leader = next((found for found in _newest(probes) if found.said.get("role") == "leader"), None)
+    leader = next((found for found in _in_latest_term(probes) if found.body.get("role") == "leader"), None)
     at_leader = leader is not None and leader.endpoint in connection.endpoints
     ready = tuple(found.endpoint for found in probes if not found.problem and found.endpoint in connection.endpoints)
     asked = (leader.endpoint,) if leader is not None and at_leader else ready or connection.endpoints
     try:
         view = operator_call(msgspec.structs.replace(connection, endpoints=asked), "GET", "/admin/v1/cluster")
     except CommandError as error:
-        return Told(complaint=f"failed to get replication lag: {error}")
+        return ClusterDetails(notice=f"failed to get replication lag: {error}")
     notice = "" if at_leader else "to see whether new work is rejected, add the leader's address to the endpoints"
     others = [endpoint for endpoint in ready if endpoint != asked[0]]
-    backup = _backed_up(view, connection, others)
-    return Told(view["members"], notice, view["refusesNewWork"], backup, upgrade_of(view))
+    backup = _describe_last_backup(view, connection, others)
+    return ClusterDetails(view["members"], notice, view["refusesNewWork"], backup, describe_upgrade(view))
 
 
-def _backed_up(view: dict[str, Any], connection: Connection, others: Sequence[str]) -> str:
+def _describe_last_backup(view: dict[str, Any], connection: Connection, others: Sequence[str]) -> str:
     """Describe the age of the last backup. Each node sees only its own `backup_directory`, so query the others too."""
     if view.get("backupMinutes") is None:
         return ""
@@ -156,31 +156,31 @@ def _backed_up(view: dict[str, Any], connection: Connection, others: Sequence[st
     late = (
         " and the next is overdue; check the nodes' logs" if old > 2 * timedelta(minutes=view["backupMinutes"]) else ""
     )
-    return f"the last backup is {span(old.total_seconds())} old{late}"
+    return f"the last backup is {format_duration(old.total_seconds())} old{late}"
 
 
-def _newest(probes: Sequence[Probe]) -> list[Probe]:
+def _in_latest_term(probes: Sequence[Probe]) -> list[Probe]:
     """Return the nodes in the highest term seen. A leader of an older term has been deposed without knowing it."""
-    newest = max((found.said.get("term", 0) for found in probes), default=0)
-    return [found for found in probes if found.reachable and found.said.get("term") == newest]
+    newest = max((found.body.get("term", 0) for found in probes), default=0)
+    return [found for found in probes if found.reachable and found.body.get("term") == newest]
 
 
-def _led_from(probes: Sequence[Probe]) -> list[str]:
+def _unprobed_leader(probes: Sequence[Probe]) -> list[str]:
     """Return the leader's address as reported by other nodes, in a list that is empty if it was already probed."""
-    reported = [str(url) for found in _newest(probes) if (url := found.said.get("leaderUrl"))]
+    reported = [str(url) for found in _in_latest_term(probes) if (url := found.body.get("leaderUrl"))]
     return [url for url in reported[:1] if url not in {found.endpoint for found in probes}]
 
 
-def _is_led(probes: Sequence[Probe]) -> bool:
+def _has_leader(probes: Sequence[Probe]) -> bool:
     """Return whether a leader responded, or a ready node follows a leader that is unreachable from here."""
     return any(
-        found.said.get("role") == "leader" or (not found.problem and found.said.get("leader") is not None)
-        for found in _newest(probes)
+        found.body.get("role") == "leader" or (not found.problem and found.body.get("leader") is not None)
+        for found in _in_latest_term(probes)
     )
 
 
 def _row(found: Probe, member: dict[str, Any]) -> Row:
-    body, ends_at = found.said, found.certificate_ends_at
+    body, ends_at = found.body, found.certificate_expires_at
     # Until the leader hears from a node, it reports a match index of 0, so the lag is meaningless.
     is_known = found.reachable or member.get("match") != 0
     return Row(
@@ -200,25 +200,25 @@ def _row(found: Probe, member: dict[str, Any]) -> Row:
     )
 
 
-def _known_as(found: Probe, probes: Sequence[Probe], members: Sequence[dict[str, Any]]) -> dict[str, Any]:
+def _find_member(found: Probe, probes: Sequence[Probe], members: Sequence[dict[str, Any]]) -> dict[str, Any]:
     """Return the member at an endpoint, or {} if it is ambiguous. The leader drops a disconnected member's URL."""
-    responding = {other.said.get("node") for other in probes if other.reachable}
+    responding = {other.body.get("node") for other in probes if other.reachable}
     if found.reachable:
-        fitting = [member for member in members if member["id"] == found.said.get("node")]
+        fitting = [member for member in members if member["id"] == found.body.get("node")]
     else:
         fitting = [member for member in members if member["id"] not in responding]
         fitting = [member for member in fitting if member["url"] == found.endpoint] or fitting
     return fitting[0] if len(fitting) == 1 else {}
 
 
-def _verdict(rows: Sequence[Row], is_led: bool, details: Told) -> int:
+def _exit_status(rows: Sequence[Row], is_led: bool, details: ClusterDetails) -> int:
     if not is_led:
         return NO_LEADER
     is_degraded = any(row.problem or (row.lag or 0) > FAR_BEHIND_ENTRIES for row in rows)
-    return DEGRADED if is_degraded or details.refusal is not None else ALL_WELL
+    return DEGRADED if is_degraded or details.rejection is not None else HEALTHY
 
 
-def _shown(rows: Sequence[Row]) -> str:
+def _format_table(rows: Sequence[Row]) -> str:
     cells = [
         (
             row.node,
@@ -241,12 +241,12 @@ def _size(count: int) -> str:
     return f"{count >> 20}MiB" if count < 10 << 30 else f"{count >> 30}GiB"
 
 
-def _off(offset_ms: int) -> str:
+def _format_offset(offset_ms: int) -> str:
     return f"{abs(offset_ms) / 1000:.1f} s {'ahead of' if offset_ms > 0 else 'behind'}"
 
 
-def _remarks(rows: Sequence[Row], verdict: int, details: Told) -> list[str]:
-    remarks = [details.complaint] if details.complaint else []
+def _notes(rows: Sequence[Row], verdict: int, details: ClusterDetails) -> list[str]:
+    remarks = [details.notice] if details.notice else []
     down = [row.node or row.address for row in rows if row.problem]
     if all(row.term is None for row in rows):
         remarks.append("no node is reachable: check that the nodes are running and that the endpoints are correct")
@@ -254,8 +254,8 @@ def _remarks(rows: Sequence[Row], verdict: int, details: Told) -> list[str]:
         remarks.append(f"no leader: {len(rows) - len(down)} of {len(rows)} nodes are ready; a quorum is required")
     elif down:
         remarks.append(f"degraded: {', '.join(down)}")
-    if details.refusal is not None:
-        remarks.append(f"new work is rejected: {details.refusal}")
+    if details.rejection is not None:
+        remarks.append(f"new work is rejected: {details.rejection}")
     remarks += filter(None, (details.backup, details.upgrade))
     for row in rows:
         if row.counts is False:
@@ -263,9 +263,9 @@ def _remarks(rows: Sequence[Row], verdict: int, details: Told) -> list[str]:
                 f"{row.node} is a learner with a new disk: when it has no lag, run `runstate node admit {row.node}`"
             )
     for row in rows:
-        if abs(row.clock_offset_ms or 0) > WRONG_CLOCK_MS:
+        if abs(row.clock_offset_ms or 0) > CLOCK_SKEW_MAX_MS:
             remarks.append(
-                f"{row.node}: clock is {_off(row.clock_offset_ms or 0)} the cluster's time; check its time "
+                f"{row.node}: clock is {_format_offset(row.clock_offset_ms or 0)} the cluster's time; check its time "
                 "synchronization"
             )
     soon = datetime.now(UTC) + EXPIRES_SOON

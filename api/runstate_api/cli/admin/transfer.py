@@ -5,7 +5,7 @@ import json
 from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.http import operator_call
-from runstate_api.cli.client.settings import calls_operator, find_connection
+from runstate_api.cli.client.settings import configure_operator_command, find_connection
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
@@ -21,7 +21,7 @@ def register(commands: "Commands") -> None:
     transfer.add_argument(
         "node_id", metavar="NODE", nargs="?", help="ID of the new leader (default: the most up-to-date follower)"
     )
-    calls_operator(transfer, _run)
+    configure_operator_command(transfer, _run)
 
 
 def _run(arguments: argparse.Namespace) -> int:

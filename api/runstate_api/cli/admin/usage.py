@@ -5,7 +5,7 @@ import json
 from typing import TYPE_CHECKING
 
 from runstate_api.cli.admin.org import usage_table
-from runstate_api.cli.client.settings import calls_operator
+from runstate_api.cli.client.settings import configure_operator_command
 from runstate_api.cli.client.space_reader import SpaceReader
 
 if TYPE_CHECKING:
@@ -14,11 +14,11 @@ if TYPE_CHECKING:
 
 def register(commands: "Commands") -> None:
     parser = commands.add_parser("usage", help="show the usage and plan limits of a space and its organization")
-    calls_operator(parser, _run)
+    configure_operator_command(parser, _run)
 
 
 def _run(arguments: argparse.Namespace) -> int:
-    usage = SpaceReader.of(arguments).get("/usage")
+    usage = SpaceReader.from_arguments(arguments).get("/usage")
     if arguments.json:
         print(json.dumps(usage, indent=2))
         return 0

@@ -19,14 +19,14 @@ if TYPE_CHECKING:
 
 STDOUT = "-"
 TIMEOUT_SECONDS = 45.0  # the node aborts a transfer that stalls for 30 s
-NOT_WHOLE = 1
+EXIT_INVALID_BACKUP = 1
 
 
-class _NotGivenError(Exception):
+class _DownloadError(Exception):
     """A node failed to serve a backup. Another node may succeed."""
 
 
-def file_at(text: str) -> Path:
+def parse_file_path(text: str) -> Path:
     """Return the path of a regular file. Raises CommandError for a directory, device, pipe or invalid name."""
     path = Path(text)
     if not path.name or path.name == ".." or "\0" in text or path.is_dir():
@@ -37,7 +37,7 @@ def file_at(text: str) -> Path:
 
 
 @contextmanager
-def whole_file(path: Path) -> Iterator[BinaryIO]:
+def atomic_write(path: Path) -> Iterator[BinaryIO]:
     """Write a file atomically with mode 0600. It gets its final name only after it is complete and fsynced.
 
     If the path is a symbolic link, such as /dev/stdout, the link's target is replaced.
@@ -60,7 +60,7 @@ def whole_file(path: Path) -> Iterator[BinaryIO]:
         temporary.unlink(missing_ok=True)
 
 
-def opened(file: str) -> BinaryIO:
+def open_backup(file: str) -> BinaryIO:
     """Open a backup file, or standard input for "-". Raises CommandError."""
     if file == STDOUT:
         return sys.stdin.buffer
@@ -68,13 +68,13 @@ def opened(file: str) -> BinaryIO:
         return open(file, "rb")
     except (OSError, ValueError) as error:  # ValueError: a NUL character in the name
         reason = error.strerror if isinstance(error, OSError) else error
-        raise CommandError(f"failed to read {file!r}: {reason}", NOT_WHOLE) from None
+        raise CommandError(f"failed to read {file!r}: {reason}", EXIT_INVALID_BACKUP) from None
 
 
 def back_up_to(connection: Connection, path: Path) -> "BackupSummary":
     """Write a verified backup to `path` atomically. On failure, keep any existing file and raise CommandError."""
     try:
-        with whole_file(path) as file:
+        with atomic_write(path) as file:
             return take_backup(connection, file)
     except OSError as error:
         raise CommandError(f"failed to write {path}: {error.strerror}") from None
@@ -92,8 +92,8 @@ def take_backup(connection: Connection, sink: BinaryIO) -> "BackupSummary":
     failures = []
     for endpoint in connection.endpoints:
         try:
-            return _from(endpoint, connection.operator_key, sink)
-        except _NotGivenError as error:
+            return _download(endpoint, connection.operator_key, sink)
+        except _DownloadError as error:
             failures.append(f"{endpoint}: {error}")
             if not sink.seekable():
                 break  # a partial download cannot be removed from a pipe
@@ -102,7 +102,7 @@ def take_backup(connection: Connection, sink: BinaryIO) -> "BackupSummary":
     raise CommandError("\n  ".join(["failed to download a backup from any node:", *failures]))
 
 
-def _from(endpoint: str, key: str, sink: BinaryIO) -> "BackupSummary":
+def _download(endpoint: str, key: str, sink: BinaryIO) -> "BackupSummary":
     from runstate_cluster.backup.format import BackupError, Reader
     from runstate_cluster.backup.verify import verify_backup
 
@@ -113,21 +113,21 @@ def _from(endpoint: str, key: str, sink: BinaryIO) -> "BackupSummary":
             connection.request("GET", path, headers={"Authorization": f"Bearer {key}"})
             response = connection.getresponse()
         except (OSError, http.client.HTTPException) as error:
-            raise _NotGivenError(getattr(error, "strerror", None) or str(error) or type(error).__name__) from None
+            raise _DownloadError(getattr(error, "strerror", None) or str(error) or type(error).__name__) from None
         if response.status != http.HTTPStatus.OK:
-            message = _refusal(response)
+            message = _error_message(response)
             if response.status in (401, 403):
                 raise CommandError(message)
-            raise _NotGivenError(message)
+            raise _DownloadError(message)
         try:
-            return verify_backup(Reader(_Coming(response), sink))
+            return verify_backup(Reader(_BodyStream(response), sink))
         except BackupError as error:
-            raise _NotGivenError(str(error)) from None
+            raise _DownloadError(str(error)) from None
     finally:
         connection.close()
 
 
-class _Coming:
+class _BodyStream:
     """A readable response body. It converts network errors so that callers do not mistake them for disk errors."""
 
     def __init__(self, response: http.client.HTTPResponse) -> None:
@@ -137,16 +137,16 @@ class _Coming:
         try:
             return self._response.read(count)
         except (OSError, http.client.HTTPException) as error:
-            raise _NotGivenError(f"the download was interrupted: {error or type(error).__name__}") from None
+            raise _DownloadError(f"the download was interrupted: {error or type(error).__name__}") from None
 
     def readline(self, limit: int) -> bytes:
         try:
             return self._response.readline(limit)
         except (OSError, http.client.HTTPException) as error:
-            raise _NotGivenError(f"the download was interrupted: {error or type(error).__name__}") from None
+            raise _DownloadError(f"the download was interrupted: {error or type(error).__name__}") from None
 
 
-def _refusal(response: http.client.HTTPResponse) -> str:
+def _error_message(response: http.client.HTTPResponse) -> str:
     try:
         error = json.loads(response.read())["error"]
         return f"{error['code']}: {error['message']}"

@@ -28,27 +28,27 @@ from runstate_cluster.tls.contexts import peer_certificate
 # A node with no leader holds a request for up to 8 s, so the timeout must be longer than that.
 TIMEOUT_SECONDS = 12.0
 
-_UNKNOWN_AUTHORITY = (18, 19, 20, 21)  # OpenSSL verification errors for an untrusted issuer
+_UNKNOWN_CA_CODES = (18, 19, 20, 21)  # OpenSSL verification errors for an untrusted issuer
 
 
-class Unreachable(Exception):
+class UnreachableError(Exception):
     """An endpoint did not respond. The message is a short reason, which is also `problem` in `status --json`."""
 
 
-class NobodyAnswered(CommandError):
+class ClusterUnavailableError(CommandError):
     """Every endpoint was unreachable or unavailable."""
 
 
-class RefusedByCluster(CommandError):
+class ApiResponseError(CommandError):
     """The cluster returned an error response. `code` is the API error code."""
 
-    def __init__(self, response: "Answer") -> None:
+    def __init__(self, response: "NodeResponse") -> None:
         super().__init__(response.error)
         error = response.body.get("error")
         self.code = str(error.get("code")) if isinstance(error, dict) else ""
 
 
-class Answer(msgspec.Struct, frozen=True):
+class NodeResponse(msgspec.Struct, frozen=True):
     """A node's response.
 
     Attributes:
@@ -61,7 +61,7 @@ class Answer(msgspec.Struct, frozen=True):
     status: int
     body: dict[str, Any]
     date: str = ""
-    certificate_ends_at: float | None = None
+    certificate_expires_at: float | None = None
 
     @property
     def error(self) -> str:
@@ -90,7 +90,7 @@ def request(
     key: str | None = None,
     idempotency_key: str | None = None,
     timeout_seconds: float = TIMEOUT_SECONDS,
-) -> Answer:
+) -> NodeResponse:
     """Send one request to one node. Raises Unreachable if no JSON response arrives in time."""
     connection = connection_to(endpoint, timeout_seconds)
     headers = {"Accept": "application/json"}
@@ -108,16 +108,16 @@ def request(
         response = connection.getresponse()
         text = response.read()
     except TimeoutError:
-        raise Unreachable(f"no answer within {timeout_seconds:g} s") from None
+        raise UnreachableError(f"no answer within {timeout_seconds:g} s") from None
     except ConnectionRefusedError:
-        raise Unreachable("connection refused") from None
+        raise UnreachableError("connection refused") from None
     except socket.gaierror as error:
-        raise Unreachable(f"no such host: {error.strerror}") from None
+        raise UnreachableError(f"no such host: {error.strerror}") from None
     except ssl.SSLCertVerificationError as error:
-        hint = f"; {CA_FILE} names a private authority" if error.verify_code in _UNKNOWN_AUTHORITY else ""
-        raise Unreachable(f"its certificate is not accepted: {error.verify_message.rstrip('.')}{hint}") from None
+        hint = f"; {CA_FILE} names a private authority" if error.verify_code in _UNKNOWN_CA_CODES else ""
+        raise UnreachableError(f"its certificate is not accepted: {error.verify_message.rstrip('.')}{hint}") from None
     except (OSError, UnicodeError, http.client.HTTPException) as error:
-        raise Unreachable(str(error) or type(error).__name__) from None
+        raise UnreachableError(str(error) or type(error).__name__) from None
     finally:
         connection.close()
     try:
@@ -125,8 +125,8 @@ def request(
     except ValueError:
         parsed = None
     if not isinstance(parsed, dict):
-        raise Unreachable(f"HTTP {response.status} that is no JSON object; is this a node of runstate?")
-    return Answer(endpoint, response.status, parsed, response.getheader("Date", ""), expires_at)
+        raise UnreachableError(f"HTTP {response.status} that is no JSON object; is this a node of runstate?")
+    return NodeResponse(endpoint, response.status, parsed, response.getheader("Date", ""), expires_at)
 
 
 def operator_call(connection: Connection, method: str, path: str, body: object = None) -> dict[str, Any]:
@@ -139,7 +139,7 @@ def operator_call(connection: Connection, method: str, path: str, body: object =
             "this command requires the operator key: pass --operator-key-file, set RUNSTATE_OPERATOR_KEY, or pass "
             "--data with the directory of a local cluster"
         )
-    return first_answer(connection.endpoints, method, path, key=connection.operator_key, body=body).body
+    return request_with_failover(connection.endpoints, method, path, key=connection.operator_key, body=body).body
 
 
 def new_key(connection: Connection, path: str, body: dict[str, object]) -> dict[str, Any]:
@@ -157,7 +157,9 @@ def new_key(connection: Connection, path: str, body: dict[str, object]) -> dict[
     return created | {name: again[name] for name in ("id", "key", "createdAt")}
 
 
-def first_answer(endpoints: Sequence[str], method: str, path: str, *, key: str, body: object = None) -> Answer:
+def request_with_failover(
+    endpoints: Sequence[str], method: str, path: str, *, key: str, body: object = None
+) -> NodeResponse:
     """Send a request to each endpoint in turn and return the first successful response.
 
     Raises:
@@ -169,15 +171,15 @@ def first_answer(endpoints: Sequence[str], method: str, path: str, *, key: str, 
     for endpoint in endpoints:
         try:
             reply = request(endpoint, method, path, body=body, key=key, idempotency_key=idempotency_key)
-        except Unreachable as error:
+        except UnreachableError as error:
             failures.append(f"{endpoint}: {error}")
             continue
         if reply.status < 400:
             return reply
         if reply.status < 500:
-            raise RefusedByCluster(reply)
+            raise ApiResponseError(reply)
         failures.append(f"{endpoint}: {reply.error}")
-    raise NobodyAnswered(_nobody(endpoints, failures))
+    raise ClusterUnavailableError(_unavailable_message(endpoints, failures))
 
 
 def operator_list(connection: Connection, path: str, plural: str) -> list[dict[str, Any]]:
@@ -193,24 +195,24 @@ def operator_list(connection: Connection, path: str, plural: str) -> list[dict[s
             return rows
 
 
-def _nobody(endpoints: Sequence[str], failures: Sequence[str]) -> str:
+def _unavailable_message(endpoints: Sequence[str], failures: Sequence[str]) -> str:
     tried = "the node is unavailable" if len(endpoints) == 1 else f"all {len(endpoints)} nodes are unavailable"
     return "\n  ".join([tried + ":", *failures])
 
 
-UNANSWERED_SECONDS = 60.0
-AGAIN_SECONDS = 0.5
-BUSY = (429, 502, 503, 504)
+RETRY_TIMEOUT_SECONDS = 60.0
+RETRY_DELAY_SECONDS = 0.5
+RETRYABLE_STATUSES = (429, 502, 503, 504)
 
 
-class Calls:
+class RetryingClient:
     """A client that reuses one connection and retries each call across the endpoints. `path` prefixes every call."""
 
     def __init__(self, endpoints: tuple[str, ...], key: str, path: str) -> None:
         self._endpoints = endpoints
         self._headers = {"Authorization": f"Bearer {key}", "Content-Type": "application/json"}
         self._path = path
-        self._place = 0
+        self._endpoint_index = 0
         self._connection: http.client.HTTPConnection | None = None
 
     def call(self, method: str, path: str, body: object = None, of: object = None) -> dict[str, Any]:
@@ -226,31 +228,33 @@ class Calls:
         """
         key = uuid.uuid4().hex if of is None else sha256(msgspec.json.encode([method, path, of])).hexdigest()
         data = None if body is None else msgspec.json.encode(body)
-        deadline = time.monotonic() + UNANSWERED_SECONDS
+        deadline = time.monotonic() + RETRY_TIMEOUT_SECONDS
         while True:
             try:
-                reply = self._ask(method, path, data, key)
+                reply = self._send(method, path, data, key)
                 failure = reply.error
                 if reply.status < 400:
                     return reply.body
-                if reply.status not in BUSY:
-                    raise RefusedByCluster(reply)
+                if reply.status not in RETRYABLE_STATUSES:
+                    raise ApiResponseError(reply)
             except (OSError, http.client.HTTPException, ValueError) as error:
                 failure = str(error) or type(error).__name__
             self.close()
             if time.monotonic() > deadline:
-                raise NobodyAnswered(f"no node was available for {UNANSWERED_SECONDS:.0f} s; last error: {failure}")
-            self._place += 1
-            time.sleep(AGAIN_SECONDS)
+                raise ClusterUnavailableError(
+                    f"no node was available for {RETRY_TIMEOUT_SECONDS:.0f} s; last error: {failure}"
+                )
+            self._endpoint_index += 1
+            time.sleep(RETRY_DELAY_SECONDS)
 
-    def _ask(self, method: str, path: str, data: bytes | None, key: str) -> Answer:
-        endpoint = self._endpoints[self._place % len(self._endpoints)]
+    def _send(self, method: str, path: str, data: bytes | None, key: str) -> NodeResponse:
+        endpoint = self._endpoints[self._endpoint_index % len(self._endpoints)]
         if self._connection is None:
             self._connection = connection_to(endpoint, TIMEOUT_SECONDS)
         self._connection.request(method, self._path + path, data, self._headers | {"Idempotency-Key": key})
         response = self._connection.getresponse()
         text = response.read()
-        return Answer(endpoint, response.status, json.loads(text) if text else {})
+        return NodeResponse(endpoint, response.status, json.loads(text) if text else {})
 
     def close(self) -> None:
         if self._connection is not None:

@@ -4,7 +4,7 @@ from typing import Any
 
 import msgspec
 
-from runstate_api.cli.client.http import Unreachable, request
+from runstate_api.cli.client.http import UnreachableError, request
 
 # A node serves /readyz from memory, so a slower response means that it is hung.
 PROBE_SECONDS = 2.0
@@ -22,17 +22,21 @@ class Probe(msgspec.Struct, frozen=True):
     endpoint: str
     reachable: bool
     problem: str
-    said: dict[str, Any]
-    certificate_ends_at: float | None = None
+    body: dict[str, Any]
+    certificate_expires_at: float | None = None
 
 
 def probe(endpoint: str) -> Probe:
     """Check whether a node is ready. An unreachable node is reported in the result, not as an exception."""
     try:
         response = request(endpoint, "GET", "/readyz", timeout_seconds=PROBE_SECONDS)
-    except Unreachable as error:
-        return Probe(endpoint, reachable=False, problem=str(error), said={})
+    except UnreachableError as error:
+        return Probe(endpoint, reachable=False, problem=str(error), body={})
     problem = "" if response.status == 200 else str(response.body.get("reason") or "not ready")
     return Probe(
-        endpoint, reachable=True, problem=problem, said=response.body, certificate_ends_at=response.certificate_ends_at
+        endpoint,
+        reachable=True,
+        problem=problem,
+        body=response.body,
+        certificate_expires_at=response.certificate_expires_at,
     )

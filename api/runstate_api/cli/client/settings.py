@@ -55,7 +55,7 @@ def add_connection_options(parser: argparse.ArgumentParser, *, of_space: bool = 
     )
 
 
-def calls_operator(parser: argparse.ArgumentParser, run: object, **defaults: object) -> None:
+def configure_operator_command(parser: argparse.ArgumentParser, run: object, **defaults: object) -> None:
     """Add `--json` and the operator connection flags to a command, and set `run` as its handler."""
     parser.add_argument("--json", action="store_true", help="print the result as JSON")
     add_connection_options(parser)
@@ -90,14 +90,14 @@ def find_connection(arguments: argparse.Namespace, environ: Mapping[str, str] = 
     if set(endpoints) <= set(_endpoints(file)):
         trusted.append(file)
     return Connection(
-        endpoints=tuple(checked_endpoint(endpoint) for endpoint in endpoints),
+        endpoints=tuple(validate_endpoint(endpoint) for endpoint in endpoints),
         operator_key=_key(trusted, OPERATOR_KEY, "operator"),
         space_id=_first(trusted, SPACE_ID),
         api_key=_key(trusted, API_KEY, "API"),
     )
 
 
-def checked_endpoint(text: str) -> str:
+def validate_endpoint(text: str) -> str:
     """Validate a node URL and strip its trailing slash. Raises CommandError if it is invalid."""
     if parse_url(text) is None:
         raise CommandError(f"invalid endpoint {text!r}: expected a URL such as http://127.0.0.1:7070", EXIT_USAGE)

@@ -11,7 +11,7 @@ from email.utils import parsedate_to_datetime
 from typing import Any
 from urllib.parse import quote, urlencode
 
-from runstate_api.cli.client.http import first_answer
+from runstate_api.cli.client.http import request_with_failover
 from runstate_api.cli.client.settings import Connection, find_connection
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 
@@ -43,7 +43,7 @@ class SpaceReader:
         self.id, self.name = str(identity["spaceId"]), str(identity["spaceName"])
 
     @classmethod
-    def of(cls, arguments: argparse.Namespace) -> "SpaceReader":
+    def from_arguments(cls, arguments: argparse.Namespace) -> "SpaceReader":
         """Create a reader from the flags, the environment and `DIR/env`."""
         return cls(find_connection(arguments))
 
@@ -68,7 +68,7 @@ class SpaceReader:
         return f"/v1/spaces/{self.id}{path}"
 
     def _get(self, path: str) -> dict[str, Any]:
-        response = first_answer(self.endpoints, "GET", path, key=self.key)
+        response = request_with_failover(self.endpoints, "GET", path, key=self.key)
         if response.endpoint != self.endpoints[0]:  # try the responsive node first next time
             self.endpoints = (response.endpoint, *(url for url in self.endpoints if url != response.endpoint))
         if isinstance(now := response.body.get("now"), str):

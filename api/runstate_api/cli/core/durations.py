@@ -8,7 +8,7 @@ _TIME = re.compile(r"(?:(until|at) )?(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(?:\.\d+)?Z)
 _UNITS = ((86_400, "d"), (3_600, "h"), (60, "m"))
 
 
-def span(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """Format a duration in the largest unit that fits at least twice: 90s, 45m, 30h, 12d."""
     whole = max(0, int(seconds))
     return next((f"{whole // size}{unit}" for size, unit in _UNITS if whole >= 2 * size), f"{whole}s")
@@ -16,7 +16,7 @@ def span(seconds: float) -> str:
 
 def age(at: str, now: datetime) -> str:
     """Format the time elapsed since an RFC 3339 timestamp."""
-    return span((now - datetime.fromisoformat(at)).total_seconds())
+    return format_duration((now - datetime.fromisoformat(at)).total_seconds())
 
 
 def relative(at: str | None, now: datetime) -> str | None:
@@ -24,7 +24,7 @@ def relative(at: str | None, now: datetime) -> str | None:
     if at is None:
         return None
     seconds = (datetime.fromisoformat(at) - now).total_seconds()
-    return f"in {span(seconds)}" if seconds > 0 else f"{span(-seconds)} ago"
+    return f"in {format_duration(seconds)}" if seconds > 0 else f"{format_duration(-seconds)} ago"
 
 
 def with_relative_times(sentence: str, now: datetime) -> str:
@@ -32,6 +32,6 @@ def with_relative_times(sentence: str, now: datetime) -> str:
 
     def replace(match: re.Match[str]) -> str:
         left = (datetime.fromisoformat(match[2]) - now).total_seconds()
-        return f"for {span(left)} more" if match[1] == "until" else str(relative(match[2], now))
+        return f"for {format_duration(left)} more" if match[1] == "until" else str(relative(match[2], now))
 
     return _TIME.sub(replace, sentence)

@@ -13,7 +13,7 @@ import tty
 from collections.abc import Sequence
 from types import FrameType, TracebackType
 
-from runstate_api.cli.core.table import shortened
+from runstate_api.cli.core.table import truncate
 
 OPEN = "\x1b[?1049h\x1b[?25l"  # switch to the alternate screen and hide the cursor
 CLOSE = "\x1b[?25h\x1b[?1049l"
@@ -27,20 +27,20 @@ class Screen:
     """A context manager that takes over the terminal and restores it on exit, even after SIGTERM or SIGHUP."""
 
     def __enter__(self) -> "Screen":
-        self._keys = sys.stdin.fileno()
-        self._before = termios.tcgetattr(self._keys)
-        self._handlers = {number: signal.signal(number, _end) for number in (signal.SIGTERM, signal.SIGHUP)}
-        tty.setcbreak(self._keys)
-        mode = termios.tcgetattr(self._keys)
+        self._stdin_fd = sys.stdin.fileno()
+        self._saved_mode = termios.tcgetattr(self._stdin_fd)
+        self._handlers = {number: signal.signal(number, _exit_on_signal) for number in (signal.SIGTERM, signal.SIGHUP)}
+        tty.setcbreak(self._stdin_fd)
+        mode = termios.tcgetattr(self._stdin_fd)
         mode[6][termios.VSUSP] = b"\0"  # disables Ctrl-Z
-        termios.tcsetattr(self._keys, termios.TCSANOW, mode)
+        termios.tcsetattr(self._stdin_fd, termios.TCSANOW, mode)
         self._write(OPEN)
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        termios.tcsetattr(self._keys, termios.TCSAFLUSH, self._before)
+        termios.tcsetattr(self._stdin_fd, termios.TCSAFLUSH, self._saved_mode)
         for number, handler in self._handlers.items():
             signal.signal(number, handler)
         self._write(CLOSE)
@@ -55,20 +55,20 @@ class Screen:
         width, height = self.size
         colours = "NO_COLOR" not in os.environ
         shown = (
-            f"{STYLES.get(style, '') if colours else ''}{shortened(text, width)}{PLAIN}{REST_OF_LINE}"
+            f"{STYLES.get(style, '') if colours else ''}{truncate(text, width)}{PLAIN}{REST_OF_LINE}"
             for style, text in lines[:height]
         )
         self._write(HOME + "\r\n".join(shown) + REST_OF_SCREEN)
 
     def key(self, seconds: float) -> str:
         """Return the next key, or "" on timeout or if the terminal has closed."""
-        readable, _, _ = select.select([self._keys], [], [], seconds)
-        return os.read(self._keys, 1).decode("latin-1") if readable else ""
+        readable, _, _ = select.select([self._stdin_fd], [], [], seconds)
+        return os.read(self._stdin_fd, 1).decode("latin-1") if readable else ""
 
     def _write(self, text: str) -> None:
         sys.stdout.write(text)
         sys.stdout.flush()
 
 
-def _end(number: int, frame: FrameType | None) -> None:
+def _exit_on_signal(number: int, frame: FrameType | None) -> None:
     raise SystemExit(128 + number)

@@ -10,10 +10,10 @@ import sys
 import unicodedata
 from collections.abc import Collection, Sequence
 
-NARROWEST = 6  # columns are never truncated below this width
+MIN_COLUMN_WIDTH = 6  # columns are never truncated below this width
 
 # Control characters, line separators, bidirectional formatting characters and surrogates.
-_UNSHOWN = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029\u200e\u200f\u202a-\u202e\u2066-\u2069\ud800-\udfff]")
+_UNSAFE_CHARACTERS = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029\u200e\u200f\u202a-\u202e\u2066-\u2069\ud800-\udfff]")
 
 
 def table(
@@ -26,30 +26,30 @@ def table(
         cut: The headings of the columns that may be truncated, widest first. The last column is truncated at the end.
             Others are truncated in the middle, because keys often differ only in their suffix.
     """
-    lines = [list(headings)] + [["-" if cell is None else harmless(str(cell)) for cell in row] for row in rows]
-    widths = [max(columns_of(line[column]) for line in lines) for column in range(len(headings))]
+    lines = [list(headings)] + [["-" if cell is None else sanitize(str(cell)) for cell in row] for row in rows]
+    widths = [max(display_width(line[column]) for line in lines) for column in range(len(headings))]
     if width is not None:
         _narrow(widths, [column for column, heading in enumerate(headings) if heading in cut], width)
     return "\n".join(
-        "  ".join([*map(_padded, line[:-1], widths), shortened(line[-1], widths[-1])]).rstrip() for line in lines
+        "  ".join([*map(_fit_cell, line[:-1], widths), truncate(line[-1], widths[-1])]).rstrip() for line in lines
     )
 
 
-def harmless(text: str) -> str:
+def sanitize(text: str) -> str:
     """Replace each character that is unsafe to print with U+FFFD."""
-    return _UNSHOWN.sub("\N{REPLACEMENT CHARACTER}", text)
+    return _UNSAFE_CHARACTERS.sub("\N{REPLACEMENT CHARACTER}", text)
 
 
-def columns_of(text: str) -> int:
+def display_width(text: str) -> int:
     """Return the number of terminal columns that the text occupies."""
     if text.isascii():
         return len(text)
     return sum(_columns(character) for character in text)
 
 
-def shortened(text: str, width: int) -> str:
+def truncate(text: str, width: int) -> str:
     """Truncate the text to `width` columns, ending with an ellipsis if anything was removed."""
-    if columns_of(text) <= width:
+    if display_width(text) <= width:
         return text
     kept, left = "", width - 1
     for character in text:
@@ -71,13 +71,13 @@ def _columns(character: str) -> int:
     return 2 if unicodedata.east_asian_width(character) in "WF" else 1
 
 
-def _padded(cell: str, width: int) -> str:
-    if columns_of(cell) > width:
+def _fit_cell(cell: str, width: int) -> str:
+    if display_width(cell) > width:
         end = len(cell)
-        while columns_of(cell[end - 1 :]) <= width // 3:
+        while display_width(cell[end - 1 :]) <= width // 3:
             end -= 1
-        cell = shortened(cell, width - columns_of(cell[end:])) + cell[end:]
-    return cell + " " * (width - columns_of(cell))
+        cell = truncate(cell, width - display_width(cell[end:])) + cell[end:]
+    return cell + " " * (width - display_width(cell))
 
 
 def _narrow(widths: list[int], columns: Sequence[int], width: int) -> None:
@@ -85,7 +85,7 @@ def _narrow(widths: list[int], columns: Sequence[int], width: int) -> None:
     over = sum(widths) + 2 * (len(widths) - 1) - width
     while over > 0:
         widest = max(columns, key=lambda column: widths[column], default=None)
-        if widest is None or widths[widest] <= NARROWEST:
+        if widest is None or widths[widest] <= MIN_COLUMN_WIDTH:
             return
         widths[widest] -= 1
         over -= 1

@@ -178,7 +178,7 @@ async def _find_leader(members: Sequence[Member]) -> str:
     deadline = time.monotonic() + STALL_SECONDS
     while time.monotonic() < deadline:
         probes = await asyncio.gather(*(asyncio.to_thread(probe, member.url) for member in members))
-        if leaders := [found.said for found in probes if found.said.get("role") == "leader"]:
+        if leaders := [found.body for found in probes if found.body.get("role") == "leader"]:
             return str(max(leaders, key=lambda status: status["term"])["node"])
         await asyncio.sleep(POLL_SECONDS)
     raise CommandError(f"the demo's cluster elected no leader within {STALL_SECONDS:g} s")

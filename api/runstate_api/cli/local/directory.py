@@ -42,13 +42,13 @@ class LocalHttps(NamedTuple):
 
 def local_https(directory: Path) -> LocalHttps:
     """Create the HTTPS files if they are missing, and make this process trust the CA. Raises CommandError."""
-    from runstate_api.cli.node.certs import without_cryptography
+    from runstate_api.cli.node.certs import missing_extra_error
 
     folder = directory.resolve() / "certs"
     try:
         from runstate_cluster.tls.ca import CLIENTS, Authority, AuthorityError
     except ModuleNotFoundError as error:
-        raise without_cryptography(error) from None
+        raise missing_extra_error(error) from None
     found = LocalHttps(folder / f"{CLIENTS}.pem", folder / f"{_FILE}.pem", folder / f"{_FILE}.key")
     if not found.certificate.exists():
         try:
@@ -112,7 +112,7 @@ class LocalCluster:
     def __init__(self, directory: Path, nodes: int, port: int, *, https: bool = False) -> None:
         """Create or open the directory for this number of nodes. Raises CommandError."""
         if nodes not in NODE_COUNTS:
-            raise CommandError(f"--nodes {nodes}: a cluster must have {_either(NODE_COUNTS)} nodes", EXIT_USAGE)
+            raise CommandError(f"--nodes {nodes}: a cluster must have {_join_with_or(NODE_COUNTS)} nodes", EXIT_USAGE)
         if not 1 <= port <= 65536 - 2 * nodes:
             raise CommandError(
                 f"--port {port}: must be from 1 to {65536 - 2 * nodes}, because the cluster uses {2 * nodes} "
@@ -159,7 +159,7 @@ class LocalCluster:
             member.folder.mkdir(mode=0o700, exist_ok=True)
             write_private(member.config_path, self._node_toml(member))
 
-    def lost_journals(self) -> list[str]:
+    def nodes_without_wal(self) -> list[str]:
         """Return the IDs of the nodes whose WAL is missing, or [] if the cluster is not bootstrapped yet."""
         from runstate_cluster.storage.data_directory import WAL_FOLDER
 
@@ -280,5 +280,5 @@ def _toml(text: str) -> str:
     return json.dumps(text, ensure_ascii=False)
 
 
-def _either(numbers: tuple[int, ...]) -> str:
+def _join_with_or(numbers: tuple[int, ...]) -> str:
     return ", ".join(str(number) for number in numbers[:-1]) + f" or {numbers[-1]}"

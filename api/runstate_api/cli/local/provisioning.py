@@ -18,7 +18,7 @@ from runstate_api.cli.client.env_file import (
     read_environment_file,
     write_environment_file,
 )
-from runstate_api.cli.client.http import Unreachable, new_key, operator_call, operator_list, request
+from runstate_api.cli.client.http import UnreachableError, new_key, operator_call, operator_list, request
 from runstate_api.cli.client.readiness import Probe, probe
 from runstate_api.cli.client.settings import Connection
 from runstate_api.cli.core.errors import CommandError
@@ -42,7 +42,7 @@ async def prepare(local: LocalCluster, report: Report) -> dict[str, str]:
         report("bootstrapping")
         local.state.cluster_id = await _bootstrap(local)
         local.save()
-    await _until_ready(local, report)
+    await _wait_until_ready(local, report)
     await asyncio.to_thread(_raise_feature_level, local, report)
     values = await asyncio.to_thread(_ensure_environment, local)
     return {name: value for name, value in values.items() if name != OPERATOR_KEY}
@@ -57,7 +57,7 @@ async def _bootstrap(local: LocalCluster) -> str:
         raise CommandError(str(error)) from None
 
 
-async def _until_ready(local: LocalCluster, report: Report) -> None:
+async def _wait_until_ready(local: LocalCluster, report: Report) -> None:
     began = time.monotonic()
     last_line, reported_at = "", began
     while True:
@@ -67,7 +67,7 @@ async def _until_ready(local: LocalCluster, report: Report) -> None:
             for member, found in zip(local.members, probes, strict=True)
             if found.problem
         ]
-        if not waiting or (time.monotonic() - began > ALL_READY_SECONDS and _usable(local, probes)):
+        if not waiting or (time.monotonic() - began > ALL_READY_SECONDS and _has_ready_quorum(local, probes)):
             if waiting:
                 report(f"continuing without {', '.join(waiting)}; check progress with `runstate status`")
             return
@@ -78,7 +78,7 @@ async def _until_ready(local: LocalCluster, report: Report) -> None:
         await asyncio.sleep(_PROBE_PAUSE_SECONDS)
 
 
-def _usable(local: LocalCluster, probes: list[Probe]) -> bool:
+def _has_ready_quorum(local: LocalCluster, probes: list[Probe]) -> bool:
     return sum(not found.problem for found in probes) > local.nodes // 2
 
 
@@ -105,7 +105,7 @@ def _ensure_environment(local: LocalCluster) -> dict[str, str]:
     operator = Connection(endpoints, local.operator_key)
     old = read_environment_file(local.environment_path)
     key, space_id = old.get(API_KEY), old.get(SPACE_ID)
-    if not key or not space_id or not _works(endpoints, key, space_id):
+    if not key or not space_id or not _is_valid_key(endpoints, key, space_id):
         space_id = _ensure_space(local, operator)
         created = new_key(operator, f"/admin/v1/spaces/{space_id}/keys", {"name": "runstate up"})
         key = str(created["key"])
@@ -121,13 +121,13 @@ def _ensure_environment(local: LocalCluster) -> dict[str, str]:
     return values
 
 
-def _works(endpoints: tuple[str, ...], key: str, space_id: str) -> bool:
+def _is_valid_key(endpoints: tuple[str, ...], key: str, space_id: str) -> bool:
     """Return whether the key is valid for the space. Raises CommandError if no node is available."""
     failures = []
     for endpoint in endpoints:
         try:
             response = request(endpoint, "GET", "/v1/whoami", key=key)
-        except Unreachable as error:
+        except UnreachableError as error:
             failures.append(f"{endpoint}: {error}")
             continue
         if response.status == 200:

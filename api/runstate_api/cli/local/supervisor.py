@@ -18,10 +18,10 @@ from pathlib import Path
 
 import msgspec
 
-FIRST_PAUSE_SECONDS = 0.2
-LONGEST_PAUSE_SECONDS = 15.0
+INITIAL_BACKOFF_SECONDS = 0.2
+MAX_BACKOFF_SECONDS = 15.0
 # The backoff resets after a process has run for this long.
-STEADY_SECONDS = 30.0
+BACKOFF_RESET_SECONDS = 30.0
 # A larger log is rotated when its program starts.
 LOG_BYTES = 16 << 20
 
@@ -80,24 +80,24 @@ class Supervisor:
             _signal(process, signal.SIGKILL)
 
     async def _keep_running(self, program: Program) -> None:
-        pause = FIRST_PAUSE_SECONDS
+        pause = INITIAL_BACKOFF_SECONDS
         while not self._stopping.is_set():
             began = time.monotonic()
             ended = await self._run_once(program)
             if self._stopping.is_set():
                 return
-            if time.monotonic() - began >= STEADY_SECONDS:
-                pause = FIRST_PAUSE_SECONDS
+            if time.monotonic() - began >= BACKOFF_RESET_SECONDS:
+                pause = INITIAL_BACKOFF_SECONDS
             self._report(f"{program.name} died: {ended}; restarting in {pause:g} s")
             try:
                 await asyncio.wait_for(self._stopping.wait(), pause)
             except TimeoutError:
-                pause = min(2 * pause, LONGEST_PAUSE_SECONDS)
+                pause = min(2 * pause, MAX_BACKOFF_SECONDS)
 
     async def _run_once(self, program: Program) -> str:
         """Run the program until it exits, and describe how it exited."""
         try:
-            _set_aside(program.log_path)
+            _rotate_log(program.log_path)
             with program.log_path.open("ab") as log:
                 earlier_bytes = log.tell()
                 process = await asyncio.create_subprocess_exec(
@@ -112,7 +112,7 @@ class Supervisor:
             status = await process.wait()
         finally:
             del self._processes[program.name]
-        last_line = last_words(program.log_path, earlier_bytes)
+        last_line = last_log_line(program.log_path, earlier_bytes)
         if status == -signal.SIGKILL and not _CRITICAL.search(last_line):
             # The process had no chance to log a cause, so its last log line is unrelated.
             return describe_exit(status) + ", sent by the out-of-memory killer or another process"
@@ -130,7 +130,7 @@ def describe_exit(status: int) -> str:
     return f"{name} (signal {-status})"
 
 
-def last_words(path: Path, earlier_bytes: int = 0) -> str:
+def last_log_line(path: Path, earlier_bytes: int = 0) -> str:
     """Return the last 500 characters of the log line that best explains a process's exit.
 
     This is the last CRITICAL line, which a traceback may follow, or else the last non-empty line. The first
@@ -148,7 +148,7 @@ def last_words(path: Path, earlier_bytes: int = 0) -> str:
     return candidates[-1][-500:] if candidates else ""
 
 
-def _set_aside(path: Path) -> None:
+def _rotate_log(path: Path) -> None:
     if path.exists() and path.stat().st_size > LOG_BYTES:
         os.replace(path, path.with_name(path.name + ".1"))
 

@@ -81,15 +81,15 @@ def register(commands: "Commands") -> None:
 def _run(arguments: argparse.Namespace) -> int:
     local = LocalCluster(_directory(arguments.data), arguments.nodes, arguments.port, https=arguments.https)
     try:
-        _need_ports(local, arguments.port)
-        _need_journals(local)
+        _check_ports(local, arguments.port)
+        _check_wals(local)
         local.write_node_files()
         if arguments.restore is not None:
             _restore(local, arguments.restore)
         asyncio.run(_supervise(local))
     finally:
         local.close()
-    _say(f"stopped; run `{_command(arguments)}` to resume")
+    _report(f"stopped; run `{_command(arguments)}` to resume")
     return 0
 
 
@@ -114,7 +114,7 @@ def _command(arguments: argparse.Namespace) -> str:
     return " ".join(["runstate up", *flags, *(["--https"] if arguments.https else [])])
 
 
-def _need_ports(local: LocalCluster, port: int) -> None:
+def _check_ports(local: LocalCluster, port: int) -> None:
     deadline = time.monotonic() + PORTS_SECONDS
     while busy := local.busy_ports():
         if time.monotonic() > deadline:
@@ -128,10 +128,10 @@ def _need_ports(local: LocalCluster, port: int) -> None:
         time.sleep(0.1)
 
 
-def _need_journals(local: LocalCluster) -> None:
+def _check_wals(local: LocalCluster) -> None:
     recovered = _adopt_recovery(local)
-    lost = local.lost_journals()
-    if len(lost) > local.nodes // 2 and not _have_majority(local, lost):
+    lost = local.nodes_without_wal()
+    if len(lost) > local.nodes // 2 and not _has_quorum(local, lost):
         left = [member for member in local.members if member.id not in lost]
         remedy = ", or delete the directory to start from scratch"
         if left:
@@ -147,7 +147,7 @@ def _need_journals(local: LocalCluster) -> None:
         how = (
             "it becomes a voter automatically" if recovered else f"run `runstate node admit {name}` to make it a voter"
         )
-        _say(f"{name} has no WAL and joins as a learner: when it has caught up, {how}")
+        _report(f"{name} has no WAL and joins as a learner: when it has caught up, {how}")
 
 
 def _adopt_recovery(local: LocalCluster) -> bool:
@@ -174,13 +174,13 @@ def _adopt_recovery(local: LocalCluster) -> bool:
             "join the new cluster with an empty data directory"
         )
     name, cluster_id = recovered.popitem()
-    _say(f"{name} was recovered: the cluster ID is now {cluster_id}")
+    _report(f"{name} was recovered: the cluster ID is now {cluster_id}")
     local.state.cluster_id = cluster_id
     local.save()
     return True
 
 
-def _have_majority(local: LocalCluster, lost: list[str]) -> bool:
+def _has_quorum(local: LocalCluster, lost: list[str]) -> bool:
     """Return whether the remaining nodes are a quorum of the voters, according to any remaining voter's state."""
     from runstate_cluster.bootstrap.force_new_cluster import RecoveryError, inspect_replica
 
@@ -189,7 +189,7 @@ def _have_majority(local: LocalCluster, lost: list[str]) -> bool:
             try:
                 found = asyncio.run(inspect_replica(member.data, member.id))
             except RecoveryError as error:
-                _say(str(error))
+                _report(str(error))
                 continue
             left = found.members.keys() - lost
             if found.counted and 2 * len(left) > len(found.members):
@@ -207,28 +207,28 @@ def _restore(local: LocalCluster, file: str) -> None:
     cluster_id = local.cluster_ids().get(first.id)  # set if an earlier `up` was interrupted after the restore
     if cluster_id is None:
         cluster_id = restore(file, load(first.config_path, {}, {})).cluster_id
-    _say(f"restored as cluster {cluster_id}")
+    _report(f"restored as cluster {cluster_id}")
     local.state.cluster_id = cluster_id
     local.save()
 
 
 async def _supervise(local: LocalCluster) -> None:
     supervisor = Supervisor(
-        [node_program(member.id, member.config_path, member.log_path) for member in local.members], _say
+        [node_program(member.id, member.config_path, member.log_path) for member in local.members], _report
     )
     stop = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         asyncio.get_running_loop().add_signal_handler(number, _on_signal, stop, supervisor)
-    _say(f"starting {local.nodes} node{'s' * (local.nodes > 1)} in {local.directory}")
+    _report(f"starting {local.nodes} node{'s' * (local.nodes > 1)} in {local.directory}")
     supervisor.start()
-    preparing = asyncio.create_task(prepare(local, _say))
+    preparing = asyncio.create_task(prepare(local, _report))
     stopping = asyncio.create_task(stop.wait())
     try:
         await asyncio.wait((preparing, stopping), return_when=asyncio.FIRST_COMPLETED)
         if not stop.is_set():
-            _show(local, preparing.result())
+            _print_ready(local, preparing.result())
             await stopping
-        _say("stopping")
+        _report("stopping")
     finally:
         preparing.cancel()
         await supervisor.stop(STOP_SECONDS)
@@ -248,15 +248,17 @@ def _on_signal(stop: asyncio.Event, supervisor: Supervisor) -> None:
     stop.set()
 
 
-def _show(local: LocalCluster, environment: dict[str, str]) -> None:
+def _print_ready(local: LocalCluster, environment: dict[str, str]) -> None:
     path = shlex.quote(str(local.environment_path.resolve()))
-    _say(f"ready. In another shell, paste these lines or run `set -a; . {path}; set +a` (also sets the operator key):")
+    _report(
+        f"ready. In another shell, paste these lines or run `set -a; . {path}; set +a` (also sets the operator key):"
+    )
     for name, value in environment.items():
         print(f"export {name}={shlex.quote(value)}")
     sys.stdout.flush()
-    _say(f"web console: {environment[BASE_URL]}/console (sign in with the API key above)")
-    _say("Ctrl-C stops the cluster")
+    _report(f"web console: {environment[BASE_URL]}/console (sign in with the API key above)")
+    _report("Ctrl-C stops the cluster")
 
 
-def _say(line: str) -> None:
+def _report(line: str) -> None:
     print(f"runstate: {line}", file=sys.stderr, flush=True)

@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 from runstate_api.cli.client.http import operator_call
-from runstate_api.cli.client.settings import Connection, calls_operator, find_connection
+from runstate_api.cli.client.settings import Connection, configure_operator_command, find_connection
 from runstate_api.cli.core.errors import CommandError
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
 
 WAIT_SECONDS = 60
-LOOK_AGAIN_SECONDS = 0.2
+POLL_INTERVAL_SECONDS = 0.2
 
 
 def register(actions: "Commands") -> None:
@@ -37,7 +37,7 @@ def register(actions: "Commands") -> None:
         metavar="SECONDS",
         help="how long to wait for the promotion (default: %(default)s)",
     )
-    calls_operator(admit, _run)
+    configure_operator_command(admit, _run)
 
 
 def _run(arguments: argparse.Namespace) -> int:
@@ -67,4 +67,4 @@ def _wait(connection: Connection, node_id: str, seconds: float) -> None:
                 f"{node_id} is admitted but has not caught up yet{lag}. It becomes a voter automatically when it has; "
                 "check progress with `runstate status`"
             )
-        time.sleep(LOOK_AGAIN_SECONDS)
+        time.sleep(POLL_INTERVAL_SECONDS)

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 DEFAULT_DAYS = 730
 DAYS_MAX = 36_500
-AUTHORITIES = ("ca", "https-ca")  # file names reserved for the CAs
+RESERVED_NAMES = ("ca", "https-ca")  # file names reserved for the CAs
 
 
 def register(commands: "Commands") -> None:
@@ -61,7 +61,7 @@ def _run(arguments: argparse.Namespace) -> int:
     try:
         from runstate_cluster.tls.ca import CLIENTS, MEMBERS, Authority, AuthorityError
     except ModuleNotFoundError as error:
-        raise without_cryptography(error) from None
+        raise missing_extra_error(error) from None
     for path in (folder / f"{_file(node_id, https)}{suffix}" for node_id in nodes for suffix in (".pem", ".key")):
         if path.exists():
             raise CommandError(f"{path} already exists; move it aside to issue a new certificate, or omit that node")
@@ -84,7 +84,7 @@ def _run(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def without_cryptography(error: ModuleNotFoundError) -> CommandError:
+def missing_extra_error(error: ModuleNotFoundError) -> CommandError:
     """Return the error for a missing `certs` extra, with installation commands for pip and uv."""
     return CommandError(
         f"failed to create certificates: the Python package {error.name} is not installed. Install the `certs` extra "
@@ -96,9 +96,9 @@ def without_cryptography(error: ModuleNotFoundError) -> CommandError:
 
 def _hosts(node_id: str, given: str, hosts: str, https: bool) -> list[str]:
     """Validate one NODE argument and return its host names and addresses. Raises CommandError."""
-    if not is_node_id(node_id) or node_id in AUTHORITIES:
+    if not is_node_id(node_id) or node_id in RESERVED_NAMES:
         raise CommandError(
-            f"invalid node ID {node_id!r}: use 1 to 63 letters, digits, - and _ ({' and '.join(AUTHORITIES)} are "
+            f"invalid node ID {node_id!r}: use 1 to 63 letters, digits, - and _ ({' and '.join(RESERVED_NAMES)} are "
             "reserved)",
             EXIT_USAGE,
         )

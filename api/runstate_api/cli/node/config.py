@@ -14,7 +14,7 @@ import msgspec
 
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 from runstate_api.cli.core.table import table
-from runstate_api.cli.node.options import add_node_options, node_configured
+from runstate_api.cli.node.options import add_node_options, node_config_with_origins
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
@@ -35,8 +35,8 @@ def register(commands: "Commands") -> None:
 
 
 def _run(arguments: argparse.Namespace) -> int:
-    found = node_configured(arguments)
-    if problems := list(problems_of(found.config)):
+    found = node_config_with_origins(arguments)
+    if problems := list(find_problems(found.config)):
         raise CommandError("invalid node configuration:\n  " + "\n  ".join(problems), EXIT_USAGE)
     values = msgspec.to_builtins(found.config, enc_hook=str)
     if arguments.json:
@@ -48,7 +48,7 @@ def _run(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def problems_of(config: "NodeConfig") -> Iterator[str]:
+def find_problems(config: "NodeConfig") -> Iterator[str]:
     """Check the files and the data directory that a valid configuration refers to, and yield one line per problem."""
     from runstate_api.auth.credentials import KeyFileError, read_keys
     from runstate_api.http.tls import load_certificate
@@ -66,10 +66,10 @@ def problems_of(config: "NodeConfig") -> Iterator[str]:
             check()
         except (KeyFileError, CertificateError) as error:
             yield str(error)
-    yield from _data(config.data)
+    yield from _check_data_directory(config.data)
 
 
-def _data(path: Path) -> Iterator[str]:
+def _check_data_directory(path: Path) -> Iterator[str]:
     from runstate_cluster.runtime.filesystem import network_file_system
 
     if (kind := network_file_system(path)) is not None:

@@ -19,10 +19,10 @@ def add_node_options(parser: argparse.ArgumentParser) -> None:
 
 def node_config(arguments: argparse.Namespace) -> NodeConfig:
     """Load and validate the configuration. Raises CommandError listing every problem."""
-    return node_configured(arguments).config
+    return node_config_with_origins(arguments).config
 
 
-def node_configured(arguments: argparse.Namespace) -> LoadedConfig:
+def node_config_with_origins(arguments: argparse.Namespace) -> LoadedConfig:
     """Like `node_config`, but also return the source of each value."""
     try:
         return load_with_origins(arguments.config, os.environ, {name: getattr(arguments, name) for name in OPTIONS})

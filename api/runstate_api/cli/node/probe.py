@@ -19,10 +19,10 @@ if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
     from runstate_cluster.config.node_config import NodeConfig
 
-EXIT_NO = 1  # container engines treat this status as unhealthy
-ANSWER_SECONDS = 2.0
-ANSWER_BYTES = 1 << 16
-LOOK_AGAIN_SECONDS = 0.2
+EXIT_UNHEALTHY = 1  # container engines treat this status as unhealthy
+TIMEOUT_SECONDS = 2.0
+RESPONSE_BYTES_MAX = 1 << 16
+POLL_INTERVAL_SECONDS = 0.2
 WAIT_SECONDS_MAX = 86_400
 
 
@@ -50,20 +50,20 @@ def _run(arguments: argparse.Namespace) -> int:
         raise CommandError(f"--wait must be 0 to {WAIT_SECONDS_MAX} seconds", EXIT_USAGE)
     config = node_config(arguments)
     deadline = time.monotonic() + arguments.wait
-    while reason := _ask(config, "/readyz" if arguments.ready else "/healthz"):
+    while reason := _check(config, "/readyz" if arguments.ready else "/healthz"):
         if time.monotonic() >= deadline:
-            raise CommandError(f"{config.id} at {config.listen}: {reason}", EXIT_NO)
-        time.sleep(LOOK_AGAIN_SECONDS)
+            raise CommandError(f"{config.id} at {config.listen}: {reason}", EXIT_UNHEALTHY)
+        time.sleep(POLL_INTERVAL_SECONDS)
     return 0
 
 
-def _ask(config: "NodeConfig", path: str) -> str:
+def _check(config: "NodeConfig", path: str) -> str:
     """Return the reason why the check failed, or "" if it passed."""
     connection = _connection(config)
     try:
         connection.request("GET", path)
         response = connection.getresponse()
-        body = json.loads(response.read(ANSWER_BYTES))
+        body = json.loads(response.read(RESPONSE_BYTES_MAX))
         if body["node"] != config.id:
             return "a different node is listening at this address"
         return "" if response.status == 200 else str(body["reason"])
@@ -82,7 +82,7 @@ def _connection(config: "NodeConfig") -> http.client.HTTPConnection:
     if is_wildcard(host):
         host = "::1" if ":" in host else "127.0.0.1"
     if config.https_certificate is None:
-        return http.client.HTTPConnection(host, port, timeout=ANSWER_SECONDS)
+        return http.client.HTTPConnection(host, port, timeout=TIMEOUT_SECONDS)
     context = ssl.create_default_context()
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-    return http.client.HTTPSConnection(host, port, timeout=ANSWER_SECONDS, context=context)
+    return http.client.HTTPSConnection(host, port, timeout=TIMEOUT_SECONDS, context=context)

@@ -48,43 +48,43 @@ def _run(arguments: argparse.Namespace) -> int:
     try:
         if not arguments.accepted:
             replica = asyncio.run(inspect_replica(config.data, config.id))
-            print(_found(replica))
+            print(_format_dry_run(replica))
             raise CommandError(f"dry run: nothing was changed. To recover, pass {ACCEPT_FLAG}", EXIT_USAGE)
         recovered = asyncio.run(recover_cluster(config.data, config.id, Failpoints(config.failpoints)))
     except RecoveryError as error:
         raise CommandError(str(error)) from None
-    print(_made(recovered))
+    print(_format_result(recovered))
     return 0
 
 
-def _found(replica: "ReplicaSummary") -> str:
+def _format_dry_run(replica: "ReplicaSummary") -> str:
     lines = [
         f"{replica.node_id} has cluster {replica.cluster_id} up to entry {replica.last_index} of term "
         f"{replica.last_term}.",
         f"Recovery creates a new cluster from this data, with {replica.node_id} as the only voter.",
-        f"Writes that {_and(replica.others)} acknowledged after that entry will be permanently lost.",
+        f"Writes that {_join_with_and(replica.others)} acknowledged after that entry will be permanently lost.",
     ]
     if replica.condemned is not None:
         lines.append(
             f"WARNING: the data of {replica.node_id} is OUTDATED or has DIVERGED ({replica.condemned}). Look for a "
-            f"newer copy, or for the data of {_and(replica.others)}, first."
+            f"newer copy, or for the data of {_join_with_and(replica.others)}, first."
         )
     if not replica.counted:
         lines.append(
             f"WARNING: according to its log, {replica.node_id} never became a voter with this data directory, so it "
-            f"may be missing most of the data. Look for the data of {_and(list(replica.members))} first."
+            f"may be missing most of the data. Look for the data of {_join_with_and(list(replica.members))} first."
         )
     return "\n".join(lines)
 
 
-def _made(recovered: "ReplicaSummary") -> str:
+def _format_result(recovered: "ReplicaSummary") -> str:
     return "\n".join(
         (
             f"Recovered as cluster {recovered.cluster_id} with {recovered.node_id} as the only voter: entry "
             f"{recovered.last_index}, epoch {recovered.epoch}.",
             "Acknowledged writes that had not reached this node are lost. Next steps:",
             f"  1. Start {recovered.node_id} with the same configuration. It serves requests immediately.",
-            f"  2. On the machines of {_and(recovered.others)}: move the data directory aside, even if it is intact, "
+            f"  2. On the machines of {_join_with_and(recovered.others)}: move the data directory aside, even if it is intact, "
             "and start the node. It joins automatically.",
             "  3. Wait until `runstate status` shows no learners and exits with 0.",
             "The new cluster rejects nodes that still have the old cluster's data.",
@@ -92,5 +92,5 @@ def _made(recovered: "ReplicaSummary") -> str:
     )
 
 
-def _and(names: list[str]) -> str:
+def _join_with_and(names: list[str]) -> str:
     return " and ".join((", ".join(names[:-1]), names[-1])) if len(names) > 1 else "".join(names)

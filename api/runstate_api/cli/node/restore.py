@@ -7,7 +7,7 @@ import argparse
 import asyncio
 from typing import TYPE_CHECKING
 
-from runstate_api.cli.client.backup_io import opened
+from runstate_api.cli.client.backup_io import open_backup
 from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.node.log_setup import log_to_stderr
 from runstate_api.cli.node.options import add_node_options, node_config
@@ -55,7 +55,7 @@ def restore(file: str, config: "NodeConfig") -> "ReplicaSummary":
     from runstate_cluster.runtime.failpoints import Failpoints
 
     points, archive = Failpoints(config.failpoints), config.journal_archive
-    with opened(file) as source:
+    with open_backup(file) as source:
         task = restore_cluster(source, config.data, config.id, list(config.peers), archive=archive, points=points)
         try:
             return asyncio.run(task)

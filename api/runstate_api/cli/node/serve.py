@@ -30,12 +30,12 @@ if TYPE_CHECKING:
 
 RELOADED = ("log_level", "log_format", "peers")
 
-Move = Callable[[Mapping[str, str]], None]
+SetPeerAddresses = Callable[[Mapping[str, str]], None]
 
 _log = logging.getLogger("runstate.node")
 
 
-def reload(arguments: argparse.Namespace, running: NodeConfig, move: Move | None = None) -> None:
+def reload(arguments: argparse.Namespace, running: NodeConfig, move: SetPeerAddresses | None = None) -> None:
     """Reload the configuration on SIGHUP. If it is invalid, log an error and change nothing.
 
     Args:
@@ -52,7 +52,7 @@ def reload(arguments: argparse.Namespace, running: NodeConfig, move: Move | None
     need_restart = [
         name for name in OPTIONS if name not in RELOADED and getattr(loaded, name) != getattr(running, name)
     ]
-    if move is not None and _where_others_are(loaded, running):
+    if move is not None and _can_reload_peers(loaded, running):
         try:
             move(loaded.peers)
             _log.info("SIGHUP: reloaded peer addresses: %s", ", ".join(f"{id}={at}" for id, at in loaded.peers.items()))
@@ -64,7 +64,7 @@ def reload(arguments: argparse.Namespace, running: NodeConfig, move: Move | None
         _log.warning("SIGHUP: %s changed; restart the node to apply the change", ", ".join(need_restart))
 
 
-def _where_others_are(loaded: NodeConfig, running: NodeConfig) -> bool:
+def _can_reload_peers(loaded: NodeConfig, running: NodeConfig) -> bool:
     """Return whether `peers` can be reloaded: the member IDs and this node's own address must be unchanged."""
     return loaded.peers.keys() == running.peers.keys() and loaded.peers[loaded.id] == running.peers[running.id]
 
@@ -112,7 +112,7 @@ def _run(arguments: argparse.Namespace) -> int:
 
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
 
-        def reload_with(move: Move | None) -> None:
+        def reload_with(move: SetPeerAddresses | None) -> None:
             if reloads:
                 runner.get_loop().add_signal_handler(signal.SIGHUP, reload, arguments, config, move)
 
@@ -120,7 +120,9 @@ def _run(arguments: argparse.Namespace) -> int:
         return runner.run(_serve(config, signals, reload_with))
 
 
-async def _serve(config: NodeConfig, signals: Iterable[signal.Signals], reload_with: Callable[[Move], None]) -> int:
+async def _serve(
+    config: NodeConfig, signals: Iterable[signal.Signals], reload_with: Callable[[SetPeerAddresses], None]
+) -> int:
     from runstate_api.app import serve_http
     from runstate_api.auth.credentials import KeyFileError
     from runstate_cluster.node import Replica
@@ -149,7 +151,7 @@ async def _serve(config: NodeConfig, signals: Iterable[signal.Signals], reload_w
     tune_gc()  # before loading the snapshot, whose many new objects would trigger full collections
     try:
         # A new node waits indefinitely for bootstrap, and must still respond to a stop signal.
-        if await _unless(stop, replica.start()):
+        if await _run_until_stopped(stop, replica.start()):
             reload_with(replica.set_peer_addresses)
             _log.info("node %s is serving clients at %s", config.id, config.advertise)
             await stop.wait()
@@ -164,7 +166,7 @@ async def _serve(config: NodeConfig, signals: Iterable[signal.Signals], reload_w
     return 0
 
 
-async def _unless(stop: asyncio.Event, work: Coroutine[Any, Any, None]) -> bool:
+async def _run_until_stopped(stop: asyncio.Event, work: Coroutine[Any, Any, None]) -> bool:
     """Run `work` until it finishes or `stop` is set, and return whether it finished. Its exceptions propagate."""
     working, stopping = asyncio.ensure_future(work), asyncio.ensure_future(stop.wait())
     try:

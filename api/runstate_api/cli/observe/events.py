@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 _NAMES = ("taskKey", "name", "key", "workKey")
 
 # Fields omitted from the details: the subject's name and redundant IDs.
-_LEFT_OUT = frozenset(_NAMES) | {"mailboxId", "permitId", "consumptionId", "reservationId", "holderSession"}
+_OMITTED_FIELDS = frozenset(_NAMES) | {"mailboxId", "permitId", "consumptionId", "reservationId", "holderSession"}
 
 
 def subject(event: Row) -> str:
@@ -36,7 +36,7 @@ def details(event: Row) -> str:
     return " ".join(
         f"{name}={value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)}"
         for name, value in event["payload"].items()
-        if name not in _LEFT_OUT and value is not None
+        if name not in _OMITTED_FIELDS and value is not None
     )
 
 
@@ -72,17 +72,17 @@ def add_event_options(parser: argparse.ArgumentParser) -> None:
     add_run_option(parser, "show only events in this run and its descendants")
 
 
-def wanted_events(arguments: argparse.Namespace, space: SpaceReader) -> Row:
+def event_filter(arguments: argparse.Namespace, space: SpaceReader) -> Row:
     """Convert the filter flags to query parameters.
 
     An unknown event type causes a warning but is still sent, because the cluster may be newer than this command.
     """
     for type_ in (arguments.types or "").split(","):
-        _question(type_.strip())
+        _warn_if_unknown(type_.strip())
     return {"types": arguments.types, "scopeId": find_run(space, arguments.of_run), "aggregate": arguments.about}
 
 
-def _question(type_: str) -> None:
+def _warn_if_unknown(type_: str) -> None:
     from runstate_statemachine.core.declarations import EVENT_TYPES
 
     import_module("runstate_statemachine.registry")  # registers all event types
@@ -95,8 +95,8 @@ def _question(type_: str) -> None:
 
 
 def _run(arguments: argparse.Namespace) -> int:
-    space = SpaceReader.of(arguments)
-    filters = wanted_events(arguments, space)
+    space = SpaceReader.from_arguments(arguments)
+    filters = event_filter(arguments, space)
     if arguments.kind is None:
         rows = latest(space, arguments.limit, filters)
     else:

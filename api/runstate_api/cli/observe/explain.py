@@ -13,15 +13,15 @@ from runstate_api.cli.client.settings import add_connection_options
 from runstate_api.cli.client.space_reader import SpaceReader, segment
 from runstate_api.cli.core.durations import age, relative, with_relative_times
 from runstate_api.cli.core.errors import CommandError
-from runstate_api.cli.core.table import harmless, table, terminal_width
+from runstate_api.cli.core.table import sanitize, table, terminal_width
 from runstate_api.cli.observe.listing import Row, find_run
-from runstate_api.cli.observe.queues import held_back_by
+from runstate_api.cli.observe.queues import blocked_by
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
 
 # Maps the API's waiter kinds to the resource that the waiter needs.
-LINES = {"permit": "the pool", "allowance": "the quota", "claim": "the key"}
+WAITER_RESOURCES = {"permit": "the pool", "allowance": "the quota", "claim": "the key"}
 HOLDERS_MAX = 10
 
 
@@ -29,25 +29,25 @@ def explain_one(space: SpaceReader, id_: str) -> tuple[Row, list[str]]:
     """Explain a task, message or waiter. Return the `/ops/explain` response and the lines to print."""
     response = space.get(f"/ops/explain/{segment(id_)}")
     now, reasons = space.now, response["reasons"]
-    lines = [_sentence(response, now)]
+    lines = [_summary(response, now)]
     lines += [f"Also: {with_relative_times(reason['message'], now)}" for reason in reasons[1:]]
     if response["kind"] == "task":
-        lines += _tries(space.get(f"/tasks/{segment(response['id'])}"), now)
+        lines += _attempt_lines(space.get(f"/tasks/{segment(response['id'])}"), now)
     lacking = [reason["name"] for reason in reasons if reason["code"] == "UNITS" and "name" in reason]
     if response["kind"] == "permit" and response["position"]:
         lacking.append(response["name"])
     for pool in space.get("/permits")["permits"] if lacking else ():
         if pool["name"] in lacking:
-            lines += ["", *_held(pool, now)]
-    return response, [harmless(line) for text in lines for line in text.split("\n")]
+            lines += ["", *_pool_lines(pool, now)]
+    return response, [sanitize(line) for text in lines for line in text.split("\n")]
 
 
-def _sentence(response: Row, now: datetime) -> str:
+def _summary(response: Row, now: datetime) -> str:
     reasons = [with_relative_times(reason["message"], now) for reason in response["reasons"]]
     why = reasons[0] if reasons else f"it is {response['state']}"
     position, since = response["position"], age(response["since"], now)
-    if response["kind"] in LINES:
-        what = f"{LINES[response['kind']]} {response['name']!r}"
+    if response["kind"] in WAITER_RESOURCES:
+        what = f"{WAITER_RESOURCES[response['kind']]} {response['name']!r}"
         what = (
             what
             if response["kind"] == "claim"
@@ -67,7 +67,7 @@ def _sentence(response: Row, now: datetime) -> str:
     )
 
 
-def _tries(task: Row, now: datetime) -> Iterator[str]:
+def _attempt_lines(task: Row, now: datetime) -> Iterator[str]:
     if "lastError" in task or task["attempt"] > 1:
         error = f"; last error: {task['lastError']}" if "lastError" in task else ""
         yield f"Attempts: {task['attempt']}{error}"
@@ -75,7 +75,7 @@ def _tries(task: Row, now: datetime) -> Iterator[str]:
         yield f"Its deadline is {relative(task['deadline'], now)}"
 
 
-def _held(pool: Row, now: datetime) -> Iterator[str]:
+def _pool_lines(pool: Row, now: datetime) -> Iterator[str]:
     """Yield a pool's usage and its holders, ordered by lease expiry."""
     grants = sorted(pool["grants"], key=lambda grant: str(grant["leaseExpiresAt"]))[:HOLDERS_MAX]
     yield f"The pool {pool['name']!r}: {pool['unitsInUse']} of {pool['unitsTotal']} units are held"
@@ -108,14 +108,14 @@ def explain_run(space: SpaceReader, run_id: str) -> tuple[Row, list[str]]:
     if run["effective"] == "ACTIVE":
         for task in space.rows("/tasks", "tasks", 1, state="PENDING", scopeId=run_id):
             lines += ["", f"Its next task, {task['id']}:", *explain_one(space, task["id"])[1]]
-    return response, [*map(harmless, lines), *_workers(response["workers"], now)]
+    return response, [*map(sanitize, lines), *_workers(response["workers"], now)]
 
 
 def explain_queue(space: SpaceReader, queue_id: str) -> tuple[Row, list[str]]:
     """Explain a queue. Return the `/ops/queues` response and the lines to print."""
     queue = space.get(f"/ops/queues/{segment(queue_id)}")
     now = space.now
-    why = held_back_by(queue, now)
+    why = blocked_by(queue, now)
     counts = f"{queue['ready']} ready, {queue['leased']} running"
     lines = [f"The queue {queue['name']!r} has {counts}" + (f"; {why}" if why else "")]
     if "oldestReadyAt" in queue:
@@ -124,7 +124,7 @@ def explain_queue(space: SpaceReader, queue_id: str) -> tuple[Row, list[str]]:
         lines.append(f"Delayed messages: {queue['delayed']}")
     if queue["dead"]:
         lines.append(f"Dead letters: {queue['dead']}; they are kept until you requeue or discard them")
-    return queue, [harmless(line) for line in lines]
+    return queue, [sanitize(line) for line in lines]
 
 
 def _workers(workers: list[Row], now: datetime) -> list[str]:
@@ -156,7 +156,7 @@ def register(commands: "Commands") -> None:
 
 
 def _run(arguments: argparse.Namespace) -> int:
-    response, lines = _explained(SpaceReader.of(arguments), arguments.what)
+    response, lines = _explain(SpaceReader.from_arguments(arguments), arguments.what)
     if arguments.json:
         print(json.dumps(response, indent=2))
     else:
@@ -164,7 +164,7 @@ def _run(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _explained(space: SpaceReader, what: str) -> tuple[Row, list[str]]:
+def _explain(space: SpaceReader, what: str) -> tuple[Row, list[str]]:
     """Dispatch on the kind of ID or name. Return the API response and the lines to print."""
     if what.startswith("scp_"):
         return explain_run(space, what)
@@ -177,6 +177,6 @@ def _explained(space: SpaceReader, what: str) -> tuple[Row, list[str]]:
         return explain_run(space, str(find_run(space, what)))
     except CommandError:
         raise CommandError(
-            f"{harmless(what)!r} not found: pass the ID of a task (tsk_…), message (msg_…) or waiter (wtr_…), or the "
+            f"{sanitize(what)!r} not found: pass the ID of a task (tsk_…), message (msg_…) or waiter (wtr_…), or the "
             "ID or name of a run or queue. Run `runstate tasks` or `runstate waits` to see IDs"
         ) from None

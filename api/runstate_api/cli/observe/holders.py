@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 TYPES = ("claim", "once", "permit", "task", "message")
 
 # A lease is marked late when less than 1/6 of it remains. A healthy holder renews well before that.
-LATE_PART = 6
+LATE_LEASE_DIVISOR = 6
 
 
 def register(commands: "Commands") -> None:
@@ -33,7 +33,7 @@ def register(commands: "Commands") -> None:
 
 
 def _run(arguments: argparse.Namespace) -> int:
-    space = SpaceReader.of(arguments)
+    space = SpaceReader.from_arguments(arguments)
     run_id = find_run(space, arguments.of_run)
     held = (
         {"holder": worker["holder"], **holding}
@@ -61,7 +61,9 @@ def _run(arguments: argparse.Namespace) -> int:
 def lease_left(held: Row, now: datetime) -> str:
     """Format the time until a lease expires, adding "late" if its renewal is overdue."""
     left = (datetime.fromisoformat(held["leaseExpiresAt"]) - now).total_seconds()
-    return f"{relative(held['leaseExpiresAt'], now)}" + (" late" if left * LATE_PART < held["leaseSeconds"] else "")
+    return f"{relative(held['leaseExpiresAt'], now)}" + (
+        " late" if left * LATE_LEASE_DIVISOR < held["leaseSeconds"] else ""
+    )
 
 
 def _workers(space: SpaceReader, run_id: str | None) -> Iterator[Row]:

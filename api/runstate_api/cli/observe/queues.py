@@ -5,7 +5,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.space_reader import SpaceReader
-from runstate_api.cli.core.durations import age, span, with_relative_times
+from runstate_api.cli.core.durations import age, format_duration, with_relative_times
 from runstate_api.cli.observe.listing import Row, add_list_options, show
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ def register(commands: "Commands") -> None:
 
 
 def _run(arguments: argparse.Namespace) -> int:
-    space = SpaceReader.of(arguments)
+    space = SpaceReader.from_arguments(arguments)
     rows = list(space.rows("/ops/queues", "queues", arguments.limit))
     return show(
         arguments,
@@ -47,13 +47,13 @@ def queue_cells(queue: Row, now: datetime) -> tuple[object, ...]:
         queue["delayed"],
         queue["leased"],
         age(queue["longestSince"], now) if "longestSince" in queue else None,
-        span(queue["usualMs"] / 1000) if "usualMs" in queue else None,
+        format_duration(queue["usualMs"] / 1000) if "usualMs" in queue else None,
         queue["dead"],
-        held_back_by(queue, now),
+        blocked_by(queue, now),
     )
 
 
-def held_back_by(queue: Row, now: datetime) -> str:
+def blocked_by(queue: Row, now: datetime) -> str:
     """Describe why a queue's ready messages are not being delivered, or return "" if nothing blocks them."""
     reasons = [
         f"{need['count']} waiting: {with_relative_times(shortage['message'], now)}"

@@ -31,7 +31,7 @@ def register(commands: "Commands") -> None:
 
 
 def _run(arguments: argparse.Namespace) -> int:
-    space = SpaceReader.of(arguments)
+    space = SpaceReader.from_arguments(arguments)
     state = None if arguments.state == "ALL" else arguments.state
     parent_id = find_run(space, arguments.of_run)
     rows = list(space.rows("/scopes", "scopes", arguments.limit, state=state, parentId=parent_id))

@@ -12,11 +12,11 @@ from collections.abc import Callable, Iterator
 from datetime import datetime
 from typing import TYPE_CHECKING
 
-from runstate_api.cli.client.http import NobodyAnswered, RefusedByCluster
+from runstate_api.cli.client.http import ApiResponseError, ClusterUnavailableError
 from runstate_api.cli.client.settings import add_connection_options
 from runstate_api.cli.client.space_reader import SpaceReader
-from runstate_api.cli.core.table import harmless, shortened, terminal_width
-from runstate_api.cli.observe.events import add_event_options, details, latest, subject, wanted_events
+from runstate_api.cli.core.table import sanitize, terminal_width, truncate
+from runstate_api.cli.observe.events import add_event_options, details, event_filter, latest, subject
 from runstate_api.cli.observe.listing import Row
 
 if TYPE_CHECKING:
@@ -42,17 +42,17 @@ def follow(space: SpaceReader, cursor: str, report: Callable[[str], None], **fil
     while True:
         try:
             page = space.get("/watch", cursor=cursor, waitSeconds=WAIT_SECONDS, limit=PAGE_EVENTS, **filters)
-        except NobodyAnswered as error:
+        except ClusterUnavailableError as error:
             if since is None:
                 since = time.monotonic()
                 report(f"{error}\nretrying until a node is available; no event will be missed")
             time.sleep(PAUSE_SECONDS)
             continue
-        except RefusedByCluster as error:
+        except ApiResponseError as error:
             if error.code != "CURSOR_EXPIRED":
                 raise
             report("some events were purged before they could be read; continuing with new events")
-            cursor = from_now(space)
+            cursor = latest_cursor(space)
             continue
         if since is not None:
             report(f"reconnected after {time.monotonic() - since:.0f} s")
@@ -61,7 +61,7 @@ def follow(space: SpaceReader, cursor: str, report: Callable[[str], None], **fil
         cursor = page["nextCursor"]
 
 
-def from_now(space: SpaceReader) -> str:
+def latest_cursor(space: SpaceReader) -> str:
     """Return the cursor after the newest event."""
     return str(space.get("/watch", waitSeconds=0)["nextCursor"])
 
@@ -91,10 +91,10 @@ def register(commands: "Commands") -> None:
 
 
 def _run(arguments: argparse.Namespace) -> int:
-    space = SpaceReader.of(arguments)
-    filters = wanted_events(arguments, space)
+    space = SpaceReader.from_arguments(arguments)
+    filters = event_filter(arguments, space)
     print_event = _print_json if arguments.json else _print_line
-    cursor = from_now(space)
+    cursor = latest_cursor(space)
     if arguments.last > 0 and (before := latest(space, arguments.last, filters)):
         cursor = before[-1]["eventId"]
         for event in before:
@@ -115,6 +115,6 @@ def _print_json(event: Row) -> None:
 def _print_line(event: Row) -> None:
     """Print an event with its local time, truncated to the terminal's width."""
     at = datetime.fromisoformat(event["createdAt"]).astimezone().strftime("%H:%M:%S")
-    line = harmless(f"{at} {event['type']:{TYPE_COLUMNS}} {subject(event)}  {details(event)}".rstrip())
+    line = sanitize(f"{at} {event['type']:{TYPE_COLUMNS}} {subject(event)}  {details(event)}".rstrip())
     width = terminal_width()
-    print(line if width is None else shortened(line, width), flush=True)
+    print(line if width is None else truncate(line, width), flush=True)

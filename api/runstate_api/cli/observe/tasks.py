@@ -36,7 +36,7 @@ def register(commands: "Commands") -> None:
 
 
 def _run(arguments: argparse.Namespace) -> int:
-    space = SpaceReader.of(arguments)
+    space = SpaceReader.from_arguments(arguments)
     queues = space.get("/mailboxes")["mailboxes"]
     queue_id = None if arguments.queue is None else find_queue(queues, arguments.queue)
     rows = list(islice(_rows(space, arguments, find_run(space, arguments.of_run), queue_id), arguments.limit))
@@ -50,7 +50,7 @@ def _run(arguments: argparse.Namespace) -> int:
             age(task["createdAt"], space.now),
             task["attempt"],
             task.get("holder"),
-            _said(task, space),
+            _details(task, space),
         )
         for task in rows
     )
@@ -66,7 +66,7 @@ def _rows(space: SpaceReader, arguments: argparse.Namespace, run_id: str | None,
         yield from space.rows("/tasks", "tasks", arguments.limit, state=state, scopeId=run_id, mailboxId=queue_id)
 
 
-def _said(task: Row, space: SpaceReader) -> str:
+def _details(task: Row, space: SpaceReader) -> str:
     """Return a short detail about the task's current state."""
     if "endedAt" in task:
         reason = task.get("outcomeReason") or ""

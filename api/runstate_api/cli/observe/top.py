@@ -19,10 +19,10 @@ import msgspec
 
 from runstate_api.cli.client.settings import add_connection_options
 from runstate_api.cli.client.space_reader import SpaceReader
-from runstate_api.cli.core.durations import age, relative, span, with_relative_times
+from runstate_api.cli.core.durations import age, format_duration, relative, with_relative_times
 from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.core.screen import Line, Screen
-from runstate_api.cli.core.table import harmless, table
+from runstate_api.cli.core.table import sanitize, table
 from runstate_api.cli.observe.listing import Row
 from runstate_api.cli.observe.queues import HEADINGS, queue_cells
 
@@ -47,9 +47,9 @@ class Overview(msgspec.Struct, frozen=True):
     cluster: Row
 
 
-def look(space: SpaceReader) -> Overview:
+def fetch_overview(space: SpaceReader) -> Overview:
     """Fetch all data for the view. Raises CommandError."""
-    cluster = look_at_cluster(space)
+    cluster = fetch_cluster(space)
     pools, quotas = space.get("/permits")["permits"], space.get("/allowances")["allowances"]
     budgets = space.get("/budgets")["budgets"]
     queues = list(space.rows("/ops/queues", "queues", QUEUES_MAX))
@@ -57,28 +57,28 @@ def look(space: SpaceReader) -> Overview:
     return Overview(space.name, space.now, attention, queues, pools, quotas, budgets, cluster)
 
 
-def look_at_cluster(space: SpaceReader) -> Row:
+def fetch_cluster(space: SpaceReader) -> Row:
     """Fetch one node's view of the cluster, which is available even without a leader."""
     return space.get("/ops/cluster")
 
 
-def lines(overview: Overview, width: int | None = None, height: int | None = None) -> list[Line]:
+def render(overview: Overview, width: int | None = None, height: int | None = None) -> list[Line]:
     """Format the view, wrapping or truncating each section to fit the terminal's width and height."""
-    all_sections = (_needs(overview, width), _queues(overview, width), _capacity(overview), _cluster(overview))
+    all_sections = (_alerts(overview, width), _queues(overview, width), _capacity(overview), _cluster(overview))
     sections = [section for section in all_sections if section]
     if height is not None:
         _shorten(sections, height - len(sections) + 1)
     return [line for number, section in enumerate(sections) for line in ([("", "")] if number else []) + section]
 
 
-def _needs(overview: Overview, width: int | None) -> list[Line]:
+def _alerts(overview: Overview, width: int | None) -> list[Line]:
     count = sum(overview.attention["counts"].values())
     if not count:
-        return [("strong", f"{harmless(overview.space)}: no active alerts")]
-    heading = f"{harmless(overview.space)}: {count} active alert{'s' * (count > 1)}"
+        return [("strong", f"{sanitize(overview.space)}: no active alerts")]
+    heading = f"{sanitize(overview.space)}: {count} active alert{'s' * (count > 1)}"
     rows = []
     for alert in overview.attention["attention"]:
-        message = f"{_age(alert, overview.now):>4}  {harmless(with_relative_times(alert['message'], overview.now))}"
+        message = f"{_age(alert, overview.now):>4}  {sanitize(with_relative_times(alert['message'], overview.now))}"
         wrapped = [message] if width is None else wrap(message, width, subsequent_indent=INDENT)
         rows += [(alert["severity"], text) for text in wrapped]
     return [("strong", heading), *rows]
@@ -154,7 +154,7 @@ def _shorten(sections: list[list[Line]], height: int) -> None:
             section[length - 1 :] = [("quiet", f"… and {len(section) - length + 1} more")]
 
 
-EVERY_SECONDS = 2.0
+REFRESH_SECONDS = 2.0
 KEY_SECONDS = 0.25  # key poll timeout, which is also the redraw interval
 
 
@@ -168,7 +168,7 @@ def register(commands: "Commands") -> None:
     top.add_argument(
         "--every",
         type=float,
-        default=EVERY_SECONDS,
+        default=REFRESH_SECONDS,
         metavar="SECONDS",
         help="refresh interval (default: %(default)s)",
     )
@@ -176,7 +176,7 @@ def register(commands: "Commands") -> None:
     top.set_defaults(run=_run)
 
 
-class Watcher:
+class Refresher:
     """Refreshes the overview periodically in a daemon thread.
 
     Attributes:
@@ -185,44 +185,44 @@ class Watcher:
     """
 
     def __init__(self, space: SpaceReader, seconds: float, overview: Overview) -> None:
-        self.seen, self.failure = overview, ""
-        self._seen_at = time.monotonic()
+        self.overview, self.failure = overview, ""
+        self._refreshed_at = time.monotonic()
         self._space, self._seconds = space, seconds
-        threading.Thread(target=self._look, daemon=True).start()
+        threading.Thread(target=self._refresh, daemon=True).start()
 
     @property
-    def old_seconds(self) -> float:
+    def age_seconds(self) -> float:
         """The time since the last successful refresh."""
-        return time.monotonic() - self._seen_at
+        return time.monotonic() - self._refreshed_at
 
-    def _look(self) -> None:
+    def _refresh(self) -> None:
         while True:
             time.sleep(self._seconds)
             try:
-                self.seen, self.failure = look(self._space), ""
-                self._seen_at = time.monotonic()
+                self.overview, self.failure = fetch_overview(self._space), ""
+                self._refreshed_at = time.monotonic()
             except CommandError as error:
                 self.failure = str(error).partition("\n")[0].rstrip(":")
                 with suppress(CommandError):
-                    self.seen = msgspec.structs.replace(self.seen, cluster=look_at_cluster(self._space))
+                    self.overview = msgspec.structs.replace(self.overview, cluster=fetch_cluster(self._space))
 
 
 def _run(arguments: argparse.Namespace) -> int:
-    space = SpaceReader.of(arguments)
-    overview = look(space)
+    space = SpaceReader.from_arguments(arguments)
+    overview = fetch_overview(space)
     if not (sys.stdin.isatty() and sys.stdout.isatty()):
-        print("\n".join(text for _, text in lines(overview)))
+        print("\n".join(text for _, text in render(overview)))
         return 0
-    watcher = Watcher(space, max(arguments.every, 0.1), overview)
+    watcher = Refresher(space, max(arguments.every, 0.1), overview)
     with Screen() as screen:
         while screen.key(KEY_SECONDS) not in ("q", "Q"):
             width, height = screen.size
             body_height = max(height - 2, 0)
-            screen.show([*lines(watcher.seen, width, body_height)[:body_height], ("", ""), _foot(watcher)])
+            screen.show([*render(watcher.overview, width, body_height)[:body_height], ("", ""), _footer(watcher)])
     return 0
 
 
-def _foot(watcher: Watcher) -> Line:
+def _footer(watcher: Refresher) -> Line:
     if watcher.failure:
-        return "bad", f"{watcher.failure}; last updated {span(watcher.old_seconds)} ago. Press q to quit"
+        return "bad", f"{watcher.failure}; last updated {format_duration(watcher.age_seconds)} ago. Press q to quit"
     return "quiet", "Press q to quit"

@@ -36,7 +36,7 @@ def register(commands: "Commands") -> None:
 
 
 def _run(arguments: argparse.Namespace) -> int:
-    space = SpaceReader.of(arguments)
+    space = SpaceReader.from_arguments(arguments)
     rows = list(islice(_rows(space, arguments.type), arguments.limit))
     cells = [_cells(row, space.now) for row in rows]
     headings = ("RESOURCE", "POSITION", "WAITER", "AGE", "HELD BY", "ID")
@@ -71,22 +71,22 @@ def _cells(row: Row, now: datetime) -> tuple[object, ...]:
             ends = relative(row["leaseExpiresAt"], now)
             return f"once {row['key']}", None, None, age(row["since"], now), f"{row['holder']} ({ends})", None
     return (
-        f"{row['type']} {wanted(row)}",
+        f"{row['type']} {format_resource(row)}",
         row["position"],
         row["holder"],
         age(row["since"], now),
-        had_by(row, now),
+        format_holders(row, now),
         row["waiterId"],
     )
 
 
-def wanted(row: Row) -> str:
+def format_resource(row: Row) -> str:
     """Format the name of the resource that a waiter needs, with the number of units if it has one."""
     name = str(row.get("permit") or row.get("allowance") or row.get("key"))
     return name if "units" not in row else f"{name}, {row['units']} of {row['of']}" if "of" in row else name
 
 
-def had_by(row: Row, now: datetime) -> str:
+def format_holders(row: Row, now: datetime) -> str:
     """Format the resource's holders and when it may become available."""
     holders = [f"{held['holder']} ({relative(held['leaseExpiresAt'], now)})" for held in row["heldBy"]]
     if "free" in row:

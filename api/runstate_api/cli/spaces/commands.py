@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 from runstate_api.cli.client.http import operator_call, operator_list
-from runstate_api.cli.client.settings import add_connection_options, calls_operator, find_connection
+from runstate_api.cli.client.settings import add_connection_options, configure_operator_command, find_connection
 from runstate_api.cli.core.table import table
 
 if TYPE_CHECKING:
@@ -26,9 +26,9 @@ def register(commands: "Commands") -> None:
         metavar="ID",
         help="ID of the organization whose plan applies (default: the `default` organization)",
     )
-    calls_operator(create, _create)
+    configure_operator_command(create, _create)
 
-    calls_operator(space.add_parser("list", help="list spaces"), _list)
+    configure_operator_command(space.add_parser("list", help="list spaces"), _list)
 
     for word, suspended, help_ in (
         ("suspend", True, "reject all requests to a space; data is kept, but leases still expire"),
@@ -36,7 +36,7 @@ def register(commands: "Commands") -> None:
     ):
         change = space.add_parser(word, help=help_)
         change.add_argument("space_id", metavar="SPACE_ID", help="ID of the space, from `runstate space list`")
-        calls_operator(change, _change, suspended=suspended)
+        configure_operator_command(change, _change, suspended=suspended)
 
     export = space.add_parser(
         "export",
@@ -102,11 +102,11 @@ def _export(arguments: argparse.Namespace) -> int:
 
 
 def _import(arguments: argparse.Namespace) -> int:
-    from runstate_api.cli.client.backup_io import file_at
+    from runstate_api.cli.client.backup_io import parse_file_path
     from runstate_api.cli.spaces.importer import Importer
 
-    importer = Importer(find_connection(arguments), file_at(arguments.file), arguments.name)
+    importer = Importer(find_connection(arguments), parse_file_path(arguments.file), arguments.name)
     print(importer.run())
-    if importer.too_late:
-        print(f"lines skipped because their deadlines have passed: {importer.too_late}", file=sys.stderr)
+    if importer.skipped:
+        print(f"lines skipped because their deadlines have passed: {importer.skipped}", file=sys.stderr)
     return 0

@@ -25,7 +25,7 @@ from typing import Any, BinaryIO, cast
 import msgspec
 from msgspec import Raw
 
-from runstate_api.cli.client.backup_io import STDOUT, file_at, opened, take_backup, whole_file
+from runstate_api.cli.client.backup_io import STDOUT, atomic_write, open_backup, parse_file_path, take_backup
 from runstate_api.cli.client.settings import Connection
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 from runstate_statemachine.core.context import View
@@ -55,7 +55,7 @@ from runstate_statemachine.tenancy.spaces import SPACES, SettingsView
 def export(space_id: str, file: str, backup: str | None, connection: Connection | None) -> None:
     """Export a space from `backup`, or if that is None, from a new backup of `connection`. Raises CommandError."""
     if backup is not None:
-        with opened(backup) as source:
+        with open_backup(backup) as source:
             _write(space_id, source, file)
         return
     assert connection is not None
@@ -85,7 +85,7 @@ def _write(space_id: str, source: BinaryIO, file: str) -> None:
             sys.stdout.buffer.writelines(encoded)
             sys.stdout.buffer.flush()
             return
-        with whole_file(file_at(file)) as target:
+        with atomic_write(parse_file_path(file)) as target:
             target.writelines(encoded)
     except BackupError as error:
         raise CommandError(f"failed to read the backup: {error}") from None
@@ -141,11 +141,11 @@ def lines(machine: Machine, space_id: str, cluster_id: str, taken_at: str) -> It
             if type_ == "mailbox":
                 set_ = {name: row[name] for name in MAILBOX_SETTINGS if row[name] is not None}
                 settings.append({"type": "mailboxSettings", "mailboxId": row["id"], **set_})
-    yield from _of_runs(view, settings)
+    yield from _run_lines(view, settings)
 
 
-def _of_runs(view: View, mailbox_settings: list[Line]) -> Iterator[Line]:
-    active = [scope for scope in _own(view, RUNS) if run_state.ended(view, scope) is None]
+def _run_lines(view: View, mailbox_settings: list[Line]) -> Iterator[Line]:
+    active = [scope for scope in _space_records(view, RUNS) if run_state.ended(view, scope) is None]
     runs = {scope.id for scope in active}
     for scope in sorted(active, key=attrgetter("depth", "id")):
         yield _without_none(
@@ -160,17 +160,17 @@ def _of_runs(view: View, mailbox_settings: list[Line]) -> Iterator[Line]:
     for row in _plain(QUERIES["work-limits.list"].handle(view, QUERIES["work-limits.list"].request()))["workLimits"]:
         if row["scopeId"] in runs:
             yield {"type": "workLimit", **{name: row[name] for name in ("name", "scopeId", "maxOutstanding")}}
-    for once in sorted(_own(view, ONCE), key=attrgetter("scope_id", "key")):
+    for once in sorted(_space_records(view, ONCE), key=attrgetter("scope_id", "key")):
         if once.scope_id in runs and once.state in (DONE, FAILED):
             end = {"error": once.last_error} if once.state == FAILED else {"result": Raw(once.result or b"null")}
             work = {} if once.fingerprint is msgspec.UNSET else {"fingerprint": once.fingerprint}
             yield {"type": "once", "scopeId": once.scope_id, "key": once.key, "state": once.state, **work, **end}
-    kept = [message for message in _own(view, MESSAGES) if message.scope_id in runs]
+    kept = [message for message in _space_records(view, MESSAGES) if message.scope_id in runs]
     kept.sort(key=attrgetter("number"))
     yield from _messages(view, kept, lambda state: state in TASK_FINAL_STATES or state == DEAD)
     yield from mailbox_settings
     yield from _messages(view, kept, lambda state: state in UNSETTLED)
-    for timer in sorted(_own(view, TIMERS), key=attrgetter("id")):
+    for timer in sorted(_space_records(view, TIMERS), key=attrgetter("id")):
         shown = _plain(timer_view(view, timer))
         if timer.scope_id in runs and shown["state"] in (ARMED, FIRED):
             exported = ("id", "scopeId", "name", "fireAt", "everySeconds", "cron", "timeZone", "missed")
@@ -207,7 +207,7 @@ def _messages(view: View, messages: list[Message], wanted: Callable[[str], bool]
         yield line
 
 
-def _own(view: View, table: Table[Any]) -> Iterator[Any]:
+def _space_records(view: View, table: Table[Any]) -> Iterator[Any]:
     return (record for record in view.rows(table).all() if record.space == view.space)
 
 

@@ -20,7 +20,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from runstate_api.cli.client.http import Calls, RefusedByCluster, new_key, operator_call
+from runstate_api.cli.client.http import ApiResponseError, RetryingClient, new_key, operator_call
 from runstate_api.cli.client.settings import Connection
 from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.spaces.exporter import FORMAT
@@ -29,7 +29,7 @@ from runstate_statemachine.primitives.budgets import amounts
 TYPES = {"scope.created": "run", "timer.created": "timer"}  # event type -> line type
 
 
-class Unnoted:
+class UnrecordedObjects:
     """Finds the runs and timers that an interrupted import created but did not record in the progress file.
 
     Most objects can be found again by name or key. Runs and timers may have neither, and idempotency keys expire after
@@ -40,9 +40,9 @@ class Unnoted:
         own_run: The name of the importer's own run, which is ignored.
     """
 
-    def __init__(self, calls: Calls, ids: dict[str, str | None], own_run: str) -> None:
+    def __init__(self, calls: RetryingClient, ids: dict[str, str | None], own_run: str) -> None:
         self._ids = ids
-        self._made: list[tuple[str, str]] = []  # (line type, ID), oldest first
+        self._created: list[tuple[str, str]] = []  # (line type, ID), oldest first
         recorded, path = set(ids.values()), f"/events?order=newest&limit=100&types={','.join(TYPES)}"
         cursor, more = "", True
         while more:
@@ -52,42 +52,42 @@ class Unnoted:
                 if id_ in recorded:
                     return
                 if event["payload"].get("name") != own_run:
-                    self._made.insert(0, (TYPES[event["type"]], id_))
+                    self._created.insert(0, (TYPES[event["type"]], id_))
             cursor, more = f"&cursor={page['nextCursor']}", page.get("more", False)
 
     def take(self, type_: str) -> str | None:
         """Return the ID already created for the next unnamed line of this type, or None."""
-        for made in self._made:
+        for made in self._created:
             if made[0] == type_ and made[1] not in self._ids.values():
-                self._made.remove(made)
+                self._created.remove(made)
                 return made[1]
         return None
 
 
 LEASE_SECONDS = 5  # a resumed import waits up to this long for the interrupted one's lease to expire
-AGAIN_SECONDS = 0.2
-WAITED_SECONDS = 60.0
+POLL_INTERVAL_SECONDS = 0.2
+POLL_TIMEOUT_SECONDS = 60.0
 HOLDER = {"holder": "import", "holderSession": "import", "leaseSeconds": LEASE_SECONDS}
 FINISHED = ("SUCCEEDED", "FAILED", "CANCELLED", "EXPIRED")
 ATTEMPTS = 1000  # maxAttempts until a queue's settings are imported; an interruption can use up an attempt
 RUN = "import-of-a-space"
 
-TOO_LATE = ("DEADLINE_EXCEEDED", "SCOPE_CANCELLED")
+DEADLINE_CODES = ("DEADLINE_EXCEEDED", "SCOPE_CANCELLED")
 
 Line = dict[str, Any]
 
 
-class TooLateError(Exception):
+class DeadlinePassedError(Exception):
     """The deadline of a line's object, or of its run, has passed."""
 
 
-class Maker:
+class LineImporter:
     """Creates the object for each line. `ids` maps old IDs to new ones, or to None for skipped objects."""
 
-    def __init__(self, calls: Calls, ids: dict[str, str | None]) -> None:
+    def __init__(self, calls: RetryingClient, ids: dict[str, str | None]) -> None:
         self._call = calls.call
         self._ids = ids
-        self._unnoted = Unnoted(calls, ids, RUN)
+        self._unrecorded = UnrecordedObjects(calls, ids, RUN)
         self.types: dict[str, Callable[[Line], str | None]] = {
             "quota": lambda line: self._create("/allowances", line),
             "pool": lambda line: self._create("/permits", line),
@@ -102,7 +102,7 @@ class Maker:
             "timer": self._timer,
         }
 
-    def make(self, line: Line) -> str | None:
+    def create(self, line: Line) -> str | None:
         """Create the line's object and return its new ID, if it has one.
 
         Raises:
@@ -112,12 +112,12 @@ class Maker:
         """
         moved = {name: self._ids[line[name]] for name in ("scopeId", "parentId", "mailboxId") if name in line}
         if None in moved.values():
-            raise TooLateError
+            raise DeadlinePassedError
         try:
             return self.types[line["type"]](line | moved)
-        except RefusedByCluster as error:
-            if error.code in TOO_LATE:
-                raise TooLateError from None
+        except ApiResponseError as error:
+            if error.code in DEADLINE_CODES:
+                raise DeadlinePassedError from None
             raise
 
     def _create(self, path: str, line: Line, **changes: object) -> str:
@@ -141,7 +141,7 @@ class Maker:
         """Return the ID of the importer's run for budget reservations. A resumed import gets the same run."""
         return str(self._call("PUT", f"/runs/{RUN}", {})["id"])
 
-    def end(self) -> None:
+    def finish(self) -> None:
         """Complete the importer's own run after the last line."""
         self._call("POST", f"/scopes/{self._own_run()}/complete", {})
 
@@ -149,12 +149,12 @@ class Maker:
         if line["shared"]:
             body = {"deadline": line["deadline"]} if "deadline" in line else {}
             return str(self._call("PUT", f"/runs/{quote(line['name'], safe='')}", body)["id"])
-        return self._unnoted.take("run") or self._create("/scopes", line, shared=None)
+        return self._unrecorded.take("run") or self._create("/scopes", line, shared=None)
 
     def _once(self, line: Line) -> None:
         key = {"scopeId": line["scopeId"], "key": line["key"]}
-        acquire = key | HOLDER | _given(line, "fingerprint")
-        held = _until(lambda: _unless_held(self._call("POST", "/once/acquire", acquire)))
+        acquire = key | HOLDER | _pick(line, "fingerprint")
+        held = _poll(lambda: _unless_held(self._call("POST", "/once/acquire", acquire)))
         if held["state"] == "ACQUIRED":
             key["token"] = held["token"]
             if line["state"] == "DONE":
@@ -165,9 +165,9 @@ class Maker:
     # ------------------------------------------------------------------ tasks and messages
 
     def _task(self, line: Line) -> str:
-        submit = _given(line, "scopeId", "mailboxId", "taskKey", "priority")
+        submit = _pick(line, "scopeId", "mailboxId", "taskKey", "priority")
         if line["state"] not in FINISHED:
-            submit |= _given(line, "deadline", "requirements", "workLimit") | {"input": line["payload"]} | _delay(line)
+            submit |= _pick(line, "deadline", "requirements", "workLimit") | {"input": line["payload"]} | _delay(line)
             return str(self._call("POST", "/tasks", submit)["taskId"])
         task = self._call("POST", "/tasks", submit | {"requirements": {}})
         id_ = str(task["taskId"])
@@ -176,22 +176,22 @@ class Maker:
         if line["state"] in ("CANCELLED", "EXPIRED"):
             self._call("POST", f"/tasks/{id_}/cancel", {"reason": f"{line['state'].lower()} before the import"})
             return id_
-        take = _given(line, "scopeId", "mailboxId") | HOLDER | {"includeDescendants": False}
-        taken = _until(lambda: self._call("POST", "/tasks/admit", take))
+        take = _pick(line, "scopeId", "mailboxId") | HOLDER | {"includeDescendants": False}
+        taken = _poll(lambda: self._call("POST", "/tasks/admit", take))
         self._settle(taken["messageId"], taken["token"], line)
         return id_
 
     def _message(self, line: Line) -> str:
         path = f"/mailboxes/{line['mailboxId']}"
-        send = _given(line, "scopeId", "payload", "priority") | {"workKey": line.get("workKey", f"import:{line['id']}")}
+        send = _pick(line, "scopeId", "payload", "priority") | {"workKey": line.get("workKey", f"import:{line['id']}")}
         if line["state"] != "DEAD":
             return str(
-                self._call("POST", f"{path}/messages", send | _given(line, "deadline") | _delay(line))["messageId"]
+                self._call("POST", f"{path}/messages", send | _pick(line, "deadline") | _delay(line))["messageId"]
             )
         sent = self._call("POST", f"{path}/messages", send)
         if sent["state"] != "DEAD":
-            take = _given(line, "scopeId") | HOLDER | {"includeDescendants": False}
-            taken = _until(lambda: self._call("POST", f"{path}/recv", take))
+            take = _pick(line, "scopeId") | HOLDER | {"includeDescendants": False}
+            taken = _poll(lambda: self._call("POST", f"{path}/recv", take))
             self._settle(taken["message"]["id"], taken["token"], line)
         return str(sent["messageId"])
 
@@ -209,12 +209,12 @@ class Maker:
         self._call("PATCH", f"/mailboxes/{line['mailboxId']}", _fields(line, "mailboxId"))
 
     def _timer(self, line: Line) -> str:
-        timer = _given(line, "scopeId", "everySeconds", "cron", "timeZone", "missed")
+        timer = _pick(line, "scopeId", "everySeconds", "cron", "timeZone", "missed")
         if "cron" not in timer:
             timer["at"] = line["fireAt"]
         if "name" in line:
             return str(self._call("PUT", f"/timers/by-name/{quote(line['name'], safe='')}", timer)["id"])
-        return self._unnoted.take("timer") or str(self._call("POST", "/timers", timer, line)["id"])
+        return self._unrecorded.take("timer") or str(self._call("POST", "/timers", timer, line)["id"])
 
 
 def _spent(budget: Line) -> int:
@@ -228,7 +228,7 @@ def _fields(line: Line, *others: str) -> Line:
     return {name: value for name, value in line.items() if name not in ("type", *others) and value is not None}
 
 
-def _given(line: Line, *names: str) -> Line:
+def _pick(line: Line, *names: str) -> Line:
     return {name: line[name] for name in names if name in line}
 
 
@@ -243,13 +243,13 @@ def _unless_held(response: Line) -> Line:
     return {} if response["state"] == "HELD" else response
 
 
-def _until(attempt: Callable[[], Line]) -> Line:
+def _poll(attempt: Callable[[], Line]) -> Line:
     """Retry until the response is not empty. An interrupted import may still hold the lease for a few seconds."""
-    deadline = time.monotonic() + WAITED_SECONDS
+    deadline = time.monotonic() + POLL_TIMEOUT_SECONDS
     while not (response := attempt()):
         if time.monotonic() > deadline:
             raise TimeoutError("timed out replaying finished work; check that no other client is using the space")
-        time.sleep(AGAIN_SECONDS)
+        time.sleep(POLL_INTERVAL_SECONDS)
     return response
 
 
@@ -269,7 +269,7 @@ class Importer:
         self._progress = file.with_name(file.name + ".progress")
         self._name = name
         self._ids: dict[str, str | None] = {}
-        self.too_late = 0
+        self.skipped = 0
 
     def run(self) -> str:
         """Import the remaining lines and return the space's ID. After a CommandError, it is safe to run again."""
@@ -288,33 +288,33 @@ class Importer:
                 fcntl.flock(progress, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 raise CommandError(f"{self._file} is being imported by another process") from None
-            return self._go_on(lines, head, progress)
+            return self._import_remaining(lines, head, progress)
 
-    def _go_on(self, lines: Iterator[tuple[int, Line]], head: Line, progress: TextIO) -> str:
+    def _import_remaining(self, lines: Iterator[tuple[int, Line]], head: Line, progress: TextIO) -> str:
         space, done = self._begin(head, progress)
         keys = f"/admin/v1/spaces/{space}/keys"
         key = new_key(self._connection, keys, {"name": "import", "permissions": PERMISSIONS})
-        calls = Calls(self._connection.endpoints, key["key"], f"/v1/spaces/{space}")
+        calls = RetryingClient(self._connection.endpoints, key["key"], f"/v1/spaces/{space}")
         try:
-            maker = Maker(calls, self._ids)
+            maker = LineImporter(calls, self._ids)
             for number, line in lines:
                 if number > done:
                     self._import(maker, number, line, progress)
-            maker.end()
+            maker.finish()
         finally:
             calls.close()
             operator_call(self._connection, "DELETE", f"{keys}/{key['id']}")
         return space
 
-    def _import(self, maker: Maker, number: int, line: Line, progress: TextIO) -> None:
+    def _import(self, maker: LineImporter, number: int, line: Line, progress: TextIO) -> None:
         made = None
         if line.get("type") not in maker.types:
             raise CommandError(f"failed to import line {number}: unknown type {line.get('type')!r}")
         try:
-            made = maker.make(line)
-        except TooLateError:
-            self.too_late += 1
-        except RefusedByCluster as error:
+            made = maker.create(line)
+        except DeadlinePassedError:
+            self.skipped += 1
+        except ApiResponseError as error:
             raise CommandError(f"failed to import line {number}: {error}") from None
         except (KeyError, TypeError, ValueError) as error:
             raise CommandError(

@@ -136,7 +136,7 @@ def _look_up(view: View, request: DeclareBarrier) -> BarrierView | None:
 @operation(
     "barriers.declare",
     "PUT /barriers/by-name/{name}",
-    repeatable=True,
+    idempotent=True,
     lookup=_look_up,
     errors=(NOT_FOUND, CONFLICT, SCOPE_CANCELLED, DEADLINE_EXCEEDED),
     events=("barrier.created",),

@@ -117,7 +117,7 @@ def _look_up(view: View, request: DeclareBudget) -> BudgetSettings | None:
     "PUT /budgets/by-name/{name}",
     permissions=CONFIGURE,
     audited=True,
-    repeatable=True,
+    idempotent=True,
     lookup=_look_up,
     errors=(NOT_FOUND, CONFLICT, RESOURCE_EXHAUSTED),
     events=("budget.created",),

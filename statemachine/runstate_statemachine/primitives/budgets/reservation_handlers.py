@@ -160,7 +160,7 @@ def reserve(context: Context, request: Reserve) -> Reserved:
 @operation(
     "budgets.settle",
     "POST /budgets/{budgetId}/settle",
-    repeatable=True,
+    idempotent=True,
     urgent=True,
     errors=(NOT_FOUND, CONFLICT, IDEMPOTENCY_CONFLICT),
     events=("budget.settled", "budget.released", "budget.reset", "budget.soft-limit-reached"),
@@ -195,7 +195,7 @@ def settle(context: Context, request: Settle) -> Settled:
 @operation(
     "budgets.void",
     "POST /budgets/{budgetId}/void",
-    repeatable=True,
+    idempotent=True,
     urgent=True,
     errors=(NOT_FOUND, CONFLICT),
     events=("budget.voided", "budget.released", "budget.reset"),

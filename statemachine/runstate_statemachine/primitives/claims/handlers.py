@@ -173,7 +173,7 @@ def _join(context: Context, request: AcquireClaim, seconds: int) -> ClaimInLine:
 
 @operation(
     "claims.take",
-    repeatable=True,
+    idempotent=True,
     urgent=True,
     errors=ACQUIRE_ERRORS,
     events=(*ACQUIRE_EVENTS, "claim.released", "waiter.returned"),
@@ -354,7 +354,7 @@ class Claims(Response, frozen=True):
 @operation(
     "claims.renew",
     "POST /claims/{key}/renew",
-    repeatable=True,
+    idempotent=True,
     urgent=True,
     errors=(STALE_CLAIM, SCOPE_CANCELLED, DEADLINE_EXCEEDED, LEASE_RENEWALS_EXHAUSTED),
 )
@@ -373,7 +373,7 @@ def renew(context: Context, request: RenewClaim) -> ClaimRenewed:
 @operation(
     "claims.release",
     "POST /claims/{key}/release",
-    repeatable=True,
+    idempotent=True,
     urgent=True,
     errors=(STALE_CLAIM,),
     events=("claim.released", "claim.acquired"),

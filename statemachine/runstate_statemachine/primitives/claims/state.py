@@ -238,7 +238,7 @@ def _remove(context: Context, scope_id: str, budget: int) -> int:
 wait_queue.declare(
     WAIT_QUEUE_KIND,
     moved=_on_head_changed,
-    told=lambda _, queue_id: {"key": key_of(queue_id)},
+    describe=lambda _, queue_id: {"key": key_of(queue_id)},
     leased=True,
     check=waiter_probes.check,
 )

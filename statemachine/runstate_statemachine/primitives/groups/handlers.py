@@ -217,7 +217,7 @@ def _validate_threshold(request: CreateGroup) -> None:
 @operation(
     "groups.submit",
     "POST /task-groups/{groupId}/tasks",
-    repeatable=True,
+    idempotent=True,
     errors=(NOT_FOUND, CONFLICT, SCOPE_CANCELLED, DEADLINE_EXCEEDED, BACKLOG_FULL, RESOURCE_EXHAUSTED),
     events=(
         "task.submitted",
@@ -264,7 +264,7 @@ def submit(context: Context, request: SubmitToGroup) -> GroupSubmitted:
 @operation(
     "groups.join",
     "POST /task-groups/{groupId}/join-task",
-    repeatable=True,
+    idempotent=True,
     errors=(NOT_FOUND, CONFLICT, SCOPE_CANCELLED, DEADLINE_EXCEEDED),
     events=("group.joined", "group.sealed", *task_submission.ENDED_EVENTS),
 )
@@ -302,7 +302,7 @@ def _require_open(context: Context, group_id: str) -> Group:
 @operation(
     "groups.close",
     "POST /task-groups/{groupId}/close",
-    repeatable=True,
+    idempotent=True,
     urgent=True,
     errors=(NOT_FOUND,),
     events=("group.sealed", *GROUP_FINALIZED_EVENTS),
@@ -360,7 +360,7 @@ class VerdictRequest(Request, frozen=True):
 @operation(
     "groups.accept",
     "POST /task-groups/{groupId}/tasks/{taskId}/accept",
-    repeatable=True,
+    idempotent=True,
     urgent=True,
     errors=(NOT_FOUND, CONFLICT),
     events=("group.accepted", *task_submission.ENDED_EVENTS),
@@ -377,7 +377,7 @@ def accept(context: Context, request: VerdictRequest) -> GroupView:
 @operation(
     "groups.reject",
     "POST /task-groups/{groupId}/tasks/{taskId}/reject",
-    repeatable=True,
+    idempotent=True,
     urgent=True,
     errors=(NOT_FOUND, CONFLICT),
     events=task_submission.ENDED_EVENTS,

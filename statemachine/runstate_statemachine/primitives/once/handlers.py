@@ -197,7 +197,7 @@ def _not_acquired_response(context: Context, once: Once) -> OnceAcquired:
 @operation(
     "once.renew",
     "POST /once/renew",
-    repeatable=True,
+    idempotent=True,
     urgent=True,
     errors=(STALE_CLAIM, SCOPE_CANCELLED, DEADLINE_EXCEEDED, LEASE_RENEWALS_EXHAUSTED),
 )
@@ -214,7 +214,7 @@ def renew(context: Context, request: RenewOnce) -> OnceRenewed:
 @operation(
     "once.complete",
     "POST /once/complete",
-    repeatable=True,
+    idempotent=True,
     urgent=True,
     errors=(STALE_CLAIM,),
     events=("once.completed",),
@@ -233,7 +233,7 @@ def complete(context: Context, request: CompleteOnce) -> OnceDone:
 @operation(
     "once.fail",
     "POST /once/fail",
-    repeatable=True,
+    idempotent=True,
     urgent=True,
     errors=(STALE_CLAIM,),
     events=("once.failed", "once.exhausted"),
@@ -256,7 +256,7 @@ def fail(context: Context, request: FailOnce) -> OnceTried:
     "once.release",
     "POST /once/release",
     since=2,
-    repeatable=True,
+    idempotent=True,
     urgent=True,
     errors=(STALE_CLAIM,),
     events=("once.released",),

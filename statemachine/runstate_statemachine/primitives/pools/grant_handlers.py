@@ -192,7 +192,7 @@ def _fits(view: View, pool: Pool, waiter: Waiter) -> bool:
 
 @operation(
     "permits.take",
-    repeatable=True,
+    idempotent=True,
     urgent=True,
     errors=ACQUIRE_ERRORS,
     events=("grant.acquired", "permit.waiter-signaled", "waiter.returned"),
@@ -305,7 +305,7 @@ class GrantReleased(Response, frozen=True):
 @operation(
     "grants.renew",
     "POST /grants/{grantId}/renew",
-    repeatable=True,
+    idempotent=True,
     urgent=True,
     errors=(STALE_CLAIM, SCOPE_CANCELLED, DEADLINE_EXCEEDED, LEASE_RENEWALS_EXHAUSTED),
 )
@@ -323,7 +323,7 @@ def renew(context: Context, request: RenewGrant) -> GrantRenewed:
 @operation(
     "grants.release",
     "POST /grants/{grantId}/release",
-    repeatable=True,
+    idempotent=True,
     urgent=True,
     errors=(STALE_CLAIM,),
     events=("grant.released", "permit.waiter-signaled"),

@@ -127,7 +127,7 @@ def _look_up(view: View, request: DeclarePool) -> PoolDeclared | None:
     "PUT /permits/by-name/{name}",
     permissions=CONFIGURE,
     audited=True,
-    repeatable=True,
+    idempotent=True,
     lookup=_look_up,
     errors=(NOT_FOUND, CONFLICT),
     events=("permit.created",),

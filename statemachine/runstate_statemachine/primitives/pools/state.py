@@ -299,7 +299,7 @@ wait_queue.declare(
     moved=signal_waiters,
     kept=True,
     check=waiter_probes.check,
-    told=lambda view, queue_id: {"permitId": queue_id, "name": view.rows(POOLS)[queue_id].name},
+    describe=lambda view, queue_id: {"permitId": queue_id, "name": view.rows(POOLS)[queue_id].name},
 )
 cleanup_hooks.register_run("grants", remove=_remove)
 cleanup_hooks.register_space("permits", cleanup_hooks.delete_step(POOLS, POOLS_IN_SPACE))

@@ -126,7 +126,7 @@ def get(view: View, request: GetWaiter) -> PermitWaiterView:
 @operation(
     "permit-waiters.cancel",
     "POST /permit-waiters/{waiterId}/cancel",
-    repeatable=True,
+    idempotent=True,
     urgent=True,
     errors=(NOT_FOUND,),
     events=("permit.waiter-signaled",),
@@ -141,7 +141,7 @@ def cancel(context: Context, request: CancelWaiter) -> PermitWaiterView:
 
 @operation(
     "permit-waiters.confirm",
-    repeatable=True,
+    idempotent=True,
     urgent=True,
     since=2,
     events=("permit.waiter-signaled", "waiter.returned"),

@@ -131,7 +131,7 @@ def requeue(context: Context, request: DeadLetterRequest) -> DeadMessageState:
     "messages.discard",
     "POST /messages/{messageId}/discard",
     audited=True,
-    repeatable=True,
+    idempotent=True,
     urgent=True,
     errors=(NOT_FOUND, CONFLICT),
     events=("message.lapsed", "message.dead", "message.discarded"),

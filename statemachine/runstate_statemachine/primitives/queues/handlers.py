@@ -176,7 +176,7 @@ def _lookup_declared(view: View, request: DeclareQueue) -> MailboxSettings | Non
     "PUT /mailboxes/by-name/{name}",
     permissions=CONFIGURE,
     audited=True,
-    repeatable=True,
+    idempotent=True,
     lookup=_lookup_declared,
     errors=(CONFLICT, NOT_FOUND),
     events=("mailbox.created", "mailbox.changed"),

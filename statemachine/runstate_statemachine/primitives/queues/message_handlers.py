@@ -236,7 +236,7 @@ def send(context: Context, request: SendMessage) -> MessageSent:
 @operation(
     "messages.complete",
     "POST /messages/{messageId}/complete",
-    repeatable=True,
+    idempotent=True,
     urgent=True,
     errors=(STALE_CLAIM,),
     events=("message.completed", "task.succeeded", *RELEASE_EVENTS, *TASK_END_GROUP_EVENTS),
@@ -259,7 +259,7 @@ def complete(context: Context, request: CompleteMessage) -> MessageSettled:
 @operation(
     "messages.nack",
     "POST /messages/{messageId}/nack",
-    repeatable=True,
+    idempotent=True,
     urgent=True,
     errors=(STALE_CLAIM,),
     events=(
@@ -299,7 +299,7 @@ def nack(context: Context, request: NackMessage) -> MessageSettled:
 @operation(
     "messages.renew",
     "POST /messages/{messageId}/renew",
-    repeatable=True,
+    idempotent=True,
     urgent=True,
     errors=(STALE_CLAIM, SCOPE_CANCELLED, DEADLINE_EXCEEDED, LEASE_RENEWALS_EXHAUSTED),
 )

@@ -107,7 +107,7 @@ ROLLBACK_EVENTS = (
 @operation(
     "messages.take-back",
     "POST /messages/{messageId}/take-back",
-    repeatable=True,
+    idempotent=True,
     urgent=True,
     errors=(STALE_CLAIM,),
     events=ROLLBACK_EVENTS,
@@ -123,7 +123,7 @@ def roll_back(context: Context, request: RollBackDelivery) -> TakenBack:
     return TakenBack(request.message_id)
 
 
-@operation("messages.withdraw", "POST /messages/withdraw", repeatable=True, urgent=True, events=ROLLBACK_EVENTS)
+@operation("messages.withdraw", "POST /messages/withdraw", idempotent=True, urgent=True, events=ROLLBACK_EVENTS)
 def withdraw(context: Context, request: Withdraw) -> Withdrawn:
     """Withdraw a receive or admit request whose response the client will not read.
 

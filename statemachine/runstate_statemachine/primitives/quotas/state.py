@@ -282,6 +282,6 @@ wait_queue.declare(
     WAIT_QUEUE_KIND,
     moved=_on_head_changed,
     kept=True,
-    told=lambda view, queue_id: {"allowanceId": queue_id, "name": view.rows(QUOTAS)[queue_id].name},
+    describe=lambda view, queue_id: {"allowanceId": queue_id, "name": view.rows(QUOTAS)[queue_id].name},
 )
 cleanup_hooks.register_space("allowances", remove=cleanup_hooks.delete_step(QUOTAS, IN_SPACE))

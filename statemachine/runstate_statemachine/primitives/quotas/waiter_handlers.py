@@ -131,7 +131,7 @@ def _look_up(view: View, request: AwaitAllowance) -> AllowanceWaiterView | None:
     return None if found.state == wait_queue.WAITING and not request.leave else found
 
 
-@operation("allowances.await", repeatable=True, urgent=True, lookup=_look_up, errors=(NOT_FOUND,))
+@operation("allowances.await", idempotent=True, urgent=True, lookup=_look_up, errors=(NOT_FOUND,))
 def await_turn(context: Context, request: AwaitAllowance) -> AllowanceWaiterView | AllowanceInLine:
     """Report that a waiter is still waiting. Once it has an outcome, the lookup responds instead.
 
@@ -145,7 +145,7 @@ def await_turn(context: Context, request: AwaitAllowance) -> AllowanceWaiterView
     "allowances.cancel-waiter",
     "POST /allowance-waiters/{waiterId}/cancel",
     permissions=frozenset({Permission.WORK, Permission.RESOURCE_CONFIG}),
-    repeatable=True,
+    idempotent=True,
     urgent=True,
     errors=(NOT_FOUND,),
 )

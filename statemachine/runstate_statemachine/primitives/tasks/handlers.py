@@ -125,7 +125,7 @@ class Tasks(Response, frozen=True):
 @operation(
     "tasks.submit",
     "POST /tasks",
-    repeatable=True,
+    idempotent=True,
     errors=(NOT_FOUND, CONFLICT, SCOPE_CANCELLED, DEADLINE_EXCEEDED, BACKLOG_FULL, RESOURCE_EXHAUSTED),
     events=("task.submitted", "task.subscribed", *backlog.SWEPT_EVENTS),
     later_fields=LATER_FIELDS,
@@ -168,7 +168,7 @@ def submit(context: Context, request: SubmitTask) -> TaskSubmitted:
 @operation(
     "tasks.cancel",
     "POST /tasks/{taskId}/cancel",
-    repeatable=True,
+    idempotent=True,
     urgent=True,
     errors=(NOT_FOUND,),
     events=task_submission.ENDED_EVENTS,
@@ -192,7 +192,7 @@ def cancel(context: Context, request: CancelTask) -> TaskView:
 @operation(
     "tasks.join",
     "POST /tasks/{taskId}/join",
-    repeatable=True,
+    idempotent=True,
     errors=(NOT_FOUND, SCOPE_CANCELLED, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED),
     events=("task.subscribed",),
 )
@@ -212,7 +212,7 @@ def join(context: Context, request: JoinTask) -> TaskView:
 @operation(
     "tasks.detach",
     "POST /tasks/{taskId}/detach",
-    repeatable=True,
+    idempotent=True,
     urgent=True,
     errors=(NOT_FOUND,),
     events=("task.unsubscribed",),

@@ -162,7 +162,7 @@ ERRORS = (NOT_FOUND, SCOPE_CANCELLED, DEADLINE_EXCEEDED)
 EVENTS = ("timer.created", "timer.fired")
 
 
-@operation("timers.create", "POST /timers", errors=ERRORS, events=EVENTS, front_fields=("first_ms",))
+@operation("timers.create", "POST /timers", errors=ERRORS, events=EVENTS, server_fields=("first_ms",))
 def create(context: Context, request: CreateTimer) -> TimerView:
     """Create an unnamed timer in a run.
 
@@ -202,11 +202,11 @@ def _require_same(timer: Timer, asked: Recurrence | None) -> None:
 @operation(
     "timers.declare",
     "PUT /timers/by-name/{name}",
-    repeatable=True,
+    idempotent=True,
     lookup=_look_up,
     errors=(*ERRORS, CONFLICT),
     events=EVENTS,
-    front_fields=("first_ms",),
+    server_fields=("first_ms",),
 )
 def declare(context: Context, request: DeclareTimer) -> TimerView:
     """Get a timer of a run by name, or create it.
@@ -281,7 +281,7 @@ class GetTimer(Request, frozen=True):
 @operation(
     "timers.ack",
     "POST /timers/{timerId}/ack",
-    repeatable=True,
+    idempotent=True,
     urgent=True,
     errors=(NOT_FOUND, CONFLICT),
     events=("timer.acked",),
@@ -307,7 +307,7 @@ def ack(context: Context, request: AckTimer) -> TimerView:
 @operation(
     "timers.cancel",
     "POST /timers/{timerId}/cancel",
-    repeatable=True,
+    idempotent=True,
     urgent=True,
     errors=(NOT_FOUND,),
     events=("timer.cancelled",),

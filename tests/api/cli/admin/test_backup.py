@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from chaos.harness.builds import tree_environ
-from chaos.harness.cli import reach, run
+from chaos.harness.cli import operator_flags, run
 from chaos.harness.cluster import Cluster
 
 pytestmark = pytest.mark.slow
@@ -22,7 +22,7 @@ UNCACHED = f"{sys.executable} -B"  # what it compiled would be cut off, too, and
 
 def test_a_backup_can_be_checked_anywhere(shared_cluster: Cluster, tmp_path: Path) -> None:
     space = shared_cluster.space("to be kept")
-    shown = run(tmp_path, "backup", "b", "--json", *reach(shared_cluster))
+    shown = run(tmp_path, "backup", "b", "--json", *operator_flags(shared_cluster))
     assert (shown.status, shown.err) == (0, "")
     assert [path.name for path in tmp_path.iterdir()] == ["b"]
     said = json.loads(shown.out)
@@ -36,7 +36,7 @@ def test_a_backup_can_be_checked_anywhere(shared_cluster: Cluster, tmp_path: Pat
 def test_it_goes_through_a_pipe(shared_cluster: Cluster, tmp_path: Path) -> None:
     command = [sys.executable, "-m", "runstate_api.cli"]
     with subprocess.Popen(
-        [*command, "backup", "-", *reach(shared_cluster)],
+        [*command, "backup", "-", *operator_flags(shared_cluster)],
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         env=tree_environ(),
@@ -50,10 +50,10 @@ def test_it_goes_through_a_pipe(shared_cluster: Cluster, tmp_path: Path) -> None
 
 
 def test_what_cannot_be_written_leaves_what_was_there(shared_cluster: Cluster, tmp_path: Path) -> None:
-    shown = run(tmp_path, "backup", "no/such/b", *reach(shared_cluster))
+    shown = run(tmp_path, "backup", "no/such/b", *operator_flags(shared_cluster))
     assert (shown.status, shown.err) == (70, "runstate: failed to write no/such/b: No such file or directory\n")
     (tmp_path / "b").write_text("yesterday's")
-    limited = f"ulimit -f 1; exec {UNCACHED} -m runstate_api.cli backup b {' '.join(reach(shared_cluster))}"
+    limited = f"ulimit -f 1; exec {UNCACHED} -m runstate_api.cli backup b {' '.join(operator_flags(shared_cluster))}"
     ran = subprocess.run(["bash", "-c", limited], cwd=tmp_path, capture_output=True, text=True, env=tree_environ())
     assert (ran.returncode, ran.stderr) == (70, "runstate: failed to write b: File too large\n")
     assert [(path.name, path.read_text()) for path in tmp_path.iterdir()] == [("b", "yesterday's")]
@@ -68,9 +68,7 @@ def test_what_cannot_be_written_leaves_what_was_there(shared_cluster: Cluster, t
 )
 def test_no_room_is_one_line(shared_cluster: Cluster, tmp_path: Path, command: str, said: str) -> None:
     program, *others = command.partition(" >")
-    limited = (
-        f"ulimit -f 1; exec {UNCACHED} -m runstate_api.cli {program} {' '.join(reach(shared_cluster))}{''.join(others)}"
-    )
+    limited = f"ulimit -f 1; exec {UNCACHED} -m runstate_api.cli {program} {' '.join(operator_flags(shared_cluster))}{''.join(others)}"
     ran = subprocess.run(["bash", "-c", limited], cwd=tmp_path, capture_output=True, text=True, env=tree_environ())
     assert ran.returncode != 0
     assert ran.stderr.splitlines()[0].endswith(said), ran
@@ -95,16 +93,16 @@ def test_what_is_no_backup_is_one_line(file: str, tmp_path: Path) -> None:
 def test_a_space_is_moved_by_a_file(shared_cluster: Cluster, tmp_path: Path) -> None:
     space = shared_cluster.space("moved")
     run_id = space.do(shared_cluster.nodes[0], "PUT", "/runs/kept")["id"]
-    assert run(tmp_path, "backup", "b", *reach(shared_cluster)).status == 0
+    assert run(tmp_path, "backup", "b", *operator_flags(shared_cluster)).status == 0
     for source in ([], ["--backup", "b"]):
-        shown = run(tmp_path, "space", "export", space.id, "-", *(source or reach(shared_cluster)))
+        shown = run(tmp_path, "space", "export", space.id, "-", *(source or operator_flags(shared_cluster)))
         assert shown.status == 0, shown
         assert [json.loads(line)["id"] for line in shown.out.splitlines()] == [space.id, run_id]
     (tmp_path / "s.jsonl").write_text(shown.out)
-    shown = run(tmp_path, "space", "import", "s.jsonl", "--name", "new", *reach(shared_cluster))
+    shown = run(tmp_path, "space", "import", "s.jsonl", "--name", "new", *operator_flags(shared_cluster))
     assert (shown.status, shown.err) == (0, "")
     assert [shown.out.strip(), "new"] in [
-        row.split()[:2] for row in run(tmp_path, "space", "list", *reach(shared_cluster)).out.splitlines()
+        row.split()[:2] for row in run(tmp_path, "space", "list", *operator_flags(shared_cluster)).out.splitlines()
     ]
     shown = run(tmp_path, "space", "export", "spc_1", "s", "--backup", "b")
     assert (shown.status, shown.err[:44]) == (64, "runstate: space 'spc_1' not found; available")
@@ -114,7 +112,7 @@ def test_only_a_file_is_replaced_and_a_link_stays(shared_cluster: Cluster, tmp_p
     os.mkfifo(tmp_path / "pipe")
     (tmp_path / "latest").symlink_to("b")
     for name, status in (("pipe", 64), ("latest", 0), ("b/c", 70)):
-        shown = run(tmp_path, "backup", name, *reach(shared_cluster))
+        shown = run(tmp_path, "backup", name, *operator_flags(shared_cluster))
         assert (shown.status, len(shown.err.splitlines())) == (status, int(status > 0)), shown
     assert (tmp_path / "pipe").is_fifo()
     assert (tmp_path / "latest").is_symlink()

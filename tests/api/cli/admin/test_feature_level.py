@@ -5,34 +5,34 @@ from pathlib import Path
 
 import pytest
 
-from chaos.harness.cli import reach, run
+from chaos.harness.cli import operator_flags, run
 from chaos.harness.cluster import Cluster
-from runstate_api.cli.admin.feature_level import upgrade_of
+from runstate_api.cli.admin.feature_level import describe_upgrade
 
 pytestmark = pytest.mark.slow
 
 
 def test_it_tells_what_is_used_and_what_the_nodes_know(shared_cluster: Cluster, tmp_path: Path) -> None:
-    shown = run(tmp_path, "cluster", "feature-level", *reach(shared_cluster))
+    shown = run(tmp_path, "cluster", "feature-level", *operator_flags(shared_cluster))
     assert (shown.status, shown.err) == (0, "")
     first, *nodes = shown.out.splitlines()
     assert first == "the cluster uses feature level 2"
     assert [line.partition(":")[0] for line in nodes] == ["n1", "n2", "n3"]
     assert all(line.endswith("supports levels up to 2") for line in nodes)
-    shown = run(tmp_path, "cluster", "feature-level", "--json", *reach(shared_cluster))
+    shown = run(tmp_path, "cluster", "feature-level", "--json", *operator_flags(shared_cluster))
     assert json.loads(shown.out) == {"featureLevel": 2, "known": {"n1": 2, "n2": 2, "n3": 2}}
 
 
 def test_a_level_that_no_release_here_knows_is_refused(shared_cluster: Cluster, tmp_path: Path) -> None:
-    shown = run(tmp_path, "cluster", "feature-level", "2", *reach(shared_cluster))
+    shown = run(tmp_path, "cluster", "feature-level", "2", *operator_flags(shared_cluster))
     assert (shown.status, shown.out) == (0, "the cluster uses feature level 2\n")
-    shown = run(tmp_path, "cluster", "feature-level", "3", *reach(shared_cluster))
+    shown = run(tmp_path, "cluster", "feature-level", "3", *operator_flags(shared_cluster))
     assert shown.status != 0
-    assert "not all releases know feature level 3: n1 up to 2, n2 up to 2, n3 up to 2" in shown.err
+    assert "not all nodes support feature level 3: n1 up to 2, n2 up to 2, n3 up to 2" in shown.err
 
 
 def test_status_is_there_as_well(shared_cluster: Cluster, tmp_path: Path) -> None:
-    shown = run(tmp_path, "cluster", "status", *reach(shared_cluster))
+    shown = run(tmp_path, "cluster", "status", *operator_flags(shared_cluster))
     assert (shown.status, shown.err) == (0, "")
     assert "ADDRESS" in shown.out
 
@@ -53,6 +53,6 @@ def test_an_upgrade_is_told_until_it_is_over(builds: list[tuple[int | None, str 
         {"id": f"n{place}", "featureLevel": level, "release": release}
         for place, (level, release) in enumerate(builds, start=1)
     ]
-    told = upgrade_of({"featureLevel": 1, "members": members})
+    told = describe_upgrade({"featureLevel": 1, "members": members})
     assert told.startswith(said)
     assert bool(told) == bool(said)

@@ -5,14 +5,14 @@ from pathlib import Path
 
 import pytest
 
-from chaos.harness.cli import reach, run
+from chaos.harness.cli import operator_flags, run
 from chaos.harness.cluster import Cluster
 
 pytestmark = pytest.mark.slow
 
 
 def test_a_team_gets_a_plan_and_sees_what_it_uses(shared_cluster: Cluster, tmp_path: Path) -> None:
-    operator = reach(shared_cluster)
+    operator = operator_flags(shared_cluster)
     made = run(tmp_path, "org", "create", "acme", "--operations", "1000", "--agents", "10", *operator)
     assert (made.status, made.err) == (0, "")
     organization = made.out.strip()
@@ -34,7 +34,7 @@ def test_a_team_gets_a_plan_and_sees_what_it_uses(shared_cluster: Cluster, tmp_p
 
 
 def test_spaces_and_organizations_are_suspended_and_resumed(shared_cluster: Cluster, tmp_path: Path) -> None:
-    operator = reach(shared_cluster)
+    operator = operator_flags(shared_cluster)
     organization = run(tmp_path, "org", "create", "late payers", *operator).out.strip()
     space = shared_cluster.space(organization=organization)
     for what, id_ in (("org", organization), ("space", space.id)):
@@ -50,13 +50,13 @@ def test_spaces_and_organizations_are_suspended_and_resumed(shared_cluster: Clus
         (("create", "x", "--agents", "few"), 64, "invalid"),
         (("create", "x", "--agents", "-1"), 70, "agentsAtOnce"),
         (("change", "org_default"), 64, "nothing to change"),
-        (("change", "org_unheard", "--agents", "1"), 70, "there is no organization 'org_unheard'"),
+        (("change", "org_unheard", "--agents", "1"), 70, "organization 'org_unheard' not found"),
         (("suspend", "../spaces"), 70, "VALIDATION_FAILED"),
     ],
 )
 def test_what_does_not_fit_is_said(
     shared_cluster: Cluster, tmp_path: Path, arguments: tuple[str, ...], status: int, said: str
 ) -> None:
-    refused = run(tmp_path, "org", *arguments, *reach(shared_cluster))
+    refused = run(tmp_path, "org", *arguments, *operator_flags(shared_cluster))
     assert (refused.status, refused.out) == (status, "")
     assert said in refused.err

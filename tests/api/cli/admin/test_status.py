@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from chaos.harness.cli import reach, run
+from chaos.harness.cli import operator_flags, run
 from chaos.harness.cluster import Cluster
 from chaos.harness.ports import PortBlock
 from chaos.harness.waiting import eventually
@@ -38,7 +38,7 @@ def views_given(url: str) -> float:
 
 
 def test_all_is_well(shared_cluster: Cluster, tmp_path: Path) -> None:
-    shown = run(tmp_path, "status", *reach(shared_cluster))
+    shown = run(tmp_path, "status", *operator_flags(shared_cluster))
     assert (shown.status, shown.err) == (0, "")
     assert shown.out.split("\n")[0].split() == [
         "NODE",
@@ -112,12 +112,12 @@ def told(monkeypatch: pytest.MonkeyPatch, probes: list[Probe], view: Callable[[s
     by_endpoint = {probe.endpoint: probe for probe in probes}
     monkeypatch.setattr("runstate_api.cli.admin.status.probe", by_endpoint.__getitem__)
     monkeypatch.setattr("runstate_api.cli.admin.status.operator_call", lambda to, *_: {**same, **view(to.endpoints[0])})
-    monkeypatch.setattr("runstate_api.cli.admin.status.upgrade_of", lambda view: "")
+    monkeypatch.setattr("runstate_api.cli.admin.status.describe_upgrade", lambda view: "")
     monkeypatch.setenv("RUNSTATE_OPERATOR_KEY", "key")
 
 
 def ready(node: str, role: str) -> Probe:
-    return Probe(f"http://{node}", reachable=True, problem="", said={"node": node, "role": role, "term": 2})
+    return Probe(f"http://{node}", reachable=True, problem="", body={"node": node, "role": role, "term": 2})
 
 
 def test_the_last_backup_is_the_newest_of_any_node(
@@ -139,7 +139,7 @@ def test_a_node_that_the_leader_never_heard_has_no_lag(
         {"id": "n1", "url": "http://n1", "match": 100, "lag": 0},
         {"id": "n2", "url": None, "match": match, "lag": 100 - match},
     ]
-    down = Probe("http://n2", reachable=False, problem="connection refused", said={})
+    down = Probe("http://n2", reachable=False, problem="connection refused", body={})
     told(monkeypatch, [ready("n1", "leader"), down], lambda url: {"members": members})
     assert main(["status", "--endpoints", "http://n1,http://n2"]) == 1
     assert rows(capsys.readouterr().out)["http://n2"][:6] == ["n2", "-", "-", "-", "-", lag]
@@ -152,29 +152,29 @@ def test_a_wrong_clock_is_told(tmp_path: Path) -> None:
         cluster.start()
 
         def told() -> bool:
-            shown = run(tmp_path, "status", *reach(cluster))
+            shown = run(tmp_path, "status", *operator_flags(cluster))
             assert shown.status == 0
             return bool(re.search(f"{wrong.id}: clock is (3600.|3599.)[0-9] s behind the cluster's time", shown.out))
 
         eventually(told, within_seconds=15, what="the clock of one node is called wrong")
 
 
-def test_one_down_then_two(hurt_cluster: Cluster, tmp_path: Path) -> None:
-    victim, other = hurt_cluster.followers()
+def test_one_down_then_two(crashable_cluster: Cluster, tmp_path: Path) -> None:
+    victim, other = crashable_cluster.followers()
     victim.program.kill()
-    shown = run(tmp_path, "status", *reach(hurt_cluster))
+    shown = run(tmp_path, "status", *operator_flags(crashable_cluster))
     assert shown.status == 1
     row = rows(shown.out)[victim.url]
     assert (row[:5], row[8:]) == ([victim.id, "-", "-", "-", "-"], ["connection", "refused"])
     assert shown.out.endswith(f"degraded: {victim.id}\n")
 
     other.program.kill()
-    left = next(node for node in hurt_cluster.nodes if node.alive)
+    left = next(node for node in crashable_cluster.nodes if node.alive)
     eventually(lambda: left.readiness().get("leader") is None, within_seconds=10, what="the last one leads no more")
-    shown = run(tmp_path, "status", *reach(hurt_cluster))
+    shown = run(tmp_path, "status", *operator_flags(crashable_cluster))
     assert shown.status == 2
     assert rows(shown.out)[left.url][1] in ("follower", "candidate")
     assert shown.out.endswith("no leader: 0 of 3 nodes are ready; a quorum is required\n")
-    said = json.loads(run(tmp_path, "status", "--json", *reach(hurt_cluster)).out)
+    said = json.loads(run(tmp_path, "status", "--json", *operator_flags(crashable_cluster)).out)
     assert said["verdict"] == 2
-    assert {row["address"] for row in said["nodes"]} == set(hurt_cluster.urls)
+    assert {row["address"] for row in said["nodes"]} == set(crashable_cluster.urls)

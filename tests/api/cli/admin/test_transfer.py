@@ -3,17 +3,17 @@
 import json
 from pathlib import Path
 
-from chaos.harness.cli import reach, run
+from chaos.harness.cli import operator_flags, run
 from chaos.harness.cluster import Cluster
 
 
 def test_the_named_node_leads_or_the_furthest(shared_cluster: Cluster, tmp_path: Path) -> None:
     target = shared_cluster.followers()[0]
-    shown = run(tmp_path, "transfer", target.id, *reach(shared_cluster))
+    shown = run(tmp_path, "transfer", target.id, *operator_flags(shared_cluster))
     assert (shown.status, shown.err) == (0, "")
     assert shared_cluster.leader() is target
     assert shown.out == f"{target.id} is the leader in term {target.readiness()['term']}\n"
-    shown = run(tmp_path, "transfer", "--json", *reach(shared_cluster))
+    shown = run(tmp_path, "transfer", "--json", *operator_flags(shared_cluster))
     leader = shared_cluster.leader()
     assert leader is not target
     assert json.loads(shown.out) == {
@@ -24,6 +24,6 @@ def test_the_named_node_leads_or_the_furthest(shared_cluster: Cluster, tmp_path:
 
 
 def test_an_unknown_node_is_named(shared_cluster: Cluster, tmp_path: Path) -> None:
-    shown = run(tmp_path, "transfer", "n9", *reach(shared_cluster))
+    shown = run(tmp_path, "transfer", "n9", *operator_flags(shared_cluster))
     assert shown.status != 0
-    assert "'n9' is no member; the members are n1, n2, n3" in shown.err
+    assert "'n9' is not a member; the members are n1, n2, n3" in shown.err

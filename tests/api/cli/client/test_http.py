@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from runstate_api.cli.client.http import Unreachable, new_key, operator_call, operator_list, request
+from runstate_api.cli.client.http import UnreachableError, new_key, operator_call, operator_list, request
 from runstate_api.cli.client.settings import Connection
 from runstate_api.cli.core.errors import CommandError
 
@@ -86,21 +86,21 @@ def test_an_empty_answer_is_an_empty_object(served: Served) -> None:
 
 
 def test_nobody_listens(nobody: str) -> None:
-    with pytest.raises(Unreachable, match=r"^connection refused$"):
+    with pytest.raises(UnreachableError, match=r"^connection refused$"):
         request(nobody, "GET", "/")
 
 
 def test_nobody_answers() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = f"http://127.0.0.1:{silent.getsockname()[1]}"
-        with pytest.raises(Unreachable, match=r"^no answer within 0\.2 s$"):
+        with pytest.raises(UnreachableError, match=r"^no answer within 0\.2 s$"):
             request(url, "GET", "/", timeout_seconds=0.2)
 
 
 @pytest.mark.parametrize("content", [b"<html>", b"[]", b'"text"', b"\xff"])
 def test_what_is_no_json_object_is_no_node(served: Served, content: bytes) -> None:
     served.content = content
-    with pytest.raises(Unreachable, match="is this a node of runstate"):
+    with pytest.raises(UnreachableError, match="is this a node of runstate"):
         request(served.url, "GET", "/")
 
 
@@ -158,7 +158,7 @@ def test_without_an_operator_key_nothing_is_sent(served: Served) -> None:
 
 
 def test_a_host_that_no_name_server_could_be_asked_for_gives_no_answer() -> None:
-    with pytest.raises(Unreachable):
+    with pytest.raises(UnreachableError):
         request("http://" + "a" * 70 + ".example", "GET", "/healthz")
 
 

@@ -4,7 +4,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from runstate_api.cli.core.durations import age, relative, span, with_relative_times
+from runstate_api.cli.core.durations import age, format_duration, relative, with_relative_times
 
 NOW = datetime(2030, 1, 1, 12, tzinfo=UTC)
 
@@ -23,7 +23,7 @@ NOW = datetime(2030, 1, 1, 12, tzinfo=UTC)
     ],
 )
 def test_the_largest_unit_of_which_there_are_two(seconds: float, shown: str) -> None:
-    assert span(seconds) == shown
+    assert format_duration(seconds) == shown
 
 
 def test_before_and_after_now() -> None:

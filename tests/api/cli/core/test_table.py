@@ -1,6 +1,6 @@
 """Plain text tables."""
 
-from runstate_api.cli.core.table import columns_of, shortened, table
+from runstate_api.cli.core.table import display_width, table, truncate
 
 
 def test_columns_are_as_wide_as_their_widest_cell() -> None:
@@ -28,13 +28,13 @@ def test_the_widest_of_the_columns_that_may_be_cut_gives_way() -> None:
 def test_the_last_column_is_cut_at_its_end_and_wide_characters_count_twice() -> None:
     shown = table(("KEY", "ERROR"), [("鍵" * 20, "no such file")], width=21, cut=("KEY", "ERROR"))
     assert shown.split("\n")[1] == "鍵鍵鍵…鍵  no such f…"
-    assert columns_of(shown.split("\n")[1]) <= 21
+    assert display_width(shown.split("\n")[1]) <= 21
 
 
 def test_wide_characters_take_two_columns_and_marks_none() -> None:
     shown = table(("A", "B"), [("鍵", "x"), ("e\N{COMBINING ACUTE ACCENT}", "y")]).split("\n")
     assert shown == ["A   B", "鍵  x", "e\N{COMBINING ACUTE ACCENT}   y"]
-    assert shortened("鍵鍵鍵", 4) == "鍵…"
+    assert truncate("鍵鍵鍵", 4) == "鍵…"
 
 
 def test_no_text_of_a_stranger_moves_the_cursor() -> None:

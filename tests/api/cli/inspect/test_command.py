@@ -115,7 +115,7 @@ def test_wal_damage_is_reported_after_the_readable_entries(wal, inspect, tmp_pat
     damage(tmp_path / "journal/log-2-4096")
     lines, err = inspect("wal", status=EXIT_FAILED)
     assert indexes(lines) == list(range(1, 9))
-    assert "log-2-4096 is damaged at offset 512" in err
+    assert "log-2-4096 is corrupt at offset 512" in err
 
 
 def test_an_entry_of_an_unknown_format_fails_after_the_others(wal, inspect):
@@ -140,7 +140,7 @@ def test_damaged_snapshot_pages_are_reported_without_keys(image, inspect, tmp_pa
     path = tmp_path / "image/image-1/data.mdb"
     overwrite(path, path.read_bytes().index(b"claims"), b"z")  # out of order
     _, err = inspect("snapshot", status=EXIT_FAILED)
-    assert f"{path} is damaged" in err
+    assert f"{path} is corrupt" in err
     assert "secret-key" not in err
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from runstate_api.cli.local import supervisor
-from runstate_api.cli.local.supervisor import Program, Supervisor, describe_exit, last_words
+from runstate_api.cli.local.supervisor import Program, Supervisor, describe_exit, last_log_line
 
 FOREVER = "import signal; print('up', flush=True); signal.pause()"
 STUBBORN = (
@@ -51,8 +51,8 @@ KILLED = "n1 died: SIGKILL (signal 9), sent by the out-of-memory killer or anoth
 
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(supervisor, "FIRST_PAUSE_SECONDS", 0.02)
-    monkeypatch.setattr(supervisor, "LONGEST_PAUSE_SECONDS", 0.08)
+    monkeypatch.setattr(supervisor, "INITIAL_BACKOFF_SECONDS", 0.02)
+    monkeypatch.setattr(supervisor, "MAX_BACKOFF_SECONDS", 0.08)
 
 
 def test_one_that_dies_is_started_again_with_growing_pauses_and_says_why(tmp_path: Path) -> None:
@@ -140,7 +140,7 @@ def test_one_that_does_not_stop_is_killed(tmp_path: Path) -> None:
 
 
 def test_a_stop_during_a_pause_ends_the_pause(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(supervisor, "FIRST_PAUSE_SECONDS", 3600.0)
+    monkeypatch.setattr(supervisor, "INITIAL_BACKOFF_SECONDS", 3600.0)
 
     async def run() -> None:
         reports = Reports()
@@ -177,11 +177,11 @@ def test_exit_statuses_in_words(status: int, said: str) -> None:
 
 def test_last_words(tmp_path: Path) -> None:
     path = tmp_path / "log"
-    assert last_words(path) == ""
+    assert last_log_line(path) == ""
     path.write_bytes(b"one\ntwo \xff\n  \n\n")
-    assert last_words(path) == "two \N{REPLACEMENT CHARACTER}"
-    assert last_words(path, path.stat().st_size) == ""
+    assert last_log_line(path) == "two \N{REPLACEMENT CHARACTER}"
+    assert last_log_line(path, path.stat().st_size) == ""
     path.write_bytes(b"x" * 50_000)
-    assert last_words(path) == "x" * 500
+    assert last_log_line(path) == "x" * 500
     path.write_text("T CRITICAL cluster.fatal: this node stops\nTraceback:\nKeyError\n")
-    assert last_words(path) == "T CRITICAL cluster.fatal: this node stops"
+    assert last_log_line(path) == "T CRITICAL cluster.fatal: this node stops"

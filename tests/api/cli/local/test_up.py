@@ -54,13 +54,13 @@ def test_a_second_one_and_one_of_another_size_are_refused(tmp_path: Path) -> Non
         command = [sys.executable, "-m", "runstate_api.cli", "up", "--nodes", "1", "--port", port]
         first = Program("up", command, tmp_path / "up.log", environ=tree_environ(), directory=tmp_path)
         try:
-            eventually(lambda: "Ctrl-C stops" in first.said(), within_seconds=40, what=first.last_words)
+            eventually(lambda: "Ctrl-C stops" in first.output(), within_seconds=40, what=first.log_tail)
             second = run(tmp_path, "up", "--nodes", "1", "--port", str(block.ports[4]))
             assert second.status == 70
             assert f"`runstate up` is already running in .runstate (process {first.pid})" in second.err
             assert run(tmp_path, "backup", "one").status == 0
             assert first.terminate() == 0
-            assert f"stopped; run `runstate up --nodes 1 --port {port}` to resume" in first.said()
+            assert f"stopped; run `runstate up --nodes 1 --port {port}` to resume" in first.output()
         finally:
             first.close()
         larger = run(tmp_path, "up", "--port", port)
@@ -73,8 +73,8 @@ def test_a_second_one_and_one_of_another_size_are_refused(tmp_path: Path) -> Non
             "up", [*command[:4], *restoring, "--port", port], tmp_path / "3", environ=tree_environ(), directory=tmp_path
         )
         try:
-            eventually(lambda: "Ctrl-C stops" in grown.said(), within_seconds=60, what=grown.last_words)
-            assert "runstate: restored as cluster " in grown.said()
+            eventually(lambda: "Ctrl-C stops" in grown.output(), within_seconds=60, what=grown.log_tail)
+            assert "runstate: restored as cluster " in grown.output()
             assert grown.terminate() == 0
         finally:
             grown.close()
@@ -94,8 +94,8 @@ def test_a_node_that_cannot_start_is_told_with_its_reason(tmp_path: Path) -> Non
         up = Program("up", command, tmp_path / "up.log", environ=tree_environ(), directory=tmp_path)
         try:
             died = "n1 died: exit status 64; last log line: data = "
-            eventually(lambda: died in up.said(), within_seconds=20, what=up.last_words)
-            assert "must be a directory; restarting in" in up.said()
+            eventually(lambda: died in up.output(), within_seconds=20, what=up.log_tail)
+            assert "must be a directory; restarting in" in up.output()
             assert up.terminate() == 0
         finally:
             up.close()

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from chaos.harness.cli import reach, run
+from chaos.harness.cli import operator_flags, run
 from chaos.harness.cluster import Cluster
 from chaos.harness.waiting import eventually
 
@@ -22,7 +22,7 @@ def test_a_node_that_lost_its_disk_follows_and_counts_again_when_admitted(tmp_pa
         replaced.start()
         cluster.wait_ready()
         assert space.do(replaced, "PUT", "/runs/seen-by-the-new-disk", {})
-        shown = run(tmp_path, "status", *reach(cluster))
+        shown = run(tmp_path, "status", *operator_flags(cluster))
         assert shown.status == 1
         assert "  learner\n" in shown.out
         assert (
@@ -30,11 +30,13 @@ def test_a_node_that_lost_its_disk_follows_and_counts_again_when_admitted(tmp_pa
             in shown.out
         )
 
-        for admitted in (run(tmp_path, "node", "admit", replaced.id, *reach(cluster)) for _ in range(2)):
+        for admitted in (run(tmp_path, "node", "admit", replaced.id, *operator_flags(cluster)) for _ in range(2)):
             assert (admitted.status, admitted.err) == (0, "")
             assert admitted.out.startswith(f"{replaced.id} is a voter with incarnation ")
         eventually(
-            lambda: run(tmp_path, "status", *reach(cluster)).status == 0, within_seconds=20, what="all is well again"
+            lambda: run(tmp_path, "status", *operator_flags(cluster)).status == 0,
+            within_seconds=20,
+            what="all is well again",
         )
 
         # With the third one gone, the two are a majority only because the new incarnation counts.
@@ -49,13 +51,13 @@ def test_a_node_that_is_not_there_cannot_be_admitted(tmp_path: Path) -> None:
         replaced, _ = cluster.followers()
         replaced.program.kill()
         shutil.rmtree(replaced.data)
-        refused = run(tmp_path, "node", "admit", replaced.id, *reach(cluster))
+        refused = run(tmp_path, "node", "admit", replaced.id, *operator_flags(cluster))
         assert refused.status == 70
-        assert f"{replaced.id} is not connected to this node; start it, or ask another node" in refused.err
+        assert f"{replaced.id} is not connected to this node; start it, or use another node" in refused.err
 
         cluster.configure(replaced, failpoints=["received.append_entries=drop@1-1000000"])
         replaced.start()  # it is connected and gets nothing of the log
-        asking = ("node", "admit", replaced.id, "--wait", "0", *reach(cluster))
+        asking = ("node", "admit", replaced.id, "--wait", "0", *operator_flags(cluster))
         eventually(
             lambda: f"{replaced.id} is admitted but has not caught up yet" in run(tmp_path, *asking).err,
             within_seconds=20,
@@ -65,11 +67,13 @@ def test_a_node_that_is_not_there_cannot_be_admitted(tmp_path: Path) -> None:
         cluster.configure(replaced)
         replaced.start()
         eventually(
-            lambda: run(tmp_path, "status", *reach(cluster)).status == 0, within_seconds=20, what="it counts by itself"
+            lambda: run(tmp_path, "status", *operator_flags(cluster)).status == 0,
+            within_seconds=20,
+            what="it counts by itself",
         )
 
 
 def test_who_is_no_member_is_told(shared_cluster: Cluster, tmp_path: Path) -> None:
-    refused = run(tmp_path, "node", "admit", "n9", *reach(shared_cluster))
+    refused = run(tmp_path, "node", "admit", "n9", *operator_flags(shared_cluster))
     assert refused.status == 70
     assert "NOT_FOUND" in refused.err

@@ -55,7 +55,7 @@ def test_what_is_in_the_files_is_judged_as_a_start_would(
     assert main(["config", "check", "--config", file, *tls]) == EXIT_USAGE
     told = capsys.readouterr().err
     assert told.startswith("runstate: invalid node configuration:\n  operator_key_file ")
-    assert f"\n  {tmp_path / 'ca'} is no certificate of an authority: " in told
+    assert f"\n  failed to load the CA certificate {tmp_path / 'ca'}: " in told
 
 
 def test_all_options_that_are_wrong_are_told(file: str, capsys: pytest.CaptureFixture[str]) -> None:

@@ -59,7 +59,7 @@ def test_a_request_is_found_by_the_id_that_its_client_got(tmp_path: Path) -> Non
         (node,) = cluster.start().nodes
         refused = call(node.url, "GET", "/v1/whoami", key="nobody's")
         assert node.program.terminate() == 0
-        records = [json.loads(line) for line in node.program.said().splitlines()]
+        records = [json.loads(line) for line in node.program.output().splitlines()]
     request_id = refused.body["error"]["requestId"]
     (found,) = [record for record in records if record.get("requestId") == request_id]
     assert found["message"].startswith("whoami: 401 UNAUTHENTICATED in ")

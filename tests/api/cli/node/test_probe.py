@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from chaos.harness.builds import tree_environ
-from chaos.harness.cli import Ran, run
+from chaos.harness.cli import CommandResult, run
 from chaos.harness.cluster import Cluster, Node
 from chaos.harness.processes import Program
 from chaos.harness.waiting import eventually
@@ -26,32 +26,34 @@ def node(tmp_path: Path) -> Iterator[Node]:
         yield cluster.nodes[0]
 
 
-def probe(node: Node, *flags: str) -> Ran:
+def probe(node: Node, *flags: str) -> CommandResult:
     return run(node.config_path.parent, "node", "probe", "--config", str(node.config_path), *flags)
 
 
 def test_it_tells_life_from_readiness_and_a_node_takes_up_how_it_logs(node: Node, tmp_path: Path) -> None:
-    assert probe(node) == Ran(1, "", f"runstate: n1 at {node.url.removeprefix('http://')}: Connection refused\n")
+    assert probe(node) == CommandResult(
+        1, "", f"runstate: n1 at {node.url.removeprefix('http://')}: Connection refused\n"
+    )
 
     command = [sys.executable, "-m", "runstate_api.cli", "node", "--config", str(node.config_path)]
     program = Program("node", command, tmp_path / "log", environ=tree_environ())
     try:
-        assert probe(node, "--wait", "30").status == 0, program.last_words()
+        assert probe(node, "--wait", "30").status == 0, program.log_tail()
         waits = probe(node, "--ready")
         assert waits.status == 1
-        assert "the node waits for `runstate bootstrap`" in waits.err
+        assert "the node is waiting for `runstate bootstrap`" in waits.err
         assert run(tmp_path, "bootstrap", "--config", str(node.config_path)).status == 0
-        assert probe(node, "--ready", "--wait", "30").status == 0, program.last_words()
+        assert probe(node, "--ready", "--wait", "30").status == 0, program.log_tail()
 
         file = node.config_path.read_text()
         node.config_path.write_text('log_format = "json"\nheartbeat_ms = 40\n' + file)
         program.send(signal.SIGHUP)
-        eventually(lambda: "heartbeat_ms changed" in program.said(), within_seconds=20, what=program.last_words)
-        assert '"message": "SIGHUP: log_level is info, log_format is json"' in program.said()
+        eventually(lambda: "heartbeat_ms changed" in program.output(), within_seconds=20, what=program.log_tail)
+        assert '"message": "SIGHUP: log_level is info, log_format is json"' in program.output()
 
         node.config_path.write_text('log_format = "nothing"\n' + file)
         program.send(signal.SIGHUP)
-        eventually(lambda: "SIGHUP: failed to reload" in program.said(), within_seconds=20, what=program.last_words)
+        eventually(lambda: "SIGHUP: failed to reload" in program.output(), within_seconds=20, what=program.log_tail)
         assert program.terminate() == 0
     finally:
         program.close()

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from chaos.harness.cli import Ran, reach, run
+from chaos.harness.cli import CommandResult, operator_flags, run
 from chaos.harness.cluster import Cluster, Node, Space
 from chaos.harness.waiting import eventually
 from runstate_api.cli.node.recover import ACCEPT_FLAG
@@ -21,7 +21,7 @@ STEPS = [PLANNED, BEFORE_COMMIT, AFTER_COMMIT, OWNED, CHECKED, ENDED]
 CLAIM = {"key": "lock", "holder": "h", "holderSession": "s", "leaseSeconds": 600}
 
 
-def recover(node: Node, *flags: str) -> Ran:
+def recover(node: Node, *flags: str) -> CommandResult:
     return run(node.config_path.parent, "recover", "--config", str(node.config_path), *flags)
 
 
@@ -30,7 +30,7 @@ def files(folder: Path) -> dict[str, bytes]:
 
 
 def counted(cluster: Cluster, node: Node) -> set[str]:
-    members = node.operate("GET", "/cluster").body["members"]
+    members = node.operator_call("GET", "/cluster").body["members"]
     return {member["id"] for member in members if member["counts"]}
 
 
@@ -71,7 +71,7 @@ def test_the_last_copy_goes_on_and_the_others_join_it(lost: tuple[Cluster, Space
     run_id = space.do(left, "PUT", "/runs/kept", {})["id"]
     again = space.do(left, "POST", "/claims", {**CLAIM, "key": "other", "scopeId": run_id})
     assert generation < 1 << GENERATION_SHIFT < again["generation"]
-    assert left.operate("GET", "/cluster").body["clusterId"] == cluster_id
+    assert left.operator_call("GET", "/cluster").body["clusterId"] == cluster_id
 
     # A disk of the old cluster is refused, at both ends, and told what to do.
     old = cluster.node("n1")
@@ -80,11 +80,13 @@ def test_the_last_copy_goes_on_and_the_others_join_it(lost: tuple[Cluster, Space
     old_id = told.out.split()[3].rstrip(".")
     for node in (left, old):
         eventually(
-            lambda node=node: f"n2 belongs to cluster {cluster_id}, n1 to {old_id}: check" in node.program.said(),
+            lambda node=node: (
+                f"n2 belongs to cluster {cluster_id}, but n1 belongs to {old_id}: check" in node.program.output()
+            ),
             within_seconds=20,
             what=f"the refusal at {node.id}",
         )
-        assert "move the other one's directory away and start that with an empty one" in node.program.said()
+        assert "start the other with an empty data directory" in node.program.output()
     assert not old.ready
     old.program.kill()
 
@@ -92,11 +94,11 @@ def test_the_last_copy_goes_on_and_the_others_join_it(lost: tuple[Cluster, Space
     shutil.rmtree(old.data)
     cluster.restart([old, cluster.node("n3")])
     eventually(lambda: counted(cluster, left) == {"n1", "n2", "n3"}, within_seconds=20, what="all count")
-    assert run(tmp_path, "status", *reach(cluster)).status == 0
+    assert run(tmp_path, "status", *operator_flags(cluster)).status == 0
     left.program.kill()
     both = [old, cluster.node("n3")]
     cluster.leader(both)
-    reply = space.until_it_works(lambda: space.call(old, "PUT", "/runs/after", {}))
+    reply = space.retry_while_unavailable(lambda: space.call(old, "PUT", "/runs/after", {}))
     assert reply.status == 201
     assert space.do(old, "PUT", "/runs/kept", {})["id"] == run_id
     cluster.restart([left])
@@ -129,9 +131,9 @@ def test_killed_at_every_step_it_goes_on_where_it_was(lost: tuple[Cluster, Space
             break
         left.start()
         assert left.program.wait(20) == 70, step
-        assert "that was interrupted: run `runstate recover` again" in left.program.said(), step
+        assert "was interrupted: run `runstate recover` again" in left.program.output(), step
         told = recover(left)
-        assert (told.status, "was interrupted: confirm it again to go on" in told.err) == (70, True), step
+        assert (told.status, "was interrupted: confirm it again to resume" in told.err) == (70, True), step
         made = recover(left, ACCEPT_FLAG)
         assert (made.status, made.err, "epoch 1." in made.out) == (0, "", True), step
     cluster.restart([left])
@@ -139,7 +141,7 @@ def test_killed_at_every_step_it_goes_on_where_it_was(lost: tuple[Cluster, Space
     left.program.terminate()
     again = recover(left, ACCEPT_FLAG)
     assert again.status == 70
-    assert "needs no other to go on. Start it; there is nothing to recover" in again.err
+    assert "has a quorum alone, so there is nothing to recover. Start the node" in again.err
 
 
 def test_refused_where_there_is_nothing_to_recover(lost: tuple[Cluster, Space, Node, int], tmp_path: Path) -> None:
@@ -149,20 +151,20 @@ def test_refused_where_there_is_nothing_to_recover(lost: tuple[Cluster, Space, N
     empty = tmp_path / "empty"
     refused = recover(left, ACCEPT_FLAG, "--data", str(empty))
     assert (refused.status, empty.exists()) == (70, False)
-    assert f"{empty} holds no node: `data` must name the data directory of the node that is left" in refused.err
+    assert f"{empty} is not a data directory: set `data` to the directory of the surviving node" in refused.err
     refused = recover(cluster.node("n3"), ACCEPT_FLAG, "--data", str(left.data))
     assert refused.status == 70
-    assert "belongs to node n2, this is n3: check `data` and `id`" in refused.err
+    assert "belongs to node n2, not n3: check `data` and `id`" in refused.err
     assert files(left.data).keys() == before.keys()
     assert files(left.data)["identity.json"] == before["identity.json"]
 
     new = cluster.node("n3")
     new.start()
-    eventually(lambda: "waits for `runstate bootstrap`" in new.program.said(), within_seconds=20, what="it waits")
+    eventually(lambda: "waiting for `runstate bootstrap`" in new.program.output(), within_seconds=20, what="it waits")
     refused = recover(new, ACCEPT_FLAG)
     assert refused.status == 70
-    assert f"is in use by process {new.program.pid}: stop that one" in refused.err
+    assert f"is in use by process {new.program.pid}: stop that process" in refused.err
     new.program.kill()
     refused = recover(new, ACCEPT_FLAG)
     assert refused.status == 70
-    assert "never had a journal: there is nothing to recover" in refused.err
+    assert "never had a WAL, so there is nothing to recover" in refused.err

@@ -27,8 +27,8 @@ def test_it_waits_for_its_bootstrap_and_stops_when_told(single: Cluster) -> None
     with single:
         (node,) = single.nodes
         node.start()
-        waiting = "the node waits for `runstate bootstrap`, or still reads its log"
-        eventually(lambda: node.readiness().get("reason") == waiting, within_seconds=20, what=node.program.last_words)
+        waiting = "the node is waiting for `runstate bootstrap`, or is still replaying its log"
+        eventually(lambda: node.readiness().get("reason") == waiting, within_seconds=20, what=node.program.log_tail)
         assert node.program.terminate() == 0
 
 
@@ -36,7 +36,7 @@ def test_it_serves_and_stops_gracefully(single: Cluster) -> None:
     with single:
         (node,) = single.start().nodes
         assert node.program.terminate() == 0
-        words = node.program.said()
+        words = node.program.output()
         assert "INFO runstate.node: SIGTERM: stopping" in words
         assert words.rstrip().endswith("INFO runstate.node: node n1 stopped")
 
@@ -44,7 +44,7 @@ def test_it_serves_and_stops_gracefully(single: Cluster) -> None:
 def test_a_line_of_the_log_has_time_level_and_logger(single: Cluster) -> None:
     with single:
         (node,) = single.start().nodes
-        lines = node.program.said().splitlines()
+        lines = node.program.output().splitlines()
         assert lines
         for line in lines:
             time, level, logger = line.split(" ")[:3]
@@ -63,7 +63,7 @@ def test_secrets_are_not_logged(tmp_path: Path) -> None:
         operator_key = (cluster.directory / "operator.key").read_text()
         node.program.terminate()
         for secret in (space.key, token, operator_key):
-            assert secret not in node.program.said()
+            assert secret not in node.program.output()
 
 
 def test_ctrl_c_is_left_to_the_supervisor(single: Cluster) -> None:
@@ -73,7 +73,7 @@ def test_ctrl_c_is_left_to_the_supervisor(single: Cluster) -> None:
         node.program.send(signal.SIGHUP)
         assert node.ready
         assert node.program.terminate() == 0
-        assert "SIGINT" not in node.program.said()
+        assert "SIGINT" not in node.program.output()
 
 
 def test_ctrl_c_stops_a_node_without_a_supervisor(single: Cluster, tmp_path: Path) -> None:
@@ -82,9 +82,9 @@ def test_ctrl_c_stops_a_node_without_a_supervisor(single: Cluster, tmp_path: Pat
         command = [sys.executable, "-m", "runstate_api.cli", "node", "--config", str(node.config_path)]
         program = Program("alone", command, tmp_path / "alone.log", environ=tree_environ())
         try:
-            eventually(lambda: "node" in node.readiness(), within_seconds=20, what=program.last_words)
+            eventually(lambda: "node" in node.readiness(), within_seconds=20, what=program.log_tail)
             program.send(signal.SIGINT)
-            assert program.wait(15) == 0, program.last_words()
+            assert program.wait(15) == 0, program.log_tail()
         finally:
             program.close()
 

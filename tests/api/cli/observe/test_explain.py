@@ -19,7 +19,7 @@ def test_a_task_that_lacks_a_slot_and_who_holds_it(space: Space) -> None:
     assert lines[1].startswith("It is 1st in its queue and has waited ")
     assert lines[3] == "The pool 'gpu': 2 of 2 units are held"
     assert lines[5].split()[:2] == ["ann", "2"]
-    assert space.run("explain", first).out.startswith("The task 'one' is running: 'ann' works on it, for ")
+    assert space.run("explain", first).out.startswith("The task 'one' is running: 'ann' holds the lease for ")
     assert json.loads(space.run("explain", second, "--json").out)["reasons"][0]["name"] == "gpu"
 
 
@@ -31,7 +31,7 @@ def test_a_task_that_failed_and_is_tried_again(space: Space) -> None:
         "POST", f"/messages/{work['messageId']}/nack", {"token": work["token"], "retry": True, "error": "no\x1b[2J"}
     )
     shown = space.run("explain", task).out
-    assert shown.startswith("The task 't' has not started: it is ready in ")
+    assert shown.startswith("The task 't' has not started: it is delayed and becomes ready in ")
     assert "Attempts: 1; last error: no�[2J" in shown
 
 
@@ -56,7 +56,7 @@ def test_a_run_and_a_queue_by_name(space: Space) -> None:
     shown = space.run("explain", "tuesday").out
     assert "The run 'tuesday' is active, " in shown
     assert "; tasks: 1 pending, 1 running" in shown
-    assert "The task 'two' has not started: it could start, and nobody has asked for it" in shown
+    assert "The task 'two' has not started: it is ready, but no worker has polled for it" in shown
     assert "\nann " in shown
     assert space.run("explain", run).out.splitlines()[0].startswith("The run 'tuesday' is active")
     of_queue = space.run("explain", "review").out

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from runstate_api.cli.observe.top import Overview, lines, money
+from runstate_api.cli.observe.top import Overview, money, render
 
 NOW = datetime(2030, 1, 1, 12, tzinfo=UTC)
 CLUSTER: dict[str, Any] = {
@@ -26,7 +26,7 @@ def seen(**changes: Any) -> Overview:
 
 
 def test_nothing_to_do_is_said() -> None:
-    texts = [text for _, text in lines(QUIET)]
+    texts = [text for _, text in render(QUIET)]
     assert texts[0] == "s: no active alerts"
     assert "no queues" in texts
     assert texts[-2:] == ["cluster healthy; tolerates 1 more node failure", "n1 leader, n2 follower 3 behind"]
@@ -38,33 +38,33 @@ def test_what_needs_a_person_comes_first_with_relative_times() -> None:
         "since": "2030-01-01T11:57:00.000Z",
         "message": "'w' has it, until 2030-01-01T12:00:09.500Z\x1b[2J",
     }
-    shown = lines(seen(attention={"attention": [need], "counts": {"STUCK": 2}}))
+    shown = render(seen(attention={"attention": [need], "counts": {"STUCK": 2}}))
     assert shown[:2] == [("strong", "s: 2 active alerts"), ("bad", "  3m  'w' has it, for 9s more�[2J")]
 
 
 def test_a_long_sentence_goes_on_below_and_a_table_is_cut() -> None:
     need = {"severity": "bad", "since": "2030-01-01T11:57:00.000Z", "message": "word " * 12}
     full = seen(attention={"attention": [need], "counts": {"LOST": 1}}, queues=[queue("q" * 100, 1)])
-    shown = lines(full, 60)
+    shown = render(full, 60)
     assert shown[1:3] == [("bad", "  3m" + "  word" + " word" * 10), ("bad", "      word")]
     assert max(len(text) for _, text in shown[4:6]) < 80
 
 
 def test_what_nobody_knows_since_when_has_no_age() -> None:
     need = {"severity": "warn", "message": "92 % of the budget 'llm' is spent or reserved."}
-    shown = lines(seen(attention={"attention": [need], "counts": {"BUDGET": 1}}))
+    shown = render(seen(attention={"attention": [need], "counts": {"BUDGET": 1}}))
     assert shown[1] == ("warn", "      92 % of the budget 'llm' is spent or reserved.")
 
 
 def test_the_longest_section_gives_way_to_the_terminal() -> None:
     full = seen(queues=[queue(f"q{number}", number) for number in range(30)])
-    shown = lines(full, 200, 12)
+    shown = render(full, 200, 12)
     assert len(shown) == 12
     texts = [text for _, text in shown]
     assert [text.split()[0] for text in texts[2:5]] == ["QUEUE", "q29", "q28"]
     assert ("quiet", "… and 25 more") in shown
     assert texts[-1].startswith("n1 leader")
-    assert len(lines(full)) > 30
+    assert len(render(full)) > 30
 
 
 @pytest.mark.parametrize(("minor", "scale", "shown"), [("1225", 2, "12.25"), ("5", 2, "0.05"), ("7", 0, "7")])
@@ -75,4 +75,4 @@ def test_money_is_exact(minor: str, scale: int, shown: str) -> None:
 
 def test_a_budget_shows_sub_cent_amounts() -> None:
     budget = {"name": "llm", "currency": "USD", "spent": "0.0004", "reserved": "0.004", "available": "0.0956"}
-    assert any("0.0004 spent, 0.004 reserved" in text for _, text in lines(seen(budgets=[budget])))
+    assert any("0.0004 spent, 0.004 reserved" in text for _, text in render(seen(budgets=[budget])))

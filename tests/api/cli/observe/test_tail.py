@@ -17,8 +17,8 @@ pytestmark = pytest.mark.slow
 COMMAND = [sys.executable, "-m", "runstate_api.cli", "tail", "--json"]
 
 
-def test_every_event_comes_once_and_in_order_whichever_node_dies(hurt_cluster: Cluster, tmp_path: Path) -> None:
-    cluster, space = hurt_cluster, hurt_cluster.space()
+def test_every_event_comes_once_and_in_order_whichever_node_dies(crashable_cluster: Cluster, tmp_path: Path) -> None:
+    cluster, space = crashable_cluster, crashable_cluster.space()
     leader = cluster.leader()
     space.do(leader, "PUT", "/runs/first", {})
     command = [*COMMAND, "--types", "scope.created"]
@@ -27,10 +27,10 @@ def test_every_event_comes_once_and_in_order_whichever_node_dies(hurt_cluster: C
     cluster.programs.append(tail)
 
     def names() -> list[str]:
-        return [json.loads(line)["payload"]["name"] for line in tail.said().splitlines() if line.startswith("{")]
+        return [json.loads(line)["payload"]["name"] for line in tail.output().splitlines() if line.startswith("{")]
 
     try:
-        eventually(lambda: names() == ["first"], within_seconds=30, what=tail.last_words)
+        eventually(lambda: names() == ["first"], within_seconds=30, what=tail.log_tail)
         wanted = ["first"]
         for victim in (leader, None):
             if victim is not None:
@@ -38,19 +38,19 @@ def test_every_event_comes_once_and_in_order_whichever_node_dies(hurt_cluster: C
             for number in range(5):
                 wanted.append(f"r{len(wanted)}-{number}")
                 path = f"/runs/{wanted[-1]}"
-                space.until_it_works(lambda path=path: space.call(cluster.leader(), "PUT", path, {}))  # type: ignore[misc]
-            eventually(lambda: names() == wanted, within_seconds=30, what=tail.last_words)
+                space.retry_while_unavailable(lambda path=path: space.call(cluster.leader(), "PUT", path, {}))  # type: ignore[misc]
+            eventually(lambda: names() == wanted, within_seconds=30, what=tail.log_tail)
             if victim is not None:
                 cluster.restart([victim])
         for node in cluster.nodes:
             node.program.kill()
-        eventually(lambda: "no event will be missed" in tail.said(), within_seconds=30, what=tail.last_words)
+        eventually(lambda: "no event will be missed" in tail.output(), within_seconds=30, what=tail.log_tail)
         cluster.restart(cluster.nodes)
         space.do(cluster.leader(), "PUT", "/runs/last", {})
-        eventually(lambda: names() == [*wanted, "last"], within_seconds=40, what=tail.last_words)
-        assert "reconnected after" in tail.said()
+        eventually(lambda: names() == [*wanted, "last"], within_seconds=40, what=tail.log_tail)
+        assert "reconnected after" in tail.output()
         tail.send(signal.SIGINT)
         assert tail.wait(15) == 130
-        assert "Traceback" not in tail.said()
+        assert "Traceback" not in tail.output()
     finally:
         tail.close()

@@ -3,29 +3,29 @@
 import json
 from pathlib import Path
 
-from chaos.harness.cli import reach, run
+from chaos.harness.cli import operator_flags, run
 from chaos.harness.cluster import Cluster
 
 
 def test_a_space_is_created_and_listed(shared_cluster: Cluster, tmp_path: Path) -> None:
-    made = run(tmp_path, "space", "create", "Größe", *reach(shared_cluster))
+    made = run(tmp_path, "space", "create", "Größe", *operator_flags(shared_cluster))
     assert (made.status, made.err) == (0, "")
     space_id = made.out.strip()
-    listed = run(tmp_path, "space", "list", *reach(shared_cluster))
+    listed = run(tmp_path, "space", "list", *operator_flags(shared_cluster))
     assert listed.status == 0
     assert listed.out.startswith("ID ")
     assert [line.split()[:2] for line in listed.out.splitlines() if line.startswith(space_id)] == [[space_id, "Größe"]]
 
 
 def test_answers_can_be_had_as_json(shared_cluster: Cluster, tmp_path: Path) -> None:
-    made = json.loads(run(tmp_path, "space", "create", "j", "--json", *reach(shared_cluster)).out)
+    made = json.loads(run(tmp_path, "space", "create", "j", "--json", *operator_flags(shared_cluster)).out)
     assert made["name"] == "j"
-    listed = json.loads(run(tmp_path, "space", "list", "--json", *reach(shared_cluster)).out)
+    listed = json.loads(run(tmp_path, "space", "list", "--json", *operator_flags(shared_cluster)).out)
     assert made["id"] in [space["id"] for space in listed]
 
 
 def test_what_the_cluster_refuses_is_said(shared_cluster: Cluster, tmp_path: Path) -> None:
-    refused = run(tmp_path, "space", "create", "", *reach(shared_cluster))
+    refused = run(tmp_path, "space", "create", "", *operator_flags(shared_cluster))
     assert refused.status == 70
     assert refused.out == ""
     assert refused.err.startswith("runstate: VALIDATION_FAILED: name")

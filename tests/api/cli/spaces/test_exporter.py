@@ -12,7 +12,7 @@ from urllib.parse import quote
 import msgspec
 import pytest
 
-from runstate_api.cli.client.http import Calls
+from runstate_api.cli.client.http import RetryingClient
 from runstate_api.cli.client.settings import Connection
 from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.spaces.exporter import lines
@@ -115,9 +115,9 @@ async def test_what_is_moved_is_the_same_however_often_it_is_interrupted(
     }
     file = tmp_path / "space.jsonl"
     file.write_text("".join(json.dumps(line) + "\n" for line in before))
-    calls, call, left = 0, Calls.call, 1
+    calls, call, left = 0, RetryingClient.call, 1
 
-    def interrupted(self: Calls, *arguments: Any) -> Any:
+    def interrupted(self: RetryingClient, *arguments: Any) -> Any:
         """Once the call was answered and before anybody notes it: after one call, then after two more, and so on."""
         nonlocal calls, left
         answer = call(self, *arguments)
@@ -126,7 +126,7 @@ async def test_what_is_moved_is_the_same_however_often_it_is_interrupted(
             raise Interrupted
         return answer
 
-    monkeypatch.setattr(Calls, "call", interrupted)
+    monkeypatch.setattr(RetryingClient, "call", interrupted)
     async with serving() as other:
         connection = Connection((other.url,), OPERATOR_KEY)
         for attempt in range(1, 100):
@@ -154,7 +154,7 @@ async def test_what_has_come_too_late_is_passed_over_with_all_that_is_in_it(api:
     file.write_text(text.replace("2030-01-01", "2020-01-01"))
     importer = Importer(Connection((api.url,), OPERATOR_KEY), file)
     space = await asyncio.to_thread(importer.run)
-    assert importer.too_late == 2
+    assert importer.skipped == 2
     assert [line["name"] for line in exported(api, space) if line["type"] == "run"] == ["another"]
 
 
