@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 
 from chaos.bugs import BUGS
-from chaos.faults import FAULTS
+from chaos.injection.faults import FAULTS
 from chaos.report import write_report
 from chaos.run import Plan, run
 

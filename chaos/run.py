@@ -11,20 +11,20 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from chaos.background import BackgroundLoop
-from chaos.checker import Verdict, check_nodes, check_requests, check_workers, run_check
-from chaos.crew import WorkerProcesses
-from chaos.evidence import Evidence
-from chaos.faults import DISK_SPACE_FAULTS, FAULTS
-from chaos.field import FaultContext
-from chaos.guard import FencedResource
+from chaos.checks.verdicts import Verdict, check_nodes, check_requests, check_workers, run_check
 from chaos.harness.cluster import Space
+from chaos.harness.load.processes import Load
 from chaos.harness.load.record import Request
-from chaos.harness.load.start import Load
 from chaos.history import History
-from chaos.leadership import LeadershipMonitor, RoleSample
-from chaos.nodes import ProxiedCluster
-from chaos.workloads.table import RECOVERY_SECONDS
+from chaos.injection.faults import DISK_SPACE_FAULTS, FAULTS
+from chaos.injection.registry import FaultContext
+from chaos.testbed.background_loop import BackgroundLoop
+from chaos.testbed.fenced_resource import FencedResource
+from chaos.testbed.leadership import LeadershipMonitor, RoleSample
+from chaos.testbed.proxied_cluster import ProxiedCluster
+from chaos.workloads.evidence import Evidence
+from chaos.workloads.processes import WorkerProcesses
+from chaos.workloads.registry import RECOVERY_SECONDS
 
 WORKERS, LOAD_GENERATORS = 3, 2
 WARM_UP_RESPONSES = 60  # before the first fault

@@ -15,7 +15,7 @@ import runstate_cluster
 from runstate_cluster.replica.inbox import RECEIVED
 from runstate_cluster.runtime.failpoints import POINTS
 from tests.simulation.cluster import SimulatedCluster, simulate
-from tests.simulation.trouble import FaultSchedule
+from tests.simulation.fault_schedule import FaultSchedule
 from tests.source_files import parse
 
 TESTS = Path(__file__).resolve().parent

@@ -10,9 +10,9 @@ from collections.abc import Collection
 from itertools import pairwise
 from typing import Any
 
+from chaos.checks.request_history import check_history
 from chaos.harness.cluster import Cluster, Node, Space
 from chaos.harness.committed_log import Replay, committed_log
-from chaos.harness.history_checks import check_history
 from chaos.harness.load.record import Request
 
 SAMPLES = 12

@@ -9,8 +9,8 @@ from collections.abc import Collection, Iterable
 from itertools import pairwise
 from typing import Any
 
+from chaos.checks.task_history import check_task_results, nacked_before
 from chaos.harness.load.record import Request
-from chaos.harness.task_checks import check_task_results, nacked_before
 
 
 def check_history(requests: list[Request], tolerated: Collection[str] = ()) -> None:

@@ -12,15 +12,14 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from chaos import backups
-from chaos.evidence import Evidence
-from chaos.harness import final_checks, history_checks, task_checks
+from chaos.checks import backups, final_state, request_history, task_history
+from chaos.checks.linearizability import claims_are_linearizable
+from chaos.checks.queue_counts import QueueCountChecker
 from chaos.harness.cluster import Cluster, Space
 from chaos.harness.committed_log import Replay, committed_log
 from chaos.harness.load.record import Request
-from chaos.linearizability import claims_are_linearizable
-from chaos.recount import QueueCountChecker
-from chaos.workloads.table import INVARIANTS, check_expected_errors, check_liveness
+from chaos.workloads.evidence import Evidence
+from chaos.workloads.registry import INVARIANTS, check_expected_errors, check_liveness
 
 MAX_VIOLATIONS = 20  # reported for one invariant
 MAX_VIOLATION_CHARACTERS = 2_000
@@ -64,14 +63,16 @@ def check_workers(evidence: Evidence) -> Iterator[Verdict]:
 def check_requests(requests: list[Request]) -> Iterator[Verdict]:
     """Check the load generators' request records."""
     yield run_check(
-        "HTTP: every response is expected", lambda: history_checks.check_expected_responses(requests, TOLERATED)
+        "HTTP: every response is expected", lambda: request_history.check_expected_responses(requests, TOLERATED)
     )
-    yield run_check("HTTP: a claim has one owner at a time", lambda: history_checks.check_claim_owners(requests))
+    yield run_check("HTTP: a claim has one owner at a time", lambda: request_history.check_claim_owners(requests))
     yield run_check("HTTP: claim operations are linearizable", lambda: claims_are_linearizable(requests))
-    yield run_check("HTTP: reads reflect earlier writes", lambda: history_checks.check_read_your_writes(requests))
-    yield run_check("HTTP: a once key has one executor and result", lambda: history_checks.check_once_results(requests))
-    yield run_check("HTTP: a task has one holder at a time", lambda: task_checks.check_task_results(requests))
-    yield run_check("HTTP: log order matches real time", lambda: history_checks.check_log_order(requests))
+    yield run_check("HTTP: reads reflect earlier writes", lambda: request_history.check_read_your_writes(requests))
+    yield run_check(
+        "HTTP: a once key has one executor and result", lambda: request_history.check_once_results(requests)
+    )
+    yield run_check("HTTP: a task has one holder at a time", lambda: task_history.check_task_results(requests))
+    yield run_check("HTTP: log order matches real time", lambda: request_history.check_log_order(requests))
 
 
 def check_nodes(cluster: Cluster, space: Space, scope_id: str, requests: list[Request]) -> Iterator[Verdict]:
@@ -81,12 +82,12 @@ def check_nodes(cluster: Cluster, space: Space, scope_id: str, requests: list[Re
     """
     yield run_check(
         "a retry on any node returns the original response",
-        lambda: final_checks.check_retries(cluster, space, requests),
+        lambda: final_state.check_retries(cluster, space, requests),
     )
-    yield run_check("stale tokens are rejected", lambda: final_checks.check_stale_tokens(cluster, space, requests))
+    yield run_check("stale tokens are rejected", lambda: final_state.check_stale_tokens(cluster, space, requests))
     yield run_check(
         "every acknowledged run exists exactly once",
-        lambda: final_checks.check_runs_exist_once(cluster, space, scope_id, requests),
+        lambda: final_state.check_runs_exist_once(cluster, space, scope_id, requests),
     )
     yield run_check("all nodes have the same state", lambda: _check_digests(cluster))
     yield run_check("nodes shut down cleanly on SIGTERM", cluster.stop)

@@ -9,13 +9,13 @@ import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
-from chaos import backups
-from chaos.field import FaultContext, fault
+from chaos.checks import backups
 from chaos.harness.cli import operator_flags, run
 from chaos.harness.cluster import SMALL_DISK, Node
 from chaos.harness.tmpfs import MIB, clear, fill
 from chaos.harness.waiting import eventually
-from chaos.nodes import ProxiedCluster
+from chaos.injection.registry import FaultContext, fault
+from chaos.testbed.proxied_cluster import ProxiedCluster
 
 HOUR_MS = 3_600_000
 STOP_TIMEOUT_SECONDS = 20

@@ -6,10 +6,10 @@ The seed determines the schedule. Each fault has its own random generator for ch
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-from chaos.field import FAULTS, FaultContext, fault
 from chaos.harness.cluster import Node
-from chaos.nodes import ProxiedCluster
-from chaos.proxy import Channel
+from chaos.injection.registry import FAULTS, FaultContext, fault
+from chaos.testbed.proxied_cluster import ProxiedCluster
+from chaos.testbed.proxy import Channel
 
 __all__ = ["DISK_SPACE_FAULTS", "FAULTS"]
 

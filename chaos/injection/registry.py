@@ -5,9 +5,9 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 
-from chaos.crew import WorkerProcesses
 from chaos.harness.cluster import Node
-from chaos.nodes import ProxiedCluster
+from chaos.testbed.proxied_cluster import ProxiedCluster
+from chaos.workloads.processes import WorkerProcesses
 
 
 @dataclass(frozen=True)

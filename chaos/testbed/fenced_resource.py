@@ -8,8 +8,8 @@ import asyncio
 import json
 import time
 
-from chaos.background import BackgroundLoop
 from chaos.history import Observation
+from chaos.testbed.background_loop import BackgroundLoop
 
 
 class FencedResource:

@@ -10,10 +10,10 @@ from collections.abc import Mapping
 from pathlib import Path
 from types import TracebackType
 
-from chaos.background import BackgroundLoop
 from chaos.harness.cluster import Cluster, Node
 from chaos.harness.tmpfs import MIB, MountError, small_disk
-from chaos.proxy import Channel, Link
+from chaos.testbed.background_loop import BackgroundLoop
+from chaos.testbed.proxy import Channel, Link
 
 DISK_MIB = 384
 

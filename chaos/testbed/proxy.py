@@ -7,7 +7,7 @@ open. No bytes are lost from the middle of a stream.
 import asyncio
 import random
 
-from chaos.background import BackgroundLoop
+from chaos.testbed.background_loop import BackgroundLoop
 
 RETRANSMIT_SECONDS = 0.2  # TCP's minimum retransmission timeout
 CONNECT_TIMEOUT_SECONDS = 1.0  # how long a new connection waits on a partitioned link

@@ -12,7 +12,7 @@ from pathlib import Path
 from chaos.history import HistoryWriter
 from chaos.workloads import admission, cancel, groups, pool, quota, watch
 from chaos.workloads.queue import declare_queue
-from chaos.workloads.table import ROUNDS
+from chaos.workloads.registry import ROUNDS
 from chaos.workloads.worker import EXPECTED_ERRORS, RUN, Worker, history_path
 
 LANES = {"groups": 1, "timers": 1}  # concurrent loops per worker; the default is 2

@@ -9,9 +9,9 @@ import time
 from collections import defaultdict
 from collections.abc import Iterator
 
-from chaos.evidence import Evidence
 from chaos.harness.concurrency import Hold, peak_units
 from chaos.workloads import budget, pool, quota
+from chaos.workloads.evidence import Evidence
 from chaos.workloads.worker import Worker, format_cents
 from runstate import TimeoutError
 from runstate.handles.mailboxes import MailboxRef

@@ -7,8 +7,8 @@ the settlements to the cent. If a worker died during a settlement, that amount c
 from collections import defaultdict
 from collections.abc import Iterator
 
-from chaos.evidence import Evidence
 from chaos.harness.concurrency import NEVER_NS, Hold, peak_units
+from chaos.workloads.evidence import Evidence
 from chaos.workloads.worker import Worker, format_cents
 from runstate import BudgetExceededError
 from runstate.handles.reservations import BudgetReservation

@@ -3,7 +3,7 @@
 import time
 from collections.abc import Iterator
 
-from chaos.evidence import Evidence
+from chaos.workloads.evidence import Evidence
 from chaos.workloads.worker import Worker
 
 NAME = "drafts"

@@ -7,7 +7,7 @@ it has seen, so it must never accept two owners of a key at once.
 import asyncio
 from collections.abc import Iterator
 
-from chaos.evidence import Evidence
+from chaos.workloads.evidence import Evidence
 from chaos.workloads.worker import Worker
 
 KEYS = 3

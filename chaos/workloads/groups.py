@@ -9,7 +9,7 @@ import time
 from collections import defaultdict
 from collections.abc import Iterator
 
-from chaos.evidence import Evidence
+from chaos.workloads.evidence import Evidence
 from chaos.workloads.worker import Worker
 from runstate import ConflictError
 

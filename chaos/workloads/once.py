@@ -4,8 +4,8 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Any
 
-from chaos.evidence import Evidence
 from chaos.history import Observation
+from chaos.workloads.evidence import Evidence
 from chaos.workloads.worker import Worker
 
 

@@ -8,9 +8,9 @@ import asyncio
 import time
 from collections.abc import Iterable, Iterator
 
-from chaos.evidence import Evidence
 from chaos.harness.concurrency import Hold, peak_units
 from chaos.history import Observation
+from chaos.workloads.evidence import Evidence
 from chaos.workloads.worker import Worker
 
 NAME, CAPACITY, LEASE_SECONDS = "browsers", 3, 4

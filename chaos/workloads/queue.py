@@ -7,7 +7,7 @@ import asyncio
 from collections.abc import Iterator
 
 import runstate
-from chaos.evidence import Evidence
+from chaos.workloads.evidence import Evidence
 from chaos.workloads.once import check_one_result
 from chaos.workloads.worker import Worker
 from runstate import Queue

@@ -3,8 +3,8 @@
 import time
 from collections.abc import Iterator, Sequence
 
-from chaos.evidence import Evidence
 from chaos.history import Observation, clock_step_ns
+from chaos.workloads.evidence import Evidence
 from chaos.workloads.worker import Worker
 
 NAME, UNITS, WINDOW_SECONDS = "search-api", 20, 4

@@ -2,8 +2,8 @@
 
 from collections.abc import Awaitable, Callable, Iterator
 
-from chaos.evidence import Evidence
 from chaos.workloads import admission, budget, cancel, claims, groups, once, pool, queue, quota, timers, watch
+from chaos.workloads.evidence import Evidence
 from chaos.workloads.worker import Worker
 
 ROUNDS: dict[str, Callable[[Worker], Awaitable[None]]] = {

@@ -3,8 +3,8 @@
 from collections import Counter
 from collections.abc import Iterator
 
-from chaos.evidence import Evidence
 from chaos.history import Observation, clock_step_ns
+from chaos.workloads.evidence import Evidence
 from chaos.workloads.worker import Worker
 
 AFTER_SECONDS = 4

@@ -4,7 +4,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from itertools import pairwise
 
-from chaos.evidence import Evidence
+from chaos.workloads.evidence import Evidence
 from chaos.workloads.worker import Worker
 
 TYPES = "claim."

@@ -9,8 +9,8 @@ import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-from chaos import guard
 from chaos.history import HistoryWriter
+from chaos.testbed import fenced_resource
 from runstate import (
     AsyncRunstate,
     LeaseLostError,
@@ -64,7 +64,7 @@ class Worker:
 
     async def write_fenced(self, key: str, generation: int, owner: str) -> bool:
         """Write to the fenced resource, and return whether it accepted the generation."""
-        return await guard.write(self._resource_address, key, generation, owner)
+        return await fenced_resource.write(self._resource_address, key, generation, owner)
 
     async def rounds(self, kind: str, lane: int, work: Callable[[Worker], Awaitable[None]], pause_s: float) -> None:
         """Run rounds of a workload until `stop` is set. SDK errors are recorded instead of raised."""

@@ -2,8 +2,8 @@
 
 import asyncio
 
-from chaos.background import BackgroundLoop
-from chaos.guard import FencedResource, write
+from chaos.testbed.background_loop import BackgroundLoop
+from chaos.testbed.fenced_resource import FencedResource, write
 
 
 def test_it_accepts_only_generations_that_do_not_fall() -> None:

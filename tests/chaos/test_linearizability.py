@@ -7,9 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from chaos.checks.linearizability import Operation, claims_are_linearizable, find_violation
 from chaos.harness.load.record import Request
-from chaos.linearizability import Operation, claims_are_linearizable, find_violation
-from tests.chaos.test_history_checks import STALE, A, B, acquired, released, request
+from tests.chaos.test_request_history import STALE, A, B, acquired, released, request
 
 HELD = {"error": {"code": "CLAIM_HELD", "message": "m", "requestId": "r"}}
 

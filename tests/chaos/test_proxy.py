@@ -8,8 +8,8 @@ from contextlib import suppress
 
 import pytest
 
-from chaos.background import BackgroundLoop
-from chaos.proxy import Link
+from chaos.testbed.background_loop import BackgroundLoop
+from chaos.testbed.proxy import Link
 
 HOST = "127.0.0.1"
 

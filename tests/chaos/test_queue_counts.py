@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from chaos.recount import QueueCountChecker
+from chaos.checks.queue_counts import QueueCountChecker
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import READY, STATE_COUNTS
 from tests.statemachine.support.driver import Driver

@@ -4,12 +4,12 @@ import json
 from pathlib import Path
 from xml.etree import ElementTree
 
-from chaos.checker import Verdict, run_check
+from chaos.checks.verdicts import Verdict, run_check
 from chaos.harness.load.record import Request
 from chaos.history import History, Observation
-from chaos.leadership import RoleSample
 from chaos.report import summary, timeline_svg, write_report
 from chaos.run import InjectedFault, Outcome, Plan
+from chaos.testbed.leadership import RoleSample
 
 SECOND = 10**9
 

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from chaos.harness.history_checks import check_history
+from chaos.checks.request_history import check_history
 from chaos.harness.load.record import Request
 
 A, B = "a", "b"

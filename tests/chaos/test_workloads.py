@@ -4,10 +4,10 @@ from typing import Any
 
 import pytest
 
-from chaos.evidence import Evidence
 from chaos.history import History, Observation
 from chaos.workloads import budget, cancel, claims, once, pool, queue, quota, watch
-from chaos.workloads.table import ROUNDS, check_expected_errors, check_liveness
+from chaos.workloads.evidence import Evidence
+from chaos.workloads.registry import ROUNDS, check_expected_errors, check_liveness
 
 SECOND = 10**9
 

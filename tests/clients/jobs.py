@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, TypeAlias
 
 from chaos.harness.cluster import Node, Space
-from tests.clients.looking import events, process_of, row
+from tests.clients.lookups import events, process_of, row
 from tests.clients.program import ClientProgram
 
 ENDS = ("task.succeeded", "task.failed", "task.cancelled", "task.expired")

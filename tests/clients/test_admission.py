@@ -15,11 +15,11 @@ import pytest
 from chaos.harness.cluster import Cluster
 from chaos.harness.concurrency import Hold, peak_units
 from runstate_statemachine.schema.types import time_ms
-from tests.clients.ceilings import all_holds, holds
-from tests.clients.crowd import WorkerGroup
+from tests.clients.held_units import all_holds, holds
 from tests.clients.jobs import lives, require_sound, require_told_truly, said
-from tests.clients.looking import events, row
+from tests.clients.lookups import events, row
 from tests.clients.program import ClientProgram
+from tests.clients.worker_group import WorkerGroup
 
 BROWSERS, OUTSTANDING, UNITS, WINDOW_SECONDS = 2, 3, 3, 2
 LEASE_SECONDS = 5

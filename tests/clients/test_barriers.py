@@ -8,9 +8,9 @@ from urllib.parse import quote
 import pytest
 
 from chaos.harness.cluster import Cluster, Space
-from tests.clients.crowd import WorkerGroup
-from tests.clients.looking import events
+from tests.clients.lookups import events
 from tests.clients.program import ClientProgram
+from tests.clients.worker_group import WorkerGroup
 
 ROUNDS = 60
 

@@ -12,10 +12,10 @@ import pytest
 
 from chaos.harness.cluster import Cluster, Node, Space
 from chaos.harness.concurrency import NEVER_NS, peak_units
-from tests.clients.ceilings import all_holds
-from tests.clients.crowd import WorkerGroup
-from tests.clients.looking import events, row
+from tests.clients.held_units import all_holds
+from tests.clients.lookups import events, row
 from tests.clients.program import ClientProgram
+from tests.clients.worker_group import WorkerGroup
 from tests.statemachine.support.ledger import Ledger
 
 _names = count()

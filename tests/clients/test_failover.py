@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from chaos.harness.cluster import Cluster, Space
-from tests.clients.crowd import WorkerGroup
+from tests.clients.worker_group import WorkerGroup
 
 ROUNDS = 3
 

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from chaos.harness.cluster import Cluster, Node, Space
-from tests.clients.crowd import WorkerGroup
 from tests.clients.jobs import ENDS, Lives, lives, require_sound, said
-from tests.clients.looking import events
+from tests.clients.lookups import events
 from tests.clients.program import ClientProgram
+from tests.clients.worker_group import WorkerGroup
 
 LEASE = {"lease": "5s"}  # the shortest that the client asks for; a third of it on, a worker hears of its loss
 

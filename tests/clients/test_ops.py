@@ -10,9 +10,9 @@ import pytest
 
 from chaos.harness.cluster import Cluster, Space
 from chaos.harness.waiting import eventually
-from tests.clients.crowd import WorkerGroup
-from tests.clients.looking import process_of, row
+from tests.clients.lookups import process_of, row
 from tests.clients.program import ClientProgram
+from tests.clients.worker_group import WorkerGroup
 
 _names = count()
 

@@ -11,11 +11,11 @@ import pytest
 from chaos.harness.cluster import Cluster, Node, Space
 from chaos.harness.concurrency import peak_units
 from chaos.harness.waiting import eventually
-from tests.clients.ceilings import LEASE_NS, all_holds, holds
-from tests.clients.crowd import WorkerGroup
-from tests.clients.looking import events, process_of, row
+from tests.clients.held_units import LEASE_NS, all_holds, holds
+from tests.clients.lookups import events, process_of, row
 from tests.clients.program import ClientProgram
 from tests.clients.released import OURS
+from tests.clients.worker_group import WorkerGroup
 
 _names = count()
 

@@ -17,8 +17,7 @@ from chaos.harness.cluster import Cluster, Node, Space
 from chaos.harness.committed_log import Replay, committed_log
 from chaos.harness.concurrency import peak_units
 from chaos.harness.waiting import eventually
-from tests.clients.ceilings import all_holds
-from tests.clients.crowd import WorkerGroup
+from tests.clients.held_units import all_holds
 from tests.clients.jobs import (
     ENDS,
     by_key,
@@ -28,10 +27,11 @@ from tests.clients.jobs import (
     require_told_truly,
     said,
 )
-from tests.clients.looking import events, named, process_of, row
+from tests.clients.lookups import events, named, process_of, row
 from tests.clients.program import ClientProgram
 from tests.clients.released import OURS
 from tests.clients.task_log import deliveries, refused_late
+from tests.clients.worker_group import WorkerGroup
 from tests.statemachine.support.ledger import Ledger
 
 LEASE = "5s"  # the shortest that the client asks for

@@ -9,11 +9,11 @@ import pytest
 
 from chaos.harness.cluster import Cluster, Space
 from chaos.harness.concurrency import peak_units
-from tests.clients.ceilings import all_holds
-from tests.clients.crowd import WorkerGroup
+from tests.clients.held_units import all_holds
 from tests.clients.jobs import said
-from tests.clients.looking import row
+from tests.clients.lookups import row
 from tests.clients.program import ClientProgram
+from tests.clients.worker_group import WorkerGroup
 
 versions = pytest.mark.parametrize("version", ["0.1.1", "0.2.0"])
 

@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 from chaos.harness.cluster import Cluster, Node, Space
-from tests.clients.crowd import WorkerGroup
 from tests.clients.jobs import lives, require_sound, said
-from tests.clients.looking import named, waiting
+from tests.clients.lookups import named, waiting
 from tests.clients.program import ClientProgram
 from tests.clients.released import OURS
+from tests.clients.worker_group import WorkerGroup
 
 AT_ONCE_SECONDS = 10.0  # while each of them asked to wait for 20
 

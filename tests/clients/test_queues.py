@@ -10,12 +10,12 @@ import pytest
 
 from chaos.harness.cluster import Cluster, Node, Space
 from chaos.harness.concurrency import peak_units
-from tests.clients.ceilings import all_holds
-from tests.clients.crowd import WorkerGroup
+from tests.clients.held_units import all_holds
 from tests.clients.jobs import by_key, lives, require_result, require_sound, require_told_truly, said
-from tests.clients.looking import events, named, process_of, row
+from tests.clients.lookups import events, named, process_of, row
 from tests.clients.program import ClientProgram
 from tests.clients.released import OURS
+from tests.clients.worker_group import WorkerGroup
 from tests.statemachine.support.ledger import Ledger
 
 _names = count()

@@ -15,9 +15,9 @@ import pytest
 from chaos.harness.cluster import Cluster, Space
 from chaos.harness.waiting import eventually
 from runstate_statemachine.schema.types import time_ms
-from tests.clients.crowd import WorkerGroup
-from tests.clients.looking import events, process_of, row
+from tests.clients.lookups import events, process_of, row
 from tests.clients.program import ClientProgram
+from tests.clients.worker_group import WorkerGroup
 
 WINDOW_MS = 1_000
 BEHIND_MS = 1_500  # the cluster's time behind the machine's, at most; a node steps forward from 1,000 on

@@ -15,9 +15,9 @@ import pytest
 
 from chaos.harness.cluster import Cluster, Node, Space
 from chaos.harness.waiting import eventually
-from tests.clients.crowd import WorkerGroup
-from tests.clients.looking import events
+from tests.clients.lookups import events
 from tests.clients.program import ClientProgram
+from tests.clients.worker_group import WorkerGroup
 
 _names = count()
 

@@ -17,8 +17,8 @@ import pytest
 from chaos.harness.builds import tree_environ
 from chaos.harness.cluster import Cluster, Node, Space
 from chaos.harness.committed_log import committed_log
+from chaos.harness.load.processes import Load
 from chaos.harness.load.record import Request
-from chaos.harness.load.start import Load
 from chaos.harness.waiting import eventually
 from runstate_cluster.backup.format import Reader
 from runstate_statemachine.machine import Machine

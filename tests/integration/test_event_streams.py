@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from chaos.checks.final_state import check_events_match
 from chaos.harness.cluster import Cluster, Space
 from chaos.harness.committed_log import count_snapshot_installs
-from chaos.harness.final_checks import check_events_match
-from chaos.harness.load.start import Load
+from chaos.harness.load.processes import Load
 from chaos.harness.waiting import eventually
 from tests.integration.event_reader import EventReader
 from tests.integration.test_kill import SHORT_LOG, wait_for_images

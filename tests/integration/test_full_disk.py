@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
+from chaos.checks.final_state import check_final_state
 from chaos.harness.cluster import Cluster, Node, Space
-from chaos.harness.final_checks import check_final_state
-from chaos.harness.load.start import Load
+from chaos.harness.load.processes import Load
 from chaos.harness.tmpfs import MIB, clear, fill
 from chaos.harness.waiting import eventually
 from tests.small_disk import needs_root, small_disk

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from chaos.checks.final_state import check_final_state
 from chaos.harness.cli import operator_flags, run
 from chaos.harness.cluster import Cluster, Node
-from chaos.harness.final_checks import check_final_state
-from chaos.harness.load.start import Load
+from chaos.harness.load.processes import Load
 from tests.integration.test_identity import ends, says
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]

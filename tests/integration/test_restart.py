@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
+from chaos.checks.request_history import check_history
 from chaos.harness.cluster import Cluster, Space
 from chaos.harness.committed_log import Replay, committed_log
-from chaos.harness.history_checks import check_history
-from chaos.harness.load.start import Load
+from chaos.harness.load.processes import Load
 
 pytestmark = pytest.mark.slow
 

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from chaos.checks.final_state import check_final_state
 from chaos.harness.cluster import Cluster, Node, Space
 from chaos.harness.committed_log import ENTRY, committed_log, count_snapshot_installs
-from chaos.harness.final_checks import check_final_state
-from chaos.harness.load.start import Load
+from chaos.harness.load.processes import Load
 from chaos.harness.waiting import eventually
 from runstate_cluster.snapshotting.installer import FILLED, FILLING, LOADED, MARKED, REPLACED, SWITCHED, SYNCED
 from runstate_cluster.storage import snapshot

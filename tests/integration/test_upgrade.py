@@ -8,10 +8,10 @@ from typing import NamedTuple
 
 import pytest
 
+from chaos.checks.final_state import check_final_state
 from chaos.harness.builds import ROOT, cli_module
 from chaos.harness.cluster import Cluster, Node
-from chaos.harness.final_checks import check_final_state
-from chaos.harness.load.start import Load
+from chaos.harness.load.processes import Load
 from chaos.harness.waiting import eventually
 from tests.earlier_build import unpack
 

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from chaos.checks.final_state import check_final_state
 from chaos.harness.cluster import Cluster, Node, Space
-from chaos.harness.final_checks import check_final_state
-from chaos.harness.load.start import Load
+from chaos.harness.load.processes import Load
 from chaos.harness.waiting import eventually
 from runstate_cluster.runtime.fatal import EXIT_STATUS
 

@@ -7,7 +7,7 @@ import pytest
 
 from chaos.harness.cluster import Cluster, Space
 from runstate import Runstate
-from tests.clients.looking import row
+from tests.clients.lookups import row
 from tests.sdk.settings import options
 
 

@@ -18,7 +18,7 @@ from runstate_cluster.storage.crash_recovery import SnapshotResources
 from runstate_cluster.wal.records import WalIdentity
 from tests.simulation.clocks import SimulatedClocks
 from tests.simulation.disk import Disk, SimulatedSpace, SimulatedWal
-from tests.simulation.images import SimulatedSnapshotStore, SimulatedThread
+from tests.simulation.snapshots import SimulatedSnapshotStore, SimulatedThread
 from tests.simulation.transport import SimulatedBootHistory, SimulatedTransport
 from tests.simulation.virtual_loop import NodeEnded, VirtualLoop
 

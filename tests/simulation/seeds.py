@@ -16,7 +16,7 @@ from types import FrameType
 from runstate_cluster.node import OutcomeUnknown, Unavailable
 from runstate_cluster.storage.snapshot_settings import SnapshotSettings
 from tests.simulation.cluster import SimulatedCluster, simulate
-from tests.simulation.trouble import FaultSchedule
+from tests.simulation.fault_schedule import FaultSchedule
 from tests.simulation.work import Workers
 
 TROUBLE_S = (5.0, 10.0, 10.0, 20.0, 60.0)

@@ -34,7 +34,7 @@ from runstate_cluster.wal.records import WalIdentity
 from runstate_statemachine.schema.log_entry import OPERATOR, encode_entry, encode_operation, genesis_entry
 from tests.simulation.cluster import ELECTION_TIMEOUT_MS, WALL_MS, SimulatedClocks
 from tests.simulation.disk import Disk, SimulatedSpace, SimulatedWal
-from tests.simulation.images import SimulatedSnapshotStore, SimulatedThread
+from tests.simulation.snapshots import SimulatedSnapshotStore, SimulatedThread
 from tests.simulation.virtual_loop import NodeEnded, VirtualLoop
 
 T = TypeVar("T")

@@ -15,9 +15,9 @@ from itertools import pairwise
 from typing import Any
 
 from runstate_statemachine.machine import Outcome
-from tests.simulation.asking import Requester
 from tests.simulation.cluster import SimulatedCluster
 from tests.simulation.queue_work import QueueWork
+from tests.simulation.requester import Requester
 
 KEYS = ("a", "b", "c")  # that are owned
 LEASES_S = (1, 1, 1, 2, 5)

@@ -13,7 +13,7 @@ import signal
 import aiohttp
 
 from chaos.harness.load.client import ATTEMPT_SECONDS, Client
-from chaos.harness.load.pace import BURST_SIGNAL, Pacer
+from chaos.harness.load.pacer import BURST_SIGNAL, Pacer
 from chaos.harness.load.work import KINDS, repeat
 from runstate_api.core.limits import IDLE_DRAIN_SECONDS
 

@@ -7,7 +7,7 @@ from types import TracebackType
 
 from chaos.harness.builds import tree_environ
 from chaos.harness.cluster import Space
-from chaos.harness.load.pace import BURST_SIGNAL
+from chaos.harness.load.pacer import BURST_SIGNAL
 from chaos.harness.load.record import Request, read_records
 from chaos.harness.processes import Program
 from chaos.harness.waiting import eventually

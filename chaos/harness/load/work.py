@@ -10,7 +10,7 @@ from typing import Any
 from urllib.parse import quote
 
 from chaos.harness.load.client import Client
-from chaos.harness.load.pace import Pacer
+from chaos.harness.load.pacer import Pacer
 
 LOCKS = 8
 LEASE_SECONDS = 600

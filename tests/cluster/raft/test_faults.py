@@ -23,7 +23,7 @@ from runstate_cluster.raft.messages import (
 from runstate_cluster.raft.state import ENTRY, NO_OP
 from runstate_statemachine.machine import ApplyResult, Machine, Outcome
 from tests.simulation.cluster import SimulatedCluster, SimulatedNode, attempt, simulate
-from tests.simulation.lone import INCARNATIONS, SingleNode, alone, command
+from tests.simulation.single_node import INCARNATIONS, SingleNode, alone, command
 
 # ---------------------------------------------------------------------- F1: nothing is ever synced
 

@@ -7,7 +7,7 @@ import pytest
 from runstate_cluster.node import Unavailable
 from runstate_cluster.raft.messages import AppendEntries, ReadIndex, ReadIndexResponse
 from tests.simulation.cluster import SimulatedCluster, simulate
-from tests.simulation.lone import SingleNode, alone
+from tests.simulation.single_node import SingleNode, alone
 
 
 def read(node: SingleNode, seconds: float = 5.0) -> asyncio.Task[int]:

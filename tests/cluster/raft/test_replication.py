@@ -6,7 +6,7 @@ from runstate_cluster.raft.messages import AppendEntries, AppendResponse, Expuls
 from runstate_cluster.raft.proposal_queue import MAX_IN_FLIGHT
 from runstate_cluster.raft.replication import COMMIT_NOTICE_DELAY_S, WINDOW_BYTES, WINDOW_FRAMES, Progress
 from tests.simulation.cluster import SimulatedCluster, simulate
-from tests.simulation.lone import INCARNATIONS, SingleNode, alone, command
+from tests.simulation.single_node import INCARNATIONS, SingleNode, alone, command
 
 
 def refuse(node: SingleNode, peer: str, round: int, last_index: int, hint: int) -> None:

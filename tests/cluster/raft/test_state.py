@@ -10,7 +10,7 @@ import pytest
 from runstate_cluster.raft.state import RaftState, Role
 from runstate_cluster.runtime.fatal import InvariantViolation
 from tests.cluster.support.raft_state import elect, make_engine
-from tests.simulation.lone import command
+from tests.simulation.single_node import command
 
 # A changed module must be read before it runs: what of it we use, and what of it stays closed, is written in DESIGN.md.
 REVIEWED = {

@@ -27,7 +27,7 @@ from runstate_cluster.runtime.failpoints import Failpoints
 from runstate_statemachine.machine import Outcome
 from tests.cluster.support.snapshot_offers import Offer
 from tests.simulation.cluster import SimulatedCluster
-from tests.simulation.lone import SingleNode, alone
+from tests.simulation.single_node import SingleNode, alone
 
 Calls = list["asyncio.Task[Outcome]"]
 

@@ -20,7 +20,7 @@ from runstate_cluster.storage.snapshot_directory import SnapshotDirectory
 from runstate_cluster.transport.peers import PeerTransport
 from runstate_cluster.wal.log import Wal
 from tests.simulation.disk import SimulatedWal
-from tests.simulation.images import SimulatedFile, SimulatedSnapshotStore, SimulatedThread
+from tests.simulation.snapshots import SimulatedFile, SimulatedSnapshotStore, SimulatedThread
 from tests.simulation.transport import SimulatedTransport
 
 

@@ -21,7 +21,7 @@ from tests.cluster.support.snapshot_offers import Offer
 from tests.cluster.support.snapshots import same
 from tests.cluster.test_resources import begin, configs, write
 from tests.simulation.cluster import SimulatedCluster, simulate
-from tests.simulation.lone import INCARNATIONS, SingleNode, alone
+from tests.simulation.single_node import INCARNATIONS, SingleNode, alone
 from tests.simulation.test_installs import Load, settle, trimmed
 from tests.simulation.test_random import EARLY
 

@@ -15,9 +15,9 @@ from runstate_statemachine.schema.log_entry import encode_entry
 from runstate_statemachine.store.snapshot import content_of
 from tests.cluster.snapshotting.test_installer import follow, pass_by
 from tests.cluster.support.snapshot_offers import Offer
-from tests.simulation import lone
-from tests.simulation.images import SimulatedThread
-from tests.simulation.lone import SingleNode, alone
+from tests.simulation import single_node
+from tests.simulation.single_node import SingleNode, alone
+from tests.simulation.snapshots import SimulatedThread
 
 
 def writer(node: SingleNode) -> SnapshotWriter:
@@ -73,7 +73,7 @@ def slow_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     def slow(end: Fatal, rng: random.Random) -> SimulatedThread:
         return SimulatedThread(end, rng, (0.3, 0.3))
 
-    monkeypatch.setattr(lone, "SimulatedThread", slow)
+    monkeypatch.setattr(single_node, "SimulatedThread", slow)
 
 
 def test_a_marked_entry_has_an_image_of_exactly_itself(slow_thread: None) -> None:

@@ -6,7 +6,7 @@ from runstate_cluster.raft.messages import Vote
 from runstate_cluster.raft.quorum import Quorum
 from runstate_cluster.raft.state import RaftState
 from tests.simulation.disk import Disk, SimulatedWal
-from tests.simulation.lone import INCARNATIONS, ScriptedTransport, command
+from tests.simulation.single_node import INCARNATIONS, ScriptedTransport, command
 
 
 def make_engine(records=1, commit_index=1, applied_index=0, members=INCARNATIONS):

@@ -11,7 +11,7 @@ from runstate_statemachine.machine import Machine
 from runstate_statemachine.schema.log_entry import decode_entry, genesis_entry
 from runstate_statemachine.store.snapshot import ContentDigest, record_name
 from tests.simulation.cluster import WALL_MS
-from tests.simulation.lone import INCARNATIONS, command
+from tests.simulation.single_node import INCARNATIONS, command
 
 
 class Offer:

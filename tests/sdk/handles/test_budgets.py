@@ -25,7 +25,7 @@ from runstate import (
     minor_to_decimal,
 )
 from runstate.testing import Server
-from tests.clients.looking import row
+from tests.clients.lookups import row
 from tests.clients.program import ClientProgram
 from tests.sdk.released import answers
 from tests.sdk.settings import in_a_run, options

@@ -22,7 +22,7 @@ from runstate import (
     ValidationError,
     WaitTimeoutError,
 )
-from tests.clients.looking import events
+from tests.clients.lookups import events
 from tests.sdk.settings import in_a_run, options
 
 

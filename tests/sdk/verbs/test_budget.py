@@ -14,7 +14,7 @@ import pytest
 from chaos.harness.cluster import Cluster, Space
 from chaos.harness.waiting import eventually
 from runstate import BudgetExceededError, ConfigError, NotFoundError, Runstate, RunstateError, StoppedError
-from tests.clients.looking import row
+from tests.clients.lookups import row
 from tests.clients.program import ClientProgram
 from tests.sdk.settings import options
 

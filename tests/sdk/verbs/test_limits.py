@@ -10,8 +10,8 @@ import pytest
 
 from chaos.harness.cluster import Cluster, Space
 from runstate import ConfigError, ConflictError, Runstate, StoppedError, TimeoutError, ValidationError
-from tests.clients.crowd import WorkerGroup
 from tests.clients.program import ClientProgram
+from tests.clients.worker_group import WorkerGroup
 from tests.sdk.handles.test_quotas import looked, until_waiting, widen
 from tests.sdk.settings import options
 

@@ -28,9 +28,9 @@ from runstate import (
     TaskFailedError,
     TimeoutError,
 )
-from tests.clients.crowd import WorkerGroup
 from tests.clients.jobs import said
 from tests.clients.released import OURS
+from tests.clients.worker_group import WorkerGroup
 from tests.sdk.settings import options
 from tests.sdk.verbs.workers import serving
 

@@ -24,9 +24,9 @@ from runstate import (
     TimeoutError,
     ValidationError,
 )
-from tests.clients.ceilings import all_holds
-from tests.clients.crowd import WorkerGroup
+from tests.clients.held_units import all_holds
 from tests.clients.program import ClientProgram
+from tests.clients.worker_group import WorkerGroup
 from tests.sdk.settings import options
 
 _names = count()
