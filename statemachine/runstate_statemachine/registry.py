@@ -1,7 +1,6 @@
 """Import every module that declares tables, operations, queries or event types.
 
-A module that a listed one imports need not be listed. An event type must be declared before an operation that emits
-it. Otherwise the order does not matter.
+A module that a listed one imports need not be listed. The order does not matter.
 """
 
 from __future__ import annotations
@@ -23,8 +22,6 @@ _MODULES = {
     "primitives.barriers": ("state", "handlers"),
     "primitives.timers": ("state", "cron_scheduling", "handlers"),
     "primitives.work_limits": ("state", "handlers"),
-    # Groups come first because they declare event types that queue and task operations emit.
-    "primitives.groups": ("state", "handlers", "members", "notifications"),
     "primitives.queues": (
         "state",
         "activity",
@@ -35,6 +32,7 @@ _MODULES = {
         "receive_handlers",
     ),
     "primitives.tasks": ("admission", "handlers", "subscriptions"),
+    "primitives.groups": ("state", "handlers", "members", "notifications"),
     "diagnostics": ("alerts", "explain", "history", "queue_stats", "run_overview", "waiters", "watch"),
 }
 

@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 from chaos.harness.builds import ROOT
 
 # Prints the sequence of changes, which shows a different hook order long before the digests do.
@@ -41,3 +43,21 @@ def test_changes_come_in_the_same_order_for_opposite_import_orders():
     )
     assert forward.splitlines() == backward.splitlines()
     assert "'subscription_clearings', 'group_members'" in forward, "the baseline's order of task-ended hooks"
+
+
+IMPORT_EACH = """
+import importlib, os, pathlib, msgspec, sortedcontainers
+root = pathlib.Path("statemachine")
+for path in sorted(root.glob("runstate_statemachine/**/*handlers.py")):
+    name = ".".join(path.relative_to(root).with_suffix("").parts)
+    if not os.fork():
+        importlib.import_module(name)
+        os._exit(0)
+    print(name, os.wait()[1], flush=True)
+"""
+
+
+@pytest.mark.slow
+def test_each_module_of_handlers_can_be_imported_first():
+    lines = subprocess.check_output([sys.executable, "-c", IMPORT_EACH], cwd=ROOT, text=True).splitlines()
+    assert {line.split()[1] for line in lines} == {"0"}, lines

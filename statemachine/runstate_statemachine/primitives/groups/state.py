@@ -55,9 +55,7 @@ event_types(
     group_created="a task group was created",
     group_joined="a task became a member of a group",
     group_accepted="a member's result was accepted",
-    group_rejected="a member's result was rejected, or its task did not succeed; `taskState` is the task's final state",
     group_sealed="a group was closed to new members",
-    group_finalized="a group was finalized; `outcome` is SUCCEEDED or FAILED, and `reason` says why",
 )
 
 

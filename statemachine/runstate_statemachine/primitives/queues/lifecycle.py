@@ -23,6 +23,7 @@ import msgspec
 
 from runstate_statemachine.core import cleanup_hooks
 from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import event_types
 from runstate_statemachine.primitives.queues import activity as queue_activity
 from runstate_statemachine.primitives.queues import resources as queue_resources
 from runstate_statemachine.primitives.queues.records import (
@@ -69,6 +70,11 @@ from runstate_statemachine.tenancy.spaces import USES_NOTED_MS, key_retention_ms
 RETENTION_MS = 5 * 60_000  # wall time for which an ended message without a key is retained
 PURGE_GRANULARITY_MS = 10_000  # purge times are rounded up to this, so that many share a deadline index slot
 
+# Declared here and not with the groups, because the queue operations that can emit them are declared first.
+event_types(
+    group_rejected="a member's result was rejected, or its task did not succeed; `taskState` is the task's final state",
+    group_finalized="a group was finalized; `outcome` is SUCCEEDED or FAILED, and `reason` says why",
+)
 GROUP_FINALIZED_EVENTS = ("group.finalized", "scope.completed")
 # Events that the end of a task can cause in its groups.
 TASK_END_GROUP_EVENTS = (
