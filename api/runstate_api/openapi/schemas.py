@@ -55,9 +55,17 @@ class Schemas:
         return found
 
     def _add(self, name: str, schema: dict[str, Any]) -> None:
-        portable = _portable(schema)
+        portable = _with_json_names(_portable(schema))
         known = self._components.setdefault(name, portable)
         assert known == portable, f"two different types are named {name}"
+
+
+def _with_json_names(schema: dict[str, Any]) -> dict[str, Any]:
+    """Replace attribute names in a schema's description, which is a docstring, with the names of its JSON fields."""
+    if "description" not in schema:
+        return schema
+    names = {re.sub("[A-Z]", r"_\g<0>", name).lower(): name for name in schema.get("properties", ())}
+    return {**schema, "description": re.sub(r"\w+", lambda word: names.get(word[0], word[0]), schema["description"])}
 
 
 def _without_null(schema: dict[str, Any]) -> dict[str, Any]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import msgspec
+
 from runstate_api.openapi.schemas import Schemas
 from runstate_statemachine.schema.types import Id, Key, LeaseSeconds, Request, Response, WaitMs
 
@@ -51,3 +53,14 @@ def test_parameters_are_never_null_and_patterns_are_portable() -> None:
     }
     assert fields["scopeId"].schema["pattern"] == "^[A-Za-z0-9_-]+$"
     assert (fields["scopeId"].required, fields["waitMs"].required) == (True, False)
+
+
+def test_descriptions_use_the_json_field_names() -> None:
+    class Lease(msgspec.Struct, rename="camel"):
+        """expires_at_ms: When `lease_clock` ends it."""
+
+        expires_at_ms: int
+
+    schemas = Schemas()
+    schemas.reference(Lease)
+    assert schemas.components()["Lease"]["description"] == "expiresAtMs: When `lease_clock` ends it."
