@@ -86,7 +86,7 @@ class BackupScheduler:
             try:
                 await self.back_up_if_due()
             except (BackupError, Unavailable, OSError) as error:  # TimeoutError is an OSError
-                log.error("failed to write a backup to %s: %s", self._folder, error or "timed out")
+                log.error("failed to write a backup to %s: %s", self._folder, str(error) or "timed out")
                 pause_s = RETRY_S
             await asyncio.sleep(pause_s)
 

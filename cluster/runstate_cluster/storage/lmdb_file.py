@@ -70,8 +70,8 @@ class LmdbFile:
             ) from error
         except (lmdb.Error, OSError) as error:
             raise SnapshotError(
-                f"failed to write the snapshot in {self.path}: {error or type(error).__name__}. Free some space or "
-                "replace the disk, then restart the node"
+                f"failed to write the snapshot in {self.path}: {str(error) or type(error).__name__}. "
+                "Free some space or replace the disk, then restart the node"
             ) from error
 
     def reader(self) -> SnapshotReader:

@@ -29,8 +29,8 @@ class WalError(Exception):
 def write_error(path: str, error: BaseException) -> WalError:
     """Build the error for a failed write or fsync."""
     return WalError(
-        f"failed to write the WAL in {path}: {error or type(error).__name__}. Free some space or replace the disk, "
-        "then restart the node. No unsynced write was acknowledged."
+        f"failed to write the WAL in {path}: {str(error) or type(error).__name__}. "
+        "Free some space or replace the disk, then restart the node. No unsynced write was acknowledged."
     )
 
 

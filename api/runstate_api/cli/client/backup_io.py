@@ -137,13 +137,13 @@ class _BodyStream:
         try:
             return self._response.read(count)
         except (OSError, http.client.HTTPException) as error:
-            raise _DownloadError(f"the download was interrupted: {error or type(error).__name__}") from None
+            raise _DownloadError(f"the download was interrupted: {str(error) or type(error).__name__}") from None
 
     def readline(self, limit: int) -> bytes:
         try:
             return self._response.readline(limit)
         except (OSError, http.client.HTTPException) as error:
-            raise _DownloadError(f"the download was interrupted: {error or type(error).__name__}") from None
+            raise _DownloadError(f"the download was interrupted: {str(error) or type(error).__name__}") from None
 
 
 def _error_message(response: http.client.HTTPResponse) -> str:
