@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from chaos.harness.cluster import Node
+from chaos.injection.disk_faults import DISK_SPACE_FAULTS
 from chaos.injection.registry import FAULTS, FaultContext, fault
 from chaos.testbed.proxied_cluster import ProxiedCluster
 from chaos.testbed.proxy import Channel

@@ -58,7 +58,8 @@ def check(evidence: Evidence) -> Iterator[str]:
         holds[fact["budget"]].append(Hold(fact.at_ns, until_ns, fact["minor"], spent))
     for name, found in holds.items():
         if (had := peak_units(found)) > limits[name]:
-            yield f"{format_cents(had)} of {name} was reserved or spent at once, but its limit is {format_cents(limits[name])}"
+            limit = format_cents(limits[name])
+            yield f"{format_cents(had)} of {name} was reserved or spent at once, but its limit is {limit}"
     for name in sorted(holds.keys() - evidence.budgets.keys()):
         yield f"budget {name} is missing from the cluster"
     for name, row in evidence.budgets.items():

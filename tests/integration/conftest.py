@@ -1,7 +1,7 @@
 """Fixtures for the integration tests, and a hook that prints the nodes' logs when a test fails.
 
-Prefer `shared_cluster`, or `crashable_cluster` if the test kills or pauses nodes. Use a dedicated `cluster` only if the test
-reads the Raft log, sets options, or counts something that other tests would add to.
+Prefer `shared_cluster`, or `crashable_cluster` if the test kills or pauses nodes. Use a dedicated `cluster` only if
+the test reads the Raft log, sets options, or counts something that other tests would add to.
 """
 
 from collections.abc import Generator, Iterator

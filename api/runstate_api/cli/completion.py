@@ -56,7 +56,8 @@ def bash(commands: Sequence[Command]) -> str:
         "    local at=runstate words= files= index",
         "    COMPREPLY=()",
         "    for ((index = 1; index < COMP_CWORD; index++)); do",
-        f'        case "$at ${{COMP_WORDS[index]}}" in {_subcommand_pattern(commands)}) at="$at ${{COMP_WORDS[index]}}" ;; esac',
+        f'        case "$at ${{COMP_WORDS[index]}}" in {_subcommand_pattern(commands)}) '
+        f'at="$at ${{COMP_WORDS[index]}}" ;; esac',
         "    done",
         '    case "$at $before" in',
         *values,

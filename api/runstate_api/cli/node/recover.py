@@ -84,8 +84,8 @@ def _format_result(recovered: "ReplicaSummary") -> str:
             f"{recovered.last_index}, epoch {recovered.epoch}.",
             "Acknowledged writes that had not reached this node are lost. Next steps:",
             f"  1. Start {recovered.node_id} with the same configuration. It serves requests immediately.",
-            f"  2. On the machines of {_join_with_and(recovered.others)}: move the data directory aside, even if it is intact, "
-            "and start the node. It joins automatically.",
+            f"  2. On the machines of {_join_with_and(recovered.others)}: move the data directory aside, "
+            "even if it is intact, and start the node. It joins automatically.",
             "  3. Wait until `runstate status` shows no learners and exits with 0.",
             "The new cluster rejects nodes that still have the old cluster's data.",
         )

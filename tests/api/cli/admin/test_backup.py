@@ -68,7 +68,8 @@ def test_what_cannot_be_written_leaves_what_was_there(shared_cluster: Cluster, t
 )
 def test_no_room_is_one_line(shared_cluster: Cluster, tmp_path: Path, command: str, said: str) -> None:
     program, *others = command.partition(" >")
-    limited = f"ulimit -f 1; exec {UNCACHED} -m runstate_api.cli {program} {' '.join(operator_flags(shared_cluster))}{''.join(others)}"
+    flags = " ".join(operator_flags(shared_cluster))
+    limited = f"ulimit -f 1; exec {UNCACHED} -m runstate_api.cli {program} {flags}{''.join(others)}"
     ran = subprocess.run(["bash", "-c", limited], cwd=tmp_path, capture_output=True, text=True, env=tree_environ())
     assert ran.returncode != 0
     assert ran.stderr.splitlines()[0].endswith(said), ran
