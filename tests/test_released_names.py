@@ -6,6 +6,7 @@
 import argparse
 import ast
 import json
+import re
 from dataclasses import fields
 from pathlib import Path
 
@@ -91,8 +92,8 @@ def openapi_names(document):
     }
 
 
-def missing(current, *, openapi):
-    released = {group: names for group, names in RELEASED.items() if group.startswith("openapi") == openapi}
+def missing(current, *, served):
+    released = {group: names for group, names in RELEASED.items() if group.startswith(("openapi", "metrics")) == served}
     assert released
     return sorted(released.keys() - current.keys()) + [
         f"{group}: {name}" for group, names in released.items() for name in names if name not in current.get(group, ())
@@ -100,13 +101,16 @@ def missing(current, *, openapi):
 
 
 def test_no_declared_name_has_disappeared():
-    assert missing(declared_names(), openapi=False) == []
+    assert missing(declared_names(), served=False) == []
 
 
 @served
-async def test_no_route_schema_or_json_field_has_disappeared(api):
+async def test_no_route_schema_json_field_or_metric_has_disappeared(api):
     document = (await api.request("GET", "/openapi.json")).body
-    assert missing(openapi_names(document), openapi=True) == []
+    metrics = re.findall(
+        r"^# TYPE (runstate_\w+)", (await api.request("GET", "/metrics")).content.decode(), re.MULTILINE
+    )
+    assert missing(openapi_names(document) | {"metrics": metrics}, served=True) == []
 
 
 @pytest.mark.parametrize("table", [group.removeprefix("table ") for group in RELEASED if group.startswith("table ")])
