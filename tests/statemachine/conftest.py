@@ -13,12 +13,12 @@ from tests.statemachine.support.specimens import declared
 
 @pytest.fixture
 def driver() -> Driver:
-    """Two replicas with a space and a key in it."""
+    """Two replicas with a space and an API key."""
     return Driver()
 
 
 @pytest.fixture
 def specimens() -> Iterator[SimpleNamespace]:
-    """The primitive of specimens.py, declared for one test."""
+    """Declare the test primitive of `support/specimens.py` for one test."""
     with declared() as specimen:
         yield specimen

@@ -31,12 +31,12 @@ from hypothesis import settings
 
 HERE = Path(__file__).parent
 SOURCE = HERE.parents[1] / "statemachine" / "runstate_statemachine"
-ENDS_SECONDS = 300  # of the processor: a mutant that needs more has been noticed, it runs for ever
-TESTED_SECONDS = 6.0  # of tests for one mutant, as long as they take without it
-EXAMPLES = 15  # that hypothesis draws
+ENDS_SECONDS = 300  # CPU time; a mutant that needs more loops forever and counts as killed
+TESTED_SECONDS = 6.0  # test time per mutant, measured on the unmutated code
+EXAMPLES = 15  # per Hypothesis test
 
 PYTEST = ["-x", "-q", "-p", "no:cacheprovider", "--no-header", "--hypothesis-profile=mutation"]
-PYTEST += ["-W", "ignore::pytest.PytestAssertRewriteWarning"]  # hypothesis is imported here already
+PYTEST += ["-W", "ignore::pytest.PytestAssertRewriteWarning"]  # Hypothesis is already imported
 
 # Words in the names of the golden scripts and models of a package, where they differ from the package's name.
 TESTS = {
@@ -65,7 +65,7 @@ OTHER: dict[type, type] = {
 
 
 def changed(node: ast.AST) -> Iterator[ast.AST]:
-    """What the node could be instead."""
+    """Yield the mutations of an AST node."""
     match node:
         case ast.Compare(ops=[op]) if type(op) in OTHER:
             yield ast.Compare(node.left, [OTHER[type(op)]()], node.comparators)
@@ -86,7 +86,7 @@ def changed(node: ast.AST) -> Iterator[ast.AST]:
 
 
 def places(node: ast.AST, within: bool = False) -> Iterator[tuple[ast.AST, str, int | None]]:
-    """(parent, field, place in it) of everything in the bodies of functions, but asserts, raised errors and types."""
+    """Yield (parent, field, index) for each node in a function body, except asserts, raises and annotations."""
     for name, value in ast.iter_fields(node):
         if name in ("annotation", "returns", "decorator_list", "args", "type_params") and not isinstance(
             node, ast.Call
@@ -101,7 +101,7 @@ def places(node: ast.AST, within: bool = False) -> Iterator[tuple[ast.AST, str, 
 
 
 def mutants(source: str) -> Iterator[tuple[str, CodeType]]:
-    """(what was changed, the code of the module)."""
+    """Yield the description and the module code of each mutant."""
     tree = ast.parse(source)
     for parent, name, place in list(places(tree)):
         old = getattr(parent, name) if place is None else getattr(parent, name)[place]
@@ -120,7 +120,7 @@ def put(parent: ast.AST, name: str, place: int | None, value: ast.AST) -> None:
 
 
 def pairs(old: CodeType, new: CodeType) -> Iterator[tuple[CodeType, CodeType]]:
-    """The code of each function of a module, and of its mutant, where they differ."""
+    """Yield the original and mutated code of each function that differs."""
     inner = [[one for one in code.co_consts if isinstance(one, CodeType)] for code in (old, new)]
     for before, after in zip(*inner, strict=True):
         if before != after:
@@ -129,7 +129,7 @@ def pairs(old: CodeType, new: CodeType) -> Iterator[tuple[CodeType, CodeType]]:
 
 
 def exchange(module: str, old: CodeType, new: CodeType) -> int:
-    """Let the functions that there are do what the mutant's do. Returns how many were changed."""
+    """Replace the code of the loaded functions with the mutant's. Return how many were changed."""
     other = dict(pairs(old, new))
     living = [one for one in gc.get_objects() if isinstance(one, FunctionType) and one.__module__ == module]
     found = [one for one in living if one.__code__ in other]
@@ -139,7 +139,7 @@ def exchange(module: str, old: CodeType, new: CodeType) -> int:
 
 
 def in_a_fork(work: Callable[[], int]) -> int:
-    """Its exit status, negative when it took too long."""
+    """Run in a fork and return the exit status, which is negative on a timeout."""
     if (child := os.fork()) == 0:
         resource.setrlimit(resource.RLIMIT_CPU, (ENDS_SECONDS, ENDS_SECONDS))
         silent = os.open(os.devnull, os.O_WRONLY)
@@ -162,7 +162,7 @@ def selected(module: str) -> list[str]:
 
 
 class Calls:
-    """A plugin of pytest: how long each test takes, and which functions of a file it calls, by their first lines."""
+    """A pytest plugin that records each test's duration and the functions of a file that it calls, by first line."""
 
     def __init__(self, path: Path) -> None:
         self._path = str(path)
@@ -186,7 +186,7 @@ class Calls:
 
 
 def calls(path: Path, tests: list[str]) -> dict[str, tuple[float, list[int]]]:
-    """Run the tests as they are, in a fork, and see what each calls."""
+    """Run the tests on the unmutated code in a fork, and record what each one calls."""
     with tempfile.TemporaryDirectory() as folder:
         told = Path(folder) / "calls"
 
@@ -196,12 +196,12 @@ def calls(path: Path, tests: list[str]) -> dict[str, tuple[float, list[int]]]:
             told.write_text(json.dumps(plugin.seen))
             return status
 
-        assert in_a_fork(run) == 0, "the tests fail already"
+        assert in_a_fork(run) == 0, "the tests fail without a mutation"
         return dict(json.loads(told.read_text()))
 
 
 def chosen(seen: dict[str, tuple[float, list[int]]], lines: set[int]) -> list[str]:
-    """Of the tests that call one of these functions the quickest."""
+    """Return the fastest tests that call one of these functions."""
     tests: list[str] = []
     left = TESTED_SECONDS
     for test, (seconds, called) in sorted(seen.items(), key=lambda item: item[1][0]):
@@ -212,7 +212,7 @@ def chosen(seen: dict[str, tuple[float, list[int]]], lines: set[int]) -> list[st
 
 
 def notices(name: str, sample: int, seed: int) -> None:
-    """Try the mutants of one module, and print who survives."""
+    """Test the mutants of one module, and print the survivors."""
     path, tests = SOURCE / f"{name.replace('.', '/')}.py", selected(name)
     settings.register_profile("mutation", max_examples=EXAMPLES, deadline=None, database=None)
     pytest.main([*PYTEST, "--collect-only", "-qq", *tests])  # so that forks need not import them

@@ -101,7 +101,7 @@ def test_what_another_replica_may_not_have_ends_the_process(
 
 @pytest.mark.parametrize("amount", [1 << 64, -(1 << 63) - 1])
 def test_a_record_that_no_image_could_hold_is_a_defect(driver: Driver, specimens: SimpleNamespace, amount: int) -> None:
-    """Else the cluster takes it, and all its nodes end at their next image, and after every start again."""
+    """Otherwise the cluster would accept it, and every node would crash at its next snapshot, even after a restart."""
     with driver.expecting_defects():
         assert driver.do("specimens.put", id="a", amount=amount).code == "INTERNAL"
     assert runs(driver, specimens) == {}
@@ -176,7 +176,7 @@ def test_an_operation_past_its_deadline_is_not_applied(driver: Driver) -> None:
     (on_time,) = driver.apply([late], lease_ms=1_000)
     (too_late,) = driver.apply([late], lease_ms=1_001)
     assert driver.do("specimens.put", id="a", deadline_ms=1).code == "UNAVAILABLE"
-    assert driver.do("specimens.put", id="a", deadline_ms=0).status == 200, "0 is never"
+    assert driver.do("specimens.put", id="a", deadline_ms=0).status == 200, "0 means no deadline"
     assert on_time.status == 201
     assert (too_late.status, too_late.code) == (503, "UNAVAILABLE")
 
@@ -289,11 +289,11 @@ def test_new_work_in_a_full_space_is_refused_and_hand_backs_go_on(driver: Driver
     assert driver.do("specimens.put", id="c", **envelope).status == 201
 
 
-# ---------------------------------------------------------------------- numbers
+# ---------------------------------------------------------------------- constants
 
 
 def test_numbers_that_outcomes_follow_from_are_those_of_this_feature_level() -> None:
-    """Another number makes other outcomes: a node of another build must not have it before the level is raised."""
+    """These constants affect outcomes, so a change must be gated by a feature level."""
     assert (SWEPT_MAX, CHANGED_MAX) == (256, 16_384)
     assert (idempotency.RETENTION_MS, idempotency.RETENTION_MIN_MS, idempotency.BYTES_MAX) == (900_000, 120_000, 2**28)
     assert (events.TRIM, run_state.DEPTH_MAX, run_state.RETENTION_MS) == (256, 64, 604_800_000)

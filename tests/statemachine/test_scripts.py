@@ -23,4 +23,4 @@ def test_script(path: Path, request: pytest.FixtureRequest) -> None:
         path.write_text(found, encoding="utf-8")
         return
     difference = "\n".join(unified_diff(expected.splitlines(), found.splitlines(), path.name, "now", lineterm=""))
-    assert found == expected, f"{difference}\n--rewrite writes it anew; then read the difference"
+    assert found == expected, f"{difference}\nrun with --rewrite to regenerate the script, then review the diff"

@@ -87,7 +87,7 @@ def compare(earlier: Path, logs: bytes, count: int) -> None:
 
 
 def first_difference(earlier: Path, log: list[bytes]) -> str:
-    """The operations of the first entry after which the builds have other digests."""
+    """Return the operations of the first entry after which the builds' digests differ."""
     agreed, apart = 0, len(log)
     while apart - agreed > 1:
         middle = (agreed + apart) // 2

@@ -8,7 +8,7 @@ import pytest
 
 from runstate_api.cli import main
 
-# The words so far with the one that is being typed, and what is among the answers; "" for none at all.
+# The words typed so far, including the partial one, and an expected completion ("" for no completions).
 OFFERED = [
     ("", "queues"),
     ("qu", "queues"),
@@ -34,7 +34,7 @@ FISH = 'source $argv[1]; complete -C "runstate $argv[2]" | string split -f 1 \\t
 
 @pytest.fixture
 def script(tmp_path: Path, capsys: pytest.CaptureFixture[str], request: pytest.FixtureRequest) -> Path:
-    """The file for the shell that the test names, which must be there."""
+    """The completion script for the shell that the test names. The shell must be installed."""
     shell = request.param
     if shutil.which(shell) is None:
         pytest.skip(f"{shell} is not installed")
@@ -45,7 +45,7 @@ def script(tmp_path: Path, capsys: pytest.CaptureFixture[str], request: pytest.F
 
 
 def ask(*command: str) -> list[str]:
-    """What the shell answers. Anything on its standard error is a defect of the script."""
+    """Return the shell's completions. Any output on standard error is a bug in the script."""
     ran = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)
     assert ran.stderr == ""
     return ran.stdout.split()
@@ -67,7 +67,7 @@ def test_fish(script: Path, typed: str, offer: str) -> None:
 
 @pytest.mark.parametrize("script", ["zsh"], indirect=True)
 def test_zsh_reads_it(script: Path) -> None:
-    """What it offers needs a terminal; this defines the function and finds it whole."""
+    """Completion needs a terminal, so this checks only that the whole function gets defined."""
     load = f"autoload -Uz compinit; compinit -u -D; source {script}; print $_comps[runstate]; functions _runstate"
     said = ask("zsh", "-f", "-c", load)
     assert said[:2] == ["_runstate", "_runstate"]

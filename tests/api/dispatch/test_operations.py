@@ -171,7 +171,7 @@ async def test_an_unknown_outcome_is_only_told_to_who_can_repeat(api: Api) -> No
         assert (keyed.status, keyed.code) == (503, "UNAVAILABLE")
         assert "same idempotency key" in keyed.error["message"]
         renewed = await api.call("POST", "/claims/held/renew", {"token": claim["token"]})
-        assert (renewed.status, renewed.code) == (503, "UNAVAILABLE"), "a renewal is repeatable by nature"
+        assert (renewed.status, renewed.code) == (503, "UNAVAILABLE"), "a renewal is naturally idempotent"
     api.replica.losing = False
     settled = await api.call("POST", "/claims", {**CLAIM, "scopeId": run}, idempotency_key="i")
     assert (settled.status, settled.headers["Idempotency-Replayed"]) == (201, "true")
@@ -212,7 +212,7 @@ async def test_a_request_stands_in_line_until_its_turn(api: Api) -> None:
     await eventually(lambda: len(api.server._registry) == 2)
     index = api.replica.machine.index
     await asyncio.sleep(0.02)
-    assert api.replica.machine.index == index, "who waits costs the log nothing"
+    assert api.replica.machine.index == index, "a waiting request writes no log entries"
     assert (await api.call("POST", "/claims/k/release", {"token": claim["token"]})).status == 200
     granted = await first
     assert (granted.status, granted["generation"]) == (201, 2)

@@ -268,7 +268,7 @@ async def test_woken_without_a_leader_it_is_held_as_long_as_any_write(api: Api) 
         api.replica.led = True
         assert (reply.status, reply.code) == (503, "UNAVAILABLE")
         assert "nothing was changed" in reply.error["message"]
-    assert payloads([await second]) == [1], "its wake passed on"
+    assert payloads([await second]) == [1], "the wakeup passed to the next waiter"
 
 
 @served

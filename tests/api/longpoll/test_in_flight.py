@@ -70,9 +70,9 @@ def test_who_waits_on_purpose_is_attended_by_all_who_ask_for_it() -> None:
                 early.lose()
                 assert presence.connected
                 late.lose()
-                assert (presence.connected, presence.gone) == (False, False), "it may come back within a moment"
+                assert (presence.connected, presence.gone) == (False, False), "the client may still reconnect"
         await asyncio.gather(*waiting)
         with track_presence(early, None) as presence:
-            assert presence.gone, "without a key nobody comes back"
+            assert presence.gone, "a client without an idempotency key cannot resume"
 
     asyncio.run(scenario())

@@ -33,7 +33,7 @@ async def test_what_is_there_is_handed_out_at_once(api: Api) -> None:
     await box.send(2)
     reads = api.replica.reads
     assert payloads([await box.receive(), await box.receive(WAIT_MS)]) == [1, 2]
-    assert (box.written(), api.replica.reads) == (2, reads), "what the log judges needs no read index"
+    assert (box.written(), api.replica.reads) == (2, reads), "a proposed operation needs no ReadIndex"
     await box.submit("t")
     assert (await box.admit(WAIT_MS))["taskKey"] == "t"
 
@@ -48,7 +48,7 @@ async def test_one_message_wakes_the_first_who_came(api: Api) -> None:
         assert (reply.status, reply["message"]["payload"]) == (200, number)
         assert reply.headers["X-Raft-Index"] == f"{api.replica.machine.index}/0"
         await settled(api)
-        assert box.written() == number + 1, "nobody else was proposed"
+        assert box.written() == number + 1, "no other request was proposed"
         assert box.parked == 4 - number
     assert not api.server.handler._counters.empty_wakeups
 
@@ -138,9 +138,9 @@ async def test_what_many_runs_wait_for_is_asked_for_once_and_goes_round(api: Api
         served_runs.append(run.run)
         parked[asyncio.create_task(run.admit(WAIT_MS))] = run
         await eventually(lambda: box.parked == 10)
-        assert box.written("tasks.admit") == len(served_runs), "nobody asks in vain"
+        assert box.written("tasks.admit") == len(served_runs), "no request is proposed without work for it"
         await api.call("POST", f"/messages/{task['messageId']}/complete", {"token": task["token"]})
-    assert set(Counter(served_runs).values()) == {3}, "each in its turn"
+    assert set(Counter(served_runs).values()) == {3}, "waiters are served in order"
     for run in runs:
         await api.call("POST", f"/scopes/{run.run}/cancel")
     await asyncio.wait(parked)
@@ -179,7 +179,7 @@ async def test_a_window_that_opens_by_itself_wakes_one_to_make_the_entry(api: Ap
     api.replica.clocks.wall_ms += 50
     await eventually(lambda: sum(task.done() for task in parked) == 2)
     await settled(api)
-    assert (box.written("tasks.admit"), box.parked) == (2, 1), "one made the entry of the time, one found another unit"
+    assert (box.written("tasks.admit"), box.parked) == (2, 1), "one advanced the clock, one found another unit"
     await api.call("POST", f"/scopes/{box.run}/cancel")
     assert {task.result().code for task in parked if (await task).status != 200} == {"SCOPE_CANCELLED"}
 

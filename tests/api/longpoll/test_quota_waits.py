@@ -13,7 +13,7 @@ from tests.api.support.server import Api, Reply, served
 
 
 async def used_up(api: Api) -> tuple[str, str]:
-    """A run, and a quota of one unit a minute that has just been taken."""
+    """Return a run, and a quota of one unit per minute that has just been exhausted."""
     run = await api.run()
     quota = (await api.call("PUT", "/allowances/by-name/q", {"unitsLimit": 1, "windowSeconds": 60}))["id"]
     taken = await api.call("POST", f"/allowances/{quota}/consume", {"scopeId": run, "holder": "h"})
@@ -47,7 +47,7 @@ async def test_a_wait_is_answered_by_the_entry_that_opens_the_window(api: Api) -
     assert (await polled).body == reply.body
     api.replica.advance(60_000)
     assert (await second)["state"] == "GRANTED"
-    assert written(api) == before, "who waits writes nothing, nor who is served"
+    assert written(api) == before, "neither waiting nor being served proposes an operation"
     assert len(api.server._registry) == 0
 
 

@@ -220,7 +220,7 @@ def test_nobody_waits_for_what_is_there(seed: int, rough: str) -> None:
             while scene.waiting:
                 await asyncio.sleep(0)
         assert scene.ended[ApiError] >= 10
-        assert scene.shop.proposals == proposals, "who is refused is not proposed"
+        assert scene.shop.proposals == proposals, "a rejected request is not proposed"
         assert len(scene.parking) == 0
         assert (len(scene.registry), scene.registry._watchers) == (0, {})
         contention = scene.parking._contention

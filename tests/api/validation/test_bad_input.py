@@ -42,7 +42,7 @@ async def test_what_does_not_fit_is_refused_by_name_and_changes_nothing(api: Api
     for bad in specimen.all_bad():
         reply = await ask(api, declared, bad.path, bad.body)
         expect_refusal(bad, reply)
-    assert api.replica.machine.index == index, "something that does not fit went into the log"
+    assert api.replica.machine.index == index, "an invalid request reached the log"
     assert api.replica.machine.store.dump() == before
 
 

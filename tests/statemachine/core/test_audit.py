@@ -14,7 +14,7 @@ from tests.statemachine.support.driver import Driver
 
 @pytest.fixture
 def driver() -> Driver:
-    """A driver whose own space and key have left no rows."""
+    """A driver whose own space and key have no audit log entries."""
     driver = Driver()
     for machine in (driver.first, driver.second):
         table = machine.store.rows(AUDIT)
@@ -48,7 +48,7 @@ def test_a_key_is_named_by_its_id(driver: Driver) -> None:
     made = driver.do("keys.create", actor=admin, name="ci", hash=b64encode(b"x" * 32).decode())
     row = driver.ask("audit.list")["audit"][0]
     assert (row["actor"], row["keyId"], row["spaceId"]) == ("key", admin_id, driver.space)
-    assert row["request"] == {"name": "ci"}  # without what the node filled in
+    assert row["request"] == {"name": "ci"}  # without server-generated fields
     assert row["answer"]["id"] == made["id"]
 
 
@@ -121,7 +121,7 @@ def test_what_people_do_by_force_is_audited(driver: Driver) -> None:
     driver.do("messages.requeue", **dead)
     driver.do("messages.discard-many", mailbox_id=box)
     driver.do("scopes.cancel", scope_id=run)
-    driver.do("scopes.cancel", scope_id=run)  # has ended, and nothing is changed
+    driver.do("scopes.cancel", scope_id=run)  # already ended, so nothing changes
     told = [row["operation"] for row in driver.ask("audit.list")["audit"]]
     assert told == ["scopes.cancel", "messages.discard-many", "messages.requeue", "mailboxes.declare"]
 

@@ -25,7 +25,7 @@ def refusals(tree: ast.AST) -> Iterator[tuple[int, str]]:
 
 
 def test_events_that_the_machine_emits_are_in_the_catalogue_and_the_other_way_round() -> None:
-    """What cannot be read off the source, a type that is put together, is held by the driver of the machine's tests."""
+    """Event types built at run time cannot be found in the source. The test driver checks those."""
     written = {constant for path in modules("statemachine") for constant in constants(parse(path))}
     put_together = {"scope.cancelled", "scope.completed", "scope.expired"}  # f"scope.{state}"
     assert EVENT_TYPES.keys() <= written | put_together
@@ -35,14 +35,14 @@ def test_events_that_the_machine_emits_are_in_the_catalogue_and_the_other_way_ro
 
 
 def constants(tree: ast.AST) -> Iterator[str]:
-    """Every text in the source."""
+    """Return every string constant in the source."""
     for node in ast.walk(tree):
         if isinstance(node, ast.Constant) and isinstance(node.value, str):
             yield node.value
 
 
 def emitted(tree: ast.AST) -> Iterator[tuple[int, str]]:
-    """The types of events that are named where one is emitted, with their lines."""
+    """Yield each literal event type passed to an emit call, with its line."""
     for node in ast.walk(tree):
         match node:
             case ast.Call(func=ast.Attribute(attr="emit"), args=[ast.Constant(value=str(type_)), *_]):

@@ -51,13 +51,13 @@ def test_each_further_epoch_is_above_all_that_the_one_before_can_have_had(driver
 
 
 def test_an_epoch_that_knows_its_time_is_above_all_that_came_of_the_same_past(driver: Driver) -> None:
-    """Restored twice from one state, an hour apart: what the first one gave meanwhile the second one does not give."""
+    """Restore one state twice, an hour apart. The second cluster must not reissue the first one's numbers."""
     store, then_ms, hour_ms = driver.first.store, driver.wall_ms, 3_600_000
     backup = store.rows(CLUSTER)["cluster"]
     first = begin_epoch(store, 10, then_ms, then_ms + hour_ms)
     later = begin_epoch(store, 10, then_ms, then_ms + 30 * hour_ms)
     driver.write(CLUSTER, first)
-    for hours in range(2, 30):  # what the first one becomes, restored again and again with nothing done between
+    for hours in range(2, 30):  # the first cluster, restored repeatedly while idle
         driver.write(CLUSTER, begin_epoch(store, 10, then_ms + (hours - 1) * hour_ms, then_ms + hours * hour_ms))
     assert store.rows(CLUSTER)["cluster"].epoch == 29
     given = (
@@ -79,7 +79,7 @@ def test_an_epoch_rises_also_with_a_clock_that_went_back(driver: Driver) -> None
 
 
 def test_a_state_of_an_earlier_build_goes_on_above_the_numbers_that_it_has(driver: Driver) -> None:
-    """There an entry had 28 bits for its numbers, and its cluster's record said nothing of it."""
+    """That build used 28 bits for an entry's numbers, and did not store the width in the cluster record."""
     stored = msgspec.to_builtins(driver.first.store.rows(CLUSTER)["cluster"])
     del stored["spread"]
     driver.write(CLUSTER, msgspec.convert(stored, Cluster))
@@ -96,7 +96,7 @@ def test_a_state_of_an_earlier_build_goes_on_above_the_numbers_that_it_has(drive
 
 
 def test_numbers_have_room_however_old_the_state_is(driver: Driver) -> None:
-    """Records keep no integer of more than 64 bits, many programs none of more than 63, and clients none above 2^53."""
+    """Records hold at most 64 bits, many programs 63, and some JSON clients only integers up to 2^53."""
     store, year_9999_ms = driver.first.store, 253_402_300_800_000
     for index in range(10, 30):
         driver.write(CLUSTER, begin_epoch(store, index, 0, year_9999_ms))

@@ -77,7 +77,7 @@ def test_errors_and_permissions_are_of_their_tables(name: str) -> None:
     assert len(set(declared.errors)) == len(declared.errors)
     assert declared.permissions <= frozenset(Permission)
     if declared.access is Access.SPACE:
-        assert declared.permissions, "anybody with a key of the space could call it"
+        assert declared.permissions, "any API key of the space could call it"
 
 
 @pytest.mark.parametrize("name", DECLARED)
@@ -109,7 +109,7 @@ def test_what_is_handed_out_is_taken_back_by_whom_it_was_for(name: str) -> None:
 
 
 def integers(info: Any, name: str = "") -> Iterator[tuple[str, Any]]:
-    """Every integer in a type, however deep, with the name of its field."""
+    """Yield every integer in a type, at any depth, with its field name."""
     match info:
         case msgspec.inspect.IntType():
             yield name, info
@@ -125,7 +125,7 @@ def integers(info: Any, name: str = "") -> Iterator[tuple[str, Any]]:
         case msgspec.inspect.Metadata():
             yield from integers(info.type, name)
         case msgspec.inspect.FloatType() | msgspec.inspect.AnyType():
-            raise AssertionError(f"{name}: no field of a request is of a type that has no bounds")
+            raise AssertionError(f"{name}: a request field must have a bounded type")
         case _:
             for part in ("item_type", "item_types"):
                 found = getattr(info, part, ())
@@ -135,14 +135,14 @@ def integers(info: Any, name: str = "") -> Iterator[tuple[str, Any]]:
 
 @pytest.mark.parametrize("name", DECLARED)
 def test_every_integer_of_a_request_is_one_that_a_record_can_keep(name: str) -> None:
-    """An integer of more than 64 bits gets into a record as any other, and then no dump or image can be written."""
+    """A record accepts an integer of more than 64 bits, but then no dump or snapshot can be written."""
     for field, integer in integers(msgspec.inspect.type_info(DECLARED[name].request)):
         assert integer.ge is not None, field
-        if field in ("waitMs", "waitSeconds"):  # cut to a bound, see `test_a_wait_of_any_length_is_cut`
+        if field in ("waitMs", "waitSeconds"):  # clamped; see `test_a_wait_of_any_length_is_cut`
             continue
         assert integer.le is not None, field
         msgspec.msgpack.encode((integer.ge, integer.le))
-        assert integer.le <= COUNT_MAX or field in ("incarnation", "members"), "more than JSON keeps in every client"
+        assert integer.le <= COUNT_MAX or field in ("incarnation", "members"), "too large for some JSON clients"
 
 
 @pytest.mark.parametrize(
@@ -188,7 +188,7 @@ def test_due_kinds_name_their_table() -> None:
         assert due.clock in ("lease", "wall")
 
 
-# ---------------------------------------------------------------------- what cannot be declared
+# ---------------------------------------------------------------------- invalid declarations
 
 
 @pytest.mark.usefixtures("specimens")

@@ -65,11 +65,11 @@ def test_an_event_of_due_work_belongs_to_the_space_of_its_record(driver: Driver)
 
 @pytest.mark.usefixtures("specimens")
 def test_the_oldest_go_when_there_are_too_many() -> None:
-    """What one entry told goes at once, and never so much that fewer are left than the space may keep."""
+    """The events of one entry are purged together, and at least the space's event limit always remains."""
     driver = Driver(checked=False, reload_every=5)
     small = driver.new_space("small", event_count=70)
     envelope = {"space": small, "actor": driver.key("small-key", "work", space=small)}
-    put(driver, 70 + TRIM - 1, **envelope)  # 100 an entry
+    put(driver, 70 + TRIM - 1, **envelope)  # 100 per entry
     assert len(kept(driver, small)) == 70 + TRIM - 1
     assert floor(driver.first.store, small) == 0
     before = kept(driver, small)
@@ -99,7 +99,7 @@ def test_an_entry_that_tells_much_is_read_from_anywhere() -> None:
 
 
 def test_who_looks_for_milestones_reads_no_other_events(driver: Driver) -> None:
-    """Entries of a busy cluster tell hundreds of events, and hardly one of them is a milestone."""
+    """An entry of a busy cluster emits hundreds of events, and few of them are notable."""
     run = driver.do("scopes.create")["id"]
     puts = [driver.operation("specimens.put", id=f"s{number}") for number in range(20)]
     driver.apply([*puts[:10], driver.operation("scopes.complete", scope_id=run), *puts[10:]])

@@ -18,7 +18,7 @@ def told(driver: Driver, *kinds: str) -> list[dict[str, Any]]:
 
 
 def starving(driver: Driver, count: int) -> list[str]:
-    """So many full pools, in whose lines somebody waits; one a second. Returns their names."""
+    """Create full pools with one waiter each, one per second. Return their names."""
     run = driver.do("scopes.create")["id"]
     names = [f"pool {number:02}" for number in range(count)]
     for name in names:
@@ -31,7 +31,7 @@ def starving(driver: Driver, count: int) -> list[str]:
 
 
 def test_it_ripens_although_nothing_happens(driver: Driver) -> None:
-    """A cluster in which everybody waits makes no entries, so that its clocks stand still."""
+    """A cluster in which all clients wait proposes no entries, so the state machine's clocks stop."""
     starving(driver, 1)
     assert not told(driver)
     for machine in (driver.first, driver.second):
@@ -63,7 +63,7 @@ def test_who_looks_at_a_part_says_so(driver: Driver, monkeypatch: pytest.MonkeyP
 
 
 def test_a_deep_queue_that_moves_needs_nobody(driver: Driver) -> None:
-    """Also at a moment at which nobody holds anything of it, and what is first in line has waited for long."""
+    """This holds even when no units are held and the first waiter has waited a long time."""
     run, box = driver.do("scopes.create")["id"], driver.do("mailboxes.create", name="jobs")["id"]
     for number in range(30):
         driver.do("messages.send", mailbox_id=box, scope_id=run, payload=number)
@@ -95,7 +95,7 @@ def test_the_usual_length_is_the_median_of_the_last_ones(driver: Driver) -> None
     assert usual() is None
     work(2_000)
     assert usual() == 2_000
-    work(10)  # within a second of the last one that was noted
+    work(10)  # within a second of the last recorded one
     assert usual() == 2_000
     for _ in range(queue_activity.SAMPLES_MAX):
         work(5_000)

@@ -13,7 +13,7 @@ from tests.statemachine.support.driver import Driver
 
 
 class Lines:
-    """A run with a pool of 4 of which 3 are held, a quota of 5 a day of which 4 are used, and an owned key."""
+    """A run with a pool (3 of 4 units held), a daily quota (4 of 5 units used) and a held claim."""
 
     def __init__(self) -> None:
         self.driver = driver = Driver()
@@ -35,7 +35,7 @@ class Lines:
         self.claim = driver.do("claims.acquire", key="k", **self._who("own"), holder_session="s", lease_seconds=600)
 
     def join(self, kind: str, units: int = 1, holder: str = "ann", seconds: int = 3_600) -> str:
-        """Returns the id of the waiter."""
+        """Join a wait queue and return the waiter ID."""
         driver, who = self.driver, self._who(holder)
         match kind:
             case "pool":
@@ -50,7 +50,7 @@ class Lines:
         return self.driver.ask("ops.explain", id=waiter).body
 
     def reasons(self, waiter: str) -> list[dict[str, Any]]:
-        """Without the messages, which must be there."""
+        """Return the reasons without their messages, which must be present."""
         found = self.told(waiter)["reasons"]
         assert all(reason.pop("message") for reason in found)
         return list(found)
@@ -96,7 +96,9 @@ def test_units_of_a_pool_come_when_leases_end_at_the_latest(queues: Lines) -> No
         {"code": "UNITS", "free": 1, "missing": 3, "until": queues.after(120_000)},
     ]
     third = queues.join("pool", units=3)
-    assert queues.reasons(third)[1] == {"code": "UNITS", "free": 1, "missing": 6}, "nobody knows how long those hold"
+    assert queues.reasons(third)[1] == {"code": "UNITS", "free": 1, "missing": 6}, (
+        "the hold times of earlier waiters are unknown"
+    )
 
 
 def test_units_set_aside_are_to_be_taken(queues: Lines) -> None:
@@ -105,7 +107,7 @@ def test_units_set_aside_are_to_be_taken(queues: Lines) -> None:
     queues.driver.do("grants.release", grant_id=grant["grantId"], token=grant["token"])
     assert queues.told(first)["state"] == "SIGNALED"
     assert queues.reasons(first) == [{"code": "TAKE", "until": queues.after(10_000)}]
-    # Who takes what was set aside stands in the way of nobody: that is no shortage of the line.
+    # A signaled waiter blocks no other waiter, so the only reason is the shortage of units.
     assert queues.reasons(second) == [{"code": "UNITS", "free": 0, "missing": 1, "until": queues.after(120_000)}]
 
 
@@ -120,7 +122,7 @@ def test_units_of_a_quota_come_with_its_windows(queues: Lines) -> None:
 
 
 def test_what_is_told_of_a_quota_comes_true(queues: Lines) -> None:
-    """The earliest time, when nobody else comes or goes, is the time."""
+    """The estimated earliest time is exact if no other waiter joins or leaves."""
     driver = queues.driver
     waiting = [queues.join("quota", units=units) for units in (2, 4, 1)]
     driver.do("allowances.cool-down", allowance_id=queues.quota, seconds=3_600)
@@ -131,7 +133,7 @@ def test_what_is_told_of_a_quota_comes_true(queues: Lines) -> None:
         for waiter in waiting:
             if queues.told(waiter)["state"] == "GRANTED":
                 granted.setdefault(waiter, queues.after(0))
-        driver.wall_ms += 3_600_000  # their patience is lease time, which stands still
+        driver.wall_ms += 3_600_000  # wait timeouts use lease time, which does not advance
         driver.apply()
     assert [granted[waiter] for waiter in waiting] == until
 
@@ -146,7 +148,7 @@ def test_who_asks_for_more_than_a_lowered_limit_is_passed_over(queues: Lines, mo
     gone, waiter = queues.join("quota", units=5), queues.join("quota", units=2)
     monkeypatch.setattr("runstate_statemachine.primitives.quotas.state.SERVE_BATCH_MAX", 0)
     queues.driver.do("allowances.change", allowance_id=queues.quota, units_limit=4)
-    assert queues.told(gone)["state"] == "WAITING", "it was cancelled: this proves nothing"
+    assert queues.told(gone)["state"] == "WAITING", "test setup: it must not be cancelled"
     assert queues.reasons(waiter)[1]["until"] == queues.after(86_400_000)
     assert queues.reasons(gone)[0]["code"] == "UNITS"
 
@@ -166,7 +168,7 @@ def test_who_is_gone_is_not_before_anybody(queues: Lines, monkeypatch: pytest.Mo
     monkeypatch.setattr("runstate_statemachine.machine.SWEPT_MAX", 0)
     queues.driver.apply(advance_ms=5_000)
     assert [reason["code"] for reason in queues.reasons(waiter)] == ["UNITS"]
-    assert len(queues.driver.first.store.rows(wait_queue.WAITERS)) == 2, "it was swept: this proves nothing"
+    assert len(queues.driver.first.store.rows(wait_queue.WAITERS)) == 2, "test setup: it must not be swept yet"
     monkeypatch.undo()
 
 

@@ -14,7 +14,7 @@ LEASE = {"holder": "ann", "holder_session": "s1", "lease_seconds": 3600}
 
 
 class Queue:
-    """A driver with a tree of runs, a mailbox, and a pool of which nothing is free."""
+    """A driver with a tree of runs, a queue and a full pool."""
 
     def __init__(self, mode: str = "WORK") -> None:
         self.driver = Driver(checked=False, reload_every=9)
@@ -41,7 +41,7 @@ class Queue:
         return [reason["code"] for reason in self.told(task)["reasons"]]
 
     def admit(self) -> str:
-        """The task that a worker gets who asks through the root, "" for none."""
+        """Admit a task through the root run and return it, or "" if there is none."""
         given = {"scope_id": self.root, "mailbox_id": self.box, "include_descendants": True}
         admitted = self.driver.do("tasks.admit", **given, **LEASE)
         return "" if admitted.status == 204 else str(admitted["taskId"])
@@ -63,7 +63,7 @@ def test_the_one_of_which_it_is_said_that_it_could_start_is_the_one_that_is_admi
         taken = [task for task in waiting if queue.codes(task) == ["TAKE"]]
         lines = {task: said["reasons"][0]["ahead"] for task, said in waiting.items() if queue.codes(task) == ["LINE"]}
         assert len(taken) <= 1
-        assert sorted(lines.values()) == list(range(1, len(lines) + 1)), "those that could start, one after the other"
+        assert sorted(lines.values()) == list(range(1, len(lines) + 1)), "the tasks that could start, in order"
         admitted = queue.admit()
         assert [admitted] == taken or (not admitted and not taken)
         if not admitted:

@@ -60,7 +60,7 @@ def tree() -> Tree:
     return Tree()
 
 
-# ---------------------------------------------------------------------- what is told
+# ---------------------------------------------------------------------- contents
 
 
 def test_the_earliest_end_of_a_lease_is_told(tree: Tree) -> None:
@@ -120,7 +120,7 @@ def test_a_lapsed_lease_is_not_told_before_the_sweep(tree: Tree, monkeypatch: py
     assert tree.held() == {}
     store = tree.driver.first.store
     states = {record.state for table in (CLAIMS, ONCE) for record in store.rows(table).all()}
-    assert states == {"HELD"}, "it was swept: this proves nothing"
+    assert states == {"HELD"}, "test setup: it must not be swept yet"
 
 
 def test_a_run_of_another_space_is_not_found(tree: Tree) -> None:
@@ -147,7 +147,7 @@ def test_of_runs_below_those_that_ended_by_themselves_are_left_out(tree: Tree) -
 
 
 def grown(seed: int) -> tuple[Tree, Counter[str]]:
-    """A tree of some depth with things in it, and what is held in it."""
+    """Build a tree of several levels, and return it with its held resources."""
     random, tree, held = Random(seed), Tree(), Counter[str]()
     runs = [tree.root]
     for number in range(25):
@@ -193,7 +193,7 @@ def test_all_pages_tell_everything_once(limit: int) -> None:
 
 
 def test_pages_stay_right_while_things_go(tree: Tree) -> None:
-    """A page goes on behind what it looked at last, also when that is gone or its run has ended."""
+    """A page resumes after the last item scanned, even if that item is gone or its run has ended."""
     first, second = tree.child(tree.root), tree.child(tree.root)
     gone = tree.claim(first, "a")
     tree.claim(first, "b")
@@ -206,7 +206,7 @@ def test_pages_stay_right_while_things_go(tree: Tree) -> None:
 
 
 def test_an_answer_looks_at_so_much_and_no_more(tree: Tree) -> None:
-    """Runs in which nothing is told count as well, so that a wide tree costs no more than a full one."""
+    """Empty runs also count toward the scan limit, so a wide tree costs no more than a full one."""
     for _ in range(30):
         tree.child(tree.root)
     tree.claim(tree.child(tree.root), "last")

@@ -14,7 +14,7 @@ WHO = {"holder": "a", "holder_session": "s"}
 
 def now(driver: Driver) -> View:
     view = driver.first.view("", b"")
-    view.read_now_ms = driver.wall_ms  # as a node tells it, between two entries
+    view.read_now_ms = driver.wall_ms  # a node's time between two entries
     return view
 
 
@@ -36,7 +36,7 @@ def test_a_queue_tells_what_lies_there_and_how_long_it_has_waited(driver: Driver
     send(scope_id=runs[2])
     driver.advance(5_000)
     send(scope_id=runs[0])
-    driver.advance(2_000)  # and no entry
+    driver.advance(2_000)  # without an entry
     level = found(driver)["queue", "jobs"]
     assert level.amounts == {"ready": 2, "delayed": 1, "leased": 1, "dead": 1, "oldest_ms": 7_000}
 
@@ -70,5 +70,5 @@ def test_a_look_goes_on_over_changes_of_the_state(driver: Driver) -> None:
         if level.name == "q1":
             for name in names[4:]:
                 driver.do("mailboxes.create", name=name)
-            driver.first = driver.first.reloaded()  # as an image from the leader takes the place of a node's state
+            driver.first = driver.first.reloaded()  # as when a snapshot from the leader replaces a node's state
     assert told == names

@@ -16,7 +16,7 @@ SECTIONS = ("waiting", "waitingAllowances", "waitingClaims")
 
 
 class Lines:
-    """A driver, and a run with a held pool, a quota that is used up and an owned claim, whose lines others join."""
+    """A driver and a run with a full pool, an exhausted quota and a held claim, for other clients to wait for."""
 
     def __init__(self) -> None:
         self.driver = driver = Driver()
@@ -30,7 +30,7 @@ class Lines:
         driver.do("claims.acquire", key="k", **self._who("own"), holder_session="s", lease_seconds=3600)
 
     def join(self, kind: str, holder: str, seconds: int = 30, run: str = "") -> str:
-        """Returns the id of the waiter."""
+        """Join a wait queue and return the waiter ID."""
         driver, who = self.driver, self._who(holder, run)
         match kind:
             case "pool":
@@ -42,7 +42,7 @@ class Lines:
         return str(made["waiterId"])
 
     def told(self, **arguments: Any) -> dict[str, list[str]]:
-        """Who is told, by section."""
+        """Return the listed waiters by section."""
         body = self.driver.ask("ops.waits", **arguments).body
         return {section: [row["holder"] for row in body[section]] for section in SECTIONS if body[section]}
 
@@ -56,7 +56,7 @@ def queues() -> Lines:
 
 
 def test_every_kind_of_line_is_told(queues: Lines) -> None:
-    """A primitive whose lines are not told would be a defect as soon as somebody waits there."""
+    """A wait queue kind without a description would cause an internal error as soon as it has a waiter."""
     view = queues.driver.first.view(queues.driver.space, queues.driver.actor)
     for kind in ("pool", "quota", "claim"):
         queues.join(kind, kind)
@@ -108,7 +108,7 @@ def test_those_who_wait_no_more_are_not_told_before_the_sweep(queues: Lines, mon
     queues.join("pool", "below", run=grandchild)
     queues.driver.do("scopes.cancel", scope_id=child)
     queues.driver.apply(advance_ms=5_000)
-    assert len(queues.driver.first.store.rows(WAITERS)) == 7, "it was swept: this proves nothing"
+    assert len(queues.driver.first.store.rows(WAITERS)) == 7, "test setup: it must not be swept yet"
     assert queues.told() == {section: ["long"] for section in SECTIONS}
 
 

@@ -26,7 +26,7 @@ def subjects(result: Result) -> list[str]:
 
 
 def small_space(driver: Driver, event_count: int = 1) -> tuple[str, bytes]:
-    """A space that keeps next to nothing, so that events are dropped."""
+    """A space with minimal event retention, so that events are purged."""
     space = driver.do("spaces.create", name="small", settings={"eventCount": event_count})["id"]
     return space, driver.key("small", "work", "read", space=space)
 
@@ -95,7 +95,7 @@ def test_watch_begins_now(driver: Driver) -> None:
 
 
 def test_a_watcher_asks_again_where_it_was(driver: Driver) -> None:
-    """As a node does for a long poll: what was not settled is asked again with the cursor that it answered."""
+    """Act like a node serving a long poll: repeat an unsettled query with the cursor that it returned."""
     declared = QUERIES["events.watch"]
     assert declared.settled is not None
     assert declared.again is not None
@@ -181,7 +181,7 @@ def test_a_call_reads_a_bounded_number(driver: Driver, monkeypatch: pytest.Monke
         assert declared.settled(msgspec.json.decode(msgspec.json.encode(page.body), type=EventPage))
 
 
-# ---------------------------------------------------------------------- lost places
+# ---------------------------------------------------------------------- expired cursors
 
 
 def test_a_cursor_behind_the_retained_events_has_expired() -> None:
@@ -269,7 +269,7 @@ def test_a_long_wait_is_no_error(driver: Driver) -> None:
     assert driver.ask("events.watch", wait_seconds=10**12).status == 200
 
 
-# ---------------------------------------------------------------------- no gap, no double
+# ---------------------------------------------------------------------- no gaps or duplicates
 
 
 @settings(max_examples=30, deadline=None)
@@ -277,7 +277,7 @@ def test_a_long_wait_is_no_error(driver: Driver) -> None:
     steps=st.lists(st.tuples(st.integers(0, 3), st.integers(1, 4), st.booleans()), max_size=25),
 )
 def test_a_reader_in_pieces_sees_every_event_once(steps: list[tuple[int, int, bool]]) -> None:
-    """Entries of several events, pages of several sizes, read at any moment: the pieces are the whole."""
+    """Pages of any size, read at any time, add up to the full event sequence."""
     driver = Driver(reload_every=3)
     cursor = driver.ask("events.watch")["nextCursor"]
     seen: list[str] = []

@@ -103,7 +103,7 @@ def test_a_record_ends_after_a_quarter_of_an_hour_of_lease_time(driver: Driver) 
 
 
 def test_records_go_though_one_of_a_long_wait_is_older(driver: Driver) -> None:
-    """It begins to age when the place is out of time, a day later; what is answered after it does not wait for it."""
+    """A long wait's record ages only after the wait times out, a day later. Newer records are purged before it."""
     run = driver.do("runs.join", name="deploy")["id"]
     claim = {"key": "db", "scope_id": run, "holder_session": "1"}
     driver.do("claims.acquire", holder="ann", lease_seconds=3600, **claim)
@@ -119,7 +119,7 @@ def test_records_go_though_one_of_a_long_wait_is_older(driver: Driver) -> None:
 
 
 def test_an_entry_that_only_forgets_records_is_progress(driver: Driver) -> None:
-    """Else the leader would wait longer and longer before the next, and everything that is due with it."""
+    """Otherwise the leader would keep backing off, which would delay all due work."""
     put(driver, "k")
     driver.apply(advance_ms=RETENTION_MS)
     assert count(driver) == 0
@@ -148,11 +148,11 @@ def test_level_1_evicts_the_oldest_records_after_two_minutes(specimens, monkeypa
     assert "runstate cluster feature-level 2" in full.message
     assert full.retry_after_ms == RETENTION_MIN_MS - 4_000
     assert driver.do("specimens.put", id="a").status == 200, "work without a key goes on"
-    assert put(driver, "k0").replayed, "a repeat needs no room"
+    assert put(driver, "k0").replayed, "a retry needs no capacity"
     driver.advance(RETENTION_MIN_MS - 4_000)
     assert put(driver, "k4").status == 200
     driver.advance(1_000)
-    assert not put(driver, "k0", OTHER).code, "it was dropped to make room"
+    assert not put(driver, "k0", OTHER).code, "it was evicted to free capacity"
     assert put(driver, "k3").replayed
 
 

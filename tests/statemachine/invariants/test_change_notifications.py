@@ -51,7 +51,7 @@ SILENT = {
 
 
 def is_silent(store: Store, mark: int, told: int) -> bool:
-    """Whether something was changed since then of which nobody hears."""
+    """Return whether state has changed since `mark` without an event or audit log entry."""
     changes = store.changes[mark:]
     audited = any(rows.table is AUDIT for rows, _, _, _ in changes)
     return any(new is not None for _, _, _, new in changes) and not audited and len(store.events) == told
@@ -59,7 +59,7 @@ def is_silent(store: Store, mark: int, told: int) -> bool:
 
 @pytest.fixture
 def silent(monkeypatch: pytest.MonkeyPatch) -> set[str]:
-    """The operations and kinds of due work that changed something and told nobody."""
+    """Collect the operations and due item kinds that changed state without an event or audit log entry."""
     found: set[str] = set()
     run = CheckedMachine._run
 
@@ -88,7 +88,7 @@ def silent(monkeypatch: pytest.MonkeyPatch) -> set[str]:
 def test_every_change_is_told(silent: set[str]) -> None:
     for path in SCRIPTS:
         Script(Driver(checked=False, reload_every=1_000)).run(Path(path).read_text(encoding="utf-8"))
-    assert silent == set(SILENT), "what is new says nothing, or what is listed has found its words"
+    assert silent == set(SILENT), "an unlisted change is silent, or a listed one no longer is"
 
 
 def test_what_is_named_exists() -> None:

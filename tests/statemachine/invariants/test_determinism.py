@@ -10,8 +10,8 @@ import pytest
 
 from tests.source_files import modules, parse
 
-# `hash` and `id` differ between processes, `open`, `print` and `input` are I/O, `float` and `round` are no exact
-# numbers, `vars`, `globals` and the like depend on how the code happens to be written.
+# `hash` and `id` differ between processes. `open`, `print` and `input` are I/O. `float` and `round` are inexact.
+# `vars`, `globals` and the like depend on the layout of the code.
 IMPURE_BUILTINS = {
     "hash",
     "id",
@@ -38,7 +38,7 @@ def test_the_machine_is_pure() -> None:
 
 
 def impurities(tree: ast.AST) -> Iterator[tuple[int, str]]:
-    """What must not stand in the machine, with its line."""
+    """Yield each construct that is forbidden in the state machine, with its line."""
     for node in ast.walk(tree):
         match node:
             case ast.Call(func=ast.Name(id=called)) if called in IMPURE_BUILTINS:

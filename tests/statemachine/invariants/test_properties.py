@@ -31,7 +31,7 @@ from tests.statemachine.support.state import counted, derived, differences, over
 SPANS_MS = [0, 0, 1, 500, 500, 1_000, 5_000]
 LEAPS_MS = [31_000, 300_000, 3_600_000, 90_000_000, 8 * 86_400_000]
 TOKEN = re.compile(r"[a-z]{3}_[0-9a-f]{20}\.\d+\.[0-9a-f]{32}")
-OFTEN = 6  # times as often as an operator's call is one of a space made
+OFTEN = 6  # weight of a space's operations relative to the operator's
 TAKING = (".acquire", ".send", ".receive", ".submit", ".admit")
 CALLS = [
     name
@@ -39,7 +39,7 @@ CALLS = [
     if name != "cluster.genesis"
     for _ in range(1 if declared.access is Access.OPERATOR else 3 * OFTEN if name.endswith(TAKING) else OFTEN)
 ]
-# What a run of calls may be mostly about, so that it gets far: a message has to be sent and received to be handed back.
+# Themes that focus a sequence of calls so that it reaches deep states: completing a message needs a send and a receive.
 THEMES = [
     [name for name in CALLS if name.partition(".")[0] in families]
     for families in [
@@ -48,7 +48,7 @@ THEMES = [
         ("tasks", "messages", "permits", "permit-waiters", "allowances", "budgets", "work-limits"),
     ]
 ]
-NEEDED: dict[str, dict[str, Any]] = {  # what tasks may need, by what makes it
+NEEDED: dict[str, dict[str, Any]] = {  # resources that tasks may require, by creating operation
     "permits.create": {"units": 2},
     "allowances.create": {"units_limit": 3, "window_seconds": 10},
     "budgets.create": {"currency": "USD", "scale": 2, "limit_minor": "100"},
@@ -58,7 +58,7 @@ RARE = {"scopes.cancel", "scopes.complete", "spaces.delete", "spaces.change", "s
 
 
 class Chaos:
-    """One driver, and what its answers have said so far."""
+    """A driver and the values from its responses so far."""
 
     def __init__(self, random: Random, make: type[Driver] = Driver) -> None:
         self._random = random
@@ -89,7 +89,7 @@ class Chaos:
             self._remember({}, driver.do(name, name="nightly", **made))
 
     def entry(self) -> None:
-        """An entry of a few operations, after some time."""
+        """Advance the clocks, and apply an entry of a few operations."""
         driver = self.driver
         self._pass_time()
         calls = [self._operation() for _ in range(self._random.randrange(4))]
@@ -105,7 +105,7 @@ class Chaos:
                 self._remember({**said, "$family": result.name.partition(".")[0]}, result)
 
     def query(self) -> None:
-        """Ask something; no token may be in the answer, but that of a timer that has fired."""
+        """Run a query. Its response must contain no token, except that of a fired timer."""
         name = self._random.choice(sorted(QUERIES))
         declared = QUERIES[name]
         raw = self._asking.arguments(declared)
@@ -118,7 +118,7 @@ class Chaos:
             self._polls.asked(self.driver.first, name, raw, self.driver.space if space is None else space, actor)
 
     def settle(self) -> None:
-        """What is due by now is worked off, and then nothing is left that records say is due."""
+        """Process all due work, and check that no record is still due."""
         self._polls.clear()
         self._parked.clear()
         self.driver.settle_due()
@@ -127,14 +127,14 @@ class Chaos:
         assert not overdue(machine.store, "wall", min(machine.wall_now_ms, self.driver.wall_ms))
 
     def check(self) -> None:
-        """Indexes, due items and sums are those that follow from the records; no event has a token."""
+        """Check that indexes, due items and sums match the records, and that no event contains a token."""
         store = self.driver.first.store
         assert not (found := differences(derived(store), rebuilt(store))), found
         assert counted(store) == derived(store)["usage"]
         assert not underestimated(store)
         assert not any(TOKEN.search(event.payload.decode()) for event in all_events(store))
 
-    # ------------------------------------------------------------------ drawing
+    # ------------------------------------------------------------------ random requests
 
     def _operation(self) -> tuple[dict[str, Any], bytes]:
         random = self._random
@@ -157,7 +157,7 @@ class Chaos:
         return said if isinstance(said, dict) else {}, data
 
     def _resuming(self) -> bytes:
-        """What a node proposes for a caller in line, for it knows what it asks for; sometimes of a line of the past."""
+        """Return the request that a node proposes to resume a waiter, which may have left its queue already."""
         if not self._waiting:
             return b"{}"
         waiting = self._random.choice(self._waiting[-4:])
@@ -190,7 +190,7 @@ class Chaos:
         if result.status == 202 and result.name not in TAKES:
             self._waiting.append(result)
         if not result.name.endswith(".renew"):
-            said = {name: value for name, value in said.items() if name != "token"}  # handed back
+            said = {name: value for name, value in said.items() if name != "token"}  # the token is used up
         self._memory.append(as_asked_for({**said, **body}))
         for value in body.values():
             if isinstance(value, list):
@@ -198,7 +198,7 @@ class Chaos:
 
 
 def happen(seed: int, steps: int, make: type[Driver] = Driver) -> Driver:
-    """Let things happen, and check after each of them."""
+    """Run random steps, and check the invariants after each one."""
     random = Random(seed)
     chaos = Chaos(random, make)
     try:
@@ -218,7 +218,7 @@ def happen(seed: int, steps: int, make: type[Driver] = Driver) -> Driver:
     return chaos.driver
 
 
-# A seed says nothing about what matters: a failure is shrunk by its log.
+# A seed does not show the cause of a failure, so minimize the log instead.
 seeds = st.integers(0, 2**32 - 1)
 unshrunk = settings(phases=[Phase.explicit, Phase.reuse, Phase.generate])
 

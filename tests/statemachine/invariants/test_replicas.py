@@ -21,7 +21,7 @@ ROOT = Path(__file__).resolve().parents[3]
 
 
 def replayed(logs: list[list[bytes]], hash_seed: int) -> list[str]:
-    """The digests of the logs, by a process with that seed of its string hashes."""
+    """Replay the logs in a process with the given hash seed, and return their digests."""
     run = subprocess.run(
         [sys.executable, "-m", "tests.statemachine.replay"],
         input=b"\n\n".join(b"\n".join(b64encode(data) for data in log) for log in logs),
@@ -42,7 +42,7 @@ def test_how_a_process_hashes_makes_no_difference() -> None:
 
 
 def log_of(path: Path) -> list[bytes]:
-    """The log that a golden script makes."""
+    """Return the log that a golden script produces."""
     script = Script(Driver(reload_every=1_000, checked=False))
     script.run(path.read_text(encoding="utf-8"))
     return [data for _, data in script.driver.log]
@@ -53,5 +53,5 @@ def log_of(path: Path) -> list[bytes]:
 def test_a_defect_in_everything_leaves_nothing(path: Path) -> None:
     expected = path.read_text(encoding="utf-8")
     found = Script(FaultyDriver()).run(expected)
-    index = re.compile(r"(logIndex|delayMs)=\d+")  # every entry is there twice, and its index throws the dice
+    index = re.compile(r"(logIndex|delayMs)=\d+")  # each entry appears twice; its index seeds the randomness
     assert index.sub("", found) == index.sub("", expected)

@@ -84,4 +84,4 @@ def test_nobody_renews_past_the_bound_of_the_space(context: Context) -> None:
         leases.renewed(at(context, 70_000), lease, 1)
     assert refused.value.error.code == "LEASE_RENEWALS_EXHAUSTED"
     assert refused.value.details == {"maxHoldSeconds": 60}
-    leases.require(context, lease, lease.token)  # it still has time to hand the thing back
+    leases.require(context, lease, lease.token)  # the holder still has time to release

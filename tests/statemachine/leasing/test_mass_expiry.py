@@ -35,7 +35,7 @@ def test_many_leases_of_one_deadline_do_not_stall_the_others(driver: Driver) -> 
     (live,) = driver.apply([acquire(driver, run, "live", 3600)])
     driver.advance(5_000)
 
-    # The first entry after their deadline has room for a part of them only.
+    # The first entry after the deadline can expire only some of the leases.
     last = keys[-1]
     stale = driver.ask("claims.list", scope_id=run, key=last)["claims"][0]
     renewal, taken, verified = driver.apply(
@@ -50,9 +50,9 @@ def test_many_leases_of_one_deadline_do_not_stall_the_others(driver: Driver) -> 
     assert verified.code == "STALE_CLAIM"
     assert len(lapsed(driver)) == SWEPT_MAX + 1
     owned = driver.ask("claims.list", scope_id=run, limit=1000)["claims"]
-    assert sorted(claim["key"] for claim in owned) == sorted([last, "live"]), "a reader judges by now as well"
+    assert sorted(claim["key"] for claim in owned) == sorted([last, "live"]), "a reader also sees the leases as expired"
 
-    # What is left follows at once, a bounded number an entry, and none of them twice.
+    # The rest follow immediately, a bounded number per entry, and each exactly once.
     driver.apply()
     assert len(lapsed(driver)) == 2 * SWEPT_MAX + 1
     driver.settle_due()

@@ -20,7 +20,7 @@ FIRST, SECOND = "line/1", "line/2"
 
 
 class Counter:
-    """What waits is handed out by a test; counts how often its lines say that somebody moved up."""
+    """A resource that the test grants manually. Counts how often its wait queues advance."""
 
     def __init__(self, driver: Driver) -> None:
         self.driver = driver
@@ -48,7 +48,7 @@ class Counter:
         return [waiter.holder for waiter in self.store.rows(WAITERS).ordered(QUEUE, (KIND, line))]
 
     def sweep(self, now_ms: int) -> None:
-        """Do what is due, as the machine does."""
+        """Process due items, as the state machine does."""
         due = self.store.due["lease"]
         while (item := due.first()) is not None and item[0] <= now_ms:
             table, kind = DUE_KINDS[item[1]]
@@ -109,7 +109,7 @@ def test_a_waiter_stands_until_its_time_is_up_whether_or_not_it_is_swept(counter
     assert wait_queue.head(counter.context(100), KIND, FIRST) == bob
     assert wait_queue.find(counter.context(100), ann.id) is None
     assert wait_queue.head(counter.context(200), KIND, FIRST) is None
-    assert counter.order() == ["ann", "bob"]  # looking changes nothing
+    assert counter.order() == ["ann", "bob"]  # reading changes nothing
     assert wait_queue.select_next(counter.context(100), KIND, FIRST) == bob
     assert counter.order() == ["bob"]
 
@@ -140,7 +140,7 @@ def test_time_takes_waiters_out_and_moves_the_line(counter: Counter) -> None:
 def test_what_is_set_aside_passes_on_when_it_is_not_taken(counter: Counter) -> None:
     ann, bob = counter.join("ann", wait_ms=1_000), counter.join("bob", wait_ms=9_000)
     signalled = wait_queue.signal(counter.context(900), ann, 5_000)
-    assert (signalled.state, signalled.due_ms) == (SIGNALED, 5_900)  # its patience no longer counts
+    assert (signalled.state, signalled.due_ms) == (SIGNALED, 5_900)  # its wait timeout no longer applies
     assert wait_queue.select_next(counter.context(5_899), KIND, FIRST) == signalled
     counter.sweep(3_400)
     waiter_probes.confirm(counter.context(3_400), bob.id)
@@ -195,7 +195,7 @@ def test_a_line_is_moved_once_a_step_when_many_leave_it(counter: Counter) -> Non
 
 
 def test_a_run_that_is_forgotten_first_moves_its_lines_as_well(counter: Counter) -> None:
-    """Wall time may bring that before its end was worked off, after a long outage."""
+    """After a long outage, wall time may purge a run before the cleanup of its end has run."""
     counter.join("gone")
     gone, counter.scope_id = counter.scope_id, counter.other_scope_id
     counter.join("next")
@@ -224,7 +224,7 @@ def test_many_who_have_gone_hold_nobody_up_for_ever(counter: Counter) -> None:
     for number in range(PASSED_MAX + 10):
         counter.join(f"gone{number}", wait_ms=10)
     last = counter.join("here", wait_ms=99_999)
-    # A reader goes past so many and takes the next one for standing, so that nobody overtakes the last one.
+    # A reader skips a bounded number of waiters and treats the next as active, so the last is not overtaken.
     head = wait_queue.head(counter.context(10), KIND, FIRST)
     assert head is not None
     assert head.holder == f"gone{PASSED_MAX}"
@@ -248,7 +248,7 @@ def test_who_leaves_in_vain_takes_its_idempotency_record_along(counter: Counter)
         assert (idempotency.recall(context, "key", b"fingerprint") is not None) is kept
 
 
-# ---------------------------------------------------------------------- lines that answer for those who left
+# ---------------------------------------------------------------------- wait queues that keep outcomes
 
 
 @pytest.fixture
@@ -286,7 +286,7 @@ def test_a_kept_line_knows_how_its_waiters_ended(kept: Counter) -> None:
 def test_a_kept_line_judges_by_now_and_the_sweep_agrees(kept: Counter) -> None:
     ann, bob = kept.join("ann", wait_ms=100), kept.join("bob", wait_ms=500)
     assert [_end(kept, ann, now_ms) for now_ms in (99, 100)] == [None, (EXPIRED, "")]
-    assert len(kept.store.rows(OUTCOMES)) == 0  # looking changes nothing
+    assert len(kept.store.rows(OUTCOMES)) == 0  # reading changes nothing
     kept.sweep(100)
     wait_queue.runs.end(kept.context(), kept.store.rows(wait_queue.runs.RUNS)[bob.scope_id], "CANCELLED")
     assert _end(kept, bob) == (CANCELLED, "")
@@ -297,7 +297,7 @@ def test_a_kept_line_judges_by_now_and_the_sweep_agrees(kept: Counter) -> None:
 
 
 def test_who_was_told_of_the_end_of_its_run_is_told_the_same_later(kept: Counter) -> None:
-    """Its patience may be over as well by the time at which a large run is worked off."""
+    """The wait may also have timed out by the time the cleanup of a large run reaches it."""
     ann = kept.join("ann", wait_ms=100)
     wait_queue.runs.end(kept.context(), kept.store.rows(wait_queue.runs.RUNS)[ann.scope_id], "CANCELLED")
     assert [_end(kept, ann, now_ms) for now_ms in (99, 100)] == [(CANCELLED, "")] * 2
@@ -369,7 +369,7 @@ def test_who_leaves_a_kept_line_in_vain_leaves_its_idempotency_record(kept: Coun
     assert idempotency.recall(context, "key", b"fingerprint") is not None
 
 
-# ---------------------------------------------------------------------- several for whom something is set aside
+# ---------------------------------------------------------------------- several signaled waiters
 
 
 def test_the_next_one_for_whom_nothing_is_set_aside(kept: Counter) -> None:
@@ -379,10 +379,10 @@ def test_the_next_one_for_whom_nothing_is_set_aside(kept: Counter) -> None:
     bob = wait_queue.signal(kept.context(), bob, 100)
     assert wait_queue.select_next(kept.context(), KIND, FIRST, unsignalled=True) == cem
     assert wait_queue.reserved_units(kept.context(), KIND, FIRST) == 5
-    wait_queue.leave(kept.context(), bob)  # not the first, and yet what was set aside for it is free
+    wait_queue.leave(kept.context(), bob)  # not the head, but its reservation is freed
     assert kept.moved == [FIRST]
     assert wait_queue.reserved_units(kept.context(), KIND, FIRST) == 2
-    wait_queue.leave(kept.context(), cem)  # the first of those who wait, so that the next one may suffice with less
+    wait_queue.leave(kept.context(), cem)  # the first unsignaled waiter; the next may need less
     assert kept.moved == [FIRST, FIRST]
 
 
@@ -392,7 +392,7 @@ def test_those_who_ask_for_more_than_there_can_be_are_cancelled_in_steps(kept: C
     assert wait_queue.requested_units(kept.context(), KIND, FIRST) == 14
     steps = [wait_queue.give_up_above(kept.context(), KIND, FIRST, 2, budget=2) for _ in range(2)]
     assert steps == [2, 1]
-    assert kept.order() == [signalled.holder, "w2"]  # what is set aside is not taken away
+    assert kept.order() == [signalled.holder, "w2"]  # the reservation is kept
     assert [_end(kept, waiter) for waiter in waiters[::4]] == [(CANCELLED, ""), (CANCELLED, "")]
     assert wait_queue.requested_units(kept.context(), KIND, FIRST) == 2
     assert kept.moved == []
@@ -408,10 +408,10 @@ def test_what_was_set_aside_is_withdrawn_from_the_last_one_first_and_it_waits_on
         WAITING,
         500,
         bob.place,
-    )  # as it was, with the patience that it had
+    )  # restored with its original timeout
     assert wait_queue.select_next(kept.context(), KIND, FIRST, unsignalled=True) == waits
     assert wait_queue.reserved_units(kept.context(), KIND, FIRST) == ann.units
-    assert wait_queue.withdraw(kept.context(9_000), KIND, FIRST) is None  # its time was up
+    assert wait_queue.withdraw(kept.context(9_000), KIND, FIRST) is None  # it had timed out
     assert _end(kept, ann) == (EXPIRED, "")
     assert wait_queue.reserved_units(kept.context(), KIND, FIRST) == 0
 

@@ -17,7 +17,7 @@ BOB = ("bob", b"1" * 32)
 
 @pytest.fixture
 def contested(driver: Driver) -> dict[str, Any]:
-    """A key that ann owns for longer than any answer is kept without a place."""
+    """A key that ann holds for longer than the normal retention of an idempotency record."""
     claim = {"key": "db", "scope_id": driver.do("runs.join", name="deploy")["id"]}
     driver.do("claims.acquire", holder="ann", holder_session="1", lease_seconds=HOUR_S, **claim)
     return claim
@@ -49,7 +49,7 @@ def test_no_pressure_takes_the_answer_away_while_the_place_stays(
 
 
 def test_an_answer_of_a_place_that_nobody_comes_back_to_is_kept_no_longer_than_others(driver: Driver) -> None:
-    """The line of a quota tells by the id of the place what became of it."""
+    """A quota reports a waiter's outcome by waiter ID, so the record is not needed."""
     quota = driver.do("allowances.create", name="api", units_limit=1, window_seconds=HOUR_S)["id"]
     ask = {"allowance_id": quota, "scope_id": driver.do("scopes.create")["id"], "units": 1, "ttl_seconds": 60}
     assert driver.do("allowances.wait", holder="ann", **ask).status == 201

@@ -27,7 +27,7 @@ def driver(monkeypatch: pytest.MonkeyPatch) -> Driver:
 
 @pytest.fixture
 def newer(monkeypatch: pytest.MonkeyPatch) -> Driver:
-    """A cluster at level 1, of builds that know level 2, with which a new operation and a new field came."""
+    """A cluster at level 1 whose builds support level 2, which adds an operation and a field."""
     monkeypatch.setitem(
         OPERATIONS, "runs.rejoin", replace(OPERATIONS["runs.join"], name="runs.rejoin", since=2, errors=(NOT_FOUND,))
     )
@@ -94,7 +94,7 @@ def test_a_field_is_there_from_its_level_on(newer: Driver) -> None:
 
 
 class OlderAcquire(Request, frozen=True):
-    """A claim's request as the build has it that never heard of leases."""
+    """The acquire request of an older build that has no lease field."""
 
     key: str
     scope_id: str
@@ -103,7 +103,7 @@ class OlderAcquire(Request, frozen=True):
 
 
 def test_builds_agree_on_what_one_of_them_never_heard_of(newer: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The chain goes over the code of a refusal and not its words: only the newer one can say what is to be done."""
+    """The chain digest covers the error code but not the message. Only the newer build can state the remedy."""
     run = newer.do("runs.join", name="a")["id"]
     acquire = {"key": "k", "scope_id": run, "holder": "a", "holder_session": "s", "lease_seconds": 60}
     operations = [newer.operation("runs.rejoin", name="b"), newer.operation("claims.acquire", **acquire)]

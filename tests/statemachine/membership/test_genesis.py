@@ -25,6 +25,6 @@ def test_the_mark_for_an_image_changes_nothing_and_comes_from_the_cluster_alone(
     before = driver.first.store.dump()
     (marked,) = driver.apply([CHECKPOINT])
     assert (marked.status, marked.body) == (200, {"index": driver.first.index})
-    assert not OPERATIONS["cluster.image-here"].path  # nobody can call it
+    assert not OPERATIONS["cluster.image-here"].path  # no client can call it
     assert driver.do("cluster.image-here", actor=OPERATOR).code == "UNAUTHENTICATED"
     assert driver.first.store.dump() == before

@@ -29,7 +29,7 @@ def audited(driver: Driver) -> list[str]:
     return [row["operation"] for row in rows if row["operation"].startswith("cluster.")]
 
 
-# ------------------------------------------------------------------ a disk that was lost
+# ------------------------------------------------------------------ replacing a lost disk
 
 
 def test_the_old_disk_counts_no_more_before_the_new_one_does(driver: Driver) -> None:
@@ -96,7 +96,7 @@ def test_only_members_are_admitted_by_the_operator_with_an_incarnation(driver: D
 
 def test_nobody_is_listed_who_is_not_awaited(driver: Driver) -> None:
     assert listed(driver, "n2", 7) is False
-    assert listed(driver, "n2", 102) is True  # as it is
+    assert listed(driver, "n2", 102) is True  # unchanged
     assert listed(driver, "n9", 7) is False
     assert driver.first.members() == ALL
 
@@ -120,7 +120,7 @@ def test_an_incarnation_that_no_record_can_keep_is_refused(driver: Driver, name:
     assert driver.first.members() == ALL
 
 
-# ------------------------------------------------------------------ the last copy
+# ------------------------------------------------------------------ recovery from the sole surviving replica
 
 
 def test_the_last_copy_is_a_new_cluster_of_one_that_awaits_the_others(driver: Driver) -> None:
@@ -130,7 +130,7 @@ def test_the_last_copy_is_a_new_cluster_of_one_that_awaits_the_others(driver: Dr
     assert driver.first.members() == {"n2": 77}
     since = driver.first.index
     assert driver.first.learners() == {"n1": Learner(0, since), "n3": Learner(0, since)}
-    assert listed(driver, "n3", 5) is True  # whichever disk it comes with
+    assert listed(driver, "n3", 5) is True  # regardless of its disk
     assert listed(driver, "n1", 6) is True
     assert driver.first.members() == {"n1": 6, "n2": 77, "n3": 5}
 
@@ -155,7 +155,7 @@ def test_a_member_that_was_awaited_is_awaited_after_it_too(driver: Driver) -> No
 
 
 def test_no_generation_is_given_twice_over_a_recovery(driver: Driver) -> None:
-    """What was lost may have had owners of its own, with generations that guard something outside."""
+    """The lost entries may have issued generations that external systems use for fencing."""
     run = driver.do("runs.join", name="r")["id"]
     first = driver.do("claims.acquire", key="k", scope_id=run, holder="h", holder_session="s")
     assert first["generation"] == 1

@@ -28,7 +28,7 @@ def restored(driver: Driver, *members: str, later_ms: int = HOUR_MS) -> Result:
 
 
 def held(driver: Driver) -> dict[str, int]:
-    """How many leases run, by table."""
+    """Count the active leases by table."""
     now_ms, found = driver.first.lease_now_ms, dict[str, int]()
     for table in TABLES.values():
         for record in driver.first.store.rows(table).all():
@@ -62,7 +62,7 @@ def test_nobody_goes_on_holding_a_key_and_the_next_in_line_gets_it(driver: Drive
 
 
 def test_leases_end_in_the_same_order_wherever_it_is_applied(driver: Driver) -> None:
-    """Also by a replica that was loaded from an image, which has its records in the order of their keys."""
+    """This also holds for a replica loaded from a snapshot, whose records are in key order."""
     run = driver.do("runs.join", name="r")["id"]
     for key in ("b", "a"):
         driver.do("claims.acquire", key=key, scope_id=run, holder="h", holder_session="s")
@@ -72,7 +72,7 @@ def test_leases_end_in_the_same_order_wherever_it_is_applied(driver: Driver) -> 
 
 @seeds(range(4))
 def test_whatever_happened_before_nothing_is_held_behind_it(seed: int) -> None:
-    """And the machine goes on: what the sweep makes of the ended leases is no defect."""
+    """The state machine continues: sweeping the ended leases causes no internal error."""
     driver = happen(seed, steps=120)
     restored(driver, "b", "c")
     assert held(driver) == {}

@@ -41,7 +41,7 @@ class Meeting:
     name: str | None
     target: int
     epoch: int = 1
-    released_ms: int | None = None  # of the present epoch
+    released_ms: int | None = None  # in the current epoch
     came: list[tuple[int, str]] = field(default_factory=list)  # epoch, key
 
     def there(self) -> list[str]:
@@ -54,7 +54,7 @@ class BarriersModel(RuleBasedStateMachine):
         self.driver = Driver(reload_every=3)
         self.runs: dict[str, Run] = {}
         self.barriers: dict[str, Meeting] = {}
-        self.keyed: dict[str, tuple[str, str, Result]] = {}  # idempotency key to barrier, arrival key, first answer
+        self.keyed: dict[str, tuple[str, str, Result]] = {}  # idempotency key -> barrier, arrival key, first response
         at_ms = None if deadline_ms is None else self.driver.wall_ms + deadline_ms
         for deadline, above in ((None, ""), (at_ms, ""), (None, "0")):
             parent = list(self.runs)[int(above)] if above else None
@@ -62,13 +62,13 @@ class BarriersModel(RuleBasedStateMachine):
             made = self.driver.do("scopes.create", deadline=text, parent_id=parent)
             self.runs[made["id"]] = Run(deadline, above=parent or "")
 
-    # ------------------------------------------------------------------ what time does
+    # ------------------------------------------------------------------ effects of time
 
     def now(self) -> int:
         return self.driver.wall_ms
 
     def run_ended(self, run_id: str) -> str:
-        """The code with which a run refuses new work."""
+        """Return the error code with which the run rejects new work."""
         run = self.runs[run_id]
         if run.cancelled:
             return "SCOPE_CANCELLED"
@@ -77,7 +77,7 @@ class BarriersModel(RuleBasedStateMachine):
         return self.run_ended(run.above) if run.above else ""
 
     def tick(self) -> None:
-        """What the next entry finds due."""
+        """Process what is due at the next entry."""
         for run in self.runs.values():
             past = run.deadline_ms is not None and run.deadline_ms <= self.now()
             if run.ended_ms is None and (run.cancelled or past):
@@ -101,7 +101,7 @@ class BarriersModel(RuleBasedStateMachine):
         return "CANCELLED" if self.run_ended(meeting.run) else "OPEN"
 
     def check(self, result: Result, barrier_id: str) -> None:
-        """The answer is the barrier as it has to be."""
+        """Check that the response matches the model's barrier."""
         meeting = self.barriers[barrier_id]
         expected = {
             "id": barrier_id,
@@ -215,10 +215,10 @@ class BarriersModel(RuleBasedStateMachine):
         self.driver.do("scopes.cancel", scope_id=run_id)
         self.runs[run_id].cancelled = self.runs[run_id].cancelled or not self.run_ended(run_id)
         self.tick()
-        for barrier_id in self.barriers:  # before any step of the bookkeeping
+        for barrier_id in self.barriers:  # before any cleanup step
             self.check(self.driver.ask("barriers.get", barrier_id=barrier_id), barrier_id)
 
-    # ------------------------------------------------------------------ what holds at any time
+    # ------------------------------------------------------------------ invariants
 
     @invariant()
     def every_reader_sees_the_same(self) -> None:

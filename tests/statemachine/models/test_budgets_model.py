@@ -49,7 +49,7 @@ def asked(cents: Fraction) -> dict[str, str]:
 
 @dataclass
 class Held:
-    """One reservation. answers: by action and work key, the amount asked and what it was answered."""
+    """One reservation. `answers` maps an action and work key to the requested amount and the response."""
 
     run: int
     amount: Fraction
@@ -64,7 +64,7 @@ class Held:
 
 @dataclass
 class Book:
-    """charges: all there ever were; those from counted_from on are of the present period."""
+    """One budget. `charges` has every charge, and those from `counted_from` on are in the current period."""
 
     limit: int
     soft: int
@@ -101,13 +101,13 @@ class BudgetsModel(RuleBasedStateMachine):
         self.ended_ms: dict[int, int] = {}
         self.ids: list[tuple[str, str]] = []  # budget, reservation
 
-    # ------------------------------------------------------------------ what time does
+    # ------------------------------------------------------------------ effects of time
 
     def now(self) -> int:
         return self.driver.wall_ms
 
     def next_ms(self, every: str) -> int | None:
-        """When the day, week or month after the present one begins, by the standard library's calendar."""
+        """Return the start of the next day, week or month, using the standard library's calendar."""
         if every == "NEVER":
             return None
         day = datetime.fromtimestamp(self.now() // 1000, UTC).replace(hour=0, minute=0, second=0)
@@ -124,7 +124,7 @@ class BudgetsModel(RuleBasedStateMachine):
         return run in self.ended_ms and self.ended_ms[run] + 7 * DAY_MS <= self.now()
 
     def tick(self) -> None:
-        """What the next entry finds due, by the clock that it will have."""
+        """Process what is due at the next entry's wall time."""
         for book in self.books.values():
             if book.ends_ms is not None and book.ends_ms <= self.now():
                 book.counted_from, book.ends_ms = len(book.charges), self.next_ms(book.every)
@@ -137,11 +137,11 @@ class BudgetsModel(RuleBasedStateMachine):
                     del book.held[name]
 
     def end(self, held: Held, state: str) -> None:
-        assert held.state == "ACTIVE" or held.state != state == "SETTLED", "a second end"
+        assert held.state == "ACTIVE" or held.state != state == "SETTLED", "the reservation ended twice"
         held.state, held.ended_ms, held.left = state, self.now(), 0
 
     def warned(self) -> int:
-        """How many events of a soft limit there were since the last time."""
+        """Return the number of soft limit events since the last call."""
         rows = all_events(self.driver.first.store)
         fresh = [event for event in rows if event.position > self.position]
         self.position = max((event.position for event in fresh), default=self.position)
@@ -243,7 +243,7 @@ class BudgetsModel(RuleBasedStateMachine):
         held.answers["void", key] = None, expected
 
     def answered(self, result: Result, held: Held | None, action: str, key: str, amount: Fraction | None) -> bool:
-        """Whether the call is about what is known no more, or was made before; then its answer is checked."""
+        """If the call is a retry or names a purged reservation, check its response and return True."""
         if held is None:
             assert result.code == "NOT_FOUND"
             return True
@@ -299,7 +299,7 @@ class BudgetsModel(RuleBasedStateMachine):
             self.driver.do("scopes.cancel", scope_id=self.runs[run])
             self.ended_ms.setdefault(run, self.now())
 
-    # ------------------------------------------------------------------ always
+    # ------------------------------------------------------------------ invariants
 
     @invariant()
     def reads_agree(self) -> None:

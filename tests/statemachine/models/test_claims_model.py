@@ -30,7 +30,7 @@ STEPS_MS = st.sampled_from([0, 1, 999, 1_000, 2_500, 2_500, 4_999, 5_000, 12_000
 class Owner:
     holder: str
     generation: int
-    token: str | None  # not known while nobody has fetched it
+    token: str | None  # unknown until the owner collects it
     seconds: int
     acquired_ms: int
     until_ms: int
@@ -49,12 +49,12 @@ class Place:
 
 @dataclass
 class Key:
-    """A key that the run remembers: its owner or how the last one ended, and who waits for it."""
+    """A key that the run still stores: its owner or the last owner's outcome, and its waiters."""
 
     generation: int
     owner: Owner | None = None
     ended: str = ""
-    returned: tuple[str | None, Any] | None = None  # token and observation of the release that ended the last one
+    returned: tuple[str | None, Any] | None = None  # token and observation of the last release
     observation: Any = None
     free_since_ms: int = 0
     probed_until_ms: int = 0
@@ -86,13 +86,13 @@ class ClaimsModel(RuleBasedStateMachine):
         self.waits: list[tuple[str, str, Result]] = []
         self.generations: dict[tuple[str, str], int] = {}  # the highest that any owner of the key had
 
-    # ------------------------------------------------------------------ what time does
+    # ------------------------------------------------------------------ effects of time
 
     def now(self) -> int:
         return self.driver.lease_ms
 
     def tick(self) -> None:
-        """What the next entry finds due, by the clocks that it will have."""
+        """Process what is due at the next entry's clocks."""
         for run_id, run in self.runs.items():
             for name, key in list(run.keys.items()):
                 if self.ended(run):
@@ -199,7 +199,7 @@ class ClaimsModel(RuleBasedStateMachine):
         assert result["leaseExpiresAt"] == self.until_text(owner.until_ms)
         if owner.token is None:
             owner.token = result["token"]
-            assert all(owner.token != token for _, _, token in self.tokens), "a token was given twice"
+            assert all(owner.token != token for _, _, token in self.tokens), "a token was issued twice"
             self.tokens.append((run_id, name, owner.token))
         assert result["token"] == owner.token
 
@@ -371,9 +371,9 @@ class ClaimsModel(RuleBasedStateMachine):
         self.driver.do("scopes.cancel", scope_id=run_id)
         run.cancelled = run.cancelled or not self.ended(run)
         self.tick()
-        self.driver.apply()  # works off what waits in it
+        self.driver.apply()  # processes the run's waiters
 
-    # ------------------------------------------------------------------ always
+    # ------------------------------------------------------------------ invariants
 
     @invariant()
     def tokens_are_current_or_lost(self) -> None:

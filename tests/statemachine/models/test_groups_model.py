@@ -29,12 +29,12 @@ KEYS = st.sampled_from(("a", "b", "c"))
 
 @dataclass
 class Run:
-    """over: why pending work in it is cancelled, "" while it takes new work."""
+    """A run. `over` is the reason that its pending work is cancelled, or "" while it accepts new work."""
 
     id: str
     above: Run | None
     deadline_ms: int | None
-    ended_as: str = ""  # by itself: SCOPE_CANCELLED or DEADLINE_EXCEEDED
+    ended_as: str = ""  # its own end: SCOPE_CANCELLED or DEADLINE_EXCEEDED
     over: str = ""
 
     def line(self) -> Iterator[Run]:
@@ -96,7 +96,7 @@ class GroupsModel(RuleBasedStateMachine):
         made = self.driver.do("scopes.create", parent_id=None if above is None else above.id, deadline=text)
         self.runs.append(Run(made["id"], above, at_ms))
 
-    # ------------------------------------------------------------------ what events bring about
+    # ------------------------------------------------------------------ state transitions
 
     def end_run(self, run: Run, as_: str, why: str) -> None:
         if not run.ended_as:
@@ -143,7 +143,7 @@ class GroupsModel(RuleBasedStateMachine):
                 self.end_run(group.gate, "SCOPE_CANCELLED", "group_finalized")
 
     def at_a_moment(self, now_ms: int) -> None:
-        """All that is due: the end of a run decides its groups before what ends at that moment counts there."""
+        """Process what is due. The end of a run decides its groups before tasks that end at the same time count."""
         for group in self.groups:
             if group.gate.deadline_ms is not None and group.gate.deadline_ms <= now_ms:
                 self.decide(group, "FAILED", "deadline")
@@ -163,7 +163,7 @@ class GroupsModel(RuleBasedStateMachine):
         self.cancel_pending()
 
     def over_by(self, now_ms: int, home: Run) -> str:
-        """Why pending work in the run is cancelled, also if that is so from this moment on; "" while it is not."""
+        """Return why the run's pending work is cancelled as of this moment, or "" if it is not."""
         ending = any(run.deadline_ms is not None and run.deadline_ms <= now_ms for run in home.line())
         return home.over or ("scope_cancelled" if ending else "")
 
@@ -205,7 +205,7 @@ class GroupsModel(RuleBasedStateMachine):
             self.submit(1, key, None)
 
     def refused(self, group: Group, result: Result) -> bool:
-        """Whether the group takes no new member, and says so."""
+        """If the group accepts no new member, check the error and return True."""
         if group.gate.above is not None and group.gate.above.refusal():
             assert result.code == group.gate.above.refusal()
         elif group.state != "OPEN":
@@ -368,7 +368,7 @@ class GroupsModel(RuleBasedStateMachine):
 
     @rule(ms=STEPS_MS)
     def time_passes(self, ms: int) -> None:
-        """As with a leader: whatever becomes due on the way is swept at its time."""
+        """Advance time as with a leader, which sweeps each due item at its deadline."""
         driver, machine = self.driver, self.driver.first
         until_ms = driver.wall_ms + ms
         while driver.wall_ms < until_ms:
@@ -381,10 +381,10 @@ class GroupsModel(RuleBasedStateMachine):
             self.check_all()
             driver.settle_due()
 
-    # ------------------------------------------------------------------ what holds at any time
+    # ------------------------------------------------------------------ invariants
 
     def check(self, result: Result, group: Group) -> None:
-        """The answer is the group as it has to be."""
+        """Check that the response matches the model's group."""
         expected = {
             "id": group.id,
             "scopeId": group.gate.id,
@@ -414,14 +414,14 @@ class GroupsModel(RuleBasedStateMachine):
             told = self.driver.ask("groups.get", group_id=group.id)
             if told["state"] == "FINALIZED":
                 decided = told["outcome"], told["outcomeReason"]
-                assert self.told.setdefault(group.id, decided) == decided, "a decision that was told has changed"
+                assert self.told.setdefault(group.id, decided) == decided, "a reported decision has changed"
 
     @invariant()
     def every_reader_sees_the_same(self) -> None:
         if not hasattr(self, "driver"):
             return
         self.check_all()
-        for _ in range(3):  # of one end another may follow, with the next entry
+        for _ in range(3):  # one end may cause another in the next entry
             self.driver.settle_due()
             self.driver.apply()
         self.check_all()
@@ -429,7 +429,9 @@ class GroupsModel(RuleBasedStateMachine):
             self.check(self.driver.ask("groups.get", group_id=group.id), group)
         events = all_events(self.driver.first.store)
         made = Counter(event.aggregate_id for event in events if event.type == "group.finalized")
-        assert made == {group.id: 1 for group in self.groups if group.state == "FINALIZED"}, "each is made once"
+        assert made == {group.id: 1 for group in self.groups if group.state == "FINALIZED"}, (
+            "each decision is made once"
+        )
 
 
 TestGroups = GroupsModel.TestCase

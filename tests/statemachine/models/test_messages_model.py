@@ -17,7 +17,7 @@ from runstate_statemachine.schema.types import time_text
 from tests.statemachine.support.driver import Driver, Result
 from tests.tiers import seeds
 
-KEPT_MS = 300_000  # wall time for which an ended message without a key is known
+KEPT_MS = 300_000  # retention of a finished message without a key, in wall time
 BACKLOG = 6
 SECONDS = st.sampled_from([1, 60, 60])
 PLACES = st.sampled_from([0, 0, 0, 0, 1, 2])
@@ -46,7 +46,7 @@ class Box:
 
 @dataclass
 class Sent:
-    """turn: the place among those that were ready at the same moment. last: the call that ended the last delivery."""
+    """A message. `turn` orders those that became ready together. `last` is the call that ended its last delivery."""
 
     id: str
     box: str
@@ -107,7 +107,7 @@ class MessagesModel(RuleBasedStateMachine):
         self.turns = 0
         self.spent: list[tuple[str, str]] = []  # message, token
 
-    # ------------------------------------------------------------------ what time does
+    # ------------------------------------------------------------------ effects of time
 
     def lineage(self, run_id: str) -> list[tuple[str, Run]]:
         found, at = [], run_id
@@ -119,7 +119,7 @@ class MessagesModel(RuleBasedStateMachine):
             at = run.parent
 
     def end_of(self, run: Run) -> tuple[int, str] | None:
-        """When a run itself ended by now, and how."""
+        """Return when and how the run itself ended, if it has."""
         if run.cancelled_ms is not None:
             return run.cancelled_ms, "SCOPE_CANCELLED"
         if run.deadline_ms is not None and run.deadline_ms <= self.driver.wall_ms:
@@ -131,14 +131,14 @@ class MessagesModel(RuleBasedStateMachine):
         return min(at_ms for at_ms, _ in ends) if ends else None
 
     def refusal(self, run_id: str) -> str | None:
-        """With which code the run refuses: that of the nearest end."""
+        """Return the error code of the nearest ended run."""
         for _, run in self.lineage(run_id):
             if (end := self.end_of(run)) is not None:
                 return end[1]
         return None
 
     def tick(self) -> None:
-        """What is over by the driver's clocks is over."""
+        """Expire everything that is due by the driver's clocks."""
         for sent in list(self.model.sent.values()):
             if sent.state in UNSETTLED:
                 self.judge(sent)
@@ -291,13 +291,13 @@ class MessagesModel(RuleBasedStateMachine):
     # ------------------------------------------------------------------ deliveries
 
     def handed(self, which: int) -> tuple[str, str, Sent | None]:
-        """One of the last tokens, and the message if it is that of its last delivery."""
+        """Return a recent token, and its message if the token is from the latest delivery."""
         message_id, token = self.spent[-1 - which % len(self.spent)]
         sent = self.model.sent.get(message_id)
         return message_id, token, sent if sent is not None and sent.token == token else None
 
     def settle(self, said: tuple[Any, ...], result: Result, sent: Sent | None) -> bool:
-        """Check the answer to a hand-back; whether it is to be done, being the first one."""
+        """Check the response to a complete or nack. Return True if it takes effect, and is not a retry."""
         if sent is not None and sent.last == said:
             assert result.body == {"messageId": sent.id}
             assert not self.driver.applied.touched
@@ -362,7 +362,7 @@ class MessagesModel(RuleBasedStateMachine):
             sent.until_ms = self.driver.lease_ms + sent.seconds * 1000
             assert result["generation"] == sent.deliveries
 
-    # ------------------------------------------------------------------ dead ones, runs, time
+    # ------------------------------------------------------------------ dead letters, runs and time
 
     def any_dead(self) -> bool:
         return any(sent.state == "DEAD" for sent in self.model.sent.values())
@@ -424,7 +424,7 @@ class MessagesModel(RuleBasedStateMachine):
         if swept:
             self.driver.apply()
 
-    # ------------------------------------------------------------------ always
+    # ------------------------------------------------------------------ invariants
 
     @invariant()
     def everybody_sees_the_same(self) -> None:
@@ -447,7 +447,7 @@ class MessagesModel(RuleBasedStateMachine):
 
 
 def walk(seed: int, steps: int) -> None:
-    """Many steps of one model, most of them with something there to work on."""
+    """Run many steps of one model, mostly with work available."""
     random = Random(seed)
     model = MessagesModel()
     model.begin(random.choice([("work",), ("mail",), ("work", "mail", "drop")]), random.randint(1, 3), None)

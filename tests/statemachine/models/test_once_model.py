@@ -18,7 +18,7 @@ from tests.statemachine.support.driver import Driver, Result
 HOLD_MAX_MS = 40_000
 MAX_LAPSES = 2
 KEPT_DAYS = 2
-HOUR_MS = 3_600_000  # uses are noted so often
+HOUR_MS = 3_600_000  # minimum interval between recorded uses
 DAY_MS = 24 * HOUR_MS
 KEYS = ("a", "b")
 NAMES = st.sampled_from(("a", "a", "a", "b"))
@@ -32,7 +32,7 @@ CONTENTS = st.sampled_from([None, 1, "x"])
 
 @dataclass
 class Key:
-    """state as of the last tick. last: the call that ended the last hold: what it was, its token, its content."""
+    """A key as of the last tick. `last` is the call that ended the last lease: its kind, token and content."""
 
     generation: int = 0
     state: str = "OPEN"
@@ -72,16 +72,16 @@ class OnceModel(RuleBasedStateMachine):
             made = self.driver.do("scopes.create", deadline=None if at_ms is None else time_text(at_ms))
             self.runs[made["id"]] = Run(at_ms)
         self.tokens: list[tuple[str, str, str]] = []  # run, key, token
-        self.outcomes: dict[tuple[str, str, int], tuple[str, Any]] = {}  # of a key, until it is forgotten
+        self.outcomes: dict[tuple[str, str, int], tuple[str, Any]] = {}  # per key, until it is purged
         self.forgotten = 0
 
-    # ------------------------------------------------------------------ what time does
+    # ------------------------------------------------------------------ effects of time
 
     def now(self) -> int:
         return self.driver.lease_ms
 
     def tick(self) -> None:
-        """What the next entry finds due, by the clocks that it will have."""
+        """Process what is due at the next entry's clocks."""
         for run in self.runs.values():
             if self.ended(run) and run.ended_ms is None:
                 run.ended_ms = self.driver.wall_ms
@@ -167,7 +167,7 @@ class OnceModel(RuleBasedStateMachine):
         key.state, key.seconds, key.last = "HELD", seconds, ()
         key.acquired_ms, key.until_ms = self.now(), self.now() + seconds * 1000
         key.token, key.used_ms = result["token"], self.driver.wall_ms
-        assert all(token != key.token for _, _, token in self.tokens), "a token was given twice"
+        assert all(token != key.token for _, _, token in self.tokens), "a token was issued twice"
         self.tokens.append((run_id, name, key.token))
         assert result.body == {
             "state": "ACQUIRED",
@@ -182,7 +182,7 @@ class OnceModel(RuleBasedStateMachine):
         return key if key is not None and key.state == "HELD" and key.token == token else None
 
     def remembered(self, run_id: str, name: str, call: tuple[Any, ...]) -> Key | None:
-        """The key whose last hold was ended by this very call."""
+        """Return the key if this same call ended its last lease."""
         key = self.runs[run_id].keys.get(name)
         return key if key is not None and key.last == call else None
 
@@ -278,7 +278,7 @@ class OnceModel(RuleBasedStateMachine):
         run.cancelled = run.cancelled or not self.ended(run)
         run.ended_ms = self.driver.wall_ms if run.ended_ms is None else run.ended_ms
 
-    # ------------------------------------------------------------------ always
+    # ------------------------------------------------------------------ invariants
 
     @invariant()
     def reads_agree(self) -> None:
@@ -295,7 +295,7 @@ class OnceModel(RuleBasedStateMachine):
 
     @invariant()
     def an_outcome_stands(self) -> None:
-        """What a key once ended with is what everybody is told, as long as it is remembered."""
+        """Every caller gets a key's final outcome until the key is purged."""
         for (run_id, name, forgotten), (state, content) in getattr(self, "outcomes", {}).items():
             if forgotten == self.forgotten and name in self.runs[run_id].keys:
                 answer = self.driver.ask("once.get", key=name, scope_id=run_id)

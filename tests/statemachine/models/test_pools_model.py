@@ -51,7 +51,7 @@ class Place:
     holder: str
     units: int
     until_ms: int
-    seconds: int = 0  # of one that came by an acquire that is still open
+    seconds: int = 0  # for a waiter whose acquire request is still open
     signalled_until_ms: int | None = None
     check_at_ms: int | None = None  # when a signalled waiter starts a probe, or a probed one becomes absent
     absent: bool = False
@@ -95,12 +95,12 @@ class PoolsModel(RuleBasedStateMachine):
         self.pools = {
             str(self.driver.do("permits.create", name=f"p{total}", units=total)["id"]): Pool(total) for total in TOTALS
         }
-        self.waits: list[tuple[str, Result]] = []  # acquires that stand in line, and in which
-        self.places: dict[str, str] = {}  # all that `wait` gave, and in which pool
+        self.waits: list[tuple[str, Result]] = []  # waiting acquires and their pools
+        self.places: dict[str, str] = {}  # all waiters from `wait` and their pools
         self.skipped: set[str] = set()  # waiters that were absent and returned
-        self.ends: dict[str, tuple[str, str]] = {}  # how those ended, and the grant that they got
+        self.ends: dict[str, tuple[str, str]] = {}  # their outcomes and grants
 
-    # ------------------------------------------------------------------ what is promised
+    # ------------------------------------------------------------------ expected behaviour
 
     def now(self) -> int:
         return self.driver.lease_ms
@@ -112,7 +112,7 @@ class PoolsModel(RuleBasedStateMachine):
         return "DEADLINE_EXCEEDED" if deadline_ms is not None and deadline_ms <= self.driver.wall_ms else ""
 
     def tick(self) -> None:
-        """What time has brought by now."""
+        """Process what is due by now."""
         for pool in self.pools.values():
             self.probe(pool)
             for place in list(pool.line):
@@ -152,7 +152,7 @@ class PoolsModel(RuleBasedStateMachine):
         self.hand_out(pool)
 
     def hand_out(self, pool: Pool) -> None:
-        """First come, first served, up to the first one for whom there is not enough."""
+        """Signal waiters in FIFO order, up to the first that does not fit."""
         for place in pool.present():
             if place.signalled_until_ms is not None or place.until_ms <= self.now():
                 continue
@@ -206,7 +206,7 @@ class PoolsModel(RuleBasedStateMachine):
         return list(self.pools.items())[number]
 
     def settle(self) -> None:
-        """A cluster works off at once what is due; what follows is judged after that."""
+        """Process all due work, as a cluster does, before the next step is checked."""
         self.tick()
         self.driver.apply()
         self.driver.settle_due()
@@ -276,7 +276,7 @@ class PoolsModel(RuleBasedStateMachine):
         which=WHICH, signalled=st.booleans(), more=st.sampled_from((0, 0, 0, 1)), run=st.sampled_from((None, None, 0))
     )
     def come_back(self, which: int, signalled: bool, more: int, run: int | None) -> None:
-        """An acquire with the id of a place, mostly of one whose turn has come."""
+        """Acquire with a waiter ID, usually that of a signaled waiter."""
         ready = [p.waiter for pool in self.pools.values() for p in pool.line if p.signalled_until_ms and not p.seconds]
         among = ready if signalled and ready else list(self.places)
         waiter = among[which % len(among)]
@@ -308,7 +308,7 @@ class PoolsModel(RuleBasedStateMachine):
     @precondition(lambda self: self.waits)
     @rule(which=WHICH, leave=st.sampled_from((False, False, True)))
     def resume(self, which: int, leave: bool) -> None:
-        """What a node asks for an acquire that is still open."""
+        """Resume an open acquire, as a node does."""
         pool_id, waiting = self.waits[which % len(self.waits)]
         pool, waiter = self.pools[pool_id], waiting["waiterId"]
         place = next((place for place in pool.line if place.waiter == waiter), None)
@@ -400,7 +400,7 @@ class PoolsModel(RuleBasedStateMachine):
         pool_id, pool = self.pick(number)
         self.driver.do("permits.resize", permit_id=pool_id, units=total)
         pool.total = total
-        for place in reversed(pool.line):  # what there is no more is taken back, from the last one first
+        for place in reversed(pool.line):  # withdraw excess reservations, last waiter first
             if pool.in_use() + pool.aside() > total and place.signalled_until_ms is not None:
                 place.signalled_until_ms = place.check_at_ms = None
                 if place.until_ms <= self.now():
@@ -443,7 +443,7 @@ class PoolsModel(RuleBasedStateMachine):
             self.runs[run_id] = (None, True)
         self.settle()
 
-    # ------------------------------------------------------------------ always
+    # ------------------------------------------------------------------ invariants
 
     @invariant()
     def readers_see_who_holds_what(self) -> None:
@@ -474,7 +474,7 @@ class PoolsModel(RuleBasedStateMachine):
 
     @invariant()
     def nobody_is_overtaken(self) -> None:
-        """Those whose turn has come are the first ones, as readers see it."""
+        """Readers see all signaled waiters ahead of all others."""
         for pool in getattr(self, "pools", {}).values():
             states = []
             for place in pool.present():

@@ -40,7 +40,7 @@ class Quota:
     limit: int
     window_ms: int
     taken: list[tuple[int, int]] = field(default_factory=list)  # since the settings last changed
-    level: Fraction = Fraction(0)  # of a bucket
+    level: Fraction = Fraction(0)  # for a token bucket
     level_ms: int = 0
     line: list[Place] = field(default_factory=list)
     cooldown_ms: int = 0
@@ -69,7 +69,7 @@ class Quota:
         return self.cooldown_ms <= now_ms and self.left(now_ms) >= units
 
     def first_gives(self, now_ms: int) -> int:
-        """The wall time from which on the first in line can be served, by looking at every candidate."""
+        """Return the earliest wall time at which the first waiter can be served, by trying every candidate."""
         units = self.line[0].units
         from_ms = max(now_ms, self.cooldown_ms)
         if self.mode == "TOKEN_BUCKET":
@@ -95,17 +95,17 @@ class QuotasModel(RuleBasedStateMachine):
             self.quotas[made["id"]] = Quota(
                 mode, limit, window * 1000, level=Fraction(limit), level_ms=self.driver.wall_ms
             )
-        self.runs: dict[str, int | None] = {}  # to the wall time from which on it takes no new work
+        self.runs: dict[str, int | None] = {}  # run -> wall time of its end
         for deadline in (None, deadline_ms):
             at_ms = None if deadline is None else self.driver.wall_ms + deadline
             made = self.driver.do("scopes.create", deadline=None if at_ms is None else time_text(at_ms))
             self.runs[made["id"]] = at_ms
         self.cancelled: set[str] = set()
-        self.ends: dict[str, str] = {}  # of waiters
+        self.ends: dict[str, str] = {}  # by waiter ID
         self.granted: set[str] = set()  # consumptions
-        self.wall_ms = self.driver.wall_ms  # of the machine
+        self.wall_ms = self.driver.wall_ms  # the state machine's
 
-    # ------------------------------------------------------------------ what time does
+    # ------------------------------------------------------------------ effects of time
 
     def ended(self, run: str) -> str:
         if run in self.cancelled:
@@ -114,7 +114,7 @@ class QuotasModel(RuleBasedStateMachine):
         return "DEADLINE_EXCEEDED" if at_ms is not None and at_ms <= self.wall_ms else ""
 
     def tick(self) -> None:
-        """What the next entry finds due by the clocks that it will have, before its operation."""
+        """Process what is due at the next entry's clocks, before its operation."""
         self.wall_ms = max(self.wall_ms, self.driver.wall_ms)
         for quota in self.quotas.values():
             left = []
@@ -131,7 +131,7 @@ class QuotasModel(RuleBasedStateMachine):
                 self.ends[place.waiter] = "GRANTED"
 
     def settle(self) -> None:
-        """Whatever an operation has made possible happens with the entry after it."""
+        """Serve the waiters that an operation has unblocked, which happens in the following entry."""
         self.driver.settle_due()
         self.tick()
 
@@ -182,7 +182,7 @@ class QuotasModel(RuleBasedStateMachine):
             assert at_ms >= quota.first_gives(self.wall_ms), (result, quota)
 
     def note(self, consumption: str) -> None:
-        assert consumption not in self.granted, "one consumption was given twice"
+        assert consumption not in self.granted, "a consumption was issued twice"
         self.granted.add(consumption)
 
     @rule(number=QUOTAS, run=RUNS, units=UNITS, ttl=st.sampled_from((5, 10, 3600)))
@@ -250,7 +250,7 @@ class QuotasModel(RuleBasedStateMachine):
 
     @rule(ms=STEPS_MS)
     def time_passes(self, ms: int) -> None:
-        """As with a leader: whatever becomes due on the way happens at its time."""
+        """Advance time as with a leader, which processes each due item at its deadline."""
         wall_end_ms = self.driver.wall_ms + ms
         while (due_ms := self.next_due(wall_end_ms)) is not None:
             self.driver.advance(due_ms - self.driver.wall_ms)
@@ -271,12 +271,12 @@ class QuotasModel(RuleBasedStateMachine):
 
     @rule(hours=st.sampled_from((-1, 1)), first=st.booleans())
     def wall_clock_jumps(self, hours: int, first: bool) -> None:
-        """The leader's clock is an hour off from here on; the machine's never goes back."""
+        """Shift the leader's wall clock by an hour. The state machine's clock never goes back."""
         if first:
             self.driver.wall_ms = max(0, self.driver.wall_ms + hours * HOUR_MS)
             self.do_nothing()
 
-    # ------------------------------------------------------------------ what holds at any time
+    # ------------------------------------------------------------------ invariants
 
     @invariant()
     def every_place_is_as_it_was_promised(self) -> None:

@@ -26,7 +26,7 @@ STEPS_MS = st.sampled_from((1, 999, 4_000, 5_000, 15_000, 60_000, 299_999, 300_0
 
 @dataclass
 class Series:
-    """waiting: (time, when it fired, token) of each firing that nobody acked."""
+    """A recurring timer. `waiting` has (scheduled time, firing time, token) for each unacked firing."""
 
     run: str
     every_ms: int | None
@@ -44,7 +44,7 @@ class Series:
         return 100 if self.catches_up else 1
 
     def go_on(self, after_ms: int) -> None:
-        """The first time behind that is next, or asked for."""
+        """Advance to the first occurrence after `after_ms`. For a cron timer, wait for the leader to schedule it."""
         if self.every_ms is None:
             self.next_ms, self.asked_ms = None, after_ms
             return
@@ -63,14 +63,14 @@ class RecurringTimersModel(RuleBasedStateMachine):
         self.series: dict[str, Series] = {}
         self.fired: dict[str, list[int]] = defaultdict(list)
 
-    # ------------------------------------------------------------------ what time does
+    # ------------------------------------------------------------------ effects of time
 
     @property
     def now_ms(self) -> int:
         return self.driver.wall_ms
 
     def turn(self) -> None:
-        """All that is due by now, in the order of its times."""
+        """Process everything that is due, in time order."""
         while True:
             due: list[tuple[int, str, str]] = []
             for timer, one in self.series.items():
@@ -142,7 +142,7 @@ class RecurringTimersModel(RuleBasedStateMachine):
         else:
             made = self.driver.do("timers.create", **call, every_seconds=every, at=time_text(first_ms))
         if self.runs[run] in self.over:
-            assert made.code in ("SCOPE_CANCELLED", "NOT_FOUND"), "forgotten, a week after its end"
+            assert made.code in ("SCOPE_CANCELLED", "NOT_FOUND"), "purged a week after its end"
             return
         every_ms = None if every is None else every * 1000
         self.series[made["id"]] = Series(self.runs[run], every_ms, catches_up, first_ms, first_ms)
@@ -195,10 +195,10 @@ class RecurringTimersModel(RuleBasedStateMachine):
         for one in self.series.values():
             if one.run == self.runs[run]:
                 one.ended, one.asked_ms = True, None
-        self.every_reader_sees_the_same()  # before any step of the bookkeeping
+        self.every_reader_sees_the_same()  # before any cleanup step
         self.driver.apply()
 
-    # ------------------------------------------------------------------ what holds at any time
+    # ------------------------------------------------------------------ invariants
 
     @invariant()
     def every_reader_sees_the_same(self) -> None:
@@ -206,7 +206,7 @@ class RecurringTimersModel(RuleBasedStateMachine):
             return
         for run in self.runs:
             rows = self.driver.ask("timers.poll", scope_id=run)
-            if rows.code:  # forgotten, a week after its end
+            if rows.code:  # purged a week after its end
                 assert run in self.over
                 self.series = {timer: one for timer, one in self.series.items() if one.run != run}
                 continue
@@ -227,7 +227,7 @@ class RecurringTimersModel(RuleBasedStateMachine):
 
     def look_at(self, timer: str, one: Series) -> None:
         found = self.driver.ask("timers.get", timer_id=timer)
-        if found.code:  # forgotten, a week after its end
+        if found.code:  # purged a week after its end
             assert one.ended
             del self.series[timer]
             return
@@ -238,7 +238,7 @@ class RecurringTimersModel(RuleBasedStateMachine):
             assert found.body.get("nextFireAt") == next_text
         elif not one.ended:
             awaited_ms = one.asked_ms if one.next_ms is None else one.next_ms
-            assert awaited_ms is not None, "nothing waits, and it is held"
+            assert awaited_ms is not None, "the timer is blocked without a pending firing"
             assert found["fireAt"] == time_text(awaited_ms)
 
     @invariant()

@@ -27,7 +27,7 @@ STEPS_MS = [1, 999, 5_000, 5_000, 5_000, 30_000, WINDOW_MS, HOUR_MS]
 
 @dataclass(frozen=True)
 class Wanted:
-    """Units of the pool and of the quota, and minor units to reserve; None reserves nothing."""
+    """Requirements: pool units, quota units, and minor units to reserve (None for no reservation)."""
 
     units: int = 0
     quota: int = 0
@@ -58,7 +58,7 @@ WANTED = [
 
 @dataclass
 class Reserved:
-    """Money that came with a delivery. by_ms: when it is released."""
+    """A delivery's budget reservation, which is released at `by_ms`."""
 
     id: str
     left: int
@@ -67,7 +67,13 @@ class Reserved:
 
 @dataclass
 class Task:
-    """wanted: None for what the mailbox says. limited: it names the work limit. place: when it is ready, its number."""
+    """A task.
+
+    Attributes:
+        wanted: Its requirements, or None for the queue's defaults.
+        limited: Whether it names the work limit.
+        place: Its ready time and sequence number.
+    """
 
     id: str
     key: str
@@ -100,13 +106,13 @@ class Task:
 
 
 class TasksModel:
-    """A driver, and what must be true of it by the list of all tasks there ever were."""
+    """A driver, and its expected state computed from the list of all tasks."""
 
     def __init__(self, mode: str, limit: int) -> None:
         self.driver = driver = Driver(reload_every=4)
         self.mode = mode
         self.root = str(driver.do("scopes.create")["id"])
-        self.runs = [self.root]  # those that are asked for; ended ones are replaced
+        self.runs = [self.root]  # the runs that calls name; ended ones are replaced
         self.parents: dict[str, str] = {}
         self.ended: set[str] = set()
         for _ in range(2):
@@ -116,7 +122,7 @@ class TasksModel:
         self.pool = str(driver.do("permits.create", name="gpu", units=2)["id"])
         self.total = 2
         self.quota = str(driver.do("allowances.create", name="rate", units_limit=QUOTA, window_seconds=60)["id"])
-        self.taken: list[tuple[int, int]] = []  # of the quota: when, units
+        self.taken: list[tuple[int, int]] = []  # quota consumptions: time, units
         money = {"name": "money", "currency": "USD", "scale": 2, "limit_minor": str(MONEY)}
         self.budget = str(driver.do("budgets.create", **money)["id"])
         self.spent = 0
@@ -135,10 +141,10 @@ class TasksModel:
     def now(self) -> int:
         return self.driver.lease_ms
 
-    # ------------------------------------------------------------------ what becomes of tasks
+    # ------------------------------------------------------------------ task transitions
 
     def tick(self) -> None:
-        """What the next entry finds due."""
+        """Process what is due at the next entry."""
         now = self.now()
         for reserved in self.loose:
             if reserved.by_ms is not None and reserved.by_ms <= now:
@@ -164,7 +170,7 @@ class TasksModel:
         task.state, task.due_ms = "PENDING", due_ms
 
     def end(self, task: Task, state: str, reason: str) -> None:
-        assert not task.ended, "a second end"
+        assert not task.ended, "the task ended twice"
         self.let_go(task)
         task.state, task.reason, task.slot = state, reason, False
 
@@ -174,7 +180,7 @@ class TasksModel:
                 reserved.by_ms = self.now() + HOUR_MS
         task.units, task.reserved, task.holder = 0, [], ""
 
-    # ------------------------------------------------------------------ what is there
+    # ------------------------------------------------------------------ derived state
 
     def units_free(self) -> int:
         return self.total - sum(task.units for task in self.tasks)
@@ -203,7 +209,7 @@ class TasksModel:
         return not task.limited or task.slot or self.outstanding() < self.max_outstanding
 
     def next(self, run: str, below: bool, admission: bool) -> Task | None:
-        """Who is handed out next, among all tasks."""
+        """Return the task that is delivered next."""
         found = []
         for task in self.tasks:
             here = task.run == run or (below and self.parents.get(task.run) == run)
@@ -285,7 +291,7 @@ class TasksModel:
             self.take_back(task)
 
     def take_back(self, task: Task) -> None:
-        """The client had gone before it was told."""
+        """Roll back a delivery whose client disconnected before the response."""
         self.driver.do("messages.take-back", message_id=task.message, token=task.token)
         for reserved in task.reserved:
             reserved.left = 0
@@ -293,7 +299,7 @@ class TasksModel:
         self.put_back(task, self.now())
 
     def receive(self, run: int, below: bool) -> None:
-        """As a plain consumer, who takes whatever is next and none of what it needs."""
+        """Receive as a plain consumer, which gets the next task without acquiring its requirements."""
         self.tick()
         expected = self.next(self.runs[run], below, admission=False)
         given = {"scope_id": self.runs[run], "mailbox_id": self.box, "holder": "plain", "holder_session": "s"}
@@ -375,7 +381,7 @@ class TasksModel:
         assert told["state"] == task.state
 
     def end_run(self, which: int) -> None:
-        """End a run below the root, and go on with another one in its place."""
+        """End a run below the root, and replace it with a new one."""
         self.tick()
         run_id = self.runs[which]
         self.driver.do("scopes.cancel", scope_id=run_id)
@@ -421,7 +427,7 @@ class TasksModel:
         self.tick()
         self.driver.apply()
 
-    # ------------------------------------------------------------------ always
+    # ------------------------------------------------------------------ invariants
 
     def readers_see_how_each_stands(self) -> None:
         for task in self.tasks:
@@ -453,7 +459,7 @@ class TasksModel:
 
 
 class Chance:
-    """What happens to a model, by a seed."""
+    """Generates a model's steps from a seed."""
 
     def __init__(self, seed: int) -> None:
         self.random = Random(seed)

@@ -57,7 +57,7 @@ class TimersModel(RuleBasedStateMachine):
         self.driver.do("spaces.change", space_id=self.driver.space, settings={"eventDays": 3650})
         self.runs: dict[str, Run] = {}
         self.alarms: dict[str, Alarm] = {}
-        self.wall_ms = self.driver.wall_ms  # of the machine
+        self.wall_ms = self.driver.wall_ms  # the state machine's
         self.tokens: set[str] = set()
         at_ms = None if deadline_ms is None else self.driver.wall_ms + deadline_ms
         for deadline, above in ((None, ""), (at_ms, ""), (None, "0")):
@@ -66,7 +66,7 @@ class TimersModel(RuleBasedStateMachine):
             made = self.driver.do("scopes.create", deadline=text, parent_id=parent)
             self.runs[made["id"]] = Run(deadline, above=parent or "")
 
-    # ------------------------------------------------------------------ what time does
+    # ------------------------------------------------------------------ effects of time
 
     def run_ended(self, run_id: str) -> str:
         run = self.runs[run_id]
@@ -77,7 +77,7 @@ class TimersModel(RuleBasedStateMachine):
         return self.run_ended(run.above) if run.above else ""
 
     def tick(self) -> None:
-        """What the next entry finds due by the clock that it will have, before its operation."""
+        """Process what is due at the next entry's wall time, before its operation."""
         self.wall_ms = max(self.wall_ms, self.driver.wall_ms)
         for run in self.runs.values():
             past = run.deadline_ms is not None and run.deadline_ms <= self.wall_ms
@@ -112,7 +112,7 @@ class TimersModel(RuleBasedStateMachine):
         self.tick()
 
     def check(self, found: Result, timer: str) -> None:
-        """The answer is the alarm as it has to be, and its token the one that it was shown with before."""
+        """Check that the response matches the model's timer, and that its token has not changed."""
         alarm = self.alarms[timer]
         expected: dict[str, Any] = {
             "id": timer,
@@ -131,7 +131,7 @@ class TimersModel(RuleBasedStateMachine):
 
     def token(self, alarm: Alarm, shown: str) -> str:
         if not alarm.token:
-            assert shown not in self.tokens, "a token was given twice"
+            assert shown not in self.tokens, "a token was issued twice"
             self.tokens.add(shown)
             alarm.token = shown
         return alarm.token
@@ -167,7 +167,7 @@ class TimersModel(RuleBasedStateMachine):
     @precondition(lambda self: self.alarms)
     @rule(back=BACK, of=BACK, twice=st.booleans())
     def ack(self, back: int, of: int, twice: bool) -> None:
-        """With the token of that alarm or of another one."""
+        """Ack with the token of this timer or of another one."""
         self.tick()
         if not self.alarms:
             return
@@ -201,7 +201,7 @@ class TimersModel(RuleBasedStateMachine):
 
     @rule(ms=STEPS_MS)
     def time_leaps(self, ms: int) -> None:
-        """Nobody led meanwhile."""
+        """Advance time without a leader."""
         self.driver.advance(ms)
         self.tick()
         self.settle()
@@ -221,10 +221,10 @@ class TimersModel(RuleBasedStateMachine):
         self.driver.do("scopes.cancel", scope_id=run_id)
         self.runs[run_id].cancelled = self.runs[run_id].cancelled or not self.run_ended(run_id)
         self.tick()
-        for timer in self.alarms:  # before any step of the bookkeeping
+        for timer in self.alarms:  # before any cleanup step
             self.check(self.driver.ask("timers.get", timer_id=timer), timer)
 
-    # ------------------------------------------------------------------ what holds at any time
+    # ------------------------------------------------------------------ invariants
 
     @invariant()
     def every_reader_sees_the_same(self) -> None:

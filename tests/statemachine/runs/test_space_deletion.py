@@ -10,7 +10,7 @@ from runstate_statemachine.store.tables import TABLES
 from runstate_statemachine.tenancy.spaces import SPACES
 from tests.statemachine.support.driver import Driver
 
-KEPT = {"audit", "idempotency"}  # tables that outlive the space: for good, and for minutes
+KEPT = {"audit", "idempotency"}  # tables that outlive the space: permanently, and for minutes
 
 
 def begin(driver: Driver) -> dict[str, Any]:
@@ -83,7 +83,7 @@ def test_held_leases_and_lines_go_with_it(driver: Driver) -> None:
     driver.do("claims.acquire", key="b", holder_session="2", **caller)
     driver.do("once.acquire", key="a", holder_session="1", **caller)
     driver.do("spaces.delete", space_id=where["space"])
-    driver.advance(2000)  # a lease lapses in the entry that begins to remove it
+    driver.advance(2000)  # a lease expires in the entry that starts the deletion
     driver.settle_due()
     assert remains(driver, where["space"]) == []
     driver.advance(3_600_000)

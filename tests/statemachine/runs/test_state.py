@@ -42,7 +42,7 @@ def state(driver: Driver, scope_id: str) -> tuple[str, str]:
 
 
 def refusal(driver: Driver, scope_id: str) -> str:
-    """With which code the run refuses new work, "" if it takes some."""
+    """Return the error code with which the run rejects new work, or "" if it accepts work."""
     try:
         runs.require_active(view(driver), scope_id)
     except ApiError as refused:
@@ -50,7 +50,7 @@ def refusal(driver: Driver, scope_id: str) -> str:
     return ""
 
 
-# ---------------------------------------------------------------------- who takes new work
+# ---------------------------------------------------------------------- accepting new work
 
 
 def test_an_active_run_takes_work(driver: Driver) -> None:
@@ -187,7 +187,7 @@ def test_an_ending_wakes_those_who_wait_below(driver: Driver) -> None:
     assert set(topics) & set(driver.applied.touched)
 
 
-# ---------------------------------------------------------------------- generations of forgotten keys
+# ---------------------------------------------------------------------- generations of purged keys
 
 
 def test_generations_go_on_from_the_highest_one_forgotten(driver: Driver) -> None:
@@ -203,12 +203,14 @@ def test_generations_go_on_from_the_highest_one_forgotten(driver: Driver) -> Non
     assert runs.first_generation(runs.find(view(driver), root)) == 8
 
 
-# ---------------------------------------------------------------------- what follows
+# ---------------------------------------------------------------------- cleanup
 
 
 @pytest.fixture
 def tended(specimens: SimpleNamespace) -> Iterator[SimpleNamespace]:
-    """Specimens that live in runs (their group): an ended run's are marked, a forgotten run's are deleted."""
+    """Specimens that belong to the run named by their group. They are marked when it ends, and deleted when it is
+    purged.
+    """
 
     def mark(context: Context, scope_id: str, budget: int) -> int:
         rows: Rows[Specimen] = context.rows(specimens.table)
@@ -295,7 +297,7 @@ def test_a_child_that_ended_by_itself_is_left_to_its_own_walk(tended: SimpleName
     below = create(driver, child)
     driver.do("scopes.cancel", scope_id=child)
     driver.settle_due()
-    ids = fill(driver, tended.table, below, 2)  # what a primitive left alone the first time
+    ids = fill(driver, tended.table, below, 2)  # records that a primitive skipped the first time
     driver.do("scopes.cancel", scope_id=root)
     driver.settle_due()
     assert not any(marked(driver, tended.table, ids))
@@ -338,7 +340,7 @@ def test_a_child_run_is_forgotten_while_its_root_goes_on(driver: Driver) -> None
 
 
 class Tree(RuleBasedStateMachine):
-    """Runs created, ended and passed by time at random; the model keeps parents and the first reason of each end."""
+    """Creates, ends and expires runs at random. The model stores each run's parent and first end reason."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -56,7 +56,7 @@ def test_anything_else_is_a_format_error(data: bytes) -> None:
             decode(data)
         except FormatError:
             continue
-        assert data[:1] in (b"\x96", b"\xdc", b"\xdd"), data  # an array; only by chance one of the right content
+        assert data[:1] in (b"\x96", b"\xdc", b"\xdd"), data  # an array, but valid only by chance
 
 
 def test_another_format_says_what_to_do() -> None:

@@ -98,7 +98,7 @@ def test_what_is_put_off_costs_nothing_until_it_comes_up() -> None:
 
 
 def test_who_asks_what_is_due_by_now_pays_for_nothing_later() -> None:
-    """However many leases were renewed: all of them at once would hold the loop for long."""
+    """Reindexing all renewed leases at once would block the event loop."""
     items, at = DeadlineIndex(), {}
     items.postpone_lazily("a", at.__getitem__)
     for place in range(1, 1_001):
@@ -111,7 +111,7 @@ def test_who_asks_what_is_due_by_now_pays_for_nothing_later() -> None:
 @pytest.mark.parametrize("put_off", ["", "a", "ab"])
 @given(st.lists(st.tuples(st.sampled_from("ab"), st.sampled_from("1234"), st.none() | st.integers(0, 6))))
 def test_equals_a_sorted_dict(put_off: str, changes: list[tuple[str, str, int | None]]) -> None:
-    """Whatever was put off, and however late the items are asked for."""
+    """This holds whichever items were postponed, and however late they are requested."""
     items, model = DeadlineIndex(), dict[tuple[str, str], int]()
     for kind in put_off:
         items.postpone_lazily(kind, lambda key, kind=kind: model[(kind, key)])  # type: ignore[misc]

@@ -15,7 +15,13 @@ PLACES = ("mine", "below", "root")
 
 
 class Thing(Record, frozen=True):
-    """line: "" for none. out: not to be handed out now. high: at how many places its line stands."""
+    """An indexed record.
+
+    Attributes:
+        line: Its lane, or "" for none.
+        out: Whether it is currently undeliverable.
+        high: The number of places at which its lane is indexed.
+    """
 
     key: str
     line: str
@@ -39,13 +45,13 @@ DECLARED: Dispatch[Thing] = Dispatch(
 
 
 class Model:
-    """All things, and the answers worked out from them alone."""
+    """All records, and the query results computed directly from them."""
 
     def __init__(self) -> None:
         self.things: dict[str, Thing] = {}
 
     def firsts(self) -> list[Thing]:
-        """The first of each line, in order, if it may be handed out."""
+        """Return the deliverable head of each lane, in order."""
         lines: dict[str, list[Thing]] = {}
         for thing in self.things.values():
             if thing.line:
@@ -54,7 +60,7 @@ class Model:
         return sorted((first for first in firsts if not first.out), key=DECLARED.order)
 
     def shelves(self, place: str) -> dict[str, list[Thing]]:
-        """What those want that stand at a place, in order of the first of them, with these in order."""
+        """Return the lane heads at a place, grouped by requirements and ordered by each group's first head."""
         found: dict[str, list[Thing]] = {}
         for first in self.firsts():
             if place in PLACES[: first.high]:
@@ -67,7 +73,7 @@ class Model:
 
 
 def _answers(index: DispatchIndex, place: str) -> list[Any]:
-    """What is at a place by the index: of each shelf what is wanted, its first ones and how many would be there."""
+    """Return each bucket at a place from the index: its order, requirements, heads and counts."""
     return [
         (order, wants, list(index.heads(place, wants)), index.lane_count(place, wants), index.count(place, wants))
         for order, wants in index.buckets(place)
@@ -88,7 +94,7 @@ def _expected(model: Model, place: str) -> list[Any]:
 
 
 def _changed(random: Random, key: str, strict: bool) -> Thing | None:
-    """A new record of that key. strict: lines of one kind each, as those that are kept back as a whole by one."""
+    """Return a new record for the key. With `strict`, the records of a lane are all of one kind."""
     if not random.randrange(4):
         return None
     line = random.choice(["", "a", "b", "c", "d"])

@@ -13,7 +13,7 @@ FOLLOWED = ("a", "b")
 
 
 class Witness(TableObserver):
-    """Notes which step it was asked to take."""
+    """Records which update method was called."""
 
     def __init__(self) -> None:
         self.asked: list[str] = []

@@ -49,7 +49,7 @@ class LaterInner(Record, frozen=True):
 
 
 class Later(Record, frozen=True):
-    """As a later release has them: see "Changing what apply does" in the design."""
+    """The record as a later release defines it. See "Changing what apply does" in statemachine/DESIGN.md."""
 
     id: str
     inner: LaterInner
@@ -76,7 +76,7 @@ def test_only_what_is_settled_is_packed_and_nobody_sees_it() -> None:
 
 
 def test_a_record_that_cannot_be_packed_changes_nothing(driver: Driver) -> None:
-    """Such as one with an integer of more than 64 bits: indexes must not have moved when that turns out."""
+    """An example is an integer of more than 64 bits. The indexes must be unchanged when packing fails."""
     driver.do("tasks.submit", task_key="k", scope_id=driver.do("scopes.create")["id"], mailbox_id=new_mailbox(driver))
     store = driver.first.store
     (task,) = store.rows(MESSAGES).all()

@@ -38,7 +38,7 @@ from tests.tiers import seeds
 
 
 class Image:
-    """Records as a disk would keep them, fed by freezes alone."""
+    """The records as stored on disk, updated only from freezes."""
 
     def __init__(self) -> None:
         self.records: dict[bytes, bytes] = {}
@@ -189,13 +189,13 @@ def test_a_digest_tells_a_record_from_one_of_another_name_or_content() -> None:
     assert len({record_hash(b"a", b"b"), record_hash(b"a", b"c"), record_hash(b"b", b"b")}) == 3
 
 
-# ---------------------------------------------------------------------- what cannot be loaded
+# ---------------------------------------------------------------------- invalid snapshots
 
 
 @pytest.mark.parametrize(
     ("name", "data"),
     [
-        (b"nobody\x00\xa1a", b"\x80"),  # a table that there is not
+        (b"nobody\x00\xa1a", b"\x80"),  # an unknown table
         (b"\xff\x00\xa1a", b"\x80"),
         (b"specimens", b"\x80"),  # a field is missing
         (b"specimens\x00\xa1a", b"\xc1"),
@@ -217,7 +217,7 @@ def test_a_record_that_is_there_twice_is_refused(specimens: SimpleNamespace) -> 
 
 
 def test_what_comes_in_another_order_than_it_is_listed_in_moves_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As the answers of a quarter of an hour do, by the hundred thousand: their names have a key that clients draw."""
+    """Idempotency records load out of order in large numbers, because their names include a client-chosen key."""
     loader, draw = Loader(), random.Random(1)
     answers = [StoredResponse("spc", f"{draw.getrandbits(64):x}", b"", 201, b"{}", at, 0, at) for at in range(2_000)]
     moved: list[object] = []
@@ -245,7 +245,7 @@ def test_a_machine_before_genesis_writes_the_first_format() -> None:
     assert format_of(0) == format_of(1) == Machine().freeze().values.format
 
 
-# ---------------------------------------------------------------------- the end of a store
+# ---------------------------------------------------------------------- discarding a store
 
 
 def test_a_store_is_dropped_in_steps(specimens: SimpleNamespace) -> None:

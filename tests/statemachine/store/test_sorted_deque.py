@@ -26,7 +26,7 @@ def test_values_come_in_order_from_any_place() -> None:
 def test_reading_from_a_place_on_does_not_walk_past_all_before() -> None:
     class Values(list[int]):
         def __iter__(self) -> Iterator[int]:
-            raise AssertionError("from the begin on")
+            raise AssertionError("iterated from the beginning")
 
     values = SortedDeque()
     values._values = Values(range(10))
@@ -57,7 +57,7 @@ def test_places_in_front_are_given_back() -> None:
 
 
 def test_one_that_stays_in_front_is_no_burden_to_all_behind_it() -> None:
-    """What is removed behind it, and comes back when that is undone, moves what is in front and not what is behind."""
+    """Removing and restoring a later item moves the items before it, not those after it."""
 
     class Values(list[int]):
         moved = 0

@@ -112,7 +112,7 @@ def test_deleting_what_is_not_there_is_a_defect(store: Store, specimens: SimpleN
     [
         Specimen(id="x", group="g", alias="first", amount=1),  # the alias is taken
         Specimen(id="b", group="g", alias="first", amount=1),
-        Specimen(id="x", group="g", alias="new", rank="z", amount=1),  # has no place among ints
+        Specimen(id="x", group="g", alias="new", rank="z", amount=1),  # not comparable with ints
         Specimen(id="a", group="g", alias="new", rank="z", amount=1),
         Specimen(id="a", group="g", alias="new", amount="much"),  # type: ignore[arg-type]
         Specimen(id="a", group=[], alias="new"),  # type: ignore[arg-type]

@@ -13,9 +13,10 @@ from tests.statemachine.support.state import differences, snapshot
 
 
 class CheckedMachine(Machine):
-    """A machine that compares itself with what it was whenever it refuses, and each outcome with its declaration.
+    """A state machine that checks outcomes against their declarations, and that rejected operations change nothing.
 
-    met: the defects that it had.
+    Attributes:
+        met: The internal errors that occurred.
     """
 
     def __init__(self, *, checked: bool) -> None:
@@ -31,9 +32,9 @@ class CheckedMachine(Machine):
         found, offered = self._found(command), self._offered(command)
         outcome = super()._run(index, position, data, entropy)
         if found is not None and not outcome.code and not outcome.replayed:
-            assert (outcome.status, outcome.body) == (200, found), "a look-up and the operation say different things"
+            assert (outcome.status, outcome.body) == (200, found), "the lookup and the operation disagree"
         if offered is not None and not outcome.code and not outcome.replayed:
-            assert (outcome.status != 204) == offered, "what was offered and what was handed out are different things"
+            assert (outcome.status != 204) == offered, "the offer and the delivery disagree"
         if (outcome.code and not _leaves(command, outcome)) or outcome.replayed:
             assert len(self.store.changes) == mark, f"{outcome.code} left changes: {self.store.changes[mark:]}"
             if before is not None:
@@ -43,7 +44,7 @@ class CheckedMachine(Machine):
         return outcome
 
     def _found(self, command: Command) -> bytes | None:
-        """What a node answers without proposing anything."""
+        """Return the response that a node gives from a lookup, without proposing."""
         declared = OPERATIONS.get(command.name)
         if declared is None or declared.lookup is None:
             return None
@@ -55,7 +56,7 @@ class CheckedMachine(Machine):
         return None if found is None else msgspec.json.encode(found)
 
     def _offered(self, command: Command) -> bool | None:
-        """Whether a node would propose the operation for one that waits for something to be handed out."""
+        """Return whether a node would propose the operation for a parked request."""
         declared = OPERATIONS.get(command.name)
         if declared is None or declared.park is None:
             return None
@@ -64,11 +65,11 @@ class CheckedMachine(Machine):
             offer = self.offer(command.name, request, command.space, command.actor)
         except (ApiError, msgspec.ValidationError, msgspec.DecodeError):
             return None
-        assert all(often > 0 for _, often in offer.shared), "a crowd would wait for what is there"
+        assert all(often > 0 for _, often in offer.shared), "a waiter group would wait for available resources"
         return offer.count > 0
 
     def reloaded(self) -> CheckedMachine:
-        """A machine of the same state that has only seen its dump."""
+        """Return a copy of the state machine that is loaded from its dump."""
         other = CheckedMachine(checked=self.checked)
         other.store.load(self.store.dump())
         other.index, other.chain = self.index, self.chain
@@ -77,9 +78,9 @@ class CheckedMachine(Machine):
 
 
 def _leaves(command: Command, outcome: Outcome) -> bool:
-    """Whether the operation gives up a place in a line: the one case in which a refusal changes something.
+    """Return whether the operation leaves a wait queue, the only case in which an error response changes state.
 
-    Who may not take its turn, by its plan, gives it up as well.
+    A waiter also leaves if its plan's concurrency limit prevents it from acquiring.
     """
     takes = {declared.wait.take for declared in OPERATIONS.values() if declared.wait is not None}
     return command.name in takes and (b'"leave":true' in command.arguments or outcome.code == "CONCURRENCY_LIMITED")

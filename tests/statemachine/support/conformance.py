@@ -21,12 +21,12 @@ IN_SPACE = {"SPACE_SUSPENDED"}
 KEYED = {"IDEMPOTENCY_CONFLICT", "SERVICE_RATE_LIMITED"}
 NEW_WORK = {"RESOURCE_EXHAUSTED"}
 PLANNED = {"OPERATIONS_EXHAUSTED"}
-# Events of the space itself, by whatever filled it, and of those who are found gone by whoever looks at their line.
+# Any operation may emit these: by filling the space, or by finding a departed waiter in a wait queue.
 ANY_CHANGE = {"space.nearly-full", "waiter.left"}
 
 
 class Error(msgspec.Struct, forbid_unknown_fields=True):
-    """What every refusal has."""
+    """The fields of every error."""
 
     code: str
     message: str
@@ -34,21 +34,21 @@ class Error(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class Envelope(msgspec.Struct, forbid_unknown_fields=True):
-    """The body of a refusal."""
+    """The body of an error response."""
 
     error: Error
 
 
 def conforms(declared: Operation | Query, outcome: Outcome, events: Sequence[str] = ()) -> None:
-    """Raises AssertionError when the declaration does not allow the outcome."""
+    """Raise AssertionError if the declaration does not allow the outcome."""
     if outcome.code:
         allowed = allowed_codes(declared)
-        assert outcome.code in allowed, f"{declared.name} refused with {outcome.code}, which it does not declare"
+        assert outcome.code in allowed, f"{declared.name} failed with {outcome.code}, which it does not declare"
         assert outcome.status == ERRORS[outcome.code].status
         refusal = msgspec.json.decode(outcome.body, type=Envelope)
         assert refusal.error.code == outcome.code
         assert refusal.error.message
-        assert refusal.error.details != {}, "details that say nothing"
+        assert refusal.error.details != {}, "empty details must be omitted"
     elif outcome.status == 204:
         assert not outcome.body
     else:
@@ -60,7 +60,7 @@ def conforms(declared: Operation | Query, outcome: Outcome, events: Sequence[str
 
 
 def allowed_codes(declared: Operation | Query) -> set[str]:
-    """The codes that the declaration allows, with those that any call of its kind may have."""
+    """Return the declared error codes, plus those that any call of this kind can return."""
     allowed = ANY_CALL | {error.code for error in declared.errors}
     if declared.access is not Access.OPERATOR:
         allowed |= IN_SPACE
@@ -72,7 +72,7 @@ def allowed_codes(declared: Operation | Query) -> set[str]:
 
 
 def in_line(declared: Operation | Query) -> type:
-    """The type of the answer to a caller that stands in a line now."""
+    """Return the type of the 202 response to a client that joined a wait queue."""
     assert isinstance(declared, Operation)
     returned = get_type_hints(declared.apply)["return"]
     (found,) = [one for one in get_args(returned) if isinstance(one, type) and issubclass(one, WaitingResponse)]
@@ -81,5 +81,5 @@ def in_line(declared: Operation | Query) -> type:
 
 def _decode_strictly(body: bytes, type_: type) -> None:
     decoded = msgspec.json.decode(body, type=type_)
-    sent, read = json.loads(body), json.loads(msgspec.json.encode(decoded))  # which reads numbers of any size
+    sent, read = json.loads(body), json.loads(msgspec.json.encode(decoded))  # json reads integers of any size
     assert sent == read, f"fields that {type_.__name__} does not have: {sent} {read}"

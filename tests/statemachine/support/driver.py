@@ -33,16 +33,18 @@ from tests.statemachine.support.result import Result, decoded
 from tests.statemachine.support.state import derived, differences
 
 WALL_START_MS = 1_767_225_600_000  # 2026-01-01T00:00:00Z
-TIME_ALONE = 10  # so many times as rarely the second replica is loaded anew where time passes and nothing is asked
+TIME_ALONE = 10  # for empty entries, the reload interval is this many times longer
 PERMISSIONS = ("read", "resource_config", "work")
 
 
 class Driver:
-    """Two replicas behind one log, the leader's two clocks, that only the test moves, and a space with one key in it.
+    """Two replicas of one log, with manually advanced leader clocks, a space and an API key.
 
-    reload_every: entries after which the second replica is loaded from its dump. checked: compare the whole state
-    around every refusal and after every entry; off for tests of many records. begun: with genesis, space and key;
-    else the log is empty. feature_level: of the genesis; by default the highest.
+    Args:
+        reload_every: The number of entries between reloads of the second replica from its dump.
+        checked: Compare the whole state around every error and after every entry. Disable it for large tests.
+        begun: Start with the genesis entry, a space and a key, instead of an empty log.
+        feature_level: The initial feature level. The default is the highest.
     """
 
     def __init__(
@@ -65,7 +67,7 @@ class Driver:
     # ------------------------------------------------------------------ the log
 
     def append(self, data: bytes) -> list[Outcome]:
-        """Put one encoded entry into the log: both replicas apply it, and everything that must hold is checked."""
+        """Append one encoded entry, apply it to both replicas, and check the invariants."""
         index = len(self.log) + 1
         self.log.append((index, data))
         entry: Entry = decode_entry(data)
@@ -90,10 +92,10 @@ class Driver:
         wall_ms: int | None = None,
         advance_ms: int = 0,
     ) -> list[Result]:
-        """One entry of the given operations (made by `operation`), at the driver's clocks.
+        """Apply one entry of operations from `operation`, stamped with the driver's clocks.
 
-        advance_ms: moves both clocks first. lease_ms, wall_ms: stamps of this entry alone, wherever the clocks are;
-        they may go back.
+        `advance_ms` first advances both clocks. `lease_ms` and `wall_ms` override this entry's timestamps, and may be
+        in the past.
         """
         self.advance(advance_ms)
         stamp_lease_ms = self.lease_ms if lease_ms is None else lease_ms
@@ -106,7 +108,7 @@ class Driver:
         return [decoded(name, outcome) for name, outcome in zip(names, outcomes, strict=True)]
 
     def advance(self, ms: int) -> None:
-        """Move both clocks; the machines see it with the next entry."""
+        """Advance both clocks. The replicas see the new time in the next entry."""
         self.lease_ms += ms
         self.wall_ms += ms
 
@@ -135,10 +137,10 @@ class Driver:
         raw: bytes | None = None,
         **arguments: Any,
     ) -> bytes:
-        """The bytes of one operation, for `apply`.
+        """Encode one operation for `apply`.
 
-        Arguments may be spelled scope_id or scopeId. space and actor: the driver's own when not given. raw: the
-        arguments as bytes, instead of keyword arguments.
+        Arguments may be spelled `scope_id` or `scopeId`. `space` and `actor` default to the driver's own. `raw` gives
+        the arguments as bytes instead of keywords.
         """
         declared = OPERATIONS[name]
         space = _space_of(declared, self.space) if space is None else space
@@ -147,7 +149,7 @@ class Driver:
         return encode_operation(name, space, actor, deadline_ms, idempotency, data)
 
     def do(self, name: str, /, **arguments: Any) -> Result:
-        """An entry of one operation; takes what `operation` takes, and `advance_ms`."""
+        """Apply an entry of one operation. Accepts the arguments of `operation`, and `advance_ms`."""
         advance_ms = arguments.pop("advance_ms", 0)
         (result,) = self.apply([self.operation(name, **arguments)], advance_ms=advance_ms)
         return result
@@ -162,7 +164,7 @@ class Driver:
         raw: bytes | None = None,
         **arguments: Any,
     ) -> Result:
-        """Answer a query at both replicas and compare."""
+        """Run a query on both replicas, and check that the results match."""
         data = _encode_arguments(arguments) if raw is None else raw
         space = _space_of(QUERIES[name], self.space) if space is None else space
         actor = self._actor_of(QUERIES[name]) if actor is None else actor
@@ -171,7 +173,7 @@ class Driver:
         return decoded(name, outcomes[0])
 
     def resume(self, waiting: Result, *, leave: bool = False, **envelope: Any) -> Result:
-        """Propose again what an operation that answered 202 waits with, as a node does; `leave`: its client went."""
+        """Resume an operation that returned 202, as a node does. With `leave`, leave the wait queue instead."""
         assert waiting.status == 202, waiting
         wait = OPERATIONS[waiting.name].wait
         assert wait is not None, waiting.name
@@ -182,12 +184,12 @@ class Driver:
     # ------------------------------------------------------------------ credentials
 
     def new_space(self, name: str, **settings: int) -> str:
-        """Create a space and return its id."""
+        """Create a space and return its ID."""
         result = self.do("spaces.create", name=name, **({"settings": _camel_names(settings)} if settings else {}))
         return str(result["id"])
 
     def key(self, secret: str, *permissions: str, space: str | None = None, expires_at: str | None = None) -> bytes:
-        """Make an API key and return the actor that it makes of a request."""
+        """Create an API key and return its actor, the hash of the secret."""
         actor = sha256(secret.encode()).digest()
         made = self.do(
             "spaces.create-key",
@@ -206,20 +208,20 @@ class Driver:
         assert self.do("cluster.raise-feature-level", feature_level=level, spoken=spoken).status == 200
 
     def write(self, table: Any, record: Any) -> None:
-        """Put a record into both replicas past every operation."""
+        """Write a record directly to both replicas, bypassing the log."""
         for machine in (self.first, self.second):
             machine.store.rows(table).put(record)
             machine.store.commit()
 
     @contextmanager
     def expecting_defects(self) -> Iterator[list[Exception]]:
-        """Let operations and due items have defects meanwhile; gives those that the first replica met."""
+        """Allow internal errors inside the block, and yield the list of those in the first replica."""
         expected: list[Exception] = []
         self.first.on_internal_error = expected.append
         yield expected
         self.first.on_internal_error = self.first.met.append
 
-    # ------------------------------------------------------------------ within
+    # ------------------------------------------------------------------ internals
 
     def _begin(self, feature_level: int | None) -> None:
         members = {"n1": 101, "n2": 102, "n3": 103}
@@ -233,7 +235,7 @@ class Driver:
         assert first.wall_now_ms >= entry.wall_now_ms, first.index
         assert not first.store.changes
         if first.met:
-            raise AssertionError(f"a defect at entry {first.index}") from first.met[0]
+            raise AssertionError(f"internal error at entry {first.index}") from first.met[0]
         if self.checked:
             assert not (found := differences(_records(first), _records(self.second))), (first.index, found)
 
@@ -277,7 +279,7 @@ def _answer(machine: Machine, name: str, space: str, actor: bytes, data: bytes) 
         outcome = Outcome(200, "", msgspec.json.encode(answer), machine.index, 0)
     except ApiError as refused:
         outcome = error_outcome(refused, machine.index, 0)
-    assert not machine.store.changes, f"{name} changed something"
+    assert not machine.store.changes, f"the query {name} changed state"
     conforms(declared, outcome)
     return outcome
 

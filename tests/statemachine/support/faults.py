@@ -16,9 +16,9 @@ from tests.statemachine.support.driver import Driver
 
 
 class FaultyDriver(Driver):
-    """Tries every entry with a defect in each operation and each due item first, and then once more without.
+    """Applies every entry twice: first with a fault in each operation and due item, then normally.
 
-    Nothing of the first try may be left, so that the second one does as if there had been none.
+    The first attempt must be rolled back completely, so that it does not affect the second.
     """
 
     def append(self, data: bytes) -> list[Outcome]:
@@ -35,7 +35,7 @@ class FaultyDriver(Driver):
 
 @contextmanager
 def failing() -> Iterator[None]:
-    """Let everything fail after it has done its work."""
+    """Make every operation and due item raise after it has done its work."""
     operations, due_kinds = dict(OPERATIONS), dict(DUE_KINDS)
     try:
         OPERATIONS.update({name: _faulty(one, "apply") for name, one in operations.items()})
@@ -48,7 +48,7 @@ def failing() -> Iterator[None]:
 
 @cache
 def _faulty(declared: Any, name: str) -> Any:
-    """The same with a defect in the function of that name."""
+    """Return a copy of the declaration in which the named function raises."""
     run = getattr(declared, name)
 
     @wraps(run)

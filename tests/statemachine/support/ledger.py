@@ -7,26 +7,28 @@ from typing import Any
 
 
 class Ledger:
-    """The books of one budget, and what must hold of them at every instant.
+    """The ledger of one budget, which checks these invariants after every event.
 
-    spent + reserved is never above the limit; a reservation ends once; nothing is charged, given back or released that
-    was not there; what an event says is left agrees with the books.
+    - Spent plus reserved never exceeds the limit.
+    - A reservation ends once.
+    - No event charges, voids or releases more than was available.
+    - The balances in each event match the ledger.
     """
 
     def __init__(self, budget_id: str) -> None:
         self.budget_id = budget_id
         self.limit = 0
-        self.spent = 0  # in the present period
+        self.spent = 0  # in the current period
         self.charged = 0  # over all periods
-        self.held: dict[str, int] = {}  # of active reservations
-        self.ended: dict[str, str] = {}  # reservation to the state in which it stays
+        self.held: dict[str, int] = {}  # active reservations
+        self.ended: dict[str, str] = {}  # reservation -> final state
 
     @property
     def reserved(self) -> int:
         return sum(self.held.values())
 
     def read(self, events: Iterable[Mapping[str, Any]]) -> Ledger:
-        """Go on with the events of the space, oldest first; those of other things are passed over."""
+        """Apply the space's next events, oldest first. Events of other objects are ignored."""
         for event in events:
             if event["aggregate"] == {"type": "budget", "id": self.budget_id}:
                 self._take(event["type"], event["payload"])
@@ -64,7 +66,7 @@ class Ledger:
             case "soft-limit-reached":
                 assert self.spent == int(facts["spentMinor"]) >= int(facts["softLimitMinor"]), facts
             case _:
-                raise AssertionError(f"it is not known what {type_} does to the books")
+                raise AssertionError(f"the ledger does not handle {type_} events")
 
     def _end(self, reservation: str, state: str) -> None:
         assert reservation not in self.ended, (reservation, state)

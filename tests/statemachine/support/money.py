@@ -8,7 +8,7 @@ from tests.statemachine.support.driver import Driver, Result
 
 
 class Money:
-    """run, budget: ids of a run and of one budget, of the given settings."""
+    """A run and a budget with the given settings. `run` and `budget` are their IDs."""
 
     def __init__(self, driver: Driver, limit: int = 100, **settings: Any) -> None:
         self.driver = driver
@@ -16,7 +16,7 @@ class Money:
         self.budget = self.make("llm", limit, **settings)
 
     def make(self, name: str, limit: int, **settings: Any) -> str:
-        """Another budget; returns its id."""
+        """Create another budget and return its ID."""
         given = {"name": name, "currency": "USD", "scale": 2, "limit_minor": str(limit), **settings}
         return str(self.driver.do("budgets.create", **given)["id"])
 
@@ -25,7 +25,7 @@ class Money:
         return self.driver.do("budgets.reserve", **given)
 
     def held(self, amount: int, **more: Any) -> str:
-        """Reserve, and return the id of the reservation."""
+        """Reserve an amount and return the reservation ID."""
         return str(self.reserve(amount, **more)["reservationId"])
 
     def settle(self, reservation: str, amount: int, key: str = "k", **more: Any) -> Result:
@@ -45,12 +45,12 @@ class Money:
         return found
 
     def sums(self) -> tuple[int, int, int]:
-        """What is spent, reserved and available."""
+        """Return the spent, reserved and available amounts."""
         view = self.view()
         return int(view["spentMinor"]), int(view["reservedMinor"]), int(view["availableMinor"])
 
     def events(self) -> list[dict[str, Any]]:
-        """Events of budgets, with their payloads."""
+        """Return the budget events with their payloads."""
         found = self.driver.ask("events.list", limit=1000)["events"]
         return [{"type": one["type"], **one["payload"]} for one in found if one["type"].startswith("budget.")]
 

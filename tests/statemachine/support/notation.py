@@ -25,23 +25,23 @@ _BARE = re.compile(r"[^\s\"'=,{}\[\]]+")
 
 
 def span_ms(text: str) -> int:
-    """Milliseconds of `5s`, `1.5s`, `2h30m`, `7d`."""
+    """Parse a duration such as `5s`, `1.5s`, `2h30m` or `7d` into milliseconds."""
     found = _SPAN.fullmatch(text)
-    assert found is not None, f"not a span of time: {text!r}"
+    assert found is not None, f"invalid duration: {text!r}"
     days, hours, minutes, seconds = found.groups()
     whole = int(days or 0) * 86_400 + int(hours or 0) * 3_600 + int(minutes or 0) * 60
     return whole * 1_000 + round(float(seconds or 0) * 1_000)
 
 
 def span_text(ms: int) -> str:
-    """A span of time as `span_ms` reads it."""
+    """Format a duration in the form that `span_ms` parses."""
     days, rest = divmod(ms, 86_400_000)
     seconds = f"{rest // 1_000}.{rest % 1_000:03d}".rstrip("0").rstrip(".")
     return (f"{days}d" if days else "") + (f"{seconds}s" if rest or not days else "")
 
 
 class Names:
-    """What the script calls ids, tokens and whole answers."""
+    """The script's names for IDs, tokens and responses."""
 
     def __init__(self) -> None:
         self._answers: dict[str, Any] = {}
@@ -49,8 +49,8 @@ class Names:
         self._unnamed: dict[str, int] = {}
 
     def give(self, name: str, answer: Any) -> None:
-        """Call an answer `$name`: its `id` is `$name`, its other ids and tokens are `$name.field`."""
-        assert name not in self._answers, f"${name} is given twice"
+        """Name a response. Its `id` becomes `$name`, and its other IDs and tokens become `$name.field`."""
+        assert name not in self._answers, f"${name} is assigned twice"
         self._answers[name] = answer
         if isinstance(answer, str):
             self._symbols[answer] = f"${name}"
@@ -60,9 +60,9 @@ class Names:
                 self._symbols.setdefault(value, f"${name}" if field == "id" else f"${name}.{field}")
 
     def resolve(self, symbol: str) -> Any:
-        """What `$name` or `$name.field` stands for."""
+        """Return the value of `$name` or `$name.field`."""
         name, *path = symbol.removeprefix("$").split(".")
-        assert name in self._answers, f"${name} is not known"
+        assert name in self._answers, f"${name} is not defined"
         value = self._answers[name]
         if not path and not isinstance(value, str):
             path = ["id"]
@@ -74,7 +74,7 @@ class Names:
         return self._answers[name.removeprefix("$")]
 
     def written(self, text: str) -> str:
-        """The text with names for ids and tokens, and times as they passed."""
+        """Replace IDs and tokens with their names, and timestamps with relative times."""
         text = _TOKEN.sub(lambda found: self._symbol(found[0], "token"), text)
         text = _ID.sub(lambda found: self._symbol(found[0], found[1]), text)
         return _TIME.sub(_since_start, text)
@@ -95,9 +95,9 @@ def _since_start(found: re.Match[str]) -> str:
 
 
 def arguments(text: str, names: Names) -> dict[str, Any]:
-    """The arguments of a line: `key=value`, where a value is `$name`, `T+5s`, JSON, or a bare word.
+    """Parse a line's `key=value` arguments. A value is `$name`, `T+5s`, JSON or a bare word.
 
-    `secret:name` is the hash of a key's secret, which `@as=name` uses.
+    `secret:name` is the hash of the API key secret that `@as=name` uses.
     """
     found: dict[str, Any] = {}
     rest = text.strip()
@@ -131,7 +131,7 @@ def _value(word: str, names: Names) -> Any:
 
 
 def fields(body: Mapping[str, Any], names: Names) -> str:
-    """`field=value` for each field that is not a list of objects."""
+    """Format each field that is not a list of objects as `field=value`."""
     return " ".join(
         f"{name}={names.cursor(value) if name == 'nextCursor' and value else written(value)}"
         for name, value in body.items()
@@ -140,7 +140,7 @@ def fields(body: Mapping[str, Any], names: Names) -> str:
 
 
 def rows(body: Mapping[str, Any], names: Names) -> list[str]:
-    """A line for every object of the fields that are lists of objects."""
+    """Format one line per object in the fields that are lists of objects."""
     return [f"- {fields(row, names)}" for value in body.values() if _rows(value) for row in value]
 
 
@@ -149,7 +149,7 @@ def _rows(value: Any) -> bool:
 
 
 def written(value: Any) -> str:
-    """A value, bare when it is a plain word."""
+    """Format a value, without quotes if it is a plain word."""
     match value:
         case str() if _BARE.fullmatch(value) and value not in ("null", "true", "false") and not value.isdigit():
             return value

@@ -22,14 +22,14 @@ Waiting = tuple[str, Any, str, bytes]  # operation, request, space, actor
 
 
 class Parked:
-    """Requests to which nothing could be given yet."""
+    """Tracks requests that are waiting for work."""
 
     def __init__(self) -> None:
         self._waiting: list[Waiting] = []
         self._offered: list[tuple[set[Topic], int | None]] = []
 
     def asked(self, operation: bytes, result: Result) -> None:
-        """Wait with what was just answered with nothing."""
+        """Park the request if it just got an empty response."""
         command = decode_operation(operation)
         declared = OPERATIONS[command.name]
         if declared.park is not None and result.status == 204:
@@ -37,7 +37,7 @@ class Parked:
             self._waiting = [*self._waiting[-5:], (command.name, request, command.space, command.actor)]
 
     def before(self, machine: Machine) -> None:
-        """Note on what each waits, as a node does; what has something by now waits no more."""
+        """Record each request's topics, as a node does, and drop the requests that can now be served."""
         left, self._offered = [], []
         for waiting in self._waiting:
             try:
@@ -50,15 +50,15 @@ class Parked:
         self._waiting = left
 
     def clear(self) -> None:
-        """Give up waiting."""
+        """Drop all parked requests."""
         self._waiting = []
 
     def after(self, machine: Machine, touched: Sequence[Topic]) -> None:
-        """Every one for which there is something now, or a refusal, was woken."""
+        """Check that every request that would now get work or an error was woken."""
         for waiting, (topics, again_at_ms) in zip(self._waiting, self._offered, strict=True):
             try:
                 something = machine.offer(*waiting).count > 0
-            except ApiError as refused:  # a key or a space that is closed meanwhile is the door's to know
+            except ApiError as refused:  # the HTTP layer handles revoked keys and closed spaces
                 something = refused.error is SCOPE_CANCELLED
             timed = again_at_ms is not None and again_at_ms <= machine.wall_now_ms
             assert not something or timed or topics.intersection(touched), f"{waiting} was not woken"

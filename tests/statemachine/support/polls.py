@@ -14,14 +14,14 @@ from runstate_statemachine.store.tables import Topic
 
 
 class Polls:
-    """Queries that were asked and are not settled yet."""
+    """Tracks long polls that are not settled yet."""
 
     def __init__(self) -> None:
         self._waiting: list[tuple[str, Any, str, bytes]] = []
         self._topics: list[set[Topic]] = []
 
     def asked(self, machine: Machine, name: str, raw: bytes, space: str, actor: bytes | None) -> None:
-        """Wait with a query that was just answered, if it is one that waits and its answer says nothing yet."""
+        """Track the query if it is a long poll and its response is not settled."""
         declared = QUERIES[name]
         if declared.settled is None or actor is None:
             return
@@ -32,7 +32,7 @@ class Polls:
             self._waiting = [*self._waiting[-5:], (name, request, space, actor)]
 
     def before(self, machine: Machine) -> None:
-        """Note on what each waits, as a node does when it goes to wait."""
+        """Record each poll's topics, as a node does when it starts to wait."""
         self._topics = []
         for name, request, space, actor in self._waiting:
             topics = QUERIES[name].topics
@@ -40,7 +40,7 @@ class Polls:
             self._topics.append(set(topics(machine.view(space, actor), request)))
 
     def after(self, machine: Machine, touched: Sequence[Topic]) -> None:
-        """Every one that is settled now was woken."""
+        """Check that every poll that is now settled was woken."""
         left = []
         for waiting, topics in zip(self._waiting, self._topics, strict=True):
             name, request, space, actor = waiting
@@ -57,5 +57,5 @@ class Polls:
         self._waiting = left
 
     def clear(self) -> None:
-        """Give up waiting."""
+        """Drop all long polls."""
         self._waiting = []

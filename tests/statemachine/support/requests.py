@@ -18,7 +18,7 @@ import msgspec
 from runstate_statemachine.core.declarations import Operation, Query
 from runstate_statemachine.schema.types import time_ms
 
-# Few values, so that requests meet each other.
+# Use few values, so that requests collide.
 SMALL: dict[str, list[Any]] = {
     "key": ["k", "other", "a/b:c%+ ü"],
     "name": ["nightly", "label", "ü" * 256],
@@ -69,7 +69,7 @@ SMALL: dict[str, list[Any]] = {
     "cron": ["* * * * *", "30 2 * * *"],
     "timeZone": ["UTC", "Europe/Berlin"],
     "missed": ["SKIP", "CATCH_UP"],
-    "mode": ["WORK", "work", "INBOX", "inbox", "FIXED", "SLIDING", "TOKEN_BUCKET"],  # of mailboxes, and of quotas
+    "mode": ["WORK", "work", "INBOX", "inbox", "FIXED", "SLIDING", "TOKEN_BUCKET"],  # for queues and quotas
     "backlogLimit": [1, 2, 5, 100],
     "retryDelaySeconds": [0, 1, 30],
     "delaySeconds": [0, 0, 1, 5, 3600],
@@ -96,7 +96,7 @@ SMALL: dict[str, list[Any]] = {
         },
     ],
 }
-# Of these mostly one is meant, and what belongs to one of them comes with it.
+# Alternative fields, each with its dependent fields. Most requests use exactly one alternative.
 ALTERNATIVES = {"afterSeconds": [], "at": [], "everySeconds": ["missed"], "cron": ["missed", "timeZone"]}
 ODD = [None, True, 0, -1, 1.5, 2**70, "", "\0", ".", "x" * 600, [], {}, "scp_unheard", "2026-01-01T00:00:00", "1e9"]
 IDENTIFYING = {
@@ -135,21 +135,21 @@ PREFIXES = {
     "keyId": "key_",
     "organizationId": "org_",
 }
-ASKED_AGAIN = ("token", "waiterId", "messageId", "taskId", "groupId")  # fields that answers have under the same name
+ASKED_AGAIN = ("token", "waiterId", "messageId", "taskId", "groupId")  # same name in responses
 PAYLOADS = [
     None,
     17,
     "text",
     {"deep": [{"er": [1.50, True, "ü"]}]},
     12345678901234567890,
-    msgspec.Raw(b"1e999"),  # is JSON, and beyond every float
+    msgspec.Raw(b"1e999"),  # valid JSON, but too large for a float
     "x" * 5_000,
 ]
 
 
 BROKEN = [b"", b"{", b"[]", b"null", b'{"a":1}', b'{"key":"\\ud800"}', b"\xff", b"{}", b'{"scopeId":"x","scopeId":"y"}']
 LETTERS = "aZ09_-/.:%+ \n\t\"\\'äß😀\u202e\ufeff\x01"
-OFFSETS_MS = [-(10**12), -1, 0, 1, 5_000, 3_600_000, 10**10]  # of times, from now
+OFFSETS_MS = [-(10**12), -1, 0, 1, 5_000, 3_600_000, 10**10]  # relative to now
 
 
 fields_of = cache(msgspec.structs.fields)
@@ -157,7 +157,7 @@ type_info_of = cache(msgspec.inspect.type_info)
 
 
 def as_asked_for(said: Mapping[str, Any]) -> dict[str, Any]:
-    """What was said, with its `id` also under the names by which calls ask for it."""
+    """Return the fields, with `id` repeated under the names that requests use for it."""
     if isinstance(received := said.get("message"), dict):
         said = {**said, "messageId": received.get("id")}
     prefix = str(said.get("id", ""))[:4]
@@ -165,10 +165,12 @@ def as_asked_for(said: Mapping[str, Any]) -> dict[str, Any]:
 
 
 class Asking:
-    """Makes the arguments of calls.
+    """Generates request arguments.
 
-    random: seeded. memory: what earlier calls said and answered, newest last. time: the time that is so many
-    milliseconds from now, as text.
+    Args:
+        random: A seeded random number generator.
+        memory: The fields of earlier requests and responses, newest last.
+        time: Formats the time that is a number of milliseconds from now.
     """
 
     def __init__(self, random: Random, memory: list[Mapping[str, Any]], time: Callable[[int], str]) -> None:
@@ -177,7 +179,7 @@ class Asking:
         self._time = time
 
     def arguments(self, declared: Operation | Query) -> bytes:
-        """The arguments of one call, as JSON."""
+        """Return the arguments of one call as JSON."""
         random = self._random
         by_node = declared.server_fields if isinstance(declared, Operation) else ()
         if not by_node and not random.randrange(40):
@@ -187,7 +189,7 @@ class Asking:
         for field in fields_of(declared.request):
             if field.required or field.name in by_node or random.randrange(2):
                 found[field.encode_name] = self._value(field, remembered)
-        if "amount" in declared.request.__struct_fields__ and random.randrange(8):  # mostly exactly one form
+        if "amount" in declared.request.__struct_fields__ and random.randrange(8):  # usually exactly one alternative
             found = {name: value for name, value in found.items() if name not in ("amount", "amountMinor")}
             form = random.choice(["amount", "amountMinor", "amountMinor"])
             found[form] = random.choice(SMALL[form])
@@ -212,7 +214,7 @@ class Asking:
         )
 
     def _fitting(self, declared: Operation | Query) -> Mapping[str, Any]:
-        """One of the last things said or answered, mostly by the same primitive, that has what the call needs."""
+        """Return a recent request or response that has the required fields, usually from the same primitive."""
         random = self._random
         if not random.randrange(6):
             return random.choice(self._memory)

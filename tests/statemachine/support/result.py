@@ -14,7 +14,7 @@ _EMPTY: Mapping[str, Any] = {}
 
 @dataclass(frozen=True)
 class Result:
-    """An outcome, or a query's answer, with its body decoded. `result["field"]` reads the body."""
+    """An operation's outcome or a query's response, with its body decoded. `result["field"]` reads the body."""
 
     name: str
     status: int
@@ -27,7 +27,7 @@ class Result:
     retry_after_ms: int | None = None
 
     def __getitem__(self, field: str) -> Any:
-        assert not self.code, f"{self.name} was refused: {self.code} {self.message}"
+        assert not self.code, f"{self.name} failed: {self.code} {self.message}"
         return self.body[field]
 
     def __contains__(self, field: str) -> bool:
@@ -35,12 +35,12 @@ class Result:
 
     @property
     def details(self) -> Mapping[str, Any]:
-        """The machine-readable part of a refusal."""
+        """The machine-readable details of an error."""
         return self.body["error"].get("details", _EMPTY) if self.code else _EMPTY
 
 
 def decoded(name: str, outcome: Outcome) -> Result:
-    """The outcome of the operation or query of that name."""
+    """Decode the outcome of the named operation or query."""
     body = json.loads(outcome.body) if outcome.body else None
     message = body["error"]["message"] if outcome.code else ""
     return Result(

@@ -39,16 +39,16 @@ _ENVELOPE = re.compile(r"@(as|space|key|deadline)=(\S+)")
 
 
 class Script:
-    """One script being run, against a driver of its own."""
+    """Runs one script against its own driver."""
 
     def __init__(self, driver: Driver | None = None) -> None:
         self.driver = Driver() if driver is None else driver
         self._names = Names()
-        self._told = 0  # position of the last event that was written
+        self._told = 0  # position of the last printed event
         self._names.give("space", self.driver.space)
 
     def run(self, text: str) -> str:
-        """The text with all outcomes written anew."""
+        """Run the script and return its text with regenerated output."""
         output: list[str] = []
         for kept, block in _blocks(text):
             output += kept
@@ -98,7 +98,7 @@ class Script:
         self._move(moved, span)
 
     def _next_due(self, moved: tuple[str, ...], span: int) -> int | None:
-        """How far the clocks run until something is due, None if that is behind the span."""
+        """Return the time until the next due item, or None if it is later than `span`."""
         waits = []
         for field in ("lease_ms", "wall_ms"):
             due_ms = getattr(self.driver.first, f"due_{field}")
@@ -127,7 +127,7 @@ class Script:
 
     def _calls(self, lines: list[str]) -> Iterator[str]:
         parsed = [_CALL.fullmatch(line) for line in lines]
-        assert all(parsed), f"not understood: {lines}"
+        assert all(parsed), f"failed to parse: {lines}"
         named = [(call["name"], call["call"], self._arguments(call["call"], call["arguments"] or ""))
                  for call in parsed if call]  # fmt: skip
         if named[0][1] in QUERIES:
@@ -137,7 +137,7 @@ class Script:
             return
         operations = []
         for _, call, given in named:
-            assert call in OPERATIONS, f"there is no {call}"
+            assert call in OPERATIONS, f"unknown operation: {call}"
             operations.append(self.driver.operation(call, **given))
         results = self.driver.apply(operations)
         yield from self._outcomes([(name, result) for (name, _, _), result in zip(named, results, strict=True)])
@@ -160,12 +160,12 @@ class Script:
             given["deadline_ms"] = driver.lease_ms + span_ms(span.removeprefix("-")) * (-1 if span[0] == "-" else 1)
         return given
 
-    # ------------------------------------------------------------------ what came of it
+    # ------------------------------------------------------------------ output
 
     def _outcomes(self, results: list[tuple[str | None, Result]]) -> Iterator[str]:
         for name, result in results:
             if name is not None:
-                assert not result.code, f"${name} is refused: {result.code} {result.message}"
+                assert not result.code, f"failed to assign ${name}: {result.code} {result.message}"
                 body = result.body or {}
                 self._names.give(name, {**body, "$result": result} if result.status == 202 else body)
             for line in _written(result, self._names):
@@ -200,7 +200,7 @@ def _written(result: Result, names: Names) -> Iterator[str]:
 
 
 def _blocks(text: str) -> Iterator[tuple[list[str], list[str]]]:
-    """Lines to keep as they are, and those of them to run together. Indented lines are old outcomes."""
+    """Yield the lines to copy, and those of them to run as one block. Indented lines are old output and are dropped."""
     kept: list[str] = []
     block: list[str] = []
     for line in text.splitlines():

@@ -16,7 +16,7 @@ GENESIS = 1
 
 
 def shrunk(log: Sequence[tuple[int, bytes]], failure: Exception) -> str:
-    """The least of the log, found in one pass, after which a driver fails alike; as text."""
+    """Minimize the log in one pass while it still fails in the same way, and return it as text."""
     entries = [decode_entry(data) for _, data in log]
     if not fails(entries, failure):
         return "the log alone does not fail: see the queries"
@@ -31,7 +31,7 @@ def shrunk(log: Sequence[tuple[int, bytes]], failure: Exception) -> str:
 
 
 def fails(entries: Sequence[Entry], failure: Exception) -> bool:
-    """Whether a driver that gets these entries fails with an error of the same class and cause."""
+    """Return whether these entries fail with an error of the same class and cause."""
     driver = Driver(begun=False)
     try:
         for entry in entries:

@@ -22,12 +22,12 @@ class Specimen(Record, frozen=True):
     space: str = "spc_1"
     alias: str | None = None
     group: str | None = None
-    rank: int | str = 0  # a str among ints cannot be put in order: a defect on demand
+    rank: int | str = 0  # a str among ints cannot be sorted, which forces an internal error
     amount: int = 0
     lease_at_ms: int | None = None
     wall_at_ms: int | None = None
     runs: int = 0
-    fault: str = ""  # what goes wrong when it becomes due
+    fault: str = ""  # the fault to raise when it is due
 
 
 class Put(Request, frozen=True):
@@ -38,7 +38,7 @@ class Put(Request, frozen=True):
     amount: int = 0
     lease_at_ms: int | None = None
     wall_at_ms: int | None = None
-    fault: str = ""  # the operation's own: raised after it has changed something
+    fault: str = ""  # raised by the operation after it has changed state
     due_fault: str = ""
 
 
@@ -76,7 +76,7 @@ FAULTS: dict[str, Exception] = {
 
 @contextmanager
 def declared() -> Iterator[SimpleNamespace]:
-    """Declare the primitive; gives its table and indexes. Everything is withdrawn at the end."""
+    """Declare the primitive and yield its table and indexes. Unregister everything on exit."""
     registers: tuple[dict[str, Any], ...] = (TABLES, DUE_KINDS, OPERATIONS, QUERIES, EVENT_TYPES)
     kept = [dict(register) for register in registers]
     try:
@@ -107,7 +107,7 @@ def _declare() -> SimpleNamespace:
 
     @operation("specimens.put", "POST /specimens", errors=(CONFLICT,), events=("specimen.put",))
     def put(context: Context, request: Put) -> Done:
-        """Put a specimen, then fail as asked."""
+        """Store a specimen, then raise the requested fault."""
         rows = context.rows(table)
         if rows.get(request.id) is None:
             context.mark_created()
@@ -132,7 +132,7 @@ def _declare() -> SimpleNamespace:
 
     @operation("specimens.remove", "POST /specimens/{id}/remove", idempotent=True, urgent=True)
     def remove(context: Context, request: Remove) -> Done | None:
-        """Remove a specimen; 204 also when there is none."""
+        """Remove a specimen. Returns 204 even if it does not exist."""
         if request.id in context.rows(table):
             context.rows(table).delete(request.id)
 
@@ -143,7 +143,7 @@ def _declare() -> SimpleNamespace:
 
     @query("specimens.look", "GET /specimens/{id}")
     def look(view: View, request: Look) -> Done:
-        """Look at one."""
+        """Read a specimen."""
         return Done(id=view.rows(table)[request.id].id, token="", note="seen")
 
     return SimpleNamespace(table=table, alias=alias, ranked=ranked, total=total)

@@ -13,14 +13,14 @@ from runstate_statemachine.store.tables import Rows, Store, Usage, encode_record
 
 
 def snapshot(store: Store) -> dict[str, Any]:
-    """Records and everything derived from them; records are shared, not copied, for they never change."""
+    """Return the records and all derived data. Records are immutable, so they are not copied."""
     state: dict[str, Any] = {f"records {rows.table.name}": dict(rows._records) for rows in store._rows.values()}
     state.update(derived(store))
     return state
 
 
 def derived(store: Store) -> dict[str, Any]:
-    """Indexes, due items and sums; an index of nothing is left out."""
+    """Return the indexes, due items and sums. Empty indexes are omitted."""
     state: dict[str, Any] = {
         f"index {rows.table.name} {number}": found
         for rows in store._rows.values()
@@ -34,7 +34,7 @@ def derived(store: Store) -> dict[str, Any]:
 
 
 def _due(items: DeadlineIndex) -> set[tuple[int, str, Any]]:
-    """Every item at its time; one that was put off may still stand where it was."""
+    """Return every item with its effective deadline. A postponed item may still be indexed at its old one."""
     found, noted = set(), 0
     for (at_ms, kind), keys in items._slots.items():
         for key in keys if isinstance(keys, SortedDeque) else [keys]:
@@ -50,14 +50,14 @@ def _due(items: DeadlineIndex) -> set[tuple[int, str, Any]]:
 
 
 def rebuilt(store: Store) -> dict[str, Any]:
-    """What `derived` ought to be, worked out from the records alone by a fresh store."""
+    """Return the expected value of `derived`, rebuilt from the records by a new store."""
     fresh = Store()
     fresh.load(store.dump())
     return derived(fresh)
 
 
 def counted(store: Store) -> dict[str, tuple[int, int]]:
-    """The sums per space, added up anew, apart from the store's own code."""
+    """Recompute each space's usage, independently of the store's own code."""
     sums: dict[str, Usage] = {}
     for rows in store._rows.values():
         _count(rows, sums)
@@ -65,7 +65,7 @@ def counted(store: Store) -> dict[str, tuple[int, int]]:
 
 
 def underestimated(store: Store) -> list[tuple[str, Any]]:
-    """Records for which their space pays far less than what they take in an image: a character may be four bytes."""
+    """Return records whose accounted size is far below their snapshot size. A character may take four bytes."""
     return [
         (rows.table.name, record)
         for rows in store._rows.values()
@@ -76,7 +76,7 @@ def underestimated(store: Store) -> list[tuple[str, Any]]:
 
 
 def overdue(store: Store, clock: str, now_ms: int) -> list[tuple[int, str, Any]]:
-    """Every item of the clock that is due by now, worked out from the records alone, in order."""
+    """Return the clock's due items in order, computed from the records alone."""
     return sorted(
         (at_ms, due.kind, key)
         for rows in store._rows.values()
@@ -88,7 +88,7 @@ def overdue(store: Store, clock: str, now_ms: int) -> list[tuple[int, str, Any]]
 
 
 def differences(left: Mapping[str, Any], right: Mapping[str, Any]) -> dict[str, Any]:
-    """The parts in which two states differ, each as (only left, only right)."""
+    """Return the parts in which two states differ, each as (only left, only right)."""
     found: dict[str, Any] = {}
     if left == right:
         return found
@@ -120,5 +120,5 @@ def _index(index: Any) -> dict[Any, Any]:
     if isinstance(index, OrderedIndex):
         return {group: list(members) for group, members in index.groups.items()} if index.groups else {}
     found = index.keys if isinstance(index, UniqueIndex) else index.sums
-    # Some sums are of several parts, which change in place.
+    # Some sums have several parts, which are updated in place.
     return {key: dict(sum_) if isinstance(sum_, dict) else sum_ for key, sum_ in found.items()} if found else {}

@@ -68,7 +68,7 @@ def test_a_request_that_waits_counts_once(driver: Driver) -> None:
 
 
 def test_what_became_of_a_key_is_told_when_no_operation_is_left(driver: Driver) -> None:
-    """Also when it is noted that somebody asked, which happens once a day."""
+    """This holds even when the request records a use of the key."""
     run = driver.do("scopes.create")["id"]
     acquire = {"scope_id": run, "key": "k", "holder": "ann", "holder_session": "s"}
     token = driver.do("once.acquire", **acquire)["token"]
@@ -96,7 +96,7 @@ def test_a_reader_in_the_next_month_sees_nothing_used(driver: Driver) -> None:
 
 
 def test_whoever_hands_back_is_never_refused() -> None:
-    """What `urgent` means for plans: the list is short enough to be read."""
+    """This defines what `urgent` means for plans. The list is short enough to review."""
     urgent = {name for name, declared in OPERATIONS.items() if declared.urgent}
     assert urgent >= {
         "claims.renew", "claims.release", "once.renew", "once.complete", "once.fail", "grants.renew", "grants.release",
@@ -105,7 +105,7 @@ def test_whoever_hands_back_is_never_refused() -> None:
     }  # fmt: skip
 
 
-# ---------------------------------------------------------------------- agents at work
+# ---------------------------------------------------------------------- active agents
 
 
 def test_there_is_room_as_soon_as_an_agent_holds_nothing(driver: Driver) -> None:
@@ -117,18 +117,18 @@ def test_there_is_room_as_soon_as_an_agent_holds_nothing(driver: Driver) -> None
         driver.do("claims.release", key=key, token=token)
     assert claim(driver, run, "c", "bob").status == 201
     assert claim(driver, run, "d", "cem", advance_ms=29_999).code == "CONCURRENCY_LIMITED"
-    assert claim(driver, run, "d", "cem", advance_ms=1).status == 201, "a lease that has run out is no work"
+    assert claim(driver, run, "d", "cem", advance_ms=1).status == 201, "an expired lease does not count"
 
 
 def test_whose_turn_comes_needs_room_as_well(driver: Driver) -> None:
-    """And if there is none, the next in line does not wait for it."""
+    """A waiter that exceeds the agent limit does not block the next one."""
     run = driver.do("scopes.create")["id"]
     token = claim(driver, run, "k")["token"]
     claim(driver, run, "other")
     bob, cem = (claim(driver, run, "k", holder, wait_ms=30_000) for holder in ("bob", "cem"))
     plan(driver, agentsAtOnce=1)
     driver.do("claims.release", key="k", token=token)
-    assert used(driver, "agents") == 1, "who has yet to fetch a key is not at work"
+    assert used(driver, "agents") == 1, "a waiter that has not collected its key is not active"
     assert driver.resume(bob).code == "CONCURRENCY_LIMITED"
     (held,) = driver.ask("claims.list", scope_id=run, key="k")["claims"]
     assert held["holder"] == "cem"
@@ -157,7 +157,7 @@ def test_work_is_handed_out_to_whoever_may_take_it(driver: Driver, call: str) ->
     box = driver.do("mailboxes.create", name="box")["id"]
     ask = {"mailbox_id": box, "scope_id": run, "holder_session": "s"}
     claim(driver, run, "k")
-    assert driver.do(call, **ask, holder="bob").status == 204, "there is nothing, and nothing to refuse"
+    assert driver.do(call, **ask, holder="bob").status == 204, "there is no work, so nothing is rejected"
     driver.do("tasks.submit", mailbox_id=box, scope_id=run, task_key="t")
     assert driver.do(call, **ask, holder="bob").code == "CONCURRENCY_LIMITED"
     assert driver.do(call, **ask, holder="ann").status in (200, 201)

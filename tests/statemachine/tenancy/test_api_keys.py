@@ -22,7 +22,7 @@ def digest(secret: str) -> bytes:
 
 
 def make(driver: Driver, secret: str, /, **arguments: Any) -> Result:
-    """As the node does it: the hash of the secret beside what the caller sent."""
+    """Create a key as a node does, adding the hash of the secret to the client's request."""
     name = "spaces.create-key" if "space_id" in arguments else "keys.create"
     return driver.do(name, hash=b64encode(digest(secret)).decode(), **arguments)
 
@@ -127,7 +127,7 @@ def test_a_key_that_is_born_expired(driver: Driver, admin: bytes, ms: int) -> No
     assert "expiresAt" in refused.message
 
 
-# ---------------------------------------------------------------------- who may
+# ---------------------------------------------------------------------- permissions
 
 
 def test_an_admin_key_rules_its_own_space_alone(driver: Driver, admin: bytes) -> None:

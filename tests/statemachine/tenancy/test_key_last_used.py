@@ -25,7 +25,7 @@ def test_a_use_is_known_to_the_hour(driver: Driver, admin: bytes) -> None:
     first, second = listed(driver, admin)
     assert set(listed(driver, admin).values()) == {None}
     used_at = time_text(driver.wall_ms)
-    for _ in range(2):  # also when another node says it again
+    for _ in range(2):  # even if another node reports it again
         assert driver.do("keys.note-uses", keys=[first, "key_unheard"]).status == 200
         assert listed(driver, admin) == {first: used_at, second: None}
         driver.advance(HOUR_MS // 2 - 1)

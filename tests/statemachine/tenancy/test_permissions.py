@@ -31,7 +31,7 @@ def test_a_change(name: str) -> None:
         assert permissions == ADMIN
     elif name in CONFIGURED | TAKEN_FROM_A_QUOTA:
         assert permissions == SETTINGS
-    elif name == "allowances.cancel-waiter":  # whoever may wait, or may work, may also give up
+    elif name == "allowances.cancel-waiter":  # permission to wait or to work also allows cancelling
         assert permissions == SETTINGS | WORK
     else:
         assert permissions == WORK

@@ -20,7 +20,7 @@ DEFAULTS = {
 
 
 def small(driver: Driver, **settings: int) -> dict[str, Any]:
-    """A space of its own with these settings, and a key (which counts as one record of it)."""
+    """Create a space with these settings, and an API key, which counts as one record."""
     space = driver.do("spaces.create", name="small", settings=settings)["id"]
     return {"space": space, "actor": driver.key("small", "work", "read", "resource_config", space=space)}
 
@@ -118,7 +118,7 @@ def test_who_called_before_in_the_same_entry_is_judged_anew(driver: Driver) -> N
     assert [result.code for result in results] == ["", "", "SPACE_SUSPENDED", "", ""]
 
 
-# ---------------------------------------------------------------------- the bound
+# ---------------------------------------------------------------------- storage limits
 
 
 def nearly_full(driver: Driver, where: dict[str, Any]) -> list[dict[str, Any]]:

@@ -17,7 +17,7 @@ from chaos.harness.cluster import Cluster
 pytestmark = pytest.mark.slow
 
 
-UNCACHED = f"{sys.executable} -B"  # what it compiled would be cut off, too, and kept for everybody
+UNCACHED = f"{sys.executable} -B"  # a file size limit would also truncate the shared bytecode cache
 
 
 def test_a_backup_can_be_checked_anywhere(shared_cluster: Cluster, tmp_path: Path) -> None:

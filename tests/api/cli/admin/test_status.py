@@ -22,12 +22,12 @@ pytestmark = pytest.mark.slow
 
 
 def rows(out: str) -> dict[str, list[str]]:
-    """The lines of the table by their address."""
+    """Return the table's rows by node address."""
     return {word: line.split() for line in out.splitlines() for word in line.split() if word.startswith("http://")}
 
 
 def views_given(url: str) -> float:
-    """How often that node told an operator what it knows of the cluster."""
+    """Return how many cluster status requests that node has served."""
     with urllib.request.urlopen(f"{url}/metrics", timeout=10) as answer:
         lines = answer.read().decode().splitlines()
     return sum(
@@ -107,7 +107,7 @@ def test_without_the_operator_key_it_says_what_is_missing(shared_cluster: Cluste
 
 
 def told(monkeypatch: pytest.MonkeyPatch, probes: list[Probe], view: Callable[[str], dict[str, Any]]) -> None:
-    """Have these nodes answer; view: what the one at that address tells operators, beside what is the same in all."""
+    """Stub the nodes' responses. `view` returns the status fields that are specific to the node at an address."""
     same = {"members": [], "refusesNewWork": None, "backupMinutes": None, "featureLevel": 1}
     by_endpoint = {probe.endpoint: probe for probe in probes}
     monkeypatch.setattr("runstate_api.cli.admin.status.probe", by_endpoint.__getitem__)
@@ -123,7 +123,7 @@ def ready(node: str, role: str) -> Probe:
 def test_the_last_backup_is_the_newest_of_any_node(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Nodes with directories of their own know nothing of the others' backups, and the leader's comes last."""
+    """With separate backup directories, a node knows only its own backups, so the leader may report none."""
     taken = {"http://n1": None, "http://n2": time_text(int((time.time() - 90) * 1000)), "http://n3": None}
     probes = [ready("n1", "leader"), ready("n2", "follower"), ready("n3", "follower")]
     told(monkeypatch, probes, lambda url: {"backupMinutes": 60, "lastBackupAt": taken[url]})

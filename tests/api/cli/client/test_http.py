@@ -15,12 +15,12 @@ from runstate_api.cli.core.errors import CommandError
 
 
 class Served:
-    """A server on a free port: answers every request with `status` and `content`, and keeps what it was asked."""
+    """A server on a free port that records each request and responds with `status` and `content`."""
 
     def __init__(self) -> None:
         served = self
         self.status, self.content = 200, b"{}"
-        self.following: list[bytes] = []  # contents of the answers after the next
+        self.following: list[bytes] = []  # bodies of the later responses
         self.asked: list[tuple[str, str, dict[str, str], bytes]] = []
 
         class Handler(BaseHTTPRequestHandler):
@@ -28,7 +28,7 @@ class Served:
                 body = self.rfile.read(int(self.headers.get("Content-Length") or 0))
                 served.asked.append((self.command, self.path, dict(self.headers), body))
                 content = served.content
-                if served.following:  # before the answer leaves: the next request may come right behind it
+                if served.following:  # before responding: the next request may follow at once
                     served.content = served.following.pop(0)
                 self.send_response(served.status)
                 self.send_header("Content-Length", str(len(content)))
@@ -59,7 +59,7 @@ def served() -> Iterator[Served]:
 
 @pytest.fixture
 def nobody() -> Iterator[str]:
-    """A URL on which nobody listens, and nobody else can begin to while the test runs."""
+    """A URL with no listener, whose port stays reserved during the test."""
     with socket.socket() as bound:
         bound.bind(("127.0.0.1", 0))
         yield f"http://127.0.0.1:{bound.getsockname()[1]}"
@@ -163,7 +163,7 @@ def test_a_host_that_no_name_server_could_be_asked_for_gives_no_answer() -> None
 
 
 def test_a_key_whose_secret_got_lost_is_replaced(served: Served) -> None:
-    """The first node made it and its answer never came; the next one repeats that answer, without the secret."""
+    """The first node created the key, but its response was lost. The next node replays it without the secret."""
     lost = {"id": "key_1", "spaceId": "spc_1", "createdAt": "then", "expiresAt": "2100", "replaces": "key_0"}
     again = {"id": "key_2", "spaceId": "spc_1", "createdAt": "now", "key": "rsk_", "replaces": "key_1"}
     served.content, served.following = json.dumps(lost).encode(), [json.dumps(again).encode()]

@@ -107,7 +107,7 @@ def test_an_endpoint_that_nobody_could_be_asked_at_is_refused(directory: Path, l
 
 @pytest.mark.parametrize("flag", ["--endpoints", "--operator-key-file", "--data", "--space"])
 def test_a_flag_that_is_empty_never_means_another_cluster_or_space(directory: Path, flag: str) -> None:
-    """As `--space "$SPACE"` is where the variable is not set."""
+    """This is the result of `--space "$SPACE"` when the variable is unset."""
     assert refusal(arguments(flag, ""), {"RUNSTATE_SPACE_ID": "other"}) == f"{flag} must not be empty"
 
 

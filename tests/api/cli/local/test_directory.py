@@ -71,7 +71,7 @@ def test_another_number_of_nodes_is_refused(tmp_path: Path) -> None:
     assert said.startswith(
         f"{tmp_path}/d holds a 3-node cluster: pass --nodes 3, or start a new 1-node cluster with another"
     )
-    # A refusal gives the directory back.
+    # A failure releases the directory.
     LocalCluster(tmp_path / "d", 3, 7070).close()
 
 

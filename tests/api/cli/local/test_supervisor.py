@@ -22,7 +22,7 @@ def program(tmp_path: Path, code: str, name: str = "n1") -> Program:
 
 
 class Reports:
-    """What a supervisor said; `matching` waits for a line."""
+    """Collects a supervisor's messages. `matching` waits for a line."""
 
     def __init__(self) -> None:
         self.lines: list[str] = []

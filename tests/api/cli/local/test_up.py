@@ -22,7 +22,7 @@ def test_ports_in_use_are_named_with_others_that_are_free(tmp_path: Path) -> Non
         ran = run(tmp_path, "up", "--port", str(block.ports[0]))
     assert ran.status == 64
     assert ran.err.startswith(f"runstate: port {block.ports[1]} is in use; choose another range, such as --port ")
-    # Nothing was started that would have to be resumed.
+    # Nothing was started, so there is nothing to resume.
     assert not (tmp_path / ".runstate" / "n1").exists()
 
 

@@ -39,13 +39,13 @@ def test_a_node_that_lost_its_disk_follows_and_counts_again_when_admitted(tmp_pa
             what="all is well again",
         )
 
-        # With the third one gone, the two are a majority only because the new incarnation counts.
+        # With the third node down, the other two form a quorum only because the new incarnation is a voter.
         other.program.kill()
         assert space.do(replaced, "PUT", "/runs/after", {})
 
 
 def test_a_node_that_is_not_there_cannot_be_admitted(tmp_path: Path) -> None:
-    """Nor can one that does not follow yet be counted; it is as soon as it does."""
+    """A learner that is not replicating yet cannot be promoted either. It is promoted once it replicates."""
     with Cluster(tmp_path / "cluster") as cluster:
         cluster.start()
         replaced, _ = cluster.followers()
@@ -56,7 +56,7 @@ def test_a_node_that_is_not_there_cannot_be_admitted(tmp_path: Path) -> None:
         assert f"{replaced.id} is not connected to this node; start it, or use another node" in refused.err
 
         cluster.configure(replaced, failpoints=["received.append_entries=drop@1-1000000"])
-        replaced.start()  # it is connected and gets nothing of the log
+        replaced.start()  # connected, but receives no log entries
         asking = ("node", "admit", replaced.id, "--wait", "0", *operator_flags(cluster))
         eventually(
             lambda: f"{replaced.id} is admitted but has not caught up yet" in run(tmp_path, *asking).err,

@@ -53,11 +53,11 @@ def test_what_is_no_node_id_is_told(tmp_path: Path) -> None:
 
 
 def test_without_the_package_it_says_what_to_install(tmp_path: Path) -> None:
-    """A package of that name that is as good as none stands in the way."""
+    """A stub package of that name shadows the real one."""
     (tmp_path / "cryptography.py").write_text("raise ModuleNotFoundError('gone', name='cryptography')\n")
     refused = run(tmp_path, "certs", "n1", environ={"PYTHONPATH": f"{tmp_path}:{tree_environ()['PYTHONPATH']}"})
     assert refused.status == 70
-    # Into the environment that this command runs in, which is not the one that `pip` would find.
+    # The advice targets the environment that runs this command, not the one that `pip` would find.
     install = f"  with pip: {sys.executable} -m pip install '.[certs]'\n  with uv:  uv tool install '.[certs]'\n"
     assert "the Python package cryptography is not installed. Install the `certs` extra" in refused.err
     assert refused.err.endswith(install)
@@ -70,12 +70,12 @@ def test_certificates_that_clients_see(tmp_path: Path) -> None:
         "certs/https-ca.pem  RUNSTATE_CA_FILE for every client",
         "certs/n1-https.pem  https_certificate for n1",
     ]
-    assert run(tmp_path, "certs", "n1", "n2").status == 0, "beside those of the members"
+    assert run(tmp_path, "certs", "n1", "n2").status == 0, "next to the members' certificates"
     folder = tmp_path / "certs"
     for host in ("10.0.0.1", "n1.example.com"):
         HttpsCertificate(folder / "n1-https.pem", folder / "n1-https.key", host)
     HttpsCertificate(folder / "n2-https.pem", folder / "n2-https.key", "::1")
-    # Whatever a machine is called: what clients see makes nobody a member.
+    # A client-facing certificate never authenticates a member, whatever its host name.
     with pytest.raises(CertificateError):
         verify_own_certificate(*peer_contexts(folder / "ca.pem", folder / "n1-https.pem", folder / "n1-https.key"))
 

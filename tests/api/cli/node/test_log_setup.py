@@ -14,7 +14,7 @@ from runstate_api.cli.node.log_setup import log_to_stderr
 
 @pytest.fixture(autouse=True)
 def root() -> Iterator[None]:
-    """pytest's own handlers come back."""
+    """Restore pytest's own handlers after the test."""
     logger = logging.getLogger()
     before, level = logger.handlers[:], logger.level
     logger.handlers.clear()

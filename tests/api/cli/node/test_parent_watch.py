@@ -13,7 +13,7 @@ print(die_with(int(sys.argv[1])), os.getpid(), flush=True)
 signal.pause()
 """
 
-# Starts the child, passes on its line, and waits to be killed.
+# Starts the child, forwards its output line, and waits to be killed.
 SUPERVISOR = f"""
 import os, signal, subprocess, sys
 subprocess.Popen([sys.executable, "-c", {CHILD!r}, str(os.getpid())])
@@ -30,7 +30,7 @@ def test_the_child_dies_when_its_supervisor_is_killed(number: signal.Signals) ->
         assert tied.startswith("True ")
         supervisor.send_signal(number)
         supervisor.wait(20)
-        # The pipe ends when the last process that holds it is gone.
+        # The pipe reaches EOF when the last process that holds it exits.
         assert supervisor.stdout.read() == ""
 
 

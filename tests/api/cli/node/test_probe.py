@@ -21,7 +21,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def node(tmp_path: Path) -> Iterator[Node]:
-    """Not started."""
+    """A node that has not been started."""
     with Cluster(tmp_path / "cluster", count=1) as cluster:
         yield cluster.nodes[0]
 

@@ -36,7 +36,7 @@ def counted(cluster: Cluster, node: Node) -> set[str]:
 
 @pytest.fixture
 def lost(tmp_path: Path) -> Iterator[tuple[Cluster, Space, Node, int]]:
-    """A cluster of which only n2 is left, not running; it has a run "kept" and held a claim of this generation."""
+    """A stopped cluster in which only n2 survives. It has a run "kept" and held a claim of the returned generation."""
     with Cluster(tmp_path / "cluster", options={"journal_archive": str(tmp_path / "archive")}) as cluster:
         cluster.start()
         space = cluster.space()
@@ -55,8 +55,8 @@ def test_the_last_copy_goes_on_and_the_others_join_it(lost: tuple[Cluster, Space
     cluster, space, left, generation = lost
     told = recover(left)
     assert told.status == 64
-    assert "n2 has cluster " in told.out
-    assert "Writes that n1 and n3 acknowledged after that entry will be permanently lost." in told.out
+    assert "The last log entry of n2 is " in told.out
+    assert "Acknowledged writes that reached only n1 and n3 will be permanently lost." in told.out
     assert f"nothing was changed. To recover, pass {ACCEPT_FLAG}" in told.err
 
     made = recover(left, ACCEPT_FLAG)
@@ -66,14 +66,14 @@ def test_the_last_copy_goes_on_and_the_others_join_it(lost: tuple[Cluster, Space
     assert "epoch 1." in made.out
     assert "On the machines of n1 and n3: move the data directory aside" in made.out
 
-    # It serves alone, with all that it had and above all generations that the others may have given.
+    # The node serves alone with all its data. New generations exceed any that the lost nodes may have issued.
     cluster.restart([left])
     run_id = space.do(left, "PUT", "/runs/kept", {})["id"]
     again = space.do(left, "POST", "/claims", {**CLAIM, "key": "other", "scopeId": run_id})
     assert generation < 1 << GENERATION_SHIFT < again["generation"]
     assert left.operator_call("GET", "/cluster").body["clusterId"] == cluster_id
 
-    # A disk of the old cluster is refused, at both ends, and told what to do.
+    # Both sides reject a data directory of the old cluster, and the error states the remedy.
     old = cluster.node("n1")
     (tmp_path / "old-n1").rename(old.data)
     old.start()
@@ -90,7 +90,7 @@ def test_the_last_copy_goes_on_and_the_others_join_it(lost: tuple[Cluster, Space
     assert not old.ready
     old.program.kill()
 
-    # Empty disks join and count by themselves; then any two are a majority.
+    # Empty nodes join and become voters automatically. Any two nodes then form a quorum.
     shutil.rmtree(old.data)
     cluster.restart([old, cluster.node("n3")])
     eventually(lambda: counted(cluster, left) == {"n1", "n2", "n3"}, within_seconds=20, what="all count")
@@ -145,7 +145,7 @@ def test_killed_at_every_step_it_goes_on_where_it_was(lost: tuple[Cluster, Space
 
 
 def test_refused_where_there_is_nothing_to_recover(lost: tuple[Cluster, Space, Node, int], tmp_path: Path) -> None:
-    """On an empty directory, another node's, a node that never had a journal, and one that runs: nothing changes."""
+    """Recovery leaves an empty directory, another node's, one without a WAL and one in use unchanged."""
     cluster, _, left, _ = lost
     before = files(left.data)
     empty = tmp_path / "empty"
@@ -160,7 +160,7 @@ def test_refused_where_there_is_nothing_to_recover(lost: tuple[Cluster, Space, N
 
     new = cluster.node("n3")
     new.start()
-    eventually(lambda: "waiting for `runstate bootstrap`" in new.program.output(), within_seconds=20, what="it waits")
+    eventually(lambda: "or for `runstate bootstrap`" in new.program.output(), within_seconds=20, what="it waits")
     refused = recover(new, ACCEPT_FLAG)
     assert refused.status == 70
     assert f"is in use by process {new.program.pid}: stop that process" in refused.err

@@ -16,7 +16,7 @@ PEERS = {"n1": "127.0.0.1:7081", "n2": "127.0.0.1:7082", "n3": "127.0.0.1:7083"}
 
 @pytest.fixture(autouse=True)
 def _logs_as_before() -> Iterator[None]:
-    """A reload sets up the root logger anew."""
+    """Restore the root logger, which a reload reconfigures."""
     root = logging.getLogger()
     handlers, level = root.handlers[:], root.level
     yield

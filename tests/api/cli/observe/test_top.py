@@ -19,7 +19,7 @@ from tests.api.support.cli_space import Space
 
 
 class Terminal:
-    """A terminal of its own with `runstate top` in it."""
+    """A pseudo-terminal that runs `runstate top`."""
 
     def __init__(self, environ: dict[str, str]) -> None:
         self.ours, self.theirs = pty.openpty()
@@ -33,7 +33,7 @@ class Terminal:
         )
 
     def shows(self, text: str) -> None:
-        """Wait until it does, after what was awaited before."""
+        """Wait until the text appears after the previous match."""
 
         def look() -> bool:
             try:
@@ -46,7 +46,7 @@ class Terminal:
         self.shown = self.shown.partition(text)[2]
 
     def ended(self) -> int:
-        """The exit status; the terminal must be as it was."""
+        """Return the exit status, and check that the terminal settings were restored."""
         self.shows(CLOSE)
         status = self.process.wait(15)
         assert termios.tcgetattr(self.theirs) == self.before

@@ -24,7 +24,7 @@ FAR = "2090-01-01T00:00:00.000Z"
 
 
 async def fill(api: Api) -> None:
-    """One of everything that can be moved, and of what cannot."""
+    """Create one object of each kind, both exportable and not."""
     await api.call("POST", "/allowances", {"name": "calls", "unitsLimit": 5, "windowSeconds": 60})
     await api.call("POST", "/permits", {"name": "gpu", "units": 2})
     budget = {"name": "money", "currency": "EUR", "scale": 2, "limitMinor": "1000", "softLimitMinor": "900"}
@@ -88,7 +88,7 @@ def exported(api: Api, space: str) -> list[dict[str, Any]]:
 
 
 def plain(exported: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Without ids, each thing as the line it is at."""
+    """Return the export with each ID replaced by its object's line number."""
     places = {line["id"]: place for place, line in enumerate(exported) if "id" in line}
     return [
         {name: places.get(value, value) if isinstance(value, str) else value for name, value in line.items()}
@@ -118,7 +118,7 @@ async def test_what_is_moved_is_the_same_however_often_it_is_interrupted(
     calls, call, left = 0, RetryingClient.call, 1
 
     def interrupted(self: RetryingClient, *arguments: Any) -> Any:
-        """Once the call was answered and before anybody notes it: after one call, then after two more, and so on."""
+        """Interrupt after a response and before progress is recorded: after one call, then two more, and so on."""
         nonlocal calls, left
         answer = call(self, *arguments)
         calls, left = calls + 1, left - 1
@@ -135,7 +135,7 @@ async def test_what_is_moved_is_the_same_however_often_it_is_interrupted(
                 space = await asyncio.to_thread(Importer(connection, file).run)
                 break
             except Interrupted:
-                other.replica.advance(1_000_000)  # what it had taken lapses, and no answer is kept any more
+                other.replica.advance(1_000_000)  # its leases and idempotency records expire
         assert attempt > 5
         assert plain(exported(other, space)) == plain(before)
         spaces = (await other.operate("GET", "/spaces"))["spaces"]
@@ -182,7 +182,7 @@ async def test_what_is_no_export_is_refused_with_its_line(api: Api, tmp_path: Pa
 @served
 async def test_notes_that_a_full_disk_cut_off_are_gone_on_with(api: Api, tmp_path: Path) -> None:
     run = await api.run()
-    for _ in range(3):  # alike in all but their ids
+    for _ in range(3):  # identical except for their IDs
         await api.call("POST", "/timers", {"scopeId": run, "at": FAR})
     before = exported(api, api.space)
     file, notes = tmp_path / "space.jsonl", tmp_path / "space.jsonl.progress"

@@ -28,7 +28,7 @@ def arrive(driver: Driver, barrier: str, *keys: str) -> list[Result]:
 
 
 def asked(driver: Driver, barrier: str, **more: Any) -> BarrierView:
-    """What a node gets to see of a query, and from which it tells whether to wait."""
+    """Return the query result from which a node decides whether to wait."""
     answer = driver.first.query("barriers.get", GetBarrier(barrier_id=barrier, **more), driver.space, driver.actor)
     assert isinstance(answer, BarrierView)
     return answer
@@ -86,7 +86,7 @@ def test_a_poll_waits_for_the_epoch_that_it_saw_first(driver: Driver, run: str) 
     assert again is not None
     request = again(GetBarrier(barrier_id=barrier, wait_ms=1_000), first)
     assert request == GetBarrier(barrier_id=barrier, wait_ms=1_000, epoch=1)
-    # It was released and has begun anew before the poll is asked again: it is not fooled by that.
+    # The poll must settle even though the barrier is released and reset before the query runs again.
     driver.apply(
         [
             driver.operation("barriers.arrive", barrier_id=barrier, arrival_key="ann"),

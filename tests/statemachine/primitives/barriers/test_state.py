@@ -32,7 +32,7 @@ class Meeting:
         return self.driver.do("barriers.arrive", barrier_id=self.id, arrival_key=key)
 
     def fill(self, count: int, start: int = 0) -> None:
-        """That many arrive, as many an entry as fit."""
+        """Make that many participants arrive, as many per entry as fit."""
         for first in range(start, start + count, 500):
             keys = range(first, min(first + 500, start + count))
             results = self.driver.apply([self.arrival(f"k{key:06}") for key in keys])
@@ -74,7 +74,7 @@ def test_the_arrivals_of_a_past_epoch_go_in_bounded_steps(many: Driver) -> None:
     meeting.fill(2 * STEP_RECORDS + 10)
     assert meeting.look()["state"] == "RELEASED"
     meeting.reset()
-    assert meeting.look()["arrived"] == 0, "they count no more from the entry of the reset on"
+    assert meeting.look()["arrived"] == 0, "they stop counting in the entry of the reset"
     sizes = [meeting.arrivals()]
     while len(many.first.store.rows(CLEANUP_JOBS)):
         many.apply(advance_ms=1)
@@ -138,7 +138,7 @@ def test_an_ended_run_cancels_and_forgets_in_bounded_steps(many: Driver) -> None
     ids = [result["id"] for result in many.apply(made)]
     many.do("scopes.cancel", scope_id=meeting.run)
     states = {many.ask("barriers.get", barrier_id=barrier_id)["state"] for barrier_id in ids}
-    assert states == {"CANCELLED"}, "for a reader at once"
+    assert states == {"CANCELLED"}, "readers see it immediately"
     stored = many.first.store.rows(BARRIERS)
     many.apply(advance_ms=1)
     assert sum(barrier.state == "CANCELLED" for barrier in stored.all()) == STEP_RECORDS
@@ -158,7 +158,7 @@ def test_a_run_that_is_forgotten_takes_what_is_left_of_past_epochs(many: Driver)
     meeting.fill(3 * STEP_RECORDS)
     many.do("scopes.cancel", scope_id=meeting.run)
     many.settle_due()
-    # As if the clearing of a reset had not come far: it is found gone with its barrier, and not looked for any more.
+    # Simulate an unfinished deletion job from a reset. The job must end when it finds its barrier purged.
     many.write(CLEANUP_JOBS, barriers.CleanupJob(meeting.id, many.space, many.lease_ms + 30 * DAY_MS))
     many.advance(7 * DAY_MS)
     for _ in range(10):

@@ -34,7 +34,7 @@ def money(driver: Driver) -> Money:
 
 
 class Books:
-    """A budget's books, read on from its events."""
+    """A budget's ledger, updated from its events."""
 
     def __init__(self, money: Money) -> None:
         self._money = money
@@ -42,7 +42,7 @@ class Books:
         self._cursor: str | None = None
 
     def balance(self) -> Ledger:
-        """The books up to now; they must say what the budget says."""
+        """Update the ledger, and check that it matches the budget."""
         while True:
             page = self._money.driver.ask("events.list", limit=1000, cursor=self._cursor).body
             self._ledger.read(page["events"])
@@ -84,7 +84,7 @@ def test_what_is_no_amount_moves_no_money(driver: Driver, money: Money, amount: 
 
 
 def test_nothing_can_be_reserved_and_settled_too(driver: Driver, money: Money) -> None:
-    """An amount of 0 is one: it holds nothing, and charges nothing without an overrun."""
+    """0 is a valid amount. It reserves nothing, and charges nothing without an overrun."""
     nothing = money.held(0)
     assert money.settle(nothing, 1).code == "CONFLICT"
     assert money.settle(nothing, 0)["state"] == "SETTLED"
@@ -96,7 +96,7 @@ def test_nothing_can_be_reserved_and_settled_too(driver: Driver, money: Money) -
 
 
 def test_the_largest_amounts_add_up_and_can_be_kept(driver: Driver) -> None:
-    """One reservation can be charged in two periods: more than fits into 63 bits, and not more than into 64."""
+    """One reservation can be charged in two periods, so its total may exceed 63 bits but never 64."""
     money = Money(driver, limit=MINOR_MAX, reset_every="DAY")
     held = money.held(MINOR_MAX)
     assert money.reserve(1).details["availableMinor"] == "0"
@@ -120,13 +120,15 @@ def test_a_budget_is_not_had_in_another_currency(driver: Driver, money: Money, c
     assert (row["currency"], row["limitMinor"]) == ("USD", "100")
 
 
-# ---------------------------------------------------------------------- more out of time than one operation releases
+# ---------------------------------------------------------------------- mass expiry
 
 
 @pytest.fixture
 def overdue() -> Money:
-    """A budget of 1,001 of which one stays reserved and 1,000 fall due in one entry: more than its sweep, and the
-    operation that touches the budget, release."""
+    """A budget of 1,001, of which 1 stays reserved and 1,000 expire in one entry.
+
+    That is more than the sweep and an operation on the budget release together.
+    """
     assert machine.SWEPT_MAX + 2 * reservations.OVERDUE_MAX < 1_000
     money = Money(Driver(reload_every=10**9, checked=False), limit=1_001)
     driver = money.driver
@@ -152,7 +154,7 @@ def test_an_overrun_charges_no_money_that_is_not_released_yet(overdue: Money) ->
 
 
 def test_a_limit_is_not_lowered_below_what_is_not_released_yet(overdue: Money) -> None:
-    """Else nothing of the budget could ever be released any more, for it would not be covered."""
+    """Otherwise the budget would be overcommitted, and no reservation could ever be released."""
     stays = 1_001 - machine.SWEPT_MAX - reservations.OVERDUE_MAX
     refused = overdue.change(limit_minor=str(stays - 1))
     assert refused.code == "CONFLICT"
@@ -168,12 +170,12 @@ def test_a_limit_is_not_lowered_below_what_is_not_released_yet(overdue: Money) -
     books(overdue)
 
 
-# ---------------------------------------------------------------------- many calls at one moment
+# ---------------------------------------------------------------------- concurrent calls
 
 
 @seeds(range(20), fast=3)
 def test_whatever_comes_in_one_entry_the_books_balance(seed: int) -> None:
-    """Reserve, settle, void, overrun, resize and the end of time meet in one entry, in any order, over periods."""
+    """Reserve, settle, void, overrun, resize and expiry occur in one entry, in any order and across periods."""
     random = Random(seed)
     driver = Driver(reload_every=7)
     money = Money(driver, limit=60, reset_every=random.choice(["NEVER", "DAY"]), soft_limit_minor="30")
@@ -226,7 +228,7 @@ def test_every_way_to_end_one_reservation_in_one_entry_ends_it_once(driver: Driv
 
 
 def test_a_settlement_and_its_repeats_charge_once(driver: Driver, money: Money) -> None:
-    """Whoever repeats gets the first answer, in the same entry and later, also after the reservation has ended."""
+    """A retry gets the first response in the same entry and later, even after the reservation has ended."""
     held = money.held(50)
     part = driver.operation(
         "budgets.settle", budget_id=money.budget, reservation_id=held, amount_minor="20", work_key="p"
@@ -249,13 +251,13 @@ def test_a_reservation_is_made_once_by_its_idempotency_key(driver: Driver, money
     assert money.reserve(60, **{**given, "idempotency": ("once", b"g")}).code == "IDEMPOTENCY_CONFLICT"
     driver.apply(advance_ms=1_000)
     again = money.reserve(60, **given)
-    assert (again.replayed, again.body) == (True, first.body), "it has ended, and holds nothing again"
+    assert (again.replayed, again.body) == (True, first.body), "an ended reservation holds money again"
     assert money.sums() == (0, 0, 100)
     assert money.settle(str(first["reservationId"]), 60).code == "CONFLICT"
     books(money)
 
 
-# ---------------------------------------------------------------------- over the edge of a period
+# ---------------------------------------------------------------------- period boundaries
 
 
 @pytest.mark.parametrize(
@@ -273,7 +275,7 @@ def test_on_the_edge_of_a_period_money_is_counted_once(driver: Driver, every: st
     driver.advance(edge_ms - 1 - driver.wall_ms)
     money = Money(driver, reset_every=every)
     open_, late, last = money.held(30), money.held(30, settle_by=time_text(edge_ms)), money.held(40)
-    assert money.settle(last, 40)["chargedMinor"] == "40"  # a millisecond before the edge
+    assert money.settle(last, 40)["chargedMinor"] == "40"  # a millisecond before the boundary
     assert money.reserve(1).details == {"availableMinor": "0", "available": "0.00", "resetsAt": time_text(edge_ms)}
     wanted = [
         driver.operation("budgets.reserve", budget_id=money.budget, scope_id=money.run, holder="b", amount_minor="70"),
@@ -421,7 +423,7 @@ def test_a_space_that_is_being_deleted_moves_no_money_and_has_no_defect() -> Non
     ):
         assert call.code == "UNAUTHENTICATED"
     driver.actor = owner
-    assert money.settle(held, 1).code == "NOT_FOUND", "it is of another space"
+    assert money.settle(held, 1).code == "NOT_FOUND", "it belongs to another space"
     for _ in range(20):
         driver.apply(advance_ms=5)
     driver.apply(advance_ms=DAY_MS)

@@ -37,14 +37,14 @@ def money(driver: Driver) -> Money:
 
 @pytest.fixture
 def unswept(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Nothing that is due is worked off: as when more is due than one entry may do."""
+    """Disable the sweep, as if more were due than one entry can process."""
     monkeypatch.setattr(machine, "SWEPT_MAX", 0)
     yield
     monkeypatch.undo()
 
 
 def context_of(driver: Driver) -> Context:
-    """As an operation's, on the first replica; undo what it changed."""
+    """Return an operation context on the first replica. The caller must undo its changes."""
     first = driver.first
     return Context(
         first.store, driver.space, driver.actor, 999, driver.lease_ms, driver.wall_ms, position=0, entropy=bytes(16)
@@ -60,7 +60,7 @@ def soon(driver: Driver, ms: int = 10_000) -> str:
 
 @pytest.mark.slow
 def test_dimes_add_up_to_the_cent() -> None:
-    """By the operations that callers use; `make bench` does it a million times."""
+    """Uses the public operations. `make bench` repeats this a million times."""
     seen = []
 
     def look(machine: Machine) -> None:
@@ -134,7 +134,7 @@ def test_what_cannot_be_is_a_defect_that_changes_nothing(driver: Driver, money: 
 
 
 def test_money_is_looked_for_where_it_is_now(driver: Driver, money: Money) -> None:
-    """Who comes with a record of before, as one that takes two reservations at once may, gets no money twice."""
+    """A caller with a stale budget record, such as one that makes two reservations, cannot spend money twice."""
     context = context_of(driver)
     before = driver.first.store.rows(BUDGETS)[money.budget]
     budgets.charge(context, before, before.limit)
@@ -143,7 +143,7 @@ def test_money_is_looked_for_where_it_is_now(driver: Driver, money: Money) -> No
     driver.first.store.undo(0, 0)
 
 
-# ---------------------------------------------------------------------- one end
+# ---------------------------------------------------------------------- a reservation ends once
 
 
 @pytest.mark.parametrize("ending", ["settle", "void", "release"])
@@ -177,7 +177,7 @@ def test_a_reservation_ends_once(driver: Driver, money: Money, ending: str) -> N
 
 
 def test_settling_in_the_entry_that_ends_it_comes_too_late(driver: Driver, money: Money) -> None:
-    """Expiry against settlement: time comes first in an entry, and one moment before it is in time."""
+    """Expiry precedes settlement in the same entry. A settlement just before the deadline succeeds."""
     late, punctual = money.held(10, settle_by=soon(driver)), money.held(20, settle_by=soon(driver))
     assert driver.do("scopes.create", advance_ms=9_999).status == 201
     assert money.settle(punctual, 20).status == 200
@@ -191,7 +191,7 @@ def test_settling_in_the_entry_that_ends_it_comes_too_late(driver: Driver, money
 def test_what_is_out_of_time_is_free_before_the_sweep(driver: Driver, money: Money) -> None:
     late, kept = money.held(60, settle_by=soon(driver)), money.held(40)
     driver.apply(advance_ms=10_000)
-    assert driver.first.store.rows(RESERVATIONS)[late].state == "ACTIVE", "it was swept: this proves nothing"
+    assert driver.first.store.rows(RESERVATIONS)[late].state == "ACTIVE", "test setup: it must not be swept yet"
     assert money.sums() == (0, 40, 60)
     assert {one["id"]: (one["state"], one["reservedMinor"]) for one in money.view()["reservations"]} == {
         late: ("RELEASED", "0"),
@@ -251,7 +251,7 @@ def test_many_out_of_time_at_once_are_free_in_a_moment(driver: Driver) -> None:
 
 
 def test_a_settlement_may_be_hurried(driver: Driver, money: Money) -> None:
-    """What an admission does when its delivery has ended."""
+    """An admission does this when its delivery ends."""
     plain, early = money.held(10), money.held(10, settle_by=soon(driver))
     for replica in (driver.first, driver.second):
         context = Context(replica.store, driver.space, SYSTEM, 5, 0, driver.wall_ms, position=0, entropy=bytes(16))
@@ -265,7 +265,7 @@ def test_a_settlement_may_be_hurried(driver: Driver, money: Money) -> None:
     assert money.settle(plain, 5).code == "CONFLICT"
 
 
-# ---------------------------------------------------------------------- what is kept, and how long
+# ---------------------------------------------------------------------- retention
 
 
 def test_ended_ones_over_the_bound_of_the_space_go_oldest_first(
@@ -362,7 +362,7 @@ def test_an_answer_is_kept_once(driver: Driver, money: Money) -> None:
     assert reservations.find_response(context, held, "void", "k") is None
 
 
-# ---------------------------------------------------------------------- who waits
+# ---------------------------------------------------------------------- waiters
 
 
 def test_every_move_of_money_touches_its_budget(driver: Driver, money: Money) -> None:

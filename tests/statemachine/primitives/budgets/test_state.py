@@ -28,13 +28,13 @@ def driver() -> Driver:
 
 @pytest.fixture
 def unswept(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Nothing that is due is worked off: as when more is due than one entry may do."""
+    """Disable the sweep, as if more were due than one entry can process."""
     monkeypatch.setattr(machine, "SWEPT_MAX", 0)
     yield
     monkeypatch.undo()
 
 
-# ---------------------------------------------------------------------- making one
+# ---------------------------------------------------------------------- creating
 
 
 def test_create_answers_the_budget(driver: Driver) -> None:
@@ -160,7 +160,7 @@ def test_a_reservation_is_of_its_budget(driver: Driver) -> None:
     assert money.void(held, budget_id=other).code == "NOT_FOUND"
 
 
-# ---------------------------------------------------------------------- changing one
+# ---------------------------------------------------------------------- changing
 
 
 def test_what_is_absent_stays(driver: Driver) -> None:
@@ -198,7 +198,7 @@ def test_a_period_is_over_before_the_sweep(driver: Driver, call: str) -> None:
     money.settle(money.held(90), 90)
     held = money.held(10)
     driver.apply(advance_ms=DAY_MS)
-    assert driver.first.store.rows(BUDGETS)[money.budget].spent_minor == 90, "it was swept: this proves nothing"
+    assert driver.first.store.rows(BUDGETS)[money.budget].spent_minor == 90, "test setup: it must not be swept yet"
     assert money.sums() == (0, 10, 90)
     assert money.reserve(91).details == {
         "availableMinor": "90",
@@ -273,7 +273,7 @@ def test_a_change_after_the_period_does_not_tell_of_the_past(driver: Driver, uns
     assert "soft-limit-reached" not in money.types()
 
 
-# ---------------------------------------------------------------------- looking
+# ---------------------------------------------------------------------- queries
 
 
 def test_what_is_shown_is_bounded(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -310,12 +310,12 @@ def test_a_released_one_is_shown_for_a_day_to_the_millisecond(driver: Driver) ->
     money = Money(driver)
     money.held(1, settle_by=time_text(driver.wall_ms + 5))
     driver.advance(5)
-    money.held(1)  # makes the release
+    money.held(1)  # triggers the release
     driver.apply(advance_ms=reservations.RELEASED_RETENTION_MS - 1)
     assert [one["state"] for one in money.view()["reservations"]] == ["ACTIVE", "RELEASED"]
     driver.apply(advance_ms=1)
     assert [one["state"] for one in money.view()["reservations"]] == ["ACTIVE"]
-    assert len(driver.first.store.rows(RESERVATIONS)) == 2, "it was swept: this proves nothing"
+    assert len(driver.first.store.rows(RESERVATIONS)) == 2, "test setup: it must not be swept yet"
 
 
 def test_stale_is_who_holds_for_an_hour_without_an_end(driver: Driver) -> None:

@@ -106,7 +106,7 @@ def test_an_ended_run_has_no_new_owners(driver: Driver, run: str, above: bool) -
     assert acquire(driver, child, wait_ms=100).code == "SCOPE_CANCELLED"
 
 
-# ---------------------------------------------------------------------- in line
+# ---------------------------------------------------------------------- wait queue
 
 
 def test_who_waits_without_need_waits_not(driver: Driver, run: str) -> None:
@@ -213,7 +213,7 @@ def test_who_leaves_with_the_key_set_aside_frees_it(driver: Driver, run: str) ->
 def test_the_end_of_the_run_ends_the_wait(driver: Driver, run: str) -> None:
     token = acquire(driver, run)["token"]
     waits = [acquire(driver, run, holder, wait_ms=30_000) for holder in ("bob", "cem")]
-    driver.do("claims.release", key=KEY, token=token)  # set aside for the first
+    driver.do("claims.release", key=KEY, token=token)  # reserved for the first waiter
     driver.do("scopes.cancel", scope_id=run)
     for waiting in waits:
         for leave in (False, True):

@@ -180,7 +180,7 @@ def test_a_full_space_takes_keys_back(driver: Driver) -> None:
     assert driver.do("claims.release", key=KEY, token=token, observation="x" * 1000).status == 200
 
 
-# ---------------------------------------------------------------------- by force
+# ---------------------------------------------------------------------- revoking
 
 
 @pytest.fixture
@@ -231,7 +231,7 @@ def test_a_key_of_an_ended_run_can_be_revoked(driver: Driver, run: str, admin: b
     assert driver.do("claims.revoke", actor=admin, key=KEY, scope_id="scp_unheard").code == "NOT_FOUND"
 
 
-# ---------------------------------------------------------------------- looking
+# ---------------------------------------------------------------------- queries
 
 
 def test_a_row_says_who_owns_what_and_no_token(driver: Driver, run: str) -> None:

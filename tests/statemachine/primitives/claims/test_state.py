@@ -36,7 +36,7 @@ def events(driver: Driver) -> list[dict[str, Any]]:
 
 @pytest.fixture
 def unswept(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Nothing that is due is worked off: as when more is due than one entry may do."""
+    """Disable the sweep, as if more were due than one entry can process."""
     monkeypatch.setattr(machine, "SWEPT_MAX", 0)
     yield
     monkeypatch.undo()
@@ -113,7 +113,7 @@ def test_a_revoked_owner_that_had_not_fetched_its_token_is_out(driver: Driver, r
     assert len(driver.first.store.rows(WAITERS)) == 0
 
 
-# ---------------------------------------------------------------------- forgetting
+# ---------------------------------------------------------------------- purging
 
 
 def test_a_key_that_nobody_owns_is_forgotten_and_its_generation_is_not(driver: Driver, run: str) -> None:
@@ -155,7 +155,7 @@ def test_what_a_run_held_goes_with_it(driver: Driver, run: str) -> None:
     store.undo(0, 0)
 
 
-# ---------------------------------------------------------------------- when the sweep has not come by
+# ---------------------------------------------------------------------- before the sweep
 
 
 @pytest.mark.usefixtures("unswept")
@@ -198,7 +198,7 @@ def test_a_newcomer_does_not_overtake_the_line_before_the_sweep(driver: Driver, 
 def test_a_newcomer_does_not_overtake_the_line_behind_many_who_have_just_gone(
     driver: Driver, run: str, gone: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The key is released to nobody then: a release goes past so many only, and the sweep clears the others."""
+    """The key then passes to no waiter: a release skips a bounded number of them, and the sweep removes the rest."""
     token = acquire(driver, run, "ann")["token"]
     for number in range(gone):
         acquire(driver, run, f"gone{number}", wait_ms=1_000)

@@ -35,11 +35,11 @@ from tests.statemachine.support.driver import Driver
 from tests.statemachine.support.result import Result
 
 DAY_MS = 86_400_000
-ENTRY_CHANGES_MAX = 1_100  # of bookkeeping for one group in one entry
+ENTRY_CHANGES_MAX = 1_100  # cleanup work for one group in one entry
 
 
 class Work:
-    """A mailbox and a run of a driver's space, and groups in them."""
+    """A queue and a run in a driver's space, with helpers for groups."""
 
     def __init__(self, driver: Driver, **where: Any) -> None:
         self.driver, self.where = driver, where
@@ -47,7 +47,7 @@ class Work:
         self.run: str = driver.do("scopes.create", **where)["id"]
 
     def group(self, condition: str = "ALL_TERMINAL", *, ms: int | None = None, **given: Any) -> Result:
-        """A group below the run. ms: its deadline from now."""
+        """Create a group below the run, with a deadline `ms` from now."""
         given = {"parent_scope_id": self.run, **given}
         if ms is not None:
             given["deadline"] = time_text(self.driver.wall_ms + ms)
@@ -67,7 +67,7 @@ class Work:
             assert {one.status for one in made} == {201}
 
     def outside(self, key: str) -> str:
-        """A task of the run that is in no group."""
+        """Submit a task in the run, outside any group."""
         task = {"scope_id": self.run, "mailbox_id": self.box, "task_key": key, "input": 1}
         return str(self.driver.do("tasks.submit", **task, **self.where)["taskId"])
 
@@ -106,7 +106,7 @@ def many() -> Work:
 
 
 def changes(driver: Driver) -> int:
-    """How many records, events apart, the next empty entry changes."""
+    """Return how many records the next empty entry changes, excluding events."""
     store = driver.first.store
     counted = 0
     settle = store.commit
@@ -190,11 +190,11 @@ def test_a_group_has_a_bounded_number_of_members(work: Work, monkeypatch: pytest
     assert work.driver.do("groups.join", group_id=made["groupId"], task_id=work.outside("d")).code == "CONFLICT"
 
 
-# ---------------------------------------------------------------------- judged by now
+# ---------------------------------------------------------------------- effective state before the sweep
 
 
 def test_the_deadline_decides_for_every_reader_before_the_sweep(many: Work) -> None:
-    """More fall due at one moment than one sweep takes: those that are left stand as those that were taken."""
+    """More groups are due than one sweep handles. The unswept ones must look the same as the swept ones."""
     driver = many.driver
     made = [many.group("FIRST_ACCEPTED", ms=1_000) for _ in range(SWEPT_MAX + 20)]
     tasks = [many.submit(group, "a") for group in made]
@@ -204,7 +204,7 @@ def test_the_deadline_decides_for_every_reader_before_the_sweep(many: Work) -> N
         driver.operation("groups.submit", group_id=made[-1]["groupId"], task_key="b", input=1),
     ]
     taken, submitted = driver.apply(calls, advance_ms=1_000)
-    assert taken.status == 204, "nothing is handed out any more"
+    assert taken.status == 204, "no more tasks are delivered"
     assert submitted.code == "CONFLICT"
     stored = [many.stored(group) for group in made]
     assert (stored[0], stored[-1]) == (FINALIZED, "OPEN"), "the first is swept, and the last is not"
@@ -226,7 +226,7 @@ def test_the_deadline_decides_for_every_reader_before_the_sweep(many: Work) -> N
 
 
 def test_what_came_first_is_the_reason_however_late_it_is_written_down(many: Work) -> None:
-    """The run above ends, and its bookkeeping is long; meanwhile the group's deadline passes, and changes nothing."""
+    """The group's deadline passes during the long cleanup of its parent run, and changes nothing."""
     driver = many.driver
     big, made = many.group(), many.group("FIRST_ACCEPTED", ms=1_000)
     many.fill(big, 5 * STEP_RECORDS)
@@ -268,7 +268,7 @@ def test_the_earlier_deadline_is_the_reason_however_they_are_swept(
 
 
 def test_a_gate_that_its_deadline_ended_before_the_group_was_swept_is_no_defect(work: Work) -> None:
-    """Such as after a defect, which puts the group's own due item aside until the sweep is over."""
+    """This can follow an internal error, which defers the group's due item until the sweep is over."""
     driver = work.driver
     made = work.group(ms=1_000)
     gate = driver.first.store.rows(RUNS)[made["scopeId"]]
@@ -373,7 +373,7 @@ def test_a_group_is_decided_by_its_member_and_not_by_what_ends_right_after(work:
 
 @pytest.mark.parametrize("call", ["groups.join", "groups.submit", "tasks.submit", "messages.send"])
 def test_what_ends_to_make_room_may_end_the_run_that_the_new_one_is_for(driver: Driver, call: str) -> None:
-    """A task of a run that was just cancelled decides a group, and so the run in which another group was made."""
+    """A task of a cancelled run decides a group, which ends the run in which another group was created."""
     box = driver.do("mailboxes.create", name="small", backlog_limit=1)["id"]
     elsewhere = driver.do("scopes.create")["id"]
     task_id = driver.do("tasks.submit", scope_id=elsewhere, mailbox_id=box, task_key="t")["taskId"]
@@ -394,7 +394,7 @@ def test_what_ends_to_make_room_may_end_the_run_that_the_new_one_is_for(driver: 
 def test_a_task_that_goes_on_can_come_into_a_new_group_after_any_number_of_decided_ones(many: Work) -> None:
     driver = many.driver
     task_id = many.outside("shared")
-    for _ in range(GROUPS_MAX + 2):  # who gathers it gives up, and tries again
+    for _ in range(GROUPS_MAX + 2):  # the client gives up and retries
         group = many.group("ALL_TERMINAL", expected_members=1)
         assert driver.do("groups.join", group_id=group["groupId"], task_id=task_id)["state"] == "SEALED"
         driver.do("scopes.cancel", scope_id=group["scopeId"])
@@ -416,13 +416,13 @@ def test_a_task_that_is_forgotten_before_its_groups_are_told_is_told_of(work: Wo
         driver.do("groups.join", group_id=group["groupId"], task_id=task_id)
     message = driver.first.store.rows(MESSAGES)["msg" + task_id[3:]]
     driver.do("scopes.cancel", scope_id=elsewhere)
-    driver.apply(wall_ms=driver.wall_ms + 8 * DAY_MS)  # its end, and its run is forgotten, in one entry
+    driver.apply(wall_ms=driver.wall_ms + 8 * DAY_MS)  # it ends and its run is purged in one entry
     assert message.id not in driver.first.store.rows(MESSAGES)
     driver.settle_due()
     assert {work.told(group) for group in made} == {(FINALIZED, SUCCEEDED, "all_terminal")}
 
 
-# ---------------------------------------------------------------------- nothing is left
+# ---------------------------------------------------------------------- purging
 
 
 def test_a_forgotten_group_takes_its_members_with_it_in_bounded_steps(many: Work) -> None:
@@ -463,7 +463,7 @@ def test_nothing_is_left_of_groups_when_their_space_is_deleted(driver: Driver) -
     space = driver.new_space("gone")
     work = Work(driver, space=space, actor=driver.key("gone", "work", "read", "resource_config", space=space))
     made = [work.group(), work.group("FIRST_ACCEPTED", parent_scope_id=None), work.group(ms=1_000)]
-    beside = driver.do("scopes.create", parent_id=work.run, **work.where)["id"]  # it goes behind the gates
+    beside = driver.do("scopes.create", parent_id=work.run, **work.where)["id"]  # it is deleted after the gates
     task = {"scope_id": beside, "mailbox_id": work.box, "task_key": "shared", "input": 1}
     shared = driver.do("tasks.submit", **task, **work.where)["taskId"]
     for group in made:
@@ -482,7 +482,7 @@ def test_nothing_is_left_of_groups_when_their_space_is_deleted(driver: Driver) -
 
 
 def test_the_pure_decision_of_each_condition() -> None:
-    """Every count of a small group against the words of the specification."""
+    """Check every combination of counts in a small group against the specification."""
     for condition, threshold in (
         ("FIRST_ACCEPTED", None),
         ("N_ACCEPTED", 1),

@@ -116,7 +116,7 @@ def test_a_long_error_is_cut(driver: Driver, run: str) -> None:
     assert fail(driver, run, token, long).status == 200
 
 
-# ---------------------------------------------------------------------- repeats
+# ---------------------------------------------------------------------- retries
 
 
 def test_a_repeated_result_is_answered_for_good(driver: Driver, run: str) -> None:
@@ -172,7 +172,7 @@ def test_a_renewal_keeps_the_hold(driver: Driver, run: str) -> None:
     renew = {"key": KEY, "scope_id": run, "token": token}
     assert driver.do("once.renew", **renew, advance_ms=9_999).body == {"leaseExpiresAt": "2026-01-01T00:00:19.999Z"}
     assert driver.do("once.renew", **renew, lease_seconds=60)["leaseExpiresAt"] == "2026-01-01T00:01:09.999Z"
-    driver.advance(59_999)  # far behind its first end
+    driver.advance(59_999)  # long after its original expiry
     assert complete(driver, run, token).status == 200
     assert driver.do("once.renew", **renew).code == "STALE_CLAIM"
 
@@ -228,7 +228,7 @@ def test_an_ended_run_takes_results_back_and_begins_nothing(driver: Driver, run:
     assert get(driver, run, "unheard").body == {"state": "OPEN", "attempts": 0, "scopeState": "CANCELLED"}
 
 
-# ---------------------------------------------------------------------- waiting for it
+# ---------------------------------------------------------------------- long polls
 
 
 def settled(driver: Driver, run: str) -> bool:
@@ -263,7 +263,7 @@ def test_a_poll_is_woken_by_a_result_a_lapse_and_the_end_of_the_run(driver: Driv
     assert topics & {*driver.applied.touched}
 
 
-# ---------------------------------------------------------------------- what does not fit
+# ---------------------------------------------------------------------- invalid requests
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ from tests.statemachine.support.driver import Driver, Result
 KEY = "summarise:3f9a"
 HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS
-KEPT_MS = 30 * DAY_MS + HOUR_MS  # for uses are noted once an hour
+KEPT_MS = 30 * DAY_MS + HOUR_MS  # uses are recorded once an hour
 MAX_LAPSES = 3
 
 
@@ -51,7 +51,7 @@ def events(driver: Driver) -> list[dict[str, Any]]:
 
 @pytest.fixture
 def unswept(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Nothing that is due is worked off: as when more is due than one entry may do."""
+    """Disable the sweep, as if more were due than one entry can process."""
     monkeypatch.setattr(machine, "SWEPT_MAX", 0)
     yield
     monkeypatch.undo()
@@ -62,7 +62,7 @@ def lapse(driver: Driver, run: str, holder: str = "ann") -> None:
     driver.apply(advance_ms=1_000)
 
 
-# ---------------------------------------------------------------------- lapses
+# ---------------------------------------------------------------------- lease expiry
 
 
 def test_a_lapse_is_no_failed_try(driver: Driver, run: str) -> None:
@@ -180,7 +180,7 @@ def test_no_event_shows_a_token(driver: Driver, run: str) -> None:
     assert token.rpartition(".")[2] not in str(driver.ask("events.list", limit=1000).body)
 
 
-# ---------------------------------------------------------------------- room
+# ---------------------------------------------------------------------- storage limits
 
 
 def test_the_room_for_a_result_is_reserved_while_it_is_held(driver: Driver, run: str) -> None:
@@ -223,7 +223,7 @@ def test_a_result_of_an_endless_run_is_forgotten_a_while_after_its_last_use(driv
 def test_a_result_that_is_used_is_kept_however_soon_it_would_be_forgotten(driver: Driver, run: str) -> None:
     driver.do("spaces.change", space_id=driver.space, settings={"resultDays": 1})
     complete(driver, run, acquire(driver, run)["token"], 7)
-    for minutes in (70, 59, 1_440, 30, 1_439):  # every other use comes too soon to be noted
+    for minutes in (70, 59, 1_440, 30, 1_439):  # every second use is too soon to be recorded
         driver.wall_ms += minutes * 60_000
         driver.apply()
         assert acquire(driver, run)["state"] == "DONE"

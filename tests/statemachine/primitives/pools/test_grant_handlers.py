@@ -36,7 +36,9 @@ def test_a_repeat_with_its_key_gets_the_first_answer_and_no_second_grant(driver:
     assert (again.replayed, again.body) == (True, first.body)
     assert acquire(driver, pool, run, idempotency=("L", b"fingerprint")).code == "CAPACITY_UNAVAILABLE"
     driver.do("grants.release", grant_id=first["grantId"], token=first["token"])
-    assert acquire(driver, pool, run, idempotency=("L", b"fingerprint")).status == 201, "a refusal was not kept"
+    assert acquire(driver, pool, run, idempotency=("L", b"fingerprint")).status == 201, (
+        "the error response was not stored"
+    )
 
 
 def test_a_place_of_another_pool_run_or_space_is_no_place(driver: Driver, run: str, pool: str) -> None:
@@ -88,7 +90,7 @@ def test_a_wait_is_clamped_to_thirty_seconds(driver: Driver, run: str, pool: str
 
 
 def test_a_place_whose_node_is_gone_passes_on(driver: Driver, run: str, pool: str) -> None:
-    """The one whose turn came never fetches its units, for the node that kept its request open is dead."""
+    """The signaled waiter never collects its units, because the node that held its request has died."""
     held = acquire(driver, pool, run, lease_seconds=3600)
     keyed = ("K", b"fingerprint")
     waiting = acquire(driver, pool, run, wait_ms=30_000, idempotency=keyed)
@@ -98,7 +100,7 @@ def test_a_place_whose_node_is_gone_passes_on(driver: Driver, run: str, pool: st
     assert driver.ask("permit-waiters.get", waiter_id=behind["waiterId"])["state"] == "SIGNALED"
     assert driver.resume(waiting).code == "CAPACITY_UNAVAILABLE"
     again = acquire(driver, pool, run, wait_ms=30_000, idempotency=keyed)
-    assert (again.status, again.replayed) == (202, False), "its key is free for another try"
+    assert (again.status, again.replayed) == (202, False), "its idempotency key can be reused"
 
 
 def test_no_token_is_told_but_to_its_holder(driver: Driver, run: str, pool: str) -> None:

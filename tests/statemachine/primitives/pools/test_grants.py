@@ -49,7 +49,7 @@ def signals(driver: Driver) -> int:
     return len(told(driver, "permit.waiter-signaled"))
 
 
-# ---------------------------------------------------------------------- who is woken, and when
+# ---------------------------------------------------------------------- wakeups
 
 
 def test_a_release_wakes_one_of_a_thousand_and_nobody_else() -> None:
@@ -63,7 +63,7 @@ def test_a_release_wakes_one_of_a_thousand_and_nobody_else() -> None:
     for number in range(20):
         release(driver, held)
         waiting = [topic for topic in driver.applied.touched if topic[0] == wait_queue.WAITERS.name]
-        touched = [topic for topic in waiting if topic[1] != pool]  # for whoever looks at the line as a whole
+        touched = [topic for topic in waiting if topic[1] != pool]  # for watchers of the whole wait queue
         assert touched == [wait_queue.topic(waiters[number]["waiterId"])], "one topic, so that one poll wakes"
         assert signals(driver) == number + 1
         held = acquire(driver, pool, run, waiter_id=waiters[number]["waiterId"], lease_seconds=3600)
@@ -80,8 +80,10 @@ def test_units_that_suffice_for_very_many_are_set_aside_in_bounded_steps() -> No
     release(driver, held)
     first = signals(driver)
     assert 100 < first < 600
-    assert driver.first.due_lease_ms == driver.lease_ms + 1, "the leader goes on at once"
-    assert acquire(driver, pool, run).code == "CAPACITY_UNAVAILABLE", "nobody overtakes those whose turn is to come"
+    assert driver.first.due_lease_ms == driver.lease_ms + 1, "the leader continues immediately"
+    assert acquire(driver, pool, run).code == "CAPACITY_UNAVAILABLE", (
+        "no request overtakes the waiters yet to be signaled"
+    )
     for _ in range(12):
         driver.apply(advance_ms=1)
     assert signals(driver) == 1_000
@@ -106,7 +108,7 @@ def test_a_lower_total_cancels_very_many_in_bounded_steps() -> None:
 
 
 def test_a_signal_that_a_lower_total_takes_back_is_no_grant_meanwhile() -> None:
-    """Very many signals are taken back in steps; those not yet worked off give nothing above the new total."""
+    """Many signals are withdrawn in steps. Those not yet withdrawn cannot exceed the new size."""
     driver = Driver(checked=False, reload_every=10)
     run = str(driver.do("scopes.create")["id"])
     pool = pool_of(driver, 2_000)
@@ -114,7 +116,7 @@ def test_a_signal_that_a_lower_total_takes_back_is_no_grant_meanwhile() -> None:
     waiters = [waiter for start in range(0, 2_000, 250) for waiter in driver.apply(waits[start : start + 250])]
     assert {state(driver, waiter) for waiter in waiters} == {"SIGNALED"}
     driver.do("permits.resize", permit_id=pool, units=1)
-    assert state(driver, waiters[1]) == "SIGNALED", "not worked off yet"
+    assert state(driver, waiters[1]) == "SIGNALED", "not processed yet"
     assert acquire(driver, pool, run, waiter_id=waiters[1]["waiterId"]).status == 201
     assert acquire(driver, pool, run, waiter_id=waiters[0]["waiterId"]).code == "CAPACITY_UNAVAILABLE"
     for _ in range(20):
@@ -124,7 +126,7 @@ def test_a_signal_that_a_lower_total_takes_back_is_no_grant_meanwhile() -> None:
 
 
 def test_many_who_have_gone_behind_signalled_ones_hold_nobody_up(driver: Driver) -> None:
-    """The first of those who wait leaves last of many, behind one who is signalled; the next one's turn comes."""
+    """Many waiters after a signaled one leave, the first of them last. The next waiter must then be signaled."""
     run, other = (str(driver.do("scopes.create")["id"]) for _ in range(2))
     pool = pool_of(driver, 3)
     held = acquire(driver, pool, run, units=3, lease_seconds=3600)
@@ -135,7 +137,7 @@ def test_many_who_have_gone_behind_signalled_ones_hold_nobody_up(driver: Driver)
     ]
     driver.apply(gone)
     last = wait(driver, pool, run, holder="last")
-    # In one entry: their run ends, and the units come free while none of them is worked off.
+    # In one entry, their run ends and the units are freed before any waiter is cleaned up.
     driver.apply(
         [
             driver.operation("scopes.cancel", scope_id=other),
@@ -195,7 +197,7 @@ def test_a_poll_for_a_waiter_ends_when_its_run_does(driver: Driver, run: str) ->
     assert state(driver, waiter) == "CANCELLED"
 
 
-# ---------------------------------------------------------------------- by now, whether or not it was swept
+# ---------------------------------------------------------------------- effective state before the sweep
 
 
 def lapse_unswept(driver: Driver, pool: str, run: str, count: int, seconds: int) -> None:
@@ -221,7 +223,7 @@ def test_units_whose_lease_ran_out_are_free_before_the_sweep_comes_to_them() -> 
     lapse_unswept(driver, busy, run, 600, 5)  # at this very moment
     lapse_unswept(driver, quiet, run, 2, 5)
     driver.advance(5_000)
-    # The sweep of this entry has enough to do with the other pool.
+    # The other pool uses up this entry's sweep.
     results = driver.apply(
         [driver.operation("permits.acquire", permit_id=quiet, scope_id=run, units=2, holder="new", holder_session="s1")]
     )
@@ -244,7 +246,7 @@ def test_who_joins_an_empty_line_gets_what_ran_out_unswept() -> None:
     assert joined["state"] == "SIGNALED"
 
 
-# ---------------------------------------------------------------------- for other primitives
+# ---------------------------------------------------------------------- interface for other primitives
 
 
 class Inside:
@@ -278,7 +280,7 @@ class Inside:
         context = self.context(now_ms)
         expected = pools.free_units(context, self.pool) >= units
         grant = pools.take(context, self.pool, units, self.run, "ann", "s1", 30)
-        assert (grant is not None) == expected, "what is said to be free is given, and nothing else"
+        assert (grant is not None) == expected, "exactly the units reported as free are granted"
         return grant
 
 
@@ -298,7 +300,7 @@ def test_another_primitive_holds_units_and_gives_them_back(inside: Inside) -> No
     assert pools.free_units(inside.context(59_999), inside.pool) == 1
     assert pools.free_units(inside.context(60_000), inside.pool) == 3
     pools.release(inside.context(50_000), first.id)
-    pools.release(inside.context(50_000), first.id)  # again does nothing
+    pools.release(inside.context(50_000), first.id)  # a second call does nothing
     pools.release(inside.context(50_000), "grt_unheard")
     assert inside.store.rows(GRANTS)[first.id].state == RELEASED
     assert pools.free_units(inside.context(50_000), inside.pool) == 3
@@ -319,7 +321,7 @@ def test_another_primitive_does_not_overtake_the_line(inside: Inside) -> None:
     waiter = wait_queue.join(context, pools.WAIT_QUEUE_KIND, inside.pool_id, units=2, **place)
     pools.release(inside.context(), held.id)
     assert inside.take(2) is None
-    assert inside.take(1) is not None  # beside what is set aside for the one whose turn has come
+    assert inside.take(1) is not None  # alongside the signaled waiter's reservation
     wait_queue.leave(inside.context(), inside.store.rows(wait_queue.WAITERS)[waiter.id])
     assert inside.take(2) is not None
 

@@ -42,10 +42,10 @@ def test_twenty_thousand_grants_of_one_second_lapse_in_bounded_turns() -> None:
 
     driver.advance(60_000)
     (renewal,) = driver.apply([driver.operation("grants.renew", grant_id=live["grantId"], token=live["token"])])
-    assert renewal.status == 200, "nobody waits for them"
+    assert renewal.status == 200, "no waiter needs them"
     for pool in pools:
         seen = driver.ask("permits.get", permit_id=pool)
-        assert (seen["unitsInUse"], seen["grantCount"]) == (0, 0), "a reader judges by now"
+        assert (seen["unitsInUse"], seen["grantCount"]) == (0, 0), "a reader sees the leases as expired"
     lapsed, signalled, turns = told(driver, "grant.lapsed"), told(driver, "permit.waiter-signaled"), 1
     assert lapsed == SWEPT_MAX
     while driver.first.due_lease_ms is not None and driver.first.due_lease_ms <= driver.lease_ms:
@@ -58,7 +58,7 @@ def test_twenty_thousand_grants_of_one_second_lapse_in_bounded_turns() -> None:
         lapsed, signalled = more, woken
     assert lapsed == GRANTED
     assert turns == -(-GRANTED // SWEPT_MAX)
-    # Each five units that came free woke the next one, first come, first served, and nobody else.
+    # Every five freed units woke exactly one waiter, in FIFO order.
     assert signalled == WAITERS
     states = [
         driver.ask("permit-waiters.get", waiter_id=waiter["waiterId"])["state"] for waiter in waiters[:: AT_ONCE // 5]

@@ -18,7 +18,7 @@ def run(driver: Driver) -> str:
 
 @pytest.fixture
 def pool(driver: Driver, run: str) -> str:
-    """One unit, which somebody holds."""
+    """A pool whose only unit is held."""
     pool = str(driver.do("permits.create", name="slots", units=1)["id"])
     taken = driver.do(
         "permits.acquire", permit_id=pool, scope_id=run, holder="ann", holder_session="s1", lease_seconds=3600
@@ -73,11 +73,11 @@ def test_a_place_of_another_space_or_primitive_is_not_found(driver: Driver, run:
     claim = driver.do("claims.acquire", scope_id=run, key="k", holder="bob", holder_session="s1", wait_ms=30_000)
     assert seen(driver, claim).code == "NOT_FOUND"
     assert driver.do("permit-waiters.cancel", waiter_id=claim["waiterId"]).code == "NOT_FOUND"
-    assert driver.resume(claim).status == 202, "it still stands in its own line"
+    assert driver.resume(claim).status == 202, "it is still in its own wait queue"
 
 
 def test_cancelling_goes_on_in_an_ended_run_and_a_full_space(driver: Driver) -> None:
-    driver.space = driver.new_space("small", max_records=5)  # the key, the run, the pool, two places
+    driver.space = driver.new_space("small", max_records=5)  # the key, the run, the pool, two waiters
     driver.actor = driver.key("small", "work", "resource_config", "read")
     run = str(driver.do("scopes.create")["id"])
     pool = str(driver.do("permits.create", name="slots", units=1)["id"])

@@ -30,7 +30,7 @@ MANY = 100_000
 
 
 class Yard:
-    """A run with a mailbox and a pool of which nothing is free, filled past the log. alone: only one replica is."""
+    """A run with a queue and a full pool. Records bypass the log, and go to only one replica if `alone` is set."""
 
     def __init__(self, mode: str = "WORK", *, alone: bool = False) -> None:
         self.driver = Driver(checked=False)
@@ -54,7 +54,7 @@ class Yard:
         return self.driver.first.store.rows(QUEUES)[self.box]
 
     def gate(self, **changes: Any) -> str:
-        """A run below the root, written past the log."""
+        """Create a run below the root, bypassing the log."""
         self._number += 1
         root, id_ = self.driver.first.store.rows(RUNS)[self.root], f"scp_{self._number:020x}"
         self._write(RUNS, msgspec.structs.replace(root, id=id_, parent_id=root.id, depth=2, **changes))
@@ -62,11 +62,11 @@ class Yard:
         return id_
 
     def cancel(self, gate: str) -> None:
-        """End a run, and leave what is in it to the sweep."""
+        """End a run, and leave its contents to the sweep."""
         self._write(RUNS, msgspec.structs.replace(self.driver.first.store.rows(RUNS)[gate], state="CANCELLED"))
 
     def put(self, needs: ResourceRequirements | None = None, run: str = "", **changes: Any) -> Message:
-        """A task that is ready, written past the log."""
+        """Create a ready task, bypassing the log."""
         self._number += 1
         path = self._scopes[run or self.root]
         given = {"task": True, "key": f"k{self._number}", "priority": 0, "state": READY, "deadline_ms": None, **changes}
@@ -126,7 +126,7 @@ def yard() -> Yard:
 
 
 class Looks:
-    """How many records were read, and how many steps were taken along an index."""
+    """The number of records read and index steps taken."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -139,7 +139,7 @@ class Looks:
 
 @contextmanager
 def looks(yard: Yard, monkeypatch: pytest.MonkeyPatch) -> Iterator[Looks]:
-    """Counts what is looked at in the meantime."""
+    """Count the reads inside the block."""
     seen = Looks()
 
     def one(plain: Callable[..., Any]) -> Callable[..., Any]:
@@ -188,7 +188,7 @@ def test_very_many_that_cannot_start_cost_as_much_as_one(spread: str, monkeypatc
         assert costs[0] == costs[1], (what.__name__, costs)
         assert costs[0] > 0
 
-    # Behind all of them is one that can start, and it is found by as many looks.
+    # A task after all of them can start, and finding it takes the same number of reads.
     wanted = [yard.put(NO_REQUIREMENTS) for yard in (few, many)]
     costs = [looked_at(yard, monkeypatch, yard.offer) for yard in (few, many)]
     assert costs[0] == costs[1]
@@ -208,11 +208,11 @@ def test_needs_of_an_inbox_that_cannot_start_cost_as_much_as_one(monkeypatch: py
     assert costs[0] == costs[1]
 
 
-# ---------------------------------------------------------------------- what has ended and is not swept
+# ---------------------------------------------------------------------- ended but not yet swept
 
 
 def test_what_an_ended_run_has_is_passed_by_at_once(yard: Yard, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A line a run, so that an ended run with very many costs one look."""
+    """Each run has its own lane, so skipping an ended run costs one read however many tasks it has."""
     gate = yard.gate()
     yard.fill(2_000, needs=NO_REQUIREMENTS, run=gate, priority=1)
     behind = yard.put(NO_REQUIREMENTS)
@@ -224,7 +224,7 @@ def test_what_an_ended_run_has_is_passed_by_at_once(yard: Yard, monkeypatch: pyt
 
 
 def test_who_stands_behind_what_is_passed_keeps_its_place(yard: Yard) -> None:
-    """The first ones of both shelves have ended, and the next ones stand the other way round."""
+    """The heads of both buckets have ended, and the next tasks are in the opposite order."""
     yard.put(NO_REQUIREMENTS, run=yard.gate(state="CANCELLED"), priority=9)
     after = yard.put(NO_REQUIREMENTS, priority=3)
     yard.put(None, run=yard.gate(state="CANCELLED"), priority=8)
@@ -247,7 +247,7 @@ def test_a_bounded_number_is_passed_in_one_look(yard: Yard, monkeypatch: pytest.
     assert offer.count == 0
     touched = {(MESSAGES.name, beside) for beside in queue_records.dispatch_topics(last)}
     assert touched.intersection(offer.topics), "the sweep will touch it"
-    # The bound is on the whole look, with one more for each shelf.
+    # The limit applies to the whole scan, plus one read per bucket.
     for number in range(3, 50):
         for _ in range(SKIPPED_MAX // 8):
             yard.put(ResourceRequirements(quotas=(("alw_x", number),)), run=yard.gate(state="CANCELLED"))
@@ -267,7 +267,7 @@ def test_what_is_out_of_time_keeps_its_line_back_until_it_is_swept(yard: Yard) -
     assert yard.offer().count == 1
 
 
-# ---------------------------------------------------------------------- what is offered
+# ---------------------------------------------------------------------- offers
 
 
 def test_an_offer_counts_as_often_as_what_is_needed_is_there(yard: Yard) -> None:
@@ -304,7 +304,7 @@ def test_a_plain_message_is_no_offer_to_who_asks_for_tasks(yard: Yard) -> None:
 
 @pytest.mark.parametrize("given", [{}, {"delay_seconds": 60}])
 def test_different_needs_are_bounded_in_a_tree_of_runs(yard: Yard, given: dict[str, Any]) -> None:
-    """Also those of tasks that are delayed, for nothing is asked when they are ready."""
+    """Delayed tasks count too, because the limit is not checked when they become ready."""
     driver = yard.driver
     driver.do("budgets.create", name="money", currency="USD", scale=2, limit_minor="100000")
 
@@ -325,7 +325,7 @@ def test_different_needs_are_bounded_in_a_tree_of_runs(yard: Yard, given: dict[s
     assert refused.code == "RESOURCE_EXHAUSTED"
     assert f"the limit of {BUCKETS_MAX} distinct requirements" in refused.message
     assert (same.status, other.status) == (201, 201)
-    # One that ends makes room.
+    # A task that ends frees capacity.
     (task,) = driver.ask("tasks.list", scope_id=yard.root, limit=1)["tasks"]
     driver.do("tasks.cancel", task_id=task["id"])
     (result,) = driver.apply([submit(BUCKETS_MAX, below)])

@@ -12,7 +12,7 @@ from tests.statemachine.support.driver import Driver
 
 
 def filled(driver: Driver) -> str:
-    """A run with a message and a task in every state, and units and money in the hands of a worker. Returns it."""
+    """Return a run with a message and a task in every state, and a worker that holds units and a reservation."""
     root = driver.do("scopes.create")["id"]
     run = driver.do("scopes.create", parent_id=root)["id"]
     driver.do("permits.create", name="gpus", units=5)
@@ -39,7 +39,7 @@ def filled(driver: Driver) -> str:
 
 
 def left(driver: Driver, space: str) -> list[str]:
-    """Which tables still have a record of the space that is more than the events of what happened."""
+    """Return the tables that still have a record of the space, other than events."""
     found = []
     for name, rows in sorted(driver.first.store.dump().items()):
         if name not in ("audit", "events", "event_retention", "idempotency") and any(
@@ -73,7 +73,7 @@ def test_a_run_that_is_forgotten_leaves_no_message(driver: Driver, ended: bool) 
         assert sorted(set(states)) == ["CANCELLED", "DEAD", "LEASED"]
     else:
         driver.do("scopes.complete", scope_id=root)
-    driver.wall_ms += 8 * 86_400_000  # the leases have not lapsed: whoever holds one is late
+    driver.wall_ms += 8 * 86_400_000  # the leases have not expired yet
     driver.settle_due()
     assert not len(driver.first.store.rows(MESSAGES))
     driver.advance(2 * 3_600_000)
@@ -117,7 +117,7 @@ def test_a_page_of_large_dead_messages_is_short(driver: Driver, monkeypatch: pyt
 
 
 def test_delivery_that_ends_dead_behind_the_sweep_can_be_requeued_at_once(driver: Driver) -> None:
-    """More deliveries lapse at once than one entry sweeps; whoever touches one of them finds it as it is by now."""
+    """More deliveries expire than one entry sweeps. A request on any of them still sees it as expired."""
     driver.first.checked = driver.checked = False
     run = driver.do("scopes.create")["id"]
     box = driver.do("mailboxes.create", name="jobs", max_attempts=1)["id"]

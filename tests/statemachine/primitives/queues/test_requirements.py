@@ -14,7 +14,7 @@ from tests.statemachine.support.driver import Driver
 
 
 class Space:
-    """A driver with a run, a mailbox, and two things of each kind that a task may need."""
+    """A driver with a run, a queue, and two resources of each kind that a task can require."""
 
     def __init__(self) -> None:
         self.driver = driver = Driver()
@@ -118,7 +118,7 @@ def test_what_can_never_be_there_is_refused_by_name(space: Space, requirements: 
     assert refused.code == code
     assert text in refused.message
     declared = space.driver.do("mailboxes.declare", name="other", requirements=requirements)
-    assert (declared.code, declared.message) == (refused.code, refused.message), "a mailbox is refused in the same way"
+    assert (declared.code, declared.message) == (refused.code, refused.message), "a queue is rejected in the same way"
 
 
 def test_more_money_than_the_budget_has_now_may_be_there_one_day(space: Space) -> None:

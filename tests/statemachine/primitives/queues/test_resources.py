@@ -16,7 +16,7 @@ LEASE = {"holder": "ann", "holder_session": "s1", "lease_seconds": 600}
 
 
 class Resources:
-    """A driver with a run, and what a task may need."""
+    """A driver with a run and the resources that a task can require."""
 
     def __init__(self) -> None:
         self.driver = Driver()
@@ -43,7 +43,7 @@ class Resources:
         return list(queue_resources.shortages(self.view(), wanted, limit))
 
     def times(self, wanted: ResourceRequirements, limit: str = "", most: int = 1_000) -> int:
-        """How often all of it is there, counted up to `most`."""
+        """Return how many times the requirements can be met, up to `most`."""
         if self.short(wanted, limit):
             return 0
         return min((most, *queue_resources.admission_capacity(self.view(), wanted, limit).values()))
@@ -111,7 +111,7 @@ def test_more_than_there_is_in_all_is_waited_for_at_no_time(resources: Resources
         resources.driver.do("allowances.change", allowance_id=resources.quota, mode=mode, units_limit=1)
         (quota,) = resources.short(resources.needs(quota=2))
         assert quota.message == "the quota 'rate' has a unitsLimit of 1, 2 needed", mode
-        assert quota.again_at_ms is None, "its node would look again and again"
+        assert quota.again_at_ms is None, "the node would keep polling"
 
 
 @pytest.mark.parametrize("mode", ["FIXED", "SLIDING", "TOKEN_BUCKET"])
@@ -137,11 +137,11 @@ def test_a_cooldown_is_over_at_the_time_that_is_named(resources: Resources) -> N
     assert resources.short(wanted) == []
 
 
-# ---------------------------------------------------------------------- whatever makes it there is told
+# ---------------------------------------------------------------------- wakeups
 
 
 def wakes(resources: Resources, wanted: ResourceRequirements, limit: str, what: str, **given: Any) -> None:
-    """The call makes something be there that is short, and touches what one waits on who heard of the shortage."""
+    """Check that the call resolves a shortage and touches a topic that the blocked request waits on."""
     shortage = queue_resources.shortage(resources.view(), wanted, limit)
     assert shortage is not None
     assert not resources.driver.do(what, **given).code
@@ -172,7 +172,7 @@ def test_the_first_in_line_who_goes(resources: Resources) -> None:
     waiter = resources.wait(2, own)
     wakes(resources, wanted, "", "permit-waiters.cancel", waiter_id=waiter["waiterId"])
     resources.wait(2, own)
-    # From the end of its run on it stands there no longer, whether or not the bookkeeping has come so far.
+    # The waiter stops blocking when its run ends, even before the cleanup reaches it.
     wakes(resources, wanted, "", "scopes.cancel", scope_id=own)
 
 

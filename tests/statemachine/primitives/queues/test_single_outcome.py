@@ -28,7 +28,7 @@ ME = {"holder": "ann", "holder_session": "s1"}
 
 
 class Walk:
-    """A driver, the things in it, and what was told of them."""
+    """A driver, its objects, and the outcomes reported for them."""
 
     def __init__(self, seed: int) -> None:
         self.random = random = Random(seed)
@@ -48,7 +48,7 @@ class Walk:
         return None if ms is None else time_text(self.driver.wall_ms + ms)
 
     def call(self) -> tuple[str, dict[str, Any]]:
-        """The next one, about things that are there."""
+        """Return the next random call on existing objects."""
         random, key = self.random, f"k{self.random.randrange(1_000)}"
         here = {"scope_id": random.choice([self.runs[0], *self.runs[-3:]]), "mailbox_id": random.choice(self.boxes)}
         taking = here | ME | {"lease_seconds": random.choice([1, 2]), "include_descendants": True}
@@ -82,7 +82,7 @@ class Walk:
         return "scopes.create", {"parent_id": random.choice(self.runs), "deadline": self.soon()}
 
     def step(self) -> None:
-        """An entry of some calls; now and then time passes before, for much of what there is at once."""
+        """Apply an entry of several calls. Sometimes advance time first, so that many objects expire together."""
         if self.random.random() < 0.3:
             self.driver.advance(self.random.choice(STEPS_MS))
         calls = [self.call() for _ in range(self.random.randrange(8))]
@@ -101,7 +101,7 @@ class Walk:
                     self.held.append({"message_id": message_id, "token": body["token"]})
 
     def ends(self) -> Iterator[tuple[str, tuple[str, str]]]:
-        """What is told by now of all that has ended, or had before."""
+        """Yield the effective outcome of everything that has ended, now or earlier."""
         view = self.driver.first.view(self.driver.space, self.driver.actor)
         for message in view.rows(lifecycle.MESSAGES).all():
             now = queue_records.effective_status(view, message)
@@ -114,7 +114,7 @@ class Walk:
 
     def check(self) -> None:
         for id_, end in self.ends():
-            assert self.told.setdefault(id_, end) == end, f"another end of {id_}"
+            assert self.told.setdefault(id_, end) == end, f"the outcome of {id_} changed"
 
 
 @pytest.fixture(autouse=True)

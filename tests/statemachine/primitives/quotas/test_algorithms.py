@@ -32,12 +32,12 @@ START_MS = 1_767_225_600_000
 modes = st.sampled_from(MODES)
 limits = st.sampled_from([1, 2, 3, 7, 100])
 windows = st.sampled_from([1_000, 7_000, 60_000])
-# Steps of time in thousandths of the window, and what is asked for then, as a share of the limit.
+# Time steps in thousandths of the window, and the units requested at each as a share of the limit.
 asks = st.lists(st.tuples(st.sampled_from([0, 1, 19, 20, 21, 333, 999, 1_000, 1_001, 2_500]), st.integers(1, 100)))
 
 
 def _taken(rate: Rate, wanted: list[tuple[int, int]]) -> list[tuple[int, int]]:
-    """Take what is there whenever it is asked for; gives the times and units that were taken."""
+    """Consume the available units at each request. Return the times and units consumed."""
     meter, now_ms, taken = Meter(), START_MS + 137, []
     for step, share in wanted:
         now_ms += step * rate.window_ms // 1_000
@@ -60,7 +60,7 @@ def test_no_interval_of_a_windows_length_has_more_than_the_limit(
     limit: int, window_ms: int, wanted: list[tuple[int, int]]
 ) -> None:
     taken = _taken(Rate(SLIDING, limit, window_ms), wanted)
-    for start_ms, _ in taken:  # one that holds the most can begin with a take
+    for start_ms, _ in taken:  # it suffices to check windows that start at a consumption
         assert sum(units for at_ms, units in taken if start_ms <= at_ms < start_ms + window_ms) <= limit
 
 
@@ -110,12 +110,12 @@ def test_those_in_line_have_theirs_no_later_than_all_their_units_fit(
         if units <= left(rate, meter, now_ms):
             meter = take(rate, meter, units, now_ms)
     hint_ms = fits_at(rate, meter, len(line), now_ms)
-    for _ in line:  # one unit each, so that nothing of a window is left over
+    for _ in line:  # one unit each, so that each window is fully used
         now_ms = fits_at(rate, meter, 1, now_ms)
         meter = take(rate, meter, 1, now_ms)
     assert now_ms <= hint_ms or mode == SLIDING
     assert now_ms >= hint_ms or mode == SLIDING
-    if mode == SLIDING:  # where many takes are counted together, a unit comes back a part of the window late
+    if mode == SLIDING:  # merged consumptions free a unit a fraction of the window late
         assert abs(now_ms - hint_ms) <= (len(line) // limit + 1) * window_ms // SLICES
 
 
@@ -184,7 +184,7 @@ def test_other_settings_of_an_unused_quota_change_nothing(mode: str) -> None:
 def test_a_bucket_of_another_size_is_filled_at_the_old_pace_until_then() -> None:
     before, after = Rate(TOKEN_BUCKET, 10, 10_000), Rate(TOKEN_BUCKET, 20, 10_000)
     meter = take(before, Meter(), 10, START_MS)
-    meter = convert(before, after, meter, START_MS + 4_500)  # 4.5 came back
+    meter = convert(before, after, meter, START_MS + 4_500)  # 4.5 units were refilled
     assert [left(after, meter, START_MS + ms) for ms in (4_500, 4_749, 4_750, 7_249, 7_250)] == [14, 14, 15, 19, 20]
 
 

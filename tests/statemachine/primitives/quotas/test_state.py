@@ -61,7 +61,7 @@ class QuotaClient:
         return [event.created_at_ms for event in events if event.type == "allowance.consumed"]
 
 
-# ---------------------------------------------------------------------- what time does
+# ---------------------------------------------------------------------- effects of time
 
 
 def test_the_entry_that_opens_the_window_serves_the_first_in_line(driver: Driver) -> None:
@@ -158,7 +158,7 @@ def test_wall_time_that_jumps_breaks_no_bound(driver: Driver, mode: str, hours: 
     if hours > 0:
         assert quota.states(waiters) == ["GRANTED", "WAITING"]
         assert quota.look()["remaining"] == 0
-    else:  # the machine's time stands still until the clock has caught up
+    else:  # the state machine's clock stops until the leader's catches up
         assert quota.states(waiters) == ["WAITING", "WAITING"]
         driver.apply(wall_ms=WALL_START_MS + 59_999)
         assert quota.states(waiters) == ["WAITING", "WAITING"]
@@ -199,7 +199,7 @@ def test_a_lower_limit_cancels_any_number_of_those_it_can_never_serve(driver: Dr
 
 @pytest.mark.parametrize("mode", MODES)
 def test_whatever_happens_before_all_are_cancelled_a_quota_goes_on_at_once(driver: Driver, mode: str) -> None:
-    """Reckoned by the units of somebody who can never be served, its next moment would come in the year 10^15."""
+    """Computed from a waiter that can never be served, the next due time would be in the year 10^15."""
     driver.checked = driver.first.checked = False
     quota = QuotaClient(driver, limit=COUNT_MAX, window_seconds=86_400, mode=mode)
     quota.consume(COUNT_MAX)
@@ -295,7 +295,7 @@ def test_a_deleted_space_leaves_nothing_behind(driver: Driver) -> None:
         assert len(driver.first.store.rows(table)) == 0
 
 
-# ---------------------------------------------------------------------- together with other things
+# ---------------------------------------------------------------------- interaction with other features
 
 
 def _context(driver: Driver) -> Context:

@@ -16,7 +16,7 @@ STATES = ["PENDING", "RUNNING", "SUCCEEDED", "FAILED", "CANCELLED", "EXPIRED"]
 
 
 class Tree:
-    """A driver with a tree of runs, and a mailbox."""
+    """A driver with a tree of runs and a queue."""
 
     def __init__(self) -> None:
         self.driver = Driver(checked=False, reload_every=7)
@@ -25,7 +25,7 @@ class Tree:
         self.root = self.grow("")
 
     def grow(self, parent: str, **given: Any) -> str:
-        """Add a run, if the parent takes one; its id, or "" for none."""
+        """Add a run and return its ID, or "" if the parent rejects it."""
         made = self.driver.do("scopes.create", **({"parent_id": parent} if parent else {}), **given)
         if made.code:
             return ""
@@ -41,7 +41,7 @@ class Tree:
         return dict(self.driver.ask("ops.run", scope_id=run)["tasks"])
 
     def added_up(self, run: str) -> dict[str, int]:
-        """From what the list of tasks tells of each of them."""
+        """Compute the counts from the task list."""
         found = Counter(dict.fromkeys(STATES, 0))
         for task in self.driver.ask("tasks.list", limit=1000)["tasks"]:
             at = task["scopeId"]

@@ -16,14 +16,14 @@ WORKER: dict[str, Any] = {"holder": "ann", "holder_session": "s1"}
 
 
 def do_all(driver: Driver, operations: list[bytes]) -> list[Result]:
-    """In one entry, each with success."""
+    """Complete all of them in one entry."""
     results = driver.apply(operations)
     assert {result.status for result in results} <= {200, 201}, results[0]
     return results
 
 
 def day_of_work(driver: Driver, box: str) -> None:
-    """A run of its own in which tasks and messages are done, and a result is recorded; then a day passes."""
+    """Finish tasks, messages and a `once` key in a new run, then advance a day."""
     place: dict[str, Any] = {"scope_id": driver.do("scopes.create")["id"], "mailbox_id": box}
     do_all(driver, [driver.operation("tasks.submit", task_key=f"{number}", **place) for number in range(JOBS_A_DAY)])
     do_all(driver, [driver.operation("messages.send", payload=number, **place) for number in range(JOBS_A_DAY)])
@@ -36,7 +36,7 @@ def day_of_work(driver: Driver, box: str) -> None:
     owned = driver.do("once.acquire", **work, **WORKER)
     do_all(driver, [driver.operation("once.complete", token=owned["token"], result="done", **work)])
     driver.do("scopes.complete", scope_id=place["scope_id"])
-    for _ in range(4):  # old events go in steps with a moment between
+    for _ in range(4):  # old events are purged in spaced steps
         driver.advance(DAY_MS // 4)
         driver.settle_due()
 
@@ -48,7 +48,7 @@ def test_an_image_after_weeks_of_finished_work_is_as_large_as_after_the_first() 
     for _ in range(14):
         day_of_work(driver, box)
         records.append(content_of(driver.first.store).records)
-    assert records[0] < records[5], "what ended lately is still known"
+    assert records[0] < records[5], "recently finished work is still stored"
     assert len(set(records[9:])) == 1, records
 
 

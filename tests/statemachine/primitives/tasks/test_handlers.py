@@ -15,7 +15,7 @@ LEASE = {"holder": "ann", "holder_session": "s1"}
 
 
 class Desk:
-    """A driver with a run below another one, a mailbox, and a task."""
+    """A driver with a nested run, a queue and a task."""
 
     def __init__(self) -> None:
         self.driver = Driver()
@@ -32,7 +32,7 @@ class Desk:
         return self.driver.do("tasks.admit", scope_id=self.run, mailbox_id=self.box, **LEASE)
 
     def woken(self, what: str, **given: Any) -> bool:
-        """Whether a long poll of the task is asked again after the call."""
+        """Return whether the call wakes a long poll on the task."""
         query, view = QUERIES["tasks.get"], self.driver.first.view(self.driver.space, self.driver.actor)
         assert query.topics is not None
         topics = set(query.topics(view, GetTask(task_id=self.task)))
@@ -66,7 +66,7 @@ def test_a_poll_is_answered_when_the_task_has_ended_or_started_as_asked(desk: De
 
 def test_a_poll_of_a_pending_task_is_answered_when_a_run_above_it_ends(desk: Desk) -> None:
     assert desk.woken("scopes.cancel", scope_id=desk.root)
-    assert desk.settled(), "though nothing is written down yet"
+    assert desk.settled(), "even before the record is updated"
 
 
 def test_a_poll_of_a_running_task_goes_on_when_its_run_ends(desk: Desk) -> None:

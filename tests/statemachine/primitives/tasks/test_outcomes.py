@@ -18,7 +18,7 @@ SECOND = 1_000
 
 
 class Runs:
-    """A driver with a run, one below it, and a mailbox."""
+    """A driver with a run, a child run and a queue."""
 
     def __init__(self) -> None:
         self.driver = Driver(checked=False, reload_every=5)
@@ -30,7 +30,7 @@ class Runs:
         return str(self.driver.do("scopes.create", **given)["id"])
 
     def submit(self, count: int, prefix: str = "k", **given: Any) -> list[str]:
-        """Submit so many tasks; their ids."""
+        """Submit that many tasks and return their IDs."""
         found = []
         arguments = {"scope_id": self.run, "mailbox_id": self.box, **given}
         for start in range(0, count, 256):
@@ -51,7 +51,7 @@ class Runs:
         return time_text(self.driver.wall_ms + seconds * SECOND)
 
     def unswept(self) -> int:
-        """How many records do not say yet that they have ended."""
+        """Count the records that are not yet marked as ended."""
         rows = self.driver.first.store.rows(MESSAGES).all()
         return sum(message.state in UNSETTLED for message in rows)
 
@@ -75,7 +75,7 @@ def test_very_many_pending_tasks_are_cancelled_at_once_for_every_reader(runs: Ru
     assert runs.driver.ask("tasks.list", scope_id=runs.run, state="PENDING")["tasks"] == []
     counted = runs.driver.ask("mailboxes.get", mailbox_id=runs.box)
     assert (counted["ready"], counted["leased"]) == (1, 0)
-    assert runs.admit()["taskId"] == beside[0], "it goes past all of them"
+    assert runs.admit()["taskId"] == beside[0], "it skips all of them"
 
 
 def test_the_bookkeeping_of_very_many_goes_in_bounded_steps(runs: Runs) -> None:
@@ -90,7 +90,7 @@ def test_the_bookkeeping_of_very_many_goes_in_bounded_steps(runs: Runs) -> None:
     assert runs.told(runs.submit(1, "later", scope_id=runs.root)[0]) == ("PENDING", None)
 
 
-# ---------------------------------------------------------------------- one end, also for readers
+# ---------------------------------------------------------------------- readers see one outcome
 
 
 def statuses(runs: Runs, tasks: list[str]) -> set[tuple[str, str | None]]:
@@ -123,7 +123,7 @@ def test_what_expired_is_not_cancelled_with_its_run_before_the_bookkeeping(runs:
 
 
 def test_of_two_ends_of_one_moment_both_clocks_say_the_same(runs: Runs) -> None:
-    """A lease and a deadline that pass in one entry, seen by a reader before the sweep comes by, and after."""
+    """A lease and a deadline expire in one entry. A reader sees the same outcome before and after the sweep."""
     tasks = runs.submit(MANY, deadline=runs.in_seconds(30))
     for _ in range(MANY // 128):
         admit = runs.driver.operation(
@@ -160,7 +160,7 @@ def test_nobody_is_told_of_an_end_by_a_lapse_that_is_not_written_yet(runs: Runs,
     assert {task: runs.told(task) for task in first} == first
 
 
-# ---------------------------------------------------------------------- room for new ones
+# ---------------------------------------------------------------------- backlog capacity
 
 
 def test_what_ended_runs_left_pending_fills_no_mailbox(runs: Runs) -> None:
@@ -174,7 +174,7 @@ def test_what_ended_runs_left_pending_fills_no_mailbox(runs: Runs) -> None:
     cancel = driver.operation("scopes.cancel", scope_id=runs.run)
     refused, _, taken = driver.apply([submit, cancel, submit])
     assert (refused.code, taken.status) == ("BACKLOG_FULL", 201)
-    # No more than what was needed has been swept for it.
+    # Only as many tasks as necessary were swept.
     assert runs.unswept() == SWEPT_MAX + 2
     states = [message.state for message in driver.first.store.rows(MESSAGES).all()]
     assert states.count(CANCELLED) == 1

@@ -16,7 +16,7 @@ DAY_MS = 86_400_000
 
 
 class Desk:
-    """A driver with a run, a mailbox and a task in it."""
+    """A driver with a run, a queue and a task."""
 
     def __init__(self) -> None:
         self.driver = Driver(checked=False, reload_every=5)
@@ -31,7 +31,7 @@ class Desk:
         return self.driver.do("tasks.submit", scope_id=self.run, mailbox_id=self.box, task_key=key, **given)
 
     def join(self, count: int, run: str = "", prefix: str = "s") -> Any:
-        """So many subscribers; the last answer."""
+        """Add that many subscribers and return the last response."""
         given = {"task_id": self.task, "scope_id": run or self.run}
         names = [f"{prefix}{number}" for number in range(count)]
         join = [self.driver.operation("tasks.join", subscriber_id=name, **given) for name in names]
@@ -41,7 +41,7 @@ class Desk:
         return int(self.driver.ask("tasks.get", task_id=self.task)["subscribers"])
 
     def kept(self) -> tuple[int, int]:
-        """Subscriptions and clearings that there are."""
+        """Count the stored subscriptions and deletion jobs."""
         store = self.driver.first.store
         return len(store.rows(SUBSCRIPTIONS)), len(store.rows(CLEANUPS))
 
@@ -65,7 +65,7 @@ def test_as_many_as_there_may_be(desk: Desk, monkeypatch: pytest.MonkeyPatch) ->
     refused = desk.join(1, prefix="one more")
     assert (refused.code, desk.count()) == ("RESOURCE_EXHAUSTED", 3)
     assert f"task {desk.task} has reached the limit of 3 subscribers" in refused.message
-    assert desk.join(3)["subscribers"] == 3, "those that there are may ask again"
+    assert desk.join(3)["subscribers"] == 3, "existing subscribers can retry"
     assert desk.submit("a", subscriber_id="one more").code == "RESOURCE_EXHAUSTED"
     desk.driver.do("tasks.detach", task_id=desk.task, subscriber_id="s0")
     assert desk.join(1, prefix="one more")["subscribers"] == 3
@@ -96,9 +96,9 @@ def test_very_many_go_with_a_task_that_is_forgotten_before_its_run(desk: Desk) -
     desk.join(2 * STEP_RECORDS)
     desk.end()
     assert desk.kept() == (2 * STEP_RECORDS, 1)
-    days = 30  # that a space keeps results in runs that never end
+    days = 30  # result retention in runs that never end
     desk.pass_time((days - 1) * DAY_MS)
-    desk.submit("a")  # asked for once more, it is kept for longer
+    desk.submit("a")  # another request extends its retention
     desk.pass_time(DAY_MS + 10)
     assert desk.count() == 2 * STEP_RECORDS
     desk.pass_time(days * DAY_MS)

@@ -20,7 +20,7 @@ def run(driver: Driver) -> str:
 
 
 def arm(driver: Driver, run: str, missed: str = "CATCH_UP", first_ms: int = WALL_START_MS + MINUTE_MS) -> str:
-    """A timer of every minute. Returns its id."""
+    """Create a timer that fires every minute, and return its ID."""
     made = driver.do("timers.create", scope_id=run, cron="* * * * *", missed=missed, first_ms=first_ms)
     assert made.status == 201, made
     return str(made["id"])
@@ -61,7 +61,7 @@ def test_who_waits_for_longest_is_asked_for_first(driver: Driver, run: str) -> N
 
 
 def test_a_leader_that_comes_late_changes_nothing(driver: Driver, run: str) -> None:
-    """The one before it said it already, and the timer has fired since."""
+    """The previous leader already scheduled the occurrence, and the timer has since fired."""
     timer = arm(driver, run)
     driver.apply(advance_ms=MINUTE_MS)
     first_ms = WALL_START_MS + MINUTE_MS
@@ -117,7 +117,7 @@ def test_catch_up_asks_until_as_many_wait_as_may(driver: Driver, run: str) -> No
     assert len(rows) == 100
     assert next_fire_ms(record(driver, timer)) is None
     driver.do("timers.ack", timer_id=timer, token=rows[7]["token"])
-    assert asked(driver) == [(timer, driver.wall_ms)], "what was missed over that is not caught up"
+    assert asked(driver) == [(timer, driver.wall_ms)], "occurrences missed beyond the limit are skipped"
 
 
 def test_one_without_a_further_time_ends_and_what_has_fired_can_be_acked(driver: Driver, run: str) -> None:

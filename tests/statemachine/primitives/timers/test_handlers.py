@@ -21,7 +21,7 @@ def declare(driver: Driver, run: str, name: str = "nap", **more: Any) -> Result:
 
 
 def waits(driver: Driver, name: str, request: GetTimer | PollTimers) -> set[Any] | None:
-    """The topics that a long poll waits for, None when its answer is there."""
+    """Return the topics that a long poll waits on, or None if it is settled."""
     declared = QUERIES[name]
     assert declared.settled is not None
     assert declared.topics is not None
@@ -115,11 +115,11 @@ def test_who_waits_for_one_timer_is_not_woken_by_others(driver: Driver, run: str
     assert waits(driver, "timers.get", request) is None
 
 
-# ---------------------------------------------------------------------- which time it is
+# ---------------------------------------------------------------------- current time
 
 
 def test_a_reader_is_told_the_time_that_the_node_knows(driver: Driver, run: str) -> None:
-    """The last entry may be long ago; who sleeps until `fireAt` counts from `now`."""
+    """The last entry may be old. A client that sleeps until `fireAt` counts from `now`."""
     made = declare(driver, run, after_seconds=60)
     machine = driver.first
     machine.read_wall_ms = lambda: WALL_START_MS + 59_500
@@ -128,13 +128,13 @@ def test_a_reader_is_told_the_time_that_the_node_knows(driver: Driver, run: str)
         machine.look_up("timers.declare", DeclareTimer(name="nap", scope_id=run), driver.space, driver.actor),
     ):
         assert (answer.state, answer.now) == ("ARMED", "2026-01-01T00:00:59.500Z")
-    # It is told, and nothing is judged by it: what has not been fired in the log has not fired.
+    # `now` is only informational. A timer has fired only once the log says so.
     machine.read_wall_ms = lambda: WALL_START_MS + 60_500
     answer = machine.query("timers.get", GetTimer(timer_id=made["id"]), driver.space, driver.actor)
     assert (answer.state, answer.now) == ("ARMED", "2026-01-01T00:01:00.500Z")
     machine.read_wall_ms = lambda: 0
     answer = machine.query("timers.get", GetTimer(timer_id=made["id"]), driver.space, driver.actor)
-    assert answer.now == "2026-01-01T00:00:00.000Z", "never behind the log"
+    assert answer.now == "2026-01-01T00:00:00.000Z", "never earlier than the log's time"
 
 
 def test_nobody_sees_the_timers_of_another_space(driver: Driver, run: str) -> None:

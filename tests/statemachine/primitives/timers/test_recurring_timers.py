@@ -70,7 +70,7 @@ def test_a_years_absence_of_everybody_is_a_hundred_firings_and_no_more_work(driv
     driver.advance(360 * DAY_MS)
     driver.settle_due(3)
     assert fired(driver) == [timer] * 100
-    assert next_fire_ms(record(driver, timer)) is None, "the timer rests"
+    assert next_fire_ms(record(driver, timer)) is None, "the timer is paused"
     rows = polled(driver, run)
     driver.do("timers.ack", timer_id=timer, token=rows[50]["token"])
     assert record(driver, timer).fire_at_ms == driver.wall_ms + 1_000
@@ -105,7 +105,7 @@ def test_many_of_one_second_fire_in_bounded_entries(many: Driver) -> None:
         assert len(fired(many)) - before <= SWEPT_MAX
         entries += 1
     assert entries == -(-2_000 // SWEPT_MAX)
-    assert fired(many) == sorted(ids) * 4, "all of an hour before any of the next"
+    assert fired(many) == sorted(ids) * 4, "all firings of one hour precede those of the next"
 
 
 def test_an_ended_run_forgets_all_that_they_fired_in_bounded_steps(many: Driver) -> None:
@@ -161,7 +161,7 @@ def test_what_fired_in_a_run_that_ended_can_be_cancelled_as_well(driver: Driver,
 
 
 def test_one_whose_time_is_up_before_that_of_what_it_fired_stays_as_long(driver: Driver, run: str) -> None:
-    """Plans may keep what has ended for less than what has fired."""
+    """A plan may keep ended timers for less time than firings."""
     timer = arm(driver, run, "CATCH_UP")
     driver.apply(advance_ms=60_000)
     driver.do("scopes.cancel", scope_id=run)
@@ -184,7 +184,7 @@ def test_the_latest_acks_can_be_repeated_in_any_order(driver: Driver, run: str) 
     for token in later:
         assert driver.do("timers.ack", timer_id=timer, token=token)["state"] == "ARMED"
         assert driver.applied.touched == []
-    assert driver.do("timers.ack", timer_id=timer, token=first).code == "CONFLICT", "too long ago to be known"
+    assert driver.do("timers.ack", timer_id=timer, token=first).code == "CONFLICT", "too old to be recognized"
 
 
 def test_in_a_full_space_one_firing_waits_and_never_none(driver: Driver) -> None:
@@ -205,7 +205,7 @@ def test_in_a_full_space_one_firing_waits_and_never_none(driver: Driver) -> None
 
 
 def test_reading_of_an_ended_run_promises_no_next_time(driver: Driver, run: str) -> None:
-    """At once, before any step of the bookkeeping."""
+    """This holds immediately, before any cleanup step."""
     timer = arm(driver, run, "CATCH_UP")
     driver.apply(advance_ms=60_000)
     assert "nextFireAt" in driver.ask("timers.get", timer_id=timer).body

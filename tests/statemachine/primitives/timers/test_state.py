@@ -34,7 +34,7 @@ def arm(driver: Driver, run: str, **when: Any) -> Result:
 
 
 def arm_many(driver: Driver, run: str, count: int, **when: Any) -> list[str]:
-    """The ids of that many timers of one time."""
+    """Create that many timers for the same time, and return their IDs."""
     ids: list[str] = []
     while len(ids) < count:
         made = [driver.operation("timers.create", scope_id=run, **when) for _ in range(min(500, count - len(ids)))]
@@ -58,7 +58,7 @@ def polled(driver: Driver, run: str, **more: Any) -> list[dict[str, Any]]:
     return found
 
 
-# ---------------------------------------------------------------------- when
+# ---------------------------------------------------------------------- firing times
 
 
 def test_the_entry_that_reaches_the_time_fires(driver: Driver, run: str) -> None:
@@ -161,7 +161,7 @@ def test_an_ended_run_cancels_and_forgets_in_bounded_steps(many: Driver) -> None
     armed = arm_many(many, run, 600, after_seconds=3_600)
     many.do("scopes.cancel", scope_id=run)
     for timer in armed[::100]:
-        assert many.ask("timers.get", timer_id=timer)["state"] == "CANCELLED", "for a reader at once"
+        assert many.ask("timers.get", timer_id=timer)["state"] == "CANCELLED", "readers see it immediately"
     assert not events(many, "timer.cancelled")
     many.apply(advance_ms=1)
     assert 0 < len(events(many, "timer.cancelled")) <= 256
@@ -176,7 +176,7 @@ def test_an_ended_run_cancels_and_forgets_in_bounded_steps(many: Driver) -> None
 
 
 def test_a_run_is_forgotten_with_what_nobody_acked(many: Driver) -> None:
-    """The run goes before its firings have expired: they go with it."""
+    """If the run is purged before its firings expire, they are purged with it."""
     run = many.do("scopes.create")["id"]
     timer = many.do("timers.declare", scope_id=run, name="nap", after_seconds=60)["id"]
     many.apply(advance_ms=60_000)
@@ -198,7 +198,7 @@ def test_a_deleted_space_keeps_nothing_of_its_timers(many: Driver) -> None:
     assert many.space not in many.first.store.usage
 
 
-# ---------------------------------------------------------------------- by now
+# ---------------------------------------------------------------------- effective state before the sweep
 
 
 def test_what_has_expired_is_not_shown_before_the_sweep_comes_by(many: Driver) -> None:
@@ -219,7 +219,7 @@ def test_what_has_expired_is_not_shown_before_the_sweep_comes_by(many: Driver) -
     acked, cancelled = many.apply(operations)
     assert (acked.code, acked.details["state"]) == ("CONFLICT", "EXPIRED")
     assert cancelled["state"] == "EXPIRED"
-    assert (ids[-1], 1) in many.first.store.rows(FIRINGS), "the sweep of that very entry did not come so far"
+    assert (ids[-1], 1) in many.first.store.rows(FIRINGS), "that entry's sweep did not reach it"
     many.settle_due()
     assert sorted(events(many, "timer.expired")) == sorted(ids)
 

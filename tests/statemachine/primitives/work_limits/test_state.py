@@ -18,7 +18,7 @@ from tests.statemachine.support.driver import Driver
 
 
 class Work:
-    """A driver, one run with a work limit, and admissions as another primitive makes them."""
+    """A driver and a run with a work limit. Simulates the admissions that the tasks primitive makes."""
 
     def __init__(self, max_outstanding: int = 2) -> None:
         self.driver = Driver()
@@ -40,7 +40,7 @@ class Work:
         return work_limits.has_capacity(self.view(), self.limit, task)
 
     def change(self, what: Callable[[Context], object]) -> list[Any]:
-        """Let the same happen in both replicas, as an operation would; the topics that the first touched."""
+        """Apply a change to both replicas, as an operation would. Return the topics touched in the first."""
         touched: list[Any] = []
         for replica in (self.driver.second, self.driver.first):
             space, wall_ms = self.driver.space, self.driver.wall_ms
@@ -57,7 +57,7 @@ class Work:
         return self.change(lambda context: [work_limits.free(context, task) for task in tasks])
 
     def told(self) -> tuple[int, int]:
-        """maxOutstanding and outstanding, as they are answered."""
+        """Return `maxOutstanding` and `outstanding` from the response."""
         found = self.driver.ask("work-limits.get", work_limit_id=self.id)
         return found["maxOutstanding"], found["outstanding"]
 
@@ -139,10 +139,10 @@ def test_outstanding_is_what_a_list_of_tasks_says(seed: int) -> None:
             work.free(task)
             outstanding.discard(task)
         assert work.told() == (3, len(outstanding))
-    work.driver.apply()  # compares the replicas, one loaded anew
+    work.driver.apply()  # compares the replicas, one of them reloaded
 
 
-# ---------------------------------------------------------------------- which limit a name means
+# ---------------------------------------------------------------------- name resolution
 
 
 def test_a_name_means_the_nearest_limit_upward(work: Work) -> None:
@@ -161,7 +161,7 @@ def test_a_name_means_the_nearest_limit_upward(work: Work) -> None:
         assert refused.value.error.code == "NOT_FOUND"
 
 
-# ---------------------------------------------------------------------- ends
+# ---------------------------------------------------------------------- ended runs
 
 
 def test_the_end_of_a_run_takes_its_limits_and_leaves_slots_to_their_tasks(work: Work) -> None:
@@ -200,7 +200,7 @@ def test_a_deleted_space_leaves_nothing() -> None:
     assert gone not in driver.first.store.usage
 
 
-# ---------------------------------------------------------------------- how many there may be
+# ---------------------------------------------------------------------- maximum number of limits
 
 
 def test_a_space_has_so_many_in_active_runs(work: Work, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -225,5 +225,5 @@ def test_those_of_ended_runs_do_not_count_in_the_very_entry(work: Work, monkeypa
         ]
     )
     assert made.status == 201
-    assert len(driver.first.store.rows(TEARDOWNS)) == 1, "the bookkeeping came first: this proves nothing"
+    assert len(driver.first.store.rows(TEARDOWNS)) == 1, "test setup: the cleanup must not have run yet"
     assert [one["name"] for one in driver.ask("work-limits.list")["workLimits"]] == ["c"]
