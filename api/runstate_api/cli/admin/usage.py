@@ -5,7 +5,7 @@ import json
 from typing import TYPE_CHECKING
 
 from runstate_api.cli.admin.org import usage_table
-from runstate_api.cli.client.settings import configure_operator_command
+from runstate_api.cli.client.settings import add_connection_options
 from runstate_api.cli.client.space_reader import SpaceReader
 
 if TYPE_CHECKING:
@@ -14,7 +14,10 @@ if TYPE_CHECKING:
 
 def register(commands: "Commands") -> None:
     parser = commands.add_parser("usage", help="show the usage and plan limits of a space and its organization")
-    configure_operator_command(parser, _run)
+    parser.add_argument("--json", action="store_true", help="print the result as JSON")
+    add_connection_options(parser, of_space=True)
+    parser.add_argument("--operator-key-file", metavar="PATH", help="not needed; accepted for compatibility")
+    parser.set_defaults(run=_run)
 
 
 def _run(arguments: argparse.Namespace) -> int:

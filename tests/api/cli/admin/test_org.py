@@ -31,6 +31,8 @@ def test_a_team_gets_a_plan_and_sees_what_it_uses(shared_cluster: Cluster, tmp_p
     assert here.status == 0, here.err
     assert line.split() in [other.split() for other in here.out.splitlines()]
     assert here.out.endswith("operations in this space: 1\n")
+    (tmp_path / "api.key").write_text(space.key)
+    assert run(tmp_path, "usage", "--api-key-file", "api.key", *operator).out == here.out
 
 
 def test_spaces_and_organizations_are_suspended_and_resumed(shared_cluster: Cluster, tmp_path: Path) -> None:
