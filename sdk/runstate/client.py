@@ -210,11 +210,11 @@ class Runstate(WatchVerbs, WorkVerbs, CapacityVerbs, BudgetVerbs, TimingVerbs, S
             The wrapped function, or a decorator if `fn` is omitted.
 
         Raises:
-            ConfigError: An option is invalid. In a call: an argument or the result has an unsupported type.
-            OnceFailedError: In a call: all attempts have failed. Earlier failures raise the function's own exception.
-            ResultTooLargeError: In a call: the result exceeds 64 KiB.
-            LeaseLostError: In a call: the lease was lost while the function ran.
-            StoppedError: In a call: the run has ended.
+            ConfigError: An option is invalid, or a call's argument or result has an unsupported type.
+            OnceFailedError: All attempts have failed. Earlier failures raise the function's own exception.
+            ResultTooLargeError: The result exceeds 64 KiB.
+            LeaseLostError: The lease was lost while the function ran.
+            StoppedError: The run has ended.
 
         Example:
             @runstate.once

@@ -196,14 +196,14 @@ def ended(kind: str, began: float, at: float, trouble: str = "") -> Observation:
 
 
 def test_who_stands_still_after_the_faults_is_seen() -> None:
-    well, calm_ns = [ended(kind, 11, 12) for kind in ROUNDS], 10 * SECOND
-    assert list(check_liveness(evidence(*well, calm_ns=calm_ns))), "no events"
+    well, healed_ns = [ended(kind, 11, 12) for kind in ROUNDS], 10 * SECOND
+    assert list(check_liveness(evidence(*well, healed_ns=healed_ns))), "no events"
     well.append(fact(11, "watch.saw", event="evt_1"))
     early = [ended("claims", 1, 9, "TimeoutError"), ended("claims", 2, 19)]
-    assert not list(check_liveness(evidence(*well, *early, calm_ns=calm_ns)))
-    assert list(check_liveness(evidence(*well[1:], calm_ns=calm_ns))), "one workload never recovered"
-    assert list(check_liveness(evidence(*well[1:], ended("claims", 11, 12, "TimeoutError"), calm_ns=calm_ns)))
-    assert list(check_liveness(evidence(*well, ended("pool", 11, 31), calm_ns=calm_ns))), "a lost wake-up"
+    assert not list(check_liveness(evidence(*well, *early, healed_ns=healed_ns)))
+    assert list(check_liveness(evidence(*well[1:], healed_ns=healed_ns))), "one workload never recovered"
+    assert list(check_liveness(evidence(*well[1:], ended("claims", 11, 12, "TimeoutError"), healed_ns=healed_ns)))
+    assert list(check_liveness(evidence(*well, ended("pool", 11, 31), healed_ns=healed_ns))), "a lost wake-up"
 
 
 def test_an_answer_that_no_fault_explains_is_seen() -> None:

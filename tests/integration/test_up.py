@@ -196,7 +196,7 @@ def test_a_recovered_cluster_is_taken_up(tmp_path: Path) -> None:
         cluster_id = recovered.out.split()[3]
         with up(tmp_path, port) as killed:  # before anybody has joined; n2 alone counts
             eventually(
-                lambda: f"n2 was recovered: the cluster ID is now {cluster_id}" in killed.program.output(),
+                lambda: f"the cluster was recovered: its ID is now {cluster_id}" in killed.program.output(),
                 within_seconds=20,
                 what=killed.program.log_tail,
             )

@@ -157,7 +157,11 @@ async def await_genesis(
     listener = await listen_for_peers(
         server.accept, config.peer_listen or config.peers[config.id], certificates, config.allow_plaintext_peers
     )
-    log.info("%s has no WAL yet (incarnation %d); waiting for `runstate bootstrap`", config.id, directory.incarnation)
+    log.info(
+        "%s has no WAL yet (incarnation %d); waiting to join a cluster, or for `runstate bootstrap`",
+        config.id,
+        directory.incarnation,
+    )
     tasks = [
         asyncio.create_task(_discover_cluster(config, directory, server, certificates)),
         asyncio.create_task(server.written.wait(), name="genesis"),

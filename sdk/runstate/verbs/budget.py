@@ -131,9 +131,9 @@ class BudgetVerbs(Verbs):
 
         Raises:
             ConfigError: An argument is invalid, or `fn` is a generator function. Also raised by a call if `cost` fails.
-            BudgetExceededError: On a call, the budget does not cover `reserve`. The function does not run.
-            ConflictError: On a call, the budget exists with different settings.
-            NotFoundError: On a call, the budget does not exist and `limit` was omitted.
+            BudgetExceededError: At call time, the budget does not cover `reserve`. The function does not run.
+            ConflictError: At call time, the budget exists with different settings.
+            NotFoundError: At call time, the budget does not exist and `limit` was omitted.
 
         Example:
             @runstate.budget("llm", reserve=0.40, cost=lambda response: response.usd, limit=50)

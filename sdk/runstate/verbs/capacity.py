@@ -251,9 +251,9 @@ class CapacityVerbs(Verbs):
 
         Raises:
             ConfigError: An argument is invalid, or only one of `max` and `per` is given.
-            TimeoutError: On a call, the units were not granted within `timeout`. The function does not run.
-            ConflictError: On a call, the quota exists with a different `max` or `per`.
-            NotFoundError: On a call, the quota does not exist and was not declared.
+            TimeoutError: At call time, the units were not granted within `timeout`. The function does not run.
+            ConflictError: At call time, the quota exists with a different `max` or `per`.
+            NotFoundError: At call time, the quota does not exist and was not declared.
 
         Example:
             @runstate.limit("search", max=60, per="minute")
@@ -334,11 +334,11 @@ class CapacityVerbs(Verbs):
 
         Raises:
             ConfigError: An argument is invalid, or `fn` is a generator function.
-            TimeoutError: On a call, the slots did not become available within `timeout`.
+            TimeoutError: At call time, the slots did not become available within `timeout`.
             LeaseLostError: The lease was lost during a call. Async code is cancelled. Synchronous code must check
                 `context().signal`.
-            ConflictError: On a call, the pool exists with a different `max`.
-            NotFoundError: On a call, the pool does not exist and `max` was omitted.
+            ConflictError: At call time, the pool exists with a different `max`.
+            NotFoundError: At call time, the pool does not exist and `max` was omitted.
 
         Example:
             @runstate.slots("browser", max=5)

@@ -119,7 +119,8 @@ async def test_requests_have_the_bounds_that_are_checked(api: Api) -> None:
     assert {wait["description"] for wait in waits} == {f"How long to wait, in milliseconds. Capped at {WAIT_MS_MAX:,}."}
     watched = {parameter["name"]: parameter["schema"] for parameter in operations(found)["events.watch"]["parameters"]}
     seconds = WAIT_MS_MAX // 1000
-    assert watched["waitSeconds"]["description"] == f"for how long to wait; above {seconds} it is {seconds}"
+    description = watched["waitSeconds"]["description"]
+    assert description == f"how long to wait for an event; values above {seconds} are treated as {seconds}"
 
 
 @served

@@ -85,7 +85,7 @@ def _format_summary(summary: "BackupSummary") -> str:
     head = summary.head
     lines = [
         f"cluster {head.cluster_id} at {head.taken_at}, up to entry {head.index} of term {head.term}",
-        f"{head.records:,} records in {summary.bytes:,} bytes, {len(summary.spaces)} spaces",
+        f"{head.records:,} records in {summary.bytes:,} bytes, {len(summary.spaces)} space(s)",
     ]
     if summary.spaces:
         rows = [(id_, space.name, space.records) for id_, space in summary.spaces.items()]

@@ -173,8 +173,8 @@ def _adopt_recovery(local: LocalCluster) -> bool:
             f"data of {', '.join(others)} still belongs to cluster {was}: move {folders} aside, because nodes must "
             "join the new cluster with an empty data directory"
         )
-    name, cluster_id = recovered.popitem()
-    _report(f"{name} was recovered: the cluster ID is now {cluster_id}")
+    _, cluster_id = recovered.popitem()
+    _report(f"the cluster was recovered: its ID is now {cluster_id}")
     local.state.cluster_id = cluster_id
     local.save()
     return True

@@ -59,10 +59,10 @@ def _run(arguments: argparse.Namespace) -> int:
 
 def _format_dry_run(replica: "ReplicaSummary") -> str:
     lines = [
-        f"{replica.node_id} has cluster {replica.cluster_id} up to entry {replica.last_index} of term "
-        f"{replica.last_term}.",
+        f"The last log entry of {replica.node_id} is {replica.last_index}, in term {replica.last_term} of cluster "
+        f"{replica.cluster_id}.",
         f"Recovery creates a new cluster from this data, with {replica.node_id} as the only voter.",
-        f"Writes that {_join_with_and(replica.others)} acknowledged after that entry will be permanently lost.",
+        f"Acknowledged writes that reached only {_join_with_and(replica.others)} will be permanently lost.",
     ]
     if replica.condemned is not None:
         lines.append(

@@ -123,7 +123,7 @@ def explain_queue(space: SpaceReader, queue_id: str) -> tuple[Row, list[str]]:
     if queue["delayed"]:
         lines.append(f"Delayed messages: {queue['delayed']}")
     if queue["dead"]:
-        lines.append(f"Dead letters: {queue['dead']}; they are kept until you requeue or discard them")
+        lines.append(f"Dead letters: {queue['dead']}; requeue or discard them before their retention ends")
     return queue, [sanitize(line) for line in lines]
 
 

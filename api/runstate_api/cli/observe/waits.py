@@ -83,7 +83,7 @@ def _cells(row: Row, now: datetime) -> tuple[object, ...]:
 def format_resource(row: Row) -> str:
     """Format the name of the resource that a waiter needs, with the number of units if it has one."""
     name = str(row.get("permit") or row.get("allowance") or row.get("key"))
-    return name if "units" not in row else f"{name}, {row['units']} of {row['of']}" if "of" in row else name
+    return name if "units" not in row else f"{name}, needs {row['units']} of {row['of']}" if "of" in row else name
 
 
 def format_holders(row: Row, now: datetime) -> str:

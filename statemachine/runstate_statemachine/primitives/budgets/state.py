@@ -75,6 +75,7 @@ class Budget(Record, frozen=True):
 
 
 def create(context: Context, name: str, currency: str, scale: int, terms: Terms) -> Budget:
+    """Store a new budget and emit `budget.created`."""
     created = Budget(context.new_id("bdg"), context.space, name, currency, scale, terms, context.wall_now_ms)
     _put(context, created)
     context.emit("budget.created", ("budget", created.id), name=name, currency=currency, scale=scale, **facts(terms))

@@ -21,7 +21,7 @@ def test_who_waits_for_what_and_who_has_it(space: Space) -> None:
     space.do("POST", "/once/acquire", {"scopeId": run, "key": "k", "holder": "eve", "holderSession": "s"})
 
     lines = space.run("waits").out.splitlines()[1:]
-    assert lines[0].startswith("pool gpu, 1 of 2")
+    assert lines[0].startswith("pool gpu, needs 1 of 2")
     assert [(line.split()[5:7], line.split()[-1]) for line in lines[:2]] == [
         (["1", "bob"], first),
         (["2", "cleo"], second),
