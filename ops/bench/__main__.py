@@ -26,8 +26,8 @@ from ops.bench.cluster import BUILD
 from ops.bench.figures import Figure, Given, Run, report
 from ops.bench.peers.programs import PEERS, missing
 
-# In the order of the table, with the seconds after which one is ended. All together take some ten minutes, and never
-# more than MOST_SECONDS: what has no time any more is named.
+# Each part's timeout in seconds, in table order. A full run takes about ten minutes and at most MOST_SECONDS. Parts for
+# which no time is left are reported as such.
 PARTS = {
     "claims": 400.0,
     "tasks": 300.0,
@@ -53,7 +53,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     )
     parser.add_argument("--seconds", type=float, default=5.0, help="duration of each of a result's three windows")
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write the results to this file")
-    parser.add_argument("--part", choices=PARTS, help=argparse.SUPPRESS)  # this process is the one of that part
+    parser.add_argument("--part", choices=PARTS, help=argparse.SUPPRESS)  # run one part in this process
     given = parser.parse_args(arguments)
     for name in set(given.parts) - set(PARTS) | set(given.peers) - set(PEERS):
         parser.error(f"there is no {name!r}")
@@ -75,7 +75,7 @@ def _run(parts: Sequence[str], peers: Sequence[str], seconds: float) -> Run:
     figures: list[Figure] = []
     troubles = {peer: why for peer in peers if (why := missing(peer))}
     about, began = machine.describe(BUILD), time.monotonic()
-    longer = max(seconds / 5.0, 1.0)  # windows were asked for that take longer
+    longer = max(seconds / 5.0, 1.0)  # longer windows need longer timeouts
     for part in parts:
         passed = time.monotonic() - began
         print(f"{part} (after {passed:.0f} s)", file=sys.stderr)
@@ -88,13 +88,13 @@ def _run(parts: Sequence[str], peers: Sequence[str], seconds: float) -> Run:
 
 
 def _measured(part: str, peers: Sequence[str], seconds: float, within: float) -> list[Figure]:
-    """By a process of its own, which ends with all that it started. Raises SubprocessError."""
+    """Run a part in a subprocess, and stop its children afterwards. Raises SubprocessError."""
     if within <= 0:
         raise subprocess.SubprocessError("there was no time left")
     with tempfile.TemporaryDirectory(prefix="bench-", dir=BUILD) as folder:
         file = Path(folder) / "figures.json"
         command = [sys.executable, "-m", "ops.bench", "--part", part, "--json", str(file), "--seconds", str(seconds)]
-        # A session of its own: Ctrl-C would reach it too, and a second time from here while it tidies up.
+        # Use a new session. Otherwise the part would get SIGINT from the terminal, and again from us during cleanup.
         process = subprocess.Popen([*command, "--peers", ",".join(peers)], start_new_session=True)
         try:
             status = process.wait(within)
@@ -110,7 +110,7 @@ def _measured(part: str, peers: Sequence[str], seconds: float, within: float) ->
 
 
 def _end(process: "subprocess.Popen[bytes]") -> None:
-    """As Ctrl-C does, so that it tidies up; with all that it started if it does not."""
+    """Send SIGINT so that the part cleans up. If it does not exit, kill its process group."""
     process.send_signal(signal.SIGINT)
     try:
         process.wait(_ENDING_SECONDS)

@@ -29,15 +29,20 @@ CALLS = 16
 HELD = 1000
 ROUNDS = 5
 HELD_SECONDS = 20.0
-MOST_SECONDS = 900.0  # a run that takes longer hangs
-LEASE_SECONDS = 30  # the client's own default
+MOST_SECONDS = 900.0  # a longer run is considered hung
+LEASE_SECONDS = 30  # the SDK's default
 _ACQUIRED_AT_ONCE = 32
 
 
 @dataclass(frozen=True)
 class Calls:
-    """Microseconds of processor time a call; the median round of each. ours_us: of a read. change_us: of a change.
-    ratio: of our read to httpx's, of each round."""
+    """CPU time per call in microseconds, from the median round.
+
+    Attributes:
+        ours_us: The cost of an SDK read.
+        change_us: The cost of an SDK write.
+        ratio: The SDK's read cost divided by httpx's in the same round.
+    """
 
     in_flight: int
     ours_us: float
@@ -49,7 +54,12 @@ class Calls:
 
 @dataclass(frozen=True)
 class Costs:
-    """calls: None when none were measured. held_share: of one core, while so many leases are held; None likewise."""
+    """The results. A measurement that was skipped is None.
+
+    Attributes:
+        calls: The cost per call.
+        held_share: The fraction of a core used while holding the leases.
+    """
 
     calls: Calls | None
     held: int
@@ -57,7 +67,7 @@ class Costs:
 
 
 async def calls(cluster: BenchCluster, client: AsyncRunstate, in_flight: int, rounds: int, seconds: float) -> Calls:
-    """A linearizable read of a run, and claims that are taken and released."""
+    """Measure linearizable reads of a run, and acquiring and releasing claims."""
     run, node = await client.scopes.create(), cluster.leader()
     path = f"{cluster.space_path}/scopes/{run.id}"
     headers = {"Authorization": f"Bearer {cluster.api_key}"}
@@ -108,7 +118,7 @@ def _us_a_call(row: Row) -> float:
 
 
 async def held_share(client: AsyncRunstate, count: int, seconds: float) -> float:
-    """Of one core. Raises RuntimeError when a lease is lost."""
+    """Return the fraction of a core used to hold leases. Raises RuntimeError if a lease is lost."""
     run, some = await client.scopes.create(), asyncio.Semaphore(_ACQUIRED_AT_ONCE)
 
     async def hold(number: int) -> ClaimLease:
@@ -126,7 +136,7 @@ async def held_share(client: AsyncRunstate, count: int, seconds: float) -> float
 
 
 def run(in_flight: int, rounds: int, seconds: float, held: int, held_seconds: float) -> Costs:
-    """On a cluster of its own. in_flight, held: 0 leaves that out."""
+    """Run the benchmark on a new cluster. Pass 0 for `in_flight` or `held` to skip that measurement."""
 
     async def main(cluster: BenchCluster) -> Costs:
         space_id = cluster.space_path.rpartition("/")[2]
@@ -139,11 +149,11 @@ def run(in_flight: int, rounds: int, seconds: float, held: int, held_seconds: fl
             return Costs(called, held, await held_share(client, held, held_seconds) if held else None)
 
     with local_cluster(NODES) as cluster:
-        return asyncio.run(main(cluster))  # on the loop that most users have
+        return asyncio.run(main(cluster))  # asyncio's default loop, as most users have
 
 
 def report(costs: Costs) -> str:
-    """All of it as text."""
+    """Format the results as text."""
     lines = []
     if costs.calls is not None:
         figures = costs.calls

@@ -22,7 +22,7 @@ from runstate_api.cli.local.directory import free_block
 
 READY_SECONDS = 60.0
 _LOOK_AGAIN_SECONDS = 0.02
-# For data that is measured with: on the disk that the checkout is on.
+# Benchmark data is stored on the same disk as the checkout.
 BUILD = Path(__file__).resolve().parents[2] / "build"
 BUILD.mkdir(exist_ok=True)
 
@@ -35,7 +35,7 @@ class Node:
 
 
 class BenchCluster:
-    """A running `runstate up`: its nodes, their processes, a key, the operator's key and a space."""
+    """A running `runstate up`, with its nodes, an API key, the operator key and a space."""
 
     def __init__(self, process: "subprocess.Popen[bytes]", data: Path, port: int, nodes: int) -> None:
         self._process = process
@@ -50,22 +50,22 @@ class BenchCluster:
         self.space_path = f"/v1/spaces/{environment[SPACE_ID]}"
 
     def pids(self) -> list[int]:
-        """Process ids of the nodes."""
+        """The process IDs of the nodes."""
         return [child.pid for child in psutil.Process(self._process.pid).children()]
 
     def leader(self) -> Node:
-        """Waits for one."""
+        """Wait for a leader and return it."""
         found: list[Node] = self._wait(lambda: [node for node in self.nodes if self._leads(node)], "a node leads")
         return found[0]
 
     def leader_pid(self) -> int:
-        """The process id of the leader; waits for one."""
+        """Wait for a leader and return its process ID."""
         pid = int(self._ready(self.leader())["leaderPid"])
         assert pid in self.pids()
         return pid
 
     def kill_leader(self) -> float:
-        """SIGKILL to the leader's process. Returns when, by time.perf_counter."""
+        """Send SIGKILL to the leader and return the `time.perf_counter` value at that moment."""
         os.kill(self.leader_pid(), signal.SIGKILL)
         return time.perf_counter()
 
@@ -122,6 +122,6 @@ def local_cluster(nodes: int) -> Iterator[BenchCluster]:
             try:
                 process.wait(30)
             except subprocess.TimeoutExpired:
-                # The nodes die with it.
+                # The nodes exit with their supervisor.
                 process.kill()
                 process.wait()

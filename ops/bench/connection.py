@@ -16,7 +16,7 @@ class Answer:
 
 
 class Connection(asyncio.Protocol):
-    """Made by `connect`. Not for two requests at once."""
+    """A connection created by `connect`. It carries one request at a time."""
 
     def __init__(self, headers: str) -> None:
         self._headers = headers
@@ -26,7 +26,7 @@ class Connection(asyncio.Protocol):
 
     @classmethod
     async def connect(cls, host: str, port: int, api_key: str = "") -> "Connection":
-        """Raises OSError when nobody listens there."""
+        """Open a connection. Raises OSError if the server is not listening."""
         headers = f"Host: {host}:{port}\r\nContent-Type: application/json\r\n"
         if api_key:
             headers += f"Authorization: Bearer {api_key}\r\n"
@@ -35,7 +35,7 @@ class Connection(asyncio.Protocol):
         return connection
 
     async def request(self, method: str, path: str, body: bytes = b"", idempotency_key: str = "") -> Answer:
-        """Raises ConnectionError when the connection ends before the answer."""
+        """Send a request. Raises ConnectionError if the connection closes before the response."""
         assert self._answer is None
         assert self._transport is not None
         if self._transport.is_closing():
@@ -56,7 +56,7 @@ class Connection(asyncio.Protocol):
     # ------------------------------------------------------------------ asyncio.Protocol
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's is none of asyncio's classes
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's transport is not an asyncio subclass
 
     def data_received(self, data: bytes) -> None:
         self._received += data

@@ -23,12 +23,12 @@ from ops.bench.works import UnexpectedAnswer, expect, json_bytes
 
 FEW = 100
 QUEUED = 1_000_000
-MOST_SECONDS = 3600.0  # a run that takes longer hangs
-_BATCH = 250  # tasks that are submitted by one request
+MOST_SECONDS = 3600.0  # a longer run is considered hung
+_BATCH = 250  # tasks submitted per request
 _CONNECTIONS = 4
-# Of the space: a queue may be asked for that is deeper than a space takes by default.
+# Raise the space's limit, because the requested depth may exceed the default.
 _RECORDS_MAX, _BYTES_MAX = 50_000_000, 1 << 40
-_QUIET_CORES = 0.3  # of all nodes: with less no image is being written
+_QUIET_CORES = 0.3  # total for all nodes; below this, no snapshot is being written
 _LOOK_AGAIN_S = 1.0
 _QUIET_MOST_S = 180.0
 
@@ -36,7 +36,7 @@ _QUIET_MOST_S = 180.0
 async def measure_depth(
     deep: BenchCluster, flat: BenchCluster, workers: Sequence[int], queued: int, rounds: int, seconds: float
 ) -> list[Figure]:
-    """Tasks a second and the median time of one, of the deep queue beside the other. Raises UnexpectedAnswer."""
+    """Compare the throughput and median latency of both queues. Raises UnexpectedAnswer."""
     async with asyncio.timeout(MOST_SECONDS):
         sides = []
         for cluster, number in ((deep, queued), (flat, FEW)):
@@ -51,9 +51,9 @@ async def measure_depth(
 
 
 async def fill(cluster: BenchCluster, queue: Queue, number: int) -> None:
-    """Submit so many tasks, and wait until the nodes are at rest.
+    """Submit tasks, then wait until the nodes are idle.
 
-    Raises UnexpectedAnswer, and TimeoutError when the nodes do not come to rest.
+    Raises UnexpectedAnswer, or TimeoutError if the nodes stay busy.
     """
     leader = await asyncio.to_thread(cluster.leader)
     await _raise_bounds(cluster)
@@ -101,7 +101,7 @@ async def _at_rest(cluster: BenchCluster) -> None:
 
 
 def run(queued: int = QUEUED, workers: Sequence[int] = WORKERS, rounds: int = 3, seconds: float = 1.0) -> list[Figure]:
-    """On two clusters of its own."""
+    """Run the benchmark on two new clusters."""
     with (
         local_cluster(NODES) as deep,
         local_cluster(NODES) as flat,

@@ -22,17 +22,17 @@ from runstate_statemachine.schema.log_entry import OPERATOR, decode_entry, encod
 
 DIME = 10  # minor units
 COUNT = 1_000_000
-_AT_ONCE = 250  # operations in an entry
+_AT_ONCE = 250  # operations per log entry
 _WALL_MS = 1_767_225_600_000
 
 
 class Wrong(Exception):
-    """The sums are not what they must be."""
+    """The totals are incorrect."""
 
 
 @dataclass(frozen=True)
 class Dimes:
-    """count: how many amounts. operations: that it took. seconds: of applying them."""
+    """The number of charges, the operations that they needed, and the time taken to apply them."""
 
     count: int
     operations: int
@@ -40,7 +40,7 @@ class Dimes:
 
 
 class Bank:
-    """One machine with a space, a run and a budget of just so many dimes."""
+    """A state machine with a space, a run and a budget that exactly covers the charges."""
 
     def __init__(self, count: int) -> None:
         self.machine = Machine()
@@ -60,24 +60,24 @@ class Bank:
         self._budget = {"budgetId": made["id"]}
 
     def reserve(self, count: int) -> list[str]:
-        """Reserve a dime so often. Returns the ids of the reservations."""
+        """Make reservations of one dime each and return their IDs."""
         wanted = {**self._budget, "scopeId": self._run, "holder": "bench", "amountMinor": str(DIME)}
         return [made["reservationId"] for made in self._apply("budgets.reserve", [wanted] * count)]
 
     def settle(self, reservations: Iterable[str], amount: int, key: str) -> int:
-        """Charge so much of each. Returns what was charged of all."""
+        """Charge an amount to each reservation and return the total charged."""
         wanted = [
             {**self._budget, "reservationId": one, "amountMinor": str(amount), "workKey": key} for one in reservations
         ]
         return sum(int(settled["chargedMinor"]) for settled in self._apply("budgets.settle", wanted))
 
     def void(self, reservations: Iterable[str]) -> int:
-        """Give back what each holds. Returns what all of them held."""
+        """Void the reservations and return the total released."""
         wanted = [{**self._budget, "reservationId": one, "workKey": "v"} for one in reservations]
         return sum(int(voided["releasedMinor"]) for voided in self._apply("budgets.void", wanted))
 
     def require(self, spent: int, reserved: int, limit: int) -> None:
-        """What is spent, reserved and left, to the cent; and one dime more than is left is refused. Raises Wrong."""
+        """Check the spent, reserved and available amounts, and that overspending is rejected. Raises Wrong."""
         request = OneBudget(budget_id=self._budget["budgetId"])
         view = self.machine.query("budgets.get", request, self._space, self._key)
         sums = tuple(int(sum_) for sum_ in (view.spent_minor, view.reserved_minor, view.available_minor))
@@ -98,7 +98,7 @@ class Bank:
         raise Wrong("more was reserved than there is")
 
     def _apply(self, name: str, arguments: Sequence[dict[str, Any]], actor: bytes | None = None) -> list[Any]:
-        """One operation for each of the arguments; their answers. Raises Wrong when one is refused."""
+        """Apply one operation per argument and return the responses. Raises Wrong if one fails."""
         answers = []
         space, actor = ("", actor) if actor is not None else (self._space, self._key)
         for start in range(0, len(arguments), _AT_ONCE):
@@ -121,8 +121,9 @@ class Bank:
 
 
 def run(count: int = COUNT, look: Callable[[Machine], None] = lambda _: None) -> Dimes:
-    """Reserve and settle so many dimes. look: is shown the machine when all are reserved, and at the end. Raises Wrong
-    when they do not add up.
+    """Reserve and settle `count` dimes. Raises Wrong if the totals are incorrect.
+
+    `look` is called with the state machine once all are reserved, and again at the end.
     """
     bank, limit = Bank(count), count * DIME
     held = bank.reserve(count)
@@ -148,7 +149,7 @@ def run(count: int = COUNT, look: Callable[[Machine], None] = lambda _: None) ->
 
 
 def line(dimes: Dimes) -> str:
-    """The outcome as text."""
+    """Format the result as one line."""
     return (
         f"{dimes.count} times 0.10 reserved and settled: {dimes.count * DIME // 100}.{dimes.count * DIME % 100:02d} to "
         f"the cent, {dimes.operations} operations in {dimes.seconds:.1f} s at one replica "
@@ -157,7 +158,7 @@ def line(dimes: Dimes) -> str:
 
 
 def _text(digest: bytes) -> str:
-    """Bytes as JSON has them."""
+    """Encode bytes as the JSON API does."""
     return b64encode(digest).decode()
 
 

@@ -11,9 +11,9 @@ FAILOVER_SECONDS = 30.0
 
 
 async def failover_seconds(cluster: BenchCluster, scope_id: str) -> float:
-    """Kill the leader once and wait for the first acknowledged write that began after that. Returns the time between.
+    """Kill the leader and return the seconds until a write started after the kill is acknowledged.
 
-    The cluster is whole again afterwards. Raises TimeoutError when there is no such write in time.
+    All nodes are running again on return. Raises TimeoutError if no write succeeds in time.
     """
     await asyncio.to_thread(cluster.wait_all_ready)
     leader = await asyncio.to_thread(cluster.leader)

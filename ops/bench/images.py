@@ -35,7 +35,7 @@ from runstate_statemachine.schema.log_entry import decode_entry, genesis_entry
 from runstate_statemachine.store.snapshot import FrozenState
 
 NODES = ("n1", "n2", "n3")
-FIRST_INDEX = 10  # of the log of those that have the image; an empty node needs more than that
+FIRST_INDEX = 10  # first log index after compaction; an empty node needs earlier entries
 FAR_MS = 1 << 50
 _WALL_MS = 1_700_000_000_000
 READY_SECONDS = 300.0
@@ -43,7 +43,7 @@ _BUILD = Path(__file__).resolve().parents[2] / "build"
 
 
 def record(number: int, token: str = "0" * 32) -> Message:
-    """A finished task with 100 characters of result."""
+    """Build a finished task with a 100-character result."""
     key, scope = id_of(number + 1), f"scp_{number % 1000:020x}"
     return Message(
         id=key,
@@ -69,19 +69,19 @@ def record(number: int, token: str = "0" * 32) -> Message:
 
 
 def fill(machine: Machine, numbers: Sequence[int], token: str = "0" * 32) -> None:
-    """Put records of these numbers into the machine, past its operations."""
+    """Insert the numbered records directly into the state machine, bypassing operations."""
     rows = machine.store.rows(MESSAGES)
     for number in numbers:
         rows.put(record(number, token))
     machine.store.commit()
 
 
-# ---------------------------------------------------------------------- written behind
+# ---------------------------------------------------------------------- background writes
 
 
 @dataclass(frozen=True)
 class Write:
-    """One image: seconds until it was durable, for the freeze, and the longest that the loop waited meanwhile."""
+    """Timings of one snapshot: the time until it is durable, the freeze, and the longest event loop delay."""
 
     took_s: float
     freeze_s: float
@@ -89,7 +89,7 @@ class Write:
 
 
 async def writes(records: int, dirty: int, rounds: int) -> list[Write]:
-    """Write `dirty` changed records of `records` into an image, so often, with a loop that does nothing else."""
+    """Repeatedly snapshot `dirty` changed records out of `records`, on an otherwise idle event loop."""
 
     def end(reason: str, error: BaseException | None = None) -> None:
         raise RuntimeError(reason) from error
@@ -118,11 +118,11 @@ async def writes(records: int, dirty: int, rounds: int) -> list[Write]:
     return found
 
 
-# ---------------------------------------------------------------------- nodes that start
+# ---------------------------------------------------------------------- node startup
 
 
 class Prepared:
-    """A cluster whose n1 and n2 have an image of so many records and nothing of the log before; n3 has nothing."""
+    """A cluster in which n1 and n2 have a snapshot and a compacted log, and n3 is empty."""
 
     def __init__(self, folder: Path, records: int) -> None:
         port = free_block(7_300, 2 * len(NODES))
@@ -174,7 +174,7 @@ class Prepared:
             )
 
     def wait_ready(self, name: str) -> float:
-        """Returns when, by time.perf_counter."""
+        """Wait until the node is ready and return the `time.perf_counter` value at that moment."""
         ends_at = time.monotonic() + READY_SECONDS
         while not self._ready(name):
             if time.monotonic() > ends_at:
@@ -195,7 +195,7 @@ class Prepared:
 
 @contextmanager
 def prepared(records: int) -> Iterator[Prepared]:
-    """Made below `build/`, and removed at the end."""
+    """Create the cluster's directories below `build/`, and remove them on exit."""
     _BUILD.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="bench-", dir=_BUILD) as folder:
         yield Prepared(Path(folder), records)
@@ -203,7 +203,7 @@ def prepared(records: int) -> Iterator[Prepared]:
 
 @dataclass(frozen=True)
 class Starts:
-    """Seconds from the start of a process until it is ready. restarted: with an image. empty: gets one."""
+    """Seconds until ready, for a node that restarts from a snapshot and for an empty node that receives one."""
 
     records: int
     restarted_s: float
@@ -211,7 +211,7 @@ class Starts:
 
 
 def starts(records: int) -> Starts:
-    """Restart one of three nodes that has an image, while the two others run, then start an empty one."""
+    """Restart a node from its snapshot while the other two run, then start an empty node."""
     with prepared(records) as cluster:
         processes = {name: cluster.start(name) for name in ("n1", "n2")}
         try:

@@ -26,21 +26,21 @@ from ops.bench.works import UnexpectedAnswer
 NODES = 3
 LEASE_S = 10
 RENEWED_EVERY_S = LEASE_S / 3
-CONNECTIONS = 48  # that renew
+CONNECTIONS = 48  # for renewals
 TAKERS = 4
-BEGINNING_S = 600  # the first lease of those that are to live
-BATCH = 250  # claims that are taken by one request
-FRESH_S = 2.0  # the load is on for so long before the others are taken
+BEGINNING_S = 600  # initial lease of the live claims
+BATCH = 250  # claims acquired per request
+FRESH_S = 2.0  # warm-up before the expiring claims are acquired
 LAPSING = 20_000
 LIVE = 10_000
 _PAGE = 1_000
-_QUIET_S = 0.5  # on both sides of what is measured before
+_QUIET_S = 0.5  # margin on both sides of the baseline window
 _PATIENCE_S = 120.0
 
 
 @dataclass(frozen=True)
 class Renewals:
-    """How long renewals took, in milliseconds."""
+    """Renewal latencies in milliseconds."""
 
     number: int
     p50_ms: float
@@ -61,8 +61,13 @@ class Renewals:
 
 @dataclass(frozen=True)
 class Lapses:
-    """before, meanwhile: the renewals of the live ones. taken_s: within which the others were taken. gone_s: from the
-    last answer to that, LEASE_S later, until all of those were written down as lapsed.
+    """The results.
+
+    Attributes:
+        before: Renewal latency before the expiries.
+        meanwhile: Renewal latency during the expiries.
+        taken_s: The time taken to acquire the expiring claims.
+        gone_s: The time from LEASE_S after the last acquisition until all expiries were recorded.
     """
 
     lapsing: int
@@ -74,7 +79,7 @@ class Lapses:
 
 
 class Claims:
-    """The claims of one run, by way of the leader."""
+    """The claims of one run, accessed through the leader."""
 
     def __init__(self, cluster: BenchCluster, connections: Sequence[Connection], scope_id: str) -> None:
         self._space = cluster.space_path
@@ -82,7 +87,7 @@ class Claims:
         self._scope = scope_id
 
     async def take(self, keys: Sequence[str], lease_s: int) -> dict[str, str]:
-        """Take them, many by a request. Returns key to token."""
+        """Acquire claims in batches and return their tokens by key."""
         tokens: dict[str, str] = {}
 
         async def one(connection: Connection, batch: Sequence[str]) -> None:
@@ -109,7 +114,7 @@ class Claims:
         return {"key": key, "scopeId": self._scope, "holder": "b", "holderSession": "b", "leaseSeconds": lease_s}
 
     async def renew(self, connection: Connection, key: str, token: str) -> None:
-        """Raises UnexpectedAnswer when it was lost."""
+        """Renew a claim. Raises UnexpectedAnswer if the lease was lost."""
         body = _json(token=token, leaseSeconds=LEASE_S)
         answer = await connection.request("POST", f"{self._space}/claims/{key}/renew", body)
         if b"STALE_CLAIM" in answer.body:
@@ -117,7 +122,7 @@ class Claims:
         _expect(answer)
 
     async def lapsed(self, connection: Connection, number: int) -> None:
-        """Wait until so many of them are written down as lapsed from here on."""
+        """Wait until the given number of further expiries has been recorded."""
         cursor, seen = "", 0
         while seen < number:
             path = f"{self._space}/watch?types=claim.lapsed&limit={_PAGE}{cursor}"
@@ -126,7 +131,7 @@ class Claims:
             cursor = f"&cursor={page['nextCursor']}"
 
     async def held(self, connection: Connection) -> int:
-        """How many are held by now, as they are listed."""
+        """Count the claims that are listed as held."""
         number, cursor = 0, ""
         while True:
             path = f"{self._space}/claims?scopeId={self._scope}&limit={_PAGE}{cursor}"
@@ -138,17 +143,17 @@ class Claims:
 
 
 class Renewing:
-    """Renews each claim every RENEWED_EVERY_S, evenly spread; as many at once as there are connections."""
+    """Renews each claim every RENEWED_EVERY_S, evenly spread, with one request in flight per connection."""
 
     def __init__(self, claims: Claims, connections: Sequence[Connection], tokens: dict[str, str]) -> None:
         self._claims = claims
         self._connections = connections
         self._tokens = list(tokens.items())
         self._going = True
-        self.took: list[tuple[float, float]] = []  # (when it was to begin, how long until it was answered)
+        self.took: list[tuple[float, float]] = []  # (scheduled start, latency)
 
     async def run(self) -> None:
-        """Until `stop`. A renewal that begins late because the one before took long counts from when it was due."""
+        """Renew until `stop`. Latency counts from the scheduled start, to avoid coordinated omission."""
         async with asyncio.TaskGroup() as group:
             for place, connection in enumerate(self._connections):
                 group.create_task(self._loop(connection, self._tokens[place :: len(self._connections)], place))
@@ -170,7 +175,7 @@ class Renewing:
 
 
 async def measure(cluster: BenchCluster, lapsing: int, live: int) -> Lapses:
-    """Raises UnexpectedAnswer when one that was renewed is lost, TimeoutError when the others do not lapse."""
+    """Measure once. Raises UnexpectedAnswer if a live claim is lost, or TimeoutError if the rest do not expire."""
     leader = await asyncio.to_thread(cluster.leader)
     opened = [await Connection.connect(leader.host, leader.port, cluster.api_key) for _ in range(CONNECTIONS + TAKERS)]
     renewing_on, others = opened[:CONNECTIONS], opened[CONNECTIONS:]
@@ -209,7 +214,7 @@ def report(lapses: Lapses) -> str:
 
 
 def run(lapsing: int, live: int) -> Lapses:
-    """On a cluster of its own."""
+    """Run the benchmark on a new cluster."""
     with local_cluster(NODES) as cluster, asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         return runner.run(measure(cluster, lapsing, live))
 

@@ -13,7 +13,7 @@ _SYNCS = 200
 
 
 def describe(directory: Path) -> dict[str, object]:
-    """Date, machine, cores, and how long the disk below this directory takes to sync 4 KiB."""
+    """Return the date, machine, core count and the latency of a 4 KiB sync in this directory."""
     return {
         "date": datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ"),
         "processor": _processor(),

@@ -28,7 +28,7 @@ class Window:
 
 @dataclass(frozen=True)
 class Row:
-    """What one work gave at one number in flight; where: "leader" or "all nodes"."""
+    """The result of one workload at one concurrency. `where` is "leader" or "all nodes"."""
 
     work: str
     where: str
@@ -49,8 +49,8 @@ async def measure(
     window_seconds: float,
     windows: int = WINDOWS,
 ) -> Row:
-    """Run the operations at once for so many windows. Raises what an operation raises."""
-    finished: list[tuple[float, float]] = []  # (when it ended, how long it took)
+    """Run the operations concurrently for the given number of windows. Their exceptions propagate."""
+    finished: list[tuple[float, float]] = []  # (end time, latency)
     stop = False
 
     async def loop(operation: Operation) -> None:
@@ -90,9 +90,9 @@ async def measure(
 
 
 async def paced(operations: Sequence[Operation], each_second: float, seconds: float) -> list[float]:
-    """Run so many a second, evenly spread over the operations. Returns how long each took, sorted, in milliseconds.
+    """Run the operations at a fixed total rate, and return the sorted latencies in milliseconds.
 
-    One that began late because the one before took long counts from when it was due, as its caller would have felt.
+    Latency counts from the scheduled start, to avoid coordinated omission.
     """
     took: list[float] = []
     pause = len(operations) / each_second

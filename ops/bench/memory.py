@@ -21,18 +21,18 @@ from runstate_api.cli.core.table import table
 from runstate_statemachine.machine import Machine
 from runstate_statemachine.store.tables import Rows
 
-ALLOCATED = 16  # bytes: objects take a multiple of it
+ALLOCATED = 16  # allocation granularity in bytes
 
 
 class Sizes:
-    """Bytes of objects by who has them. What several have counts for the first that is asked."""
+    """Object sizes in bytes, by owner. A shared object counts for the first owner that is added."""
 
     def __init__(self) -> None:
         self.bytes: Counter[str] = Counter()
         self._seen: set[int] = set()
 
     def add(self, owner: str, things: Iterable[Any]) -> None:
-        """Count the things, and all that they hold, for the owner."""
+        """Add the objects and everything that they reference to the owner's total."""
         left = list(things)
         while left:
             one = left.pop()
@@ -42,7 +42,7 @@ class Sizes:
             self.bytes[owner] += -(-sys.getsizeof(one) // ALLOCATED) * ALLOCATED
             if isinstance(one, msgspec.Struct):
                 left.extend(getattr(one, field) for field in one.__struct_fields__)
-            elif isinstance(one, dict):  # of one whose keys are all text, the collector tells the values alone
+            elif isinstance(one, dict):  # the collector omits the keys of a dict if all are strings
                 left.extend(dict.keys(one))
                 left.extend(dict.values(one))
             else:
@@ -50,7 +50,7 @@ class Sizes:
 
 
 def structures(machine: Machine) -> Counter[str]:
-    """Bytes in every structure of its store: records first, then what is derived from them."""
+    """Return the bytes in each structure of the store: records first, then derived indexes."""
     sizes = Sizes()
     for rows in machine.store._rows.values():
         _add_table(sizes, rows)

@@ -29,7 +29,7 @@ NODES = 3
 WORKERS = (16, 64)
 INPUT = {"text": "x" * 100}
 RESULT = {"ok": True}
-MOST_SECONDS = 900.0  # a run that takes longer hangs
+MOST_SECONDS = 900.0  # a longer run is considered hung
 _LEASE_S = 60
 
 _workers = count()
@@ -37,18 +37,18 @@ _workers = count()
 
 @dataclass(frozen=True)
 class Queue:
-    """A mailbox, used in one run."""
+    """A queue and the run that uses it."""
 
     place: Place
     mailbox_id: str
 
     def task(self, key: str) -> dict[str, object]:
-        """The body that submits a task of that key."""
+        """Build the request body that submits a task with this key."""
         return {"scopeId": self.place.scope_id, "mailboxId": self.mailbox_id, "taskKey": key, "input": INPUT}
 
 
 class Steps:
-    """How long the steps of finished rounds took, in seconds: submit, admit, complete."""
+    """The latencies of the submit, admit and complete steps of finished rounds, in seconds."""
 
     def __init__(self) -> None:
         self.took: list[tuple[float, float, float]] = []
@@ -59,9 +59,9 @@ class Steps:
 
 
 def task_round(connection: Connection, queue: Queue, steps: Steps) -> Operation:
-    """Submit a task, admit the next one, whosever it is, and complete that: three writes.
+    """Submit a task, then admit and complete the next one, which any worker may have submitted: three writes.
 
-    Raises UnexpectedAnswer also when there is nothing to admit: whoever asks has put one there before.
+    Raises UnexpectedAnswer on an error or an empty queue, which cannot occur because each worker submits first.
     """
     me = f"w{next(_workers)}"
     numbers = count()
@@ -87,7 +87,7 @@ def task_round(connection: Connection, queue: Queue, steps: Steps) -> Operation:
 
 
 async def open_queue(cluster: BenchCluster) -> Queue:
-    """Make a queue in a run of its own."""
+    """Create a queue and a new run."""
     node = cluster.nodes[0]
     connection = await Connection.connect(node.host, node.port, cluster.api_key)
     space = cluster.space_path
@@ -98,7 +98,7 @@ async def open_queue(cluster: BenchCluster) -> Queue:
 
 
 def queue_side(name: str, cluster: BenchCluster, queue: Queue) -> Side:
-    """Workers at the leader, to be measured in turns with others."""
+    """Build the runstate side of a comparison, with all workers connected to the leader."""
     leader = cluster.leader()
 
     async def open_(_: int) -> Opened:
@@ -111,7 +111,7 @@ def queue_side(name: str, cluster: BenchCluster, queue: Queue) -> Side:
 async def queue_row(
     cluster: BenchCluster, queue: Queue, where: str, workers: int, seconds: float, steps: Steps | None = None
 ) -> Row:
-    """So many workers. where: "leader" or "all nodes"."""
+    """Measure one number of workers. `where` is "leader" or "all nodes"."""
     steps = Steps() if steps is None else steps
     nodes: Sequence[Node] = cluster.nodes
     if where == "leader":
@@ -128,12 +128,12 @@ async def queue_row(
             connection.close()
 
 
-# ---------------------------------------------------------------------- what a task costs
+# ---------------------------------------------------------------------- cost per task
 
 
 @dataclass(frozen=True)
 class QueueRow:
-    """A row, the median time of each step, and the processor time of a task at the leader and at each follower."""
+    """A result row, the median latency of each step, and the CPU time per task on each node."""
 
     row: Row
     submit_ms: float
@@ -144,7 +144,7 @@ class QueueRow:
 
 
 async def costed_row(cluster: BenchCluster, queue: Queue, where: str, workers: int, seconds: float) -> QueueRow:
-    """Raises RuntimeError when the leader changed meanwhile."""
+    """Measure a row with CPU times. Raises RuntimeError if the leader changes."""
     steps = Steps()
     leader = await asyncio.to_thread(cluster.leader_pid)
     before = {pid: _cpu_seconds(pid) for pid in cluster.pids()}
@@ -161,11 +161,11 @@ def _cpu_seconds(pid: int) -> float:
     return times.user + times.system
 
 
-# ---------------------------------------------------------------------- all of it
+# ---------------------------------------------------------------------- command line
 
 
 def run(workers: Sequence[int] = WORKERS, seconds: float = 1.0) -> list[QueueRow]:
-    """On a cluster of its own."""
+    """Run the benchmark on a new cluster."""
     with local_cluster(NODES) as cluster, asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         return runner.run(_rows(cluster, workers, seconds))
 
@@ -196,14 +196,14 @@ def _cells(found: QueueRow) -> tuple[str, ...]:
 
 
 def report(rows: Sequence[QueueRow]) -> str:
-    """All of it as text."""
+    """Format the results as text."""
     first = ("TASKS AT", "WORKERS", "TASKS/S", "P50 MS", "P99 MS")
     heads = (*first, "SUBMIT MS", "ADMIT MS", "COMPLETE MS", "LEADER US", "FOLLOWER US", "CLIENT CPU")
     return table(heads, [_cells(row) for row in rows])
 
 
 def workers_of(text: str) -> list[int]:
-    """Numbers as they stand in an argument."""
+    """Parse a comma-separated list of worker counts."""
     return [int(number) for number in text.split(",")]
 
 

@@ -14,16 +14,16 @@ from typing import Any
 from runstate_statemachine.machine import Machine, Outcome
 from runstate_statemachine.schema.log_entry import OPERATOR, decode_entry, encode_entry, encode_operation, genesis_entry
 
-AT_ONCE = 32  # operations in an entry, as they come under load
+AT_ONCE = 32  # operations per log entry, typical under load
 _WALL_MS = 1_767_225_600_000
-_PRINT = bytes(16)  # of a request, beside its idempotency key
+_PRINT = bytes(16)  # request fingerprint, stored with the idempotency key
 
 
 class Replica:
-    """A machine with a space and a key in it. seconds: of processor time that the last call of `apply` took."""
+    """A state machine with a space and an API key. `seconds` is the CPU time of the last `apply`."""
 
     def __init__(self, **settings: Any) -> None:
-        """settings: of the space."""
+        """Create the space with the given settings."""
         self.machine = Machine()
         self.machine.freeze()
         self.seconds = 0.0
@@ -37,15 +37,15 @@ class Replica:
         self._space = space["id"]
 
     def one(self, operation: str, **request: Any) -> Any:
-        """The answer to one operation."""
+        """Apply one operation and return its response."""
         return self.apply(operation, [request])[0]
 
     def apply(
         self, name: str, requests: Sequence[dict[str, Any]], actor: bytes | None = None, *, keyed: bool = True
     ) -> list[Any]:
-        """One operation for each request; their answers. keyed: each with an idempotency key, as clients send them.
+        """Apply one operation per request and return the responses. Raises RuntimeError if one fails.
 
-        Raises RuntimeError when one is refused.
+        If `keyed` is set, each operation has an idempotency key, as the SDK's do.
         """
         answers = []
         self.seconds = 0.0
@@ -61,7 +61,7 @@ class Replica:
         return answers
 
     def pass_time(self, ms: int) -> None:
-        """Let both clocks go on, and all that is due be done."""
+        """Advance both clocks and run all scheduled actions that become due."""
         self._lease_ms += ms
         while (due_ms := self.machine.due_lease_ms) is not None and due_ms <= self._lease_ms:
             self._entry([])

@@ -25,13 +25,13 @@ from ops.bench.works import Operation, expect, json_bytes, once_pair, put_run
 from runstate_api.cli.core.table import table
 
 IN_FLIGHT = 16
-SETTLE_SECONDS = 2.0  # for the images that are written behind
+SETTLE_SECONDS = 2.0  # lets background snapshot writes finish
 
 _holders = count()
 
 
 def held_claim(connection: Connection, queue: Queue) -> Operation:
-    """Take a claim and keep it: one write."""
+    """Acquire a claim and keep it: one write."""
     me, numbers = f"s{next(_holders)}", count()
 
     async def operation() -> None:
@@ -54,7 +54,7 @@ def waiting_task(connection: Connection, queue: Queue) -> Operation:
     return operation
 
 
-# How many writes leave one record, and what makes them.
+# For each kind: the number of writes per record, and the workload that creates it.
 KINDS: dict[str, tuple[int, Callable[[Connection, Queue], Operation]]] = {
     "run": (1, lambda connection, queue: put_run(connection, queue.place)),
     "claim that is held": (1, held_claim),
@@ -65,7 +65,7 @@ KINDS: dict[str, tuple[int, Callable[[Connection, Queue], Operation]]] = {
 
 @dataclass(frozen=True)
 class Use:
-    """Of a node's process and its directory, in bytes and seconds."""
+    """The resource usage of a node's process and data directory, in bytes and seconds."""
 
     memory: int
     image: int
@@ -81,7 +81,7 @@ class Use:
         return Use(memory, image, process.io_counters().write_bytes, times.user + times.system)
 
     def since(self, before: "Use", records: int) -> "Use":
-        """What each of so many records took."""
+        """Return the usage per record since an earlier measurement."""
         return Use(
             (self.memory - before.memory) // records,
             (self.image - before.image) // records,
@@ -91,7 +91,7 @@ class Use:
 
 
 async def run(cluster: BenchCluster, records: int) -> list[Sequence[object]]:
-    """A line a kind."""
+    """Run the benchmark, and return one table row per kind of record."""
     queue = await open_queue(cluster)
     leader, pid = cluster.leader(), cluster.leader_pid()
     follower = next(other for other in cluster.pids() if other != pid)

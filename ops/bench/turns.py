@@ -13,12 +13,17 @@ from ops.bench.works import Operation
 ROUNDS = 3
 OURS = "ours"
 
-Opened = tuple[Operation, Callable[[], object]]  # what is done over a connection, and what closes it
+Opened = tuple[Operation, Callable[[], object]]  # an operation on a connection, and its close function
 
 
 @dataclass(frozen=True)
 class Side:
-    """One system under one load. open: a connection, by its number. pids: gives the processes of the system."""
+    """One system under one load.
+
+    Attributes:
+        open: Opens the connection with the given number.
+        pids: Returns the system's process IDs.
+    """
 
     name: str
     open: Callable[[int], Awaitable[Opened]]
@@ -26,7 +31,7 @@ class Side:
 
 
 async def in_turns(sides: Sequence[Side], in_flight: int, seconds: float, rounds: int = ROUNDS) -> dict[str, list[Row]]:
-    """A window of each, so often. Returns the rows of each by its name, in the order of `sides`."""
+    """Measure one window of each side per round. Return the rows by name, in the order of `sides`."""
     rows: dict[str, list[Row]] = {side.name: [] for side in sides}
     for _ in range(rounds):
         for side in sides:
@@ -38,7 +43,7 @@ async def in_turns(sides: Sequence[Side], in_flight: int, seconds: float, rounds
 
 
 async def one_turn(side: Side, in_flight: int, seconds: float) -> Row:
-    """Raises what an operation raises."""
+    """Measure one window of one side. Exceptions from its operations propagate."""
     opened: list[Opened] = []
     try:
         for number in range(in_flight):

@@ -14,21 +14,21 @@ from ops.bench.connection import Answer, Connection
 
 Operation = Callable[[], Awaitable[None]]
 
-BATCH = 32  # operations of one request
+BATCH = 32  # operations per request
 
 _connections = count()
 
 
 @dataclass(frozen=True)
 class Place:
-    """Where the work happens: the path of the space and a run in it."""
+    """The URL path of a space, and a run in that space."""
 
     space_path: str
     scope_id: str
 
 
 async def open_place(cluster: BenchCluster, name: str = "bench") -> Place:
-    """A run of that name."""
+    """Create a run with this name."""
     connection = await Connection.connect(cluster.nodes[0].host, cluster.nodes[0].port, cluster.api_key)
     run = expect(await connection.request("PUT", f"{cluster.space_path}/runs/{name}", b"{}"), 201)
     connection.close()
@@ -36,11 +36,11 @@ async def open_place(cluster: BenchCluster, name: str = "bench") -> Place:
 
 
 class UnexpectedAnswer(Exception):
-    """A node answered with an error: the figures would mean nothing."""
+    """A server returned an error, which invalidates the measurement."""
 
 
 def claim_pair(connection: Connection, place: Place) -> Operation:
-    """Take a claim and release it: two writes, one after the other."""
+    """Acquire a claim and release it: two sequential writes."""
     me = f"b{next(_connections)}"
     numbers = count()
     body = json_bytes(key=me, scopeId=place.scope_id, holder=me, holderSession=me, leaseSeconds=60)
@@ -56,7 +56,7 @@ def claim_pair(connection: Connection, place: Place) -> Operation:
 
 
 def claim_pairs(connection: Connection, place: Place) -> Operation:
-    """Take BATCH claims by one request, and release them by another one."""
+    """Acquire BATCH claims in one request and release them in another."""
     me, numbers = f"b{next(_connections)}", count()
     about = {"scopeId": place.scope_id, "holder": me, "holderSession": me, "leaseSeconds": 60}
 
@@ -91,7 +91,7 @@ def _posted(path: str, idempotency_key: str, body: dict[str, Any]) -> dict[str, 
 
 
 def once_pair(connection: Connection, place: Place) -> Operation:
-    """Acquire a piece of work that nobody did and record its result: two writes."""
+    """Acquire a new `once` key and record its result: two writes."""
     me = f"b{next(_connections)}"
     numbers = count()
 
@@ -106,7 +106,7 @@ def once_pair(connection: Connection, place: Place) -> Operation:
 
 
 def put_run(connection: Connection, place: Place) -> Operation:
-    """Make a run of a new name: one write."""
+    """Create a run with a new name: one write."""
     me = f"b{next(_connections)}"
     numbers = count()
 
@@ -117,7 +117,7 @@ def put_run(connection: Connection, place: Place) -> Operation:
 
 
 def get_scope(connection: Connection, place: Place) -> Operation:
-    """A linearizable read of one small thing."""
+    """Read a run: one small linearizable read."""
 
     async def operation() -> None:
         expect(await connection.request("GET", f"{place.space_path}/scopes/{place.scope_id}"), 200)
@@ -126,12 +126,12 @@ def get_scope(connection: Connection, place: Place) -> Operation:
 
 
 def json_bytes(**values: object) -> bytes:
-    """A body."""
+    """Encode a request body."""
     return json.dumps(values, separators=(",", ":")).encode()
 
 
 def expect(answer: Answer, status: int) -> dict[str, Any]:
-    """The body of an answer. Raises UnexpectedAnswer when it has another status."""
+    """Return the response body. Raises UnexpectedAnswer if the status is not the expected one."""
     if answer.status != status:
         raise UnexpectedAnswer(f"HTTP {answer.status}: {answer.body[:300]!r}")
     body: dict[str, Any] = json.loads(answer.body)

@@ -10,14 +10,14 @@ from ops.bench.figures import Figure, Given
 from ops.bench.replica import AT_ONCE, Replica
 
 ROUNDS = 400
-FROZEN_EVERY = 50  # rounds; a node writes an image as rarely
+FROZEN_EVERY = 50  # rounds between freezes, similar to a node's snapshot interval
 _WARM = 100
 _MIXED, _HEAVIEST = 80_000.0, 30_000.0
 _LEASE = {"leaseSeconds": 60}
 
 
 class Work:
-    """A run with all that is used in it. Each method does one thing AT_ONCE times, and returns the processor time."""
+    """A run and its resources. Each method performs one action AT_ONCE times and returns the CPU time."""
 
     def __init__(self, replica: Replica) -> None:
         self.replica = replica
@@ -31,7 +31,7 @@ class Work:
         replica.one("budgets.create", **budget)
 
     def mixed(self) -> list[float]:
-        """Seconds an operation: claims, results and tasks, each taken and ended."""
+        """Return the seconds per operation for a mix of claims, `once` results and tasks."""
         number = next(self._rounds)
         keys = [{"key": f"{number}-{place}"} for place in range(AT_ONCE)]
         claims = self._do(
@@ -51,7 +51,7 @@ class Work:
         return [*(seconds for _, seconds in steps), queued, admitted, completed]
 
     def admitted(self) -> float:
-        """Seconds of admitting a task that needs a unit of a pool, one of a quota, and money."""
+        """Return the seconds to admit a task that requires a pool unit, a quota unit and a budget reservation."""
         units = [{"units": 1}]
         needs = {
             "pools": [{"name": "pool", **units[0]}],
@@ -80,7 +80,7 @@ class Work:
 
 
 def figures(_: Given) -> list[Figure]:
-    """Operations a second of processor time; the median round."""
+    """Measure operations per CPU second, using the median round."""
     work = Work(Replica(eventCount=1_000))
     gc.freeze()
     mixed = _median(work, lambda: statistics.fmean(work.mixed()))

@@ -23,14 +23,14 @@ NODES = 3
 MANY = 64
 SESSION, LEASED, READ = "etcd, session lock", "etcd, a lease a lock", "etcd"
 REDIS = "Redis, one server"
-SHORT = 0.6  # of a window, where it varies little
+SHORT = 0.6  # fraction of a window, for measurements with little variance
 PACED_SECONDS = 10.0
 IN_BATCHES = 15_000.0
 TAIL_MOST = 4.0  # p99 as a multiple of p50
 
 
 def figures(given: Given) -> list[Figure]:
-    """At the leader and through all nodes, one and many in flight, in batches, and at half of the load."""
+    """Measure on the leader and on all nodes, at low and high concurrency, in batches, and at half load."""
     with ExitStack() as stack:
         cluster = stack.enter_context(local_cluster(NODES))
         nodes = stack.enter_context(etcd.etcd_cluster()) if "etcd" in given.peers else []
@@ -78,7 +78,7 @@ async def _figures(
 def our_side(
     cluster: BenchCluster, nodes: Sequence[Node], place: Place, work: Callable[[Connection, Place], Operation]
 ) -> Side:
-    """Connections go to the nodes in turn."""
+    """Build the runstate side, with connections assigned to the nodes round-robin."""
 
     async def open_(number: int) -> Opened:
         node = nodes[number % len(nodes)]
@@ -110,9 +110,9 @@ def _redis_side(server: redis.RedisServer) -> Side:
 
 
 async def tail(cluster: BenchCluster, pairs: Side, seconds: float) -> Figure:
-    """How much longer the slowest hundredth takes at half of the load, while a backup is taken over and over.
+    """Measure p99 relative to p50 at half load, during continuous backups.
 
-    seconds: for which it is looked what the load is. Just before, since a shared machine may be slower than it was.
+    Full load is measured for `seconds` just beforehand, because the speed of a shared machine varies.
     """
     most = await in_turns([pairs], MANY, seconds)
     each_second = compared("", most)[0].ours / 2

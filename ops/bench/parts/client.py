@@ -7,7 +7,7 @@ ROUNDS, SECONDS = 3, 0.5
 
 
 def figures(_: Given) -> list[Figure]:
-    """Processor time of a call."""
+    """Measure the CPU time per call."""
     costs = client.run(client.CALLS, ROUNDS, SECONDS, 0, 0.0).calls
     assert costs is not None
     what = f"a read by the Python client, {client.CALLS} in flight: processor time"

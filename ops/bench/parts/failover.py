@@ -11,11 +11,11 @@ from ops.bench.failover import failover_seconds
 from ops.bench.figures import Figure, Given
 from ops.bench.works import open_place
 
-CLUSTERS, KILLS = 2, 10  # who is killed more often in a row is started again more slowly
+CLUSTERS, KILLS = 2, 10  # two clusters, because repeated kills increase a node's restart backoff
 
 
 def figures(_: Given) -> list[Figure]:
-    """The median and the worst."""
+    """Measure the median and the worst failover time."""
 
     took: list[float] = []
     for _cluster in range(CLUSTERS):

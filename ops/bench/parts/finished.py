@@ -16,12 +16,12 @@ from runstate_statemachine.idempotency.state import RETENTION_MS
 TASKS = 100_000
 RECORDS = 1_000_000
 _TEXT = {"text": "x" * 89}  # 100 characters of JSON
-_BETWEEN = 5_000  # tasks, until the answers to them are forgotten
+_BETWEEN = 5_000  # tasks between purges of the idempotency records
 _IMAGED, _CHANGED, _IMAGES = 200_000, 20_000, 5
 
 
 def figures(_: Given) -> list[Figure]:
-    """Memory of a task, seconds until a node is ready, and the longest that the loop of a node is held by an image."""
+    """Measure memory per task, node startup time and the longest event loop delay during a snapshot."""
     each = memory(TASKS)
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         written = runner.run(images.writes(_IMAGED, _CHANGED, _IMAGES))
@@ -36,7 +36,7 @@ def figures(_: Given) -> list[Figure]:
 
 
 def memory(tasks: int) -> float:
-    """Bytes that this process grows by for each. What is kept for repeats goes time and again, as it does in a node."""
+    """Return this process's growth in bytes per task. Idempotency records are purged periodically, as on a node."""
     finish = worker(Replica(eventCount=1_000))
     finish(_BETWEEN)
     before = psutil.Process().memory_info().rss
@@ -46,7 +46,7 @@ def memory(tasks: int) -> float:
 
 
 def worker(replica: Replica) -> Callable[[int], None]:
-    """Submits, admits and completes so many tasks a call, and lets time pass until no answer of that is kept."""
+    """Return a function that submits, admits and completes tasks, then lets their idempotency records expire."""
     run = {"scopeId": replica.one("scopes.create", name="bench")["id"]}
     queue = {**run, "mailboxId": replica.one("mailboxes.declare", name="bench")["id"]}
     who = {"holder": "worker-1", "holderSession": "worker-1-1", "leaseSeconds": 60}

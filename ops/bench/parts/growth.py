@@ -21,8 +21,8 @@ from runstate_cluster.runtime.gc_tuning import tune_gc
 FEW, MANY = 100, 1_000_000
 RATIO_MOST = 1.3
 ROUNDS = 300
-AT_A_TIME = 2  # kinds
-FILLING_SECONDS = 50.0  # a slow machine gets fewer of them, and the table says how many
+AT_A_TIME = 2  # kinds measured concurrently
+FILLING_SECONDS = 50.0  # a slow machine creates fewer records; the table shows how many
 _FILLED_AT_ONCE = 10_000
 _WAITS_S = 3_600
 _SETTINGS = {"eventCount": 1_000, "maxRecords": 50_000_000, "maxBytes": 1 << 40}
@@ -32,7 +32,7 @@ Time = Callable[[], float]
 
 
 class Kind:
-    """A replica with one kind of thing. Each method gives what adds so many of them, and what times some operations."""
+    """A replica with one kind of record. Each method returns a function that adds records and one that times them."""
 
     def __init__(self) -> None:
         self.replica = Replica(**_SETTINGS)
@@ -53,7 +53,7 @@ class Kind:
         return fill, round_
 
     def tasks(self, needs: dict[str, Any] | None = None) -> tuple[Fill, Time]:
-        """needs: what those that wait need, and do not get."""
+        """Measure tasks. `needs` gives the unsatisfiable requirements of the waiting tasks."""
         queue = {**self._run, "mailboxId": self.replica.one("mailboxes.declare", name="bench")["id"]}
         more = {} if needs is None else {"requirements": needs}
 
@@ -106,7 +106,7 @@ KINDS = {
 
 
 def figures(_: Given) -> list[Figure]:
-    """The ratio of both times, for each kind."""
+    """Measure the ratio of the two times for each kind."""
     with ProcessPoolExecutor(AT_A_TIME, multiprocessing.get_context("spawn"), max_tasks_per_child=1) as pool:
         found = list(pool.map(grown, KINDS))
     return [
@@ -125,7 +125,7 @@ def figures(_: Given) -> list[Figure]:
 
 
 def grown(kind: str) -> tuple[int, float, float]:
-    """How many it became, and the seconds of an operation with those and with FEW."""
+    """Return the record count reached, and the seconds per operation with that count and with FEW."""
     work = Kind()
     fill, round_ = getattr(work, kind)()
     fill(range(FEW))

@@ -18,14 +18,14 @@ from ops.bench.lapses import CONNECTIONS, LEASE_S, RENEWED_EVERY_S, Claims
 from ops.bench.works import UnexpectedAnswer, json_bytes, open_place
 
 LIVE = 10_000
-TOGETHER = 100  # renewed by one request
+TOGETHER = 100  # renewals per request
 SHARE_MOST = 60.0  # of a core, in percent
-_FIRST_S = 600  # the first lease, so that none ends before its first renewal
-_WATCHED_SECONDS = LEASE_S + 2.0  # one that is not renewed lapses within it
+_FIRST_S = 600  # initial lease, long enough that none expires before its first renewal
+_WATCHED_SECONDS = LEASE_S + 2.0  # long enough for an unrenewed lease to expire
 
 
 def figures(_: Given) -> list[Figure]:
-    """How many are lost, and the share of a core that the leader takes."""
+    """Measure the number of lost leases and the leader's CPU usage."""
     with local_cluster(3) as cluster, asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         return runner.run(_figures(cluster))
 
@@ -50,7 +50,7 @@ async def _figures(cluster: BenchCluster) -> list[Figure]:
 
 
 class _Renewing:
-    """Renews all every RENEWED_EVERY_S, evenly spread, so many by a request."""
+    """Renews all leases every RENEWED_EVERY_S, in evenly spread batches."""
 
     def __init__(
         self, space_path: str, connections: Sequence[Connection], tokens: Sequence[tuple[str, str]], together: int
@@ -67,12 +67,12 @@ class _Renewing:
             self._requests = [(f"{space_path}/batch", json_bytes(operations=batch)) for batch in batches]
 
     async def share(self, leader: int) -> float:
-        """Of a core, that this process takes while they are renewed."""
+        """Return the fraction of a core that the process uses during the renewals."""
         process = psutil.Process(leader)
         async with asyncio.TaskGroup() as group:
             for place, connection in enumerate(self._connections):
                 group.create_task(self._loop(place, connection))
-            await asyncio.sleep(RENEWED_EVERY_S)  # by then each is renewed once, for LEASE_S
+            await asyncio.sleep(RENEWED_EVERY_S)  # until each lease has been renewed once, for LEASE_S
             spent, began = sum(process.cpu_times()[:2]), time.perf_counter()
             await asyncio.sleep(_WATCHED_SECONDS)
             share = (sum(process.cpu_times()[:2]) - spent) / (time.perf_counter() - began)

@@ -22,7 +22,7 @@ SINGLE, REPLICATED, REDIS = "PostgreSQL, one server", "PostgreSQL, two standbys"
 
 
 def figures(given: Given) -> list[Figure]:
-    """With 16 and 64 workers."""
+    """Measure with 16 and 64 workers."""
     with ExitStack() as stack:
         cluster = stack.enter_context(local_cluster(NODES))
         servers: dict[str, Servers] = {}
@@ -46,7 +46,7 @@ async def _figures(
         sides.append(_redis_side(lists))
     found = []
     for workers in WORKERS:
-        # With few workers the standbys add what they add with many.
+        # The standbys add the same overhead with few workers as with many.
         asked = [side for side in sides if side.name != REPLICATED or workers == max(WORKERS)]
         rows = await in_turns(asked, workers, seconds)
         found += compared(f"task submit + admit + complete, {workers} workers", rows, {SINGLE: 1.0})

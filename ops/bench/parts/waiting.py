@@ -11,15 +11,15 @@ from ops.bench.connection import Connection
 from ops.bench.figures import Figure, Given
 from ops.bench.works import expect, json_bytes, open_place
 
-WAITING = 1000  # at each node
+WAITING = 1000  # per node
 WATCHED_SECONDS = 10.0
 _SETTLED_SECONDS = 2.0
 _WAIT_MS = 30_000
-_AT_ONCE = 50  # that connect
+_AT_ONCE = 50  # concurrent connection attempts
 
 
 def figures(_: Given) -> list[Figure]:
-    """The share of a core that the busiest node takes, and what is written."""
+    """Measure the busiest node's CPU usage and the number of log entries written."""
     with local_cluster(3) as cluster, asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         busiest, written = runner.run(_watch(cluster))
     what = f"{WAITING:,} long polls a node, and nothing happens"
@@ -63,7 +63,7 @@ def _spent(processes: Sequence[psutil.Process]) -> list[float]:
 
 
 async def _last(cluster: BenchCluster) -> int:
-    """The last index of the log."""
+    """Return the last log index."""
     node = cluster.leader()
     connection = await Connection.connect(node.host, node.port, cluster.operator_key)
     last = expect(await connection.request("GET", "/admin/v1/cluster"), 200)["last"]

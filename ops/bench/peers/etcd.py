@@ -41,7 +41,7 @@ class EtcdNode:
 
 @contextlib.contextmanager
 def etcd_cluster() -> Iterator[list[EtcdNode]]:
-    """In a new directory below `build/`; both are removed at the end. Raises MissingProgram."""
+    """Start etcd in a new directory below `build/`, and remove both on exit. Raises MissingProgram."""
     etcd, port = program("etcd"), free_block(23_790, 2 * NODES)
     assert port is not None
     peers = ",".join(f"e{number}=http://127.0.0.1:{port + NODES + number}" for number in range(NODES))
@@ -69,7 +69,7 @@ def etcd_cluster() -> Iterator[list[EtcdNode]]:
 
 
 async def etcd_leader(nodes: Sequence[EtcdNode]) -> EtcdNode:
-    """Waits for one."""
+    """Wait for a leader and return it."""
     async with asyncio.timeout(READY_SECONDS):
         while True:
             for node in nodes:
@@ -83,7 +83,7 @@ async def etcd_leader(nodes: Sequence[EtcdNode]) -> EtcdNode:
 
 
 async def session_lock(connection: Connection) -> Operation:
-    """Create a key on this connection's lease if it is not there, and delete it: two writes."""
+    """Create a key on this connection's lease if it is absent, then delete it: two writes."""
     key = _text(f"lock/{next(_keys)}")
     lease = await _granted(connection)
     taking, leaving = _creating(key, lease), json_bytes(key=key)
@@ -96,7 +96,7 @@ async def session_lock(connection: Connection) -> Operation:
 
 
 async def leased_lock(connection: Connection) -> Operation:
-    """Make a lease, create a key on it if it is not there, and revoke the lease, which deletes it: three writes."""
+    """Grant a lease, create a key on it if it is absent, then revoke the lease: three writes."""
     key = _text(f"lock/{next(_keys)}")
 
     async def operation() -> None:

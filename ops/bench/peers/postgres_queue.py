@@ -45,14 +45,14 @@ RETURNING id, key, input, attempt, token
 _COMPLETE = """
 UPDATE tasks SET ended_at = now(), result = $3 WHERE id = $1 AND token = $2 AND ended_at IS NULL RETURNING id
 """
-# A plan is made once a connection and kept: one that was made for an empty table would read all of a full one.
+# Each connection caches its query plans, and a plan made for an empty table would scan a full one.
 _BY_INDEX = {"enable_seqscan": "off", "enable_sort": "off", "enable_bitmapscan": "off"}
 
 _workers = count()
 
 
 async def connect(port: int, password: str) -> "asyncpg.Connection":
-    """Raises OSError when nobody listens there."""
+    """Open a connection. Raises OSError if the server is not listening."""
     return await asyncpg.connect(
         host="127.0.0.1", port=port, user="postgres", password=password, database="postgres", server_settings=_BY_INDEX
     )
@@ -63,7 +63,7 @@ async def make_table(connection: "asyncpg.Connection") -> None:
 
 
 async def task_round(connection: "asyncpg.Connection", payload: str, result: str) -> Operation:
-    """Submit a task, take the oldest one that is ready, and complete that: three transactions."""
+    """Submit a task, then take and complete the oldest ready one: three transactions."""
     me = f"w{next(_workers)}"
     numbers = count()
     submit, take, complete = [await connection.prepare(text) for text in (_SUBMIT, _TAKE, _COMPLETE)]
@@ -72,7 +72,7 @@ async def task_round(connection: "asyncpg.Connection", payload: str, result: str
         if await submit.fetchval(_QUEUE, f"{me}-{next(numbers)}", payload) is None:
             raise UnexpectedAnswer("a key was there already")
         while (taken := await take.fetchrow(_QUEUE, me)) is None:
-            pass  # those that it saw are others' by now
+            pass  # other workers took the visible tasks first
         if await complete.fetchval(taken["id"], taken["token"], result) is None:
             raise UnexpectedAnswer(f"task {taken['id']} was taken twice")
 
@@ -80,7 +80,7 @@ async def task_round(connection: "asyncpg.Connection", payload: str, result: str
 
 
 async def require_settled(connection: "asyncpg.Connection") -> None:
-    """Every task was done, and exactly once. Raises UnexpectedAnswer."""
+    """Check that every task was completed exactly once. Raises UnexpectedAnswer."""
     left = await connection.fetchval("SELECT count(*) FROM tasks WHERE ended_at IS NULL OR attempt <> 1")
     if left:
         raise UnexpectedAnswer(f"{left} tasks were left, or taken twice")

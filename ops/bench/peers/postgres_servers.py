@@ -31,14 +31,14 @@ _SETTINGS = ("listen_addresses=127.0.0.1", "unix_socket_directories=", "fsync=on
 
 @dataclass(frozen=True)
 class Servers:
-    """One that takes the writes, and whoever follows it. Its user is `postgres`."""
+    """A primary and its standbys. The database user is `postgres`."""
 
     port: int
     password: str
     processes: Sequence["subprocess.Popen[bytes]"]
 
     def pids(self) -> list[int]:
-        """Of all that works for it by now: what sweeps at times is left out, for it may end at any moment."""
+        """The servers' current process IDs, without autovacuum processes, which may exit at any time."""
         found = []
         for process in self.processes:
             server = psutil.Process(process.pid)
@@ -52,9 +52,9 @@ class Servers:
 
 @contextlib.contextmanager
 def postgres(standbys: int = 0) -> Iterator[Servers]:
-    """A server, with so many that follow it, in a new directory below `build/`; all of it is removed at the end.
+    """Start a primary and its standbys in a new directory below `build/`, and remove them all on exit.
 
-    Raises MissingProgram, and RuntimeError when it does not start.
+    Raises MissingProgram, or RuntimeError if a server fails to start.
     """
     with tempfile.TemporaryDirectory(prefix="postgres-", dir=BUILD) as folder, contextlib.ExitStack() as stack:
         making = _Making(Path(program("initdb")).parent, Path(folder), stack)
@@ -87,7 +87,7 @@ class _Making:
     def initialize(self) -> None:
         secret = self.folder / "secret"
         secret.write_text(self.password)
-        secret.chmod(0o644)  # within a directory that nobody else may enter
+        secret.chmod(0o644)  # the enclosing directory is private
         self._run(
             "initdb",
             f"--pgdata={self.folder / 'primary'}",
@@ -99,7 +99,7 @@ class _Making:
         )
 
     def copy(self, name: str, port: int) -> None:
-        """Make one that follows the server at that port."""
+        """Create a standby of the server at the given port."""
         who = f"host=127.0.0.1 port={port} user=postgres password={self.password} application_name={name}"
         self._run(
             "pg_basebackup",
@@ -112,7 +112,7 @@ class _Making:
         )
 
     def start(self, name: str, port: int, more: str) -> None:
-        """Start it and wait until it takes connections."""
+        """Start the server and wait until it accepts connections."""
         settings = [*_SETTINGS, f"port={port}", *([more] if more else [])]
         command = [str(self.programs / "postgres"), "-D", str(self.folder / name)]
         command += [part for setting in settings for part in ("-c", setting)]
@@ -142,7 +142,7 @@ def _account() -> pwd.struct_passwd:
 
 
 def _stop(process: "subprocess.Popen[bytes]") -> None:
-    """At once: the data goes anyway."""
+    """Stop the server immediately, because its data is discarded anyway."""
     process.send_signal(signal.SIGQUIT)
     try:
         process.wait(_STOP_SECONDS)

@@ -3,20 +3,20 @@
 import shutil
 from pathlib import Path
 
-# Name of a system, as it is asked for: the program that it needs.
+# The executable that each system needs, by its name in `--peers`.
 PEERS = {"etcd": "etcd", "postgres": "initdb", "redis": "redis-server"}
 
 
 class MissingProgram(RuntimeError):
-    """A system cannot be measured here."""
+    """A system's executable is not installed."""
 
 
 def program(name: str) -> str:
-    """Its path. Raises MissingProgram."""
+    """Return the executable's path. Raises MissingProgram."""
     found = shutil.which(name)
     if found is not None:
         return str(Path(found).resolve()) if name == "initdb" else found
-    # Debian keeps each release of PostgreSQL in a place of its own, off the path.
+    # Debian installs each PostgreSQL release in its own directory, outside PATH.
     packaged = sorted(Path("/usr/lib/postgresql").glob(f"*/bin/{name}"), key=lambda path: float(path.parts[-3]))
     if not packaged:
         raise MissingProgram(f"there is no `{name}` on this machine")
@@ -24,7 +24,7 @@ def program(name: str) -> str:
 
 
 def missing(peer: str) -> str:
-    """What is wrong with measuring it here; empty if nothing is."""
+    """Return why the system cannot be measured here, or an empty string."""
     try:
         program(PEERS[peer])
     except MissingProgram as why:

@@ -30,7 +30,7 @@ _names = count()
 
 
 class RedisConnection(asyncio.Protocol):
-    """One command in flight, parsed by the parser that Redis's own clients use."""
+    """A connection with one command in flight. It uses the same parser as Redis's own clients."""
 
     def __init__(self) -> None:
         self._reader = hiredis.Reader()
@@ -38,7 +38,7 @@ class RedisConnection(asyncio.Protocol):
         self._transport: asyncio.Transport
 
     async def command(self, *words: str) -> Any:
-        """Raises UnexpectedAnswer for an error, ConnectionError when the connection ends."""
+        """Send a command. Raises UnexpectedAnswer on an error, or ConnectionError if the connection closes."""
         self._answer = asyncio.get_running_loop().create_future()
         self._transport.write(hiredis.pack_command(cast(Any, words)))
         answer = await self._answer
@@ -50,7 +50,7 @@ class RedisConnection(asyncio.Protocol):
         self._transport.close()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's is none of asyncio's classes
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's transport is not an asyncio subclass
 
     def data_received(self, data: bytes) -> None:
         self._reader.feed(data)
@@ -69,7 +69,7 @@ class RedisServer:
     pid: int
 
     async def connect(self) -> RedisConnection:
-        """Waits until it takes connections."""
+        """Connect, retrying until the server accepts connections."""
         loop = asyncio.get_running_loop()
         async with asyncio.timeout(READY_SECONDS):
             while True:
@@ -80,7 +80,7 @@ class RedisServer:
 
 @contextlib.contextmanager
 def redis_server() -> Iterator[RedisServer]:
-    """With its data in a new directory below `build/`; both are removed at the end. Raises MissingProgram."""
+    """Start Redis in a new directory below `build/`, and remove both on exit. Raises MissingProgram."""
     redis, port = program("redis-server"), free_block(26_379, 1)
     assert port is not None
     with tempfile.TemporaryDirectory(prefix="redis-", dir=BUILD) as folder:
@@ -95,7 +95,7 @@ def redis_server() -> Iterator[RedisServer]:
 
 
 async def lock(connection: RedisConnection) -> Operation:
-    """Set a key that is not there, and delete it by the script: two writes."""
+    """Set a key if it is absent, then delete it with the script: two writes."""
     key, token = f"lock:{next(_names)}", "token"
     release = await connection.command("SCRIPT", "LOAD", _RELEASE)
 
@@ -109,7 +109,7 @@ async def lock(connection: RedisConnection) -> Operation:
 
 
 async def queue_round(connection: RedisConnection, payload: dict[str, str]) -> Operation:
-    """Push a job, move the oldest one to this worker's own list, and take it off there: three writes."""
+    """Push a job, move the oldest job to this worker's list, then remove it: three writes."""
     mine, numbers = f"worker:{next(_names)}", count()
 
     async def operation() -> None:
