@@ -16,7 +16,7 @@ def test_status_says_who_leads_and_how_far_everybody_is() -> None:
         leader = await cluster.elected()
         await cluster.write(leader.id, b"x")
         await cluster.until(cluster.settled)
-        await asyncio.sleep(2.5)  # all looked at their disks, told the leader, and it told them
+        await asyncio.sleep(2.5)  # until disk usage has reached the leader and been sent back to all
         for node in cluster.nodes.values():
             status = node.running.status()
             assert status.node_id == node.id
@@ -178,7 +178,7 @@ def test_wall_time_in_the_log_follows_the_majority_over_changes_of_leader() -> N
         cluster["n1"].clocks.skew_ms = 75 * 365 * 86_400_000
         for number in range(6):
             leader = await cluster.elected()
-            while leader.core.wall_clock.alarm:  # until two good clocks are heard
+            while leader.core.wall_clock.alarm:  # until two correct clocks have reported
                 await asyncio.sleep(0.001)
             await cluster.write(leader.id, b"w%d" % number)
             true_ms = cluster["n2"].clocks.wall_ms()

@@ -137,7 +137,7 @@ def test_a_disk_that_hangs_in_a_flush_ends_a_node_that_stops(tmp_path: Path) -> 
     def end(reason: str, error: BaseException | None = None) -> NoReturn:
         reasons.append(reason)
         hangs.set()
-        while True:  # the thread of the watch does nothing after it
+        while True:  # the watchdog thread must not continue after this
             threading.Event().wait()
 
     async def work() -> None:

@@ -14,14 +14,14 @@ from chaos.harness.cluster import Cluster, Space
 
 @pytest.fixture
 def cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Cluster]:
-    """Three nodes of the test's own, ready. A parameter, if there is one, is their options."""
+    """A dedicated, ready three-node cluster. An indirect parameter supplies the node options."""
     with Cluster(tmp_path / "cluster", options=getattr(request, "param", {})) as nodes:
         yield nodes.start()
 
 
 @pytest.fixture
 def space(cluster: Cluster) -> Space:
-    """A space of the test's own cluster."""
+    """A space on the dedicated cluster."""
     return cluster.space()
 
 

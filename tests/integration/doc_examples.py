@@ -29,7 +29,12 @@ _PARTS = re.compile(
 
 @dataclass
 class Block:
-    """One program, or some commands. printed: None when nothing is said of that. note: why it is not run here."""
+    """A program or a group of commands.
+
+    Attributes:
+        printed: The expected output, or None if the page shows none.
+        note: Why the block is not run here.
+    """
 
     language: str
     text: str
@@ -47,7 +52,7 @@ class Block:
 
 
 def sections(text: str) -> Iterator[tuple[str, list[Block]]]:
-    """Titles with the blocks below them."""
+    """Return each heading with the blocks below it."""
     title, blocks = "", list[Block]()
     for part in _PARTS.finditer(text):
         if part["title"]:
@@ -55,13 +60,13 @@ def sections(text: str) -> Iterator[tuple[str, list[Block]]]:
             title, blocks = part["title"], []
         elif part["language"] == "text":
             blocks[-1].printed = part["text"]
-        elif not part["language"].startswith("{"):  # of the site's generator
+        elif not part["language"].startswith("{"):  # skip the site generator's directives
             blocks.append(Block(part["language"], part["text"], note=part["note"]))
     yield title, blocks
 
 
 def run(blocks: Sequence[Block], environ: Mapping[str, str], folder: Path, begin: str = "") -> None:
-    """Run them in their order, in one folder. begin: commands that all others presuppose."""
+    """Run the blocks in order, in one directory. `begin` gives setup commands that all others depend on."""
     serving: list[Program] = []
     try:
         for block in blocks:
@@ -86,6 +91,6 @@ def run(blocks: Sequence[Block], environ: Mapping[str, str], folder: Path, begin
 
 
 def reader(environ: Mapping[str, str], run_name: str) -> dict[str, str]:
-    """The environment of somebody who follows a text: the commands of this installation, and a run."""
+    """Return the environment of a reader of the manual: this installation's commands and a run."""
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     return {**os.environ, **NO_PUBLIC_CAS, **environ, "PATH": path, "RUNSTATE_RUN": run_name}

@@ -10,12 +10,17 @@ from urllib.parse import urlsplit
 from chaos.harness.cluster import Node, Space
 from chaos.harness.http import NO_RESPONSE
 
-SILENCE_SECONDS = 30.0  # a node says something every ten
+SILENCE_SECONDS = 30.0  # a node sends a keep-alive every ten seconds
 
 
 class EventReader(threading.Thread):
-    """Reads until it is left. ids: of all events, as they came. cursor: up to where it has read. read_from: the nodes
-    that told it something. failure: why it could not go on.
+    """Reads events until the `with` block ends.
+
+    Attributes:
+        ids: The event IDs in order of arrival.
+        cursor: The position reached.
+        read_from: The nodes that sent data.
+        failure: The error that stopped the reader.
     """
 
     def __init__(self, space: Space, cursor: str) -> None:
@@ -40,7 +45,7 @@ class EventReader(threading.Thread):
         self._goes_on.set()
 
     def stand_still(self) -> None:
-        """Read nothing, with the connection open, so that what the node has to say piles up there."""
+        """Stop reading but keep the connection open, so that the node's send buffer fills."""
         self._goes_on.clear()
 
     def go_on(self) -> None:
@@ -55,7 +60,7 @@ class EventReader(threading.Thread):
                 return
 
     def _read(self, node: Node) -> None:
-        """Read from one node until it ends, or this reader does."""
+        """Read from one node until the stream ends or the reader is stopped."""
         address = urlsplit(node.url)
         connection = http.client.HTTPConnection(address.hostname or "", address.port, timeout=SILENCE_SECONDS)
         try:
@@ -83,7 +88,7 @@ class EventReader(threading.Thread):
                 return
             elif name == "data":
                 has_data = True
-            elif not line.strip() and cursor:  # only now it is whole
+            elif not line.strip() and cursor:  # a blank line completes the event
                 self.cursor = cursor
                 if has_data:
                     self.ids.append(cursor)

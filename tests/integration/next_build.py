@@ -52,7 +52,7 @@ GREETINGS = Table("greetings", Greeting, key=lambda g: (g.space, g.name), space=
 
 @operation("greetings.add", "POST /greetings", since=NEXT)
 def greet(context: Context, request: Greet) -> Greeted:
-    """Count how often somebody was greeted."""
+    """Count the greetings for a name."""
     rows = context.rows(GREETINGS)
     known = rows.get((context.space, request.name))
     times = 1 if known is None else known.times + 1

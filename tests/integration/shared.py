@@ -7,5 +7,5 @@ from chaos.harness.cluster import Cluster
 
 @pytest.fixture
 def cluster(crashable_cluster: Cluster) -> Cluster:
-    """The nodes that stand already, well again after each test."""
+    """The shared cluster, which is restored to health after each test."""
     return crashable_cluster

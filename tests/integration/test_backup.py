@@ -43,7 +43,7 @@ def back_up(cluster: Cluster, node: Node, file: Path) -> None:
 
 
 def restored(cluster: Cluster, file: Path) -> Cluster:
-    """These nodes, none of which ever ran, as the cluster of the backup."""
+    """Restore the backup onto these nodes, which have never run."""
     runstate("restore", file, "--config", cluster.nodes[0].config_path)
     for node in cluster.nodes:
         node.start()
@@ -58,7 +58,7 @@ def claim(space: Space, key: str, node: Node | None = None) -> dict[str, Any]:
 
 
 class Lost:
-    """What is left of the cluster that is gone: its backup, and what clients know."""
+    """The backup of a lost cluster, and the state that its clients remember."""
 
     def __init__(self, directory: Path) -> None:
         self.file = directory / "backup"
@@ -86,7 +86,7 @@ def lost(tmp_path_factory: pytest.TempPathFactory) -> Lost:
 
 @pytest.fixture(scope="module")
 def alone(lost: Lost, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Space]:
-    """The space of the lost cluster, with the same key, in a cluster of one node that takes backups by itself."""
+    """The lost cluster's space and key, restored to a single node with scheduled backups."""
     folder = tmp_path_factory.mktemp("alone")
     (folder / "backups").mkdir()
     with Cluster(folder, count=1, options={"backup_directory": str(folder / "backups")}) as cluster:
@@ -109,7 +109,7 @@ def test_a_backup_under_load_is_the_state_behind_one_entry_of_the_log(lost: Lost
 
 def test_whoever_held_something_is_refused_and_the_next_generation_is_higher(lost: Lost, alone: Space) -> None:
     (node,) = alone.cluster.nodes
-    for known in (lost.held, lost.later):  # in the backup, and made after it
+    for known in (lost.held, lost.later):  # one is in the backup, and one was created after it
         refused = alone.call(node, "POST", f"/claims/{known['key']}/renew", {"token": known["token"]})
         assert refused.code == "STALE_CLAIM", refused
     highest = max(lost.held["generation"], lost.later["generation"])
@@ -150,7 +150,7 @@ def test_one_node_becomes_three(alone: Space, tmp_path: Path) -> None:
             return [member["counts"] for member in members] == [True] * 3
 
         eventually(all_count, within_seconds=60, what="all three count")
-        cluster.leader().program.kill()  # the two that joined have everything, and are a majority
+        cluster.leader().program.kill()  # the two new nodes have caught up and form a quorum
         left = cluster.leader()
         assert space.retry_while_unavailable(lambda: space.call(left, "PUT", "/runs/before-it-grew")).body["id"] == made
 
@@ -166,7 +166,7 @@ def test_a_node_takes_backups_by_itself(alone: Space) -> None:
 
 
 def test_one_flipped_bit_and_nothing_is_restored(lost: Lost, tmp_path: Path) -> None:
-    """What else can be wrong with a file is in `tests/cluster/backup/test_format.py`."""
+    """`tests/cluster/backup/test_format.py` covers other kinds of corruption."""
     flipped = bytearray(lost.file.read_bytes())
     flipped[len(flipped) // 2] ^= 1
     (tmp_path / "flipped").write_bytes(flipped)

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 HOUR_MS = 3_600_000
 YEARS_MS = 75 * 365 * 24 * HOUR_MS
 TOLERANCE_S = 10.0
-STEPS_AT = 150  # a leader reads its clock some twenty times a second
+STEPS_AT = 150  # a leader reads its clock about twenty times a second
 WINDOW_S = 60
 
 
@@ -38,7 +38,7 @@ def told_offset_ms(through: Node, of: Node) -> float:
 
 
 def lead(node: Node) -> None:
-    """Make it the leader, or have it stand for election as often as it is asked to."""
+    """Request a leadership transfer to the node until it succeeds."""
     eventually(
         lambda: node.operator_call("POST", "/cluster/transfer", {"nodeId": node.id}).status == 200,
         within_seconds=15,
@@ -47,7 +47,7 @@ def lead(node: Node) -> None:
 
 
 class Timed:
-    """What depends on the wall time: whatever comes due does so when it should, and nothing else does."""
+    """Resources that depend on wall time. Each must become due on time, and not earlier."""
 
     def __init__(self, space: Space, node: Node) -> None:
         self.space, self.node = space, node
@@ -69,7 +69,7 @@ class Timed:
         self._do("POST", f"{self.budget}/settle", {"reservationId": reserved, "amountMinor": "3", "workKey": "w"})
 
     def check(self) -> None:
-        """Waits for the timer, and over a minute's edge if one is near."""
+        """Wait for the timer, and past the next minute boundary if it is close."""
         fired = self.space.do(self.node, "GET", f"/timers/{self.near['id']}?waitMs=20000", within_seconds=25)
         assert fired["state"] == "FIRED"
         assert 0 <= told_ms(fired["firedAt"]) - told_ms(self.near["fireAt"]) < TOLERANCE_S * 1000
@@ -123,7 +123,7 @@ def test_a_leader_whose_clock_is_wrong_ends_nothing(tmp_path: Path, step_ms: int
         assert cluster.leader() is wrong or when == "at election"
         assert space.do(other, "GET", f"/scopes/{scope}")["effective"] == "ACTIVE"
         timed.check()
-        # What is to lapse does, and not a moment too early.
+        # The unrenewed lease expires, but not early.
         began = time.monotonic()
         space.do(other, "POST", "/claims", {**claim, "key": "short", "leaseSeconds": 2})
         lapsed = "LAPSED"

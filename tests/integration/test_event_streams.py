@@ -48,6 +48,6 @@ def test_no_event_is_lost_doubled_or_reordered(cluster: Cluster, space: Space, t
             )
             assert not reader.failure
             assert reader.ids[: len(happened)] == happened
-            assert len(set(reader.read_from)) > 1, "it read from one node alone: this proves nothing"
+            assert len(set(reader.read_from)) > 1, "inconclusive: the reader used only one node"
     cluster.stop()
-    assert count_snapshot_installs(cluster), "nobody needed an image: this proves nothing"
+    assert count_snapshot_installs(cluster), "inconclusive: no node needed a snapshot"

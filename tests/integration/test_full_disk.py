@@ -22,7 +22,7 @@ from tests.small_disk import needs_root, small_disk
 DISK_MIB = 160
 LOW, BALLAST, STOP, SIZE = 64, 40, 20, 16
 MARKS = {"disk_low_mib": LOW, "disk_ballast_mib": BALLAST, "disk_stop_mib": STOP, "ballast_size_mib": SIZE}
-ENDED = 70  # by itself, or not started
+ENDED = 70  # exit status of a fatal error or a failed start
 WITHIN_S = 15
 
 pytestmark = [pytest.mark.slow, needs_root, pytest.mark.timeout(600)]
@@ -30,7 +30,7 @@ pytestmark = [pytest.mark.slow, needs_root, pytest.mark.timeout(600)]
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    """Three nodes whose data directories are small file systems of their own."""
+    """Three nodes, each with its data directory on a small separate file system."""
     with contextlib.ExitStack() as disks, Cluster(tmp_path / "cluster", options=MARKS) as cluster:
         for node in cluster.nodes:
             disks.enter_context(small_disk(node.data, DISK_MIB * MIB))
@@ -76,12 +76,12 @@ def test_below_the_low_mark_what_is_held_goes_on_and_new_work_waits_for_room(clu
         space.do(node, "POST", "/claims/kept/renew", {"token": held["kept"]})
         space.do(node, "GET", f"/scopes/{scope}")
     space.do(cluster.followers()[0], "POST", "/claims/given-back/release", {"token": held["given-back"]})
-    eventually(  # nobody asks for it: the leader proposes it
+    eventually(  # the leader proposes this without a client request
         lambda: held_by_all(space, scope, "lapses") == {("LAPSED", 1)}, within_seconds=WITHIN_S, what="due work goes on"
     )
     assert gauge(leader, "disk_exhausted") == 1
     assert gauge(leader, "disk_free_bytes") < LOW * MIB == gauge(leader, "disk_low_mark_bytes")
-    for node in cluster.nodes:  # each knows all
+    for node in cluster.nodes:  # each node reports all disks
         view = node.operator_call("GET", "/cluster").body
         assert f"{leader.id} has" in view["refusesNewWork"]
         known = {one["id"]: one["freeBytes"] for one in view["members"]}
@@ -135,8 +135,8 @@ def test_a_full_leader_stops_by_itself_and_nothing_acknowledged_is_lost(
             fill(full.data, 0)
             assert full.program.wait(WITHIN_S) == ENDED
             assert "free some space" in full.program.output().lower()
-            load.wait_for_more(100)  # the other two serve on
-            full.start()  # without room it does not start, and says why
+            load.wait_for_more(100)  # the other two keep serving
+            full.start()  # without free space, startup fails with a reason
             assert full.program.wait(WITHIN_S) == ENDED
             assert "a node does not start below" in full.program.output()
             clear(full.data)

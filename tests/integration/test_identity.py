@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 def ends(node: Node) -> str:
-    """What the node said when it stopped because of its disk."""
+    """Return the error with which the node exited because of its disk."""
     eventually(lambda: not node.alive, within_seconds=30, what=f"the end of {node.id}")
     assert node.program.status == 70, node.program.log_tail()
     return node.program.output()
@@ -52,7 +52,7 @@ def test_a_new_disk_helps_nobody_to_a_majority_before_it_is_admitted(cluster: Cl
     cluster.restart([replaced])
     says(replaced, f"cannot vote until it is admitted with `runstate node admit {replaced.id}`")
     other.program.kill()
-    # Two of three run, but only one of them counts: the leader steps down, and nobody is elected.
+    # Two nodes run, but only one is a voter. The leader steps down and no new one is elected.
     both = (leader, replaced)
     eventually(lambda: all(node.readiness()["leader"] is None for node in both), within_seconds=20, what="no leader")
     term = leader.readiness()["term"]
@@ -66,13 +66,13 @@ def test_a_new_disk_helps_nobody_to_a_majority_before_it_is_admitted(cluster: Cl
     assert space.do(other, "PUT", "/runs/after", {})
 
 
-# ------------------------------------------------------------------ an older disk
+# ------------------------------------------------------------------ a rolled-back disk
 
 
 def test_a_disk_of_earlier_in_this_term_is_refused_by_the_leader(
     cluster: Cluster, space: Space, tmp_path: Path
 ) -> None:
-    """A copy taken while it ran, as a machine's snapshot is: nothing in it tells that it is an old one."""
+    """The copy is taken while the node runs, like a VM snapshot. Nothing in it shows that it is outdated."""
     leader, old = cluster.leader(), cluster.followers()[0]
     write(cluster, space, leader, 5, "before")
     old.program.pause()
@@ -88,7 +88,7 @@ def test_a_disk_of_earlier_in_this_term_is_refused_by_the_leader(
     assert "its disk lost acknowledged entries" in said
     assert cluster.leader() is leader
 
-    # As with a lost disk, an empty one is the way back.
+    # As with a lost disk, the node recovers with an empty one.
     shutil.rmtree(old.data)
     cluster.restart([old])
     admitted = run(tmp_path, "node", "admit", old.id, *operator_flags(cluster))
@@ -97,14 +97,14 @@ def test_a_disk_of_earlier_in_this_term_is_refused_by_the_leader(
 
 
 def put_back(node: Node, copy: Path) -> None:
-    """The node's disk is replaced by a copy of it."""
+    """Replace the node's disk with an older copy."""
     node.program.kill()
     shutil.rmtree(node.data)
     shutil.copytree(copy, node.data)
 
 
 def stays_out(cluster: Cluster, node: Node, why: str, tmp_path: Path) -> None:
-    """The node stops, does not start on this disk again, and comes back with an empty one."""
+    """Check that the node exits, refuses to restart on this disk, and rejoins with an empty one."""
     node.start()
     said = ends(node)
     assert "refused this node: " in said
@@ -120,11 +120,11 @@ def stays_out(cluster: Cluster, node: Node, why: str, tmp_path: Path) -> None:
     assert len(set(cluster.digests().values())) == 1
 
 
-@pytest.mark.parametrize("name", ["n1", "n3"])  # the one is dialled by the others, the other dials them
+@pytest.mark.parametrize("name", ["n1", "n3"])  # n1 accepts its peer connections, and n3 dials them
 def test_yesterdays_disk_is_refused_also_after_all_have_restarted(
     cluster: Cluster, space: Space, tmp_path: Path, name: str
 ) -> None:
-    """A copy of a stopped node, which ran again afterwards: the others remember the later start, on their disks."""
+    """The node ran again after the copy was taken. Its peers have persisted that later boot."""
     old = cluster.node(name)
     assert old.program.terminate() == 0
     shutil.copytree(old.data, tmp_path / "copy")
@@ -138,13 +138,13 @@ def test_yesterdays_disk_is_refused_also_after_all_have_restarted(
 
 
 def test_a_disk_of_an_earlier_term_is_refused(cluster: Cluster, space: Space, tmp_path: Path) -> None:
-    """A copy taken while the node ran; there was another leader since, who cannot know what it acknowledged before."""
+    """The copy is taken while the node runs. A later leader cannot know what the node had acknowledged."""
     leader, (old, other) = cluster.leader(), cluster.followers()
     old.program.pause()
     shutil.copytree(old.data, tmp_path / "copy")
     old.program.resume()
     write(cluster, space, old, 5, "after")
-    assert leader.program.terminate() == 0  # hands over
+    assert leader.program.terminate() == 0  # transfers leadership
     cluster.restart([leader])
     write(cluster, space, other, 5, "later")
     put_back(old, tmp_path / "copy")
@@ -152,7 +152,7 @@ def test_a_disk_of_an_earlier_term_is_refused(cluster: Cluster, space: Space, tm
 
 
 def test_a_directory_that_moved_to_another_machine_is_the_same_disk(cluster: Cluster, space: Space) -> None:
-    """And one that was started many times where nobody met it."""
+    """The same holds for a directory that was started many times without contacting a peer."""
     moved = cluster.nodes[2]
     assert moved.program.terminate() == 0
     shutil.copytree(moved.data, moved.data.with_name("elsewhere"))
@@ -166,7 +166,7 @@ def test_a_directory_that_moved_to_another_machine_is_the_same_disk(cluster: Clu
     assert space.do(moved, "PUT", "/runs/after", {})
 
 
-# ------------------------------------------------------------------ somebody else's disk
+# ------------------------------------------------------------------ another node's disk
 
 
 def test_another_clusters_disk_is_refused_by_both(cluster: Cluster, space: Space, tmp_path: Path) -> None:
@@ -222,7 +222,7 @@ def test_two_processes_on_one_directory(cluster: Cluster, space: Space, tmp_path
 
 
 def test_a_bootstrap_that_broke_off_is_ended_with_the_same_cluster(tmp_path: Path) -> None:
-    """One node has its genesis, the others wait: they begin with the same one, whoever brings it."""
+    """One node has its genesis and the others wait. They get the same genesis, whichever node delivers it."""
     with Cluster(tmp_path / "cluster") as cluster:
         incarnations = {}
         for node in cluster.nodes:

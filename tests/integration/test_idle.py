@@ -20,14 +20,16 @@ pytestmark = pytest.mark.slow
 
 WAIT_MS = 29_000
 WAITERS = 2_000
-WATCHED_S = 8.0  # for which nothing is written; all wait for longer
+WATCHED_S = 8.0  # observation window; every long poll waits longer
 
 Ask = tuple[str, str, dict[str, Any] | None]  # method, path, body
 
 
 def asks(space: Space, node: Node, scope: str) -> list[Ask]:
-    """Two thousand requests, each of which has to wait: a thousand for messages and tasks, and a thousand of timers,
-    barriers, claims, pools, quotas, once and events."""
+    """Build two thousand requests that must wait.
+
+    Half wait for messages and tasks. The rest wait for timers, barriers, claims, pools, quotas, `once` and events.
+    """
     me = {"scopeId": scope, "holder": "me", "holderSession": "s", "leaseSeconds": 600}
     timer = space.do(node, "POST", "/timers", {"scopeId": scope, "afterSeconds": 3_600})["id"]
     barrier = space.do(node, "POST", "/barriers", {"scopeId": scope, "target": 2})["id"]
@@ -41,7 +43,7 @@ def asks(space: Space, node: Node, scope: str) -> list[Ask]:
     mailbox = space.do(node, "POST", "/mailboxes", {"name": "box"})["id"]
     needs = {"pools": [{"name": "pool", "units": 1}]}
     task = {"scopeId": scope, "mailboxId": mailbox, "taskKey": "t", "input": None, "requirements": needs}
-    space.do(node, "POST", "/tasks", task)  # there, but its unit is taken
+    space.do(node, "POST", "/tasks", task)  # queued, but its pool unit is taken
     empty = space.do(node, "POST", "/mailboxes", {"name": "empty"})["id"]
 
     def other(number: int) -> dict[str, Any]:
@@ -64,7 +66,7 @@ def asks(space: Space, node: Node, scope: str) -> list[Ask]:
 
 
 async def ask_all(space: Space, requests: list[Ask]) -> list[tuple[int, dict[str, Any]]]:
-    """All of them at once, a third through each node, each on a connection of its own."""
+    """Send all requests concurrently, a third to each node, on separate connections."""
     urls = [node.url + space.path("") for node in space.cluster.nodes]
     headers = {"Authorization": f"Bearer {space.key}"}
     connector = aiohttp.TCPConnector(limit=0, force_close=True)
@@ -78,7 +80,7 @@ async def ask_all(space: Space, requests: list[Ask]) -> list[tuple[int, dict[str
 
 
 def waiting(node: Node) -> int:
-    """How many requests wait at the node, by its metrics."""
+    """Return the number of long polls waiting on the node, from its metrics."""
     return round(metric(node, "runstate_long_polls"))
 
 
@@ -88,7 +90,7 @@ def metric(node: Node, name: str) -> float:
 
 
 def busy_seconds(node: Node) -> float:
-    """For how long a processor worked for the node so far."""
+    """Return the node's CPU time so far."""
     return metric(node, "process_cpu_seconds_total")
 
 
@@ -97,7 +99,7 @@ def applied(cluster: Cluster) -> int:
 
 
 def names_in(command: bytes) -> list[str]:
-    """The operations of an entry; an entry of due work has none."""
+    """Return an entry's operation names. An entry for scheduled actions has none."""
     assert command[0] == ENTRY, "the leader changed"
     return [decode_operation(data).name for data in decode_entry(command[1:]).operations]
 
@@ -132,7 +134,7 @@ def test_two_thousand_that_wait_write_nothing(cluster: Cluster, space: Space) ->
             what="time passes",
         )
         after = applied(cluster)
-        # Heartbeats and the questions of this test cost something; who looks again and again costs all of it.
+        # Heartbeats and this test's requests use some CPU. Busy polling would use a whole core.
         used = [busy_seconds(node) - began_with for node, began_with in zip(cluster.nodes, busy, strict=True)]
         assert max(used) < WATCHED_S / 2, used
         assert not answers.done()
@@ -144,8 +146,7 @@ def test_two_thousand_that_wait_write_nothing(cluster: Cluster, space: Space) ->
     written = Counter(
         name for index in range(before + 1, after + 1) for name in names_in(entries[index]) or ["due work"]
     )
-    # Once a minute there is a mark behind which the nodes compare what they keep.
-    # Once an hour each node may say that the key was used.
+    # The state hash check writes one entry a minute. Each node may also record the key's last use once an hour.
     assert written.pop("keys.note-uses", 0) <= len(cluster.nodes)
     assert written.keys() <= {"cluster.image-here"}, written
     assert written.total() <= 1

@@ -28,7 +28,7 @@ def follower(cluster: Cluster, number: int) -> Sequence[Node]:
 
 
 def stale_follower(cluster: Cluster, number: int) -> Sequence[Node]:
-    """One that is away until the others have nothing of the log for it any more."""
+    """Keep a follower down until the others have compacted the entries that it needs."""
     return follower(cluster, number)
 
 
@@ -44,7 +44,7 @@ def everybody(cluster: Cluster, number: int) -> Sequence[Node]:
     return cluster.nodes
 
 
-# Nothing of the log is kept behind an image: whoever was away for some time gets the image.
+# No entries are retained before a snapshot, so a node that was down for a while needs the snapshot.
 SHORT_LOG = {"log_kept_entries": 0}
 
 
@@ -77,11 +77,11 @@ def test_nothing_acknowledged_is_lost(
         requests = load.finish()
     check_final_state(cluster, space, load.scope_id, requests)
     if choices == [stale_follower]:
-        assert count_snapshot_installs(cluster) >= times / 2, "hardly anybody needed an image: this proves nothing"
+        assert count_snapshot_installs(cluster) >= times / 2, "inconclusive: too few nodes needed a snapshot"
 
 
 def wait_for_images(node: Node, count: int) -> None:
-    """Wait until the node has written so many images. Its log then begins behind what it had before."""
+    """Wait until the node has written this many snapshots, and so has compacted its earlier log."""
     seen: set[int] = set()
 
     def written() -> bool:
@@ -92,13 +92,13 @@ def wait_for_images(node: Node, count: int) -> None:
 
 
 DEATHS = 15
-# Each node at another step and after another number of commits: they die one by one, together, and in elections.
+# Each node has a different failpoint and hit count, so they crash singly, together and during elections.
 AT_COMMIT = {
     "n1": "journal.before_commit=kill@83",
     "n2": "journal.after_commit=kill@131",
     "n3": "journal.before_commit=kill@109",
 }
-# With the outcome known and its caller not told, committed and not applied, and at the one or the other end of a frame.
+# Crash before responding to the caller, between commit and apply, and when sending or receiving a frame.
 AT_APPLY = {
     "n1": "apply.after=kill@53,leader.sent=kill@71",
     "n2": "apply.before=kill@67,leader.committed=kill@41",

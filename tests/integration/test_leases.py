@@ -19,9 +19,9 @@ BATCH = 200
 LEASE_SECONDS = 5
 FAILOVERS = 6
 LENGTH_SECONDS, SHORT_SECONDS = 12, 5
-# A new leader lets lease time stand still for a second, and may not have heard the last heartbeat of the one before.
+# A new leader pauses lease time for a second, and may have missed its predecessor's last heartbeat.
 STANDSTILL_SECONDS = 1.1
-TOLERANCE_SECONDS = 20.0  # of a busy machine; the bound itself is held under virtual time, in the simulation
+TOLERANCE_SECONDS = 20.0  # for a busy machine; the simulation checks the exact bound
 
 
 def _batch(space: Space, node: Node, operations: list[dict[str, Any]]) -> list[dict[str, Any]]:
@@ -50,7 +50,7 @@ def test_thousands_lapse_and_the_renewed_are_kept_over_a_leaders_death(cluster: 
     leader.program.kill()
 
     def only_the_kept_are_left() -> bool:
-        # Renewals wait for the next leader, but not behind what lapses: one that waited too long would be refused.
+        # Renewals wait for the next leader, but not for the expiries. A renewal delayed too long would be rejected.
         assert {one["generation"] for one in _batch(space, first, renewals)} == {1}
         left = space.do(second, "GET", f"/claims?scopeId={scope}&limit=1000")["claims"]
         return {claim["key"] for claim in left} == {claim["key"] for claim in kept}
@@ -60,7 +60,7 @@ def test_thousands_lapse_and_the_renewed_are_kept_over_a_leaders_death(cluster: 
     lapsed = 0
     cursor = ""
     while events := (page := space.do(leader, "GET", f"/events?limit=1000{cursor}"))["events"]:
-        # Those that were kept may lapse too by now: nobody renews them since.
+        # The renewed leases may have expired too by now, because their renewals have stopped.
         lapsed += sum(
             event["type"] == "claim.lapsed" and event["payload"]["key"].startswith("lapses") for event in events
         )
@@ -86,10 +86,10 @@ def test_over_many_failovers_a_renewed_lease_is_never_lost_and_an_unrenewed_one_
                 reply = space.call(node, "POST", "/claims/kept/renew", {"token": kept["token"]})
                 if reply.status == 200:
                     renewals.append(reply.body["generation"])
-                elif reply.status != 503:  # else it is known to be unapplied
+                elif reply.status != 503:  # 503 means definitely not applied
                     refusals.append(reply)
 
-    # Through each node on its own: one that starts holds what it is asked until it knows the leader.
+    # Query each node separately. A starting node holds requests until it knows the leader.
     renewing = [threading.Thread(target=renew, args=(node,)) for node in cluster.nodes]
     for renewer in renewing:
         renewer.start()

@@ -25,7 +25,7 @@ def test_each_node_tells_what_became_of_a_dead_worker(cluster: Cluster, space: S
     cluster.leader(others)
 
     def needs() -> Any:
-        """What each of the others says."""
+        """Return the active alerts of each remaining node."""
         return [space.do(node, "GET", "/ops/attention")["attention"] for node in others]
 
     eventually(lambda: all(len(told) == 2 for told in needs()), within_seconds=20, what=lambda: str(needs()))

@@ -18,7 +18,7 @@ from tests.integration.shared import cluster as cluster
 pytestmark = pytest.mark.slow
 
 AT_ONCE = 8
-# Longer than a leader without a majority believes in itself.
+# Longer than a leader without a quorum takes to step down.
 ALONE_SECONDS = 2.0
 
 
@@ -42,7 +42,7 @@ def _connections(space: Space, node: Node, count: int, within_seconds: float) ->
 
 
 def _answers(connections: list[OpenConnection]) -> list[Reply]:
-    """The answers of those that got one."""
+    """Return the responses of the requests that got one."""
     answers = []
     for connection in connections:
         with contextlib.suppress(*NO_RESPONSE):
@@ -60,7 +60,7 @@ def test_a_woken_leader_serves_no_stale_read_and_takes_no_write_alone(cluster: C
         _connections(space, paused, 1, 12.0) as writers,
     ):
         paused.program.pause()
-        # These lie in the paused node's sockets, and are what it finds first when it wakes.
+        # These requests wait in the paused node's sockets, and are its first input when it resumes.
         for reader in readers:
             reader.send("GET", space.path(f"/claims?scopeId={scope}&key=lock"))
         writers[0].send("POST", space.path("/claims"), _claim(scope, "other"))
@@ -73,7 +73,7 @@ def test_a_woken_leader_serves_no_stale_read_and_takes_no_write_alone(cluster: C
         assert reply.status == 503 or [claim["generation"] for claim in reply.body["claims"]] == [2], reply
     cluster.wait_ready()
     assert {tuple(_shown(space, node, scope, "lock")) for node in cluster.nodes} == {(("HELD", 2),)}
-    # Whatever became of the write, all nodes say the same, and an answer was no lie.
+    # Whatever the write's outcome, all nodes agree on it and any response matches it.
     others_shown = {tuple(_shown(space, node, scope, "other")) for node in cluster.nodes}
     assert len(others_shown) == 1
     for reply in written:
@@ -100,7 +100,7 @@ def test_a_leader_alone_acknowledges_nothing_and_answers_no_read(cluster: Cluste
     for follower in followers:
         follower.program.resume()
     cluster.wait_ready()
-    # What became of the writes nobody was told, but all nodes know the same.
+    # No client learned the outcome of these writes, but all nodes agree on it.
     assert len({len(space.do(node, "GET", f"/claims?scopeId={scope}")["claims"]) for node in cluster.nodes}) == 1
     assert len(set(cluster.digests().values())) == 1
 
@@ -113,7 +113,7 @@ def test_a_lease_renewed_through_a_follower_outlives_the_leaders_pause(cluster: 
     token = {"token": held["token"]}
     paused.program.pause()
     space.do(others[1], "POST", "/claims/lock/renew", token)
-    # Its lease is longer: when it has lapsed, the one that is renewed would have been over twice.
+    # This lease is longer. By the time it expires, the other would have expired twice without renewals.
     lapsing = space.do(others[0], "POST", "/claims", _claim(scope, "lapses", seconds=6))
 
     def lapsed() -> bool:

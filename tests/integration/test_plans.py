@@ -33,7 +33,7 @@ def test_a_months_operations_are_exact_through_all_nodes(shared_cluster: Cluster
 
 
 def test_more_workers_than_may_work_at_once_do_all_the_work(shared_cluster: Cluster) -> None:
-    """They wait at all nodes for the same tasks, and never more of them have one than the plan allows."""
+    """Workers poll all nodes for the same tasks, and the number of active workers never exceeds the plan's limit."""
     nodes = shared_cluster.nodes
     made = nodes[0].operator_call("POST", "/organizations", {"name": "acme", "plan": {"agentsAtOnce": 2}})
     space = shared_cluster.space(organization=made.body["id"])

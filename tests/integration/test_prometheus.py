@@ -32,10 +32,10 @@ KEY = "the-key-of-prometheus"
 
 
 class Prometheus:
-    """The server, asked over its API."""
+    """A Prometheus server and a client for its API."""
 
     def __init__(self, folder: Path, cluster: Cluster, port: int, trusted: Path) -> None:
-        """Its files are ours but for addresses, a short interval, and key and authority, which are comments there."""
+        """Use the shipped configuration with test addresses, a short interval, and the key and CA filled in."""
         folder.mkdir()
         (folder / "key").write_text(KEY)
         config = (SHIPPED / "prometheus.yml").read_text()
@@ -68,7 +68,7 @@ class Prometheus:
             return json.load(response)["data"]
 
     def has_data(self, query: str) -> bool:
-        """Whether a graph of it would show a line."""
+        """Return whether the expression has data to graph."""
         return any(series["value"][1] != "NaN" for series in self.get(f"query?query={quote(query)}")["result"])
 
 
@@ -95,7 +95,7 @@ def watched(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Space, P
 
 
 def fill(space: Space) -> None:
-    """Something of everything that has a level."""
+    """Create one of each resource that has a utilization metric."""
     node = space.cluster.nodes[0]
     run = space.do(node, "PUT", "/runs/watched", {})["id"]
     who = {"scopeId": run, "holder": "ann"}
@@ -119,7 +119,7 @@ def fill(space: Space) -> None:
 
 
 def work(space: Space) -> None:
-    """A little of it at every node, so that what is told by rates has one."""
+    """Send some requests to every node, so that rate queries have data."""
     for node in space.cluster.nodes:
         space.do(node, "PUT", "/runs/watched", {})
         space.do(node, "POST", "/scopes", {})
@@ -151,7 +151,7 @@ def test_every_alert_and_every_graph_has_data(watched: tuple[Space, Prometheus])
 
 
 def test_alerts_are_raised_by_name(watched: tuple[Space, Prometheus]) -> None:
-    """Of this cluster, whose certificates end tomorrow and whose budget is nearly spent."""
+    """This cluster's certificates expire tomorrow and its budget is nearly spent."""
     _, prometheus = watched
 
     def look() -> set[str]:

@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 def flip(file: Path, place: int) -> None:
-    """One bit of the byte there; of the last one that is written if there are fewer."""
+    """Flip a bit in the byte at this offset, or in the last written byte if the data is shorter."""
     data = bytearray(file.read_bytes())
     data[min(place, len(data.rstrip(b"\0")) - 1)] ^= 1
     file.write_bytes(data)
@@ -57,10 +57,10 @@ def damage_journal(cluster: Cluster, node: Node) -> None:
 def test_each_node_in_turn(tmp_path: Path) -> None:
     with Cluster(tmp_path / "cluster") as cluster:
         for node in cluster.nodes:
-            node.supervised = False  # a supervisor's nodes leave SIGHUP to it
+            node.supervised = False  # supervised nodes leave SIGHUP to their supervisor
         space = cluster.start().space()
         with Load(space, tmp_path / "load", processes=2) as load:
-            # The first one is dialled by both others, so they must learn where it is.
+            # Both other nodes dial the first one, so they must learn its new address.
             for happens, node in zip((move, damage_image, damage_journal), cluster.nodes, strict=True):
                 load.wait_for_more(30)
                 happens(cluster, node)

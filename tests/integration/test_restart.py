@@ -15,7 +15,7 @@ pytestmark = pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_a_rolling_restart_gives_no_client_an_error(cluster: Cluster, space: Space, tmp_path: Path) -> None:
     with Load(space, tmp_path / "load", idle_ms=0) as load:
-        # The leader last and then first: both the node that leads and those that follow it are asked to go.
+        # Restart the leader last, then first, so that both leaders and followers are stopped.
         for node in [*cluster.followers(), cluster.leader(), cluster.leader()]:
             load.wait_for_more(60)
             assert node.program.terminate() == 0, node.program.log_tail()
@@ -40,7 +40,7 @@ def test_a_leader_that_is_asked_to_go_hands_over_first(cluster: Cluster, space: 
     assert old.program.terminate() == 0, old.program.log_tail()
     new = cluster.leader()
     assert new is not old
-    # One election, the one that the old leader asked for.
+    # The only election is the leadership transfer.
     assert new.readiness()["term"] == term + 1
     assert space.call(new, "PUT", "/runs/after", {}).status == 201
 

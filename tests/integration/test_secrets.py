@@ -37,7 +37,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with pytest.MonkeyPatch.context() as environ, Cluster(folder / "cluster", options=options) as made:
         environ.setenv("SSL_CERT_FILE", str(trusted))  # for this process and the programs that it starts
         for node in made.nodes:
-            node.by_fork = False  # command lines are looked at too
+            node.by_fork = False  # the test also searches command lines
             signed = members.sign(node.id)
             made.configure(
                 node,
@@ -71,7 +71,7 @@ def test_clients_work_over_https_with_a_private_authority(
 
 
 def use(cluster: Cluster, space: Space, folder: Path) -> tuple[dict[str, str], list[str]]:
-    """Use every kind of secret. Returns them by what they are, and what the nodes said to it beside what they must."""
+    """Use every kind of secret. Return the secrets by kind, and the responses that must not contain them."""
     first, second, third = cluster.nodes
     said: list[str] = []
 
@@ -120,7 +120,7 @@ def use(cluster: Cluster, space: Space, folder: Path) -> tuple[dict[str, str], l
 
 
 def leaks(outputs: Mapping[Any, bytes], used: dict[str, str]) -> dict[Any, list[str]]:
-    """What of these secrets stands where."""
+    """Return which secrets appear in which places."""
     found = {
         where: [what for what, secret in used.items() if secret.encode() in text] for where, text in outputs.items()
     }
@@ -150,13 +150,13 @@ def test_no_secret_comes_out(cluster: Cluster, space: Space, tmp_path: Path) -> 
     cluster.stop()
     for node in cluster.nodes:
         outputs[f"the log of {node.id}"] = node.program.log_path.read_text(errors="replace")
-    assert "runs.join" in outputs["the log of n1"], "at this level it has every request"
+    assert "runs.join" in outputs["the log of n1"], "this log level must include every request"
     assert leaks({where: text.encode() for where, text in outputs.items()}, told) == {}
 
-    # Tokens and payloads are the state itself; of a key the disk has the hash alone.
+    # Tokens and payloads are part of the state. API keys are stored only as hashes.
     files = [path for node in cluster.nodes for path in node.data.rglob("*") if path.is_file()]
     files += [path for path in cluster.archive.rglob("*") if path.is_file()]
     kept = {path: path.read_bytes() for path in files}
-    assert any(PAYLOAD.encode() in content for content in kept.values()), "the search finds what is there"
+    assert any(PAYLOAD.encode() in content for content in kept.values()), "the search must find values that are present"
     keys = {what: secret for what, secret in used.items() if "token" not in what}
     assert leaks(kept, keys) == {}

@@ -27,7 +27,7 @@ STEPS_OF_AN_INSTALL = [MARKED, FILLING, FILLED, SYNCED, LOADED, SWITCHED, REPLAC
 
 
 def check_images(cluster: Cluster) -> None:
-    """Each stopped node's image, with its digests, is what the log makes of the entries up to there."""
+    """Check each stopped node's snapshot and digests against a replay of the log up to its index."""
     log = committed_log(cluster)
     for node in cluster.nodes:
         folder = SnapshotDirectory(node.data / "image")
@@ -88,7 +88,7 @@ def test_all_nodes_killed_around_a_save_start_again_from_their_images(
             for place, node in enumerate(cluster.nodes):
                 cluster.configure(node, failpoints=[points[(turn + place) % 3]])
                 node.start()
-            for node in cluster.nodes[:2]:  # the last one alone does nothing any more
+            for node in cluster.nodes[:2]:  # the last node cannot make progress alone
                 eventually(lambda: sum(not n.alive for n in cluster.nodes) >= 2, within_seconds=30, what="two deaths")
                 assert node.alive or node.program.status == -9, node.program.log_tail()
         for node in cluster.nodes:

@@ -15,9 +15,9 @@ from chaos.harness.waiting import eventually
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 STALLS_S = (0.4, 3, 15)
-APART_TURNS = 1_500  # some seconds under this load
-# A leader that stands still for longer than an election timeout is followed by another one, whose first election may
-# split; and nobody else's is ever due.
+APART_TURNS = 1_500  # a few seconds under this load
+# A leader that stalls for longer than an election timeout is replaced, possibly after a split vote. No other stall may
+# cause an election.
 ELECTIONS_A_STALL = 3
 
 
@@ -30,7 +30,7 @@ def leads(node: Node) -> bool:
 
 
 def long_turns(nodes: list[Node]) -> int:
-    """Turns that took so long, on a machine with too much to do, that they may have cost an election too."""
+    """Count the iterations that were slow enough, on an overloaded machine, to cause an election."""
     return sum(node.program.output().count("a Raft loop iteration took") for node in nodes)
 
 
@@ -50,7 +50,7 @@ def test_a_stall_is_no_election_storm_and_loses_nothing(
     others = [node for node in cluster.nodes if node is not victim]
     with Load(space, tmp_path / "load") as load:
         for number in range(len(STALLS_S)):
-            if role == "leader":  # others may not be connected with it again yet, and refuse
+            if role == "leader":  # peers may not have reconnected yet, which fails the transfer
                 eventually(lambda: leads(victim), within_seconds=10, what=f"{victim.id} leads")
             before, long_before = term(others), long_turns(cluster.nodes)
             eventually(lambda: stalls(victim) > number, within_seconds=60, what=f"stall {number + 1}")  # noqa: B023
@@ -62,7 +62,7 @@ def test_a_stall_is_no_election_storm_and_loses_nothing(
             assert elections <= allowed, victim.program.log_tail()
         requests = load.finish()
     assert victim.alive, victim.program.log_tail()
-    # After the longest one, what was in its sockets is dropped unread.
+    # After the longest stall, the data in the node's sockets is discarded.
     assert "this node was paused for 15" in victim.program.output()
     assert all(node.alive for node in others)
     check_final_state(cluster, space, load.scope_id, requests)

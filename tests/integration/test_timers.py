@@ -15,7 +15,7 @@ from chaos.harness.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
-PROMPT_S = 2.0  # of two busy cores, with an election in between
+PROMPT_S = 2.0  # allows for two busy cores and an election
 HOUR_S = 3_600
 
 
@@ -33,7 +33,7 @@ def timer(space: Space, node: Node, timer_id: str, wait_ms: int = 0) -> dict[str
 
 
 def events(space: Space, node: Node, type_: str) -> list[tuple[str, str, str]]:
-    """(timer, the time that it was for, when) of all events of that type."""
+    """Return (timer, scheduled time, event time) for all events of this type."""
     found: list[tuple[str, str, str]] = []
     cursor = ""
     while page := (reply := space.do(node, "GET", f"/events?limit=1000{cursor}"))["events"]:
@@ -47,18 +47,18 @@ def events(space: Space, node: Node, type_: str) -> list[tuple[str, str, str]]:
 
 
 def settled(cluster: Cluster) -> None:
-    """All nodes have the same outcomes and, after a restart from what each one wrote, still."""
+    """Check that all nodes have the same outcomes, also after restarting from their own disks."""
     assert len(set(cluster.digests().values())) == 1
 
 
-# ---------------------------------------------------------------------- at their time
+# ---------------------------------------------------------------------- one-shot timers
 
 
 @pytest.mark.timeout(600)
 def test_a_leader_that_dies_at_the_due_time_fires_nothing_twice_and_leaves_nothing_out(
     cluster: Cluster, space: Space
 ) -> None:
-    """It is killed within 50 ms of the time of many timers, before or after it; nobody asks for them meanwhile."""
+    """The leader is killed within 50 ms of the due time of many timers, which no client polls."""
     for offset_s in (-0.03, 0.0, 0.03):
         leader = cluster.leader()
         fire_many(cluster, space, leader, cluster.followers()[0], offset_s)
@@ -81,7 +81,7 @@ def fire_many(cluster: Cluster, space: Space, leader: Node, other: Node, offset_
         return [one for one in events(space, other, "timer.fired") if one[0] in ids]
 
     eventually(lambda: len(fired()) >= 200, within_seconds=10, what="all have fired")
-    # An event was written when its timer fired, and not when somebody looked.
+    # Each event was written when its timer fired, not when a client read it.
     lateness = [at(when) - at(fire_at) for _, fire_at, when in fired()]
     assert min(lateness) >= 0
     assert max(lateness) < PROMPT_S
@@ -109,7 +109,7 @@ def test_armed_and_fired_ones_outlive_a_stop_of_all_nodes(cluster: Cluster, spac
     settled(cluster)
 
 
-# ---------------------------------------------------------------------- again and again
+# ---------------------------------------------------------------------- recurring timers
 
 
 @pytest.mark.timeout(600)
@@ -137,7 +137,7 @@ def test_a_timer_that_recurs_misses_no_beat_over_leaders_that_die(cluster: Clust
 
 @contextmanager
 def before_a_minute(directory: Path, seconds: float, **options: Any) -> Iterator[Cluster]:
-    """A started cluster whose wall time is that long before a full minute, so that a cron line's time is not far."""
+    """Start a cluster whose wall time is shortly before a full minute, so that a cron timer is due soon."""
     ahead_ms = round((60 - seconds - time.time() % 60) * 1000)
     with Cluster(directory, options={"clock_skew_ms": ahead_ms, **options}) as cluster:
         yield cluster.start()
@@ -145,7 +145,7 @@ def before_a_minute(directory: Path, seconds: float, **options: Any) -> Iterator
 
 @pytest.mark.timeout(600)
 def test_a_leader_that_dies_between_a_firing_and_the_next_time(tmp_path: Path) -> None:
-    """Each node that says the next time dies of it, until those lead that do not."""
+    """Each leader with the failpoint crashes when it proposes the next firing time, until one without it leads."""
     with before_a_minute(tmp_path / "cluster", 12) as cluster:
         for node in cluster.nodes:
             cluster.configure(node, failpoints=["leader.schedule=kill"])
@@ -170,7 +170,7 @@ def test_a_leader_that_dies_between_a_firing_and_the_next_time(tmp_path: Path) -
         for node in (first, second):
             cluster.configure(node)
             node.start()
-        cluster.wait_ready([first, second])  # the third one dies too if it comes to lead
+        cluster.wait_ready([first, second])  # the third node also crashes if it becomes the leader
         eventually(lambda: "nextFireAt" in timer(space, first, made["id"]), within_seconds=20, what="the next time")
         assert at(timer(space, second, made["id"])["nextFireAt"]) == at(made["fireAt"]) + 60
         for node in cluster.nodes:
@@ -183,7 +183,7 @@ def test_a_leader_that_dies_between_a_firing_and_the_next_time(tmp_path: Path) -
 
 @pytest.mark.timeout(600)
 def test_an_hour_without_a_cluster(tmp_path: Path) -> None:
-    """With CATCH_UP each time of it fires, with SKIP one does; both go on at their times, as do seconds."""
+    """CATCH_UP fires for every missed time and SKIP fires once. All timers then continue on schedule."""
     with before_a_minute(tmp_path / "cluster", 20) as cluster:
         space = cluster.space()
         node = cluster.nodes[0]
@@ -202,7 +202,7 @@ def test_an_hour_without_a_cluster(tmp_path: Path) -> None:
                 at(fire_at) for one, fire_at, _ in events(space, cluster.nodes[1], "timer.fired") if one == timer_id
             ]
 
-        # It is an hour later, some twenty seconds before or after a full minute.
+        # Restart an hour later, about twenty seconds away from a full minute.
         expected = [first + 60 * number for number in range(59)]
         for one in (crons["CATCH_UP"], seconds):
             eventually(lambda: len(fired(one["id"])) >= 59, within_seconds=20, what="all that was missed fires")  # noqa: B023

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.slow
 
 
 class Encrypted:
-    """A cluster of three nodes with a folder of certificate files each."""
+    """A three-node cluster in which each node has its own certificate directory."""
 
     def __init__(self, cluster: Cluster, authority: Authority) -> None:
         self.cluster, self.authority = cluster, authority
@@ -60,7 +60,7 @@ def says(node: Node, text: str, within_seconds: float = 20) -> None:
 
 
 def greet(encrypted: Encrypted, node: Node, context: ssl.SSLContext | None, said: bytes) -> bytes:
-    """What the node's peer port answers until it closes."""
+    """Return everything that the node's peer port sends before it closes the connection."""
     connection = socket.create_connection(encrypted.peer_address(node), timeout=20)
     if context is not None:
         connection = context.wrap_socket(connection)
@@ -94,7 +94,7 @@ def test_who_has_no_certificate_is_not_answered(encrypted: Encrypted) -> None:
 
 
 def _without_alert(received: bytes) -> bytes:
-    """What plain TCP hears of a TLS server may be an alert of TLS (its first byte is 21), and nothing of ours."""
+    """Strip a TLS alert (first byte 21), which is all that a plain TCP client may receive from a TLS server."""
     return b"" if received[:1] == b"\x15" else received
 
 
@@ -108,7 +108,7 @@ def test_a_certificate_speaks_for_its_own_node_alone(encrypted: Encrypted) -> No
 
 
 def test_another_authority_lets_nobody_in(encrypted: Encrypted, tmp_path: Path) -> None:
-    """Files that fit each other, so that the node starts; but none of the others trusts them."""
+    """The node's files are consistent, so it starts, but its peers do not trust its CA."""
     three = encrypted.cluster.node("n3")
     three.program.terminate()
     stranger = Authority(tmp_path / "another")
@@ -140,7 +140,7 @@ def test_a_node_does_not_start_with_what_others_would_refuse(encrypted: Encrypte
 
 
 def test_replaced_files_are_used_without_a_restart(encrypted: Encrypted, tmp_path: Path) -> None:
-    """A new authority as well. Connections that exist go on; a node that starts anew is greeted with the new files."""
+    """The CA changes too. Existing connections continue, and a restarted node's handshakes use the new files."""
     cluster = encrypted.cluster
     pids = {node.id: node.program.pid for node in cluster.nodes}
     encrypted.authority = Authority(tmp_path / "second")

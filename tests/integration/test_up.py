@@ -40,7 +40,7 @@ class Up:
         )
 
     def wait_ready(self) -> dict[str, str]:
-        """Wait for the lines to paste, and return them as variables."""
+        """Wait for the printed environment settings, and return them as variables."""
 
         def look() -> bool:
             assert self.program.alive, self.program.log_tail()
@@ -81,7 +81,7 @@ def _hold(environment: dict[str, str], url: str) -> dict[str, Any]:
 
 
 def _exported_by_what_it_says(said: str) -> dict[str, str]:
-    """The environment of a program that a shell starts after it was given the line in which `up` tells of its file."""
+    """Run the shell line that `up` prints for its environment file, and return the resulting environment."""
     (line,) = re.findall("`(set -a; .*)`", said)
     shown = subprocess.run(["sh", "-c", f"{line}; env"], env={}, capture_output=True, text=True, check=True).stdout
     return dict(variable.split("=", 1) for variable in shown.splitlines())
@@ -120,7 +120,7 @@ def test_ready_stopped_by_ctrl_c_and_resumed(tmp_path: Path, nodes: int) -> None
 
 
 def test_over_https_with_an_authority_of_its_own(tmp_path: Path) -> None:
-    """The commands find it in the directory; whoever believes nobody but the public authorities is not served."""
+    """The commands find the CA in the directory. A client that trusts only public CAs cannot connect."""
     with PortBlock() as block, up(tmp_path, block.ports[0], "--nodes", "1", "--https") as started:
         environment = started.wait_ready()
         url = f"https://{HOST}:{block.ports[0]}"
@@ -176,7 +176,7 @@ def test_it_makes_a_new_key_when_the_file_is_gone(tmp_path: Path) -> None:
 
 
 def test_a_recovered_cluster_is_taken_up(tmp_path: Path) -> None:
-    """Two of three disks are lost, and `runstate recover` made a new cluster of the third: `up` runs that."""
+    """`up` runs the cluster that `runstate recover` created from the last of three disks."""
     with PortBlock() as block:
         port = block.ports[0]
         with up(tmp_path, port) as first:
@@ -194,7 +194,7 @@ def test_a_recovered_cluster_is_taken_up(tmp_path: Path) -> None:
         recovered = cli(tmp_path, "recover", "--config", config, ACCEPT_FLAG)
         assert recovered.status == 0, recovered.err
         cluster_id = recovered.out.split()[3]
-        with up(tmp_path, port) as killed:  # before anybody has joined; n2 alone counts
+        with up(tmp_path, port) as killed:  # before any node has joined, so n2 is the only voter
             eventually(
                 lambda: f"the cluster was recovered: its ID is now {cluster_id}" in killed.program.output(),
                 within_seconds=20,

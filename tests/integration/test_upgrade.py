@@ -29,7 +29,7 @@ NEXT = Build(ROOT, ("-m", "tests.integration.next_build"))
 
 @pytest.fixture
 def begun(tmp_path: Path) -> Iterator[Callable[[Build], Cluster]]:
-    """Starts a cluster of nodes of a build."""
+    """Return a function that starts a cluster with a given build."""
     with Cluster(tmp_path / "cluster") as cluster:
 
         def begin(build: Build) -> Cluster:
@@ -41,7 +41,7 @@ def begun(tmp_path: Path) -> Iterator[Callable[[Build], Cluster]]:
 
 
 def give(cluster: Cluster, node: Node, build: Build) -> None:
-    """Stop the node as an operator does, and start it with another release."""
+    """Stop the node gracefully and restart it with another release."""
     assert node.program.terminate() == 0, node.program.log_tail()
     node.tree, node.command = build
     cluster.restart([node])
@@ -52,14 +52,14 @@ def supported_levels(cluster: Cluster) -> list[int | None]:
 
 
 def upgrade_under_load(cluster: Cluster, folder: Path, old: Build, new: Build) -> None:
-    """There, halfway back and there again. Nothing is lost, nothing happens twice. Ends with the cluster stopped."""
+    """Upgrade, roll back partway and upgrade again, without lost or duplicated writes. Then stop the cluster."""
     space = cluster.space()
     with Load(space, folder, processes=2) as load:
         for node in [*cluster.followers(), cluster.leader()]:
             load.wait_for_more(30)
             give(cluster, node, new)
         leader = cluster.leader()
-        for build in (old, new):  # what the newer one has put on its disk is read by the older one
+        for build in (old, new):  # the old build reads what the new one wrote
             load.wait_for_more(30)
             give(cluster, leader, build)
         load.wait_for_more(30)
@@ -103,13 +103,13 @@ def test_the_next_release_takes_over_and_what_is_new_comes_with_the_level(
         assert space.do(node, "POST", "/greetings", {"name": "ann"}) == {"times": times}
     assert space.do(first, "POST", "/scopes", {"name": "a"})["name"] == "a of the next release"
 
-    # There is no way back: the older release says so and touches nothing, and the newer one goes on.
+    # Rollback is now impossible. The old release exits without changing anything, and the new one still runs.
     assert first.program.terminate() == 0
     first.tree, first.command = THIS
     first.start()
     eventually(lambda: not first.alive, within_seconds=30, what="the end of a node of the older release")
     assert "start a newer build" in first.program.log_tail()
-    assert "away" not in first.program.log_tail(), "nothing is wrong with its disk"
+    assert "away" not in first.program.log_tail(), "the error must not blame the disk"
     first.tree, first.command = NEXT
     cluster.restart([first])
     assert len(set(cluster.digests().values())) == 1

@@ -22,7 +22,7 @@ ME = {"holder": "h", "holderSession": "s", "leaseSeconds": 600}
 
 
 class Box:
-    """A mailbox and a run."""
+    """A queue and a run."""
 
     def __init__(self, space: Space) -> None:
         self.space = space
@@ -36,7 +36,7 @@ class Box:
         return self.space.call(node, "POST", self.path, self.asked, within_seconds=WAIT_MS / 1000 + 10, **options)
 
     def park(self, pool: ThreadPoolExecutor, node: Node, **options: Any) -> Future[Reply]:
-        """One more who waits at the node."""
+        """Start another long poll on the node."""
         before = waiting(node)
         asked = pool.submit(self.receive, node, **options)
 
@@ -55,7 +55,7 @@ class Box:
 
 
 class Workers:
-    """Threads that each receive at one node, on and on until they are refused."""
+    """Threads that each receive from one node until they get an error response."""
 
     def __init__(self, box: Box, each: int) -> None:
         self.got: list[tuple[str, Reply]] = []
@@ -72,7 +72,7 @@ class Workers:
         return reply
 
     def ended(self) -> list[Reply]:
-        """The last answer of each."""
+        """Return each thread's last response."""
         answers = [ended.result(10) for ended in self._ended]
         self._threads.shutdown()
         return answers
@@ -85,7 +85,7 @@ def pooled() -> Iterator[ThreadPoolExecutor]:
 
 
 def receives(cluster: Cluster) -> Counter[int]:
-    """How many receives are in the log, by the status of their outcome. The nodes must have stopped."""
+    """Count the receives in the log by outcome status. The nodes must be stopped."""
     replay = Replay(committed_log(cluster))
     return Counter(one.status for one in replay.operations.values() if one.name == "messages.receive")
 
@@ -118,7 +118,7 @@ def test_each_message_goes_to_one_worker_and_costs_few_entries(cluster: Cluster,
     found = receives(cluster)
     assert found.keys() <= {200, 204}, found
     assert found[200] == messages
-    assert found[204] <= messages * (len(cluster.nodes) - 1), "one in vain at each other node, at most"
+    assert found[204] <= messages * (len(cluster.nodes) - 1), "at most one empty receive per other node"
 
 
 def test_in_order_of_arrival_and_who_goes_takes_nothing(cluster: Cluster, space: Space) -> None:
@@ -138,7 +138,7 @@ def test_in_order_of_arrival_and_who_goes_takes_nothing(cluster: Cluster, space:
             assert payload(reply) == number
             assert reply.body["message"]["attempt"] == 1
     cluster.stop()
-    assert receives(cluster) == {200: 5}, "with nobody at other nodes there is none in vain"
+    assert receives(cluster) == {200: 5}, "no empty receives without waiters on other nodes"
 
 
 def test_a_wait_outlives_the_leader_and_a_repeat_finds_its_delivery(cluster: Cluster, space: Space) -> None:

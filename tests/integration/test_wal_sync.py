@@ -16,18 +16,18 @@ from runstate_cluster.runtime.fatal import EXIT_STATUS
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
-# The first commits wait on the loop, and so the leader sees a slow disk; from then on it flushes behind the loop.
+# The first commits sync on the event loop. The leader then detects the slow disk and syncs in the background.
 SLOW_DISK = "journal.before_commit=stall:0.01@1-40"
 FLUSHES = 30
 
 
 def flushes(node: Node) -> int:
-    """Behind the loop, of this process."""
+    """Return the number of background syncs of this process."""
     return node.program.output().count("failpoint journal.flush: stalling")
 
 
 def await_flushes(cluster: Cluster, more: int = FLUSHES) -> Node:
-    """Wait for so many at whoever leads. Returns who leads."""
+    """Wait until the current leader has done this many background syncs, and return it."""
     leader = cluster.leader()
     before = flushes(leader)
     eventually(lambda: flushes(leader) >= before + more, within_seconds=60, what=f"flushes behind {leader.id}'s loop")
@@ -40,7 +40,7 @@ def await_flushes(cluster: Cluster, more: int = FLUSHES) -> Node:
     indirect=True,
 )
 def test_nodes_that_end_in_a_flush_lose_nothing(cluster: Cluster, space: Space, tmp_path: Path) -> None:
-    """Almost always one is under way: leaders killed, paused until another one leads, told to stop; all killed."""
+    """A sync is almost always in progress while leaders are killed, paused or stopped, and when all are killed."""
     with Load(space, tmp_path / "load", processes=5) as load:
         for number in range(3):
             leader = await_flushes(cluster)
@@ -69,12 +69,12 @@ def test_nodes_that_end_in_a_flush_lose_nothing(cluster: Cluster, space: Space, 
 
 
 def with_fault(cluster: Cluster, fault: str) -> Node:
-    """A follower that comes back with a disk that does this at one of its first flushes behind the loop."""
+    """Restart a follower with this fault armed for one of its first background syncs."""
     node = cluster.followers()[0]
     assert node.program.terminate() == 0
     cluster.configure(node, failpoints=[SLOW_DISK, f"journal.flush={fault}@30"])
     cluster.restart([node])
-    cluster.configure(node)  # from its next start on it is well
+    cluster.configure(node)  # the next start has no fault
     return node
 
 
@@ -120,7 +120,7 @@ def test_a_node_that_is_told_to_stop_while_its_flush_hangs_ends(cluster: Cluster
         lead(node)
         others = [one for one in cluster.nodes if one is not node]
         eventually(lambda: cluster.leader(others) is not node, within_seconds=60, what="its flush hangs")
-        assert node.program.terminate() == EXIT_STATUS, "the watch over syncs has ended it"
+        assert node.program.terminate() == EXIT_STATUS, "the sync watchdog must have stopped the node"
         load.wait_for_more(60)
         cluster.restart([node])
         requests = load.finish()

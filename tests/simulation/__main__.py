@@ -16,7 +16,7 @@ SEEDS_A_PROCESS = 50
 
 
 def main() -> int:
-    """Returns the exit status: 0 when all seeds held."""
+    """Run the seeds and return the exit status, which is 0 if all passed."""
     parser = argparse.ArgumentParser(prog="make simulate", description=__doc__)
     parser.add_argument("--seeds", type=int, default=100, help="how many")
     parser.add_argument("--seed-from", type=int, default=1, help="the first one")
@@ -44,8 +44,9 @@ def main() -> int:
 
 
 def attempts(seeds: range, jobs: int) -> Iterator[Report]:
-    """All of them, as they end. In fresh processes now and then, for memory; spawned, so that nothing of this one is in
-    them.
+    """Yield the seeds' reports as they finish.
+
+    Workers are replaced periodically to limit memory use, and spawned so that they inherit no state.
     """
     step = SEEDS_A_PROCESS * jobs
     for first in range(seeds.start, seeds.stop, step):

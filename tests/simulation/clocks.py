@@ -6,8 +6,11 @@ WALL_MS = 1_700_000_000_000
 
 
 class SimulatedClocks:
-    """skew_ms: of the wall clock; a test may change it at any time. busy_until: while the process is in a call that
-    blocks, what comes after the call happens then.
+    """A machine's wall clock and monotonic clock.
+
+    Attributes:
+        skew_ms: The wall clock's error. A test may change it at any time.
+        busy_until: When the process's current blocking call ends. Code after that call runs at this time.
     """
 
     def __init__(self, loop: VirtualLoop, skew_ms: int = 0) -> None:
@@ -19,7 +22,7 @@ class SimulatedClocks:
 
     @property
     def now(self) -> float:
-        """The true time at which the process is."""
+        """The true time for this process, including time spent in blocking calls."""
         return max(self.loop.now, self.busy_until)
 
     def monotonic(self) -> float:
@@ -33,7 +36,7 @@ class SimulatedClocks:
         return self._rate == 0.0
 
     def run_at(self, rate: float) -> float:
-        """The monotonic clock runs fast (above 1) or slow from here on, or stands still. Returns how it ran before."""
+        """Set the monotonic clock's rate (above 1 is fast, 0 stops it) and return the previous rate."""
         before = self._rate
         self._reading, self._since, self._rate = self.monotonic(), self.now, rate
         return before

@@ -46,11 +46,11 @@ __all__ = [
 T = TypeVar("T")
 
 ELECTION_TIMEOUT_MS = (300, 600)
-WRITE = "organizations.create"  # the operation by which clients write
+WRITE = "organizations.create"  # the operation that simulated clients use for writes
 
 
 class SimulatedCluster:
-    """Nodes with ids n1, n2, … that share one genesis. Also the judge of what must hold at every moment."""
+    """Nodes n1, n2, … with a common genesis, and the invariant checks that run continuously on them."""
 
     def __init__(self, loop: VirtualLoop, seed: int, size: int = 3, limits: SnapshotSettings | None = None) -> None:
         self.loop = loop
@@ -66,16 +66,16 @@ class SimulatedCluster:
             node_id: SimulatedNode(self, node_id, incarnations[node_id], Disk.with_genesis(genesis))
             for node_id in self.ids
         }
-        self.leaders: dict[int, str] = {}  # term to leader, for all time
-        self.applied: dict[int, bytes] = {}  # index to chain digest, for all time
-        self.history: dict[int, LogRecord] = {}  # every entry that was applied anywhere
+        self.leaders: dict[int, str] = {}  # the leader of every term so far
+        self.applied: dict[int, bytes] = {}  # the chain digest at every index so far
+        self.history: dict[int, LogRecord] = {}  # every entry that any node applied
         self.installs = 0
         self.acknowledged: list[bytes] = []
         self.answers = History()
-        self.refused: list[bytes] = []  # definitely not applied, as the callers were told
-        self.may_end: set[str] = set()  # nodes that a test expects to end by themselves
+        self.refused: list[bytes] = []  # reported to their callers as definitely not applied
+        self.may_end: set[str] = set()  # nodes that the test expects to exit
         self.ends: list[tuple[str, str]] = []  # (node, reason)
-        self.seen: Counter[str] = Counter()  # what happened, by its name
+        self.seen: Counter[str] = Counter()  # event counts by name
         self._proposed: set[tuple[int, int]] = set()  # (session, sequence)
         self.network.watchers.append(self._watch_message)
 
@@ -92,14 +92,16 @@ class SimulatedCluster:
             election_timeout_ms=ELECTION_TIMEOUT_MS,
         )
 
-    # ------------------------------------------------------------------ what must hold at every moment
+    # ------------------------------------------------------------------ invariants
 
     def watch(self, node: SimulatedNode) -> None:
         def applied(index: int, _: object) -> None:
             compare(index)
-            assert node.disk.records[-1][1] >= index, f"{node.id} applied entry {index} before it was durable there"
+            assert node.disk.records[-1][1] >= index, (
+                f"{node.id} applied entry {index} before it was durable on that node"
+            )
             record = node.core.state.records(index, 1, 1)[0]
-            assert self.history.setdefault(index, record) == record, f"{node.id} has another entry {index}"
+            assert self.history.setdefault(index, record) == record, f"{node.id} has a different entry at index {index}"
 
         def jumped(index: int) -> None:
             self.installs += 1
@@ -131,10 +133,10 @@ class SimulatedCluster:
             case "request_vote":
                 assert (disk.term, disk.vote) == (message["term"], sender)
 
-    # ------------------------------------------------------------------ acting and waiting
+    # ------------------------------------------------------------------ actions and waits
 
     def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Have it done meanwhile. What it raises fails the run."""
+        """Run a coroutine in the background. An exception from it fails the run."""
 
         def ended(task: asyncio.Task[T]) -> None:
             if not task.cancelled() and (error := task.exception()) is not None:
@@ -160,12 +162,12 @@ class SimulatedCluster:
         return [node for node in self.nodes.values() if node.replica is not None and node.id not in self.network.paused]
 
     def leader(self) -> SimulatedNode | None:
-        """The one that leads the highest term and has applied its no-op."""
+        """Return the leader of the highest term, if it has applied its no-op."""
         leaders = [n for n in self.alive if n.running._raft is not None and n.core.is_active_leader()]
         return max(leaders, key=lambda node: node.core.state.term, default=None)
 
     async def elected(self, among: Sequence[str] = (), seconds: float = 10.0) -> SimulatedNode:
-        """Wait for a leader, of these nodes."""
+        """Wait until one of the given nodes is the leader."""
 
         def found() -> bool:
             leader = self.leader()
@@ -177,7 +179,7 @@ class SimulatedCluster:
         return leader
 
     def settled(self) -> bool:
-        """Whether all nodes run and have applied the same log to its end."""
+        """Return whether all nodes are running and have applied the same complete log."""
         if len(self.alive) < len(self.nodes) or any(node.running._raft is None for node in self.alive):
             return False
         states = {
@@ -186,10 +188,10 @@ class SimulatedCluster:
         }
         return len(states) == 1 and all(n.core.state.applied_index == n.core.state.last_index for n in self.alive)
 
-    # ------------------------------------------------------------------ work
+    # ------------------------------------------------------------------ workload
 
     async def propose(self, node_id: str, operation: bytes, seconds: float = 8.0, *, urgent: bool = False) -> Outcome:
-        """Through this node; what the caller is told is remembered, and judged."""
+        """Propose an operation through this node, and record and check its outcome."""
         node, asked_behind = self[node_id], self.answers.index
         life = node.life
         outcome = await node.running.propose(operation, urgent=urgent, deadline=self.loop.now + seconds)
@@ -199,7 +201,7 @@ class SimulatedCluster:
         return outcome
 
     async def write(self, node_id: str, name: bytes, seconds: float = 8.0) -> Outcome:
-        """Propose an operation that names itself; remembered once it is acknowledged or refused."""
+        """Propose a named write, and record whether it was acknowledged or rejected."""
         try:
             outcome = await self.propose(node_id, self.operation(name), seconds)
         except Unavailable:
@@ -210,7 +212,7 @@ class SimulatedCluster:
         return outcome
 
     async def read(self, node_id: str, seconds: float = 8.0) -> int:
-        """Wait until this node's state is as new as now; checked against what was acknowledged before."""
+        """Do a linearizable read on this node, and check that it includes all earlier acknowledged writes."""
         before = self.answers.index
         index = await self[node_id].running.read(self.loop.now + seconds)
         assert index >= before, f"a read at {node_id} saw {index}, but {before} was acknowledged before it began"
@@ -218,11 +220,11 @@ class SimulatedCluster:
 
     @staticmethod
     def operation(name: bytes) -> bytes:
-        """One that changes the machine's state, and stands in the log under its name."""
+        """Build an operation that changes the state and can be found in the log by its name."""
         return encode_operation(WRITE, "", OPERATOR, 0, None, b'{"name":"%s"}' % name)
 
     def log(self, node_id: str) -> list[tuple[int, bytes]]:
-        """(term, command) of what is on this node's disk."""
+        """Return (term, command) for each entry on this node's disk."""
         return [(term, command) for command, _, term in self[node_id].disk.records]
 
     def written(self, node_id: str) -> list[bytes]:
@@ -230,22 +232,26 @@ class SimulatedCluster:
         return _names_in(self[node_id].disk.records)
 
     def check_log(self) -> None:
-        """All nodes have settled: what was acknowledged is in the log, once; nothing is in it twice."""
+        """Check that the settled nodes agree, and that each acknowledged write is in the log exactly once."""
         for node in self.nodes.values():
             entries = [record for record in node.disk.records if record[0][0] == ENTRY]
             assert all(self.history[record[1]] == record for record in entries), f"the log of {node.id} differs"
             assert node.disk.records[-1][1] == node.core.state.last_index
             digest = content_of(node.running.machine.store).digest
-            assert digest == content_of(self[self.ids[0]].running.machine.store).digest, f"{node.id} has other records"
+            assert digest == content_of(self[self.ids[0]].running.machine.store).digest, (
+                f"{node.id} has different records"
+            )
         names = _names_in(record for _, record in sorted(self.history.items()))
-        assert len(names) == len(set(names)), "something was written twice"
+        assert len(names) == len(set(names)), "an operation is in the log twice"
         lost = set(self.acknowledged) - set(names)
         assert not lost, f"acknowledged and lost: {sorted(lost)[:5]}"
         assert len(self.acknowledged) == len(set(self.acknowledged))
         replayed = self.answers.check(self.history)
-        assert content_of(replayed.store).digest == digest, "the log comes to something else than what the nodes have"
+        assert content_of(replayed.store).digest == digest, (
+            "replaying the log gives a different state than the nodes have"
+        )
         wrong = set(self.refused) & set(names)
-        assert not wrong, f"refused and yet applied: {sorted(wrong)[:5]}"
+        assert not wrong, f"rejected but applied: {sorted(wrong)[:5]}"
 
     def close(self) -> None:
         for node in self.nodes.values():
@@ -260,7 +266,7 @@ def simulate(
     start: bool = True,
     limits: SnapshotSettings | None = None,
 ) -> T:
-    """Run a scenario on a fresh cluster in virtual time; its nodes are started unless told otherwise."""
+    """Run a scenario on a new cluster in virtual time. By default, the nodes are started first."""
     loop = VirtualLoop()
 
     async def run() -> T:
@@ -272,7 +278,7 @@ def simulate(
         finally:
             cluster.close()
             unexpected = [(node_id, reason) for node_id, reason in cluster.ends if node_id not in cluster.may_end]
-            assert not unexpected, f"seed {seed}: a node ended by itself: {unexpected}"
+            assert not unexpected, f"seed {seed}: a node exited unexpectedly: {unexpected}"
         return result
 
     return loop.run(run())
@@ -288,7 +294,7 @@ def _names_in(records: Iterable[LogRecord]) -> list[bytes]:
 
 
 async def attempt(write: Coroutine[Any, Any, Outcome]) -> Outcome | None:
-    """The outcome, or None when there is none."""
+    """Return the outcome, or None if the call produced none."""
     try:
         return await write
     except (Unavailable, OutcomeUnknown):

@@ -14,12 +14,16 @@ from runstate_cluster.transport.rollback_detection import SeenBoot
 
 @dataclass
 class Disk:
-    """What survives a crash. fault: called before each transaction; it may raise, as a full or broken disk does.
+    """The state that survives a crash.
 
-    passed: called before and after whatever becomes durable (of the journal and of images), with its name. It may
-    raise, as a process that is killed there does nothing more. takes_s: the seconds that the next sync of the journal
-    takes. drafts: of images that are not the current one, what was written and not synced. lives, met, condemned: what
-    `runstate_cluster.transport.rollback_detection` keeps in a data directory.
+    Attributes:
+        fault: Called before each transaction. It may raise to simulate a full or broken disk.
+        passed: Called with the step's name before and after each durable WAL or snapshot step. It may raise to simulate
+            a kill at that point.
+        takes_s: Returns the duration of the next WAL sync.
+        drafts: Unsynced writes to snapshots other than the current one.
+        lives, met, condemned: The boot history, the peers' last seen boots and the rollback verdict, as
+            `runstate_cluster.transport.rollback_detection` stores them.
     """
 
     records: list[LogRecord] = field(default_factory=list)
@@ -33,7 +37,7 @@ class Disk:
     current_image: str | None = None
     passed: Callable[[str], None] = lambda what: None
     free_bytes: int = 1 << 40
-    ballast_bytes: int = 0  # of it are held back by the ballast that is there
+    ballast_bytes: int = 0  # the part of the free space that the ballast occupies
     takes_s: Callable[[], float] = lambda: 0.0
     drafts: dict[str, dict[bytes, bytes]] = field(default_factory=dict)
     lives: list[int] = field(default_factory=list)
@@ -41,7 +45,7 @@ class Disk:
     condemned: str | None = None
 
     def copy(self) -> Disk:
-        """What a copy of the data directory would have."""
+        """Return the equivalent of a copy of the data directory."""
         return Disk(
             list(self.records),
             self.term,
@@ -60,13 +64,13 @@ class Disk:
 
     @contextmanager
     def step(self, what: str) -> Iterator[None]:
-        """Something becomes durable within."""
+        """Wrap a step that makes data durable."""
         self.passed(f"before {what}")
         yield
         self.passed(f"after {what}")
 
     def crash(self, rng: random.Random | None = None) -> None:
-        """The process is gone. rng: and so is the power, with any part of what was not synced."""
+        """Simulate a process crash. With `rng`, simulate a power loss, which drops a random part of unsynced data."""
         for name, records in self.drafts.items():
             if name in self.images:
                 self.images[name] = {key: value for key, value in records.items() if rng is None or rng.random() < 0.5}
@@ -79,7 +83,7 @@ class Disk:
 
 @dataclass
 class SimulatedSpace:
-    """`runstate_cluster.runtime.interfaces.DiskPort` over a Disk. size: of a ballast."""
+    """Implements `DiskPort` on a `Disk`. `size` is the size of the ballast."""
 
     disk: Disk
     size: int = 256 << 20
@@ -107,14 +111,14 @@ class SimulatedSpace:
 
 
 class SimulatedWal:
-    """The interface of `runstate_cluster.wal.log.Journal` over a Disk. Opening it again is what a restart does."""
+    """Implements `WalPort` on a `Disk`. A restart opens a new instance."""
 
     def __init__(self, disk: Disk) -> None:
         self.disk = disk
         self._records = list(disk.records)
-        self._kept = len(self._records)  # so many are on disk as they are here
+        self._kept = len(self._records)  # length of the prefix that matches the disk
         self._term, self._vote, self._commit_index = disk.term, disk.vote, disk.commit_index
-        self._removed = 0  # so many of the first on disk are gone here
+        self._removed = 0  # leading records that are compacted here but still on disk
         self.mark = disk.mark
         self._failed = False
         self.dirty = False
@@ -216,7 +220,7 @@ class SimulatedWal:
         return self._commit_index
 
     def begin_sync(self) -> None:
-        """In between only the head of the log may be removed."""
+        """Start a background sync. Until `end_sync`, the only change allowed is log compaction."""
         self.flushes = True
 
     def end_sync(self) -> None:

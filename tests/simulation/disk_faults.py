@@ -17,12 +17,12 @@ from tests.simulation.disk import Disk
 from tests.simulation.faults import Faults, Kind
 from tests.simulation.node import SimulatedNode
 
-FIRST_INCARNATION = 5_000  # of disks that take the place of others
+FIRST_INCARNATION = 5_000  # for replacement disks
 COPIED_EVERY_S = 1.0
 
 
 class Replacement(Faults):
-    """One disk after the other. copies: the disk of each node as it was some time ago, and whose it is."""
+    """Replaces one disk at a time, and keeps an older copy of each node's disk for rollbacks."""
 
     def __init__(self, cluster: SimulatedCluster, name: str) -> None:
         super().__init__(cluster, name)
@@ -52,7 +52,7 @@ class Replacement(Faults):
         node.disk = Disk([self.cluster.genesis], 1, None, 1)
 
     async def _admit(self, node: SimulatedNode) -> None:
-        """As an operator does who tries again until it is done."""
+        """Admit the node, retrying until it succeeds, as an operator would."""
         cluster = self.cluster
         arguments = json.dumps({"nodeId": node.id, "incarnation": node.incarnation}).encode()
         operation = encode_operation("cluster.admit-node", "", OPERATOR, 0, None, arguments)
@@ -67,10 +67,10 @@ class Replacement(Faults):
                     counts = json.loads(outcome.body)["counts"]
         cluster.seen["node admitted with an empty disk"] += 1
 
-    # ------------------------------------------------------------------ older copies
+    # ------------------------------------------------------------------ disk rollback
 
     def put_back(self) -> bool:
-        """Copies a disk, or puts a copy back that all others can tell: they have met a later life of its node.
+        """Copy a disk, or roll it back to a copy if all peers have seen a later boot of its node.
 
         A rollback is detected only if a peer saw a later boot (`runstate_cluster.transport.rollback_detection`).
         """
@@ -94,7 +94,7 @@ class Replacement(Faults):
         return met is not None and met.incarnation == node.incarnation and met.id in node.disk.lives[len(copy.lives) :]
 
     async def _found_out(self, node: SimulatedNode) -> None:
-        """It is started, as often as it ends, until somebody tells it; then it is replaced by an empty one."""
+        """Keep restarting the node until a peer reports the rollback, then give it an empty disk."""
         while node.disk.condemned is None:
             await asyncio.sleep(0.2)
             if node.replica is None:

@@ -16,10 +16,10 @@ from tests.simulation.frame_faults import FrameFaults
 from tests.simulation.leader_faults import LeaderFaults
 
 PAUSES_S = (0.003, 0.05, 0.2, 0.8, 2.0)
-# What would leave little else if it came as often as the others.
+# These faults get a lower weight, because they would otherwise hide most others.
 RARE = ("all machines suspended", "power lost everywhere", "sync hung", "no space", "disk replaced by an empty one")
 
-SELDOM = {"machine suspended for two hours": 0.05}  # so many of the seeds that would have it: the others wait for it
+SELDOM = {"machine suspended for two hours": 0.05}  # fraction of eligible seeds; the whole run waits for it
 
 
 class FaultSchedule:
@@ -40,7 +40,7 @@ class FaultSchedule:
         share = self.rng.choice((0.2, 0.5, 1.0))
         self.kinds = {name: kind for name, kind in kinds.items() if self.rng.random() < share * SELDOM.get(name, 1.0)}
         self.weights = [self.rng.choice((1, 1, 2, 4)) * (0.2 if name in RARE else 1.0) for name in self.kinds]
-        self.mends = self.rng.choice((0.2, 0.5))  # how often what is broken is mended
+        self.mends = self.rng.choice((0.2, 0.5))  # probability of healing faults at each step
         for name in kinds:
             cluster.seen[name] += 0
 
@@ -64,7 +64,7 @@ class FaultSchedule:
                 await node.start()
 
     async def over(self) -> None:
-        """Everything heals; whoever is down starts; who has an empty disk is admitted, within a minute."""
+        """Heal all faults, start the stopped nodes and admit those with an empty disk, within a minute."""
         cluster = self.cluster
         for part in self.parts:
             part.over()
@@ -75,7 +75,7 @@ class FaultSchedule:
         for part in self.parts:
             part.over()
         await self.start_all()
-        await asyncio.sleep(POLL_S + 1.0)  # then all know that there is room on all disks
+        await asyncio.sleep(POLL_S + 1.0)  # until all nodes know that every disk has free space
         await cluster.until(lambda: self.replacement.idle, 60, "who has an empty disk is admitted")
         unexpected = [(n, reason) for n, reason in cluster.ends if not any(known in reason for known in ENDS)]
         assert not unexpected, unexpected

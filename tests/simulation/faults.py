@@ -23,12 +23,12 @@ YEARS_MS = 75 * 365 * 24 * HOUR_MS
 STILL_S = ((0.1, 0.6), (0.4, 3.0), (3.0, 15.0))
 DISK_FULL = os.strerror(errno.ENOSPC)
 DISK_BROKEN = os.strerror(errno.EIO)
-# Why a node may end by itself while there is trouble.
+# Acceptable reasons for a node to exit while faults are active.
 ENDS = (DISK_FULL, DISK_BROKEN, "an earlier sync failed", "a WAL sync has hung", "disk_stop_mib", "was rolled back")
 
 
 class Faults:
-    """name: of the part of the seed's randomness."""
+    """Base class for a family of faults. `name` selects its random stream within the seed."""
 
     def __init__(self, cluster: SimulatedCluster, name: str) -> None:
         self.cluster = cluster
@@ -38,10 +38,10 @@ class Faults:
         raise NotImplementedError
 
     def over(self) -> None:
-        """All of it ends."""
+        """Heal all faults of this family."""
 
     def running(self) -> SimulatedNode | None:
-        """One that runs and is awake, often the leader."""
+        """Choose a running node that is not paused, often the leader."""
         leader = self.cluster.leader()
         if leader is not None and self.rng.random() < 0.4:
             return leader
@@ -77,7 +77,7 @@ class ProcessFaults(Faults):
             node.crash(self.rng)
 
     def stop(self) -> bool:
-        """Not of one that stops already: a second signal is a kill."""
+        """Stop a node gracefully. Nodes that are already stopping are skipped, because a second signal kills."""
         node = self.running()
         if node is None or node.working:
             return False
@@ -151,7 +151,7 @@ class DiskFaults(Faults):
         return self.running() or self.cluster[self.rng.choice(self.cluster.ids)]
 
     def fail(self) -> None:
-        """The next transaction is refused: the node must end, and say nothing before."""
+        """Fail the next transaction. The node must exit without sending anything."""
         disk = self._disk_node().disk
 
         def refuse() -> None:
@@ -161,7 +161,7 @@ class DiskFaults(Faults):
         disk.fault = refuse
 
     def fail_image(self) -> None:
-        """The next change of an image is refused."""
+        """Fail the next snapshot write."""
         disk = self._disk_node().disk
 
         def refuse(what: str) -> None:
@@ -172,7 +172,7 @@ class DiskFaults(Faults):
         disk.passed = refuse
 
     def full(self) -> None:
-        """No transaction finds room for a while, however often the node is started."""
+        """Fail all transactions for lack of space for a while, even across restarts."""
         disk = self._disk_node().disk
         ends_at = self.cluster.loop.now + self.rng.uniform(0.2, 3.0)
 
@@ -184,11 +184,11 @@ class DiskFaults(Faults):
         disk.fault = refuse
 
     def low(self) -> None:
-        """So little room that no new work is taken, or that the node ends."""
+        """Reduce free space until the node rejects new work or exits."""
         self._disk_node().disk.free_bytes = self.rng.choice((100 << 20, 1 << 20, 1 << 40))
 
     def hang(self) -> None:
-        """The next sync never returns."""
+        """Make the next sync hang forever."""
         disk = self._disk_node().disk
 
         def never() -> float:
@@ -202,7 +202,7 @@ class DiskFaults(Faults):
         self._disk_node().disk.takes_s = lambda: min(self.rng.expovariate(1 / mean_s), 4.0) if mean_s else 0.0
 
     def tear(self) -> None:
-        """The process is killed in the middle of a write, which is there afterwards or not."""
+        """Kill the process during a write, which may or may not survive."""
         node = self._disk_node()
         left = self.rng.choice((1, 2, 3, 5, 8))
 
@@ -223,12 +223,12 @@ class DiskFaults(Faults):
 
 
 class ClockFaults(Faults):
-    """Wall clocks go wrong at a minority of the machines, always the same; monotonic ones drift at all of them."""
+    """Wall clocks are wrong on a fixed minority of the machines. Monotonic clocks drift on all of them."""
 
     def __init__(self, cluster: SimulatedCluster, name: str) -> None:
         super().__init__(cluster, name)
         self.bad = self.rng.sample(cluster.ids, (len(cluster.ids) - 1) // 2)
-        self._at_election: list[int] = []  # steps that are to happen while somebody stands
+        self._at_election: list[int] = []  # clock steps to inject during the next elections
         cluster.network.watchers.append(self._watch)
 
     def kinds(self) -> dict[str, Kind]:
@@ -264,6 +264,6 @@ class ClockFaults(Faults):
 
 
 async def awake(cluster: SimulatedCluster) -> None:
-    """Wait until nobody sleeps and no disk hangs any more, which ends by itself."""
+    """Wait until all pauses and disk hangs have ended, which they do on a timer."""
     while cluster.network.paused:
         await asyncio.sleep(0.05)

@@ -6,7 +6,7 @@ from runstate_cluster.replica.inbox import RECEIVED
 from tests.simulation.faults import Faults, Kind
 
 WORDS = {"drop": "frame lost", "double": "frame doubled", "late": "frame late"}
-KINDS_AT_ONCE = 3  # most kinds of frames are rare
+KINDS_AT_ONCE = 3  # several, because most frame types are rare
 
 
 class FrameFaults(Faults):
@@ -14,7 +14,7 @@ class FrameFaults(Faults):
         return {name: lambda word=word: self.arm(word) for word, name in WORDS.items()}  # type: ignore[misc]
 
     def arm(self, word: str) -> bool:
-        """Waits for frames of some kinds at one node. Counted when one comes."""
+        """Arm faults for a few frame types on one node. A fault is counted when a matching frame arrives."""
         node, seen = self.running(), self.cluster.seen
 
         def act(point: str) -> str:

@@ -16,22 +16,22 @@ from runstate_statemachine.schema.log_entry import decode_entry, decode_operatio
 
 
 class History:
-    """index: the latest at which an answer was decided."""
+    """The responses received so far. `index` is the highest log index that any of them reported."""
 
     def __init__(self) -> None:
         self.index = 0
         self.told: list[tuple[bytes, Outcome]] = []
 
     def tell(self, operation: bytes, asked_behind: int, outcome: Outcome) -> None:
-        """A caller has its answer. asked_behind: `index` when it asked."""
+        """Record a response. `asked_behind` is the value of `index` when the request was sent."""
         assert outcome.replayed or outcome.index > asked_behind, (
-            f"decided at {outcome.index}, but asked when {asked_behind} was answered: {decode_operation(operation)}"
+            f"applied at {outcome.index}, but sent after the response for {asked_behind}: {decode_operation(operation)}"
         )
         self.index = max(self.index, outcome.index)
         self.told.append((operation, outcome))
 
     def check(self, log: Mapping[int, LogRecord]) -> Machine:
-        """log: every entry that was applied anywhere, by index. Returns the machine that replayed it."""
+        """Replay `log` (all applied entries, by index), check each response, and return the state machine."""
         machine = Machine()
         decided: dict[tuple[int, int], tuple[bytes, Outcome]] = {}
         for index, (command, _, _) in sorted(log.items()):

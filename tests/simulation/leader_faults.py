@@ -42,7 +42,7 @@ class LeaderFaults(Faults):
         self.cluster.spawn(work())
 
     def _death(self, moment: str) -> Kind:
-        """Waits for the next leader, one at a time, so that some leaders live. Counted when it happens."""
+        """Arm a crash of the next leader, and count it when it happens. One at a time, so that some leaders survive."""
 
         def arm() -> bool:
             if not any(death.armed for death in self._deaths):
@@ -58,7 +58,7 @@ class LeaderFaults(Faults):
 
 
 class LeaderDeath:
-    """The next leader dies at this moment of the first entry of its term."""
+    """Kills the next leader at a given stage of the first entry of its term."""
 
     def __init__(self, cluster: SimulatedCluster, moment: str) -> None:
         self._cluster = cluster
@@ -75,14 +75,14 @@ class LeaderDeath:
             self._cluster.network.filters.remove(self._passes)
 
     def _die(self) -> None:
-        """Kill the leader while it sends, so that its turn goes no further."""
+        """Kill the leader while it sends, so that the rest of its iteration does not run."""
         assert self._victim is not None
         self.disarm()
         self._cluster.seen[DIES.format(self.moment)] += 1
         self._cluster[self._victim[0]].kill()
 
     def _die_soon(self) -> None:
-        """After the turn, with its sync."""
+        """Kill the leader after the current iteration, including its sync."""
         victim = self._cluster[self._victim[0]] if self._victim is not None else None
         if self.armed and victim is not None and victim.replica is not None:
             with contextlib.suppress(NodeEnded):
@@ -116,6 +116,6 @@ class LeaderDeath:
 
     @staticmethod
     def _has_first_entry(message: dict[str, Any]) -> bool:
-        """Whether the frame carries an entry of the leader's own term behind one of another."""
+        """Return whether the frame carries an entry of the leader's term that follows one of an earlier term."""
         terms = [term for term, _ in message["entries"]]
         return message["term"] in terms and message["prev_term"] != message["term"]

@@ -21,14 +21,17 @@ if TYPE_CHECKING:
 
 SILENCE_S = 1.0
 REDIAL_S = 0.05
-IN_ORDER_S = 1e-6  # timers of exactly the same moment have no order
+IN_ORDER_S = 1e-6  # minimum spacing, because simultaneous timers have no defined order
 
 
 @dataclass(eq=False)
 class Connection:
-    """Between two nodes, by id. arrives_at: when the last message of a direction arrives. held: while it is blocked.
+    """A connection between two nodes, identified by their IDs.
 
-    dead: whatever is sent on it is lost.
+    Attributes:
+        arrives_at: The arrival time of the last message in each direction.
+        held: Messages delayed while their direction is blocked.
+        dead: Whether all messages are silently lost.
     """
 
     ends: frozenset[str]
@@ -42,9 +45,12 @@ class Connection:
 
 
 class Network:
-    """latency_s: bounds of the time that a message takes. slow: other bounds for a direction (from, to).
+    """The links between all nodes.
 
-    paused: nodes whose process stands still, and what waits for each.
+    Attributes:
+        latency_s: The minimum and maximum message latency.
+        slow: Latency overrides by direction (from, to).
+        paused: The paused nodes, with the deliveries that wait for each.
     """
 
     def __init__(self, rng: random.Random, latency_s: tuple[float, float] = (0.0002, 0.002)) -> None:
@@ -55,10 +61,10 @@ class Network:
         self.transports: dict[str, SimulatedTransport] = {}
         self.blocked: set[tuple[str, str]] = set()  # (from, to)
         self.paused: dict[str, list[Callable[[], None]]] = {}
-        self.watchers: list[Callable[[str, str, Message], None]] = []  # see every message that is sent
-        self.filters: list[Callable[[str, str, Message], bool]] = []  # False: the message is lost
-        self._attempts: dict[frozenset[str], Connection] = {}  # the latest of each pair
-        self.dropped = 0  # messages that came on a connection which was none any more
+        self.watchers: list[Callable[[str, str, Message], None]] = []  # called for every message sent
+        self.filters: list[Callable[[str, str, Message], bool]] = []  # return False to drop the message
+        self._attempts: dict[frozenset[str], Connection] = {}  # the latest dial of each pair
+        self.dropped = 0  # messages that arrived on a replaced connection
         self._ticker = self.loop.call_later(REDIAL_S, self._tick)
 
     def close(self) -> None:
@@ -70,7 +76,7 @@ class Network:
         self.transports[transport.node_id] = transport
 
     def leave(self, transport: SimulatedTransport) -> None:
-        """The process closes its connections: its peers hear of it unless the way is blocked, then by silence."""
+        """Close a node's connections. Its peers notice at once, or by idle timeout if the link is blocked."""
         node_id = transport.node_id
         if self.transports.get(node_id) is transport:
             del self.transports[node_id]
@@ -81,13 +87,13 @@ class Network:
             transport.current.clear()
 
     def die(self, node_id: str) -> None:
-        """The process is gone, with whatever waited for it and what it had not sent yet."""
+        """Remove a crashed process, and drop its pending input and unsent output."""
         self.paused.pop(node_id, None)
         if node_id in self.transports:
             self.leave(self.transports[node_id])
 
     def pause(self, node_id: str) -> None:
-        """The process stands still; what arrives waits for it."""
+        """Pause a process. Incoming messages are held until it resumes."""
         self.paused.setdefault(node_id, [])
 
     def resume(self, node_id: str) -> None:
@@ -95,7 +101,7 @@ class Network:
             act()
 
     def when_awake(self, node_id: str, act: Callable[[], None]) -> None:
-        """Now, or when the node runs again."""
+        """Run the callback now, or when the paused node resumes."""
         if node_id in self.paused:
             self.paused[node_id].append(act)
         else:
@@ -104,12 +110,12 @@ class Network:
     # ------------------------------------------------------------------ links
 
     def connection(self, a: str, b: str) -> Connection | None:
-        """That a has to b, as far as a knows."""
+        """Return the connection to b that a considers current."""
         transport = self.transports.get(a)
         return None if transport is None else transport.current.get(b)
 
     def block(self, sender: str, receiver: str) -> None:
-        """One direction carries nothing until it is unblocked."""
+        """Block one direction until it is unblocked."""
         self.blocked.add((sender, receiver))
 
     def isolate(self, node_id: str) -> None:
@@ -118,7 +124,7 @@ class Network:
                 self.blocked |= {(node_id, other), (other, node_id)}
 
     def heal(self) -> None:
-        """Unblock everything; what was held back arrives now."""
+        """Unblock all directions and deliver the held messages."""
         self.blocked.clear()
         self.slow.clear()
         connections = {id(c): c for t in self.transports.values() for c in t.current.values()}
@@ -129,9 +135,9 @@ class Network:
                     self._deliver_later(connection, sender, connection.other(sender), message)
 
     def break_link(self, a: str, b: str) -> bool:
-        """The connection is reset: what it carries is lost or not, each side hears of it in its own time.
+        """Reset a connection, and return whether one existed.
 
-        Returns whether there was one.
+        Messages in flight may be lost, and each side notices after its own delay.
         """
         connection = self.connection(a, b)
         if connection:
@@ -141,9 +147,9 @@ class Network:
         return connection is not None
 
     def deaden(self, a: str, b: str) -> bool:
-        """The connection carries nothing more, as if something between had forgotten it. Both sides learn by silence.
+        """Silently drop all traffic on a connection, as after a NAT timeout, and return whether one existed.
 
-        Returns whether there was one.
+        Both sides notice by idle timeout.
         """
         connection = self.connection(a, b)
         if connection:
@@ -152,7 +158,7 @@ class Network:
         return connection is not None
 
     def half_open(self, a: str, b: str) -> bool:
-        """a closes the connection and b is not told. Returns whether there was one."""
+        """Close a's end without notifying b, and return whether a connection existed."""
         connection = self.connection(a, b)
         if connection:
             self.deaden(a, b)
@@ -176,7 +182,7 @@ class Network:
     # ------------------------------------------------------------------ messages
 
     def send(self, connection: Connection, sender: str, receiver: str, message: Message) -> None:
-        """What a process sends while it is in a call that blocks leaves when the call has ended."""
+        """Send a message. If the sender is in a blocking call, the message leaves when that call ends."""
         self.when_awake(sender, lambda: self._carry(connection, sender, receiver, message))
 
     def _carry(self, connection: Connection, sender: str, receiver: str, message: Message) -> None:
@@ -206,7 +212,7 @@ class Network:
 
         self.when_awake(receiver, hand_over)
 
-    # ------------------------------------------------------------------ dialling and silence
+    # ------------------------------------------------------------------ dialing and idle timeouts
 
     def _tick(self) -> None:
         self._ticker = self.loop.call_later(REDIAL_S, self._tick)
@@ -225,7 +231,7 @@ class Network:
                     self._reset(connection, node_id, peer_id)
 
     def _dial(self, node_id: str, peer_id: str) -> None:
-        """One attempt at a time: an earlier one that came to nothing yet is given up after a while."""
+        """Dial a peer, one attempt at a time. An unfinished attempt is abandoned after a timeout."""
         now = self.loop.time()
         ways = {(node_id, peer_id), (peer_id, node_id)}
         if peer_id not in self.transports or peer_id in self.paused or ways & self.blocked:
@@ -245,7 +251,7 @@ class Network:
         self._greet(connection, node_id, peer_id, lambda: self._greet(connection, peer_id, node_id, done))
 
     def _greet(self, connection: Connection, sender: str, receiver: str, then: Callable[[], None]) -> None:
-        """The sender tells who it is, with nothing sent to this receiver on another connection from now on."""
+        """Send the peer handshake. From then on, the sender uses no other connection to this receiver."""
         info = self.transports[sender].hello()
 
         def refuse(reason: str) -> None:

@@ -25,7 +25,7 @@ from tests.simulation.virtual_loop import NodeEnded, VirtualLoop
 if TYPE_CHECKING:
     from tests.simulation.cluster import SimulatedCluster
 
-JOB_TAKES_S = (0.0005, 0.02)  # a job of the image thread
+JOB_TAKES_S = (0.0005, 0.02)  # duration of a job on the snapshot thread
 
 
 @dataclass
@@ -46,14 +46,14 @@ class SimulatedResources:
 
 @dataclass
 class SimulatedSyncs:
-    """`runstate_cluster.runtime.interfaces.SyncPort` over a node's disk."""
+    """Implements `SyncPort` on a node's disk."""
 
     node: SimulatedNode
     journal: SimulatedWal
-    ends_at: float = 0.0  # the flush behind the loop
+    ends_at: float = 0.0  # when the background sync ends
 
     def run(self) -> float:
-        """Blocks the process for as long as the disk takes."""
+        """Sync in the foreground, blocking the process for the disk's latency."""
         node, seconds = self.node, self._takes_s()
         self.journal.sync()
         if seconds and node.id not in node.cluster.network.paused:
@@ -62,7 +62,7 @@ class SimulatedSyncs:
         return seconds
 
     def begin(self, done: Callable[[float], None]) -> bool:
-        """The process goes on meanwhile; it may be killed, and what it wrote be there or not."""
+        """Start a background sync. If the process is killed meanwhile, the write may or may not survive."""
         node, seconds = self.node, self._takes_s()
         self.journal.begin_sync()
         node.cluster.seen["flush behind the loop"] += 1
@@ -82,14 +82,14 @@ class SimulatedSyncs:
         return True
 
     def wait(self) -> None:
-        """Blocks the process for the rest of it."""
+        """Block the process until the background sync ends."""
         node, seconds = self.node, self.ends_at - self.node.cluster.loop.now
         if seconds > 0 and node.id not in node.cluster.network.paused:
             node.clocks.busy_until = self.ends_at
             node.sleep(seconds)
 
     def crash(self) -> None:
-        """What was written and not flushed is there afterwards, or not."""
+        """Randomly keep or drop the data that was written but not synced."""
         if self.journal.flushes:
             self.node.cluster.seen["process gone during a flush behind the loop"] += 1
             if self.node.cluster.rng.random() < 0.5:
@@ -104,7 +104,7 @@ class SimulatedSyncs:
 
 
 class _Later:
-    """In the place of a timer of a process that stands still."""
+    """A substitute for a timer of a paused process."""
 
     def __init__(self, at: float, callback: Callable[..., None], args: tuple[Any, ...]) -> None:
         self.at = at
@@ -117,7 +117,7 @@ class _Later:
 
 
 class _Asleep:
-    """In the place of the loop of a process that stands still: what it would run waits."""
+    """A substitute for the event loop of a paused process. It defers all callbacks."""
 
     def __init__(self, loop: VirtualLoop) -> None:
         self._loop = loop
@@ -138,7 +138,12 @@ class _Asleep:
 
 
 class SimulatedNode:
-    """starts: how often a process was started on it. ended: why the last one ended by itself, None if it did not."""
+    """One machine and the process that runs on it.
+
+    Attributes:
+        starts: The number of process starts.
+        ended: The reason for the last process's fatal exit, or None.
+    """
 
     def __init__(self, cluster: SimulatedCluster, node_id: str, incarnation: int, disk: Disk) -> None:
         self.cluster = cluster
@@ -151,14 +156,14 @@ class SimulatedNode:
         self.syncs: SimulatedSyncs | None = None
         self.ended: str | None = None
         self.starts = 0
-        self.life: asyncio.Future[None] = cluster.loop.create_future()  # done when the process is gone
+        self.life: asyncio.Future[None] = cluster.loop.create_future()  # done when the process exits
         self._hangs = False
-        self._rate: float | None = None  # at which the monotonic clock ran when the machine was suspended
-        self._working: asyncio.Task[None] | None = None  # it starts, or stops
+        self._rate: float | None = None  # the monotonic clock's rate before the suspension
+        self._working: asyncio.Task[None] | None = None  # the start or stop in progress
 
     @property
     def running(self) -> Replica:
-        assert self.replica is not None, f"{self.id} does not run: {self.ended}"
+        assert self.replica is not None, f"{self.id} is not running: {self.ended}"
         return self.replica
 
     @property
@@ -169,7 +174,7 @@ class SimulatedNode:
 
     @property
     def begun(self) -> bool:
-        """Whether a process runs that has read its disk."""
+        """Whether a process is running and has loaded its disk."""
         return self.replica is not None and self.replica._raft is not None
 
     @property
@@ -178,17 +183,17 @@ class SimulatedNode:
 
     @property
     def working(self) -> bool:
-        """Whether it starts or stops just now."""
+        """Whether the process is starting or stopping."""
         return self._working is not None and not self._working.done()
 
     @property
     def thread_idle(self) -> bool:
         return self.thread is not None and self.thread.idle
 
-    # ------------------------------------------------------------------ life
+    # ------------------------------------------------------------------ lifecycle
 
     async def start(self) -> None:
-        """Start a process; it may end before this returns."""
+        """Start a process. It may exit before this returns."""
         assert self.replica is None
         self.starts += 1
         self.ended = None
@@ -208,11 +213,11 @@ class SimulatedNode:
     async def _start(self, replica: Replica) -> None:
         try:
             await replica.start()
-        except OSError as error:  # its disk fails: it does not start
+        except OSError as error:  # a disk error prevents startup
             self._end(f"this node cannot start: {error}")
 
     async def _work(self, work: Any) -> None:
-        """Wait for it, or until the process is gone."""
+        """Wait until the work finishes or the process exits."""
         self._working = task = asyncio.ensure_future(work)
         await asyncio.wait([task])
         if not task.cancelled():
@@ -244,7 +249,7 @@ class SimulatedNode:
         raise NodeEnded(reason) from error
 
     def crash(self, power: random.Random | None = None) -> None:
-        """The process is killed: what was not synced is gone. power: that is lost as well, see `Disk.crash`."""
+        """Kill the process, losing unsynced data. `power` also simulates a power loss (see `Disk.crash`)."""
         if self.syncs is not None:
             self.syncs.crash()
             self.syncs = None
@@ -263,13 +268,13 @@ class SimulatedNode:
             self._working.cancel()
 
     def kill(self, power: random.Random | None = None) -> NoReturn:
-        """As `crash`, for what is called from within the process: nothing runs after it."""
+        """Like `crash`, for callers inside the process. No code runs after this call."""
         self.ended = "killed"
         self.crash(power)
         raise NodeEnded("killed")
 
     async def stop(self, seconds: float = 2.0) -> None:
-        """As SIGTERM does: leadership is handed over, what is under way ends. It may be killed meanwhile."""
+        """Stop as on SIGTERM: transfer leadership and finish pending work. The process may be killed meanwhile."""
         await self._work(self._stop(self.running, seconds))
 
     async def _stop(self, replica: Replica, seconds: float) -> None:
@@ -281,12 +286,12 @@ class SimulatedNode:
             self.replica = None
             self.life.set_result(None)
 
-    # ------------------------------------------------------------------ standing still
+    # ------------------------------------------------------------------ pauses
 
     def sleep(self, seconds: float, *, suspended: bool = False) -> None:
-        """The process stands still: neither its timers nor its sockets are looked at. Then the timers come first.
+        """Pause the process's timers and sockets. When it resumes, timers run first.
 
-        suspended: the machine does, and its monotonic clock with it.
+        If `suspended` is set, the whole machine is suspended, so its monotonic clock stops too.
         """
         if self.id in self.cluster.network.paused:
             return
@@ -312,7 +317,7 @@ class SimulatedNode:
         if life.done():
             return
         self._let_clock_run()
-        if pulse._closed:  # it stops
+        if pulse._closed:  # the node is stopping
             self.cluster.network.resume(self.id)
             return
         asleep, pulse._loop = pulse._loop, self.cluster.loop
@@ -327,10 +332,10 @@ class SimulatedNode:
         if not pulse._closed:
             self.cluster.network.resume(self.id)
 
-    # ------------------------------------------------------------------ its disk
+    # ------------------------------------------------------------------ disk
 
     def hang(self, journal: SimulatedWal) -> NoReturn:
-        """The disk takes the write, or not, and never says so: the watch over syncs ends the process."""
+        """Hang a sync, whose write may or may not reach the disk. The sync watchdog then stops the process."""
         if self.cluster.rng.random() < 0.5:
             journal.sync()
         self._hangs = True

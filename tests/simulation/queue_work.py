@@ -19,16 +19,21 @@ from runstate_statemachine.primitives.queues.records import TASK_EVENTS
 from runstate_statemachine.store.tables import Store
 from tests.simulation.requester import Requester
 
-UNITS = 2  # of the pool that every task needs one of
+UNITS = 2  # pool capacity; each task needs one unit
 LEASES_S = (1, 1, 2, 5)
-SAFE = 0.98  # of a lease, for a client that stops before the cluster lets go: a leader's clock may run fast
-TASK_EVERY_S = 0.3  # there is another key to submit
+SAFE = 0.98  # fraction of a lease that a client relies on, because a leader's clock may run fast
+TASK_EVERY_S = 0.3  # interval between new task keys
 ENDS = {TASK_EVENTS[state] for state in ("SUCCEEDED", "FAILED", "CANCELLED", "EXPIRED")}
 
 
 @dataclass
 class Delivery:
-    """told_at: when the holder learnt of it. ends_at: until when it may rely on it, or when it handed it back."""
+    """One delivery of a task.
+
+    Attributes:
+        told_at: When the holder received it.
+        ends_at: When the holder stopped relying on the lease, or sent its ack or nack.
+    """
 
     task_id: str
     attempt: int
@@ -39,7 +44,7 @@ class Delivery:
 
 @dataclass
 class QueueWork:
-    """What all clients do and were told."""
+    """The queue clients' workload and the responses that they received."""
 
     asking: Requester
     mailbox_id: str = ""
@@ -49,7 +54,7 @@ class QueueWork:
     tasks: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
 
     async def prepare(self, rng: random.Random, node_id: str) -> None:
-        """Make the pool and the mailbox whose tasks need it."""
+        """Create the pool and the queue whose tasks require it."""
         pool = await self.asking.ask(rng, node_id, "permits.create", "pool", name="pool", units=UNITS)
         wanted = {"pools": [{"name": "pool", "units": 1}]}
         settings = {"mode": "WORK", "maxAttempts": 4, "requirements": wanted}
@@ -60,7 +65,7 @@ class QueueWork:
             self.mailbox_id = json.loads(made.body)["id"]
 
     async def work(self, rng: random.Random, node_id: str, name: str) -> None:
-        """Submit the task of the moment, then work on whatever one is admitted to."""
+        """Submit the current task, then work on whichever task is admitted."""
         if not self.mailbox_id:
             return
         if rng.random() < 0.7:
@@ -99,7 +104,7 @@ class QueueWork:
         self.tasks[key].add(task_id)
         if rng.random() < 0.05:
             for delivery in self.deliveries:
-                if delivery.task_id == task_id:  # whoever works on it holds nothing any more, and learns it later
+                if delivery.task_id == task_id:  # its worker has lost the delivery and finds out later
                     delivery.ends_at = min(delivery.ends_at, self._now)
             self.cancelled.setdefault(task_id, self._now)
             await self.asking.ask(rng, rng.choice(self.asking.cluster.ids), "tasks.cancel", taskId=task_id)
@@ -107,7 +112,7 @@ class QueueWork:
     async def _hand_back(self, rng: random.Random, delivery: Delivery, message: dict[str, Any], name: str) -> None:
         what = rng.random()
         if what < 0.2:
-            return  # it dies
+            return  # the worker crashes
         delivery.ends_at = min(delivery.ends_at, self._now)
         if what < 0.4:
             delay: dict[str, Any] = {"delaySeconds": 1} if rng.random() < 0.3 else {}
@@ -116,7 +121,7 @@ class QueueWork:
             self.results[delivery.task_id].add(name)
 
     async def _hand(self, rng: random.Random, operation: str, **arguments: Any) -> bool | None:
-        """Whether it was taken; None if that is not known."""
+        """Return whether the ack or nack was accepted, or None if the outcome is unknown."""
         outcome = await self.asking.ask(rng, rng.choice(self.asking.cluster.ids), operation, **arguments)
         return None if outcome is None else outcome.status == 200
 
@@ -128,10 +133,10 @@ class QueueWork:
     def _seen(self) -> Counter[str]:
         return self.asking.cluster.seen
 
-    # ------------------------------------------------------------------ what must hold
+    # ------------------------------------------------------------------ invariants
 
     def judge(self, store: Store) -> None:
-        """store: of a node, once all have settled."""
+        """Check all responses against `store`, a node's state after the cluster has settled."""
         by_task: defaultdict[str, list[Delivery]] = defaultdict(list)
         for delivery in self.deliveries:
             by_task[delivery.task_id].append(delivery)
@@ -147,13 +152,13 @@ class QueueWork:
         self._judge_pool()
         ended = Counter(event.aggregate_id for event in all_events(store) if event.type in ENDS)
         assert all(count == 1 for count in ended.values()), ("a task ended twice", ended)
-        assert set(self.results) <= set(ended), "a result was acknowledged, and no event tells of it"
+        assert set(self.results) <= set(ended), "a result was acknowledged, but no event reports it"
         self._seen["tasks submitted"] += len(self.tasks)
         self._seen["deliveries"] += len(self.deliveries)
         self._seen["results of tasks told"] += len(self.results)
 
     def _judge_pool(self) -> None:
-        """At no instant do more rely on a unit than there are."""
+        """Check that concurrent holders never exceed the pool's capacity."""
         moments = [(d.told_at, 1) for d in self.deliveries if d.ends_at > d.told_at]
         moments += [(d.ends_at, -1) for d in self.deliveries if d.ends_at > d.told_at]
         held = 0

@@ -14,12 +14,12 @@ from runstate_statemachine.machine import Outcome
 from runstate_statemachine.schema.log_entry import OPERATOR, Idempotency, encode_operation
 from tests.simulation.cluster import SimulatedCluster
 
-ACTOR = bytes(32)  # of the one API key
-OPERATION_MS = 10_000  # as the HTTP layer gives
+ACTOR = bytes(32)  # identifies the only API key
+OPERATION_MS = 10_000  # the same timeout as in the HTTP layer
 
 
 class Requester:
-    """ends_at: when nobody asks any more. scope: the id of the run, "" until there is one."""
+    """Sends requests until `ends_at`. `scope` is the run's ID, or "" before the run exists."""
 
     def __init__(self, cluster: SimulatedCluster, ends_at: float = float("inf")) -> None:
         self.cluster = cluster
@@ -32,7 +32,7 @@ class Requester:
         return self.cluster.loop.now < self.ends_at
 
     async def prepare(self) -> None:
-        """Make the space, its API key and the run."""
+        """Create the space, its API key and the run."""
         rng = random.Random(f"{self.cluster.seed} work")
         node_id = rng.choice(self.cluster.ids)
         space = await self.ask(rng, node_id, "spaces.create", "space", name="work")
@@ -50,7 +50,7 @@ class Requester:
     async def ask(
         self, rng: random.Random, node_id: str, name: str, key: str | None = None, /, **arguments: Any
     ) -> Outcome | None:
-        """Returns None when the outcome is not known. With an idempotency key it is asked again, also elsewhere."""
+        """Send a request, and return None if the outcome is unknown. With an idempotency key, retry on any node."""
         operator = name.startswith("spaces.")
         idempotency: Idempotency | None = None if key is None else (key, b"the same")
         while self.on:
@@ -71,7 +71,7 @@ class Requester:
                 except (Unavailable, OutcomeUnknown):
                     pass
                 else:
-                    if outcome.code != "UNAVAILABLE":  # its time ran out before it was applied
+                    if outcome.code != "UNAVAILABLE":  # UNAVAILABLE: it timed out before it was applied
                         return outcome
             if key is None:
                 return None

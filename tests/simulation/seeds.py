@@ -23,12 +23,12 @@ TROUBLE_S = (5.0, 10.0, 10.0, 20.0, 60.0)
 PACES = (1.0, 1.0, 5.0)
 LATENCIES_S = ((0.0002, 0.002), (0.0002, 0.002), (0.001, 0.05), (0.01, 0.2))
 
-REAL_SECONDS_MAX = 900  # of one seed: then it is stuck at one virtual moment
-GOES_ON_S = 10.0  # within which work goes on without one node
+REAL_SECONDS_MAX = 900  # per seed; beyond this, virtual time is assumed to be stuck
+GOES_ON_S = 10.0  # work must resume within this time after losing one node
 LIMPS_S = 2.0
-NOBODY_WAITS_S = 7_500.0  # when the trouble is over, for longer than a machine is suspended
+NOBODY_WAITS_S = 7_500.0  # timeout after the faults end; longer than any suspension
 
-# In two of three clusters the log is trimmed so early that who was away for a while needs an image.
+# Two clusters in three compact the log so early that a briefly absent node needs a snapshot.
 EARLY = SnapshotSettings(
     every_s=0.3,
     kept_entries=10,
@@ -43,8 +43,12 @@ EARLY = SnapshotSettings(
 
 @dataclass
 class Report:
-    """What a seed was like. simulated_s: virtual seconds. seen: what happened how often, faults by their kind.
-    failure: the trace of what it violated, "" for nothing.
+    """The result of one seed.
+
+    Attributes:
+        simulated_s: The virtual duration.
+        seen: Counts of events, including each kind of fault.
+        failure: The traceback of the violation, or "" if the seed passed.
     """
 
     seed: int
@@ -55,8 +59,8 @@ class Report:
 
 
 def attempt(seed: int) -> Report:
-    """As `run`, in a process of a pool."""
-    logging.disable()  # nodes that suffer say so all the time
+    """Like `run`, but for a pool worker: a failure is returned in the report."""
+    logging.disable()  # nodes log constantly during faults
     signal.signal(signal.SIGALRM, _stuck)
     signal.alarm(REAL_SECONDS_MAX)
     try:
@@ -72,7 +76,7 @@ def _stuck(_: int, __: FrameType | None) -> None:
 
 
 def run(seed: int) -> Report:
-    """Run a seed. Raises what it violates."""
+    """Run a seed. Raises an exception if an invariant is violated."""
     begun = time.perf_counter()
     limits = None if seed % 3 == 0 else EARLY
     simulated_s, seen = simulate(storm, seed=seed, size=5 if seed % 5 == 0 else 3, limits=limits)
@@ -80,7 +84,7 @@ def run(seed: int) -> Report:
 
 
 async def storm(cluster: SimulatedCluster) -> tuple[float, Counter[str]]:
-    """Returns the virtual seconds that it took, and what was seen."""
+    """Run the workload with faults. Return the virtual duration and the event counts."""
     begun = cluster.loop.now
     ends_at = begun + cluster.rng.choice(TROUBLE_S)
     cluster.network.latency_s = cluster.rng.choice(LATENCIES_S)
@@ -113,8 +117,9 @@ async def storm(cluster: SimulatedCluster) -> tuple[float, Counter[str]]:
 
 
 async def limp(cluster: SimulatedCluster) -> None:
-    """One node, often the leader, is gone, or cut off in one direction or both, or from the leader alone; the
-    others go on all the same, and elect nobody without need.
+    """Check that the cluster continues without needless elections when it loses one node, often the leader.
+
+    The node is killed, partitioned in one or both directions, or partitioned from the leader only.
     """
     rng = random.Random(f"{cluster.seed} limping")
     leader = await cluster.elected(seconds=GOES_ON_S)
@@ -131,22 +136,22 @@ async def limp(cluster: SimulatedCluster) -> None:
     term = (await cluster.elected(others, seconds=GOES_ON_S)).core.state.term
     for moment in ("at once", "later"):
         for node_id in others:
-            with contextlib.suppress(OutcomeUnknown):  # it may have been on its way to the one that is gone
+            with contextlib.suppress(OutcomeUnknown):  # the request may have gone to the lost node
                 await cluster.write(node_id, f"{node_id} limps {moment}".encode(), GOES_ON_S)
             await cluster.write(node_id, f"{node_id} goes on {moment}".encode(), GOES_ON_S)
             await cluster.read(node_id, GOES_ON_S)
         await asyncio.sleep(LIMPS_S)
     terms = max(cluster[node_id].core.state.term for node_id in others) - term
-    assert terms <= 1, f"{victim}, {how}, costs the others {terms} terms in {LIMPS_S * 2} s"
+    assert terms <= 1, f"{victim}, {how}, caused {terms} new terms in {LIMPS_S * 2} s"
     cluster.network.heal()
     if cluster[victim].replica is None:
         await cluster[victim].start()
 
 
 async def progress(cluster: SimulatedCluster) -> None:
-    """Nothing is broken any more: every node serves and all become equal, within bounded time."""
+    """Check that every node serves requests and all converge within a bounded time once the faults have healed."""
     for node_id in cluster.ids:
-        with contextlib.suppress(OutcomeUnknown):  # an image may come in between
+        with contextlib.suppress(OutcomeUnknown):  # a snapshot install may hide the outcome
             await cluster.write(node_id, f"last-{node_id}".encode())
         await cluster.write(node_id, f"very-last-{node_id}".encode())
         await cluster.read(node_id)
@@ -154,7 +159,7 @@ async def progress(cluster: SimulatedCluster) -> None:
 
 
 async def client(cluster: SimulatedCluster, node_id: str, name: str, ends_at: float, pace: float) -> None:
-    """Writes and reads at one node, one after the other, for as long as it runs. pace: of its pauses."""
+    """Write and read sequentially through one node. `pace` scales the pauses between requests."""
     rng = random.Random(f"{cluster.seed} {name}")
     number = 0
     while cluster.loop.now < ends_at:

@@ -51,7 +51,7 @@ def command(name: str, lease_now_ms: int = 0, wall_now_ms: int = WALL_MS) -> byt
 
 
 class ScriptedTransport(Transport):  # type: ignore[misc]
-    """Connected to everybody who was not cut off; keeps what was sent."""
+    """A transport that is connected to every peer not explicitly cut off, and records sent messages."""
 
     def __init__(self, me: str) -> None:
         super().__init__(None, None, [])
@@ -121,7 +121,7 @@ class ScriptedSyncs:
         return self._done is not None
 
     def finish(self) -> None:
-        """The flush that is under way ends."""
+        """Complete the background sync in progress."""
         done, self._done = self._done, None
         assert done is not None
 
@@ -134,7 +134,7 @@ class ScriptedSyncs:
 
 
 class SingleNode:
-    """Node n1; n2 and n3 are played. The journal survives `restart`."""
+    """Node n1, with n2 and n3 scripted by the test. The WAL survives `restart`."""
 
     def __init__(self, loop: VirtualLoop) -> None:
         self.loop = loop
@@ -198,7 +198,7 @@ class SingleNode:
         raise NodeEnded(reason) from error
 
     async def restart(self) -> None:
-        """Killed and started again: what was not synced is gone."""
+        """Kill and restart the node, losing unsynced data."""
         self.replica.crash()
         self.thread.kill()
         await self.start()
@@ -206,7 +206,7 @@ class SingleNode:
     # ------------------------------------------------------------------ frames
 
     def give(self, sender: str, frame: AnyFrame | Message) -> None:
-        """A frame arrives; the turn that it kicks comes with the next `turn`."""
+        """Deliver a frame. The iteration that it schedules runs on the next call of `turn`."""
         message = frame if isinstance(frame, dict) else messages.encode(frame)
         try:
             self.transport._onMessageReceived(self.transport.nodes[sender], message)
@@ -214,25 +214,25 @@ class SingleNode:
             assert self.ended
 
     async def turn(self) -> None:
-        """Let the loop run what is due now, without time passing."""
+        """Run the callbacks that are ready, without advancing time."""
         for _ in range(4):
             await asyncio.sleep(0)
 
     async def tell(self, sender: str, frame: AnyFrame | Message) -> list[tuple[str, AnyFrame]]:
-        """A frame arrives and a turn is taken. Returns what was sent meanwhile."""
+        """Deliver a frame, run an iteration and return the messages sent."""
         self.transport.sent.clear()
         self.give(sender, frame)
         await self.turn()
         return self.take()
 
     def take(self) -> list[tuple[str, AnyFrame]]:
-        """What was sent since the last time."""
+        """Return the messages sent since the last call."""
         sent = [(to, messages.decode(message)) for to, message in self.transport.sent]
         self.transport.sent.clear()
         return sent
 
     async def answer(self, sender: str, frame: AnyFrame | Message, kind: type[F]) -> F:
-        """As `tell`, for the one frame of this kind that goes back to the sender."""
+        """Like `tell`, but return the single response of this type to the sender."""
         found = [sent for to, sent in await self.tell(sender, frame) if to == sender and isinstance(sent, kind)]
         assert len(found) == 1, found
         return found[0]
@@ -240,13 +240,13 @@ class SingleNode:
     def append(
         self, term: int, previous: tuple[int, int], entries: list[tuple[int, bytes]], commit: int = 1, round: int = 1
     ) -> AppendEntries:
-        """As the leader of the term would send it. previous: (index, term)."""
+        """Build an AppendEntries message from the term's leader. `previous` is (index, term)."""
         return AppendEntries(term, round, *previous, entries, commit, 0, WALL_MS, None, False)
 
-    # ------------------------------------------------------------------ leading
+    # ------------------------------------------------------------------ as the leader
 
     async def lead(self) -> int:
-        """Win an election with the vote of n2; n2 then has the whole log. Returns the term."""
+        """Win an election with n2's vote, replicate the whole log to n2, and return the term."""
         engine = self.core.state
         while not engine.is_leader:
             await asyncio.sleep(0.01)
@@ -262,7 +262,7 @@ class SingleNode:
         return engine.term
 
     def acknowledge(self, peer: str, index: int | None = None, round: int | None = None) -> None:
-        """The peer acknowledges the log up to index (default: its end), for the latest round (default)."""
+        """Have the peer acknowledge the log up to `index`. The defaults are the last entry and the latest round."""
         engine = self.core.state
         last = engine.last_index if index is None else index
         answered = self.core.replication.round if round is None else round
@@ -288,7 +288,7 @@ class _Resources:
 
 
 def alone(scenario: Callable[[SingleNode], Coroutine[Any, Any, T]], *, may_end: bool = False) -> T:
-    """Run a scenario on a node that has just started. may_end: the test expects it to end by itself."""
+    """Run a scenario on a newly started node. Set `may_end` if the test expects a fatal exit."""
     loop = VirtualLoop()
 
     async def run() -> T:

@@ -1,7 +1,7 @@
 """Snapshots on a simulated disk, and the thread that writes them, in virtual time.
 
-A committed transaction survives a crash. Of a draft, only its directory and the flushed data survive. The thread runs
-jobs in order, each takes some time, and none runs while the process is paused or dead.
+A committed transaction survives a crash. Of a partially received snapshot, only its directory and the flushed data
+survive. The thread runs jobs in order, each takes some time, and none runs while the process is paused or dead.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ Records = dict[bytes, bytes]
 
 
 class SimulatedSnapshotStore:
-    """`runstate_cluster.runtime.interfaces.ImageFolder` over a Disk. Opening it again is what a restart does."""
+    """Implements `SnapshotStore` on a `Disk`. A restart opens a new instance."""
 
     def __init__(self, disk: Disk) -> None:
         self.disk = disk
@@ -142,7 +142,7 @@ class SimulatedThread:
         self._takes_s = takes_s
         self._when_awake = when_awake
         self._jobs: deque[tuple[Callable[[], Any], Callable[[Any], None]]] = deque()
-        self._done = False  # the first job is, its result is on the way
+        self._done = False  # the first job has run, but its result is not delivered yet
         self._dead = False
 
     def submit(self, job: Callable[[], T], done: Callable[[T], None] = lambda _: None) -> None:
@@ -199,7 +199,7 @@ class SimulatedThread:
         pass
 
     def close(self) -> None:
-        """Do what was asked for at once, and end. What fails then ends it, and nobody is told."""
+        """Run the queued jobs immediately and stop. A failing job stops the thread without a report."""
         if self._jobs and self._done:
             self._jobs.popleft()
         while self._jobs and not self._dead:
@@ -213,7 +213,7 @@ class SimulatedThread:
         self._dead = True
 
     def kill(self) -> None:
-        """The process is gone."""
+        """Stop the thread because its process has died."""
         self._dead = True
         self._jobs.clear()
 

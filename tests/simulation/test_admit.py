@@ -43,7 +43,7 @@ def test_disks_are_lost_one_after_the_other_and_nothing_with_them(seed: int) -> 
             await cluster.elected(among=others)
             await cluster.write(others[0], b"without it %d" % number)
 
-            cluster[others[1]].crash()  # one of two that count: no majority
+            cluster[others[1]].crash()  # one of the two voters, so quorum is lost
             with pytest.raises(OutcomeUnknown):
                 await cluster.write(others[0], b"refused %d" % number, seconds=3.0)
             await cluster[others[1]].start()
@@ -51,7 +51,7 @@ def test_disks_are_lost_one_after_the_other_and_nothing_with_them(seed: int) -> 
             await admit(cluster, others[0], lost)
             await cluster.until(partial(counts_everywhere, cluster, lost), what=f"{lost.id} counts")
             await cluster.until(cluster.settled)
-            cluster[cluster.rng.choice(others)].crash()  # now it counts
+            cluster[cluster.rng.choice(others)].crash()  # the admitted node is a voter now
             await cluster.write(lost.id, b"with it %d" % number)
             for node in cluster.nodes.values():
                 if node.replica is None:

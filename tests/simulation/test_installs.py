@@ -15,7 +15,7 @@ from tests.tiers import seeds
 
 
 class Load:
-    """Writers at some nodes, one write after the other each, until they are stopped."""
+    """Sequential writers on some nodes, which run until they are stopped."""
 
     def __init__(self, cluster: SimulatedCluster, node_ids: list[str], pause_s: float = 0.005) -> None:
         self._cluster = cluster
@@ -38,7 +38,7 @@ class Load:
 
 
 async def trimmed(cluster: SimulatedCluster, beyond: int) -> None:
-    """Wait until no running node has the log up to this index any more."""
+    """Wait until all running nodes have compacted the log past this index."""
     await cluster.until(
         lambda: all(n.core.state.first_index > beyond + 1 for n in cluster.alive), 60, "the log is trimmed"
     )
@@ -122,7 +122,7 @@ def test_a_follower_that_is_cut_off_and_comes_back_gets_an_image_while_it_serves
         await asyncio.sleep(0.5)
         behind = late.core.state.last_index
         cluster.network.isolate(late.id)
-        await asyncio.sleep(3)  # its connections are given up
+        await asyncio.sleep(3)  # its connections time out
         await cluster.until(lambda: all(cluster[i].core.state.first_index > behind + 1 for i in others), 60)
         cluster.network.heal()
         await cluster.until(lambda: cluster.installs == 1, 30, "an install")
@@ -137,7 +137,7 @@ def test_a_follower_that_is_cut_off_and_comes_back_gets_an_image_while_it_serves
 
 
 class Killer:
-    """Kills the node the n-th time it makes something durable, before or after."""
+    """Kills the node just before or after its n-th durable write."""
 
     def __init__(self, node: SimulatedNode, at: int) -> None:
         self.node = node
@@ -153,13 +153,13 @@ class Killer:
 
 
 async def start(node: SimulatedNode) -> bool:
-    """Returns whether the node lived through its start."""
+    """Start the node and return whether it survived startup."""
     await node.start()
     return node.replica is not None
 
 
 def kill_while_it_catches_up(at: int) -> str | None:
-    """A follower needs an image and is killed at its at-th durable step; returns which one, None behind the last."""
+    """Kill a follower at durable step `at` of a snapshot install. Return the step, or None if there are fewer."""
 
     async def scenario(cluster: SimulatedCluster) -> str | None:
         await cluster.elected()

@@ -20,14 +20,14 @@ FAILOVERS = 25
 LENGTH_S, SHORT_S = 15, 2
 LOOKS_S = 0.005
 STANDSTILL_S = 1.0
-# Of each failover: heartbeats that the next leader had not heard, and what passes between two looks.
+# Slack per failover, for heartbeats that the next leader missed and for the sampling interval.
 UNHEARD_S = 0.1
 
 
 class Outages:
-    """How long nobody led whom the others can reach, with a second more when somebody began to, from now on.
+    """Measures the time without a reachable leader, plus one second for each new leader.
 
-    When all memory is lost at once, what passed since the last entry of the log is forgotten, and counts as well.
+    If all nodes crash at once, the lease time since the last log entry is lost, so it counts as well.
     """
 
     def __init__(self, cluster: SimulatedCluster) -> None:
@@ -35,7 +35,7 @@ class Outages:
         self.seconds = 0.0
         self._led_since: dict[int, float] = {}  # by term
         self._logged_ms = 0
-        self._ran_s = 0.0  # since then
+        self._ran_s = 0.0  # time since the last logged lease time
         self._looking = cluster.spawn(self._look())
 
     async def _look(self) -> None:
@@ -56,18 +56,18 @@ class Outages:
         return now - self._led_since.setdefault(leader.core.state.term, now) >= STANDSTILL_S
 
     def _is_reached(self, leader_id: str) -> bool:
-        """Whether a majority can exchange messages with it."""
+        """Return whether a majority can exchange messages with the leader."""
         blocked = self._cluster.network.blocked
         others = [one.id for one in self._cluster.alive if not {(one.id, leader_id), (leader_id, one.id)} & blocked]
         return len(others) > len(self._cluster.ids) // 2
 
     @property
     def longest_s(self) -> float:
-        """By so much an unrenewed lease may end later than its length."""
+        """The maximum delay in the expiry of an unrenewed lease."""
         return self.seconds + len(self._led_since) * UNHEARD_S
 
     def forget(self) -> None:
-        """All nodes are gone."""
+        """Record that all nodes have crashed."""
         self.seconds += self._ran_s
         self._ran_s = 0.0
 
@@ -76,7 +76,7 @@ class Outages:
 
 
 async def fail_over(cluster: SimulatedCluster, rng: random.Random, outages: Outages) -> None:
-    """The leader dies, is cut off, stands still or is suspended, or all of them do; then they are back."""
+    """Kill, partition, pause or suspend the leader or all nodes, then bring them back."""
     leader = await cluster.elected()
     nodes = list(cluster.nodes.values()) if rng.random() < 0.25 else [leader]
     seconds = rng.uniform(0.7, 3.0)
@@ -109,7 +109,7 @@ async def fail_over(cluster: SimulatedCluster, rng: random.Random, outages: Outa
 def test_over_many_failovers_an_unrenewed_lease_ends_in_time_and_a_renewed_one_is_never_lost(
     seed: int, busy: bool
 ) -> None:
-    """busy: the other lease is renewed all the time. In a quiet cluster the log tells little of what time it is."""
+    """With `busy`, another lease is renewed continuously. An idle cluster rarely logs the lease time."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
         rng = random.Random(f"{seed} lease time")
@@ -117,7 +117,7 @@ def test_over_many_failovers_an_unrenewed_lease_ends_in_time_and_a_renewed_one_i
         await asking.prepare()
 
         async def acquire(key: str, seconds: int) -> tuple[float, str]:
-            """When it was asked for, and the token."""
+            """Acquire a claim and return the request time and the token."""
             asked_at = cluster.loop.now
             owner = {"key": key, "scopeId": asking.scope, "holder": "h", "holderSession": key, "leaseSeconds": seconds}
             got = await asking.ask(rng, rng.choice(cluster.ids), "claims.acquire", key, **owner)
@@ -142,7 +142,7 @@ def test_over_many_failovers_an_unrenewed_lease_ends_in_time_and_a_renewed_one_i
         lapsed_at = 0.0
 
         async def watch() -> None:
-            """Wait until some node's state has the unrenewed one lapsed."""
+            """Wait until the unrenewed lease has expired on some node."""
             nonlocal lapsed_at
             while not lapsed_at:
                 for node in cluster.alive:

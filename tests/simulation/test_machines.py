@@ -43,7 +43,7 @@ def test_a_suspended_machine_that_loses_its_power_comes_back_with_a_clock_that_r
         node.crash()
         await node.start()
         await asyncio.sleep(0.5)
-        node.sleep(2.0, suspended=True)  # the first one is not over by its time
+        node.sleep(2.0, suspended=True)  # the first pause's timer must not end this one
         await asyncio.sleep(5.0)
         began = node.clocks.monotonic()
         await asyncio.sleep(1.0)

@@ -25,13 +25,13 @@ pytestmark = pytest.mark.slow
 LAPSING = 4_000
 LIVE = 2_000
 LEASE_S = 10
-ROUNDS = 4  # of renewals, each a third of the lease after the one before: the lapse is in the middle of them
+ROUNDS = 4  # renewal rounds, a third of a lease apart; the mass expiry falls in the middle
 AT_ONCE = 2 * MAX_ENTRY_OPERATIONS
-SHARE = 256  # of the leases that lapse, for one entry
+SHARE = 256  # maximum expiries per entry
 
 
 class Tenant:
-    """A space with a run in it, and a key that asks all nodes in turn."""
+    """A space with a run, and an API key whose requests go to the nodes round-robin."""
 
     def __init__(self, cluster: SimulatedCluster) -> None:
         self._cluster = cluster
@@ -66,13 +66,13 @@ class Tenant:
 
 
 class Watch:
-    """What each entry did to the number of held claims, as one node saw it."""
+    """Records how each entry changes the number of held claims on one node."""
 
     def __init__(self, node: SimulatedNode, scope: str) -> None:
         self._rows = node.running.machine.store.rows(CLAIMS)
         self._scope = scope
         self.held = self._count()
-        self.lapsed: list[int] = []  # by an entry, where any did
+        self.lapsed: list[int] = []  # expiries per entry, for entries with any
         self.entries = 0
         node.running.subscribe(self._applied)
 
@@ -105,10 +105,10 @@ def test_thousands_of_leases_lapse_in_a_second_and_as_many_live_on() -> None:
         await in_groups([live(f"live-{number}") for number in range(LIVE)])
         began = loop.now
         await in_groups([tenant.acquire(f"lapsing-{number}") for number in range(LAPSING)])
-        assert loop.now - began < 1.0, "all of them in one second"
+        assert loop.now - began < 1.0, "all leases must be acquired within one second"
         watch = Watch(leader, tenant.scope)
         assert watch.held == LIVE + LAPSING
-        waited: list[int] = []  # entries between a renewal's request and its own
+        waited: list[int] = []  # entries between sending a renewal and applying it
 
         async def renew(key: str) -> None:
             asked_at = watch.entries
@@ -121,7 +121,7 @@ def test_thousands_of_leases_lapse_in_a_second_and_as_many_live_on() -> None:
         assert watch.held == LIVE
         assert sum(watch.lapsed) == LAPSING
         assert max(watch.lapsed) <= SHARE
-        # Whoever renews stands behind what is on its way and those who renew with it, never behind all that lapses.
+        # A renewal waits only for in-flight entries and other renewals, never for all the expiries.
         assert max(waited) <= MAX_IN_FLIGHT + AT_ONCE // MAX_ENTRY_OPERATIONS + 1, max(waited)
         await cluster.until(cluster.settled, 10, "all nodes are equal")
         cluster.check_log()

@@ -70,7 +70,7 @@ NOTICED_BY: dict[str, Callable[[], None]] = {
     "no-standstill": test_clocks.test_a_new_leader_starts_at_the_larger_of_log_and_heartbeat_and_waits_a_second,
     "lease-time-runs-while-the-leader-sleeps": test_leadership.test_no_lease_runs_out_while_all_nodes_stand_still,
 }
-# What the core bears: rounds, numbers and terms tell old frames from new ones, whatever connection they came on.
+# The Raft loop tolerates these: rounds, sequence numbers and terms identify stale frames on any connection.
 HARMLESS = {"a-replaced-connection-is-heard"}
 
 

@@ -10,9 +10,9 @@ import pytest
 from tests.simulation.cluster import SimulatedCluster, attempt, simulate
 
 CUT_S = 60.0
-# A leader that hears nobody finds that out after an election timeout, and its followers wait for another one.
+# An isolated leader steps down after one election timeout, and its followers wait for another timeout.
 WITHOUT_A_LEADER_S = 3.0
-TERMS = 3  # an election may split
+TERMS = 3  # allows for split votes
 
 
 @pytest.mark.parametrize("hears", [False, True], ids=["hears nobody", "is heard by nobody"])
@@ -31,20 +31,20 @@ def test_one_way_alone_is_cut_for_a_minute(leads: bool, hears: bool) -> None:
         while cluster.loop.now < ends_at:
             number += 1
             outcome = await attempt(cluster.write(others[number % 2], b"w%d" % number, seconds=WITHOUT_A_LEADER_S))
-            assert outcome is not None, f"nobody takes writes after {CUT_S - (ends_at - cluster.loop.now):.1f} s"
+            assert outcome is not None, f"no node accepts writes after {CUT_S - (ends_at - cluster.loop.now):.1f} s"
             await cluster.read(others[0], seconds=WITHOUT_A_LEADER_S)
             await asyncio.sleep(2.0)
         cluster.network.heal()
         await cluster.write(victim, b"last")
         await cluster.until(cluster.settled, what="the node is as far as the others")
-        assert cluster[victim].core.state.term - term <= TERMS, "it disturbs the others"
+        assert cluster[victim].core.state.term - term <= TERMS, "the affected node caused too many elections"
         cluster.check_log()
 
     simulate(scenario)
 
 
 def test_a_follower_that_the_leader_alone_does_not_reach_disturbs_nobody() -> None:
-    """It asks the third node for support again and again, which hears its leader and gives none."""
+    """The follower keeps requesting pre-votes, which the third node denies because it has a leader."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
@@ -52,7 +52,7 @@ def test_a_follower_that_the_leader_alone_does_not_reach_disturbs_nobody() -> No
         term = leader.core.state.term
         cluster.network.block(leader.id, victim)
         cluster.network.block(victim, leader.id)
-        await asyncio.sleep(CUT_S / 2)  # nothing is written: its log is as good as any
+        await asyncio.sleep(CUT_S / 2)  # no writes, so its log stays up to date
         assert (leader.core.is_active_leader(), leader.core.state.term) == (True, term)
         for number in range(5):
             await cluster.write(third, b"w%d" % number, seconds=WITHOUT_A_LEADER_S)

@@ -15,7 +15,7 @@ from tests.simulation.network import Connection, Network
 
 
 class SimulatedTransport(Transport):  # type: ignore[misc]
-    """In the place of `runstate_cluster.transport.peers.PeerTransport`. end: ends the node."""
+    """A substitute for `runstate_cluster.transport.peers.PeerTransport`. `end` stops the node."""
 
     def __init__(
         self,
@@ -32,8 +32,8 @@ class SimulatedTransport(Transport):  # type: ignore[misc]
         self.incarnation = incarnation
         self.boot_history = lives
         self._end = end
-        self._infos: dict[str, PeerInfo] = {}  # what peers said on their current connections
-        self._last: dict[str, Message] = {}  # and what was promised there last
+        self._infos: dict[str, PeerInfo] = {}  # each peer's handshake on its current connection
+        self._last: dict[str, Message] = {}  # the last vote or acknowledgement on that connection
         self.nodes = {peer: Node(peer) for peer in peer_ids if peer != node_id}
         self.current: dict[str, Connection] = {}
         self.before_send: Callable[[Message], None] = lambda message: None
@@ -61,7 +61,7 @@ class SimulatedTransport(Transport):  # type: ignore[misc]
         return {}
 
     def set_addresses(self, addresses: Mapping[str, str]) -> None:
-        """Members are found by their names here, wherever they are."""
+        """Do nothing, because the simulated network routes by node ID."""
 
     def send(self, node: Node, message: Message) -> bool:
         connection = self.current.get(node.id)
@@ -96,7 +96,7 @@ class SimulatedTransport(Transport):  # type: ignore[misc]
 
 
 class SimulatedBootHistory(BootHistory):
-    """What a process remembers of its peers' disks, over a Disk."""
+    """The boot history of a node and its peers, stored on a `Disk`."""
 
     def __init__(self, disk: Disk) -> None:
         super().__init__(None, lambda: disk.term, disk.condemn)
@@ -104,7 +104,7 @@ class SimulatedBootHistory(BootHistory):
         self._seen = dict(disk.met)
 
     def info(self, node_id: str, incarnation: int) -> PeerInfo:
-        """What this node says of itself."""
+        """Return this node's handshake information."""
         disk, url = self._disk, f"http://{node_id}.test"
         return PeerInfo(
             1, "simulated", node_id, incarnation, 1, 1, url, None, len(disk.lives), tuple(disk.lives), disk.term

@@ -7,15 +7,15 @@ from typing import Any, TypeVar
 
 T = TypeVar("T")
 
-ROUNDS_TO_END = 20  # of the loop, for tasks that are cancelled while they wait for one another
+ROUNDS_TO_END = 20  # loop iterations allowed for cancelled tasks that wait for each other
 
 
 class NodeEnded(BaseException):
-    """A node called `fatal`. In a process of its own nothing would run after it."""
+    """A node called `fatal`. In a real process, no code would run after that call."""
 
 
 class _JumpingSelector(selectors.SelectSelector):
-    """Has nothing to read; where another one would wait, it moves the loop's time."""
+    """A selector without I/O, which advances the loop's time instead of blocking."""
 
     loop: "VirtualLoop"
 
@@ -27,7 +27,7 @@ class _JumpingSelector(selectors.SelectSelector):
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):
-    """now: virtual seconds. Callbacks of one moment run in the order in which they were scheduled."""
+    """An event loop whose time is `now`, in virtual seconds. Simultaneous callbacks run in FIFO order."""
 
     def __init__(self, now: float = 1000.0) -> None:
         self.now = now
@@ -45,7 +45,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         return self.now
 
     def _cancel_all(self) -> None:
-        """Until all have ended: one that is left is complained about later, when it is collected in another's time."""
+        """Cancel all tasks and wait for them. A leftover task would cause a warning during a later test."""
         for _ in range(ROUNDS_TO_END):
             left = asyncio.all_tasks(self)
             if not left:
@@ -56,7 +56,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         raise RuntimeError(f"tasks that do not end when they are cancelled: {asyncio.all_tasks(self)}")
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Run to the end, cancel what is left, close. Raises the first error that a callback let out."""
+        """Run the coroutine, cancel the remaining tasks and close the loop. Raises the first callback error."""
         try:
             result = self.run_until_complete(coroutine)
             self._cancel_all()

@@ -19,15 +19,20 @@ from tests.simulation.cluster import SimulatedCluster
 from tests.simulation.queue_work import QueueWork
 from tests.simulation.requester import Requester
 
-KEYS = ("a", "b", "c")  # that are owned
+KEYS = ("a", "b", "c")  # claim keys
 LEASES_S = (1, 1, 1, 2, 5)
-SAFE = 0.98  # of a lease, for a client that stops before the cluster lets go: a leader's clock may run fast
-WORK_EVERY_S = 0.7  # there is another key to run
+SAFE = 0.98  # fraction of a lease that a client relies on, because a leader's clock may run fast
+WORK_EVERY_S = 0.7  # interval between new `once` keys
 
 
 @dataclass
 class Hold:
-    """told_at: when the holder learnt of it. ends_at: until when it may rely on it, or when it let go."""
+    """One period of holding a claim.
+
+    Attributes:
+        told_at: When the holder received the grant.
+        ends_at: When the holder stopped relying on the lease, or released it.
+    """
 
     key: str
     generation: int
@@ -38,7 +43,7 @@ class Hold:
 
 @dataclass
 class Told:
-    """What all clients were told, to be judged together."""
+    """The responses that all clients received, which are checked together."""
 
     holds: list[Hold] = field(default_factory=list)
     results: defaultdict[str, list[Any]] = field(default_factory=lambda: defaultdict(list))
@@ -61,7 +66,7 @@ class Told:
 
 
 class Workers(Requester):
-    """Clients of primitives, at every node, in one space and one run that the first of them makes."""
+    """Clients of the primitives on every node. They share one space and one run, which the first one creates."""
 
     def __init__(self, cluster: SimulatedCluster, ends_at: float, pause_s: float) -> None:
         super().__init__(cluster, ends_at)
@@ -78,7 +83,7 @@ class Workers(Requester):
         self._all.append(asyncio.ensure_future(self.prepare()))
 
     async def judge(self) -> None:
-        """Wait for all of them, and judge what they were told."""
+        """Wait for all clients and check their responses."""
         await asyncio.gather(*self._all)
         self.told.judge()
         seen = self.cluster.seen
@@ -92,7 +97,7 @@ class Workers(Requester):
             await self._queue.prepare(random.Random(f"{self.cluster.seed} queue"), self.cluster.ids[0])
 
     def judge_queue(self) -> None:
-        """Judge what the clients of the mailbox were told, once all nodes have settled."""
+        """Check the queue clients' responses after all nodes have settled."""
         self._queue.judge(self.cluster[self.cluster.ids[0]].running.machine.store)
 
     async def _work(self, node_id: str, kind: Any) -> None:
@@ -108,7 +113,7 @@ class Workers(Requester):
     # ------------------------------------------------------------------ kinds of work
 
     async def own(self, rng: random.Random, node_id: str, name: str) -> None:
-        """Own a key for a while, renew it through any node, hand it back or let it lapse."""
+        """Hold a claim for a while, renewing it through any node, then release it or let it expire."""
         key, seconds, asked_at = rng.choice(KEYS), rng.choice(LEASES_S), self.cluster.loop.now
         owner = {"scopeId": self.scope, "holder": node_id, "holderSession": name, "leaseSeconds": seconds}
         got = await self.ask(rng, node_id, "claims.acquire", name, key=key, **owner)
@@ -133,7 +138,7 @@ class Workers(Requester):
             await self.ask(rng, node_id, "claims.release", **token)
 
     async def run_once(self, rng: random.Random, node_id: str, name: str) -> None:
-        """Run the key of the moment, or learn what came of it. Some are late with their result."""
+        """Run the current `once` key or read its result. Some clients report their result late."""
         key, seconds = f"work {int((self.cluster.loop.now - self._begun_at) / WORK_EVERY_S)}", rng.choice(LEASES_S)
         owner = {"scopeId": self.scope, "holder": node_id, "holderSession": name, "leaseSeconds": seconds}
         got = await self.ask(rng, node_id, "once.acquire", name, key=key, **owner)
@@ -148,7 +153,7 @@ class Workers(Requester):
                 self.told.results[key].append(name)
 
     async def repeat(self, rng: random.Random, node_id: str, name: str) -> None:
-        """One request through several nodes, at once or one after the other: it is done once."""
+        """Send one request through several nodes, concurrently or sequentially, and check that it executes once."""
         times = rng.choice((1, 2, 2, 3))
         pause_s = rng.choice((0.0, 0.001, 0.05))
 

@@ -25,7 +25,7 @@ SMALL = SnapshotSettings(chunk_bytes=50_000)
 
 
 async def backed_up(cluster: SimulatedCluster, node: SimulatedNode, pause_s: float = 0.0) -> bytes:
-    """pause_s: of the reader, after each part."""
+    """Take a backup. The reader sleeps for `pause_s` after each part."""
     read = []
     async with aclosing(await node.running.backup(cluster.loop.now + 5)) as parts:
         async for part in parts:
@@ -53,7 +53,7 @@ def test_nothing_is_missing_that_was_acknowledged_and_nothing_is_half_there(seed
             before = {name.decode() for name in cluster.acknowledged}
             machine = machine_of(await backed_up(cluster, node))
             assert before <= {organization.name for organization in machine.store.rows(ORGANIZATIONS).all()}
-            assert cluster.applied[machine.index] == machine.chain  # it is the state behind that very entry
+            assert cluster.applied[machine.index] == machine.chain  # the state after exactly that entry
         await load.stop()
         await settle(cluster)
 

@@ -32,7 +32,7 @@ T0 = 1_800_000_000.0
 
 
 class Node:
-    """One of three, led by n1, as its backups see it; and the time there."""
+    """One of three nodes led by n1, as the backup scheduler sees it, with a controllable clock."""
 
     machine = run(Machine(), history())
 
@@ -65,7 +65,7 @@ class Node:
         return parts()
 
     def look(self, after_s: float = 0.0) -> list[str]:
-        """Who has written what there is, the oldest first, once it has looked."""
+        """Run the scheduler once, and return the writer of each backup, oldest first."""
         self.now += after_s
         asyncio.run(self.backups.back_up_if_due())
         return written(self.config.data)
@@ -100,7 +100,7 @@ def test_nobody_begins_while_another_one_writes(tmp_path: Path) -> None:
     draft.touch()
     node = Node(tmp_path)
     assert node.look() == []
-    os.utime(draft, (time.time() - 2 * STAGGER_S,) * 2)  # it was killed
+    os.utime(draft, (time.time() - 2 * STAGGER_S,) * 2)  # its writer was killed
     assert node.look() == ["n2"]
 
 

@@ -36,14 +36,14 @@ from tests.cluster.support.snapshots import run as applied
 
 STEPS = [PLANNED, BEFORE_COMMIT, AFTER_COMMIT, OWNED, CHECKED, ENDED]
 ME = OWNER.node_id
-WAS = cluster(applied(Machine(), LOG).store)  # its history has a recovery already
+WAS = cluster(applied(Machine(), LOG).store)  # its history already includes a recovery
 assert WAS is not None
 EPOCH = WAS.epoch
 
 
 @pytest.fixture
 def node(tmp_path: Path) -> Node:
-    """n1's directory: its log, the last 20 entries of which it does not know to be committed, and no image."""
+    """n1's directory, with no snapshot and a log whose last 20 entries are not known to be committed."""
     made = Node(tmp_path / "data")
     made.change(lambda journal: (journal.setRaftCommitIndex(len(LOG) - 20), journal.setCurrentTerm(TERM + 3, "n2")))
     identity = {
@@ -57,7 +57,7 @@ def node(tmp_path: Path) -> Node:
 
 
 def imaged(node: Node, index: int = 30) -> None:
-    """The image ends with this entry, and the log was trimmed before it."""
+    """Write a snapshot at this entry and compact the log before it."""
     node.current("image-1", index)
     node.change(lambda journal: journal.deleteEntriesTo(index - 10))
 
@@ -73,7 +73,7 @@ def refusal(node: Node, *failpoints: str) -> str:
 
 
 def start(node: Node) -> tuple[Machine, Wal]:
-    """As a node starts: image and log together, what is known to be committed applied."""
+    """Load the snapshot and the log as at startup, and apply the entries known to be committed."""
     directory = open_data_directory(node.path, ME)
     journal, machine = directory.open_wal(), Machine()
 
@@ -175,7 +175,7 @@ def test_it_can_be_done_again_to_a_cluster_that_grew_again(node: Node) -> None:
 
 def test_a_damaged_copy_is_refused_and_left_as_it_is(node: Node) -> None:
     imaged(node)
-    node.change(lambda journal: journal.deleteEntriesTo(25))  # the image's entry is gone from the log
+    node.change(lambda journal: journal.deleteEntriesTo(25))  # removes the snapshot's last entry from the log
     identity = (node.path / "identity.json").read_bytes()
     assert "the snapshot and the WAL do not match" in refusal(node)
     assert (node.path / "identity.json").read_bytes() == identity
@@ -193,7 +193,7 @@ def test_a_copy_that_never_counted_says_so(tmp_path: Path, node: Node) -> None:
 
 
 def test_an_older_copy_says_so(node: Node) -> None:
-    """It can be the last one all the same; what came of it is a copy of nothing."""
+    """A rolled-back directory can still be the surviving replica. Recovery reports and clears the marker."""
     directory = open_data_directory(node.path, ME)
     directory.condemn("n2 said: it is older")
     directory.close()

@@ -35,7 +35,7 @@ both_loops = pytest.mark.parametrize("loop", LOOPS)
 
 
 class Nodes:
-    """Data directories of a cluster, and the nodes that wait on their ports."""
+    """A cluster's data directories, and the nodes that wait for bootstrap on their ports."""
 
     def __init__(self, folder: Path, count: int = 3) -> None:
         self.folder = folder
@@ -89,7 +89,7 @@ class Nodes:
 
     @asynccontextmanager
     async def running(self, name: str) -> AsyncIterator[PeerTransport]:
-        """The node as it is after genesis: its peer port is the transport's."""
+        """Run the node as after genesis, with the transport listening on its peer port."""
         directory = self.directory(name)
         journal = directory.open_wal()
         me = PeerInfo(PROTOCOL, journal.identity.cluster_id, name, directory.incarnation, 1, 1, "http://x", None)
@@ -114,7 +114,7 @@ def nodes(loop_factory: LoopFactory, folder: Path, work: Callable[[Nodes], Any],
     run(loop_factory, running())
 
 
-# ------------------------------------------------------------------ a good beginning
+# ------------------------------------------------------------------ successful bootstrap
 
 
 @both_loops
@@ -172,7 +172,7 @@ def test_two_clusters_have_different_ids(tmp_path: Path) -> None:
     assert len(set(made)) == 2
 
 
-# ------------------------------------------------------------------ broken off and taken up
+# ------------------------------------------------------------------ interrupted and resumed
 
 
 @both_loops
@@ -306,7 +306,7 @@ def test_a_bootstrap_does_not_list_a_lost_disk_anew(tmp_path: Path, monkeypatch:
     nodes(AsyncioLoop, tmp_path, work)
 
 
-# ------------------------------------------------------------------ refusals
+# ------------------------------------------------------------------ rejections
 
 
 @both_loops
@@ -408,11 +408,11 @@ def test_something_else_on_the_port_is_told(loop: LoopFactory, tmp_path: Path) -
     nodes(loop, tmp_path, work, 1)
 
 
-# ------------------------------------------------------------------ a cluster that was recovered
+# ------------------------------------------------------------------ a recovered cluster
 
 
 async def recovered(three: Nodes, name: str) -> str:
-    """The directory of this node becomes a cluster of its own. Returns its id."""
+    """Force a new cluster from this node's directory, and return the cluster ID."""
     three.directory(name).write_genesis(three.entry())
     three.directories.pop(name).close()
     return (await recover_cluster(three.folder / name, name)).cluster_id
@@ -429,7 +429,7 @@ def test_an_empty_disk_joins_the_recovered_cluster(
             three.wait("n1")
             await three.begun("n1")
         assert three.directory("n1").cluster_id == cluster_id != "cluster-a"
-        assert three.genesis("n1") == three.genesis("n2")  # entry 1 of the log is what it was
+        assert three.genesis("n1") == three.genesis("n2")  # entry 1 is unchanged
         assert "cannot vote until it has caught up with the recovered cluster" in caplog.text
 
     nodes(loop, tmp_path, work)
@@ -439,7 +439,7 @@ def test_an_empty_disk_joins_the_recovered_cluster(
 def test_a_disk_that_the_old_genesis_lists_does_not_join(
     loop: LoopFactory, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It never got its genesis; as far as its own list would go it counts."""
+    """The disk never received the old genesis, whose member list would make it a voter."""
 
     async def work(three: Nodes) -> None:
         cluster_id = await recovered(three, "n2")
@@ -468,7 +468,7 @@ def test_old_and_recovered_cluster_are_different_ones(loop: LoopFactory, tmp_pat
     nodes(loop, tmp_path, work)
 
 
-# ------------------------------------------------------------------ what a waiting node hears
+# ------------------------------------------------------------------ requests to a waiting node
 
 
 @both_loops

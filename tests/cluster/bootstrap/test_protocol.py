@@ -36,7 +36,7 @@ def test_answers_are_none_to_what_they_do_not_know(tmp_path: Path) -> None:
 
 
 def _answered(answer: bytes) -> list[RequestError]:
-    """What comes of asking, and of delivering to, something that says `answer` whatever it hears."""
+    """Return the outcomes of a query and a delivery to a server that always responds with `answer`."""
     raised: list[RequestError] = []
 
     async def work() -> None:

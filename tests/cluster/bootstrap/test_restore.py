@@ -42,7 +42,7 @@ def restored(backup: bytes, path: Path, *failpoints: str, archive: Path | None =
 
 
 def started(path: Path) -> Machine:
-    """As a node starts on the directory."""
+    """Load the directory as a node does at startup."""
     directory, machine = open_data_directory(path, "a"), Machine()
     journal = directory.open_wal()
 
@@ -66,7 +66,7 @@ def test_the_new_cluster_has_the_state_behind_one_entry_more(machine: Machine, b
     assert (made.last_index, made.others, made.counted) == (machine.index + 1, ["b", "c"], True)
     assert made.cluster_id != machine.cluster_id
     again = started(tmp_path / "data")
-    # A checker that has the old log and this entry comes to the very same.
+    # Replaying the old log plus this entry gives the same state.
     ((command, index, _),) = read_archive(tmp_path / "archive" / "a.log")
     before = run(Machine(), history())
     before.apply(index, decode_entry(command[1:]))
@@ -111,7 +111,7 @@ def test_a_full_disk_leaves_nothing_that_starts(backup: bytes, tmp_path: Path) -
 def test_a_clock_that_is_behind_the_backup_is_told_and_gives_no_number_twice(
     machine: Machine, backup: bytes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The cluster's clocks may have been the wrong ones: then there would be no way to restore anything."""
+    """This is only a warning, because the cluster's clocks may have been the wrong ones."""
     monkeypatch.setattr("runstate_cluster.bootstrap.restore.time.time_ns", lambda: 10**18)
     made = restored(backup, tmp_path / "data")
     assert "this machine's clock (2001-09-09" in caplog.text

@@ -30,7 +30,7 @@ def test_lease_time_does_not_run_while_nobody_leads() -> None:
     clock = LeaseClock(0.6)
     clock.on_heartbeat(1_000, 10.0)
     assert clock.now_ms(10.25) == 1_250  # a follower's estimate
-    assert clock.now_ms(3_600.0) == 1_600  # no leader was heard for long
+    assert clock.now_ms(3_600.0) == 1_600  # after a long time without a leader
     clock.start_leading(900, 3_600.0)
     assert clock.now_ms(3_600.0) == 1_000
 
@@ -53,7 +53,7 @@ def test_lease_time_does_not_run_while_the_leader_stands_still() -> None:
     for tenth in range(31):
         clock.skip_stall(tenth / 10)
     assert clock.stamp(3.05) == 2_050
-    clock.skip_stall(3.5)  # a long turn, and no more
+    clock.skip_stall(3.5)  # only a slow iteration
     assert clock.stamp(3.5) == 2_500
     clock.skip_stall(63.5)
     assert [clock.stamp(63.5 + seconds) for seconds in (0.0, 1.0, 1.5)] == [2_500, 2_500, 3_000]
@@ -89,7 +89,7 @@ class Clocks:
             self.clock.record_sample(node_id, self.own_ms(node_id), self.now)
 
     def run(self, seconds: float) -> float:
-        """Returns how far wall time is from the truth, in milliseconds, at the end."""
+        """Return the final error of wall time, in milliseconds."""
         ends_at = self.now + seconds
         while self.now < ends_at:
             self.now += 0.05
@@ -114,13 +114,13 @@ def test_one_bad_clock_moves_nothing(bad: str, bad_ms: int) -> None:
 
 @pytest.mark.parametrize("bad_ms", [3_600_000, -3_600_000])
 def test_without_a_majority_that_agrees_time_runs_on_and_alarm_is_raised(bad_ms: int) -> None:
-    clocks = Clocks(n2=bad_ms)  # n3 is away
+    clocks = Clocks(n2=bad_ms)  # n3 is down
     assert abs(clocks.run(60.0)) < 5
     assert clocks.clock.alarm
 
 
 def test_how_far_ahead_each_clock_is_that_was_heard_lately() -> None:
-    clocks = Clocks(n2=-3_600_000)  # n3 is away
+    clocks = Clocks(n2=-3_600_000)  # n3 is down
     clocks.run(1.0)
     assert clocks.clock.offsets_ms(clocks.own_ms(), clocks.now) == {
         "n1": pytest.approx(0, abs=2),
@@ -159,7 +159,7 @@ def test_wall_time_never_falls(steps: list[tuple[float, int, int, bool]]) -> Non
         clocks.skew_ms.update(n1=own_ms, n2=other_ms)
         clocks.now += seconds
         clocks.told()
-        if again:  # another led meanwhile and is heard, then this node leads again
+        if again:  # another node leads for a while, then this one again
             clocks.clock.stop_leading()
             clocks.clock.on_heartbeat(clocks.own_ms("n3"), clocks.now)
             clocks.clock.start_leading(logged_ms, clocks.own_ms(), clocks.now)

@@ -44,7 +44,7 @@ def test_a_pre_vote_changes_no_state() -> None:
         (support(4, last_index=1, last_term=3), False),  # a shorter log
         (support(4, last_index=99, last_term=2), False),  # a log that ends in an earlier term
         (support(4, last_index=2, last_term=3), True),
-        (support(4, incarnation=4711), True),  # a disk that is not listed here may be on a later list
+        (support(4, incarnation=4711), True),  # an unlisted disk may be in a later member list
     ],
 )
 def test_support_is_given_as_a_vote_would_be(frame: PreVote, granted: bool) -> None:
@@ -147,7 +147,7 @@ def test_a_vote_goes_to_one_candidate_a_term() -> None:
 
 
 def test_who_has_not_heard_yet_that_it_counts_votes() -> None:
-    """Else a new disk that was just admitted and one other node, a majority of three, could elect nobody."""
+    """Otherwise a newly admitted node and one other, a majority of three, could not elect a leader."""
 
     async def scenario(node: SingleNode) -> None:
         node.core.quorum.incarnation = 4711
@@ -244,7 +244,7 @@ def test_a_node_with_a_bad_clock_lets_the_others_stand_first() -> None:
         good.crash()
         await leader.start()
         leader.clocks.skew_ms = -3_600_000
-        await cluster.elected()  # when there is nobody else, it stands
+        await cluster.elected()  # it campaigns when no other node can
 
     for seed in range(1, 6):
         simulate(scenario, seed=seed)
@@ -271,7 +271,7 @@ def test_only_the_leader_of_the_term_can_ask_for_an_election_and_only_once() -> 
 
 
 def test_who_is_asked_to_lead_before_it_has_applied_what_is_committed_stands_once_it_has() -> None:
-    """Under load the request nearly always comes with news of a commit. It was dropped, and the handover undone."""
+    """Under load, the request usually arrives with a new commit index. Dropping it would abort the transfer."""
 
     async def scenario(node: SingleNode) -> None:
         await node.tell("n2", node.append(3, (1, 1), [(3, command("x"))]))
@@ -316,9 +316,9 @@ def test_a_higher_term_in_an_answer_ends_a_candidacy() -> None:
 
 
 def test_votes_that_come_late_make_a_leader_whom_its_own_next_attempt_does_not_unseat() -> None:
-    """It asks for support again as its timeout passes, then the votes come, then the support. It would stand
-    again and end its own leadership by halves: what waited to be appended would be appended in the next term as well as
-    proposed again, and so be done twice.
+    """The votes arrive after the candidate has started a new pre-vote, and the pre-vote responses arrive last.
+
+    If the new leader campaigned again, its queued proposals would be both appended and resent, and so applied twice.
     """
 
     async def scenario(node: SingleNode) -> None:
@@ -338,7 +338,7 @@ def test_votes_that_come_late_make_a_leader_whom_its_own_next_attempt_does_not_u
         call = asyncio.ensure_future(
             node.replica.propose(SimulatedCluster.operation(b"once"), urgent=False, deadline=node.clocks.now + 5)
         )
-        node.core.proposal_queue.paused = True  # it waits at the leader
+        node.core.proposal_queue.paused = True  # the proposal stays queued on the leader
         await node.turn()
         node.give("n2", PreVoteResponse(1, late, True, INCARNATIONS["n2"]))
         await node.turn()

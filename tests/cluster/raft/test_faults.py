@@ -32,8 +32,8 @@ def test_f1_an_acknowledgement_says_only_what_a_power_loss_leaves() -> None:
     async def scenario(node: SingleNode) -> None:
         entries = [(3, command(f"o{number}")) for number in range(3)]
         node.give("n2", node.append(3, (1, 1), entries))
-        assert node.disk.records[-1][1] == 1  # nothing is durable before the turn,
-        assert not [m for _, m in node.transport.sent if m["type"] == "appended"]  # and nothing is said
+        assert node.disk.records[-1][1] == 1  # nothing is durable before the iteration,
+        assert not [m for _, m in node.transport.sent if m["type"] == "appended"]  # and nothing is sent
         await node.turn()
         acknowledged = [m for _, m in node.transport.sent if m["type"] == "appended"]
         assert [m["match_index"] for m in acknowledged] == [4]
@@ -136,7 +136,7 @@ def test_f4_a_late_refusal_below_match_is_ignored() -> None:
         assert progress.next_index == last + 1
         sent = await node.tell("n2", late)
         assert all(frame.prev_index == last for _, frame in sent if isinstance(frame, AppendEntries))
-        assert not progress.expelled, "it is older than what made match"
+        assert not progress.expelled, "the rejection predates the acknowledgement that set the match index"
 
     alone(scenario)
 
@@ -185,7 +185,7 @@ def test_f5_a_real_conflict_is_cut_off_and_replaced() -> None:
         refused = await node.answer("n3", node.append(5, (12, 5), []), AppendResponse)
         assert (refused.success, refused.hint) == (False, 11)
         refused = await node.answer("n3", node.append(5, (10, 4), []), AppendResponse)
-        assert (refused.success, refused.hint) == (False, 5)  # the whole term that does not fit, above the commit
+        assert (refused.success, refused.hint) == (False, 5)  # skips the uncommitted conflicting term
         taken = await node.answer("n3", node.append(5, (5, 3), [(4, command("x")), (5, command("y"))]), AppendResponse)
         assert (taken.success, taken.match_index) == (True, 7)
         assert [term for _, _, term in node.disk.records] == [1, 3, 3, 3, 3, 4, 5]
@@ -218,7 +218,7 @@ def test_f5_an_acknowledged_write_survives_late_frames_of_a_replaced_connection(
     simulate(scenario)
 
 
-# ---------------------------------------------------------------------- F6: answers carry no term, votes no voter
+# ---------------------------------------------------------------------- F6: responses carry no term, votes no voter
 
 
 def test_f6_a_lower_term_is_answered_with_the_own_one() -> None:
@@ -248,7 +248,7 @@ def test_f6_a_leader_that_sees_a_higher_term_steps_down() -> None:
 
 def test_f6_one_voter_is_one_vote_and_an_unlisted_disk_none() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
-        """Of five nodes one answers for all, twice and with another disk."""
+        """One of five nodes responds for all, with duplicates and with another incarnation."""
         node = cluster["n1"]
         await node.start()
         election, engine = node.core.election, node.core.state
@@ -323,7 +323,7 @@ class _Dies(Exception):
 
 
 async def _dies_and_recovers(cluster: SimulatedCluster, leader: SimulatedNode) -> None:
-    """The leader ended by itself, once; restarted, it has everything, once."""
+    """Check that the leader exits once, and has every write exactly once after a restart."""
     cluster.may_end = {leader.id}
     await cluster.until(lambda: leader.ended is not None)
     assert "_Dies" in (leader.ended or "")
@@ -478,7 +478,7 @@ def test_f12_a_new_leader_answers_no_read_before_its_own_entry_is_applied() -> N
                     node.give("n2", Vote(frame.term, True, 1002, 0))
         read = asyncio.ensure_future(node.replica.read(node.loop.now + 5))
         await node.turn()
-        node.acknowledge("n2", 2)  # it answers the round, but does not have the no-op yet
+        node.acknowledge("n2", 2)  # it confirms the round, but does not have the no-op yet
         await node.turn()
         assert not read.done()
         assert engine.commit_index == 1

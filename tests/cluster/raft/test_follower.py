@@ -93,7 +93,7 @@ def test_a_log_that_got_shorter_than_what_was_acknowledged_ends_the_node() -> No
 
 @dataclass
 class _Frame:
-    """What a leader sends: so many entries of its log from here on, and how much of it is committed."""
+    """An AppendEntries message: a range of the leader's log and a commit index."""
 
     start: int
     count: int

@@ -71,7 +71,7 @@ def test_requests_wait_while_it_is_under_way_and_go_on_when_it_is_undone() -> No
 
 
 def test_the_target_is_asked_once_it_has_everything() -> None:
-    """F10: a transfer cannot pass stickiness, nor waits for its target."""
+    """F10: a transfer neither overrides stickiness nor waits for its target to catch up."""
 
     async def scenario(node: SingleNode) -> None:
         await node.lead()

@@ -18,13 +18,13 @@ from tests.simulation.single_node import SingleNode, alone
 
 
 def entries(node: SingleNode) -> list[Entry]:
-    """Of the log after genesis, no-ops not counted."""
+    """Return the log entries after genesis, without no-ops."""
     records = [command for command, _, _ in node.wal.entries(2, 1 << 30)]
     return [decode_entry(command[1:]) for command in records if command[0] == 0x20]
 
 
 def named(name: str) -> bytes:
-    """An operation that the machine refuses, and that is told apart by its arguments."""
+    """Build an operation that the state machine rejects, identified by its arguments."""
     return encode_operation("organizations.create", "", OPERATOR, 0, None, name.encode())
 
 
@@ -195,7 +195,7 @@ def test_without_disk_space_new_operations_are_refused_for_good_and_urgent_ones_
         (answer,) = await refused(node, proposal(term, *operations))
         assert (answer.sequences, answer.reason, answer.exhausted) == ([0, 2], "the disk is full", True)
         assert [names(entry) for entry in entries(node)] == [["urgent"]]
-        node.core.proposal_queue.exhausted = None  # a copy that comes again stays refused
+        node.core.proposal_queue.exhausted = None  # a resent copy is still rejected
         (answer,) = await refused(node, proposal(term, *operations))
         assert (answer.sequences, answer.exhausted) == ([0, 2], False)
         assert len(entries(node)) == 1
@@ -209,7 +209,7 @@ def test_a_copy_of_what_was_taken_is_not_refused_for_want_of_disk_space() -> Non
         frame = proposal(term, (0, False, named("taken")))
         assert await refused(node, frame) == []
         node.core.proposal_queue.exhausted = "the disk is full"
-        assert await refused(node, frame) == []  # its caller would be told that it is not applied
+        assert await refused(node, frame) == []  # a rejection would wrongly report it as not applied
         assert len(entries(node)) == 1
 
     alone(scenario)

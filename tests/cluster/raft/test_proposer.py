@@ -84,7 +84,7 @@ def test_an_entry_of_a_later_term_tells_that_it_was_not_applied() -> None:
         await node.turn()
         assert proposals(node) == [(3, [0])]
         await node.tell("n3", node.append(4, (2, 3), [], commit=2))
-        assert proposals(node, "n3") == []  # it may still be in an entry of term 3 that is on its way
+        assert proposals(node, "n3") == []  # it may still be in an in-flight entry of term 3
         await node.tell("n3", node.append(4, (2, 3), [(4, b"\x01")], commit=2))
         await node.turn()
         assert proposals(node, "n3") == []  # not applied yet
@@ -165,7 +165,7 @@ def test_after_a_reconnection_all_is_sent_again_in_order_and_once() -> None:
 
 
 def test_a_refusal_of_the_second_copy_says_nothing_of_the_first() -> None:
-    """The leader took the first copy, lost its leadership, and refuses the one that was sent again."""
+    """The leader accepts the first copy, loses its leadership, and rejects the resent copy."""
 
     async def scenario(node: SingleNode) -> None:
         await follow(node)
@@ -244,7 +244,7 @@ def test_at_the_leader_what_waits_past_its_deadline_is_taken_back() -> None:
 
 
 def fill_the_leader(node: SingleNode, term: int) -> None:
-    """As much new work of n3 as there is room for."""
+    """Fill the leader's proposal queue with new work from n3."""
     node.core.proposal_queue.paused = True
     usual = [(number, False, OPERATION) for number in range(MAX_QUEUED_OPERATIONS * 2 // 3 + 1)]
     node.give("n3", Propose(term, 5, 0, usual))
@@ -290,7 +290,7 @@ def test_many_that_expire_together_at_the_leader_are_taken_back_in_one_go() -> N
 
 
 def test_what_is_on_its_way_fits_into_a_connection_also_after_it_broke() -> None:
-    """All that a node may hold would not: the connection would be cut as too slow, over and over."""
+    """Sending all pending proposals at once would overflow the connection, which would be closed repeatedly."""
 
     async def scenario(node: SingleNode) -> None:
         large = OPERATION + bytes(1 << 20)

@@ -52,7 +52,7 @@ def test_while_a_round_is_out_the_next_readers_gather_for_the_following() -> Non
         await node.turn()
         assert first.done()
         assert not any(task.done() for task in later)
-        await node.turn()  # nobody but the core itself asks for it
+        await node.turn()  # an iteration that the Raft loop scheduled itself
         assert node.replica.metrics.read_rounds == 2
         node.acknowledge("n2")
         await node.turn()
@@ -85,7 +85,7 @@ def test_the_next_leader_and_a_new_connection_are_asked_again() -> None:
         node.transport.connect("n2")
         await node.turn()
         assert len(questions(node, "n2")) == 1
-        for _ in range(6):  # an answer may be lost in other ways
+        for _ in range(6):  # a response may be lost in other ways
             await asyncio.sleep(0.1)
             node.give("n2", node.append(3, (2, 3), [], commit=2))
         node.core.schedule()
@@ -102,7 +102,7 @@ def test_the_next_leader_and_a_new_connection_are_asked_again() -> None:
 
 
 def test_the_answer_to_a_process_that_has_ended_is_none_for_the_next() -> None:
-    """The leader kept the question until a majority had confirmed it; a write may have ended meanwhile."""
+    """The leader held the old request until a quorum confirmed it, and a write may have completed since."""
 
     async def scenario(node: SingleNode) -> None:
         await follow(node)

@@ -69,7 +69,7 @@ def test_a_follower_that_is_behind_is_found_in_a_few_probes_and_caught_up() -> N
         await node.turn()
         (probe,) = [f for to, f in node.take() if to == "n3" and isinstance(f, AppendEntries)]
         assert (probe.prev_index, len(probe.entries)) == (100, 402)
-        refuse(node, "n3", probe.round - 1, 100, 101)  # of a frame before the probe: nothing new
+        refuse(node, "n3", probe.round - 1, 100, 101)  # for a frame before the probe, so it is stale
         await node.turn()
         assert [f for to, f in node.take() if to == "n3"] == []
 
@@ -93,7 +93,7 @@ def test_commit_needs_a_majority_and_the_own_disk() -> None:
 
 
 def test_a_late_acknowledgement_takes_nothing_back() -> None:
-    """What a follower has on its disk stays there, so the highest that it told counts for the rest of the term."""
+    """A follower's log is durable, so its highest acknowledgement holds for the rest of the term."""
 
     async def scenario(node: SingleNode) -> None:
         await node.lead()
@@ -174,14 +174,14 @@ def test_an_expelled_node_stops_and_says_why() -> None:
             await cluster.write(leader.id, b"w%d" % number)
         await cluster.until(cluster.settled)
         follower.crash()
-        del follower.disk.records[-3:]  # the disk of yesterday
+        del follower.disk.records[-3:]  # a disk rollback
         cluster.may_end = {follower.id}
         await follower.start()
         await cluster.until(lambda: follower.ended is not None)
         assert "its disk lost acknowledged entries" in (follower.ended or "")
         await cluster.write(leader.id, b"the others go on")
 
-        # The leader of a later term would not know of it, and would elect and commit with such a disk.
+        # A later leader would not know about the loss, and would count this disk in elections and commits.
         leader.crash()
         await follower.start()
         assert follower.replica is None

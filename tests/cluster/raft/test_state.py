@@ -12,7 +12,7 @@ from runstate_cluster.runtime.fatal import InvariantViolation
 from tests.cluster.support.raft_state import elect, make_engine
 from tests.simulation.single_node import command
 
-# A changed module must be read before it runs: what of it we use, and what of it stays closed, is written in DESIGN.md.
+# Review a changed module before accepting it. DESIGN.md lists the parts that we use and those that are disabled.
 REVIEWED = {
     "__init__.py": "4966a9dd893542b1b0e0fcef3d2ea44f2f40919d66b684992e5511be7503c036",
     "atomic_replace.py": "43a5252a241939b7f457cbbf39480260c91f0d2035a62b170bf1e1d20d0f9c1d",

@@ -39,7 +39,7 @@ def test_the_named_member_leads_and_nothing_is_lost(through: str) -> None:
             assert cluster.loop.now - begun < 0.2
             await asyncio.gather(*writes)
             assert (await cluster.elected()) is target
-            assert target.core.state.term == term + 1  # one election, and everybody voted
+            assert target.core.state.term == term + 1  # one election, in which all nodes voted
         await cluster.until(cluster.settled)
         cluster.check_log()
 
@@ -101,7 +101,7 @@ def test_one_that_is_undone_is_told_and_work_goes_on() -> None:
         target, other = followers(cluster, leader)
         await cluster.write(leader.id, b"before")
         await asyncio.sleep(0.1)
-        # The target is asked and its election reaches nobody.
+        # The target starts an election, but its vote requests are lost.
         deaf = {"request_vote"}
         cluster.network.filters.append(lambda sender, _, message: sender != target.id or message["type"] not in deaf)
         write = None
@@ -113,7 +113,7 @@ def test_one_that_is_undone_is_told_and_work_goes_on() -> None:
                 await wish
             await cluster.elected()
             if not leader.core.state.is_leader:
-                break  # the target's higher term was seen, and somebody was elected anew
+                break  # the target's higher term caused a new election
         assert write is not None
         await write
         await cluster.until(cluster.settled)
@@ -163,7 +163,7 @@ def test_the_leader_answers_only_where_it_comes_to_nothing() -> None:
         answer = await node.answer("n3", frame, TransferFailure)
         assert (answer.number, answer.reason, answer.final) == (5, "n1 is not the leader", False)
         term = await node.lead()
-        answer = await node.answer("n3", TransferRequest(term, 6, "n3"), TransferFailure)  # it has never answered
+        answer = await node.answer("n3", TransferRequest(term, 6, "n3"), TransferFailure)  # it has never responded
         assert (answer.number, answer.final) == (6, True)
         sent = [frame for _, frame in await node.tell("n3", TransferRequest(term, 7, "n2"))]
         assert any(isinstance(frame, TimeoutNow) for frame in sent)

@@ -28,7 +28,7 @@ def test_a_long_log_is_applied_in_slices_and_others_are_answered_between(monkeyp
             await asyncio.sleep(0)
             applied.append(node.core.state.applied_index)
             node.give("n2", node.append(3, (101, 3), [], round=len(applied)))
-        # A slice is five entries; a kicked turn and one of the timer may fall into one pass of the loop.
+        # A slice is five entries. A scheduled iteration and a timer iteration may share one event loop pass.
         assert max(later - earlier for earlier, later in pairwise(applied)) <= 12
         assert node.loop.now - begun == pytest.approx(0.4)
         assert node.replica.metrics.long_turns == 0

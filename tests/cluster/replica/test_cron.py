@@ -22,7 +22,7 @@ def ms(text: str) -> int:
 
 
 def times(cron: str, zone: str, after: str, count: int) -> list[str]:
-    """The next times of a line, each asked for behind the one before, by the clocks of the zone."""
+    """Return the expression's successive firing times, in the zone's local time."""
     found: list[str] = []
     at_ms: int | None = ms(after)
     for _ in range(count):
@@ -54,7 +54,7 @@ def test_a_zone_is_where_its_clocks_are() -> None:
     assert times("0 9 * * *", "Asia/Kathmandu", "2026-01-01T00:00+00:00", 1) == ["2026-01-01T09:00+05:45"]
 
 
-# ---------------------------------------------------------------------- an hour is left out
+# ---------------------------------------------------------------------- a skipped hour
 
 
 def test_a_time_in_the_hour_that_is_left_out_comes_as_soon_as_it_is_over() -> None:
@@ -88,7 +88,7 @@ def test_a_midnight_that_is_left_out() -> None:
     ]
 
 
-# ---------------------------------------------------------------------- an hour comes twice
+# ---------------------------------------------------------------------- a repeated hour
 
 
 def test_a_time_in_the_hour_that_comes_twice_comes_once() -> None:
@@ -124,7 +124,7 @@ def test_in_the_hour_that_comes_twice_no_time_is_one_that_has_passed(cron: str, 
     cron=st.sampled_from(("* * * * *", "*/7 * * * *", "30 2 * * *", "0 0,1,2,3 * * *", "15 1 1 * *", "5 0-3 * * SUN")),
 )
 def test_a_time_lies_behind_and_none_lies_between(zone: str, minute: int, cron: str) -> None:
-    """From anywhere before it the next time is the same one, so that nothing depends on when a leader looks."""
+    """Every earlier instant gives the same next time, so the result does not depend on when a leader computes it."""
     after_ms = NOW_MS + minute * 60_000
     found = next_ms(cron, zone, after_ms)
     assert found is not None
@@ -138,7 +138,7 @@ def test_a_time_lies_behind_and_none_lies_between(zone: str, minute: int, cron: 
             assert again == found
 
 
-# ---------------------------------------------------------------------- what cannot be used
+# ---------------------------------------------------------------------- invalid expressions
 
 
 @pytest.mark.parametrize(

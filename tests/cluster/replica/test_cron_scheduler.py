@@ -25,13 +25,13 @@ ACTOR = sha256(b"secret").digest()
 
 
 def full_minute(after: float) -> int:
-    """The first full minute behind this moment of the loop, as wall time."""
+    """Return the wall time of the first full minute after this loop time."""
     wall_ms = WALL_MS + int(after * 1000)
     return wall_ms - wall_ms % MINUTE_MS + MINUTE_MS
 
 
 class Clockwork:
-    """A space in a cluster, and timers of a cron line in it."""
+    """A space with cron timers in a simulated cluster."""
 
     def __init__(self, cluster: SimulatedCluster) -> None:
         self.cluster = cluster
@@ -54,12 +54,12 @@ class Clockwork:
         return json.loads(outcome.body)
 
     async def arm(self, missed: str, cron: str = "* * * * *", **more: Any) -> str:
-        """Its id. It fires for the first time at the next full minute."""
+        """Create a timer that first fires at the next full minute, and return its ID."""
         call = {"scopeId": self.run, "cron": cron, "missed": missed, "firstMs": self.first_ms, **more}
         return str((await self.do("timers.create", **call))["id"])
 
     def firings(self, timer: str) -> list[Firing]:
-        """Those that nobody has acked, as any node that runs has them."""
+        """Return the unacked firings, as seen by a running node."""
         (node, *_) = self.cluster.alive
         return [firing for firing in node.running.machine.store.rows(FIRINGS).all() if firing.timer_id == timer]
 
@@ -108,7 +108,7 @@ def test_skip_goes_on_with_each_ack_and_rests_without() -> None:
         await clockwork.until_minute(5)
         assert clockwork.minutes(timer) == [0]
         written = leader.core.state.last_index - rested_at
-        assert written <= 5, "the mark of each minute behind which nodes compare, and nothing else"
+        assert written <= 5, "only the state hash checkpoint of each minute is expected"
         (firing,) = clockwork.firings(timer)
         await clockwork.do("timers.ack", timerId=timer, token=firing.token)
         await clockwork.until_minute(6)
@@ -121,7 +121,7 @@ def test_skip_goes_on_with_each_ack_and_rests_without() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(1, 3))
 def test_a_leader_that_dies_between_a_firing_and_the_next_time_leaves_it_to_the_next_one(seed: int) -> None:
-    """It worked the next time out, and its entry is on no disk, or on a follower's and not committed."""
+    """The leader has computed the next time, but its entry is either on no disk or uncommitted on a follower."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
         clockwork = Clockwork(cluster)
@@ -185,7 +185,7 @@ def test_an_hour_without_a_cluster_is_caught_up_or_skipped() -> None:
         await cluster.elected()
         begun = cluster.loop.now
         await cluster.until(lambda: len(clockwork.minutes(catches_up)) == 60)
-        assert cluster.loop.now - begun < 3.0, "as fast as the log goes, not once a heartbeat"
+        assert cluster.loop.now - begun < 3.0, "catch-up must not be limited to one firing per heartbeat"
         assert clockwork.minutes(catches_up) == list(range(60))
         assert clockwork.minutes(skips) == [0]
         (firing,) = clockwork.firings(skips)
@@ -251,7 +251,7 @@ def test_many_that_ask_at_once_are_told_in_bounded_entries() -> None:
             if command[0] != 1
         ]
         assert max(told) == BATCH_SIZE
-        assert sum(told) == 2 * len(timers), "each was said once"
+        assert sum(told) == 2 * len(timers), "each time must be proposed once"
         await clockwork.settle()
 
     simulate(scenario)
@@ -274,7 +274,7 @@ def test_a_line_without_a_further_time_ends_its_timer() -> None:
 def test_a_line_that_the_leader_cannot_read_keeps_no_other_waiting_and_is_looked_at_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """It was armed through a node that could: of another release, or with other zone data."""
+    """The timer was created through a node with another release or other time zone data."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
         clockwork = Clockwork(cluster)
@@ -288,7 +288,7 @@ def test_a_line_that_the_leader_cannot_read_keeps_no_other_waiting_and_is_looked
         written, turns = leader.core.state.last_index, leader.running.metrics.turn_seconds.count
         await asyncio.sleep(RETRY_S / 4)
         assert leader.core.state.last_index - written <= 1
-        assert leader.running.metrics.turn_seconds.count - turns < 2_000, "it does not try all the time"
+        assert leader.running.metrics.turn_seconds.count - turns < 2_000, "the leader must not retry continuously"
         monkeypatch.setattr("runstate_cluster.replica.cron.FIELDS", 1)
         monkeypatch.setattr(
             "runstate_cluster.replica.cron.CronSim", lambda cron, after: iter([after.replace(year=2030)])
@@ -329,9 +329,9 @@ def test_nothing_is_said_before_the_firing_is_committed_nor_twice_meanwhile() ->
         assert [decode_operation(one).name for one in decode_entry(last[1:]).operations] == ["timers.schedule"]
         for _ in range(20):
             await asyncio.sleep(0.01)
-            assert engine.last_index == asked_at, "it is on its way"
+            assert engine.last_index == asked_at, "the proposal is in flight"
         node.acknowledge("n2")
         await asyncio.sleep(0.005)
-        assert engine.last_index == asked_at + 1, "the next time has come as well, and so on"
+        assert engine.last_index == asked_at + 1, "the following times are due as well"
 
     alone(scenario)

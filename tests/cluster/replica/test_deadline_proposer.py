@@ -10,7 +10,7 @@ from tests.simulation.cluster import SimulatedCluster, simulate
 
 
 class Due:
-    """Gives a machine work of lease time: `per_entry` items go with each entry."""
+    """Gives a state machine actions that are due in lease time. Each entry completes `per_entry` of them."""
 
     def __init__(self, monkeypatch: Any, at_ms: int, items: int, per_entry: int) -> None:
         self.at_ms = at_ms

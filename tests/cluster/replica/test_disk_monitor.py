@@ -25,7 +25,7 @@ async def urgent(cluster: SimulatedCluster, node_id: str, name: bytes) -> Outcom
 
 
 async def refuses(cluster: SimulatedCluster, node_id: str, name: bytes) -> str:
-    """New work is refused through this node, and at once. Returns why."""
+    """Check that this node rejects new work immediately, and return the reason."""
     began = cluster.loop.now
     with pytest.raises(DiskExhausted) as refused:
         await cluster.write(node_id, name)
@@ -66,7 +66,7 @@ def test_due_work_is_done_although_the_disk_is_low() -> None:
         leader.disk.free_bytes = LOW
         await asyncio.sleep(POLL_S + 0.1)
         proposed = leader.running.metrics.entries_proposed
-        leader.core.proposal_queue.append_empty()  # as `duties` does
+        leader.core.proposal_queue.append_empty()  # as the deadline proposer does
         leader.core.schedule()
         await cluster.until(lambda: leader.core.state.commit_index == leader.core.state.last_index)
         assert leader.running.metrics.entries_proposed == proposed + 1
@@ -80,8 +80,8 @@ def test_one_low_follower_of_three_keeps_nobody_from_working() -> None:
         low, _ = others(cluster, leader)
         low.disk.free_bytes = LOW
         await asyncio.sleep(POLL_S + 0.1)
-        assert leader.core.replication.free_bytes()[low.id] == LOW  # it is known,
-        await cluster.write(low.id, b"x")  # and no reason
+        assert leader.core.replication.free_bytes()[low.id] == LOW  # the leader knows about the low disk,
+        await cluster.write(low.id, b"x")  # but still accepts writes
 
     simulate(scenario)
 
@@ -93,7 +93,7 @@ def test_new_work_is_refused_where_the_last_majority_needs_a_low_disk() -> None:
         low.disk.free_bytes = LOW
         await asyncio.sleep(POLL_S + 0.1)
         other.crash()
-        await asyncio.sleep(0.7)  # the leader has not heard of it for an election timeout
+        await asyncio.sleep(0.7)  # no report reaches the leader for an election timeout
         assert f"{low.id} has 1000 MiB" in await refuses(cluster, leader.id, b"one is gone")
         assert (await urgent(cluster, leader.id, b"urgent")).status == 201
         await other.start()
@@ -119,7 +119,7 @@ def test_a_new_leader_lets_all_followers_tell_before_it_judges() -> None:
         low, other = others(cluster, leader)
         low.disk.free_bytes = LOW
         await asyncio.sleep(POLL_S + 0.1)
-        # The others have an election timeout to tell, and the low one is heard first.
+        # The low node reports first, and the others have an election timeout to report.
         cluster.network.block(other.id, leader.id)
         cluster.network.block(leader.id, other.id)
         led_since = cluster.loop.now
@@ -160,7 +160,7 @@ def test_below_the_stop_mark_a_node_ends_and_the_others_go_on_and_nothing_is_los
         cluster.may_end.add(full.id)
         full.disk.free_bytes = 0
         await asyncio.sleep(POLL_S + 0.1)
-        assert full.running.metrics.disk_ballast == 0  # the ballast was given up first, and there is a little room
+        assert full.running.metrics.disk_ballast == 0  # the ballast was deleted first, which freed some space
         full.disk.free_bytes = MARKS.stop - 1
         await cluster.until(lambda: full.replica is None)
         assert full.ended is not None
@@ -177,7 +177,7 @@ def test_below_the_stop_mark_a_node_ends_and_the_others_go_on_and_nothing_is_los
 
 @seeds(SEEDS)
 def test_what_was_refused_for_want_of_space_is_never_written_whatever_breaks(seed: int) -> None:
-    """Proposals are sent again after connections broke, also such as were refused."""
+    """Proposals are resent after a connection breaks, including rejected ones."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
         rng = random.Random(seed)

@@ -37,7 +37,7 @@ def death(cluster: SimulatedCluster, node: SimulatedNode) -> Callable[[str], Non
 
 
 async def settle(cluster: SimulatedCluster) -> None:
-    """All are back, and it holds what must hold."""
+    """Bring all nodes back and check the invariants."""
     for node in cluster.nodes.values():
         if node.replica is None:
             await node.start()
@@ -47,7 +47,7 @@ async def settle(cluster: SimulatedCluster) -> None:
 
 @pytest.mark.parametrize("point", [SENT, COMMITTED, BEFORE_APPLY, AFTER_APPLY])
 def test_a_leader_that_dies_with_an_entry_on_its_way_loses_nothing(point: str) -> None:
-    """Sent to one follower; committed and told to nobody; applied, its caller not told."""
+    """The leader crashes after sending to one follower, after the commit, or between apply and response."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
         for number in range(8):
@@ -58,7 +58,7 @@ def test_a_leader_that_dies_with_an_entry_on_its_way_loses_nothing(point: str) -
             at_leader = asyncio.ensure_future(cluster.write(leader.id, b"%d at the leader" % number, seconds=2))
             elsewhere = asyncio.ensure_future(cluster.write(other.id, b"%d elsewhere" % number))
             with pytest.raises((OutcomeUnknown, Unavailable)):
-                await at_leader  # its caller gets no answer, for the process is gone
+                await at_leader  # the caller gets no response, because the process has died
             assert leader.replica is None
             assert (await elsewhere).status == 201
             await leader.start()
@@ -163,7 +163,7 @@ INSTALLING = ("install", "install_chunk", "install_progress", "appended", "appen
 @pytest.mark.parametrize("action", ["drop", "double", "late"])
 @seeds(SEEDS)
 def test_frames_of_an_install_that_are_lost_doubled_or_late_do_no_harm(action: str, seed: int) -> None:
-    """Superseded offers, chunks and acknowledgements that come late or twice: it ends with the leader's state."""
+    """Despite late or duplicate offers, chunks and acknowledgements, the follower reaches the leader's state."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
         rng = random.Random(seed)

@@ -36,7 +36,7 @@ def test_a_later_leadership_knows_nothing_of_an_earlier_one() -> None:
 
 
 def test_no_lease_runs_out_while_all_nodes_stand_still() -> None:
-    """Nobody could renew one meanwhile, whoever leads afterwards."""
+    """No client could renew during the pause, whichever node leads afterwards."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
         for number in range(5):

@@ -54,7 +54,7 @@ def test_the_commit_travels_with_the_next_entries_or_alone() -> None:
         index = node.core.state.last_index
         await asyncio.sleep(
             2 * COMMIT_NOTICE_DELAY_S
-        )  # nor at once when the last frame is long ago: the caller is told first
+        )  # even after an idle period, the response precedes the commit notification
         node.acknowledge("n2")
         await node.turn()
         assert [frame for to, frame in node.take() if to == "n3" and isinstance(frame, AppendEntries)] == []

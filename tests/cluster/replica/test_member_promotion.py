@@ -66,7 +66,7 @@ def test_it_is_listed_once_it_has_what_the_others_had(caplog: pytest.LogCaptureF
         assert node.core.state.last_index == index + 1
         assert proposed(node) == [promote_operation("n3", NEW)]
         await asyncio.sleep(0.1)
-        assert node.core.state.last_index == index + 1  # once, while it is on its way
+        assert node.core.state.last_index == index + 1  # proposed only once while in flight
         assert "n3" not in node.replica.machine.members()
         node.acknowledge("n2")
         await node.turn()
@@ -122,11 +122,11 @@ def test_the_next_leader_lists_it_if_the_first_one_did_not() -> None:
     alone(scenario)
 
 
-# ------------------------------------------------------------------ at a node that did not hear of it
+# ------------------------------------------------------------------ at a node that missed the change
 
 
 async def supported_by(node: SingleNode, incarnation: int) -> bool:
-    """Whether the support of n3 with this disk, and nobody else's, makes this node stand for election."""
+    """Return whether a pre-vote from n3 with this disk is enough to make this node campaign."""
     node.take()
     ends_at = node.loop.now + 4 * LONGEST_S
     while node.loop.now < ends_at:
@@ -141,10 +141,10 @@ async def supported_by(node: SingleNode, incarnation: int) -> bool:
 
 @pytest.mark.parametrize("knows", [False, True])
 def test_who_has_the_second_entry_asks_the_old_disk_no_more(knows: bool) -> None:
-    """Also over a restart, and without having heard that the second entry is committed.
+    """This holds across a restart, and before the node knows that the second entry is committed.
 
-    Else this node and the old disk, which still runs where nobody looks, would be a majority of the old list, beside
-    the new disk and the third node, which are one of the new list.
+    Otherwise this node and a still running old disk would form a quorum of the old member list, while the new disk and
+    the third node form one of the new list.
     """
 
     async def scenario(node: SingleNode) -> None:
@@ -161,7 +161,7 @@ def test_who_has_the_second_entry_asks_the_old_disk_no_more(knows: bool) -> None
 
 
 def test_nobody_stands_before_it_has_applied_what_it_knows(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its list of members may be an old one until then."""
+    """Until then, its member list may be outdated."""
 
     async def scenario(node: SingleNode) -> None:
         await node.tell("n2", node.append(2, (1, 1), [(2, command("a")), (2, command("b"))], commit=1))

@@ -51,7 +51,7 @@ def many(letter: str, number: int = BUSY_CALLERS) -> list[str]:
 
 
 async def busy(node: SingleNode) -> Calls:
-    """A leader with a flush under way for as many callers as it takes."""
+    """Make the node a leader with enough callers to start a background sync."""
     await node.lead()
     node.acknowledge("n3")
     await node.turn()
@@ -71,13 +71,13 @@ def test_entries_leave_before_the_flush_and_the_rest_of_the_turn_waits_for_it() 
     async def scenario(node: SingleNode) -> None:
         calls = await busy(node)
         engine = node.core.state
-        assert len(entries_sent(node)) == 2, "disks of leader and followers work at the same time"
+        assert len(entries_sent(node)) == 2, "the leader and its followers must sync in parallel"
         index, before = engine.last_index, engine.commit_index
         assert engine.wal.durable_index == before < index
         node.acknowledge("n2")
         node.acknowledge("n3")
         await node.turn()
-        assert engine.commit_index == before, "what arrives waits in line"
+        assert engine.commit_index == before, "incoming frames must be held"
         assert not any(one.done() for one in calls)
         node.syncs.finish()
         await node.turn()
@@ -98,7 +98,7 @@ def test_callers_are_taken_in_meanwhile_and_come_with_the_next_entry() -> None:
         node.syncs.finish()
         await node.turn()
         assert all(one.done() for one in first)
-        assert node.syncs.under_way, "the next turn has written them"
+        assert node.syncs.under_way, "the next iteration must write them"
         assert [len(frame.entries) for frame in entries_sent(node)] == [1, 1]
         node.acknowledge("n2")
         node.syncs.finish()
@@ -129,7 +129,7 @@ def test_no_vote_of_a_later_term_is_given_nor_remembered_before_the_end() -> Non
 
 
 def test_timeouts_wait_and_are_judged_after_what_arrived() -> None:
-    """A disk that takes seconds: the followers answered all the time, so that this leader is not deposed by itself."""
+    """The sync takes seconds, but the followers responded throughout, so the leader must not step down."""
 
     async def scenario(node: SingleNode) -> None:
         calls = await busy(node)
@@ -235,15 +235,15 @@ def test_with_few_callers_and_a_fast_disk_the_loop_stands_still() -> None:
 
 
 def test_what_the_timer_brings_is_not_put_off_by_flushes_that_follow_each_other() -> None:
-    """A busy leader on a slow disk: one flush begins as the other ends, and the disk is full all the same."""
+    """A busy leader on a slow disk syncs back to back, and must still notice that the disk is full."""
 
     async def scenario(node: SingleNode) -> None:
         calls = await busy(node)
         node.disk.free_bytes = MIB
         flushes = 0
         while node.core.proposal_queue.exhausted is None:
-            assert node.syncs.under_way, "one follows the other"
-            assert flushes < 30, "nothing looked at the disk"
+            assert node.syncs.under_way, "the syncs must run back to back"
+            assert flushes < 30, "the disk space was never checked"
             calls += call(node, many(f"b{flushes} "))
             await asyncio.sleep(0.07)
             node.acknowledge("n2")
@@ -278,7 +278,7 @@ def test_callers_have_their_deadline_under_flushes_that_follow_each_other() -> N
 
 
 def test_a_loop_that_stood_still_in_a_flush_reads_before_it_judges() -> None:
-    """The timer rang, then all stood still; the followers' answers come with the end of the flush."""
+    """The timer fires and the process stalls. The followers' responses arrive as the sync ends."""
 
     async def scenario(node: SingleNode) -> None:
         calls = await busy(node)
@@ -309,7 +309,7 @@ def test_a_flush_costs_no_turns_while_news_of_a_commit_wait() -> None:
         def counted() -> float:
             nonlocal asked
             asked += 1
-            return node.clocks.now  # somebody has not heard
+            return node.clocks.now  # a follower has not been notified
 
         pulse._deferred_at = counted
         await asyncio.sleep(3.0)
@@ -320,7 +320,7 @@ def test_a_flush_costs_no_turns_while_news_of_a_commit_wait() -> None:
 
 
 def test_what_waits_in_line_is_bounded_and_keeps_its_order() -> None:
-    """Operations of others, from connections that broke and came again, until the loop stands still for the disk."""
+    """Proposals from peers that keep reconnecting accumulate until the loop blocks on the sync."""
 
     async def scenario(node: SingleNode) -> None:
         calls = await busy(node)
@@ -333,7 +333,7 @@ def test_what_waits_in_line_is_bounded_and_keeps_its_order() -> None:
             assert sequence * size <= MAX_HELD_BYTES + MAX_FRAME_BYTES
         assert sequence * size > MAX_HELD_BYTES - MAX_FRAME_BYTES
         node.give("n2", Propose(term, 7, 0, [(sequence, False, b"x")]))
-        assert node.syncs.waits == 2, "and so for each that was read already"
+        assert node.syncs.waits == 2, "the loop must block again for each frame already read"
         node.syncs.finish()
         (session,) = node.core.proposal_queue._sessions.values()
         assert session.highest == sequence
@@ -385,13 +385,13 @@ def test_a_frame_that_comes_late_waits_in_line_like_any_other() -> None:
 
 
 def test_an_image_that_cannot_be_loaded_is_given_up_after_the_flush_of_a_new_leader() -> None:
-    """The image was on its way when its leader died; this node was chosen, and its journal has the mark yet."""
+    """The leader dies during an install. This node is then elected while its WAL still has the install mark."""
 
     async def scenario(node: SingleNode) -> None:
         offer = Offer()
         await node.answer("n2", offer.install(), InstallProgress)
         *chunks, last = offer.chunks()
-        for chunk in chunks[:-1]:  # one of them is missing: the image is not what it says
+        for chunk in chunks[:-1]:  # a chunk is missing, so the snapshot fails verification
             node.give("n2", chunk)
             for _ in range(20):
                 await node.turn()
@@ -449,7 +449,7 @@ def test_a_leader_that_is_stopped_in_a_long_flush_hands_over_after_it() -> None:
     async def scenario(node: SingleNode) -> None:
         calls = await busy(node)
         term = node.core.state.term
-        await asyncio.sleep(1.5)  # for longer than a follower may be silent; it was not
+        await asyncio.sleep(1.5)  # longer than a follower's timeout, but the follower did respond
         node.acknowledge("n2")
         node.take()
         stopping = asyncio.ensure_future(node.replica.stop(5.0))

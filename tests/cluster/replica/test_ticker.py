@@ -54,7 +54,7 @@ def test_the_timer_follows_what_is_due_next_and_waits_for_input() -> None:
         await asyncio.sleep(0.001)
         order.clear()
         due_at = begun + 2
-        pulse.schedule()  # a turn finds that something is due earlier
+        pulse.schedule()  # an iteration finds an earlier deadline
         await asyncio.sleep(1.999)
 
         def input_arrives(left: int) -> None:

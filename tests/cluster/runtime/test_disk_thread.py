@@ -17,7 +17,7 @@ class Ended(Exception):
 
 
 def worked(scenario: Callable[[DiskThread], Coroutine[Any, Any, None]], hangs_s: float = 60.0) -> list[str]:
-    """Run a scenario; returns the reasons for which the node would have ended."""
+    """Run a scenario and return the reasons for any fatal exits."""
     reasons: list[str] = []
 
     def end(reason: str, error: BaseException | None = None) -> Any:
@@ -107,11 +107,11 @@ def test_a_job_that_hangs_ends_the_node_but_not_time_in_which_nothing_ran() -> N
     async def scenario(worker: DiskThread) -> None:
         go_on = threading.Event()
         for _ in range(20):
-            worker.check_hang(1000.0)  # nothing was asked for
+            worker.check_hang(1000.0)  # no job is pending
         worker.submit(go_on.wait)
         try:
             worker.check_hang(1000.0)
-            worker.check_hang(1000.0)  # a process that slept
+            worker.check_hang(1000.0)  # the process was paused
             for _ in range(5):
                 worker.check_hang(MAX_CHECK_CREDIT_S)
             with pytest.raises(Ended):

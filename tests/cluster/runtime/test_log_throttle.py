@@ -56,7 +56,7 @@ def test_nobody_fills_the_log_with_ever_new_reasons(caplog: pytest.LogCaptureFix
     assert len(caplog.records) == MAX_LINES_PER_PEER
     assert "suppressing further warnings" in caplog.records[-1].getMessage()
     complaints.warn("n2", "no answer")
-    assert len(caplog.records) == MAX_LINES_PER_PEER + 1, "others are heard meanwhile"
+    assert len(caplog.records) == MAX_LINES_PER_PEER + 1, "other failures must still be logged"
     for number in range(1_000):
         complaints.warn(f"host {number}", "garbage")
     assert len(caplog.records) <= MAX_LINES

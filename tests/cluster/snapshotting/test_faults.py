@@ -25,7 +25,7 @@ from tests.simulation.single_node import INCARNATIONS, SingleNode, alone
 from tests.simulation.test_installs import Load, settle, trimmed
 from tests.simulation.test_random import EARLY
 
-# ---------------------------------------------------------------------- F2: compaction rewrites the journal in place
+# ---------------------------------------------------------------------- F2: compaction rewrites the log file in place
 
 
 def test_f2_trimming_changes_no_entry_that_stays() -> None:
@@ -97,12 +97,12 @@ def test_f3_a_node_whose_image_cannot_be_read_does_not_start(tmp_path: Path, dam
         assert "move `image/` out of the data directory" in str(raised.value)
         assert not replica.ready
         host, port = config.peers["n1"].split(":")
-        with pytest.raises(ConnectionRefusedError):  # it neither votes nor answers
+        with pytest.raises(ConnectionRefusedError):  # it neither votes nor responds
             await asyncio.open_connection(host, int(port))
         await replica.stop(1.0)
 
     async def third() -> None:
-        """As the message says."""
+        """Apply the remedy from the error message."""
         images.rename(tmp_path / "away")
         replica = Replica(config)
         await replica.start()
@@ -162,7 +162,7 @@ def test_f4_a_late_image_takes_nothing_of_an_acknowledged_tail() -> None:
         offer = Offer(100, further=20)
         answer = await node.answer("n2", follow(node, offer.log[1:], commit=120), AppendResponse)
         assert answer.match_index == 120
-        for transfer in (1, 2):  # a second one, that a late answer had started, as well
+        for transfer in (1, 2):  # including a second transfer caused by a late response
             answer = await node.answer("n2", offer.install(transfer=transfer), AppendResponse)
             assert answer.match_index == 120
             for chunk in offer.chunks(transfer=transfer):
@@ -172,7 +172,7 @@ def test_f4_a_late_image_takes_nothing_of_an_acknowledged_tail() -> None:
         assert same(node.replica.machine, run_to(offer, 120))
         await asyncio.sleep(1.0)  # without a leader
         vote = await node.answer("n3", RequestVote(9, 100, 3, INCARNATIONS["n3"], 0), Vote)
-        assert not vote.granted  # who lacks 101 to 120 may not lead
+        assert not vote.granted  # a candidate without entries 101 to 120 must not win
 
     alone(scenario)
 

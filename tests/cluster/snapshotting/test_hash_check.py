@@ -24,7 +24,7 @@ class _Ended(Exception):
 
 
 class Node:
-    """n1 with its Contents; what it sends and proposes is kept."""
+    """Node n1 with its `HashCheck`. Sent messages and proposals are recorded."""
 
     def __init__(self, leader_id: str | None = "n1") -> None:
         self.sent: list[tuple[str, AnyFrame]] = []
@@ -63,7 +63,7 @@ class Node:
         self.contents.on_content(node_id, HashReport(4, index, digest, incarnation or int(node_id[1])))
 
 
-# ---------------------------------------------------------------------- the mark
+# ---------------------------------------------------------------------- the checkpoint entry
 
 
 def test_a_leader_marks_once_a_minute_whoever_marked_before() -> None:
@@ -77,7 +77,7 @@ def test_a_leader_marks_once_a_minute_whoever_marked_before() -> None:
     node.contents.on_checkpoint(1100.0)
     node.contents.propose_if_due(1159.0)
     assert len(node.proposed) == 1
-    node.intake.paused = True  # leadership is being handed over
+    node.intake.paused = True  # as during a leadership transfer
     node.contents.propose_if_due(1160.0)
     assert len(node.proposed) == 1
     node.intake.paused = False
@@ -91,7 +91,7 @@ def test_nobody_else_marks() -> None:
     assert node.proposed == []
 
 
-# ---------------------------------------------------------------------- who differs
+# ---------------------------------------------------------------------- finding the divergent node
 
 
 def test_equal_digests_disturb_nobody() -> None:
@@ -173,14 +173,14 @@ def test_a_follower_that_is_told_stops(right: bytes, said: str) -> None:
     node.contents.on_differs("n2", HashMismatch(3, 9, right))
     with pytest.raises(_Ended, match=said):
         node.contents.on_differs("n2", HashMismatch(4, 9, right))
-    assert len(node.condemned) == len(right[:1]), "nobody knows who is wrong: all may start again"
+    assert len(node.condemned) == len(right[:1]), "without a majority, every node must be allowed to restart"
 
 
 # ---------------------------------------------------------------------- a whole cluster
 
 
 def spoil(node: SimulatedNode, note: str = "") -> None:
-    """Change a record past the log, as broken memory or a defect would: no outcome shows it."""
+    """Change a record outside the log, as memory corruption or a bug would. No outcome reveals it."""
     rows = node.running.machine.store.rows(ORGANIZATIONS)
     key = next(iter(rows._records))
     rows._records[key] = spoiled = msgspec.structs.replace(rows[key], name=f"spoiled{note}")
@@ -204,7 +204,7 @@ def test_records_that_differ_are_found_by_the_next_mark(who: str) -> None:
         assert all("the data director" in reason for _, reason in cluster.ends)
         assert [node.id for node in wrong if node.disk.condemned] == ([] if who == "all" else [wrong[0].id])
         if who != "all":
-            await wrong[0].start()  # its image has what is wrong
+            await wrong[0].start()  # its snapshot contains the corruption
             assert "cannot start: " in cluster.ends[-1][1]
             await cluster.elected()
             await cluster.write(others[1].id, b"the others go on")

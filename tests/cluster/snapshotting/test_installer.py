@@ -19,7 +19,7 @@ from tests.simulation.single_node import SingleNode, alone, command
 
 
 async def pass_by(node: SingleNode, turns: int = 20) -> None:
-    """Let the image thread and what follows it run, without time passing."""
+    """Run the snapshot thread's jobs and their callbacks without advancing time."""
     for _ in range(turns):
         await node.turn()
 
@@ -30,7 +30,7 @@ async def offered(node: SingleNode, offer: Offer, **how: Any) -> None:
 
 
 async def installed(node: SingleNode, offer: Offer, **how: Any) -> AppendResponse:
-    """Have it take the image; returns the acknowledgement."""
+    """Install the snapshot on the node and return its acknowledgement."""
     await offered(node, offer, **how)
     term, transfer = how.get("term", 4), how.get("transfer", 1)
     for number, chunk in enumerate(offer.chunks(term, transfer), start=1):
@@ -48,7 +48,7 @@ def state(node: SingleNode) -> tuple[int, int, int, int]:
 
 
 def follow(node: SingleNode, log: list[LogRecord], term: int = 4, commit: int | None = None) -> AppendEntries:
-    """These entries, which follow each other, from the leader."""
+    """Deliver these consecutive entries from the leader."""
     index = log[0][1]
     previous = (index - 1, 1 if index == 2 else log[0][2])
     return node.append(term, previous, [(entry[2], entry[0]) for entry in log], commit or log[-1][1])
@@ -112,7 +112,7 @@ def test_what_it_serves_is_the_old_state_until_it_is_the_new_one() -> None:
     alone(scenario)
 
 
-# ---------------------------------------------------------------------- what is not taken
+# ---------------------------------------------------------------------- rejected snapshots
 
 
 def test_an_image_at_or_below_the_commit_index_is_answered_with_what_it_has() -> None:
@@ -211,7 +211,7 @@ def test_an_image_against_what_was_acknowledged_ends_the_node() -> None:
         for chunk in chunks:
             node.give("n2", chunk)
         await pass_by(node)
-        # The same leader has this node acknowledge another entry 50 meanwhile: two things that cannot both be.
+        # The same leader replicates a different entry 50 meanwhile, which contradicts the snapshot.
         others = [(command(f"x{at}"), at, 4) for at in range(2, 60)]
         await node.tell("n2", follow(node, others, commit=1))
         node.give("n2", last)
@@ -222,7 +222,7 @@ def test_an_image_against_what_was_acknowledged_ends_the_node() -> None:
     alone(scenario, may_end=True)
 
 
-# ---------------------------------------------------------------------- late, doubled, superseded, given up
+# ---------------------------------------------------------------------- late, duplicate, superseded, aborted
 
 
 def test_doubled_and_late_chunks_are_passed_over() -> None:
@@ -230,8 +230,8 @@ def test_doubled_and_late_chunks_are_passed_over() -> None:
         offer = Offer()
         await offered(node, offer, transfer=2)
         chunks = offer.chunks(transfer=2)
-        node.give("n2", offer.chunks(transfer=1)[0])  # of a transfer that was given up
-        node.give("n3", msgspec.structs.replace(chunks[0], term=3))  # of a leader of the past
+        node.give("n2", offer.chunks(transfer=1)[0])  # from an aborted transfer
+        node.give("n3", msgspec.structs.replace(chunks[0], term=3))  # from a former leader
         node.give("n2", chunks[1])  # out of order
         for chunk in chunks:
             node.give("n2", chunk)
@@ -321,7 +321,7 @@ def test_an_install_that_is_given_up_leaves_nothing(how: str) -> None:
     alone(scenario)
 
 
-# ---------------------------------------------------------------------- who waits at this node
+# ---------------------------------------------------------------------- callers waiting on this node
 
 
 def test_what_was_on_its_way_ends_unknown_and_what_was_not_waits_on() -> None:
@@ -332,7 +332,7 @@ def test_what_was_on_its_way_ends_unknown_and_what_was_not_waits_on() -> None:
         deadline = node.loop.now + 60
         sent = asyncio.ensure_future(node.replica.propose(operation, urgent=False, deadline=deadline))
         await node.turn()
-        await node.tell("n2", node.append(4, (1, 1), []))  # the next leader, of whom it asks the same again
+        await node.tell("n2", node.append(4, (1, 1), []))  # resent to the next leader
         later = node.core.proposer._pending
         assert [proposal.term for proposal in later.values()] == [3]
         of_this_term = asyncio.ensure_future(node.replica.propose(operation, urgent=False, deadline=deadline))
@@ -343,8 +343,8 @@ def test_what_was_on_its_way_ends_unknown_and_what_was_not_waits_on() -> None:
         assert jumps == [50]
         with pytest.raises(OutcomeUnknown, match="caught up from a snapshot"):
             await sent
-        assert not of_this_term.done()  # entries of term 4 are behind the image: its outcome will be met
-        assert not node.replica.ready  # 60 was committed when the image was offered
+        assert not of_this_term.done()  # term 4 follows the snapshot, so its outcome will be seen
+        assert not node.replica.ready  # 60 was committed when the snapshot was offered
         await node.tell("n2", follow(node, offer.log[50:]))
         assert node.replica.ready
         of_this_term.cancel()

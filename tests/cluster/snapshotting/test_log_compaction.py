@@ -16,7 +16,7 @@ from runstate_cluster.storage.snapshot_settings import SnapshotSettings
 
 @dataclass
 class Log:
-    """In the place of the engine."""
+    """A substitute for `RaftState`."""
 
     first_index: int = 1
     applied_index: int = 0
@@ -39,7 +39,7 @@ class Node:
         self.trimming.log_bytes += count * size
 
     def image(self) -> int:
-        """Freeze; the image is durable when `durable` is told of it."""
+        """Freeze a snapshot. It becomes durable when it is passed to `durable`."""
         self.trimming.on_frozen(self.log.applied_index)
         return self.log.applied_index
 

@@ -27,7 +27,7 @@ LIMITS = SnapshotSettings(
 
 
 class Leader:
-    """n1 leads, n2 has everything, n3 has nothing but the entry of genesis, and the log begins far behind that."""
+    """n1 leads and n2 is up to date. n3 has only the genesis entry, and the log is compacted far beyond it."""
 
     def __init__(self, node: SingleNode) -> None:
         self.node = node
@@ -43,7 +43,7 @@ class Leader:
         self.sent()
 
     async def write(self, count: int, size: int = 10) -> None:
-        """Have entries committed, and time pass; n3 refuses or waits."""
+        """Commit entries and advance time, while n3 rejects them or waits."""
         for _ in range(count):
             self.number += 1
             name = f"w{self.number}".encode() + b"x" * size
@@ -57,7 +57,7 @@ class Leader:
         await self.wait(0.15)
 
     async def wait(self, seconds: float) -> None:
-        """Time passes; n2 answers."""
+        """Advance time while n2 responds."""
         ends_at = self.node.loop.now + seconds
         while self.node.loop.now < ends_at:
             await asyncio.sleep(0.02)
@@ -65,11 +65,11 @@ class Leader:
             await self.node.turn()
 
     def sent(self) -> list[Any]:
-        """What went to n3 since the last time."""
+        """Return the messages sent to n3 since the last call."""
         return [frame for to, frame in self.node.take() if to == "n3"]
 
     def refuse(self) -> None:
-        """n3 says how little it has."""
+        """Have n3 reject an append and report its short log."""
         core = self.node.core
         answer = AppendResponse(core.state.term, core.replication.round, INCARNATIONS["n3"], False, 0, 2, 1, 0)
         self.node.give("n3", answer)
@@ -81,7 +81,7 @@ class Leader:
         return install
 
     async def progress(self, transfer: int, received: int, loaded: int = 0) -> list[InstallChunk]:
-        """n3 has so much; returns the chunks that follow."""
+        """Report n3's progress and return the chunks sent next."""
         self.node.give("n3", InstallProgress(self.node.core.state.term, transfer, received, loaded))
         for _ in range(8):
             await self.node.turn()
@@ -169,8 +169,8 @@ def test_one_transfer_a_follower_and_its_answers_alone_count() -> None:
         assert await leader.progress(install.transfer + 1, 0) == []
         assert await leader.progress(install.transfer - 1, 3) == []
         assert len(await leader.progress(install.transfer, 0)) == 2
-        assert await leader.progress(install.transfer, 0) == []  # doubled
-        assert len(await leader.progress(install.transfer, 99)) == 2  # it cannot have what was not sent
+        assert await leader.progress(install.transfer, 0) == []  # a duplicate
+        assert len(await leader.progress(install.transfer, 99)) == 2  # more than was sent
 
     leading(scenario)
 

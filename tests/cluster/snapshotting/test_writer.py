@@ -25,7 +25,7 @@ def writer(node: SingleNode) -> SnapshotWriter:
 
 
 def written(node: SingleNode) -> list[int]:
-    """From now on: the indexes of the images that became durable."""
+    """Record the index of each snapshot that becomes durable from now on."""
     indexes: list[int] = []
     before = writer(node)._on_written
 

@@ -25,7 +25,7 @@ REPLACE_NODE = "start the node with an empty one and run `runstate node admit`"
 
 
 class Node:
-    """A data directory, and the lives of a node on it."""
+    """A data directory on which a node is started repeatedly."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -50,7 +50,7 @@ class Node:
             journal.add(b"\x20" + LOG[index - 1][1], index, TERM)
 
     def image(self, name: str, index: int, owner: object = OWNER) -> Snapshot:
-        """An image of the first entries, in a directory of this name; not the current one."""
+        """Write a snapshot of the first entries to the named directory, without making it current."""
         image = Snapshot(name, self.images.open(name), owner)  # type: ignore[arg-type]
         machine = Machine()
         machine.freeze()
@@ -63,7 +63,7 @@ class Node:
         self.images.switch(name)
 
     def start(self) -> tuple[Machine, Snapshot, Wal]:
-        """Raises what a start raises; the rest of the log is applied."""
+        """Run startup recovery and apply the rest of the log. Startup errors propagate."""
         journal, machine = self.journal(), Machine()
 
         async def scenario(worker: DiskThread) -> Snapshot:
@@ -106,7 +106,7 @@ def test_a_new_node_makes_an_empty_image(node: Node) -> None:
 def test_an_empty_image_is_on_the_disk_before_it_is_the_current_one(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its file is made without a sync; after a power loss an unsynced one may be of no length, and is refused."""
+    """The file is created without a sync. After a power loss it could be empty, and would be rejected."""
     done = list[str]()
     flush, switch = LmdbFile.flush, SnapshotDirectory.switch
     monkeypatch.setattr(LmdbFile, "flush", lambda file: (done.append("flush"), flush(file)))
@@ -138,7 +138,7 @@ def test_what_was_not_finished_is_removed(node: Node) -> None:
     assert node.images.names() == ["image-3"]
 
 
-# ---------------------------------------------------------------------- an install that was under way
+# ---------------------------------------------------------------------- an interrupted install
 
 
 def test_an_install_that_had_not_switched_is_forgotten(node: Node) -> None:
@@ -181,7 +181,7 @@ def test_a_switch_to_something_else_than_was_to_be_installed_is_refused(node: No
     assert "is not the snapshot that was installed there at index 40" in node.refusal()
 
 
-# ---------------------------------------------------------------------- what does not belong together
+# ---------------------------------------------------------------------- mismatched snapshot and WAL
 
 
 def test_a_log_whose_beginning_is_in_no_image_is_refused(node: Node) -> None:
@@ -197,7 +197,7 @@ def test_an_image_that_ends_outside_the_log_is_refused(node: Node, first: int, l
     node.change(lambda journal: (journal.deleteEntriesFrom(last), journal.deleteEntriesTo(first - 1)))
     said = node.refusal()
     assert f"the snapshot ends at entry {index} of term 2, which is not in the log (entries" in said
-    assert REPLACE_NODE in said  # also when the log goes back to its beginning: it may be yesterday's
+    assert REPLACE_NODE in said  # even with a complete log, because the log may be outdated
 
 
 def test_an_image_that_ends_with_another_entry_is_refused(node: Node) -> None:

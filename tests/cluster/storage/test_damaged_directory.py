@@ -1,6 +1,7 @@
-"""A node with a corrupt data directory either starts with all acknowledged state or reports the corruption.nnEach case
-corrupts one location in a real node's directory and opens it as at startup. The recovered term, vote, log and state
-are compared with the originals.
+"""A node with a corrupt data directory either starts with all acknowledged state or reports the corruption.
+
+Each case corrupts one location in a real node's directory and opens it as at startup. The recovered term, vote, log and
+state are compared with the originals.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ def end(reason: str, error: BaseException | None = None) -> NoReturn:
 
 
 async def live(config: NodeConfig) -> None:
-    """A node that has an image, and entries behind it."""
+    """Run a node until it has a snapshot and entries after it."""
     replica = Replica(config)
     await begin([replica])
     for number in range(200):
@@ -49,7 +50,7 @@ async def live(config: NodeConfig) -> None:
 
 
 async def start(data: Path) -> tuple[Any, ...]:
-    """What a node would go on with. Raises what keeps it from starting."""
+    """Return the state that a node would start with. Startup errors propagate."""
     directory = open_data_directory(data, "n1")
     try:
         journal = directory.open_wal()
@@ -72,7 +73,7 @@ async def start(data: Path) -> tuple[Any, ...]:
 
 
 def damage(data: Path, dice: Random) -> str:
-    """One flipped bit, or an end that is gone. Returns what was done."""
+    """Flip a bit or truncate a file, and return a description of the change."""
     files = [path for path in sorted(data.rglob("*")) if path.is_file() and path.stat().st_size]
     path = dice.choice(files)
     size = path.stat().st_size
@@ -80,7 +81,7 @@ def damage(data: Path, dice: Random) -> str:
         if not dice.randrange(5):
             file.truncate(cut := dice.randrange(size))
             return f"{path.name} cut from {size} to {cut}"
-        # Files are mostly room that nothing stands in yet.
+        # Most of each file is preallocated and unused.
         written = len(file.read().rstrip(b"\0")) or size
         file.seek(at := dice.randrange(min(size, written + 1)))
         (byte,) = file.read(1)
@@ -92,7 +93,7 @@ def damage(data: Path, dice: Random) -> str:
 def test_a_damaged_directory_is_as_it_was_or_refused_with_what_to_do(tmp_path: Path) -> None:
     (config,) = configs(tmp_path, 1)
     asyncio.run(live(config))
-    (config.data / "ballast").unlink(missing_ok=True)  # large, and nothing is in it
+    (config.data / "ballast").unlink(missing_ok=True)  # large and holds no data
     whole = asyncio.run(start(config.data))
     refusals: dict[str, str] = {}
     for seed in range(DAMAGES):
@@ -105,4 +106,4 @@ def test_a_damaged_directory_is_as_it_was_or_refused_with_what_to_do(tmp_path: P
             refusals[done] = str(error)
         shutil.rmtree(copy)
     assert not {done: said for done, said in refusals.items() if not any(advice in said for advice in ADVICE)}
-    assert len(refusals) > DAMAGES // 4, "hardly anything was damaged: this proves nothing"
+    assert len(refusals) > DAMAGES // 4, "inconclusive: too few corruptions were detected"

@@ -37,7 +37,7 @@ def _genesis(incarnation: int, cluster_id: str = "cluster-a") -> bytes:
 
 
 def _begun(data: Path, node_id: str = "n1", cluster_id: str = "cluster-a") -> int:
-    """Make a directory with a journal; returns its incarnation."""
+    """Create a directory with a WAL and return its incarnation."""
     directory = open_data_directory(data, node_id)
     members = {"n1": 11, **OTHERS, node_id: directory.incarnation}
     directory.write_genesis(genesis_entry(cluster_id, members, 1000, b"e" * 16))
@@ -51,7 +51,7 @@ def _refusal(data: Path, node_id: str = "n1") -> str:
     return str(refused.value)
 
 
-# ------------------------------------------------------------------ a life
+# ------------------------------------------------------------------ lifecycle
 
 
 def test_a_new_directory_gets_an_incarnation_for_ever(data: Path) -> None:
@@ -141,7 +141,7 @@ def test_what_is_no_genesis_is_refused(directory: DataDirectory, entry: bytes) -
         directory.write_genesis(entry)
 
 
-# ------------------------------------------------------------------ one process a directory
+# ------------------------------------------------------------------ one process per directory
 
 
 def test_a_directory_in_use_names_the_process(directory: DataDirectory, data: Path) -> None:
@@ -164,7 +164,7 @@ def test_the_lock_ends_with_its_process(data: Path) -> None:
     open_data_directory(data, "n1").close()
 
 
-# ------------------------------------------------------------------ not this node's, or not whole
+# ------------------------------------------------------------------ foreign or incomplete directories
 
 
 def test_another_nodes_directory_is_refused(data: Path) -> None:
@@ -203,7 +203,7 @@ def test_a_damaged_identity_is_refused(data: Path, content: bytes) -> None:
 
 
 def test_no_flipped_bit_has_a_node_start_that_must_not(data: Path) -> None:
-    """In the name of the field that says so, one would be enough to have it forgotten."""
+    """Without a check, one flipped bit in the field's name would erase the rollback marker."""
     directory = open_data_directory(data, "n1")
     directory.condemn("it is an older copy of itself")
     directory.close()
@@ -259,7 +259,7 @@ def test_a_file_in_its_place_is_told(tmp_path: Path) -> None:
     assert "set `data` to a directory" in _refusal(tmp_path / "data")
 
 
-# ------------------------------------------------------------------ crashes while it begins
+# ------------------------------------------------------------------ crashes during initialization
 
 
 def test_a_crash_before_the_journals_first_transaction_leaves_an_empty_node(data: Path) -> None:

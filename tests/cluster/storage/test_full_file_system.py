@@ -31,7 +31,7 @@ def disk(tmp_path: Path) -> Iterator[Path]:
 
 
 def test_a_journal_that_finds_no_room_keeps_what_it_had_and_goes_on_with_more(disk: Path) -> None:
-    """The room ends in the middle of everything that one commit writes: at its first page, at the second, …"""
+    """Space runs out at each page of a commit in turn."""
     path = str(disk / "journal")
     journal = Wal.create(path, OWNER, GENESIS)
     refused = 0
@@ -52,15 +52,15 @@ def test_a_journal_that_finds_no_room_keeps_what_it_had_and_goes_on_with_more(di
             assert "No space left" in str(failed)
             assert "Free some space" in str(failed)
             with pytest.raises(WalError):
-                journal.term_at(1)  # nobody can know what is durable: it serves no more
+                journal.term_at(1)  # the durable state is unknown, so the WAL rejects all calls
         journal.close()
         clear(disk)
         journal = Wal(path)
         assert journal.last_index == durable
-        journal.deleteEntriesTo(journal.last_index - 1)  # what is trimmed gives room
+        journal.deleteEntriesTo(journal.last_index - 1)  # compaction frees space
         journal.sync()
     journal.close()
-    assert refused > 10, "hardly anything was refused: this proves nothing"
+    assert refused > 10, "inconclusive: too few writes failed"
 
 
 def test_an_image_that_finds_no_room_is_the_one_before_and_goes_on_with_more(disk: Path) -> None:
@@ -85,7 +85,8 @@ def test_an_image_that_finds_no_room_is_the_one_before_and_goes_on_with_more(dis
         clear(disk)
         if said is not None:
             refused += 1
-            assert "No space left" in said or "Input/output error" in said, said  # LMDB takes a short write for that
+            # LMDB reports a short write as an I/O error
+            assert "No space left" in said or "Input/output error" in said, said
             assert "Free some space" in said
             image.close()
             image = Snapshot("image-1", folder.open("image-1"), OWNER)
@@ -97,7 +98,7 @@ def test_an_image_that_finds_no_room_is_the_one_before_and_goes_on_with_more(dis
     again = Snapshot("image-1", folder.open("image-1"), OWNER)
     assert again.index == index
     again.close()
-    assert refused > 5, "hardly anything was refused: this proves nothing"
+    assert refused > 5, "inconclusive: too few writes failed"
 
 
 def test_small_files_are_the_old_ones_or_the_new_ones(disk: Path) -> None:
@@ -123,4 +124,4 @@ def test_a_ballast_is_real_room(disk: Path) -> None:
     fill(disk, 7 * MIB)
     with pytest.raises(OSError, match="No space left"):
         local.make_ballast()
-    assert free_bytes(disk) >= 7 * MIB  # a part of it would only be in the way
+    assert free_bytes(disk) >= 7 * MIB  # a partial file would only waste space

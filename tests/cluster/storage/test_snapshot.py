@@ -133,7 +133,7 @@ def test_records_without_a_description_are_refused(file: SnapshotFile) -> None:
         Snapshot("image-1", file, OWNER)
 
 
-# ---------------------------------------------------------------------- ends in the middle
+# ---------------------------------------------------------------------- interrupted writes
 
 
 @pytest.mark.parametrize("point", [RECORD, BEFORE_COMMIT])

@@ -6,7 +6,7 @@ from runstate_cluster.tls import ca
 
 
 class Authority:
-    """A certificate authority in a folder. Each certificate is put into a folder of its own, so there may be many."""
+    """A CA in a directory. Each certificate that it issues gets its own subdirectory."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -16,13 +16,13 @@ class Authority:
 
     @staticmethod
     def for_clients(folder: Path) -> tuple[Path, dict[str, str]]:
-        """The certificate of an authority that clients believe, and the options of nodes on this machine with HTTPS."""
+        """Return the CA certificate for clients to trust, and the options for local nodes that serve HTTPS."""
         made = ca.Authority(folder, ca.CLIENTS)
         certificate, key = made.sign_host("all-https", ["127.0.0.1"], days=2)
         return made.certificate, {"https_certificate": str(certificate), "https_key": str(key)}
 
     def sign(self, name: str, days: float = 2) -> tuple[Path, Path]:
-        """The certificate whose DNS name is `name`, and its key. days: below 0 for one that has expired."""
+        """Issue a certificate and key for the DNS name `name`. Negative `days` gives an expired certificate."""
         self._made += 1
         folder = self._folder / str(self._made)
         folder.mkdir()

@@ -28,7 +28,7 @@ LoopFactory = Callable[[], asyncio.AbstractEventLoop]
 
 
 def run(loop_factory: LoopFactory, work: Coroutine[Any, Any, None], seconds: float = 30) -> None:
-    """Run a test's coroutine. What a callback raised on the loop fails the test."""
+    """Run a test's coroutine. An exception in a loop callback fails the test."""
 
     async def watched() -> None:
         errors: list[dict[str, Any]] = []

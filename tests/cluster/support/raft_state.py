@@ -10,7 +10,7 @@ from tests.simulation.single_node import INCARNATIONS, ScriptedTransport, comman
 
 
 def make_engine(records=1, commit_index=1, applied_index=0, members=INCARNATIONS):
-    """Return the engine of n1, whose log has `records` entries of term 1."""
+    """Return the `RaftState` of n1, whose log has `records` entries of term 1."""
     disk = Disk.with_genesis(b"genesis") if records else Disk()
     disk.records += [(command(f"o{index}"), index, 1) for index in range(2, records + 1)]
     disk.commit_index = commit_index

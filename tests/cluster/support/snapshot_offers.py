@@ -1,4 +1,4 @@
-"""Builds the messages with which a leader sends a snapshot to a `LoneNode`."""
+"""Builds the messages with which a leader sends a snapshot to a `SingleNode`."""
 
 from __future__ import annotations
 
@@ -15,9 +15,11 @@ from tests.simulation.single_node import INCARNATIONS, command
 
 
 class Offer:
-    """The image of n2 behind entry `index`; all entries behind genesis are of one term.
+    """n2's snapshot at entry `index`. All entries after genesis have the same term.
 
-    log: (command, index, term) of every entry up to there and a few more. records: name to stored record.
+    Attributes:
+        log: (command, index, term) of every entry up to `index`, and a few more.
+        records: The stored records by name.
     """
 
     def __init__(self, index: int = 50, entry_term: int = 3, further: int = 10) -> None:
@@ -42,7 +44,7 @@ class Offer:
         return InstallSnapshot(term, transfer, round, self.index, self.entry_term, last, meta, commit)
 
     def chunks(self, term: int = 4, transfer: int = 1, size: int = 40) -> list[InstallChunk]:
-        """The records, so many a chunk, and an empty last one, as a leader sends them."""
+        """Split the records into chunks, followed by an empty final chunk, as a leader does."""
         records = sorted(self.records.items())
         parts = [records[place : place + size] for place in range(0, len(records), size)] + [[]]
         return [

@@ -18,7 +18,7 @@ OWNER = WalIdentity("cls_test", "n1", 101)
 
 @cache
 def history(seed: int = 1, entries: int = 60) -> list[tuple[int, bytes]]:
-    """A log in which all kinds of things happen: (index, entry). Callers share it and must not change it."""
+    """Return a varied log as (index, entry) pairs. The result is shared, so callers must not modify it."""
     log = happen(seed, steps=2 * entries).log[:entries]
     assert len(log) == entries
     return log
@@ -31,7 +31,7 @@ def run(machine: Machine, log: list[tuple[int, bytes]]) -> Machine:
 
 
 def loaded(image: Snapshot) -> Machine:
-    """The machine that an image makes, everything in it checked."""
+    """Load and verify a snapshot, and return its state machine."""
     meta, snapshot = image.reader()
     loader = Loader()
     name = None
@@ -50,7 +50,7 @@ def loaded(image: Snapshot) -> Machine:
 
 
 def same(one: Machine, other: Machine) -> bool:
-    """Whether two machines are equal in all that an image keeps."""
+    """Return whether two state machines are equal in everything that a snapshot stores."""
     return (one.index, one.chain, one.lease_now_ms, one.wall_now_ms, one.store.dump()) == (
         other.index,
         other.chain,

@@ -13,7 +13,7 @@ from tests.cluster.support.certificates import Authority
 
 
 class Files:
-    """The three files that a node of this name was told to use."""
+    """The three TLS files that a node is configured with."""
 
     def __init__(self, folder: Path, authority: Authority, name: str = "n1") -> None:
         self.authority, self.name = authority, name
@@ -22,7 +22,7 @@ class Files:
         self.put(*authority.sign(name))
 
     def put(self, certificate: Path | None = None, key: Path | None = None) -> None:
-        """Replace them as an operator does: one after the other, by a rename."""
+        """Replace the files as an operator would, by renaming them one at a time."""
         for source, target in ((certificate, self.certificate), (key, self.key)):
             if source is not None:
                 shutil.copy(source, target.with_suffix(".new"))
@@ -50,7 +50,7 @@ def test_a_certificate_of_another_node_is_refused(files: Files, authority: Autho
 
 @pytest.mark.parametrize("days", [-1, 2])
 def test_one_that_others_would_not_accept_is_refused(files: Files, tmp_path: Path, days: int) -> None:
-    """Expired, or of another authority: this node says so before the others do."""
+    """The node rejects an expired certificate, or one from another CA, before its peers would."""
     signing = files.authority if days < 0 else Authority(tmp_path / "another")
     files.put(*signing.sign("n1", days))
     reason = "certificate has expired" if days < 0 else "self-signed|issuer|signature"
@@ -103,7 +103,7 @@ def test_files_that_cannot_be_used_change_nothing_and_are_told_once(
 
 
 def test_another_authority_takes_the_place_of_the_first(files: Files, tmp_path: Path) -> None:
-    """Not beside it: whom the first one signed is nobody from then on."""
+    """Certificates signed by the first CA are no longer trusted."""
     used = files.read()
     another = Authority(tmp_path / "another")
     shutil.copy(another.certificate, files.ca)
@@ -116,7 +116,7 @@ def test_another_authority_takes_the_place_of_the_first(files: Files, tmp_path: 
 
 
 def test_a_link_that_is_turned_is_a_change(files: Files, tmp_path: Path, authority: Authority) -> None:
-    """As secrets are replaced in Kubernetes: the file's name leads through a link to a folder."""
+    """Kubernetes updates secrets this way, by repointing a symlink to a directory."""
     folders = [tmp_path / "first", tmp_path / "second"]
     for folder in folders:
         folder.mkdir()

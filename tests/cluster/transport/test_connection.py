@@ -14,7 +14,7 @@ both_loops = pytest.mark.parametrize("loop", LOOPS)
 
 
 class Heard:
-    """The owner of a connection, and what it was told."""
+    """A connection's owner that records its callbacks."""
 
     def __init__(self) -> None:
         self.frames: list[object] = []

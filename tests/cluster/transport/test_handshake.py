@@ -30,7 +30,7 @@ def test_what_differs_between_releases_is_for_others_to_judge() -> None:
     info = msgspec.structs.replace(OTHER, feature_level=7, incarnation=5, format=9, release="2.0")
     assert _judge(info) == info
     assert check_hello([*hello_frame(info), "said by a later release"], ME, {"n2"}) == info
-    assert check_hello(hello_frame(OTHER)[:9], ME, {"n2"}) == OTHER  # an earlier one says less
+    assert check_hello(hello_frame(OTHER)[:9], ME, {"n2"}) == OTHER  # an older release sends fewer fields
 
 
 @pytest.mark.parametrize(
@@ -107,7 +107,7 @@ def test_a_refusal_can_be_read_and_is_bounded() -> None:
 @pytest.mark.parametrize(
     ("change", "accepted"),
     [
-        ({}, True),  # the same process, after a connection that broke
+        ({}, True),  # the same process, reconnecting
         ({"life": 6, "lives": (4, 5, 6)}, False),
         ({"life": 6, "lives": (4, 5, 6), "incarnation": 99}, True),  # another disk
     ],

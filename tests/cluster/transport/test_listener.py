@@ -31,7 +31,7 @@ class _Echo(asyncio.Protocol):
 
 
 class Dialled:
-    """A connection to the listener, and the end of the certificate that it was greeted with."""
+    """A connection to the listener, and the expiry time of the certificate that it presented."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader, self._writer = reader, writer
@@ -83,8 +83,7 @@ def test_who_comes_after_a_renewal_is_greeted_with_the_new_certificate(loop: Loo
 
 
 def test_nobody_is_turned_away_meanwhile(tmp_path: Path) -> None:
-    """On uvloop, which a node runs on. A server of asyncio's own loop drops whom it had just accepted when it closes;
-    the one who dialled hears nothing and dials again."""
+    """Runs on uvloop, as nodes do. When asyncio's server closes, it drops connections that it just accepted."""
 
     async def work(files: Files, listener: PeerListener, address: str) -> None:
         used = files.read()
@@ -114,7 +113,7 @@ def test_nobody_is_turned_away_meanwhile(tmp_path: Path) -> None:
 def test_who_does_not_finish_the_handshake_is_dropped_soon(
     loop: LoopFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else each of them keeps a file open for a minute, and a thousand take the node's last one."""
+    """Otherwise each holds a file descriptor for a minute, and a thousand of them exhaust the node's limit."""
     monkeypatch.setattr(listener, "HANDSHAKE_SECONDS", 0.05)
 
     async def work(files: Files, listener: PeerListener, address: str) -> None:
@@ -139,7 +138,7 @@ def test_after_the_end_nobody_is_accepted(loop: LoopFactory, tmp_path: Path) -> 
         used = files.read()
         await listener.renew(used.server)
         listener.close()
-        await listener.renew(used.server)  # a renewal that was under way
+        await listener.renew(used.server)  # a reload that was in progress
         with pytest.raises(ConnectionRefusedError):
             await Dialled.dial(address, used.client)
 
@@ -159,7 +158,7 @@ def test_replaced_files_are_found_by_themselves(
         files.put(*files.authority.sign("n1", days=40))
         await until(lambda: used.ends_at > ended)
         dialled = await Dialled.dial(address, used.client)
-        while dialled.ends_at == ended:  # the renewal of the socket is a step later
+        while dialled.ends_at == ended:  # the socket is replaced one step later
             dialled.close()
             dialled = await Dialled.dial(address, used.client)
         dialled.close()

@@ -27,16 +27,16 @@ def info(node_id: str, /, **changes: Any) -> PeerInfo:
 
 
 class Ended(Exception):
-    """What `end` raises here, instead of ending the process."""
+    """Raised by `end` in these tests, instead of exiting the process."""
 
 
 class Member:
-    """A transport, and what the engine would have heard from it."""
+    """A transport and a record of its callbacks."""
 
     def __init__(self, node_id: str, addresses: dict[str, str], me: PeerInfo | None = None, **options: Any) -> None:
         self.heard: list[tuple[str, Any]] = []
         self.events: list[str] = []
-        self.turns = 0  # of the loop, in which anything was heard
+        self.turns = 0  # event loop passes with at least one callback
         self._hearing = False
         self.ended: list[str] = []
         self.transport = PeerTransport(
@@ -68,7 +68,7 @@ class Member:
 
 
 class Raw:
-    """The other end of a connection, saying whatever a test wants."""
+    """The remote end of a connection, scripted by the test."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader, self.writer = reader, writer
@@ -82,7 +82,7 @@ class Raw:
         self.writer.write(b"".join(map(encode_frame, frames)))
 
     async def frames_until_closed(self) -> list[Any]:
-        """Everything that comes until the other side closes."""
+        """Return all frames received until the other side closes."""
         data = b""
         try:
             while chunk := await self.reader.read(65536):
@@ -120,7 +120,7 @@ def cluster(loop_factory: LoopFactory, work: Callable[..., Any], count: int = 2,
 
 
 def alone(loop_factory: LoopFactory, work: Callable[..., Any], **options: Any) -> None:
-    """Run `work(member n1)`; the others of its cluster of three are played by the test."""
+    """Run `work(member n1)`. The test scripts the other two members of its cluster."""
 
     async def running() -> None:
         member = Member("n1", named(3), **options)
@@ -134,7 +134,7 @@ def alone(loop_factory: LoopFactory, work: Callable[..., Any], **options: Any) -
 
 
 async def greeted(member: Member, node_id: str = "n2", **changes: Any) -> Raw:
-    """A connection to the member on which node_id said its hello and was accepted."""
+    """Return a connection to the member on which `node_id` has completed the handshake."""
     raw = await Raw.dial(member.transport._listen)
     before = len(member.events)
     raw.say(hello_frame(info(node_id, **changes)))
@@ -232,7 +232,7 @@ def test_to_nobody_nothing_is_sent(loop: LoopFactory) -> None:
 def test_a_copy_of_a_disk_takes_the_place_of_nobody_who_runs(
     loop: LoopFactory, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A machine was cloned and both run: the clone does not know what the other one has promised since."""
+    """A machine was cloned and both copies run. The clone lacks the original's later votes and acknowledgements."""
 
     async def scenario() -> None:
         n1, n2, elsewhere = free_addresses(3)
@@ -250,7 +250,7 @@ def test_a_copy_of_a_disk_takes_the_place_of_nobody_who_runs(
         assert one.events == ["+n2"]
         assert not two.ended
 
-        # The next life of the disk is accepted once the last one is gone.
+        # The disk's next boot is accepted once the previous process is gone.
         await two.transport.close()
         await until(lambda: one.transport.peer_info("n2") == clone)
         for member in (one, copy):
@@ -261,7 +261,7 @@ def test_a_copy_of_a_disk_takes_the_place_of_nobody_who_runs(
 
 @both_loops
 def test_what_a_disk_promised_counts_whatever_was_said_after_it(loop: LoopFactory) -> None:
-    """A node that had stood still asked for votes before it died; an older copy of its disk took its place."""
+    """A stalled node requested votes before it died, and was replaced by an older copy of its disk."""
 
     async def work(one: Member) -> None:
         here = {"lives": (4, 5), "life": 5}
@@ -303,7 +303,7 @@ def test_before_send_sees_each_message_and_can_keep_it(loop: LoopFactory) -> Non
     cluster(loop, work)
 
 
-# ------------------------------------------------------------------ connections end and begin again
+# ------------------------------------------------------------------ disconnects and reconnects
 
 
 @both_loops
@@ -410,7 +410,7 @@ def test_a_connection_that_ends_within_a_batch_delivers_no_more_of_it(loop: Loop
     alone(loop, work)
 
 
-# ------------------------------------------------------------------ who is refused
+# ------------------------------------------------------------------ rejected peers
 
 
 @both_loops
@@ -441,7 +441,7 @@ def test_a_wrong_hello_is_refused_with_a_reason(
 
 @both_loops
 def test_the_lesser_id_does_not_dial(loop: LoopFactory) -> None:
-    """Two that dialled each other would replace each other's connection for ever."""
+    """If both sides dialed, they would keep replacing each other's connection."""
 
     async def work() -> None:
         two = Member("n2", named(3))
@@ -479,7 +479,7 @@ def test_both_sides_log_why_they_do_not_fit(loop: LoopFactory, caplog: pytest.Lo
 
 @both_loops
 def test_the_dialling_side_refuses_as_well(loop: LoopFactory, caplog: pytest.LogCaptureFixture) -> None:
-    """The address of n1 leads to n9: n1 must hear why, and n2 must not take n9 for n1."""
+    """n1's address leads to n9. The peer must get the reason, and n2 must not mistake n9 for n1."""
 
     async def work() -> None:
         addresses = named(2)
@@ -568,7 +568,7 @@ def test_a_malformed_message_closes_its_connection(
 
 @both_loops
 def test_no_garbage_hurts_the_node_or_its_other_connections(loop: LoopFactory) -> None:
-    """F9: every frame is a pickle from whoever connects."""
+    """F9: every frame is a pickle, from any client that connects."""
     seed = 20_240_229
 
     async def work(one: Member, two: Member) -> None:
@@ -627,12 +627,12 @@ def test_a_stranger_may_ask_what_the_node_answers(loop: LoopFactory) -> None:
     alone(loop, work, responder=answer)
 
 
-# ------------------------------------------------------------------ silence and slowness
+# ------------------------------------------------------------------ idle and slow peers
 
 
 @both_loops
 def test_a_silent_connection_is_closed(loop: LoopFactory, caplog: pytest.LogCaptureFixture) -> None:
-    """A half-open link: the other machine is gone and nothing says so."""
+    """A half-open connection: the other machine has gone without closing it."""
 
     async def work(one: Member) -> None:
         began = time.monotonic()
@@ -702,7 +702,7 @@ def test_who_does_not_answer_a_hello_is_dialled_again(loop: LoopFactory, caplog:
 @both_loops
 def test_idle_connections_stay(loop: LoopFactory) -> None:
     async def work(one: Member, two: Member, three: Member) -> None:
-        await asyncio.sleep(2.5)  # two and a half silences; nothing can be awaited when nothing happens
+        await asyncio.sleep(2.5)  # 2.5 idle timeouts; there is no event to wait for
         assert [len(member.events) for member in (one, two, three)] == [2, 2, 2]
         assert [member.turns for member in (one, two, three)] == [0, 0, 0]
 
@@ -786,7 +786,7 @@ def test_silence_is_four_heartbeats_and_a_second_at_least() -> None:
     assert idle_timeout_seconds(1000) == 4.0
 
 
-# ------------------------------------------------------------------ start, stop, faults of the engine
+# ------------------------------------------------------------------ start, stop, callback errors
 
 
 @both_loops
@@ -847,7 +847,7 @@ def test_a_port_in_use_is_told(loop: LoopFactory) -> None:
     ],
 )
 def test_without_tls_only_loopback_is_allowed(changes: dict[str, str], reason: str) -> None:
-    """F9: it binds all addresses, to whoever connects."""
+    """F9: it binds all addresses and accepts any client."""
 
     async def work() -> None:
         with pytest.raises(TransportError, match=reason):
@@ -943,7 +943,7 @@ def test_without_a_certificate_nobody_is_heard(
 
     async def watched() -> None:
         await work()
-        # A handshake that fails is what is tested; the loop may mention it.
+        # The handshake is meant to fail, and the event loop may report that.
         asyncio.get_running_loop().set_exception_handler(None)
 
     run(loop, watched())

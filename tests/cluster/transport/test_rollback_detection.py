@@ -14,20 +14,20 @@ def info(life: int, lives: tuple[int, ...], term: int = 1, incarnation: int = 7,
 
 
 def lives(count: int, start: int = 1) -> tuple[int, ...]:
-    """The ids of the true disk's lives, up to this one."""
+    """Return the original disk's boot IDs, up to this boot."""
     return tuple(range(start, count + 1))
 
 
 @pytest.mark.parametrize(
     "later",
     [
-        info(3, lives(3)),  # the same life again, after a broken connection
+        info(3, lives(3)),  # the same boot, reconnecting
         info(4, lives(4)),
-        info(100, lives(100, start=3)),  # the life that was met is the oldest that it tells
-        info(100, lives(100, start=50)),  # it was started too often since to tell
+        info(100, lives(100, start=3)),  # the last seen boot is the oldest one reported
+        info(100, lives(100, start=50)),  # too many boots since then to check
         info(1, (99,), incarnation=8),  # another disk
         info(1, (99,), node_id="n3"),
-        info(0, ()),  # it tells nothing
+        info(0, ()),  # no boot history
     ],
 )
 def test_the_disk_itself_goes_on(later: PeerInfo) -> None:
@@ -39,9 +39,9 @@ def test_the_disk_itself_goes_on(later: PeerInfo) -> None:
 @pytest.mark.parametrize(
     "copy",
     [
-        info(2, lives(2)),  # fewer starts
-        info(3, (*lives(2), 77)),  # as many, and the last one is another
-        info(9, (*lives(2), *range(77, 84))),  # more of them, as a node that is started again and again has
+        info(2, lives(2)),  # fewer boots
+        info(3, (*lives(2), 77)),  # as many boots, but the last one differs
+        info(9, (*lives(2), *range(77, 84))),  # more boots, as after a restart loop
     ],
 )
 def test_a_copy_from_before_the_life_that_was_met_is_told(copy: PeerInfo) -> None:
@@ -66,7 +66,7 @@ def test_a_damaged_memory_is_forgotten_and_told(tmp_path: Path, caplog: pytest.L
 
 
 def test_no_flipped_bit_of_it_ends_another_node(tmp_path: Path) -> None:
-    """Whoever is told that it is an older copy never starts again, so nothing is told of a memory that is damaged."""
+    """A node reported as rolled back never starts again, so a corrupt boot record must not cause a report."""
     BootHistory(tmp_path).record_boot(info(5, lives(5), term=9))
     whole = (tmp_path / PEERS_FILE).read_bytes()
     assert BootHistory(tmp_path).detect_rollback(info(4, lives(4), term=9)) is not None
@@ -94,7 +94,7 @@ def test_a_copy_of_an_earlier_term_is_told(kind: str) -> None:
 
 
 def test_a_new_disk_is_not_taken_for_a_copy_by_what_the_old_one_promised() -> None:
-    """The connection of the old one may end only when the new one is there: its machine was lost without a word."""
+    """If the old machine vanished silently, its connection may close only after the new one has connected."""
     known, old, new = BootHistory(), info(3, lives(3), term=4), info(1, (99,), term=1, incarnation=8)
     known.record_boot(old)
     known.record_boot(new)

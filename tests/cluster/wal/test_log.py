@@ -44,7 +44,7 @@ def _reopened(journal: Wal, **options: Any) -> Wal:
     return Wal(journal.path, **options)
 
 
-# ------------------------------------------------------------------ what is kept
+# ------------------------------------------------------------------ durability
 
 
 def test_a_new_journal_begins_with_genesis_in_term_1(journal: Wal) -> None:
@@ -109,7 +109,7 @@ def test_a_truncation_and_what_replaces_it_are_one_transaction(journal: Wal) -> 
     last.close()
 
 
-SMALL = 32 << 10  # bytes of a segment
+SMALL = 32 << 10  # segment size in bytes
 
 
 def test_a_removed_head_is_gone_at_once_and_its_files_bit_by_bit(path: str) -> None:
@@ -136,7 +136,7 @@ def test_a_removed_head_is_gone_at_once_and_its_files_bit_by_bit(path: str) -> N
 
 
 def test_a_log_that_grows_and_is_trimmed_for_long_stays_small(path: str) -> None:
-    """Files are used again, and what stood in them before never comes back."""
+    """Segment files are recycled, and their old contents never reappear."""
     journal = Wal.create(path, IDENTITY, b"genesis", segment_bytes=SMALL)
     for last in range(2, 3_000):
         _fill(journal, last, size=last % 1500)
@@ -338,7 +338,7 @@ def test_a_truncation_below_the_window_goes_on_from_there(path: str) -> None:
     again.close()
 
 
-# ------------------------------------------------------------------ what it refuses
+# ------------------------------------------------------------------ rejected changes
 
 
 def test_it_refuses_what_raft_forbids(journal: Wal) -> None:
@@ -370,7 +370,7 @@ def test_two_processes_or_two_opens_are_refused(journal: Wal) -> None:
 
 @pytest.mark.parametrize("point", [BEFORE_COMMIT, AFTER_COMMIT])
 def test_a_failed_sync_is_never_forgotten_by_the_next(journal: Wal, point: str) -> None:
-    """F1, F7: a journal that carried on would acknowledge what the disk does not have."""
+    """F1, F7: a WAL that continued would acknowledge data that is not on disk."""
     _fill(journal, 5)
     journal.sync()
     journal._store._points.arm(point, lambda name: (_ for _ in ()).throw(OSError(28, "No space left on device")))
@@ -482,11 +482,11 @@ def test_a_hanging_disk_hangs_the_sync_and_nothing_is_durable(journal: Wal, path
     again.close()
 
 
-# ------------------------------------------------------------------ against a list
+# ------------------------------------------------------------------ model-based test
 
 
 class AgainstAList(RuleBasedStateMachine):
-    """Any sequence of changes, syncs and crashes, compared with a list and what was in it at the last sync."""
+    """Compares any sequence of changes, syncs and crashes with a list and its contents at the last sync."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -36,7 +36,7 @@ def test_behind_the_last_record_there_is_nothing_or_what_was_there_before() -> N
 
 
 def test_the_first_record_of_a_file_may_be_of_a_new_owner() -> None:
-    """Only the very one that was being written, and nowhere else."""
+    """This applies only to the expected record at the start of a file."""
     piece = bytes(SECTOR_BYTES) + wal_sectors.encode(2, 9, bytes(1500))[SECTOR_BYTES:]
     assert wal_sectors.torn_write_bytes(piece, 0, 1, 9) == len(piece)
     with pytest.raises(CorruptionError, match="a record of another WAL"):

@@ -23,7 +23,7 @@ SEGMENT = 8 << 10
 
 
 def _make(folder: Path, identity: WalIdentity = IDENTITY, last: int = LAST) -> str:
-    """A journal of several segments, with entries 31 to `last`; the oldest segments were used again."""
+    """Create a WAL with entries 31 to `last` in several segments, the oldest of which were recycled."""
     path = str(folder)
     journal = Wal.create(path, identity, b"genesis", segment_bytes=SEGMENT)
     journal.setCurrentTerm(2, "n2")
@@ -63,13 +63,13 @@ def _refusal(path: str) -> str:
 
 
 def _segment(path: str, place: int) -> Path:
-    """place: in the list of segments, -1 is the last one."""
+    """Return the segment at index `place`, where -1 is the last."""
     number, size = list(segment_sizes(path).items())[place]
     return Path(path, f"log-{number}-{size}")
 
 
 def _used(data: bytes) -> int:
-    """How many bytes of a segment are records of its own."""
+    """Return the number of bytes that the segment's own records occupy."""
     first = wal_sectors.sector_at(data, 0)
     assert first is not None
     offset, sequence = 0, first.sequence
@@ -90,19 +90,19 @@ def _put_back(path: str, files: dict[Path, bytes]) -> None:
 
 
 def _add_one(path: str, size: int) -> None:
-    """One more transaction."""
+    """Write one more transaction."""
     journal = Wal(path, segment_bytes=SEGMENT)
     journal.add(bytes([7]) * size, journal.last_index + 1, 2)
     journal.sync()
     journal.close()
 
 
-# ------------------------------------------------------------------ a write that was cut off
+# ------------------------------------------------------------------ torn writes
 
 
 @pytest.mark.parametrize("size", [10, 3000])
 def test_of_a_write_that_was_cut_off_nothing_is_left(path: str, expected: list[LogEntry], size: int) -> None:
-    """Any of its sectors may have reached the disk, in any order; all of them are the whole record."""
+    """Any subset of the write's sectors may have reached the disk. The record is complete only with all of them."""
     before = _files(path)
     _add_one(path, size)
     file, grown = _segment(path, -1), _segment(path, -1).read_bytes()
@@ -116,7 +116,7 @@ def test_of_a_write_that_was_cut_off_nothing_is_left(path: str, expected: list[L
 
 
 def _torn(before: bytes, after: bytes, chance: random.Random) -> Iterator[bytes]:
-    """The file with any sectors of the write that made `after` of `before`, but not all of them."""
+    """Return the file with a proper subset of the sectors that changed between `before` and `after`."""
     written = [o for o in range(0, len(after), SECTOR_BYTES) if after[o:][:SECTOR_BYTES] != before[o:][:SECTOR_BYTES]]
     everything = (1 << len(written)) - 1
     assert everything
@@ -129,8 +129,10 @@ def _torn(before: bytes, after: bytes, chance: random.Random) -> Iterator[bytes]
 
 
 def test_of_a_change_of_the_cluster_that_was_cut_off_nothing_is_left(path: str, expected: list[LogEntry]) -> None:
-    """The record by which a journal becomes another cluster's is the first one of a segment, with an owner of its own.
-    Without it the journal is the old cluster's, and the recovery goes on."""
+    """The record that moves a WAL to a new cluster is the first in its segment and has a new owner.
+
+    If it is torn, the WAL still belongs to the old cluster, and the recovery resumes.
+    """
     new = msgspec.structs.replace(IDENTITY, cluster_id="cluster-b")
     store = WalStore(path, segment_bytes=SEGMENT)
     state = WalState(3, "n1", 61, 31, 61, 3)
@@ -167,7 +169,7 @@ def test_of_a_beginning_that_was_cut_off_nothing_is_left(tmp_path: Path) -> None
 def test_what_a_failed_sync_left_is_written_again_before_it_is_believed(
     path: str, expected: list[LogEntry], size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A failed write leaves pages that the system holds to be clean: it shows them, and no later sync writes them."""
+    """After a failed write, the kernel marks the pages clean. Reads return them, but no later sync writes them."""
     before = _files(path)
     journal = Wal(path, segment_bytes=SEGMENT)
     journal.add(bytes([7]) * size, journal.last_index + 1, 2)
@@ -218,12 +220,12 @@ def test_a_spare_of_an_earlier_life_is_not_trusted(path: str, expected: list[Log
     assert _log(path)[: len(expected)] == expected
 
 
-# ------------------------------------------------------------------ damage
+# ------------------------------------------------------------------ corruption
 
 
 @pytest.mark.parametrize("seed", range(40))
 def test_a_flipped_bit_is_refused_or_harmless(path: str, expected: list[LogEntry], seed: int) -> None:
-    """Harmless where nothing stands that counts: behind a segment's last record nothing was promised."""
+    """A flip is harmless only in unused space, such as after a segment's last record."""
     chance = random.Random(seed)
     file = _segment(path, chance.randrange(len(segment_sizes(path))))
     data = bytearray(file.read_bytes())
@@ -234,7 +236,7 @@ def test_a_flipped_bit_is_refused_or_harmless(path: str, expected: list[LogEntry
 
 
 def test_every_sector_of_a_promised_record_that_is_gone_is_missed(path: str, expected: list[LogEntry]) -> None:
-    """The last record may be a write that was cut off; none before it."""
+    """Only the last record can be a torn write."""
     data = _segment(path, -1).read_bytes()
     last = wal_sectors.sector_at(data, _used(data) - SECTOR_BYTES)
     assert last is not None
@@ -279,13 +281,13 @@ def test_a_lost_last_segment_is_missed(path: str) -> None:
 
 @pytest.mark.parametrize("content", [bytes(SEGMENT), None])
 def test_a_last_segment_in_which_nothing_is_any_more_is_missed(path: str, content: bytes | None) -> None:
-    """Whether it reads as zeros or as an older one under a newer name: it had a record that was promised."""
+    """The segment held a synced record, whether it now reads as zeros or as an older, recycled segment."""
     _segment(path, -1).write_bytes(_segment(path, 0).read_bytes() if content is None else content)
     assert "a synced record is missing" in _refusal(path)
 
 
 def _write_segment(path: str, number: int, entries: list[LogEntry]) -> Path:
-    """The only segment of a journal, with one record and without an end."""
+    """Write a WAL's only segment, with one record and no end marker."""
     head = SegmentHeader(number, IDENTITY.owner, IDENTITY, None)
     last = entries[-1][1]
     record = encode_record(Record(WalState(1, None, last, 1, last, 1), entries, True, None, head))
@@ -297,7 +299,7 @@ def _write_segment(path: str, number: int, entries: list[LogEntry]) -> Path:
 
 
 def test_an_end_is_not_written_where_a_record_is(tmp_path: Path) -> None:
-    """An earlier release kept no room for it."""
+    """An earlier release reserved no space for the end marker."""
     path = str(tmp_path / "journal")
     file = _write_segment(path, 1, [(b"x" * (SEGMENT - SEGMENT // 10), 1, 1)])
     full = file.read_bytes()
@@ -312,7 +314,7 @@ def test_an_end_is_not_written_where_a_record_is(tmp_path: Path) -> None:
 
 
 def test_numbers_of_segments_may_be_large(tmp_path: Path) -> None:
-    """This one stands for 4 EiB that were written."""
+    """This segment number corresponds to 4 EiB of writes."""
     path = str(tmp_path / "journal")
     _write_segment(path, 1 << 39, [(b"one", 1, 1), (b"two", 2, 1)])
     journal = Wal(path, segment_bytes=SEGMENT, window_bytes=1)
@@ -327,7 +329,7 @@ def test_numbers_of_segments_may_be_large(tmp_path: Path) -> None:
 
 
 def test_segments_before_a_gap_are_what_was_being_removed(path: str, expected: list[LogEntry]) -> None:
-    """A crash may undo the removal of an older one and not that of a younger."""
+    """A crash may undo the removal of an older segment but not that of a newer one."""
     known = segment_sizes(path)
     assert min(known) > 2
     Path(path, f"log-{min(known) - 2}-{SEGMENT}").write_bytes(b"anything")
@@ -426,7 +428,7 @@ def test_each_refusal_of_damage_says_what_to_do(path: str) -> None:
 def test_only_of_a_disk_that_fails_one_is_told_to_part_with(
     path: str, number: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Wrong rights or too many open files are no reason to give up a journal that is whole."""
+    """Wrong permissions or too many open files are no reason to discard an intact WAL."""
 
     def refuse(name: object, *_: object) -> int:
         raise OSError(number, os.strerror(number), str(name))

@@ -119,7 +119,7 @@ def test_a_head_that_is_removed_meanwhile_waits_for_the_next_sync(journal: Wal) 
 
 
 def test_a_process_that_is_gone_meanwhile_leaves_all_of_it_or_nothing(journal: Wal) -> None:
-    """What the system was given survives the process: all of it is there, and nothing depends on that."""
+    """Data already written to the kernel survives a process crash, although nothing relies on that."""
     add(journal, 3)
     begin(journal)
     found = reopened(journal)
@@ -130,7 +130,7 @@ def test_a_process_that_is_gone_meanwhile_leaves_all_of_it_or_nothing(journal: W
 
 
 def test_where_one_flush_is_not_enough_the_caller_syncs_as_ever(journal: Wal) -> None:
-    """At the end of a segment the next one is begun, and the end of the one before is marked."""
+    """At the end of a segment, the WAL starts the next one and writes an end marker to the previous one."""
     refused = 0
     for _ in range(40):
         add(journal, 1, size=5_000)
@@ -192,7 +192,7 @@ def test_a_thread_flushes_while_the_loop_goes_on(
         monkeypatch.setattr(os, "fdatasync", slow)
         add(journal, 3)
         assert syncs.begin(released.set_result)
-        for _ in range(20):  # the loop goes round while the disk is at work
+        for _ in range(20):  # the event loop keeps running during the sync
             await asyncio.sleep(0)
         assert not released.done()
         assert journal.durable_index == 1
@@ -231,7 +231,7 @@ def test_a_flush_that_fails_ends_the_node(loop: LoopFactory, journal: Wal, monke
 
 @pytest.mark.parametrize("point", [BEFORE_COMMIT, FLUSH, AFTER_COMMIT])
 def test_a_disk_that_hangs_is_seen_wherever_it_does(tmp_path: Path, point: str) -> None:
-    """In the write, which may have to read first; in the flush; and where segments are removed behind it."""
+    """The disk hangs in the write (which may read first), in the fsync, or while removing segments afterwards."""
 
     async def scenario() -> None:
         points, hangs = Failpoints(), threading.Event()
@@ -245,7 +245,7 @@ def test_a_disk_that_hangs_is_seen_wherever_it_does(tmp_path: Path, point: str) 
         done = asyncio.Event()
         assert syncs.begin(lambda seconds: done.set())
         await done.wait()
-        assert hangs.is_set(), "nobody saw it"
+        assert hangs.is_set(), "the hang was not detected"
         syncs.close()
         journal.close()
 
@@ -266,8 +266,8 @@ def test_a_loop_that_is_late_is_not_taken_for_a_disk_that_hangs(journal: Wal) ->
         took = asyncio.get_running_loop().create_future()
         assert syncs.begin(took.set_result)
         syncs.wait()
-        assert journal.durable_index == 1, "the loop has not heard of it"
-        watch._thread.join(0.3)  # the loop stands still
+        assert journal.durable_index == 1, "the event loop has not been notified yet"
+        watch._thread.join(0.3)  # blocks the event loop
         assert watch._thread.is_alive()
         assert await took < 0.2
         assert journal.durable_index == 4
