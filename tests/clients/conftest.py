@@ -15,5 +15,5 @@ def _released_clients() -> None:
 
 @pytest.fixture(scope="module")
 def shared_space(shared_cluster: Cluster) -> Space:
-    """The default permissions: what a program of a user has."""
+    """A space whose key has the default permissions, like a user's program."""
     return shared_cluster.space(permissions=("work", "resource_config", "read"))

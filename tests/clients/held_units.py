@@ -10,11 +10,11 @@ from collections.abc import Iterable
 from chaos.harness.concurrency import Hold
 from tests.clients.program import ClientProgram
 
-LEASE_NS = 5_000_000_000  # of every hold that a worker of these tests does not give back
+LEASE_NS = 5_000_000_000  # the lease of any units that a worker in these tests does not release
 
 
 def holds(program: ClientProgram, lease_ns: int = LEASE_NS) -> list[Hold]:
-    """What a worker held. One that died held its last units on until its lease ran out, not before it asked + that."""
+    """Return a worker's holding intervals. A crashed worker's last one lasts a full lease from its request."""
     took = {line["hold"]: line for line in program.seen() if "took" in line}
     gave = {line["hold"]: line for line in program.seen() if "gave" in line}
     return [

@@ -14,16 +14,16 @@ from tests.clients.program import ClientProgram
 ENDS = ("task.succeeded", "task.failed", "task.cancelled", "task.expired")
 
 Life: TypeAlias = list[dict[str, Any]]  # the events of one task, oldest first
-Lives: TypeAlias = Mapping[str, Life]  # by the task's id
+Lives: TypeAlias = Mapping[str, Life]  # by task ID
 
 
 def said(programs: Iterable[ClientProgram], fact: str) -> list[dict[str, Any]]:
-    """The lines of all of them that tell such a fact."""
+    """Return the output lines of all programs that contain this field."""
     return [line for program in programs for line in program.seen() if fact in line]
 
 
 def lives(space: Space, node: Node, mailbox: str) -> Lives:
-    """All that became of the tasks of a mailbox."""
+    """Return the events of each task in a queue."""
     mailbox_id = row(space, node, "mailboxes", mailbox)["id"]
     found: dict[str, Life] = {}
     for event in events(space, node, "task."):
@@ -33,16 +33,18 @@ def lives(space: Space, node: Node, mailbox: str) -> Lives:
 
 
 def by_key(found: Lives) -> Lives:
-    """The same by their keys. For tasks of one run, whose keys differ."""
+    """Index task histories by key. The tasks must belong to one run, so that their keys are unique."""
     keyed = {life[0]["payload"]["taskKey"]: life for life in found.values()}
     assert len(keyed) == len(found), "a key was submitted twice"
     return keyed
 
 
 def require_sound(found: Lives) -> None:
-    """Each task was submitted once; its attempts are 1, 2, 3, …, each ended before the next began, and each end is told
-    of the one who had begun it; there is one end of all, with which the worker's result is recorded while it still
-    holds the task; and nothing comes behind it."""
+    """Check the event history of each task.
+
+    A task is submitted once. Its attempts are numbered from 1 and do not overlap, and each ends with the holder that
+    started it. There is exactly one final event, and a result is recorded only from the current holder.
+    """
     for life in found.values():
         assert life[0]["type"] == "task.submitted", life
         assert [event["type"] for event in life if event["type"] in ENDS] == [life[-1]["type"]], life
@@ -56,7 +58,7 @@ def require_sound(found: Lives) -> None:
                     assert told["attempt"] == attempt, life
                 case "task.lapsed" | "task.retried":
                     assert (told["attempt"], told["holder"]) == (attempt, holder), life
-                    attempt, holder = attempt - ("undelivered" in told), None  # of that one nobody ever heard
+                    attempt, holder = attempt - ("undelivered" in told), None  # undelivered attempts do not count
                 case "task.succeeded":
                     assert (told["attempt"], told["holder"]) == (attempt, holder), life
                 case _:
@@ -64,8 +66,10 @@ def require_sound(found: Lives) -> None:
 
 
 def require_told_truly(found: Lives, programs: Iterable[ClientProgram], dead: Iterable[ClientProgram] = ()) -> None:
-    """No worker did an attempt that was not given to it, none was given twice, and every one that was given is told of,
-    but for those that the dead had no time to tell."""
+    """Check that the attempts reported by workers match those that the cluster delivered.
+
+    No attempt is reported twice. A crashed worker may have had no time to report its last ones.
+    """
     ids = {life[0]["payload"]["taskKey"]: task_id for task_id, life in found.items()}
     given = {
         (task_id, event["payload"]["attempt"]): process_of(event["payload"]["holder"])
@@ -75,14 +79,14 @@ def require_told_truly(found: Lives, programs: Iterable[ClientProgram], dead: It
     }
     lines = said(programs, "began")
     done = {(line.get("task") or ids[line["key"]], line["attempt"]): line["by"] for line in lines}
-    assert len(done) == len(lines), "an attempt was begun twice"
+    assert len(done) == len(lines), "an attempt was started twice"
     assert done.items() <= given.items(), done.items() - given.items()
     untold = {process for attempt, process in given.items() if attempt not in done}
     assert untold <= {program.program.pid for program in dead}, untold
 
 
 def require_result(life: Life, result: Mapping[str, Any]) -> None:
-    """The recorded result is what the one gave who held the task at its end."""
+    """Check that the recorded result came from the task's final holder."""
     assert life[-1]["type"] == "task.succeeded", life
     told = life[-1]["payload"]
     assert (result["attempt"], result["by"]) == (told["attempt"], process_of(told["holder"])), (life, result)

@@ -10,14 +10,14 @@ PAGE = 1_000
 
 
 def row(space: Space, node: Node, kind: str, name: str) -> dict[str, Any]:
-    """The one resource of that name. kind: as in its path, for example `permits`."""
+    """Return the resource with this name. `kind` is its URL path segment, for example `permits`."""
     rows = space.do(node, "GET", f"/{kind}")[kind]
     (found,) = [row for row in rows if row["name"] == name]
     return dict(found)
 
 
 def events(space: Space, node: Node, prefix: str = "", name: str = "") -> list[dict[str, Any]]:
-    """All events whose type begins with the prefix, oldest first. name: only those about a resource of that name."""
+    """Return the events whose type starts with the prefix, oldest first. `name` selects one resource."""
     found: list[dict[str, Any]] = []
     query = ""
     while True:
@@ -33,16 +33,16 @@ def events(space: Space, node: Node, prefix: str = "", name: str = "") -> list[d
 
 
 def process_of(holder: str) -> int:
-    """Which process a holder is: the client 0.3.0 names itself by its machine and process."""
+    """Return a holder's process ID. Client 0.3.0 builds its holder name from the host and the process."""
     return int(holder.rpartition("-")[2])
 
 
 def waiting(nodes: Iterable[Node]) -> int:
-    """How many requests wait at these nodes for something to come, by their metrics."""
+    """Return the number of long polls waiting on these nodes, from their metrics."""
     lines = [line for node in nodes for line in node.text("/metrics").splitlines()]
     return sum(int(float(line.split()[1])) for line in lines if line.startswith("runstate_long_polls "))
 
 
 def named(name: str) -> str:
-    """A name as it stands in a path."""
+    """Encode a name for use in a URL path."""
     return quote(name, safe="")

@@ -18,7 +18,7 @@ STARTS_SECONDS = 60.0
 
 
 class ClientProgram:
-    """One process with a released client. It says what it sees as lines of JSON. A context manager: leaving ends it."""
+    """A process that uses a released client and prints JSON lines. Leaving the `with` block stops it."""
 
     def __init__(
         self,
@@ -31,12 +31,18 @@ class ClientProgram:
         name: str = "",
         **environ: str,
     ) -> None:
-        """version: a released one, or `OURS`. node: the only one that it knows. environ: more variables for it."""
+        """Start the program.
+
+        Args:
+            version: A released version, or `OURS`.
+            node: The only node that the client is configured with.
+            environ: Additional environment variables.
+        """
         name = name or Path(script).stem
         directory.mkdir(parents=True, exist_ok=True)
         self.program = Program(
             f"{name} with {version}",
-            # Without site-packages and without the script's folder: the standard library and that client alone.
+            # Exclude site-packages and the script's directory, leaving only the standard library and the client.
             [sys.executable, "-S", "-P", "-u", str(_PROGRAMS / script), *map(str, arguments)],
             directory / f"{name}.log",
             environ={
@@ -58,12 +64,12 @@ class ClientProgram:
         self.program.close()
 
     def seen(self) -> list[dict[str, Any]]:
-        """What it has said so far."""
+        """Return the lines printed so far."""
         lines = self.program.output().splitlines(keepends=True)
         return [json.loads(line) for line in lines if line.startswith("{") and line.endswith("}\n")]
 
     def wait_for(self, fact: str, within_seconds: float = STARTS_SECONDS) -> Any:
-        """Wait until it has said {fact: value} and return the value; the first one, when it said it more often."""
+        """Wait until the program prints {fact: value}, and return the first such value."""
 
         def look() -> list[Any]:
             found = [line[fact] for line in self.seen() if fact in line]
@@ -73,7 +79,7 @@ class ClientProgram:
         return eventually(look, within_seconds=within_seconds, what=lambda: f"{fact!r} of {self.program.log_tail()}")[0]
 
     def finish(self, within_seconds: float = 60.0) -> dict[str, Any]:
-        """Wait for its end, which must be a success, and return all facts it said."""
+        """Wait for the program to exit successfully, and return all fields that it printed."""
         status = self.program.wait(within_seconds)
         assert status == 0, self.program.log_tail()
         return {fact: value for line in self.seen() for fact, value in line.items()}

@@ -14,22 +14,24 @@ import sysconfig
 from pathlib import Path
 
 VERSIONS = ("0.1.1", "0.2.0", "0.3.0")
-OURS = "ours"  # our own client, on which programs for the released ones run as well
+OURS = "ours"  # this repository's SDK, which must run the same programs
 
 _PINS = Path(__file__).with_name("released.txt")
 _INSTALL_SECONDS = 300
 
 
 def python_path(version: str) -> str:
-    """PYTHONPATH for a program with that release, or with our own client."""
+    """Return the PYTHONPATH for a release or for this repository's SDK."""
     if version != OURS:
         return str(installed(version))
     return os.pathsep.join([str(Path(__file__).parents[2] / "sdk"), sysconfig.get_path("purelib")])
 
 
 def installed(version: str) -> Path:
-    """The folder to put on PYTHONPATH for that release. Installs it when it is not there; safe to call at once from
-    several processes. Raises RuntimeError with what pip said."""
+    """Return the release's directory, installing it if needed. Several processes may call this concurrently.
+
+    Raises RuntimeError with pip's output if the installation fails.
+    """
     assert version in VERSIONS, version
     root = Path(sys.prefix) / "released-clients"
     root.mkdir(exist_ok=True)
@@ -42,7 +44,7 @@ def installed(version: str) -> Path:
 
 
 def _fingerprint() -> str:
-    """Another Python or other pins are another folder."""
+    """Hash the Python version and the pins, so that a change selects a new directory."""
     digest = hashlib.sha256(_PINS.read_bytes()).hexdigest()
     return f"{sys.version_info.major}.{sys.version_info.minor}-{digest[:12]}"
 

@@ -11,15 +11,22 @@ HAND_BACKS = ("messages.complete", "messages.nack")
 
 @dataclass
 class Deliveries:
-    """Of one message or task. tokens: oldest first. accepted: the hand-backs that counted, with their token."""
+    """The deliveries of one message or task.
+
+    Attributes:
+        tokens: The delivery tokens, oldest first.
+        accepted: The accepted acks and nacks, each with its token.
+    """
 
     tokens: list[str] = field(default_factory=list)
     accepted: list[tuple[str, AppliedOperation]] = field(default_factory=list)
 
 
 def deliveries(replay: Replay) -> dict[str, Deliveries]:
-    """All deliveries of a log, by message. Raises AssertionError if anything but the newest token ever counted, or if
-    anything counted behind a completion."""
+    """Return all deliveries in a log, by message.
+
+    Raises AssertionError if a stale token was accepted, or if anything was accepted after a completion.
+    """
     found: defaultdict[str, Deliveries] = defaultdict(Deliveries)
     given: set[str] = set()
     for decided in replay.operations.values():
@@ -28,14 +35,14 @@ def deliveries(replay: Replay) -> dict[str, Deliveries]:
         if decided.name in HAND_OUTS and decided.body:
             message_id = decided.body.get("messageId") or decided.body["message"]["id"]
             token = decided.body["token"]
-            assert token not in given, "a token was given twice"
+            assert token not in given, "a token was issued twice"
             given.add(token)
             assert not _completed(found[message_id]), decided
             found[message_id].tokens.append(token)
         elif decided.name in HAND_BACKS:
             one, token = found[decided.arguments["messageId"]], decided.arguments["token"]
             if one.accepted and one.accepted[-1][0] == token:
-                assert one.accepted[-1][1].name == decided.name, (one, decided)  # the repeat of the one that counted
+                assert one.accepted[-1][1].name == decided.name, (one, decided)  # a retry of the accepted call
                 continue
             assert token == one.tokens[-1], ("an old token counted", one, decided)
             assert not _completed(one), decided
@@ -48,7 +55,7 @@ def _completed(one: Deliveries) -> bool:
 
 
 def refused_late(replay: Replay) -> Counter[str]:
-    """How many calls with a token that was not the newest any more were refused as such, by operation."""
+    """Count the calls that were rejected for a stale token, by operation."""
     return Counter(
         decided.name
         for decided in replay.operations.values()

@@ -33,7 +33,7 @@ def name() -> str:
 
 
 def _outstanding(programs: Iterable[ClientProgram]) -> list[Hold]:
-    """From when on each task surely was begun, until when it surely had not ended."""
+    """Return the intervals during which each task was definitely started and unfinished."""
     of_task: dict[str, list[Hold]] = {}
     for program in programs:
         numbers = [line["hold"].partition("/")[0] for line in program.seen() if "took" in line]
@@ -66,7 +66,7 @@ def test_no_cap_is_exceeded_and_every_page_is_done(
         },
         "work_limit": "pipeline",
     }
-    # Some are handed back for another try, which needs it all once more but the slot of the work limit.
+    # Some tasks are retried. A retry acquires all resources again, but keeps its work limit slot.
     jobs = [{"number": number, "ms": 300, "good": 1 + (number % 4 == 1)} for number in range(10)]
     jobs[2]["until"] = [str(tmp_path / "may end")]
     with WorkerGroup(space, tmp_path) as crowd:
@@ -92,7 +92,7 @@ def test_no_cap_is_exceeded_and_every_page_is_done(
     require_told_truly(found, workers, [dead])
 
     lease_ns = LEASE_SECONDS * 1_000_000_000
-    assert peak_units(all_holds(workers, lease_ns)) == BROWSERS, "never more, and all of them at times"
+    assert peak_units(all_holds(workers, lease_ns)) == BROWSERS, "the limit must be reached but never exceeded"
     assert peak_units(_outstanding(workers)) <= OUTSTANDING
     starts = [event for life in found.values() for event in life if event["type"] == "task.started"]
     taken = [
@@ -104,13 +104,13 @@ def test_no_cap_is_exceeded_and_every_page_is_done(
     assert max(windows.count(window) for window in windows) <= UNITS
     lines = said(workers, "took")
     lasted_ns = max(line["took"] for line in lines) - min(line["asked"] for line in lines)
-    assert len(lines) <= UNITS * (2 + lasted_ns // (WINDOW_SECONDS * 1_000_000_000)), "by the workers' own clock"
+    assert len(lines) <= UNITS * (2 + lasted_ns // (WINDOW_SECONDS * 1_000_000_000)), "measured with the workers' clock"
     found_row = row(space, nodes[0], "permits", "browser")
     assert (found_row["unitsInUse"], found_row["waiting"]) == (0, 0)
 
 
 def test_a_work_limit_counts_what_is_retried(shared_cluster: Cluster, tmp_path: Path, name: str) -> None:
-    """A task that was begun keeps its slot until it ends, whoever has it and whether anybody has."""
+    """A started task keeps its slot until it ends, even between deliveries."""
     nodes = shared_cluster.nodes
     space = shared_cluster.space(name, permissions=("work", "resource_config", "read"))
     space.do(nodes[0], "POST", "/mailboxes", {"name": name})
@@ -125,7 +125,7 @@ def test_a_work_limit_counts_what_is_retried(shared_cluster: Cluster, tmp_path: 
         )
         assert {one["state"] for one in producer.finish()["results"]} == {"SUCCEEDED"}
         crowd.terminate()
-    assert peak_units(_outstanding(workers)) == OUTSTANDING, "never more, and all of them at times"
+    assert peak_units(_outstanding(workers)) == OUTSTANDING, "the limit must be reached but never exceeded"
     assert len(said(workers, "began")) == 4 * 12
     (shown,) = space.do(nodes[1], "GET", "/work-limits")["workLimits"]
     assert shown["outstanding"] == 0

@@ -19,12 +19,12 @@ _names = count()
 
 @pytest.fixture
 def run() -> str:
-    """A run of the test's own in the shared space."""
+    """A new run in the shared space."""
     return f"barriers {next(_names)}"
 
 
 def _check_meetings(crowd: WorkerGroup, members: int) -> int:
-    """Nobody went on before all had come. Returns how many meetings were complete."""
+    """Check that no worker passed a barrier before all had arrived. Return the number of complete rounds."""
     came: dict[int, list[int]] = defaultdict(list)
     went: dict[int, list[int]] = defaultdict(list)
     for program in crowd.programs:
@@ -34,8 +34,8 @@ def _check_meetings(crowd: WorkerGroup, members: int) -> int:
             elif "goes" in line:
                 went[line["goes"]].append(line["at"])
     for number, at in went.items():
-        assert len(came[number]) == members, f"meeting {number} took place with {len(came[number])}"
-        assert max(came[number]) <= min(at), f"meeting {number}: somebody went on before all had come"
+        assert len(came[number]) == members, f"round {number} completed with {len(came[number])} participants"
+        assert max(came[number]) <= min(at), f"round {number}: a worker continued before all had arrived"
     return sum(len(at) == members for at in went.values())
 
 
@@ -55,7 +55,7 @@ def test_workers_at_all_nodes_go_on_together_also_over_a_leaders_death(
     assert _check_meetings(crowd, 4) >= 9
     released = events(shared_space, node, "barrier.released")
     names = [event["payload"]["name"] for event in released if event["scopeId"] == scope]
-    assert len(set(names)) == len(names), "each opened once"
+    assert len(set(names)) == len(names), "each barrier must open once"
 
 
 def test_how_a_meeting_ends(shared_cluster: Cluster, shared_space: Space, tmp_path: Path, run: str) -> None:

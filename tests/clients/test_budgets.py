@@ -23,7 +23,7 @@ _names = count()
 
 @pytest.fixture
 def name() -> str:
-    """A budget of the test's own in the shared space."""
+    """A new budget in the shared space."""
     return f"budget {next(_names)}"
 
 
@@ -33,7 +33,7 @@ def _make(space: Space, node: Node, name: str, limit_minor: int) -> str:
 
 
 def _books(space: Space, node: Node, name: str) -> Ledger:
-    """The books of the events, which are those that the budget shows."""
+    """Compute the totals from the events, and check that the budget shows the same."""
     found = row(space, node, "budgets", name)
     books = Ledger(found["id"]).read(events(space, node, "budget."))
     assert (books.limit, books.spent, books.reserved) == tuple(
@@ -46,14 +46,14 @@ def _spent(programs: list[ClientProgram]) -> int:
     return sum(line["spent"] for program in programs for line in program.seen() if "spent" in line)
 
 
-# ---------------------------------------------------------------------- the ceiling
+# ---------------------------------------------------------------------- the limit
 
 
 @pytest.mark.timeout(600)
 def test_deaths_of_a_leader_and_a_worker_lose_no_money_and_make_none(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str
 ) -> None:
-    limit = 12_000  # a fast machine's workers spend 3,000 before the dead leader is back
+    limit = 12_000  # on a fast machine, workers spend 3,000 before the killed leader is back
     _make(shared_space, shared_cluster.nodes[0], name, limit)
     first, second = shared_cluster.followers()
     with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
@@ -66,25 +66,25 @@ def test_deaths_of_a_leader_and_a_worker_lose_no_money_and_make_none(
         dying.wait_for("spent")
         crowd.kill(dying)
         crowd.over_a_leaders_death(lambda: crowd.count("spent"), 25)
-        # Until there is no more: each of them is refused, and none is stuck.
+        # When the budget is exhausted, every worker gets an error and none hangs.
         crowd.until(lambda: all(not program.program.alive for program in crowd.living), within_seconds=100)
         assert all(
             program.seen()[-2:] == [{"exceeded": "INSUFFICIENT_BUDGET"}, {"done": True}] for program in crowd.living
         )
-    # Whoever died holds what it reserved until it would have to be settled, which is an hour away.
+    # The crashed worker's reservation stays until its settlement deadline, an hour from now.
     highest = peak_units(all_holds(crowd.programs, NEVER_NS // 2))
     assert limit - 25 < highest <= limit
     books = _books(shared_space, shared_cluster.nodes[0], name)
-    assert books.limit - books.spent - books.reserved < 25, "enough for the one that was refused last, when none held"
+    assert books.limit - books.spent - books.reserved < 25, "the last rejected reservation would have fit"
     untold = books.spent - _spent(crowd.living)
-    assert 0 <= _spent([dying]) - untold <= 9, "what the dead one said that it spent last may have had no time"
-    assert books.reserved in (0, 1, 10), "none, what its settlement left, or all that the dead one had reserved"
+    assert 0 <= _spent([dying]) - untold <= 9, "only the crashed worker's last charge may be missing"
+    assert books.reserved in (0, 1, 10), "only the crashed worker's reservation, or its remainder, may be left"
 
 
 def test_workers_that_spend_the_last_of_a_budget_at_once(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str
 ) -> None:
-    """Each call costs more than it reserves: charged is what there is, and not a cent above."""
+    """Each call costs more than it reserves. The total charged equals the limit exactly."""
     _make(shared_space, shared_cluster.nodes[0], name, 200)
     with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
         for node in shared_cluster.nodes:
@@ -98,7 +98,7 @@ def test_workers_that_spend_the_last_of_a_budget_at_once(
     assert books.spent <= _spent(crowd.programs)
 
 
-# ---------------------------------------------------------------------- what is told
+# ---------------------------------------------------------------------- reported results and errors
 
 
 @pytest.mark.parametrize("version", ["0.1.1", "0.2.0"])

@@ -8,7 +8,7 @@ from chaos.harness.cluster import Cluster, Space
 from tests.clients.program import ClientProgram
 
 versions = pytest.mark.parametrize("version", ["0.1.1", "0.2.0"])
-# For faults. Both releases have the same claim and lease modules.
+# The release for fault tests. Both releases have the same claim and lease modules.
 one_version = pytest.mark.parametrize("version", ["0.2.0"])
 
 
@@ -65,7 +65,7 @@ def test_a_holder_that_slept_past_its_lease_hears_that_it_is_lost(
             assert heir.wait_for("generation") == 2
             sleeper.program.resume()
             assert sleeper.wait_for("lost") is True
-            # The heir renews in peace meanwhile.
+            # Meanwhile, the new owner keeps renewing.
             assert not any("lost" in line for line in heir.seen())
             assert heir.program.alive
 

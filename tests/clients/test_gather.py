@@ -14,14 +14,14 @@ from tests.clients.lookups import events
 from tests.clients.program import ClientProgram
 from tests.clients.worker_group import WorkerGroup
 
-LEASE = {"lease": "5s"}  # the shortest that the client asks for; a third of it on, a worker hears of its loss
+LEASE = {"lease": "5s"}  # the client's minimum; a worker notices a loss after a third of it
 
 _names = count()
 
 
 @pytest.fixture
 def name() -> str:
-    """Of a queue, and of a run, of the test's own in the shared space."""
+    """A unique name for a queue and a run in the shared space."""
     return f"gather/ü {next(_names)}"
 
 
@@ -34,7 +34,7 @@ def _gather(crowd: WorkerGroup, node: Node, name: str, jobs: list[dict[str, Any]
 
 
 def _ends(found: Lives) -> list[tuple[str, str]]:
-    """How each task ended, in the order in which they were submitted: the kind, and why."""
+    """Return the final state and reason of each task, in submission order."""
     ends = [life[-1] for life in found.values()]
     assert all(event["type"] in ENDS for event in ends), ends
     return [(event["type"].partition(".")[2], event["payload"].get("reason", "")) for event in ends]
@@ -44,7 +44,7 @@ def _ends(found: Lives) -> list[tuple[str, str]]:
 def test_enough_is_gathered(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str, plain: bool
 ) -> None:
-    """All, one, and as many as wanted of those that are accepted; what fails, and what nobody wants any more."""
+    """Gather all results, the first one, or a number of accepted ones, with failing and surplus jobs."""
     first, second, third = shared_cluster.nodes
     jobs = [{"number": number, "ms": 10} for number in range(6)]
     failing = [{**job, "good": 99} if job["number"] in (1, 4) else job for job in jobs]
@@ -80,9 +80,9 @@ def test_enough_is_gathered(
         else:
             assert reason == expected_reason[kind]
     decided = _decisions(shared_space, second, found)
-    # Who needs several goes once it has them, and its run may end before it has told that it accepts the last of them:
-    # of the three groups that this decides, the two that want more than one may not hear enough.
-    unheard = decided["FAILED", "scope_cancelled"] - 1  # one job twice is one member, and two were expected
+    # A caller returns once it has enough results, so its run may end before it reports the last acceptance. Of the
+    # three groups decided this way, the two that need several results may therefore fail.
+    unheard = decided["FAILED", "scope_cancelled"] - 1  # a duplicate job is one member, but two were expected
     assert unheard in (0, 1, 2)
     assert decided == Counter(
         {
@@ -95,7 +95,7 @@ def test_enough_is_gathered(
 
 
 def _decisions(space: Space, node: Node, found: Lives) -> Counter[tuple[str, str]]:
-    """How, and why, the groups of these tasks were decided, each once."""
+    """Count the outcomes and reasons of these tasks' groups. Each group must be decided exactly once."""
     scopes = {life[0]["scopeId"] for life in found.values()}
     told = [event for event in events(space, node, "group.finalized") if event["scopeId"] in scopes]
     assert {event["scopeId"] for event in told} == scopes, "a group was never decided"
@@ -114,7 +114,7 @@ def test_the_workers_of_what_is_left_over_serve_on(
             _worker(crowd, node, name, kind, concurrency=2) for node, kind in ((first, "plain"), (second, "async"))
         ]
         assert _gather(crowd, third, name, jobs, need=1).finish() == {"gathered": ["quick"]}
-        # Both hear that what they work on is not wanted any more, and both are there for the next.
+        # Both workers learn that their job was cancelled, and both are available for the next one.
         crowd.until(lambda: len(said(workers, "lost")) == len(said(workers, "began")) - 1)
         assert {line["reason"] for line in said(workers, "lost")} == {"LeaseLostError"}
         after = [{"number": number, "ms": 200} for number in range(10, 18)]
@@ -122,7 +122,7 @@ def test_the_workers_of_what_is_left_over_serve_on(
         assert {
             line["by"] for line in said(workers, "began") if line["began"] == 10 or line["began"] in range(11, 18)
         } == {worker.program.pid for worker in workers}
-        # What was worked on ends once its lease has run out, and is given to nobody else.
+        # A running job ends when its lease expires, and is not redelivered.
         crowd.until(lambda: all(life[-1]["type"] in ENDS for life in lives(shared_space, first, name).values()))
         crowd.terminate()
     found = lives(shared_space, first, name)
@@ -134,7 +134,7 @@ def test_the_workers_of_what_is_left_over_serve_on(
 def test_a_gather_that_takes_too_long_leaves_nothing_behind(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str
 ) -> None:
-    """Neither what nobody had begun with, nor what somebody works on; who sent it is told, and dies, and is told."""
+    """A timeout cancels both queued and running jobs, and the caller gets TimeoutError."""
     first, second, third = shared_cluster.nodes
     never = str(tmp_path / "never")
     jobs = [{"number": number, "until": [never]} for number in range(4)]
@@ -142,7 +142,7 @@ def test_a_gather_that_takes_too_long_leaves_nothing_behind(
         assert _gather(crowd, second, name, jobs, timeout=0.5).finish() == {"error": "TimeoutError"}
         assert _ends(lives(shared_space, first, name)) == [("cancelled", "scope_cancelled")] * 4
         worker = _worker(crowd, first, name)
-        assert _gather(crowd, third, name, [{"number": "first"}]).finish() == {"gathered": ["first"]}  # it serves
+        assert _gather(crowd, third, name, [{"number": "first"}]).finish() == {"gathered": ["first"]}  # worker is up
         late = _gather(crowd, second, name, jobs, timeout=3)
         assert late.finish() == {"error": "TimeoutError"}
         worker.wait_for("lost")

@@ -17,7 +17,7 @@ _names = count()
 
 @pytest.fixture
 def run() -> str:
-    """A run of the test's own in the shared space."""
+    """A new run in the shared space."""
     return f"run {next(_names)}"
 
 
@@ -50,7 +50,7 @@ def test_each_piece_of_work_runs_once(shared_cluster: Cluster, shared_space: Spa
     assert all(result == results[0] for result in results)
     assert {one["text"] for one in results[0]} == {"größe ✓"}
     workers = {line.split()[1] for line in _lines(executions)}
-    assert len(workers) > 1, "one process did it all: this proves nothing"
+    assert len(workers) > 1, "inconclusive: one process did all the work"
 
 
 @pytest.mark.parametrize(("attempts", "first_good"), [(3, 99), (1, 99), (4, 3)])
@@ -82,7 +82,7 @@ def test_a_failing_piece_is_tried_as_often_as_allowed(
     if first_good > attempts:
         assert {end["attempts"] for end in ends} == {attempts}
         assert {end["failed"] for end in ends} == {f"ValueError: try {attempts} is bad"}
-        errors = attempts - 1  # the last one was told as OnceFailedError
+        errors = attempts - 1  # the last failure was raised as OnceFailedError
     else:
         assert {end["result"] for end in ends} == {f"try {first_good} is good"}
         errors = first_good - 1
@@ -165,7 +165,7 @@ def test_running_work_hears_that_its_run_was_stopped_elsewhere(
             VERSION, "run_stop.py", shared_space, shared_cluster.nodes[1], tmp_path, "stop", RUNSTATE_RUN=run
         ) as stopper:
             stopper.finish()
-        # What it has done is still taken; nothing new begins.
+        # The finished work's result is still accepted, but no new work starts.
         assert worker.finish() == {"began": "piece", "ended": "result", "next": "StoppedError"}
 
 
@@ -183,7 +183,7 @@ def test_a_run_is_watched(shared_cluster: Cluster, shared_space: Space, tmp_path
             shared_space.do(second, "POST", "/once/complete", {**me, "token": token, "result": None})
             return not watcher.program.alive
 
-        # It begins to watch a moment after it joined; what it sees is whole from its first event on.
+        # The watch starts shortly after the join. There are no gaps after its first event.
         eventually(saw_enough, within_seconds=20, what=watcher.program.log_tail)
         seen = watcher.finish()["seen"]
     assert all(aware for _, _, aware in seen)

@@ -19,7 +19,7 @@ _names = count()
 
 @pytest.fixture
 def run() -> str:
-    """A run of the test's own in the shared space."""
+    """A new run in the shared space."""
     return f"ops {next(_names)}"
 
 
@@ -35,7 +35,7 @@ def test_the_status_of_a_run_with_workers_at_all_nodes(
         watcher = crowd.start("0.3.0", "status_on_and_on.py", third, run)
 
         def shows(holding: dict[int, int], waiting: list[list[Any]]) -> None:
-            """holding: by process, how many things it holds."""
+            """`holding` maps each process to the number of resources that it holds."""
 
             def look() -> bool:
                 status = _last(watcher)
@@ -56,12 +56,12 @@ def test_the_status_of_a_run_with_workers_at_all_nodes(
         shows(holding, [["slots", run, 1]])
         crowd.kill(worker)
         del holding[worker.program.pid]
-        shows(holding, [["slots", run, 1]])  # once its lease has run out
+        shows(holding, [["slots", run, 1]])  # after its lease expires
         scope = shared_space.do(second, "PUT", f"/runs/{quote(run)}", {})["id"]
         shared_space.do(second, "POST", f"/scopes/{scope}/{end}", {})
         assert watcher.finish()["done"]
         assert _last(watcher)["run"] == [True, run, {"cancel": "stopped", "complete": "finished"}[end], False]
-        assert _last(watcher)["waiting"] == [], "in an ended run nobody waits for anything"
+        assert _last(watcher)["waiting"] == [], "an ended run must have no waiters"
 
 
 def test_the_status_of_a_run_whose_time_is_up(
@@ -150,7 +150,7 @@ def test_diagnostics_of_a_run_and_of_the_space(shared_cluster: Cluster, tmp_path
         assert [(one["key"], one["holder"]) for one in told["waitingClaims"]] == [("k", "eve")]
         assert claim["token"] not in str(told)
     assert seen["unknown"] == "NOT_FOUND"
-    # What stands in a line there can be asked for at every node, by the id that is told.
+    # Every node can explain a waiter, given its reported ID.
     (waits_for_units,) = view["waiting"]
     told = space.do(second, "GET", f"/ops/explain/{waits_for_units['waiterId']}")
     assert [reason["code"] for reason in told["reasons"]] == ["LINE", "UNITS"]

@@ -10,7 +10,7 @@ from tests.clients.program import ClientProgram
 
 
 def planned(cluster: Cluster, **plan: int) -> tuple[Space, str]:
-    """A space of an organization with that plan, and the path of the organization."""
+    """Return a space whose organization has this plan, and the organization's URL path."""
     node = cluster.nodes[0]
     organization = node.operator_call("POST", "/organizations", {"name": "acme", "plan": plan}).body["id"]
     return cluster.space(permissions=("work", "read"), organization=organization), f"/organizations/{organization}"

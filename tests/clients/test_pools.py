@@ -22,29 +22,29 @@ _names = count()
 
 @pytest.fixture
 def run() -> str:
-    """A run of the test's own in the shared space."""
+    """A new run in the shared space."""
     return f"pools {next(_names)}"
 
 
 @pytest.fixture
 def pool() -> str:
-    """A pool of the test's own in the shared space."""
+    """A new pool in the shared space."""
     return f"pool {next(_names)}"
 
 
 def _kept(crowd: WorkerGroup, node: Node, pool: str, slots: int) -> ClientProgram:
-    """A worker that holds one unit until it is told to end, or has lost it."""
+    """Start a worker that holds one unit until it is stopped or loses the lease."""
     return crowd.start("0.3.0", "slots_hold.py", node, pool, slots)
 
 
 def _worker(crowd: WorkerGroup, version: str, node: Node, pool: str, slots: int, units: int = 1) -> ClientProgram:
-    """A worker that takes and gives back units on and on."""
+    """Start a worker that repeatedly acquires and releases units."""
     if version == "0.3.0":
         return crowd.start(version, "slots_on_and_on.py", node, pool, slots)
     return crowd.start(version, "pool_on_and_on.py", node, pool, slots, units, 0)
 
 
-# ---------------------------------------------------------------------- the ceiling
+# ---------------------------------------------------------------------- capacity
 
 
 def test_slots_are_shared_by_processes_at_all_nodes(
@@ -55,7 +55,7 @@ def test_slots_are_shared_by_processes_at_all_nodes(
             for units in (1, 3):
                 crowd.start("0.3.0", "slots_many.py", node, 2, 4, units)
         assert [program.finish()["done"] for program in crowd.programs] == [6] * 6
-    assert peak_units(all_holds(crowd.programs)) == 4, "never more, and all of them at times"
+    assert peak_units(all_holds(crowd.programs)) == 4, "the capacity must be reached but never exceeded"
     found = row(shared_space, shared_cluster.nodes[0], "permits", "größe/1 %")
     assert (found["unitsInUse"], found["waiting"], found["grants"]) == (0, 0, [])
     assert not events(shared_space, shared_cluster.nodes[1], "grant.lapsed", "größe/1 %")
@@ -71,7 +71,7 @@ def test_workers_of_all_releases_share_a_pool(
             for units in (1, 2)
         ]
         slots = [_worker(crowd, "0.3.0", shared_cluster.nodes[2], pool, 3) for _ in range(2)]
-        # Whoever only asks again and again does not overtake those who wait in line, and gets its units after them.
+        # Clients that poll do not overtake those in the wait queue, and get their units afterwards.
         crowd.until(lambda: all(len(holds(program)) >= 6 for program in slots))
         assert [program.program.terminate() for program in slots] == [0, 0]
         assert all(program.finish()["done"] for program in holders)
@@ -93,7 +93,7 @@ def test_deaths_of_a_leader_and_a_worker_break_no_ceiling_and_lose_no_slot(
         dying.wait_for("took", within_seconds=40)
         crowd.kill(dying)
         crowd.over_a_leaders_death(lambda: crowd.count("took"), 15)
-        # One slot was held all the time, by renewals; it is given back by its holder, not lost.
+        # One slot was renewed throughout. Its holder releases it, and it never expires.
         crowd.terminate()
         assert "gave" in keeper.seen()[-1]
     found = all_holds(crowd.programs)
@@ -104,11 +104,11 @@ def test_deaths_of_a_leader_and_a_worker_break_no_ceiling_and_lose_no_slot(
     lapsed = events(shared_space, leader, "grant.lapsed", pool)
     assert {process_of(event["payload"]["holder"]) for event in lapsed} <= {dying.program.pid}
     untold = len(events(shared_space, leader, "grant.acquired", pool)) - len(found)
-    assert untold in (0, 1), "nobody was given units unasked, but the dead one may have had no time to tell"
+    assert untold in (0, 1), "only the crashed worker may have an unreported grant"
     assert untold <= len(lapsed) <= 1
 
 
-# ---------------------------------------------------------------------- workers that die
+# ---------------------------------------------------------------------- worker crashes
 
 
 @pytest.mark.timeout(600)
@@ -121,7 +121,7 @@ def test_a_killed_workers_units_come_back_when_its_lease_has_run_out(
         dying = _worker(crowd, version, shared_cluster.nodes[0], pool, 2)
 
         def holds_one() -> bool:
-            """It is stopped where it holds a unit, which it can never give back."""
+            """Pause the worker at a moment when it holds a unit, which it then cannot release."""
             dying.program.pause()
             if dying.seen() and "took" in dying.seen()[-1]:
                 return True
@@ -155,7 +155,7 @@ def test_a_place_in_line_whose_worker_was_killed_passes_on(
         in_line(2)
         crowd.kill(dying)
         assert holder.program.terminate() == 0
-        # What is set aside for the dead is kept for it for ten seconds, and goes to the next one then.
+        # Units reserved for a dead waiter are kept for ten seconds, then go to the next waiter.
         heir.wait_for("took", within_seconds=30)
         crowd.terminate()
     (gave,) = [line["gave"] for line in holder.seen() if "gave" in line]
@@ -180,13 +180,13 @@ def test_a_worker_that_slept_past_its_lease_hears_it_and_takes_nothing_from_the_
         assert holds(heir)[0].acquired_ns >= asked + LEASE_NS
         sleeper.program.resume()
         assert sleeper.finish()["lost"] == "LEASE_LOST"
-        # Its late release is of no effect on the unit that another holds.
+        # Its late release does not affect the unit that another worker now holds.
         (grant,) = row(shared_space, third, "permits", pool)["grants"]
         assert process_of(grant["holder"]) == heir.program.pid
         crowd.terminate()
 
 
-# ---------------------------------------------------------------------- what is told
+# ---------------------------------------------------------------------- reported results and errors
 
 
 def test_what_slots_say_when_units_do_not_come(
@@ -206,7 +206,7 @@ def test_what_slots_say_when_units_do_not_come(
         "waits": True,
         "stopped": "StoppedError",
     }
-    # Nobody is left in line for units that nobody would use, and none is held.
+    # No abandoned waiter remains in the wait queue, and no unit is held.
     found = row(shared_space, node, "permits", "ends")
     assert (found["waiting"], found["unitsInUse"], found["unitsAvailable"]) == (0, 0, 2)
 

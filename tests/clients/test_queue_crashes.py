@@ -34,17 +34,17 @@ from tests.clients.task_log import deliveries, refused_late
 from tests.clients.worker_group import WorkerGroup
 from tests.statemachine.support.ledger import Ledger
 
-LEASE = "5s"  # the shortest that the client asks for
-DIED = 77  # the exit status of a worker whose job ends it
+LEASE = "5s"  # the client's minimum
+DIED = 77  # exit status of a worker that its job crashes
 RESULTS_PER_KILL = 30
-ATTEMPTS = 20  # more than die here, so that nothing fails
+ATTEMPTS = 20  # more than the number of crashes, so that no job fails
 
 pytestmark = pytest.mark.timeout(600)
 
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    """Of the test's own: it ends with the log."""
+    """A dedicated cluster, because the tests read its log at the end."""
     with Cluster(tmp_path / "cluster") as nodes:
         yield nodes.start()
 
@@ -55,16 +55,16 @@ def space(cluster: Cluster) -> Space:
 
 
 class Workers:
-    """Some at each node, of which every now and then one is killed, and replaced."""
+    """Workers on every node, one of which is periodically killed and replaced."""
 
     def __init__(
         self, crowd: WorkerGroup, name: str, places: list[tuple[Node, bool]], version: str = "0.3.0", **options: Any
     ) -> None:
-        """places: the node of each, and whether it survives. options: of the queue, beside those of all."""
+        """`places` gives each worker's node and whether it survives. `options` adds queue options."""
         self._version = version
         self.all: list[ClientProgram] = []
         self.spared: list[ClientProgram] = []
-        self.stranded: list[ClientProgram] = []  # whose node died, maybe with an answer for them
+        self.stranded: list[ClientProgram] = []  # their node died, possibly with a response pending
         self._crowd = crowd
         self._name = name
         self._places = places
@@ -74,7 +74,7 @@ class Workers:
         self._next_kill = RESULTS_PER_KILL
 
     def tend(self, results: int) -> None:
-        """Replace those that have died, and kill one if it is time. results: how many there are."""
+        """Replace dead workers, and kill one when due. `results` is the number of results so far."""
         for place, (node, survives) in enumerate(self._places):
             if place not in self._at or not self._at[place].program.alive:
                 kind = ("plain", "async")[place % 2]
@@ -93,7 +93,7 @@ class Workers:
             sleeper = self.busy[0]
             try:
                 sleeper.program.pause()
-            except ChildProcessError:  # its job has just ended it
+            except ChildProcessError:  # its job has just crashed it
                 continue
             if len(said([sleeper], "began")) > len(said([sleeper], "ended")):
                 self.spared.append(sleeper)
@@ -102,12 +102,12 @@ class Workers:
 
     @property
     def ready(self) -> bool:
-        """Whether all that live are at work, and would end well."""
+        """Return whether all living workers are serving and would shut down cleanly."""
         return all(said([program], "serves") for program in self._at.values())
 
     @property
     def busy(self) -> list[ClientProgram]:
-        """Those that live and work on something, all that live if none does; without those that are spared."""
+        """Return the living workers that have a job, or all if none has. Exempt workers are left out."""
         living = [one for one in self._at.values() if one.program.alive and one not in self.spared]
         return [one for one in living if len(said([one], "began")) > len(said([one], "ended"))] or living
 
@@ -147,7 +147,7 @@ def test_every_job_has_exactly_one_result(cluster: Cluster, space: Space, tmp_pa
             program.program.send(signal.SIGTERM)
         crowd.until(lambda: results() and all(not program.program.alive for program in producers) and workers.ready)
         crowd.terminate()
-    assert len(workers.dead) >= 6, "hardly anybody died: this proves nothing"
+    assert len(workers.dead) >= 6, "inconclusive: too few workers died"
     _judge(cluster, space, name, workers, said(producers, "done"), said(producers, "sent"))
 
 
@@ -157,7 +157,7 @@ def _judge(
     node = cluster.nodes[0]
     found = lives(space, node, name)
     require_sound(found)
-    # Our own client does not begin with what it was given in its sleep.
+    # This SDK does not start a job that was delivered while it was paused.
     require_told_truly(found, workers.all, [*workers.dead, *workers.stranded, *workers.spared])
     ids = {line["sent"]: line["id"] for line in sent}
     assert {line["done"] for line in done} == ids.keys(), "a job was lost"
@@ -167,7 +167,7 @@ def _judge(
         shown = space.do(node, "GET", f"/tasks/{ids[line['done']]}")
         assert (shown["state"], shown["outcome"]) == ("SUCCEEDED", line["result"])
     lapsed = sum(event["type"] == "task.lapsed" for life in found.values() for event in life)
-    assert lapsed, "nothing was taken over: this proves nothing"
+    assert lapsed, "inconclusive: no job was redelivered"
     digests = cluster.digests()
     assert len(set(digests.values())) == 1, digests
     cluster.stop()
@@ -181,7 +181,7 @@ def _judge(
 
 
 def test_deaths_break_no_ceiling_of_what_jobs_need(cluster: Cluster, space: Space, tmp_path: Path) -> None:
-    """What came with a delivery is there for others again once its lease has run out, and never before."""
+    """A delivery's resources become available again when its lease expires, and never earlier."""
     name, slots, units = "needs/ü", 3, 40
     space.do(cluster.nodes[0], "POST", "/permits", {"name": "pool", "units": slots})
     quota = space.do(
@@ -210,30 +210,32 @@ def test_deaths_break_no_ceiling_of_what_jobs_need(cluster: Cluster, space: Spac
     found = lives(space, first, name)
     require_sound(found)
     require_told_truly(found, workers.all, [*workers.dead, *workers.stranded])
-    # When the dead were given what they held they could not tell: for a part of their lease they surely had it.
-    assert peak_units(all_holds(workers.all, 3_000_000_000)) == slots, "never more, and all of them at times"
+    # Crashed workers could not report when they acquired their units, but held them for part of the lease.
+    assert peak_units(all_holds(workers.all, 3_000_000_000)) == slots, "the limit must be reached but never exceeded"
     starts = sum(event["type"] == "task.started" for life in found.values() for event in life)
     taken = Counter(event["createdAt"][:19] for event in events(space, first, "allowance.consumed"))
     assert taken.total() == starts
     assert max(taken.values()) <= units
     eventually(lambda: not row(space, first, "permits", "pool")["unitsInUse"], within_seconds=15, what="all given back")
     books = Ledger(budget).read(events(space, first, "budget."))
-    # Who dies does not settle what it reserved, whether or not it had ended its job: that is free an hour later.
+    # A crashed worker does not settle its reservation, even if its job ended. It is released an hour later.
     unsettled = [
         one for one in space.do(second, "GET", f"/budgets/{budget}")["reservations"] if one["state"] == "ACTIVE"
     ]
     lapsed = sum(event["type"] == "task.lapsed" for life in found.values() for event in life)
-    assert 0 < len(unsettled) <= lapsed + 3 * (len(workers.dead) + 1), "the dead, and who lost its node"
+    assert 0 < len(unsettled) <= lapsed + 3 * (len(workers.dead) + 1), (
+        "only workers that crashed or lost their node may leave reservations"
+    )
     assert all(one["settleBy"] for one in unsettled)
-    # Some had settled what the job cost, and not yet given back the rest.
+    # Some had settled the job's cost but not yet released the remainder.
     assert {int(one["reservedMinor"]) for one in unsettled} <= {30, 10}
     assert books.reserved == sum(int(one["reservedMinor"]) for one in unsettled)
-    assert 0 <= len(found) - books.spent // 20 <= len(unsettled), "all else was charged, and once"
+    assert 0 <= len(found) - books.spent // 20 <= len(unsettled), "every other job must be charged exactly once"
     assert space.do(second, "GET", f"/allowances/{quota['id']}")["waiting"] == 0
 
 
 def test_a_late_completion_is_refused_and_changes_nothing(cluster: Cluster, space: Space, tmp_path: Path) -> None:
-    """Workers of every release sleep past their lease, and wake up and complete their jobs while others do them."""
+    """Workers of every release are paused past their lease, then complete jobs that others have taken over."""
     name = "late/ü"
     first, second, third = cluster.nodes
     scope_id = space.do(first, "PUT", f"/runs/{named(name)}", {})["id"]
@@ -259,10 +261,12 @@ def test_a_late_completion_is_refused_and_changes_nothing(cluster: Cluster, spac
         for program in sleepers[1:]:
             assert program.wait_for("code") == "STALE_CLAIM"
         shown = [space.do(third, "GET", f"/tasks/{task_id}") for task_id in producer.wait_for("sent")]
-        assert {(view["state"], view["attempt"]) for view in shown} == {("RUNNING", 2)}, "they are the heirs' still"
+        assert {(view["state"], view["attempt"]) for view in shown} == {("RUNNING", 2)}, (
+            "the new holders must keep their jobs"
+        )
         may_end.touch()
         outcomes = producer.finish()["outcomes"]
-        # They go on with the next, as if nothing had been.
+        # The resumed workers continue normally with the next jobs.
         for program in heirs:
             program.program.terminate(within_seconds=40)
         more = [{"number": number, "ms": 300} for number in range(10, 19)]
@@ -287,7 +291,7 @@ def test_a_late_completion_is_refused_and_changes_nothing(cluster: Cluster, spac
 
 
 def test_a_job_that_ends_every_worker_fails_in_the_end(cluster: Cluster, space: Space, tmp_path: Path) -> None:
-    """It is given to no more workers than it may have attempts; what else is in the queue is done."""
+    """The job is delivered no more often than its attempt limit allows, and the other jobs complete."""
     name = "poison/ü"
     node = cluster.nodes[1]
     jobs = [{"number": "poison", "dies": 99}, *({"number": number} for number in range(5))]

@@ -22,12 +22,12 @@ _names = count()
 
 @pytest.fixture
 def name() -> str:
-    """Of a mailbox of the test's own in the shared space."""
+    """A unique queue name in the shared space."""
     return f"mailbox/ü {next(_names)}"
 
 
 def _life(cluster: Cluster, tmp_path: Path, version: str, script: str) -> tuple[Space, dict[str, Any]]:
-    """What a program saw in a space of its own, and that space."""
+    """Run a program in a new space, and return its output and the space."""
     first, second, _ = cluster.nodes
     space = cluster.space(version, permissions=("work", "resource_config", "read"))
     with ClientProgram(version, script, space, first, tmp_path, first.url, second.url) as program:
@@ -143,7 +143,7 @@ def test_the_lives_of_groups(shared_cluster: Cluster, tmp_path: Path, version: s
 def test_consumers_of_both_releases_share_a_mailbox(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str
 ) -> None:
-    """Each message comes to one of them, again and again until it is handled, and each task to its end."""
+    """Each message goes to one consumer at a time and is redelivered until handled. Every task finishes."""
     first, second, third = shared_cluster.nodes
     box = shared_space.do(first, "POST", "/mailboxes", {"name": name})["id"]
     scope_id = shared_space.do(first, "POST", "/scopes", {})["id"]
@@ -167,7 +167,7 @@ def test_consumers_of_both_releases_share_a_mailbox(
         crowd.until(lambda: _left(shared_space, box) == (0, 0, 0))
         for program in consumers[:2]:
             assert program.program.terminate() == 0
-        # The blocking ones have no ear for a signal: each stops with a last message.
+        # The blocking consumers do not handle signals, so each is stopped with a final message.
         for number in (1, 2):
             end = {"scopeId": scope_id, "payload": {"number": "the end"}}
             shared_space.do(second, "POST", f"/mailboxes/{box}/messages", end)
@@ -175,14 +175,14 @@ def test_consumers_of_both_releases_share_a_mailbox(
         assert all("served" in program.finish() for program in consumers)
     began = [(line["began"], line["attempt"]) for line in said(consumers, "began") if line["began"] != "the end"]
     assert sorted(began) == [(number, attempt) for number in range(40) for attempt in range(1, 2 + number % 3)]
-    assert len({line["by"] for line in said(consumers, "began")}) > 1, "one did it all: this proves nothing"
+    assert len({line["by"] for line in said(consumers, "began")}) > 1, "inconclusive: one consumer did all the work"
 
 
 @pytest.mark.timeout(600)
 def test_deaths_of_a_leader_and_a_consumer_lose_no_message(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str
 ) -> None:
-    """What a killed consumer had comes to another once its lease has run out."""
+    """A killed consumer's message is redelivered when its lease expires."""
     first, second = shared_cluster.followers()
     box = shared_space.do(first, "POST", "/mailboxes", {"name": name})["id"]
     scope_id = shared_space.do(first, "POST", "/scopes", {})["id"]
@@ -213,12 +213,12 @@ def test_deaths_of_a_leader_and_a_consumer_lose_no_message(
     sent = {line["sent"] for line in said(senders, "sent")} | {"deadly"}
     ended = Counter(line["ended"] for line in said(consumers, "ended"))
     assert ended.keys() == sent
-    # Only what the dead one had handled and could not say may have been handled twice.
+    # Only a message that the killed consumer handled but did not ack may be handled twice.
     assert {number for number, times in ended.items() if times > 1} <= {line["ended"] for line in said([dead], "ended")}
 
 
 def _left(space: Space, mailbox_id: str) -> tuple[int, int, int]:
-    """How much is in the mailbox: what waits, what somebody works on, and what could not be handled."""
+    """Return the queue's numbers of waiting, in-flight and dead-lettered messages."""
     shown = space.do(space.cluster.nodes[2], "GET", f"/mailboxes/{mailbox_id}")
     return shown["ready"], shown["leased"], shown["dead"]
 
@@ -227,7 +227,7 @@ def _left(space: Space, mailbox_id: str) -> tuple[int, int, int]:
 def test_an_inbox_is_handled_in_order_whoever_dies(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str
 ) -> None:
-    """One at a time in each run, and none before those that came earlier, whoever tries them and however often."""
+    """Each run handles one message at a time, in FIFO order, across retries and consumers."""
     nodes = shared_cluster.nodes
     box = shared_space.do(nodes[0], "POST", "/mailboxes", {"name": name, "mode": "INBOX"})["id"]
     runs = [shared_space.do(nodes[0], "POST", "/scopes", {})["id"] for _ in range(2)]
@@ -258,11 +258,13 @@ def test_an_inbox_is_handled_in_order_whoever_dies(
         crowd.until(lambda: _left(shared_space, box) == (0, 0, 0))
         crowd.terminate()
     for run, consumers in of_run.items():
-        held = all_holds(consumers, 3_000_000_000)  # of the lease of the dead one, surely
+        held = all_holds(consumers, 3_000_000_000)  # the part of the dead consumer's lease that is certain
         assert len(held) == 20 + 4 + (run == runs[0])
         assert peak_units(held) == 1, "one at a time"
         ended = said(consumers, "ended")
         assert sorted(line["ended"] for line in ended) == list(range(20))
         took = {line["hold"]: line["took"] for line in said(consumers, "took")}
         began = sorted((took[line["hold"]], line["began"]) for line in said(consumers, "began"))
-        assert [number for _, number in began] == sorted(number for _, number in began), "none before an earlier one"
+        assert [number for _, number in began] == sorted(number for _, number in began), (
+            "messages must be handled in order"
+        )

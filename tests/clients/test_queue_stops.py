@@ -16,14 +16,14 @@ from tests.clients.program import ClientProgram
 from tests.clients.released import OURS
 from tests.clients.worker_group import WorkerGroup
 
-AT_ONCE_SECONDS = 10.0  # while each of them asked to wait for 20
+AT_ONCE_SECONDS = 10.0  # well below the 20 s long-poll timeout
 
 _names = count()
 
 
 @pytest.fixture
 def name() -> str:
-    """Of a queue, and of a run, of the test's own in the shared space."""
+    """A unique name for a queue and a run in the shared space."""
     return f"stops/ü {next(_names)}"
 
 
@@ -40,9 +40,9 @@ def _in_seconds(seconds: float) -> str:
 def _crowd_that_waits(
     crowd: WorkerGroup, space: Space, name: str, scope_id: str, nodes: list[Node]
 ) -> list[ClientProgram]:
-    """At each of these nodes a worker of each kind and release, all of which wait for something to come."""
+    """Start an idle worker of each kind and release on each of these nodes."""
     space.do(nodes[0], "PUT", f"/mailboxes/by-name/{named(name)}", {})
-    crowd.until(lambda: not waiting(nodes))  # nobody of an earlier test
+    crowd.until(lambda: not waiting(nodes))  # no long polls left from an earlier test
     workers = [_serve(crowd, node, name, kind) for node, kind in zip(nodes, ("plain", "async", "plain"), strict=False)]
     workers += [crowd.start("0.2.0", "consume.py", node, name, scope_id, 30) for node in nodes]
     workers += [crowd.start("0.2.0", "admit_on_and_on.py", node, name, scope_id, 30, 20_000) for node in nodes]
@@ -55,17 +55,19 @@ def test_the_end_of_a_run_ends_those_who_wait_in_it(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str, end: str
 ) -> None:
     nodes = shared_cluster.nodes
-    # A deadline comes whether they are ready or not: so there it is few of them.
+    # A deadline passes whether or not the workers are ready, so that case starts fewer of them.
     deadline, places = ({"deadline": _in_seconds(9)}, nodes[:1]) if end == "deadline" else ({}, nodes)
     scope_id = shared_space.do(nodes[0], "PUT", f"/runs/{named(name)}", deadline)["id"]
     with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
         workers = _crowd_that_waits(crowd, shared_space, name, scope_id, places)
         if end != "deadline":
             shared_space.do(nodes[1], "POST", f"/scopes/{scope_id}/{end}")
-        # Nobody waits out its 20 seconds.
+        # No worker waits for its 20-second timeout.
         crowd.until(lambda: all(program.program.status == 0 for program in workers), AT_ONCE_SECONDS)
     assert all("served" in program.seen()[-1] for program in workers)
-    assert {line["refused"] for line in said(workers, "refused")} == {"SCOPE_CANCELLED"}, "what 0.2.0 is told"
+    assert {line["refused"] for line in said(workers, "refused")} == {"SCOPE_CANCELLED"}, (
+        "the error that client 0.2.0 receives"
+    )
 
 
 def test_what_runs_at_the_end_of_its_run_is_still_recorded(
@@ -109,10 +111,10 @@ def test_a_worker_that_is_gone_takes_no_job(
     name: str,
     end: Callable[[ClientProgram], None],
 ) -> None:
-    """Its place in line goes with it: what comes then is somebody else's at once, at its first attempt."""
+    """A dead worker's long poll is removed, so the next job goes straight to another worker as attempt 1."""
     nodes = shared_cluster.nodes
     with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
-        crowd.until(lambda: not waiting(nodes))  # nobody of an earlier test
+        crowd.until(lambda: not waiting(nodes))  # no long polls left from an earlier test
         leavers = [_serve(crowd, node, name, version=version) for node in nodes for version in ("0.3.0", OURS)]
         crowd.until(lambda: waiting(nodes) == 6)
         stays = _serve(crowd, nodes[0], name)

@@ -23,7 +23,7 @@ _names = count()
 
 @pytest.fixture
 def name() -> str:
-    """Of a queue, and of a run, of the test's own in the shared space."""
+    """A unique name for a queue and a run in the shared space."""
     return f"queue/ü {next(_names)}"
 
 
@@ -57,7 +57,7 @@ def _outcomes(program: ClientProgram) -> list[dict[str, Any]]:
 def test_each_job_is_done_once_whoever_sends_it_and_however_often(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str, versions: tuple[str, ...]
 ) -> None:
-    """Producers and workers of the released client and of our own share the jobs of a queue."""
+    """Producers and workers that use the released client and this SDK share one queue."""
     one, other = versions
     jobs = [{"number": number, "ms": 10} for number in range(30)]
     nodes = shared_cluster.nodes
@@ -79,7 +79,7 @@ def test_each_job_is_done_once_whoever_sends_it_and_however_often(
     assert [one["result"]["number"] for one in first] == list(range(30))
     assert {one["result"]["text"] for one in first} == {"größe ✓"}
     began = said(workers, "began")
-    assert len({line["by"] for line in began}) > 2, "few did it all: this proves nothing"
+    assert len({line["by"] for line in began}) > 2, "inconclusive: too few workers took part"
     found = lives(shared_space, nodes[1], name)
     assert len(began) == len(found) == 30
     require_sound(found)
@@ -121,13 +121,13 @@ def test_a_result_has_its_bound(shared_cluster: Cluster, shared_space: Space, tm
         crowd.terminate()
     assert fits == {"result": "x" * 65_534}
     assert {one["failed"] for one in others} == {f"{name} returned a result over 64 KB"}
-    assert [line["attempt"] for line in said([worker], "began")] == [1, 1, 1], "it is not tried again"
+    assert [line["attempt"] for line in said([worker], "began")] == [1, 1, 1], "the job must not be retried"
 
 
 def test_jobs_of_one_key_are_one(shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str) -> None:
     first, second, third = shared_cluster.nodes
     with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
-        # Sent before there is a worker: the queue is made by whoever comes first.
+        # The job is sent before a worker exists. The first client to use the queue creates it.
         sent = [
             _producer(crowd, node, name, [{"number": "größe", "good": good}], keyed=True)
             for node, good in ((first, 1), (second, 2))
@@ -160,7 +160,7 @@ def test_workers_must_agree_on_what_a_queue_is(
             refused = _worker(crowd, second, name, **options).finish()
             assert refused["refused"] == code
             assert what in refused["message"]
-        # It did not change for those who agree.
+        # The queue is unchanged for clients with matching settings.
         assert _outcomes(_producer(crowd, third, name, [{"number": 1}]))[0]["result"]["by"] == worker.program.pid
         crowd.terminate()
 
@@ -168,7 +168,7 @@ def test_workers_must_agree_on_what_a_queue_is(
 def test_what_jobs_need_is_never_exceeded(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str
 ) -> None:
-    """Slots, units of a limit and money, declared by the workers, or brought by the jobs themselves."""
+    """Covers slots, quota units and budgets, declared by the workers or by individual jobs."""
     nodes = shared_cluster.nodes
     pool, quota, budget = (f"{kind} of {name}" for kind in ("pool", "quota", "budget"))
     shared_space.do(nodes[0], "POST", "/permits", {"name": pool, "units": 3})
@@ -188,13 +188,13 @@ def test_what_jobs_need_is_never_exceeded(
         outcomes = [one for program in (before, after, with_needs) for one in _outcomes(program)]
         crowd.terminate()
     assert [one["result"]["number"] for one in outcomes] == list(range(24))
-    assert peak_units(all_holds(workers)) == 3, "never more, and all of them at times"
+    assert peak_units(all_holds(workers)) == 3, "the limit must be reached but never exceeded"
     attempts = len(said(workers, "began"))
     assert attempts == 24 + 3
     taken = events(shared_space, nodes[1], "allowance.consumed", quota)
     assert len(taken) == attempts, "one unit for each attempt"
     books = Ledger(row(shared_space, nodes[2], "budgets", budget)["id"]).read(events(shared_space, nodes[2], "budget."))
-    assert (books.spent, books.reserved) == (24 * 20, 0), "what failed costs nothing"
+    assert (books.spent, books.reserved) == (24 * 20, 0), "failed attempts must not be charged"
     found = row(shared_space, nodes[0], "permits", pool)
     assert (found["unitsInUse"], found["waiting"]) == (0, 0)
     require_sound(lives(shared_space, nodes[0], name))
@@ -203,7 +203,7 @@ def test_what_jobs_need_is_never_exceeded(
 def test_a_job_keeps_what_it_needs_for_as_long_as_it_takes(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str
 ) -> None:
-    """The renewals of its worker hold the slot as well; nobody else gets it before the job has ended."""
+    """The worker's renewals also cover the slot, so no other client gets it before the job ends."""
     first, second, third = shared_cluster.nodes
     shared_space.do(first, "POST", "/permits", {"name": name, "units": 1})
     may_end = tmp_path / "may end"
@@ -271,7 +271,9 @@ def test_the_status_of_a_run_shows_who_works_on_its_jobs(
             for task in shared_space.do(third, "GET", f"/tasks?scopeId={scope_id}")["tasks"]
             if task["state"] == "PENDING"
         ]
-        assert name in str(shared_space.do(first, "GET", f"/ops/explain/{waits}")["reasons"]), "what it waits for"
+        assert name in str(shared_space.do(first, "GET", f"/ops/explain/{waits}")["reasons"]), (
+            "the resource that the job waits for"
+        )
         may_end.touch()
         assert len(_outcomes(producer)) == 3
         crowd.until(lambda: workers() == [])

@@ -20,24 +20,24 @@ from tests.clients.program import ClientProgram
 from tests.clients.worker_group import WorkerGroup
 
 WINDOW_MS = 1_000
-BEHIND_MS = 1_500  # the cluster's time behind the machine's, at most; a node steps forward from 1,000 on
+BEHIND_MS = 1_500  # maximum lag of the cluster's clock; a node steps forward at a lag of 1,000
 
 _names = count()
 
 
 @pytest.fixture
 def run() -> str:
-    """A run of the test's own in the shared space."""
+    """A new run in the shared space."""
     return f"quotas {next(_names)}"
 
 
 def _taken(found: list[dict[str, Any]]) -> list[tuple[int, int]]:
-    """Wall times in milliseconds and units of all that was taken, oldest first."""
+    """Return (wall time in milliseconds, units) for every grant, oldest first."""
     return [(time_ms(datetime.fromisoformat(event["createdAt"])), event["payload"]["units"]) for event in found]
 
 
 def _fullest(taken: list[tuple[int, int]], window_ms: int) -> int:
-    """The most units in one of the windows that begin at multiples of their length."""
+    """Return the most units granted in any aligned window."""
     windows: Counter[int] = Counter()
     for at_ms, units in taken:
         windows[at_ms // window_ms] += units
@@ -45,12 +45,12 @@ def _fullest(taken: list[tuple[int, int]], window_ms: int) -> int:
 
 
 def _most_within(taken: list[tuple[int, int]], window_ms: int) -> int:
-    """The most units in any interval of that length, wherever it begins."""
+    """Return the most units granted in any sliding window of this length."""
     return max(sum(units for at, units in taken if from_ms <= at < from_ms + window_ms) for from_ms, _ in taken)
 
 
 def _require_rate(taken: list[tuple[int, int]], mode: str, limit: int) -> None:
-    """What each mode promises, of all that was taken."""
+    """Check all grants against the guarantee of the quota's mode."""
     match mode:
         case "FIXED":
             assert _fullest(taken, WINDOW_MS) <= limit
@@ -65,10 +65,9 @@ def _require_rate(taken: list[tuple[int, int]], mode: str, limit: int) -> None:
 
 
 def _require_told_truly(found: list[dict[str, Any]], crowd: WorkerGroup, limit: int) -> None:
-    """Each worker was given just what it says, at a moment between its asking and its getting it, as near as clocks
-    are; and by the machine's clock no more units went than windows fit into the time.
+    """Check that each worker's reports match its grants, in units and, within clock error, in time.
 
-    A killed one may have been given units that it could not tell of any more.
+    The total must also fit the windows that elapsed on the machine's clock. A killed worker may have unreported grants.
     """
     of_worker: dict[int, list[tuple[int, int]]] = defaultdict(list)
     for event, taken in zip(found, _taken(found), strict=True):
@@ -82,7 +81,7 @@ def _require_told_truly(found: list[dict[str, Any]], crowd: WorkerGroup, limit: 
             assert units == line["called"]
             assert line["asked"] // 1_000_000 - BEHIND_MS <= at_ms <= line["took"] // 1_000_000, (line, at_ms)
         lines += told
-    assert not of_worker, "somebody else was given units"
+    assert not of_worker, "units were granted to an unknown client"
     lasted_ms = (max(line["took"] for line in lines) - min(line["asked"] for line in lines)) // 1_000_000
     assert sum(line["called"] for line in lines) <= limit * (2 + (lasted_ms + BEHIND_MS) // WINDOW_MS)
 
@@ -116,7 +115,7 @@ def test_what_a_limit_says_when_units_do_not_come(
         "timeout": "TimeoutError",
         "stopped": "StoppedError",
     }
-    # Nobody is left in line for units that nobody would use.
+    # No abandoned waiter remains in the wait queue.
 
     def quota() -> dict[str, Any]:
         return row(shared_space, node, "allowances", "ends")
@@ -157,7 +156,7 @@ def test_deaths_of_a_leader_and_a_worker_break_no_limit_and_are_no_error(
     shared_space.do(shared_cluster.nodes[0], "POST", "/allowances", settings)
     first, second = shared_cluster.followers()
     with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=run) as crowd:
-        # The ones who take several units, the ones who look the limit up, the ones who declare it.
+        # Some workers take several units, some look up the limit, and some declare it.
         for node in (first, second):
             crowd.start("0.3.0", "quota_on_and_on.py", node, name, 2)
             crowd.start("0.3.0", "quota_on_and_on.py", node, name, 1, *([limit] if mode == "FIXED" else []))
@@ -170,4 +169,4 @@ def test_deaths_of_a_leader_and_a_worker_break_no_limit_and_are_no_error(
     found = events(shared_space, shared_cluster.nodes[0], "allowance.consumed", name)
     _require_told_truly(found, crowd, limit)
     _require_rate(_taken(found), mode, limit)
-    assert sum(units for _, units in _taken(found)) > 3 * limit, "it lasted for windows enough to prove something"
+    assert sum(units for _, units in _taken(found)) > 3 * limit, "inconclusive: too few windows elapsed"

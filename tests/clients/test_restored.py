@@ -15,7 +15,7 @@ from tests.clients.program import ClientProgram
 
 
 def begin(space: Space, node: Node, scope_id: str, key: str) -> dict[str, str]:
-    """Something happens in the run, of which readers hear."""
+    """Cause an event in the run."""
     held = {"scopeId": scope_id, "key": key}
     return held | {
         "token": space.do(node, "POST", "/once/acquire", held | {"holder": "h", "holderSession": "s"})["token"]
@@ -35,7 +35,7 @@ def test_readers_of_events_go_on_or_are_told(tmp_path: Path) -> None:
             numbers = iter(range(1000))
 
             def told(program: ClientProgram, fact: str) -> bool:
-                """Whether it has seen something by now; else something more happens."""
+                """Return whether the watcher has seen an event. If not, cause another one."""
                 if any(fact in line for line in program.seen()):
                     return True
                 begin(space, node, scope_id, f"before {next(numbers)}")

@@ -24,7 +24,7 @@ _names = count()
 
 @pytest.fixture
 def run() -> str:
-    """A run of the test's own in the shared space."""
+    """A new run in the shared space."""
     return f"timers {next(_names)}"
 
 
@@ -70,7 +70,7 @@ def test_sleepers_at_all_nodes_wake_together_although_the_leader_dies_meanwhile(
             program.wait_for("sleeps")
         eventually(lambda: _timer(shared_space, awake[0], run, "nap"), within_seconds=10, what="the timer is armed")
         leader.program.kill()
-        # One that comes later, or again after its death, sleeps for the time that is left.
+        # A process that starts later, or restarts after a crash, sleeps only for the remaining time.
         crowd.kill(sleepers.pop())
         sleepers.append(crowd.start("0.3.0", "sleep_once.py", awake[1], "nap", "6s"))
         woke = [program.wait_for("woke") for program in sleepers]
@@ -78,7 +78,7 @@ def test_sleepers_at_all_nodes_wake_together_although_the_leader_dies_meanwhile(
     timer = _timer(shared_space, leader, run, "nap")
     assert timer["state"] == "ACKED"
     assert min(woke) >= _fires_at(timer)
-    assert max(woke) < _fires_at(timer) + 6, "nobody began anew"
+    assert max(woke) < _fires_at(timer) + 6, "no process may restart the sleep"
     assert len(events(shared_space, leader, "timer.fired", "nap")) == 1
 
 
@@ -131,7 +131,7 @@ def test_timers_fire_on_over_a_leaders_death(shared_cluster: Cluster, shared_spa
 def test_a_timer_that_recurs_wakes_clients_that_know_nothing_of_it(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, run: str
 ) -> None:
-    """Each firing is taken once, also over a leader's death. A cron line in the run disturbs nobody."""
+    """Each firing is consumed once, even across a leader crash. A cron timer in the run does not interfere."""
     node = shared_cluster.nodes[0]
     scope = _scope(shared_space, node, run)
     timer = shared_space.do(node, "POST", "/timers", {"scopeId": scope, "everySeconds": 1, "missed": "CATCH_UP"})["id"]
@@ -147,7 +147,7 @@ def test_a_timer_that_recurs_wakes_clients_that_know_nothing_of_it(
     fired = [event["payload"]["fireAt"] for event in of_timer if event["type"] == "timer.fired"]
     acked = [event["payload"]["fireAt"] for event in of_timer if event["type"] == "timer.acked"]
     assert len(set(acked)) == len(acked)
-    assert len(acked) <= waits, "two that saw the same firing may both have acked it"
+    assert len(acked) <= waits, "two clients that saw the same firing may both have acked it"
     assert max(sum("fired" in line for line in program.seen()) for program in crowd.programs) <= len(acked)
     assert set(acked) <= set(fired)
     times = [datetime.fromisoformat(at).timestamp() for at in fired]

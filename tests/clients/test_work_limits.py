@@ -23,4 +23,4 @@ def test_the_life_of_a_work_limit(shared_cluster: Cluster, tmp_path: Path, versi
         "none": "VALIDATION_FAILED",
         "stopped": "SCOPE_CANCELLED",
     }
-    assert space.do(third, "GET", "/work-limits")["workLimits"] == [], "those of ended runs are not listed"
+    assert space.do(third, "GET", "/work-limits")["workLimits"] == [], "work limits of ended runs must not be listed"

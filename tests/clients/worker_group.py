@@ -15,10 +15,10 @@ PROGRESS_SECONDS = 90.0
 
 
 class WorkerGroup:
-    """The programs of one test. A context manager: leaving it ends those that still run."""
+    """The programs of one test. Leaving the `with` block stops those that are still running."""
 
     def __init__(self, space: Space, directory: Path, mortal: int | None = None, **environ: str) -> None:
-        """mortal: the exit status of those that may die by themselves. environ: more variables for all of them."""
+        """`mortal` is the exit status of an expected crash. `environ` adds variables for all programs."""
         self.programs: list[ClientProgram] = []
         self._space = space
         self._directory = directory
@@ -39,7 +39,10 @@ class WorkerGroup:
     def start(
         self, version: str, script: str, node: Node, *arguments: object, survives: bool = True, **environ: str
     ) -> ClientProgram:
-        """One more program, that knows this node alone. survives: the node does. environ: more variables for it."""
+        """Start a program that uses only this node, with additional variables from `environ`.
+
+        `survives` says whether the node stays up during the test.
+        """
         name = f"{len(self.programs)}-{Path(script).stem}-at-{node.id}"
         program = ClientProgram(
             version,
@@ -59,7 +62,7 @@ class WorkerGroup:
 
     @property
     def living(self) -> list[ClientProgram]:
-        """Those that were not killed, and have not died as they may."""
+        """The programs that have neither been killed nor crashed as expected."""
         return [
             program
             for program in self.programs
@@ -67,23 +70,23 @@ class WorkerGroup:
         ]
 
     def kill(self, program: ClientProgram) -> None:
-        """SIGKILL."""
+        """Kill a program with SIGKILL."""
         self._killed.append(program)
         program.program.kill()
 
     def forget(self, program: ClientProgram) -> None:
-        """Let it end as it will."""
+        """Stop checking how a program exits."""
         self._killed.append(program)
 
     def last_words(self) -> str:
         return "\n".join(program.program.log_tail() for program in self.living)
 
     def count(self, fact: str) -> int:
-        """How often the fact was said, by all of them."""
+        """Count how often all programs together have printed this field."""
         return sum(fact in line for program in self.programs for line in program.seen())
 
     def until(self, condition: Callable[[], Any], within_seconds: float = PROGRESS_SECONDS) -> None:
-        """Wait for a condition, while all that live go on or have ended well."""
+        """Wait for a condition, and fail if a living program exits with an error."""
 
         def look() -> bool:
             for program in self.living:
@@ -93,16 +96,16 @@ class WorkerGroup:
         eventually(look, within_seconds=within_seconds, what=self.last_words)
 
     def more(self, measure: Callable[[], int], number: int, within_seconds: float = PROGRESS_SECONDS) -> None:
-        """Wait until what is counted has grown by so many."""
+        """Wait until a count has increased by the given amount."""
         wanted = measure() + number
         self.until(lambda: measure() >= wanted, within_seconds)
 
     def over_a_leaders_death(self, measure: Callable[[], int], number: int) -> None:
-        """Work goes on before a leader that no program knows is killed, while it is dead, and once it is back."""
+        """Check for progress before, during and after the crash of a leader that no program is configured with."""
         cluster = self._space.cluster
         (leader,) = [node for node in cluster.nodes if node not in self._known]
         self.more(measure, number)
-        # On a busy machine another one may lead by now.
+        # On a busy machine, the leader may have changed by now.
         self.until(
             lambda: (
                 cluster.leader() is leader
@@ -115,7 +118,7 @@ class WorkerGroup:
         self.more(measure, number)
 
     def terminate(self) -> None:
-        """SIGTERM to all that live, then each must end by itself and with success."""
+        """Send SIGTERM to all living programs and check that each exits successfully."""
         for program in self.living:
             program.program.send(signal.SIGTERM)
         for program in self.living:

@@ -1,7 +1,7 @@
-"""systemd as the first process of a small system of its own, in which one service runs: as on a machine, without one.
+"""Boot systemd as PID 1 of a small container that runs one service.
 
-Its files are those of a built image, changed by nobody else; its processes, mounts and names are its own, and it can
-neither set the clock nor restart the machine. The network is that of the test.
+The container uses the files of a built image and has its own process, mount and host name namespaces. It cannot set the
+clock or reboot the machine, and it shares the test's network.
 """
 
 import subprocess
@@ -15,7 +15,7 @@ TARGETS = ("basic", "multi-user", "network-online", "shutdown", "sysinit", "time
 DEVICES = ("null", "zero", "full", "random", "urandom", "tty")
 LOG = "/var/log/service.log"
 
-# Two things are of the test: where the service's output goes, and that the Python of the tests may be below /root.
+# Test-only overrides: the service's output destination, and access to a Python installed below /root.
 _DROP_IN = f"[Service]\nStandardOutput=append:{LOG}\nStandardError=append:{LOG}\nProtectHome=read-only\n"
 _ENVIRON = (
     "container=test PATH=/usr/sbin:/usr/bin:/sbin:/bin "
@@ -42,12 +42,12 @@ exec env -i {_ENVIRON} setpriv --bounding-set=-sys_time,-sys_boot,-sys_module \
 
 
 class Booted:
-    """To be closed, which ends all that runs in there."""
+    """A running container. Closing it stops all its processes."""
 
     def __init__(self, image: Image, service: str, folder: Path, script: str) -> None:
-        """service: its name. folder: where the script that installs it finds its files, below their names there."""
+        """Boot the image and install the named service. `folder` holds the files that the install script uses."""
         self._name = service
-        image.as_root("rm", "-rf", "/etc/systemd/system")  # what this machine would start
+        image.as_root("rm", "-rf", "/etc/systemd/system")  # services enabled on the host
         image.write(f"/units/{service}.service.d/test.conf", _DROP_IN)
         for target in TARGETS:
             image.write(f"/units/{target}.target", (SYSTEMD.parent / f"system/{target}.target").read_text())
@@ -73,7 +73,7 @@ class Booted:
         self._unshare.wait()
 
     def run(self, script: str) -> str:
-        """What a shell in there says, on both outputs."""
+        """Run a shell command in the container and return its stdout and stderr."""
         children = Path(f"/proc/{self._unshare.pid}/task/{self._unshare.pid}/children").read_text().split()
         if not children:
             return ""
@@ -89,7 +89,7 @@ class Booted:
         return ran.stdout
 
     def property(self, name: str) -> str:
-        """Of the service, as `systemctl show` has it."""
+        """Return a property of the service from `systemctl show`."""
         return self.run(f"systemctl show --property={name} --value {self._name}").strip()
 
     def said(self) -> str:

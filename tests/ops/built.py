@@ -1,8 +1,8 @@
-"""Builds the image of `ops/Dockerfile` without a container engine, and runs commands in it.
+"""Build the image of `ops/Dockerfile` without a container engine, and run commands in it.
 
-Each stage is an overlay over this machine's own files in which the instructions are carried out as they are written, so
-what a test sees is what they make; only the base is this machine with the Python of the tests, and not the image that
-`FROM` names. All of it lives in the memory of a mount namespace, and is gone with it. It needs root, as CI has.
+Each stage is an overlay on the host's file system, in which the instructions run as written. Only the base differs: it
+is the host with the tests' Python, not the image that `FROM` names. Everything is kept in memory in a mount namespace
+and disappears with it. This requires root, which CI has.
 """
 
 import json
@@ -18,12 +18,12 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent.parent
 DOCKERFILE = ROOT / "ops" / "Dockerfile"
 PATH = f"{Path(sys.executable).parent}:/usr/local/bin:/usr/bin:/bin"
-CACHED = {"PIP_NO_CACHE_DIR": "0"}  # whatever the file says: what this machine has downloaded is not fetched again
+CACHED = {"PIP_NO_CACHE_DIR": "0"}  # overrides the Dockerfile, to reuse the host's pip cache
 BUILD_SECONDS = 600
 
 
 def can_build() -> bool:
-    """Whether this process may mount."""
+    """Return whether this process may mount file systems."""
     probe = ["unshare", "--mount", "mount", "-t", "tmpfs", "none", "/mnt"]
     return (
         shutil.which("unshare") is not None and subprocess.run(probe, capture_output=True, check=False).returncode == 0
@@ -31,18 +31,18 @@ def can_build() -> bool:
 
 
 def instructions(text: str) -> list[tuple[str, str]]:
-    """The instructions of a Dockerfile with their arguments, continued lines joined."""
+    """Return a Dockerfile's instructions and their arguments, with continuation lines joined."""
     lines = "\n".join(line for line in text.splitlines() if not line.startswith("#")).replace("\\\n", " ").splitlines()
     return [(line.split()[0], " ".join(line.split()[1:])) for line in lines if line.strip()]
 
 
 class Image:
-    """The last stage, built; to be closed at the end. Its attributes are what the file declares."""
+    """The built final stage, which must be closed after use. Its attributes are those that the Dockerfile declares."""
 
     def __init__(self, folder: Path) -> None:
-        """folder: empty; becomes the place of the mounts. Raises AssertionError with the output of what failed."""
+        """Build the image, with its mounts in the empty `folder`. Raises AssertionError with a failed step's output."""
         self._folder = folder
-        # It says a line once it has its mounts for itself, and lives until its input is closed.
+        # This process prints a line once it has its own mount namespace, and runs until its stdin is closed.
         holder = ["unshare", "--mount", "sh", "-c", "echo; exec cat"]
         self._space = subprocess.Popen(holder, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         assert self._space.stdout is not None
@@ -66,7 +66,7 @@ class Image:
         self._space.communicate()
 
     def argv(self, *command: str, environ: Mapping[str, str] | None = None) -> list[str]:
-        """What runs a command in the image as its user."""
+        """Return the command line that runs a command in the image as the image's user."""
         variables = [f"{name}={value}" for name, value in {**self.environ, **(environ or {})}.items()]
         inside = [
             "chroot",
@@ -80,7 +80,7 @@ class Image:
         return [*self.enter(), *inside, *variables, *command]
 
     def run(self, *command: str, environ: Mapping[str, str] | None = None) -> str:
-        """Run a command in the image; what it said. Raises AssertionError with that when it fails."""
+        """Run a command in the image and return its output. Raises AssertionError if it fails."""
         return _checked(self.argv(*command, environ=environ))
 
     def as_root(self, *command: str) -> str:
@@ -95,7 +95,7 @@ class Image:
 
     @contextmanager
     def read_only(self) -> Iterator[None]:
-        """Nobody can write to it meanwhile, but to its volume."""
+        """Make the image read-only, except for its volume, during the block."""
         volume = f"{self.root}{self.volume}"
         self._outside("mount", "--bind", volume, volume)
         self._outside("mount", "-o", "remount,bind,ro", str(self.root))
@@ -105,7 +105,7 @@ class Image:
             self._outside("mount", "-o", "remount,bind,rw", str(self.root))
             self._outside("umount", "--lazy", volume)
 
-    # ------------------------------------------------------------------ the instructions
+    # ------------------------------------------------------------------ instructions
 
     def _from(self, rest: str) -> None:
         name, _, alias = rest.partition(" AS ")
@@ -119,7 +119,7 @@ class Image:
         self.environ, self.user, self.where = {"PATH": PATH}, "0:0", "/"
         if name not in self._stages:
             assert re.fullmatch(r"python:\d+\.\d+\.\d+-slim-\w+@sha256:[0-9a-f]{64}", name), name
-            # Where the Python of the tests belongs to root alone, as under pyenv.
+            # For a Python that only root can access, as under pyenv.
             home = Path(sys.base_prefix)
             self._outside("chmod", "a+rx", *(str(self.root / path.relative_to("/")) for path in home.parents))
 
@@ -163,10 +163,10 @@ class Image:
     def _expose(self, rest: str) -> None:
         assert rest.split() == ["7070", "7080"]
 
-    # ------------------------------------------------------------------ its mounts
+    # ------------------------------------------------------------------ mounts
 
     def enter(self) -> list[str]:
-        """What a command begins with that sees them."""
+        """The command prefix that enters the mount namespace."""
         return [shutil.which("nsenter") or "nsenter", "--mount", f"--target={self._space.pid}"]
 
     def _outside(self, *command: str) -> None:

@@ -49,18 +49,18 @@ def test_a_node_runs_in_it_as_nobody_special_and_writes_to_its_volume_alone(imag
             assert image.run("stat", "-c", "%u:%g", f"{image.volume}/data/identity.json").strip() == image.user
             assert program.terminate() == 0, program.log_tail()
         finally:
-            print(program.log_tail())  # shown when it fails
+            print(program.log_tail())  # shown if the test fails
             program.close()
 
 
 @pytest.fixture
 def machine(image: Image) -> Iterator[Booted]:
     with PortBlock() as block:
-        # As the guide says, from where the program is there.
+        # Follow the deployment guide, starting after the package installation.
         _, script = (FOLDER.parent / "DEPLOYING.md").read_text(encoding="utf-8").split("install --no-deps .\n", 1)
         options = f'id = "n1"\nlisten = "127.0.0.1:{block.ports[0]}"\ndata = "/var/lib/runstate/data"\n'
         marks = "disk_low_mib = 64\ndisk_ballast_mib = 32\ndisk_stop_mib = 16\nballast_size_mib = 8\n"
-        image.as_root("rm", "-rf", "/var/lib/runstate")  # what it keeps as a container, which is another user's
+        image.as_root("rm", "-rf", "/var/lib/runstate")  # the container's data, owned by another user
         with closing(Booted(image, "runstate", FOLDER, script.partition("```")[0])) as booted:
             image.write("/etc/runstate/node.toml", f'{options}{marks}[peers]\nn1 = "127.0.0.1:{block.ports[1]}"\n')
             image.as_root("chgrp", "runstate", "/etc/runstate/node.toml")
@@ -92,5 +92,5 @@ def test_a_node_serves_reloads_comes_back_and_stops_within_its_bounds(machine: B
     assert (machine.property("Result"), machine.property("ExecMainStatus")) == ("success", "0"), machine.said()
 
     machine.run("sed -i '1i heartbeat_ms = 0' /etc/runstate/node.toml; systemctl start runstate")
-    # Which it would not be if it were to start again.
+    # The unit would not reach this state if systemd kept restarting it.
     eventually(lambda: machine.property("ActiveState") == "failed", within_seconds=30, what=machine.said)

@@ -1,4 +1,4 @@
-"""The wheel, built from this tree and installed where nothing else of it is."""
+"""Build the wheel from this tree, and test it in a clean environment."""
 
 import os
 import shutil
@@ -22,9 +22,9 @@ PACKAGES = {  # each with its source root
     "runstate_api": ROOT / "api",
     "runstate": ROOT / "sdk",
 }
-NEEDS_AN_EXTRA = {"runstate_cluster.tls.ca"}  # `certs`, which nothing that runs needs
+NEEDS_AN_EXTRA = {"runstate_cluster.tls.ca"}  # needs the `certs` extra, which a running node does not
 
-# Nobody runs these; they explain the source to whoever reads it.
+# Developer documentation, which is not needed at run time.
 NOT_SHIPPED = {".md", ".pyc"}
 NOT_SHIPPED_NAMES = {"ruff.toml"}
 
@@ -32,12 +32,12 @@ pytestmark = pytest.mark.timeout(600)
 
 
 def environ() -> dict[str, str]:
-    """Nothing that leads back to the tree."""
+    """Return an environment with no reference to the source tree."""
     return {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "RUNSTATE"))}
 
 
 def run(command: Sequence[str | Path], directory: Path) -> str:
-    """Run it outside the tree, and return what it printed."""
+    """Run a command outside the source tree and return its output."""
     ran = subprocess.run([str(word) for word in command], cwd=directory, env=environ(), capture_output=True, text=True)
     assert ran.returncode == 0, f"{command}\n{ran.stdout}\n{ran.stderr}"
     return ran.stdout
@@ -50,14 +50,14 @@ def shipped(package: Path) -> set[str]:
         if path.is_file()
         and path.suffix not in NOT_SHIPPED
         and path.name not in NOT_SHIPPED_NAMES
-        # Caches of tools.
+        # Tool caches.
         and not any(part.startswith(".") for part in path.relative_to(package).parts)
     }
 
 
 @pytest.fixture(scope="module")
 def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    # A copy: a build leaves folders behind, and a later one would take stale files from them.
+    # Build from a copy, because a build leaves directories from which a later one would take stale files.
     source = tmp_path_factory.mktemp("source")
     for package, folder in PACKAGES.items():
         target = source / folder.relative_to(ROOT) / package

@@ -11,20 +11,20 @@ from chaos.harness.ports import HOST
 
 
 class Proxy:
-    """In front of one node. A context manager; its loop runs in a thread of its own."""
+    """A proxy for one node, used as a context manager. Its event loop runs in a separate thread."""
 
     def __init__(self, url: str) -> None:
-        """url: of the node."""
+        """Create a proxy for the node at `url`."""
         parts = urlsplit(url)
         self._target = parts.hostname, parts.port
         self._cut: Callable[[bytes], bool] | None = None
         self._lost: Callable[[bytes], bool] | None = None
         self._late: Callable[[bytes], bool] | None = None
         self._late_may_pass = asyncio.Event()
-        self.late = 0  # requests that were kept back
+        self.late = 0  # number of delayed requests
         self._flows = asyncio.Event()
         self._connections: set[asyncio.StreamWriter] = set()
-        self.requests: list[bytes] = []  # what clients sent, by what arrived at once
+        self.requests: list[bytes] = []  # client data, one item per read
         self.cuts = 0
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
@@ -45,7 +45,7 @@ class Proxy:
         self._loop.close()
 
     def cut_replies(self, to: Callable[[bytes], bool], times: int = 1) -> None:
-        """From now on, close the connection instead of passing on the reply to such a request, that many times."""
+        """Close the connection instead of forwarding the response, for the given number of matching requests."""
         left = times
 
         def cut(request: bytes) -> bool:
@@ -58,25 +58,25 @@ class Proxy:
         self._cut = cut
 
     def lose(self, which: Callable[[bytes], bool] | None) -> None:
-        """From now on, close the connection instead of passing on such requests."""
+        """Close the connection instead of forwarding matching requests."""
         self._lost = which
 
     def keep_back(self, which: Callable[[bytes], bool]) -> None:
-        """From now on, let such requests through only after `resume`, also those that were given up meanwhile."""
+        """Delay matching requests until `resume`, and then forward them even if the client has given up."""
         self._late_may_pass = asyncio.Event()
         self._late = which
 
     def freeze(self) -> None:
-        """Let nothing through in either direction, and close nothing."""
+        """Stop forwarding in both directions, without closing connections."""
         self._do(self._set(False))
 
     def resume(self) -> None:
-        """Let everything through that came meanwhile."""
+        """Forward all delayed data and resume normal operation."""
         self._do(self._set(True))
 
     @property
     def open(self) -> int:
-        """Connections of clients that are open now."""
+        """The number of open client connections."""
         return len(self._connections)
 
     def _do(self, call: Any) -> Any:

@@ -14,7 +14,7 @@ SDK = Path(__file__).resolve().parents[2] / "sdk"
 
 
 def found(release: str) -> Path | None:
-    """Its interpreter, from the path or from pyenv; None when this machine has none that runs."""
+    """Find this version's interpreter on PATH or in pyenv. Return None if there is no working one."""
     if release == f"{sys.version_info.major}.{sys.version_info.minor}":
         return Path(sys.executable)
     versions = Path(os.environ.get("PYENV_ROOT") or Path.home() / ".pyenv") / "versions"
@@ -28,7 +28,7 @@ def found(release: str) -> Path | None:
 
 
 def environment(interpreter: Path, release: str) -> Path:
-    """An interpreter of that release with what the client needs; the client itself comes from its source."""
+    """Return an interpreter of this version with the SDK's dependencies. The SDK is imported from source."""
     root = Path(sys.prefix) / "other-pythons"
     root.mkdir(exist_ok=True)
     needed = tomllib.loads((SDK / "pyproject.toml").read_text())["project"]["dependencies"]

@@ -8,7 +8,7 @@ from typing import Any
 
 from tests.clients.released import installed
 
-# Values travel as Python literals, so that floats, surrogates and tuples arrive as they are.
+# Values are passed as Python literals, which preserves floats, surrogates and tuples.
 _PROGRAM = """
 import ast, importlib, json, sys
 def outcome(module, function, arguments):
@@ -23,7 +23,7 @@ print(json.dumps([outcome(*call) for call in calls]))
 
 
 def answers(version: str, calls: Sequence[tuple[str, str, list[Any]]]) -> list[list[Any]]:
-    """calls: module, function, positional arguments. Of each ["is", value] or ["raises", name of the class]."""
+    """Make each call (module, function, arguments), and return ["is", value] or ["raises", class name] for it."""
     done = subprocess.run(
         [sys.executable, "-S", "-P", "-c", _PROGRAM],
         input=ascii(list(calls)),
@@ -38,7 +38,7 @@ def answers(version: str, calls: Sequence[tuple[str, str, list[Any]]]) -> list[l
 
 
 def ours(function: Any, arguments: list[Any]) -> list[Any]:
-    """The same of a function of ours."""
+    """Like `answers`, for one function of this SDK."""
     try:
         return ["is", function(*arguments)]
     except Exception as error:

@@ -9,13 +9,13 @@ from runstate import AsyncRunstate
 
 
 def options(space: Space, endpoints: Sequence[str] | None = None, **more: Any) -> dict[str, Any]:
-    """Of a client; all nodes unless told otherwise."""
+    """Return client options, with all nodes by default."""
     urls = space.cluster.urls if endpoints is None else list(endpoints)
     return {"api_key": space.key, "space_id": space.id, "endpoints": urls} | more
 
 
 def in_a_run(space: Space, work: Any) -> None:
-    """work(client, run), a coroutine function, with an asynchronous client and a run of its own."""
+    """Run the coroutine function `work(client, run)` with an async client and a new run."""
 
     async def main() -> None:
         async with AsyncRunstate(**options(space)) as client:

@@ -76,7 +76,7 @@ def test_what_is_missing_is_named(monkeypatch: pytest.MonkeyPatch, name: str) ->
         resolve_config()
     with pytest.raises(ConfigError, match=name):
         AsyncRunstate()
-    client = Runstate()  # the module's own client is made before anybody could set one up
+    client = Runstate()  # the default client is created before any configuration is possible
     with pytest.raises(ConfigError, match=name):
         client.scopes.create()
 

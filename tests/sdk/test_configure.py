@@ -24,7 +24,7 @@ def client(shared_space: Space) -> Iterator[Runstate]:
 
 @pytest.fixture
 def witness(shared_space: Space) -> Iterator[Runstate]:
-    """Another client, which stays."""
+    """A second client that is not reconfigured."""
     with Runstate(**options(shared_space)) as made:
         yield made
 

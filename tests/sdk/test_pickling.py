@@ -42,7 +42,7 @@ def test_slots_are_the_same(client: Runstate) -> None:
 
 
 def review(document: str) -> str:
-    """Of a queue."""
+    """A queue handler."""
     return document.upper()
 
 

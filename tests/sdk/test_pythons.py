@@ -36,6 +36,6 @@ def run_program(python: Path, space: Space) -> None:
         timeout=120,
         check=False,
     )
-    # In this mode asyncio also tells of every step that took long, which a busy machine makes of any.
+    # In this mode asyncio also logs slow callbacks, and on a busy machine any callback can be slow.
     said = [line for line in done.stderr.splitlines() if not line.startswith("Executing <")]
     assert (done.returncode, done.stdout, said) == (0, "well\n", [])

@@ -16,10 +16,10 @@ from runstate.signals import Flag
 
 
 def test_a_signal_may_be_set_by_a_handler_that_interrupts_whoever_uses_it() -> None:
-    """At each line of it in turn, and each time everybody is called back once."""
+    """Interrupt at each line in turn, and check that every callback runs once."""
 
     def use(line: int) -> bool:
-        """Whether it had that many lines."""
+        """Return whether execution reached that many lines."""
         flag, told, left = Flag(), list[str](), line
 
         def trace(frame: FrameType, event: str, argument: object) -> Any:
@@ -48,7 +48,7 @@ def test_a_signal_may_be_set_by_a_handler_that_interrupts_whoever_uses_it() -> N
         while use(len(lines)):
             lines.append(1)
 
-    thread = threading.Thread(target=run, daemon=True)  # one that waits for ever keeps nobody else
+    thread = threading.Thread(target=run, daemon=True)  # a daemon, so that a deadlock cannot block exit
     thread.start()
     thread.join(20)
     assert not thread.is_alive()

@@ -24,26 +24,25 @@ SNIPPETS = Path(__file__).with_name("snippets")
 
 @pytest.fixture
 def server() -> Iterator[Server]:
-    """Empty for each: two guides declare one name with two capacities."""
+    """An empty server for each test, because two guides declare one name with different capacities."""
     with runstate.testing.server() as made:
         yield made
 
 
 def lines(name: str) -> list[str]:
-    """Of a snippet of which each line is an expression in the text of a guide."""
+    """Return the lines of a snippet that collects a guide's inline expressions."""
     return (SNIPPETS / f"{name}.txt").read_text().splitlines()
 
 
 def run(name: str, names: dict[str, Any]) -> Any:
-    """Run a snippet among these names, to which it adds its own. One that awaits outside of a function must be awaited,
-    as a notebook does it."""
+    """Run a snippet in this namespace. If it has a top-level `await`, the caller must await the result."""
     path = SNIPPETS / f"{name}.txt"
     code = compile(path.read_text(), path, "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
     return eval(code, names)
 
 
 class Noted:
-    """A function of the reader: it notes what it is called with, and gives always the same."""
+    """A substitute for a reader's function, which records its arguments and returns a fixed value."""
 
     def __init__(self, result: Any = None) -> None:
         self.calls: list[Any] = []
@@ -62,7 +61,7 @@ def test_a_key_is_owned_while_a_function_runs(server: Server) -> None:
 
 
 def test_capacity_is_shared(server: Server, monkeypatch: pytest.MonkeyPatch, capsys: Any) -> None:
-    """The guide to quotas and pools from its beginning on, in one program."""
+    """Run the guide to quotas and pools from the start, as one program."""
     search_api, render_page = Noted(["acme raises"]), Noted("<html>")
     asked: list[httpx.Request] = []
 
@@ -149,7 +148,7 @@ def test_what_the_table_of_names_names_is_there(server: Server, client: Any) -> 
 
 
 def test_the_verbs_as_the_concepts_name_them(server: Server) -> None:
-    """In the order of the file, which is that of a life of a run."""
+    """Run the lines in file order, which follows the lifecycle of a run."""
     runstate.configure(run="concepts")
     runstate.setup(limits={"search": {"max": 100, "per": "day"}})
     seen: list[Any] = []
@@ -174,4 +173,4 @@ def test_the_verbs_as_the_concepts_name_them(server: Server) -> None:
     serving.join(30)
     assert not serving.is_alive()
     assert runstate.status().run.state == "stopped"
-    eval(finish, names)  # it has ended already
+    eval(finish, names)  # the run has already ended

@@ -101,7 +101,7 @@ def test_a_run_that_one_test_stopped_is_a_fresh_one_in_the_next(monkeypatch: pyt
 
 
 def test_the_process_ends_with_the_one_that_started_it() -> None:
-    """However that ends."""
+    """The server exits however its parent exits."""
     program = """
 import os, runstate.testing
 with runstate.testing.server() as server:

@@ -60,7 +60,7 @@ def test_money_is_the_released_clients() -> None:
 
 
 def test_money_may_be_a_decimal() -> None:
-    """As those have it who multiply tokens by a price."""
+    """Users get a Decimal when they multiply tokens by a price."""
     amounts = [
         ("0.31", "31"),
         ("0.314999", "31"),

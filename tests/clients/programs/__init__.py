@@ -1,1 +1,4 @@
-"""Programs that are run with a released client, each in a process of its own; nothing imports them."""
+"""Programs that run with a released client, each in its own process. They are never imported.
+
+Each module's docstring starts with the client versions that it supports.
+"""

@@ -1,7 +1,10 @@
-"""0.1.1, 0.2.0: admit tasks and do them until SIGTERM, or the run ends; say when each hold began and ended.
+"""0.1.1, 0.2.0: admit and run tasks until SIGTERM or the end of the run, and print when each was held.
 
-what: {"number": …, "ms": how long it takes, "good": the attempt that succeeds, "until": files to wait for, one for each
-attempt, and the last one for all that follow}
+A task's input has these fields:
+    number: Identifies the task.
+    ms: How long it takes.
+    good: The attempt that succeeds.
+    until: Files to wait for, one per attempt. The last one applies to all later attempts.
 """
 
 import asyncio

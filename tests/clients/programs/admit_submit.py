@@ -1,4 +1,4 @@
-"""0.1.1, 0.2.0: submit tasks with what each needs, wait until each was admitted and has ended; say what it came to."""
+"""0.1.1, 0.2.0: submit tasks with requirements, wait until they finish, and print their outcomes."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""0.1.1, 0.2.0: the life of a barrier between two workers that know one node each."""
+"""0.1.1, 0.2.0: exercise a barrier with two workers on different nodes."""
 
 import asyncio
 import json

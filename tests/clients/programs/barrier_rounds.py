@@ -1,4 +1,4 @@
-"""0.1.1, 0.2.0: meet the others at one barrier after the other. It says when it came and when it went on."""
+"""0.1.1, 0.2.0: pass a series of barriers, and print the arrival and release times."""
 
 import asyncio
 import json

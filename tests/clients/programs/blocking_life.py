@@ -1,4 +1,4 @@
-"""0.1.1, 0.2.0: the blocking client: a run, a claim, its events."""
+"""0.1.1, 0.2.0: use a run, a claim and its events through the blocking client."""
 
 import json
 import sys

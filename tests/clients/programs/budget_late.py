@@ -1,4 +1,4 @@
-"""0.3.0: a call that costs money and ends only once somebody else has ended its reservation."""
+"""0.3.0: make a budgeted call that returns only after another client has ended its reservation."""
 
 import json
 import sys

@@ -1,4 +1,4 @@
-"""0.3.0: what a budget charges for calls that succeed, fail, cost more or tell no cost, and what it refuses."""
+"""0.3.0: print the charges for calls that succeed, fail, overrun, report no cost or exceed the budget."""
 
 import asyncio
 import json
@@ -58,11 +58,11 @@ ends("nothing", costs, "0")
 ends("more", costs, "0.25")  # 0.40
 ends("fails", fails)
 ends("differing", differing)
-ends("tells no cost", tells_no_cost)  # 0.45: what was reserved
+ends("tells no cost", tells_no_cost)  # 0.45: charged the reserved amount
 seen["async"] = asyncio.run(costs_what_it_reserves())  # 0.55
 ends("too much", too_much)
 print(json.dumps({"spends": True}))
-ends("more than there is", costs, "9.00")  # all that is left
+ends("more than there is", costs, "9.00")  # charged the remaining balance
 ends("used up", costs, "0.01")
 runstate.stop()
 ends("stopped", costs, "0.01")

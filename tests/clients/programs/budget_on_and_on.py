@@ -1,6 +1,6 @@
-"""0.3.0: calls that cost money, until the budget has no more for one, or SIGTERM; any other error ends the program.
+"""0.3.0: make budgeted calls until the budget is exhausted or SIGTERM arrives. Any other error is fatal.
 
-It says what it had reserved, in minor units, from when to when, and what it spent of it.
+Prints each reservation's amount in minor units, its start and end, and the amount spent.
 """
 
 import itertools

@@ -1,4 +1,4 @@
-"""0.1.1, 0.2.0: wait for a claim, hold it, and say when it is lost; until killed."""
+"""0.1.1, 0.2.0: wait for a claim and hold it until killed. Report if the lease is lost."""
 
 import asyncio
 import json

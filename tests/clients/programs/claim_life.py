@@ -1,4 +1,4 @@
-"""0.1.1, 0.2.0: the life of a claim between two workers that know one node each."""
+"""0.1.1, 0.2.0: exercise a claim with two workers on different nodes."""
 
 import asyncio
 import json
@@ -29,7 +29,7 @@ async def main() -> None:
         second = await theirs.acquire(lease_seconds=1)
         seen["generations"] = [first.generation, second.generation]
         seen["tokens_differ"] = first.token() != second.token()
-        # No renewal any more: the lease lapses, and the one who waits for it gets it.
+        # Without renewals the lease expires, and the waiter gets the claim.
         await second.aclose()
         third = await mine.acquire(wait=True)
         seen["generations"].append(third.generation)
@@ -37,7 +37,7 @@ async def main() -> None:
             await second.renew()
         except LeaseLostError as error:
             seen["stale"] = error.code
-        await second.release()  # late, which the client forgives
+        await second.release()  # the client tolerates a late release
         await third.renew()
         seen["lost"] = third.is_lost
         seen["run"] = None

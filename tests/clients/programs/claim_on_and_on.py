@@ -1,4 +1,4 @@
-"""0.1.1, 0.2.0: hold one claim by renewals, and take and release others, until SIGTERM; any error ends the program."""
+"""0.1.1, 0.2.0: renew one claim while acquiring and releasing others, until SIGTERM. Any error is fatal."""
 
 import asyncio
 import json

@@ -1,6 +1,6 @@
-"""0.1.1, 0.2.0: handle what comes through a mailbox until SIGTERM, or until the run ends; say each attempt.
+"""0.1.1, 0.2.0: consume a queue until SIGTERM or the end of the run, and print each attempt.
 
-what: {"number": …, "good": the attempt that succeeds, "until": a file to wait for}
+A message is {"number": …, "good": the attempt that succeeds, "until": a file to wait for}.
 """
 
 import asyncio

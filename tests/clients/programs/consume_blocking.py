@@ -1,4 +1,4 @@
-"""0.1.1, 0.2.0: the blocking client handles what comes through a mailbox until it has seen the end of it."""
+"""0.1.1, 0.2.0: consume a queue with the blocking client until the final message arrives."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""0.1.1, 0.2.0: what the diagnostics of a run and of the space say; the arguments are the run and an unknown one."""
+"""0.1.1, 0.2.0: print the diagnostics of a run and its space. The arguments are a run and an unknown run."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""0.3.0: gathers, one after the other, until SIGTERM; any error ends the program with a traceback."""
+"""0.3.0: call `gather` repeatedly until SIGTERM. Any error is fatal."""
 
 import json
 import signal

@@ -1,4 +1,4 @@
-"""0.1.1, 0.2.0: groups of tasks between a producer and a worker that know one node each."""
+"""0.1.1, 0.2.0: exercise task groups with a producer and a worker on different nodes."""
 
 import asyncio
 import json
@@ -23,12 +23,12 @@ def brief(view: dict) -> list[object]:
 
 
 async def close(group: object) -> dict:
-    """Of 0.1.1, which has no word for it yet, by its older one."""
+    """Close the group, using the older method name on 0.1.1."""
     return await (group.close() if hasattr(group, "close") else group.seal())
 
 
 async def done(worker: object, group: object, count: int) -> list[str]:
-    """The worker takes members from the group's gate and succeeds with each; their ids."""
+    """Admit and complete members of the group, and return their IDs."""
     box = worker.scope((await group.status())["scopeId"]).mailbox(BOX)
     ids = []
     for _ in range(count):

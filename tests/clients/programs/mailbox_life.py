@@ -1,4 +1,4 @@
-"""0.1.1, 0.2.0: messages through mailboxes between two workers that know one node each."""
+"""0.1.1, 0.2.0: send messages through queues between two workers on different nodes."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""0.1.1, 0.2.0: a budget between two workers that know one node each."""
+"""0.1.1, 0.2.0: exercise a budget with two workers on different nodes."""
 
 import asyncio
 import json

@@ -1,6 +1,6 @@
-"""0.1.1, 0.2.0: reserve money, settle it in two parts or void it, until the budget has no more, or SIGTERM.
+"""0.1.1, 0.2.0: reserve money, then void it or settle it in two parts, until it runs out or SIGTERM arrives.
 
-It says what it had reserved, in minor units, from when to when, and what it spent of it.
+Prints each reservation's amount in minor units, its start and end, and the amount spent.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""0.3.0: the same work in a run, in the run after it of the same name, and as seen by one who stayed with the first."""
+"""0.3.0: call the same work in a run, in its successor of the same name, and from a client still in the first."""
 
 import json
 import sys

@@ -1,4 +1,4 @@
-"""0.3.0: work that fails until its try number FIRST_GOOD. Call it until it gives a result or has failed for good."""
+"""0.3.0: call work that fails before attempt FIRST_GOOD, until it succeeds or fails permanently."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""0.3.0: begin a piece of work; with "hang" never end it, else end it at once. The lease is the shortest there is."""
+"""0.3.0: run `once` work with the shortest lease. With "hang" it never finishes, and otherwise at once."""
 
 import json
 import os

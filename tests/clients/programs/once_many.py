@@ -1,4 +1,4 @@
-"""0.3.0: do the pieces of work 0 to N-1 once each, in an order of one's own; note every execution in a file."""
+"""0.3.0: run the `once` keys 0 to N-1 in a per-process order, and log every execution to a file."""
 
 import json
 import os
@@ -12,7 +12,7 @@ count, path, seed = int(sys.argv[1]), sys.argv[2], sys.argv[3]
 
 @runstate.once
 def work(number: int) -> dict:
-    # O_APPEND: lines of several processes do not mix.
+    # O_APPEND keeps the lines of different processes from interleaving.
     file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     os.write(file, f"{number} {os.getpid()}\n".encode())
     os.close(file)

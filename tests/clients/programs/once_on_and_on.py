@@ -1,4 +1,4 @@
-"""0.3.0: one piece of work after the other until SIGTERM; any error ends the program with a traceback."""
+"""0.3.0: run new `once` keys until SIGTERM. Any error is fatal."""
 
 import json
 import os

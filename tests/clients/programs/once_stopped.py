@@ -1,4 +1,4 @@
-"""0.3.0: work that goes on until its signal says that the run has ended."""
+"""0.3.0: run `once` work until its signal reports that the run has ended."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""0.1.1, 0.2.0: two agents where a plan lets one work at a time, until it lets nobody do anything."""
+"""0.1.1, 0.2.0: run two agents on a plan that allows one at a time, until the plan rejects all new work."""
 
 import asyncio
 import json
@@ -12,7 +12,7 @@ def say(what: str, error: RunstateError) -> None:
 
 
 async def end(client: AsyncRunstate, but_for: str = "") -> RunstateError:
-    """What new work is refused with at last."""
+    """Return the error with which new work is eventually rejected."""
     while True:
         try:
             await client.scopes.create()

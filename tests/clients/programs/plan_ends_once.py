@@ -1,4 +1,4 @@
-"""0.3.0: work that has to wait for room for another agent, and goes on until the plan's operations are used up."""
+"""0.3.0: wait for capacity under the plan's agent limit, then work until the plan's operations are used up."""
 
 import json
 

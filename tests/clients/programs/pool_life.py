@@ -1,4 +1,4 @@
-"""0.1.1, 0.2.0: a pool between two workers that know one node each."""
+"""0.1.1, 0.2.0: exercise a pool with two workers on different nodes."""
 
 import asyncio
 import json
@@ -40,14 +40,14 @@ async def main() -> None:
         waits = asyncio.create_task(theirs.acquire(units=2, lease_seconds=1))
         await first.release({"note": "done"})
         second = await waits
-        # No renewal any more: the lease lapses, and the one who waits gets the units.
+        # Without renewals the lease expires, and the waiter gets the units.
         await second.aclose()
         third = await mine.acquire(units=2)
         try:
             await second.renew()
         except LeaseLostError as error:
             seen["stale"] = error.code
-        await second.release()  # late, which the client forgives
+        await second.release()  # the client tolerates a late release
         await third.renew()
         seen["lost"] = third.is_lost
         await third.release()

@@ -1,4 +1,4 @@
-"""0.1.1, 0.2.0: hold units of a pool again and again, so many times or until SIGTERM; any error ends the program."""
+"""0.1.1, 0.2.0: acquire and release pool units a given number of times, or until SIGTERM. Any error is fatal."""
 
 import asyncio
 import itertools

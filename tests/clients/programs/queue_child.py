@@ -1,4 +1,4 @@
-"""0.3.0: send jobs to a queue from a child run and from its parent; the child run stops while one is worked on."""
+"""0.3.0: send jobs from a child run and its parent, and stop the child run while a job is running."""
 
 import json
 import os

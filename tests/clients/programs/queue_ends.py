@@ -1,5 +1,7 @@
-"""0.3.0: what sending says of a job that is too large, is cancelled, passes its deadline, is awaited for too long, or
-whose run stops. It reaches into the cluster by HTTP for what the client has no call for."""
+"""0.3.0: print the errors for a job that is too large, is cancelled, misses its deadline, times out or loses its run.
+
+The program uses HTTP directly for operations that the client lacks.
+"""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""0.3.0: gather what becomes of jobs, and say it. want: JSON of how many, which ones, and how long to wait."""
+"""0.3.0: gather jobs and print the results. `want` is JSON that gives the count, the filter and the timeout."""
 
 import asyncio
 import json

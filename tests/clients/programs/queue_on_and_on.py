@@ -1,6 +1,6 @@
-"""0.3.0: jobs, a few at a time, until SIGTERM; any error ends the program with a traceback.
+"""0.3.0: send jobs in small batches until SIGTERM. Any error is fatal.
 
-Some of them fail at first, one in forty ends the worker that begins with it.
+Some jobs fail at first, and one in forty crashes the first worker that runs it.
 """
 
 import asyncio

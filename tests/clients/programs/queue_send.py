@@ -1,4 +1,4 @@
-"""0.3.0: send jobs to a queue in one of the ways there are, and say what became of each, in the order of the jobs."""
+"""0.3.0: send jobs with one of the client's methods, and print their outcomes in order."""
 
 import asyncio
 import json

@@ -1,12 +1,13 @@
-"""0.3.0: work for a queue until its run ends or SIGTERM comes, and tell of every attempt. A job says what to do:
+"""0.3.0: serve a queue until its run ends or SIGTERM arrives, and print every attempt.
 
-number   its name among the jobs of a test
-ms       how long to work on it
-until    files to wait for, one for each attempt, and the last one for all that follow
-good     fail every attempt before that one
-dies     up to that attempt, end the whole process
-bytes    of the result, as JSON
-cost     of the result, for a budget
+A job's input has these fields:
+    number: Identifies the job within a test.
+    ms: How long to work on it.
+    until: Files to wait for, one per attempt. The last one applies to all later attempts.
+    good: Fail every attempt before this one.
+    dies: Crash the process on every attempt up to this one.
+    bytes: The size of the result as JSON.
+    cost: The cost that the result reports to a budget.
 """
 
 import json
@@ -24,11 +25,11 @@ name, kind, options = sys.argv[1], sys.argv[2], json.loads(sys.argv[3])
 
 
 def say(**facts: object) -> None:
-    os.write(1, (json.dumps(facts) + "\n").encode())  # in one piece: there are several threads
+    os.write(1, (json.dumps(facts) + "\n").encode())  # a single write, because several threads print
 
 
 def work(job: dict) -> Iterator[float]:
-    """Yields the seconds that it wants to wait; returns the result."""
+    """Run a job, yielding the seconds to sleep at each wait, and return its result."""
     context = runstate.context()
     number, attempt = job["number"], context.attempt
     took = time.monotonic_ns()
@@ -74,7 +75,7 @@ if "budget" in options:
 if options.pop("keyed", False):
     options["key"] = lambda job: str(job["number"])
 runstate.queue(name, plain if kind == "plain" else aware, **options)
-signal.signal(signal.SIGTERM, lambda *_: sys.exit())  # which serve() takes over
+signal.signal(signal.SIGTERM, lambda *_: sys.exit())  # until serve() installs its own handler
 say(serves=True)
 try:
     runstate.serve()

@@ -1,4 +1,4 @@
-"""0.3.0: what a limit says that does not exist, is declared otherwise, is used up for too long, or whose run stops."""
+"""0.3.0: print the errors for a limit that is missing, has other settings, times out or loses its run."""
 
 import json
 import threading

@@ -1,4 +1,4 @@
-"""0.1.1, 0.2.0: a quota between two workers that know one node each."""
+"""0.1.1, 0.2.0: exercise a quota with two workers on different nodes."""
 
 import asyncio
 import json
@@ -25,7 +25,7 @@ async def main() -> None:
         taken = [(await mine.take(units=2))["units"] for _ in range(3)]
         taken.append((await theirs.take(units=3))["units"])
         seen["taken"] = taken
-        # The window after that one is not open for long enough to be missed.
+        # Drain the quota just after a new window opens, so that it stays exhausted for the next checks.
         while (await theirs.try_take(units=3))["kind"] == "exhausted":
             await asyncio.sleep(0.05)
         seen["exhausted"] = (await mine.try_take())["kind"]
@@ -43,7 +43,7 @@ async def main() -> None:
             await mine.take(timeout_ms=700)
         except WaitTimeoutError as error:
             seen["timeout"] = error.code
-        while (await theirs.status())["waiting"]:  # what gave up has left the line
+        while (await theirs.status())["waiting"]:  # until the abandoned waiter has left the wait queue
             await asyncio.sleep(0.05)
         await scope.cancel()
         try:

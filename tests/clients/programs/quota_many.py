@@ -1,4 +1,4 @@
-"""0.3.0: make calls 0 to N-1 under a shared limit, then take the same units without a function; any error ends it."""
+"""0.3.0: make N calls under a shared limit, then take the same units directly. Any error is fatal."""
 
 import json
 import sys

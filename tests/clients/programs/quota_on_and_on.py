@@ -1,6 +1,6 @@
-"""0.3.0: one call after the other under a shared limit until SIGTERM; any error ends the program with a traceback.
+"""0.3.0: make calls under a shared limit until SIGTERM. Any error is fatal.
 
-It says between which wall times, in nanoseconds, it was given the units. Without `max` it looks the limit up.
+Prints the wall times, in nanoseconds, before and after each grant. Without `max`, it looks up the limit.
 """
 
 import json

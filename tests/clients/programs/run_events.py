@@ -1,4 +1,4 @@
-"""0.3.0: watch a run until three pieces of work are done, and say what was seen."""
+"""0.3.0: watch a run until three `once` keys have completed, and print the events."""
 
 import json
 

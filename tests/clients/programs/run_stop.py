@@ -1,4 +1,4 @@
-"""0.3.0: end the run of the environment, as the argument says."""
+"""0.3.0: end the run named in the environment, in the way that the argument selects."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""0.1.1, 0.2.0: a tree of runs, made through one node and looked at through another."""
+"""0.1.1, 0.2.0: create a tree of runs through one node and read it through another."""
 
 import asyncio
 import json
@@ -42,8 +42,8 @@ async def main() -> None:
                 await attempt
             except ScopeCancelledError as error:
                 seen[name] = error.code
-        await held.release()  # what is held can be handed back
-        await (await other.claim("k").acquire()).release()  # beside it, work goes on
+        await held.release()  # releases are still accepted
+        await (await other.claim("k").acquire()).release()  # other runs are unaffected
         await there.scope(root.id).complete()
         seen["completed"] = await states()
         late = await here.scopes.create(deadline=(datetime.now(UTC) - timedelta(seconds=1)).isoformat())

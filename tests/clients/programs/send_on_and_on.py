@@ -1,4 +1,4 @@
-"""0.1.1, 0.2.0: send one message after the other until SIGTERM; any error ends the program with a traceback."""
+"""0.1.1, 0.2.0: send messages until SIGTERM. Any error is fatal."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""0.3.0: make, or check, limits, slots and budgets without using them; say what each way of asking came to."""
+"""0.3.0: create or check limits, slots and budgets with `setup`, and print the outcome of each call."""
 
 import json
 

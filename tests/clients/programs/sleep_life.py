@@ -1,4 +1,4 @@
-"""0.3.0: what a durable sleep does: by a duration, until a time, a second time under its name, and in a stopped run."""
+"""0.3.0: exercise durable sleeps: for a duration, until a time, repeated under one name, and in a stopped run."""
 
 import json
 import time
@@ -10,7 +10,7 @@ seen = {}
 
 
 def seconds(call, *arguments, **named) -> int:
-    """How long it took, in whole seconds."""
+    """Return the call's duration in whole seconds."""
     began = time.monotonic()
     call(*arguments, **named)
     return int(time.monotonic() - began)

@@ -1,4 +1,4 @@
-"""0.3.0: one durable sleep in the run of the environment. It says when it began and when it woke, in Unix seconds."""
+"""0.3.0: do one durable sleep in the run named in the environment, and print its start and end in Unix seconds."""
 
 import json
 import sys

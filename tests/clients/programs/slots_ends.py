@@ -1,4 +1,4 @@
-"""0.3.0: what slots say that do not exist, are declared otherwise, come too late, or whose run stops."""
+"""0.3.0: print the errors for slots that are missing, have other settings, time out or lose their run."""
 
 import json
 import threading

@@ -1,4 +1,4 @@
-"""0.3.0: hold a unit of a shared pool with the shortest lease, until SIGTERM or until it is lost."""
+"""0.3.0: hold a pool unit with the shortest lease, until SIGTERM or until the lease is lost."""
 
 import json
 import signal

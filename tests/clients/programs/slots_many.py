@@ -1,4 +1,4 @@
-"""0.3.0: hold units of a shared pool some times in every way the client has; say when each hold began and ended."""
+"""0.3.0: acquire pool units in every way that the client supports, and print when each was held."""
 
 import asyncio
 import itertools

@@ -1,4 +1,4 @@
-"""0.3.0: hold a unit of a shared pool again and again until SIGTERM; any error ends the program with a traceback."""
+"""0.3.0: acquire and release a pool unit until SIGTERM. Any error is fatal."""
 
 import itertools
 import json

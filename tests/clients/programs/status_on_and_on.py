@@ -1,4 +1,4 @@
-"""0.3.0: say the status of a run until it does not run any more; after that once more. Argument: its deadline."""
+"""0.3.0: print a run's status until the run ends, then once more. The argument is the run's deadline."""
 
 import json
 import sys

@@ -1,4 +1,4 @@
-"""0.1.1, 0.2.0: the lives of tasks between a producer and a worker that know one node each."""
+"""0.1.1, 0.2.0: exercise the task lifecycle with a producer and a worker on different nodes."""
 
 import asyncio
 import json
@@ -25,7 +25,7 @@ async def admitted(box: object, **options: int) -> object:
 
 
 async def ends(run: object, worker: object) -> None:
-    """Each of the ends that a task may come to."""
+    """Exercise each final state of a task."""
     box = run.mailbox(BOX)
     ticket = await box.submit({"text": "größe ✓"}, key="good:1")
     seen["one key"] = (await worker.submit("other input", key="good:1")).id == ticket.id
@@ -58,7 +58,7 @@ async def ends(run: object, worker: object) -> None:
 
 
 async def interrupted(run: object, worker: object) -> None:
-    """Cancelled, too late, and taken over."""
+    """Exercise cancellation, a missed deadline and a takeover."""
     box = run.mailbox(BOX)
     ticket = await box.submit("pending", key="pending")
     seen["cancelled"] = (await ticket.cancel("no more ✗"))["state"]
@@ -83,7 +83,7 @@ async def interrupted(run: object, worker: object) -> None:
 
 
 async def shared(run: object, worker: object) -> None:
-    """Subscribers, keys and what is refused."""
+    """Exercise subscribers, keys and rejected calls."""
     box = run.mailbox(BOX)
     ticket = await box.submit("shared", key="shared", subscriber_id="me ✓")
     await ticket.join("you", run.id)

@@ -1,4 +1,4 @@
-"""0.1.1, 0.2.0: the life of timers between two workers that know one node each."""
+"""0.1.1, 0.2.0: exercise timers with two workers on different nodes."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""0.1.1, 0.2.0: arm a timer and wait for it, again and again until SIGTERM. It says when each fired and was awaited."""
+"""0.1.1, 0.2.0: create timers and wait for them until SIGTERM. Print when each fired and when the wait ended."""
 
 import asyncio
 import json

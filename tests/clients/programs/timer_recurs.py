@@ -1,4 +1,4 @@
-"""0.1.1, 0.2.0: wait for a timer that recurs, of which this client knows nothing, until SIGTERM. It says what fired."""
+"""0.1.1, 0.2.0: print the firings of a recurring timer until SIGTERM. These clients predate recurring timers."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""0.3.0: how a meeting ends that nobody else comes to, that has taken place, and that was meant for another number."""
+"""0.3.0: print the outcome of `together` if no other worker arrives, if it has completed, or if the counts differ."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""0.3.0: meet so many others again and again, until the run is stopped. It says when it came and when it went on."""
+"""0.3.0: call `together` repeatedly until the run is stopped, and print the arrival and release times."""
 
 import itertools
 import json

@@ -1,4 +1,4 @@
-"""0.1.1, 0.2.0: watch a run's claims through one node, go on through another, and list what happened."""
+"""0.1.1, 0.2.0: watch a run's claims through one node, resume through another, and list the events."""
 
 import asyncio
 import json
@@ -21,7 +21,7 @@ async def take(client: AsyncRunstate, cursor: "str | None", count: int) -> list:
 
 async def main() -> None:
     async with AsyncRunstate(base_url=here) as first, AsyncRunstate(base_url=there) as second:
-        # From the start of what is retained, so that nothing is missed between our start and our first request.
+        # Start from the oldest retained event, to include those between process start and the first request.
         start = (await first.events.list(limit=1))["nextCursor"]
         print(json.dumps({"watches": True}))
         some = await take(first, start, 1)

@@ -1,4 +1,4 @@
-"""0.1.1, 0.2.0: watch a run until that is refused, over every time that nobody answers, and say what it was."""
+"""0.1.1, 0.2.0: watch a run, retrying through outages, until the server returns an error. Print that error."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""0.1.1, 0.2.0: the same work limits from two clients that know one node each."""
+"""0.1.1, 0.2.0: use the same work limits from two clients on different nodes."""
 
 import asyncio
 import json

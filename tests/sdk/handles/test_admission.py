@@ -122,7 +122,7 @@ def test_what_comes_with_a_task_lives_as_long_as_its_delivery(shared_space: Spac
                 assert await box.admit() is None
                 assert (await run.pool("gpu").status())["unitsAvailable"] == 0
             assert (await run.pool("gpu").status())["unitsAvailable"] == 2
-            assert await box.admit() is None, "the money is reserved still"
+            assert await box.admit() is None, "the money must still be reserved"
             with pytest.raises(NotFoundError, match="unheard"):
                 await box.submit(1, key="x", requirements={"pools": [{"name": "unheard", "units": 1}]})
             with pytest.raises(ValidationError, match="gpu"):

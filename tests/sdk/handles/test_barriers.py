@@ -41,7 +41,7 @@ def test_nobody_goes_on_before_all_have_arrived(shared_space: Space) -> None:
 
 
 def test_members_meet_again_and_again(blocking: Runstate) -> None:
-    """Who is slow finds that the next meeting has begun, and still goes on."""
+    """A slow member continues even if the next round has already begun."""
     barrier = blocking.scopes.create().barriers.create(target=3, name="rounds")
     rounds: list[int] = []
 

@@ -41,7 +41,7 @@ def blocking(shared_space: Space) -> Iterator[Runstate]:
 
 @pytest.fixture
 def name(blocking: Runstate) -> str:
-    """A budget of the test's own, of 10.00."""
+    """A new budget with a limit of 10.00."""
     made = blocking.budgets.ensure(f"geld/ü {next(_names)}", currency="usd", scale=2, limit="10.00")
     assert (made["currency"], made["scale"], made["limitMinor"]) == ("USD", 2, "1000")
     return made["name"]
@@ -86,7 +86,7 @@ def test_the_blocking_life_of_a_reservation(shared_space: Space, blocking: Runst
     run.cancel()
     with pytest.raises(ScopeCancelledError):
         budget.reserve(amount="0.01")
-    assert held.void(usage_key="a")["releasedMinor"] == "150"  # what is held can be handed back after the end
+    assert held.void(usage_key="a")["releasedMinor"] == "150"  # a reservation can be voided after the run ends
     assert budget.status()["spentMinor"] == "50"
 
 
@@ -110,7 +110,7 @@ def test_what_is_no_amount_is_refused_before_anything_is_sent(blocking: Runstate
 
 
 def test_a_cancelled_reserve_leaves_nothing_reserved(shared_space: Space, name: str) -> None:
-    """Cancelled at all moments around the one in which the money is held."""
+    """Cancel at many points around the moment of the reservation."""
 
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
         for step in range(40):

@@ -33,7 +33,7 @@ def blocking(shared_space: Space) -> Iterator[Runstate]:
 
 
 def rows(space: Space, scope_id: str, key: str) -> list[dict[str, Any]]:
-    """The claim, as the cluster has it; none before the first owner."""
+    """Return the claim's rows from the cluster. There are none before its first owner."""
     found: list[dict[str, Any]] = space.do(space.cluster.nodes[0], "GET", f"/claims?scopeId={scope_id}&key={key}")[
         "claims"
     ]
@@ -46,7 +46,7 @@ def row(space: Space, scope_id: str, key: str) -> dict[str, Any]:
 
 
 def in_a_run(space: Space, work: Any) -> None:
-    """work(client, run), a coroutine function."""
+    """Run the coroutine function `work(client, run)`."""
 
     async def main() -> None:
         async with AsyncRunstate(**options(space)) as client:
@@ -158,7 +158,7 @@ def test_what_was_waited_for_longer_than_its_lease_is_held(shared_space: Space) 
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
         held = await run.claim("k").acquire()
         waiting = asyncio.ensure_future(run.claim("k").acquire(lease_seconds=2, wait=True))
-        await asyncio.sleep(2.5)  # time itself is what this is about
+        await asyncio.sleep(2.5)  # the test is about elapsed time
         await held.release()
         async with await waiting as lease:
             assert not lease.is_lost
@@ -169,7 +169,7 @@ def test_what_was_waited_for_longer_than_its_lease_is_held(shared_space: Space) 
 
 
 def test_a_cancelled_wait_leaves_the_line_and_no_claim(shared_space: Space) -> None:
-    """Cancelled at all moments around the one in which its turn comes."""
+    """Cancel at many points around the moment of the grant."""
 
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
         for step in range(25):
@@ -185,7 +185,7 @@ def test_a_cancelled_wait_leaves_the_line_and_no_claim(shared_space: Space) -> N
                 await (await waiting).release()
             await release
         for step in range(25):
-            # What came too late is handed back: nobody has to wait for a lease to lapse.
+            # A late grant is released, so the next client need not wait for the lease to expire.
             async with await run.claim(f"k{step}").acquire(wait=True, timeout_ms=5_000) as lease:
                 assert lease.generation <= 3
 
@@ -221,7 +221,7 @@ def test_a_cancelled_release_is_told_all_the_same(shared_space: Space) -> None:
 
 
 def test_a_release_that_no_node_took_is_told_again(shared_space: Space) -> None:
-    """At once when it is asked for again, and in any case in the background."""
+    """The release is retried immediately on a second call, and otherwise in the background."""
     with (
         Proxy(shared_space.cluster.nodes[0].url) as proxy,
         Runstate(**options(shared_space, [proxy.url], timeout=0.5)) as client,
@@ -264,7 +264,7 @@ def test_a_revoked_claim_cancels_the_work_and_raises_where_it_ends(shared_space:
         assert task is not None
         if hasattr(task, "cancelling"):
             assert task.cancelling() == 0
-        await asyncio.sleep(0)  # nothing of the cancellation is left
+        await asyncio.sleep(0)  # no cancellation is still pending
 
         def plain(lease: Any) -> None:
             revoke(shared_space, run.id, "k")

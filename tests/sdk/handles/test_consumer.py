@@ -65,7 +65,7 @@ def test_everything_is_done_a_few_at_once_until_the_run_ends(shared_space: Space
 
 
 def test_a_plain_handler_holds_up_nobody(shared_space: Space) -> None:
-    """More of them at once than a pool has threads, each waiting for all others."""
+    """More handlers run at once than a thread pool has threads, and each waits for all the others."""
 
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
         box, together, stop = run.mailbox("jobs"), threading.Barrier(40), asyncio.Event()
@@ -168,10 +168,10 @@ def test_what_does_not_end_in_time_is_left_to_others(shared_space: Space, blocki
 
 
 def test_a_consumer_that_is_cancelled_leaves_nothing_behind(shared_space: Space) -> None:
-    """At many moments: while it asks, is given something, and works."""
+    """Cancel at many points: while polling, on delivery and during the handler."""
 
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
-        await client.mailboxes.ensure("once only", max_attempts=1)  # what is interrupted is no attempt
+        await client.mailboxes.ensure("once only", max_attempts=1)  # an interruption uses no attempt
         box = run.mailbox("once only")
         done: set[int] = set()
 
@@ -238,7 +238,7 @@ def test_what_a_handler_gives_to_await_is_awaited(shared_space: Space, blocking:
 
 
 def end(run: BlockingScopeHandle) -> None:
-    """From a thread of its own, since a loop runs in this one."""
+    """Use a separate thread, because this one runs an event loop."""
     thread = threading.Thread(target=run.cancel)
     thread.start()
     thread.join()

@@ -13,7 +13,7 @@ from tests.sdk.settings import options
 
 
 def settings(client: Runstate, run: str) -> list[tuple[Any, dict[str, Any], dict[str, Any], list[str]]]:
-    """What ensures it, its settings, and one other that differs in what the cluster calls so."""
+    """Return the `ensure` function, its settings, and a conflicting setting with its name in the cluster."""
     window = {"units_per_window": 100, "window_seconds": 60}
     return [
         (client.pools.ensure, {"capacity": 5}, {"capacity": 6}, ["units"]),

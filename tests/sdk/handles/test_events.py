@@ -16,7 +16,7 @@ from tests.sdk.settings import options
 
 
 def own(run: Any, *keys: str) -> None:
-    """One event of the type `claim.acquired`, and one more, for each."""
+    """Cause two events for each key, the first of type `claim.acquired`."""
     for key in keys:
         with run.claim(key):
             pass
@@ -70,7 +70,7 @@ def test_bad_questions_are_refused(memory_server: Server) -> None:
 
 @pytest.mark.parametrize("kind", ["signal", "thread", "loop"])
 def test_a_stop_ends_a_watch_that_waits(memory_server: Server, kind: str) -> None:
-    """Long before the server answers by itself."""
+    """The watch ends long before the long poll times out."""
     client = memory_server.client()
     lease = client.scopes.create().claim("k").acquire(lease_seconds=600)
     stop: Any = {"signal": lease.signal, "thread": threading.Event(), "loop": asyncio.Event()}[kind]
@@ -89,7 +89,7 @@ def test_a_stop_ends_a_watch_that_waits(memory_server: Server, kind: str) -> Non
 
 
 def test_a_cancelled_call_takes_no_event_with_it(memory_server: Server) -> None:
-    """Cancelled at all moments around the one in which the event comes."""
+    """Cancel at many points around the event's arrival."""
 
     async def main() -> None:
         async with memory_server.async_client() as client:
@@ -100,7 +100,7 @@ def test_a_cancelled_call_takes_no_event_with_it(memory_server: Server) -> None:
             async def read() -> None:
                 told.append((await events.__anext__())["aggregate"]["id"])
 
-            with contextlib.suppress(asyncio.TimeoutError):  # it begins where it is first asked
+            with contextlib.suppress(asyncio.TimeoutError):  # the first call fixes the start position
                 await asyncio.wait_for(read(), 0.2)
             for step in range(40):
                 reading = asyncio.ensure_future(read())

@@ -26,7 +26,7 @@ def client(shared_space: Space) -> Iterator[Runstate]:
 
 
 def finish(box: BlockingMailboxRef, count: int) -> None:
-    """Do so many tasks of the runs below."""
+    """Complete this many tasks of the child runs."""
     for _ in range(count):
         delivery = box.receive(include_descendants=True, wait_ms=10_000)
         assert delivery is not None

@@ -145,7 +145,7 @@ def test_a_task_that_is_cancelled_is_lost_to_its_worker(shared_space: Space) -> 
         assert await waiting == {"state": "CANCELLED", "outcome": None, "reason": "no longer wanted"}
         with pytest.raises(LeaseLostError):
             await delivery.complete(result={"payload": 1})
-        await delivery.retry()  # as a loop does it after any error
+        await delivery.retry()  # as a worker loop does after any error
         assert delivery.is_lost
         with pytest.raises(LeaseLostError):
             await delivery.complete()
@@ -216,7 +216,7 @@ def test_work_that_is_done_while_no_node_answers_is_recorded_afterwards(
 
 
 def test_a_block_that_is_cancelled_leaves_its_delivery_to_others(shared_space: Space) -> None:
-    """After an attempt: if it was out of the time that its program gives it, it would else be tried for ever."""
+    """The cancellation uses an attempt. Otherwise a handler that always times out would be retried forever."""
 
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
         box = run.mailbox("jobs")
@@ -243,7 +243,7 @@ def test_a_block_that_is_cancelled_leaves_its_delivery_to_others(shared_space: S
 
 
 def test_who_is_cancelled_while_entering_a_block_leaves_its_delivery_to_others(shared_space: Space) -> None:
-    """At all moments around the one in which it begins to be renewed."""
+    """Cancel at many points around the start of renewals."""
 
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
         async def enter(delivery: Delivery) -> None:
@@ -289,7 +289,7 @@ def test_ctrl_c_while_entering_a_block_leaves_its_delivery_to_others(
 @pytest.mark.parametrize("wait_ms", [0, 20_000])
 @pytest.mark.parametrize("admission", [False, True])
 def test_who_is_cancelled_while_asking_has_taken_nothing(shared_space: Space, wait_ms: int, admission: bool) -> None:
-    """At all moments around the one in which there is something; and the only attempt is still to come."""
+    """Cancel at many points around a message's arrival. Its only attempt must remain unused."""
 
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
         async def ask(box: Any, wait_ms: int) -> Any:

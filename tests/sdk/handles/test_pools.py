@@ -45,13 +45,13 @@ def pool(blocking: Runstate) -> str:
 
 
 def looked(space: Space, name: str) -> dict[str, Any]:
-    """The pool, as the cluster has it."""
+    """Read the pool from the cluster."""
     (found,) = [row for row in space.do(space.cluster.nodes[0], "GET", "/permits")["permits"] if row["name"] == name]
     return dict(found)
 
 
 def until_free(space: Space, name: str) -> None:
-    """Nothing of it is held or waited for, long before a lease could have lapsed."""
+    """Wait until the pool has no holders or waiters, with a timeout much shorter than a lease."""
     eventually(
         lambda: (looked(space, name)["unitsInUse"], looked(space, name)["waiting"]) == (0, 0),
         within_seconds=10,
@@ -79,7 +79,7 @@ def test_the_life_of_slots(shared_space: Space, pool: str) -> None:
         await lease.release()
         again = await run.pool_by_id(status["id"]).try_acquire()
         assert again["kind"] == "acquired"
-        async with browser as inner:  # as often as there are slots
+        async with browser as inner:  # blocks can nest up to the capacity
             assert (inner.units, (await browser.status())["unitsInUse"]) == (1, 2)
         await again["lease"].release()
 
@@ -185,7 +185,7 @@ def test_the_run_that_ends_ends_the_waits_in_it(shared_space: Space, blocking: R
 
 
 def test_a_cancelled_wait_leaves_the_line_and_no_slot(shared_space: Space, pool: str) -> None:
-    """Cancelled at all moments around the one in which its turn comes."""
+    """Cancel at many points around the moment of the grant."""
 
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
         browser = run.pool(pool)
@@ -220,7 +220,7 @@ def test_a_cancelled_acquire_leaves_no_slot(shared_space: Space, pool: str) -> N
 
 @pytest.fixture
 def short_requests(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whoever waits has to ask again, soon."""
+    """Shorten long polls, so that waiters must poll again soon."""
     monkeypatch.setattr("runstate._operations.acquire.WAIT_SECONDS_MAX", 0.1)
 
 
@@ -266,7 +266,7 @@ def test_a_long_wait_ends_with_its_run(shared_space: Space, blocking: Runstate, 
 
 @pytest.mark.usefixtures("short_requests")
 def test_a_long_wait_that_is_cancelled_leaves_no_slot(shared_space: Space, pool: str) -> None:
-    """At all moments around the one in which it asks again, and soon after its turn has come."""
+    """Cancel at many points around the next poll, and shortly after the grant."""
 
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
         browser = run.pool(pool)

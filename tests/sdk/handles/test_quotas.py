@@ -53,14 +53,14 @@ def quota(blocking: Runstate) -> str:
 
 
 def looked(space: Space, name: str) -> dict[str, Any]:
-    """The quota, as the cluster has it."""
+    """Read the quota from the cluster."""
     rows = space.do(space.cluster.nodes[0], "GET", "/allowances")["allowances"]
     (found,) = [row for row in rows if row["name"] == name]
     return dict(found)
 
 
 def widen(space: Space, name: str, units: int) -> None:
-    """Let the quota have so many units a day from now on, so that those who wait get theirs."""
+    """Raise the daily quota, so that the waiters get their units."""
     path = f"/allowances/{looked(space, name)['id']}"
     space.do(space.cluster.nodes[0], "PATCH", path, {"unitsLimit": units})
 
@@ -183,7 +183,7 @@ def test_a_wait_ends_with_its_run_and_with_a_limit_that_can_never_serve_it(
 
 
 def test_a_cancelled_wait_leaves_the_line(shared_space: Space, blocking: Runstate, quota: str) -> None:
-    """Cancelled at all moments: on its way into the line, in it, and when its turn comes."""
+    """Cancel at many points: before joining the wait queue, while waiting, and at the grant."""
     blocking.scopes.create().quota(quota).take(units=3)
 
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
@@ -202,7 +202,7 @@ def test_a_cancelled_wait_leaves_the_line(shared_space: Space, blocking: Runstat
             waiting.cancel()
             await asyncio.wait([waiting, widening])
             await asyncio.to_thread(until_waiting, shared_space, quota, 0)
-            # Whether it was served or had gone, nobody else's units are lost.
+            # Whether the waiter was served or had left, no other client's units are lost.
             left = looked(shared_space, quota)["remaining"]
             assert left in (0, 1)
             if left:

@@ -40,7 +40,7 @@ def test_the_life_of_a_timer(shared_space: Space) -> None:
         with pytest.raises(WaitTimeoutError) as caught:
             await timer.wait(timeout_ms=100)
         assert caught.value.code == "WAIT_TIMEOUT"
-        # All who wait wake, and those who come later do too.
+        # All waiters wake up, and later waits return too.
         woken = await asyncio.gather(timer.wait(), run.timers.get(timer.id).wait())
         assert woken == [await timer.wait(timeout_ms=0)] * 2
         assert woken[0]["fired_at"] >= timer.fire_at
@@ -98,7 +98,7 @@ def test_what_is_no_time_is_refused(blocking: Runstate) -> None:
 
 
 def test_a_cancelled_create_leaves_no_timer(shared_space: Space) -> None:
-    """Cancelled at all moments around the one in which it is armed."""
+    """Cancel at many points around the timer's creation."""
     runs: list[str] = []
 
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:

@@ -17,7 +17,7 @@ from tests.sdk.runtime.test_loop import forked
 
 @pytest.fixture
 def client(memory_server: Server, request: pytest.FixtureRequest) -> Iterator[Runstate]:
-    """In a run of the test's own, with a pool."""
+    """A client in a new run that has a pool."""
     with memory_server.client(run=request.node.name) as made:
         made.pools.ensure("pool", capacity=10)
         yield made
@@ -28,7 +28,7 @@ def until_nothing_is_held(client: Runstate) -> None:
 
 
 def in_thread(call: Callable[[], Any]) -> Any:
-    """What it gives, from a thread of its own."""
+    """Call the function in a new thread and return its result."""
     given: list[Any] = []
     thread = threading.Thread(target=lambda: given.append(call()))
     thread.start()
@@ -46,7 +46,7 @@ def test_a_dropped_generator_hands_back_what_it_holds(client: Runstate) -> None:
         async for _ in pages():
             assert client.context() is not None
             break
-        while client._space.session.leases:  # the loop closes it in a task of its own
+        while client._space.session.leases:  # the event loop closes it in a separate task
             await asyncio.sleep(0.01)
         assert client.context() is None
         async with client.slots("pool") as context:
@@ -56,7 +56,7 @@ def test_a_dropped_generator_hands_back_what_it_holds(client: Runstate) -> None:
 
 
 def test_each_block_hands_back_its_own_whoever_leaves_it(memory_server: Server, client: Runstate) -> None:
-    """As fixtures do, whose ends may run in another task, in which the same pool may have been entered too."""
+    """Fixtures do this: their teardown may run in another task, which may have entered the same pool."""
     pool = memory_server.async_client().scope(client.run_id()).pool("pool")
 
     async def fixture() -> AsyncIterator[PoolLease]:
@@ -125,9 +125,9 @@ def test_a_process_that_was_forked_in_a_block_does_not_look_at_its_run_for_ever(
         assert forked(child) == 0
 
 
-@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # it is closed where no loop runs
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # closed outside an event loop
 def test_work_whose_loop_was_closed_hands_back_what_it_holds(client: Runstate) -> None:
-    slots = client.slots("pool")  # which stays, and must not keep it alive
+    slots = client.slots("pool")  # outlives the block, and must not keep it alive
     loop, entered = asyncio.new_event_loop(), list[bool]()
 
     async def work() -> None:

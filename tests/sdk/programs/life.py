@@ -41,7 +41,7 @@ async def main(run_id: str) -> None:
 
 
 async def lose(client: AsyncRunstate, run: runstate.ScopeHandle, cancelled: bool) -> None:
-    """The work loses its claim, or is cancelled by somebody else: two ends that are told apart."""
+    """Check that losing a claim and being cancelled by another task are reported differently."""
     child, entered = await run.child(), asyncio.Event()
 
     async def work() -> None:
@@ -87,7 +87,7 @@ def verbs(client: Runstate) -> None:
 
 
 def share(client: Runstate) -> None:
-    """Slots and units, in both colours."""
+    """Use slots and quota units from sync and async code."""
     slots = client.slots("life", max=1)
     with slots as context:
         assert client.context() is context
@@ -131,7 +131,7 @@ def consume_plainly(run: runstate.BlockingScopeHandle) -> None:
 
 
 def queues(client: Runstate) -> None:
-    """Handlers of both colours, served from a thread and from a loop."""
+    """Serve sync and async handlers from a thread and from an event loop."""
     double = client.queue("double", lambda number: 2 * number)
 
     @client.queue("half", concurrency=3)
@@ -159,7 +159,7 @@ def queues(client: Runstate) -> None:
 
 def fork(client: Runstate, run_id: str) -> None:
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # that threads do not come along
+        warnings.simplefilter("ignore", DeprecationWarning)  # about forking with threads
         pid = os.fork()
     if pid == 0:
         status = 1

@@ -10,7 +10,7 @@ from runstate.testing import Server, server
 
 @pytest.fixture
 def ahead() -> Iterator[Server]:
-    """Its time is two hours ahead of this machine's before anybody asks it anything."""
+    """A server whose clock is two hours ahead of this machine's from the start."""
     with server() as made:
         made.advance("2h")
         yield made

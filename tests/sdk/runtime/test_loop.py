@@ -95,7 +95,7 @@ def test_cancelling_the_caller_cancels_the_call_and_waits_for_its_end() -> None:
 
 
 def test_what_arrives_for_a_cancelled_caller_is_given_up() -> None:
-    """At any moment: cancelled before, while and after the result comes, it is delivered or given up, never both."""
+    """Whether cancelled before, during or after its arrival, a result is delivered or discarded, never both."""
     given_up: list[int] = []
     delivered: list[int] = []
     brought: list[int] = []
@@ -134,7 +134,7 @@ def test_a_call_that_insists_goes_on_when_its_caller_goes_at_whatever_moment() -
     async def caller() -> None:
         for number in range(10):
             task = asyncio.ensure_future(run_async(tell(number), insist=True))
-            await asyncio.sleep(0)  # until it has asked
+            await asyncio.sleep(0)  # until the call has been submitted
             await asyncio.sleep(number * 0.0005)
             task.cancel()
             await asyncio.wait([task])
@@ -178,14 +178,14 @@ def test_ctrl_c_ends_a_blocking_call_and_cancels_it() -> None:
 
 
 class Interrupted:
-    """Calls a function, and has Ctrl-C come at one line of it, in the client or in asyncio: at each in turn."""
+    """Calls a function and raises KeyboardInterrupt at each line of the SDK or asyncio in turn."""
 
     def __init__(self) -> None:
-        private_loop()  # is there, and not made by the calls
+        private_loop()  # create the loop now, so that the calls do not
         self.line = 0
 
     def call(self, function: Callable[[], object]) -> bool:
-        """Whether it was interrupted; False once it has no more lines."""
+        """Return whether the call was interrupted, which is False once all lines have been tried."""
         self.line, left = self.line + 1, self.line
 
         def trace(frame: FrameType, event: str, argument: object) -> Any:
@@ -207,7 +207,7 @@ class Interrupted:
         return False
 
 
-@pytest.mark.filterwarnings("ignore:coroutine.*was never awaited")  # of lines before the call has begun
+@pytest.mark.filterwarnings("ignore:coroutine.*was never awaited")  # if interrupted before the call starts
 def test_what_arrives_for_an_interrupted_caller_is_given_up_at_whatever_line_it_is() -> None:
     interrupted = Interrupted()
     brought: list[int] = []
@@ -232,13 +232,13 @@ def test_a_call_that_insists_is_made_though_its_caller_is_interrupted_while_it_b
 
     while interrupted.call(lambda: run_sync(tell(), insist=True)):
         run_sync(asyncio.sleep(0))
-    # Not yet in the first lines, which take no time.
+    # An interrupt in the first few lines comes before the call has started.
     assert done == [*range(done[0], interrupted.line + 1)]
     assert len(done) > 10
 
 
 def test_what_arrives_for_a_caller_that_was_closed_is_given_up() -> None:
-    """As are those whose loop has ended before they did."""
+    """This happens to coroutines whose event loop ends before they do."""
     given_up: list[str] = []
     brought = threading.Event()
     own = asyncio.new_event_loop()
@@ -259,7 +259,7 @@ def test_what_arrives_for_a_caller_that_was_closed_is_given_up() -> None:
 
 
 def test_a_call_that_insists_is_made_where_nobody_can_wait_for_it() -> None:
-    """As when garbage is collected: without a loop, and in the client's own thread."""
+    """As during garbage collection: without an event loop, and on the SDK's own thread."""
     done: list[str] = []
 
     async def tell(what: str) -> None:
@@ -313,9 +313,9 @@ def test_a_forked_process_has_a_loop_of_its_own() -> None:
 
 
 def forked(work: Any) -> int:
-    """The exit status of a child that does it: 0 when it returns something true."""
+    """Run the function in a forked child and return the exit status, which is 0 if the result is true."""
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # of Python 3.12, that threads do not come along
+        warnings.simplefilter("ignore", DeprecationWarning)  # Python 3.12 warns about forking with threads
         pid = os.fork()
     if pid == 0:
         status = 1
@@ -389,5 +389,5 @@ def test_only_the_first_use_starts_the_thread() -> None:
 
 
 def environ() -> dict[str, str]:
-    """Of a process that imports what this one does."""
+    """Return an environment with this process's import path."""
     return {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}

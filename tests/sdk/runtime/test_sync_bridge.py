@@ -18,7 +18,7 @@ def held(memory_server: Server, request: pytest.FixtureRequest) -> Any:
 
 
 class Working:
-    """Says whether somebody else gets what is held while it works."""
+    """Reports whether another client can acquire the held resource while the work runs."""
 
     def __init__(self, held: Any) -> None:
         self.held = held

@@ -14,7 +14,7 @@ from runstate.testing import Server
 
 @pytest.fixture(scope="module")
 def exporter() -> InMemorySpanExporter:
-    """One a process, as the provider is."""
+    """One exporter per process, because the tracer provider is global."""
     kept, provider = InMemorySpanExporter(), TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(kept))
     trace.set_tracer_provider(provider)
@@ -22,7 +22,7 @@ def exporter() -> InMemorySpanExporter:
 
 
 def children(exporter: InMemorySpanExporter, parent: ReadableSpan) -> list[ReadableSpan]:
-    """In the order in which they ended."""
+    """Return the child spans in the order in which they ended."""
     assert parent.context is not None
     id_ = parent.context.span_id
     return [span for span in exporter.get_finished_spans() if span.parent is not None and span.parent.span_id == id_]
@@ -63,7 +63,7 @@ def test_what_the_client_does_by_itself_makes_none(memory_server: Server, export
     run = memory_server.client().scopes.create()
     with trace.get_tracer("program").start_as_current_span("program"):
         lease = run.claim("k").acquire(lease_seconds=600)
-    memory_server.advance(300)  # after which it is renewed
+    memory_server.advance(300)  # this triggers a renewal
     lease.raise_if_lost()
     memory_server.advance(601)
     with pytest.raises(LeaseLostError):

@@ -27,7 +27,7 @@ def claim(space: Space, scope_id: str, key: str) -> dict[str, Any]:
 
 
 def burn(seconds: float) -> None:
-    """The processor, without a pause."""
+    """Keep the CPU busy."""
     until = time.monotonic() + seconds
     while time.monotonic() < until:
         hashlib.sha256(b"x" * 1000).hexdigest()
@@ -51,7 +51,7 @@ def test_work_that_burns_the_processor_for_three_leases_keeps_its_claim(shared_s
 
 
 def test_who_is_cut_off_is_told_while_nobody_else_can_own_it(shared_cluster: Cluster) -> None:
-    """In both colours, and with no doubt about the order: when the signal is seen, the cluster still has the owner."""
+    """In sync and async code, the lost signal is set while the cluster still lists the client as the owner."""
     space = shared_cluster.space("cut off")
     told: list[dict[str, Any]] = []
     with Proxy(shared_cluster.nodes[0].url) as proxy, Runstate(**options(space, [proxy.url])) as client:
@@ -89,7 +89,7 @@ def test_a_short_silence_costs_no_lease(shared_cluster: Cluster) -> None:
         with run.claim("k").acquire(lease_seconds=4) as lease:
             until, deadline = lease.expires_at, lease._lease.deadline
             proxy.freeze()
-            assert not lease.signal.wait(2.0)  # the first renewal falls into it
+            assert not lease.signal.wait(2.0)  # covers the first renewal
             assert lease._lease.deadline == deadline
             proxy.resume()
             eventually(lambda: lease.expires_at > until, within_seconds=3, what="renewed")
@@ -130,10 +130,11 @@ def test_a_thousand_leases_of_one_process_are_renewed_in_a_few_requests(shared_c
                 await asyncio.sleep(12)
                 assert not any(lease.is_lost for lease in leases)
                 assert time.process_time() - begun < 3
-                # Each was renewed at least 3 times, in batches of up to 256, and where few are due, of those.
+                # Each lease was renewed at least 3 times, in batches of up to 256.
                 batches = sum(b"/batch" in request for request in proxy.requests)
                 singles = sum(b"/renew " in request for request in proxy.requests)
-                # How few are due together depends on how quickly they were acquired; one by one they would be 3000.
+                # Batch sizes depend on how quickly the leases were acquired. Without batching there would be 3000
+                # requests.
                 assert 12 <= batches + singles < 300
                 listed = space.do(shared_cluster.nodes[1], "GET", f"/claims?scopeId={run.id}&limit=1000")["claims"]
                 assert sum(row["state"] == "HELD" for row in listed) == 1000
@@ -166,11 +167,11 @@ def test_a_renewal_of_ones_own_changes_how_long_it_lasts(shared_space: Space) ->
             assert lease._lease.deadline - clock.now() <= 2 * 0.95
             assert not lease.signal.wait(4)
             lease.renew(lease_seconds=60)
-            # One of 2 s may have been under way, and be answered later.
+            # A 2 s renewal may have been in flight, and may complete later.
             eventually(
                 lambda: lease._lease.deadline - clock.now() > 50, within_seconds=10, what="it lasts for a minute"
             )
-        lease.renew()  # of one that is released: nothing
+        lease.renew()  # a no-op after the release
         lost = run.claim("k").acquire(lease_seconds=2)
         shared_space.do(shared_space.cluster.nodes[0], "POST", "/claims/k/revoke", {"scopeId": run.id})
         with pytest.raises(LeaseLostError):
@@ -180,7 +181,7 @@ def test_a_renewal_of_ones_own_changes_how_long_it_lasts(shared_space: Space) ->
 
 @pytest.mark.slow
 def test_a_renewal_that_arrives_late_makes_no_second_owner(shared_cluster: Cluster) -> None:
-    """One for 2 s is still on its way when one for a minute has been answered. Then it cuts the lease short."""
+    """A 2 s renewal is still in flight when a one-minute renewal completes, and then shortens the lease."""
     space = shared_cluster.space("late renewal")
     with Proxy(shared_cluster.nodes[0].url) as proxy, Runstate(**options(space, [proxy.url])) as client:
         run = client.scopes.create()
@@ -210,7 +211,7 @@ def test_of_renewals_that_are_under_way_together_the_shortest_counts(in_doubt: b
     answered(10, now + 1, in_doubt)
     assert hold.deadline - now == pytest.approx(11.5)
     hold.note_sent(60)
-    # One that was sent more than once may arrive once more, nobody knows when.
+    # A renewal that was retried may arrive again at any time.
     assert answered(60, now + 3) == pytest.approx(9.5 if in_doubt else 57)
 
 
@@ -246,7 +247,7 @@ def test_who_has_what_is_not_renewed_is_told_when_it_lapses(shared_space: Space)
 
 
 def test_the_deadline_counts_from_the_first_time_that_the_request_was_sent(shared_cluster: Cluster) -> None:
-    """The reply to the first was cut off, but it was applied, and the lease runs from then on."""
+    """The first request's response was lost, but the request was applied, so the lease runs from then."""
     space = shared_cluster.space("first sent")
     with Proxy(shared_cluster.nodes[0].url) as proxy, Runstate(**options(space, [proxy.url])) as client:
         run = client.scopes.create()
@@ -269,7 +270,7 @@ def test_a_forked_process_holds_nothing_and_its_parent_loses_nothing(shared_spac
     def child() -> bool:
         assert lease.is_lost
         assert isinstance(lease.signal.reason, LeaseLostError)
-        lease.release()  # not its own: nothing is told
+        lease.release()  # this process does not own the lease, so nothing is sent
         assert client._space.session.id != session
         assert run.claim("k").try_acquire() == {"kind": "busy"}
         with run.claim("childs").acquire() as own:
@@ -299,7 +300,7 @@ def test_a_forked_process_does_not_hand_back_what_its_parent_works_on(shared_spa
             delivery.retry()
             with pytest.raises(LeaseLostError, match="forked"):
                 delivery.complete()
-            client.close()  # waits for all that is told in the background
+            client.close()  # waits for all background requests
             return True
 
         with delivery:
@@ -309,7 +310,7 @@ def test_a_forked_process_does_not_hand_back_what_its_parent_works_on(shared_spa
 
 
 def test_a_parent_that_forked_still_closes_its_connections(shared_cluster: Cluster) -> None:
-    """The child must not keep them open: the server would not see that the parent's call was given up."""
+    """If the child kept them open, the server would not notice that the parent abandoned a call."""
     space = shared_cluster.space("forks")
     with Proxy(shared_cluster.nodes[0].url) as proxy, Runstate(**options(space, [proxy.url])) as client:
         client.scopes.create()
@@ -338,7 +339,7 @@ def test_a_client_that_everybody_has_forgotten_renews_nothing_and_closes_its_con
         signal = lease.signal
         del client
         gc.collect()
-        assert not signal.wait(5)  # whoever has the claim needs nothing else
+        assert not signal.wait(5)  # the claim's owner needs nothing else
         del lease
         gc.collect()
         assert signal.wait(10)

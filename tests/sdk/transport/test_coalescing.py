@@ -32,14 +32,14 @@ def options(server: Server, url: str) -> dict[str, Any]:
 
 
 def together(proxy: Proxy) -> list[int]:
-    """How many went in each request for several."""
+    """Return the size of each batch request."""
     requests = [request for request in proxy.requests if b"/batch " in request]
     return [len(json.loads(request.partition(b"\r\n\r\n")[2])["operations"]) for request in requests]
 
 
 @asynccontextmanager
 async def serving(handler: Callable[[web.Request], Awaitable[web.Response]]) -> AsyncIterator[str]:
-    """The URL of a server that answers everything so."""
+    """Yield the URL of a server that passes every request to this handler."""
     application = web.Application()
     application.router.add_route("*", "/{path:.*}", handler)
     runner = web.AppRunner(application)
@@ -50,7 +50,7 @@ async def serving(handler: Callable[[web.Request], Awaitable[web.Response]]) -> 
 
 
 def at_once(calls: list[Any]) -> Any:
-    """All of them in one turn of the client's loop."""
+    """Start all calls in one iteration of the client's event loop."""
 
     async def gather() -> list[Any]:
         return await asyncio.gather(*calls, return_exceptions=True)
@@ -111,7 +111,7 @@ def test_what_was_cut_off_is_repeated_by_each_and_done_once(memory_server: Serve
 
 
 def test_who_is_cancelled_takes_nobody_along(memory_server: Server, proxy: Proxy) -> None:
-    """The first, who would have carried the others, one before it is sent, and one that is on its way."""
+    """Cancel the first call, which would send the batch, then an unsent call and one in flight."""
 
     async def main() -> None:
         async with AsyncRunstate(**options(memory_server, proxy.url)) as client:

@@ -40,7 +40,7 @@ def test_the_leader_is_preferred_under_any_spelling_of_its_url() -> None:
         assert endpoints.pick([]) is second
         endpoints.record_success(second, "HTTP://three:3")
         assert endpoints.pick([]) is third
-        endpoints.record_success(third, "http://elsewhere:9")  # a name that only the nodes know
+        endpoints.record_success(third, "http://elsewhere:9")  # a name that only the nodes can resolve
         endpoints.record_success(third, None)
         assert endpoints.pick([]) is third
 
@@ -57,7 +57,7 @@ def test_a_node_that_failed_rests_longer_each_time_and_is_forgiven_when_it_answe
             endpoints.record_failure(first)
             rests.append(first.backoff_until - clock.now)
         assert rests[0] < 0.2 < rests[3] < rests[11] <= BACKOFF_MAX_SECONDS * 1.25
-        endpoints.record_success(second, "http://one:1")  # which has not heard yet that the leader is gone
+        endpoints.record_success(second, "http://one:1")  # this node still reports the old leader
         assert endpoints.pick([]) is second
         clock.now = first.backoff_until
         endpoints.record_success(second, "http://one:1")

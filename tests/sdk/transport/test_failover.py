@@ -23,7 +23,7 @@ def scopes(space: Space, node: Node) -> list[str]:
 
 
 async def work(run: ScopeHandle, worker: int, until: asyncio.Event) -> int:
-    """Owns a key of its own again and again. Each time must be one generation later: applied once, never twice."""
+    """Acquire one key repeatedly. The generation must rise by exactly one each time, so nothing applies twice."""
     times = 0
     while not until.is_set():
         lease = await run.claim(f"k{worker}").acquire()
@@ -48,7 +48,7 @@ def test_calls_go_on_without_the_leader(crashable_cluster: Cluster, hurt: str) -
                 leader.program.kill()
             else:
                 leader.program.pause()
-            # Not before every worker has got on under the next leader.
+            # Wait until every worker has made progress under the next leader.
             others = [node for node in crashable_cluster.nodes if node is not leader]
             await asyncio.to_thread(crashable_cluster.leader, others)
             for number in range(8):
@@ -119,7 +119,7 @@ def test_what_was_never_sent_is_known_not_to_be_applied(shared_cluster: Cluster)
 
 @pytest.fixture
 def silent() -> Iterator[str]:
-    """The URL of a machine that lets connections wait for ever: its queue of them is full."""
+    """Return the URL of a listener whose backlog is full, so that connection attempts hang."""
     with socket.socket() as listener:
         listener.bind((HOST, 0))
         listener.listen(0)
@@ -143,7 +143,7 @@ def test_a_node_that_cannot_be_reached_costs_a_moment_once(shared_cluster: Clust
 
 
 def test_a_node_that_stands_still_costs_one_attempt(shared_cluster: Cluster) -> None:
-    """It takes connections and says nothing; the call goes on through the next one, and is not made twice."""
+    """The node accepts connections but never responds. The call fails over and is applied once."""
     space = shared_cluster.space("frozen")
     with Proxy(shared_cluster.nodes[0].url) as proxy:
         with Runstate(**options(space, [proxy.url, shared_cluster.nodes[1].url])) as client:

@@ -41,7 +41,7 @@ def test_connections_are_used_again(shared_cluster: Cluster) -> None:
 
 
 def test_a_node_that_stops_costs_nothing_but_a_repeat(crashable_cluster: Cluster) -> None:
-    """One after the other, under calls at all distances: also one that meets a connection which is just closing."""
+    """Stop each node in turn, with calls at varying intervals, so that some use a connection as it closes."""
     space = crashable_cluster.space()
     with Runstate(**options(space)) as client:
         run = client.scopes.create()
@@ -67,7 +67,7 @@ def test_a_majority_that_is_gone_is_told_as_an_unknown_outcome(crashable_cluster
 
 
 def test_a_cluster_that_is_too_busy_is_waited_for_where_that_is_asked(shared_space: Space) -> None:
-    """Here a mailbox that takes no more, until somebody settles a message."""
+    """Here, a full queue rejects sends until a worker settles a message."""
     node = shared_space.cluster.nodes[0]
     with Runstate(**options(shared_space)) as client:
         run = client.scopes.create()
@@ -111,7 +111,7 @@ def test_a_closed_client_refuses_calls() -> None:
 
 
 def test_a_wait_is_not_cut_by_the_time_for_an_attempt(shared_space: Space) -> None:
-    """A place in line for longer than any attempt without a wait may take: it is one request, held by the server."""
+    """A wait longer than the timeout of an ordinary attempt is still one long poll."""
 
     async def main(proxy: Proxy) -> None:
         async with AsyncRunstate(**options(shared_space, [proxy.url])) as client:

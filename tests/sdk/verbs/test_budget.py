@@ -23,7 +23,7 @@ _names = count()
 
 @pytest.fixture
 def client(shared_space: Space, request: pytest.FixtureRequest) -> Iterator[Runstate]:
-    """In a run of the test's own."""
+    """A client in a new run."""
     with Runstate(**options(shared_space, run=request.node.name)) as made:
         yield made
 
@@ -116,7 +116,7 @@ def test_a_call_that_fails_costs_nothing_and_a_broken_cost_the_reserve(
 
 
 def test_cancelled_calls_leave_nothing_reserved(shared_space: Space, client: Runstate, name: str) -> None:
-    """Cancelled at all moments of a call: while it reserves, while the function runs, while it settles."""
+    """Cancel at many points: while the call reserves, runs the function and settles."""
     client.setup(budgets={name: {"limit": 100}})
     started: list[int] = []
     done: list[int] = []

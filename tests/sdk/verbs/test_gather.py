@@ -24,14 +24,16 @@ _names = count()
 
 @pytest.fixture
 def name() -> str:
-    """Of a queue that nobody else uses."""
+    """A unique queue name."""
     return f"gather/ü {next(_names)}"
 
 
 @pytest.fixture
 def worker(shared_space: Space, request: pytest.FixtureRequest, name: str) -> Iterator[Runstate]:
-    """That serves a queue in a run of the test's own. A job is {"number": …}, and fails when it is `bad`, or waits for
-    the end of its run when it is `slow`."""
+    """A client that serves a queue in a new run.
+
+    A job is {"number": …}. It fails if `bad` is set, and waits for the end of its run if `slow` is set.
+    """
     with Runstate(**options(shared_space, run=request.node.name)) as made:
         # A worker learns at its next renewal that a job was cancelled, so a short lease frees it sooner.
         @made.queue(name, concurrency=20, attempts=1, lease="6s")
@@ -41,12 +43,12 @@ def worker(shared_space: Space, request: pytest.FixtureRequest, name: str) -> It
             if job.get("slow"):
                 await asyncio.sleep(60)
             number: int = job["number"]
-            await asyncio.sleep(0.02 * (5 - number % 5))  # they do not end in their order
+            await asyncio.sleep(0.02 * (5 - number % 5))  # jobs finish out of order
             return number
 
         with serving(made) as stop:
             yield made
-            made.stop()  # what is slow ends with it
+            made.stop()  # this also ends the slow jobs
             stop.set()
 
 
@@ -55,7 +57,7 @@ def jobs(*numbers: int, **more: Any) -> list[dict[str, Any]]:
 
 
 def unfinished(space: Space, name: str) -> list[str]:
-    """States of tasks of the queue that nobody wants any more."""
+    """Return the states of the queue's abandoned tasks."""
     node = space.cluster.nodes[0]
     (mailbox,) = [row["id"] for row in space.do(node, "GET", "/mailboxes")["mailboxes"] if row["name"] == name]
     rows = space.do(node, "GET", f"/tasks?mailboxId={mailbox}&limit=1000")["tasks"]
@@ -87,7 +89,7 @@ def test_enough_results_in_the_order_of_the_inputs(shared_space: Space, worker: 
     async def judged(result: int, job: dict[str, Any]) -> bool:
         if next(judging) == 2:
             two_at_once.set()
-        await asyncio.wait_for(two_at_once.wait(), 30)  # times out unless results are judged concurrently
+        await asyncio.wait_for(two_at_once.wait(), 30)  # times out unless results are checked concurrently
         return result > 10
 
     async def main() -> list[Any]:
@@ -150,7 +152,7 @@ def test_a_run_that_ends_ends_a_gather(worker: Runstate, name: str) -> None:
 def test_who_waits_outlasts_a_cut_network(
     shared_space: Space, worker: Runstate, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """For longer than a call of the client may take. The jobs go on, and so do those who wait for them."""
+    """The outage lasts longer than the client's request timeout. The jobs and their waiters both continue."""
     monkeypatch.setattr(gather, "LONG_POLL_SECONDS", 0.2)
     monkeypatch.setattr(long_poll, "HOLD_SECONDS", 0.2)
     go_on, begun, results = threading.Event(), list[int](), dict[str, Any]()
@@ -207,7 +209,7 @@ def test_many_inputs_in_few_requests(shared_space: Space, worker: Runstate, name
             return sum(request[:4] in (b"GET ", b"POST", b"PUT ") for request in proxy.requests)
 
         assert requests() <= 12  # the queue, a group, two batches, a wait or two, and three pages of results
-        assert requests(need=300) < 500  # of 300 results, each is looked at as it comes
+        assert requests(need=300) < 500  # each of the 300 results is checked on arrival
 
 
 def test_a_key_that_may_not_see_events(shared_space: Space, worker: Runstate, name: str) -> None:
@@ -231,7 +233,7 @@ def test_progress_on_a_terminal(worker: Runstate, name: str, monkeypatch: pytest
     terminal = io.StringIO()
     monkeypatch.setattr(sys, "stderr", terminal)
     worker.queue(name).gather(jobs(1, 2), progress=True)
-    assert not terminal.getvalue(), "that is no terminal"
+    assert not terminal.getvalue(), "no progress output without a terminal"
     monkeypatch.setattr(terminal, "isatty", lambda: True)
     worker.queue(name).gather(jobs(1, 2), progress=True)
     assert terminal.getvalue().endswith("] 2/2\n")

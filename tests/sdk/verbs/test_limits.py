@@ -20,14 +20,14 @@ _names = count()
 
 @pytest.fixture
 def client(shared_space: Space, request: pytest.FixtureRequest) -> Iterator[Runstate]:
-    """In a run of the test's own."""
+    """A client in a new run."""
     with Runstate(**options(shared_space, run=request.node.name)) as made:
         yield made
 
 
 @pytest.fixture
 def quota() -> str:
-    """A name that nobody else uses."""
+    """A unique quota name."""
     return f"limit {next(_names)}"
 
 

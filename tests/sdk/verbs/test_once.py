@@ -16,7 +16,7 @@ from tests.sdk.settings import options
 
 @pytest.fixture
 def client(shared_space: Space, request: pytest.FixtureRequest) -> Iterator[Runstate]:
-    """In a run of the test's own."""
+    """A client in a new run."""
     with Runstate(**options(shared_space, run=request.node.name)) as made:
         yield made
 
@@ -146,7 +146,7 @@ def test_cancelled_work_is_taken_over_at_once_and_has_not_failed(client: Runstat
 
 
 def test_a_cancelled_wait_for_the_work_keeps_it_from_nobody(client: Runstate) -> None:
-    """Cancelled at all moments around the one in which it is acquired."""
+    """Cancel at many points around the moment when the key is acquired."""
 
     async def main() -> None:
         for step in range(20):

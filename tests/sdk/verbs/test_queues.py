@@ -39,7 +39,7 @@ _names = count()
 
 @pytest.fixture
 def worker(shared_space: Space, request: pytest.FixtureRequest) -> Iterator[Runstate]:
-    """In a run of the test's own."""
+    """A client in a new run."""
     with Runstate(**options(shared_space, run=request.node.name)) as made:
         yield made
 
@@ -53,12 +53,12 @@ def producer(shared_space: Space, request: pytest.FixtureRequest) -> Iterator[Ru
 
 @pytest.fixture
 def name() -> str:
-    """Of a queue that nobody else uses."""
+    """A unique queue name."""
     return f"queue/ü {next(_names)}"
 
 
 def task(space: Space, job: Job[Any]) -> dict[str, Any]:
-    """As the cluster has it."""
+    """Read the task from the cluster."""
     return space.do(space.cluster.nodes[0], "GET", f"/tasks/{job.id}")
 
 
@@ -196,7 +196,7 @@ def test_a_job_takes_what_it_needs_and_is_charged(shared_space: Space, worker: R
         assert work.gather([0.1, 0.7]) == [0.1, 0.7]
         third = work.send(0.2)
         with pytest.raises(TimeoutError):
-            third.result(1)  # the units of the day are used up
+            third.result(1)  # the daily quota is used up
     node = shared_space.cluster.nodes[0]
 
     def books() -> tuple[str, str]:
@@ -258,7 +258,7 @@ def test_a_run_that_ends_ends_its_workers(worker: Runstate, producer: Runstate, 
     with pytest.raises(StoppedError):
         pending.result(10)
     may_end.set()
-    assert running.result(10) == 1, "what runs at the end is recorded"
+    assert running.result(10) == 1, "a job running at shutdown must have its result recorded"
     serving_thread.join(10)
     assert not serving_thread.is_alive()
     with pytest.raises(StoppedError):
@@ -268,7 +268,7 @@ def test_a_run_that_ends_ends_its_workers(worker: Runstate, producer: Runstate, 
 
 
 def test_a_worker_that_ends_takes_nothing_with_it(worker: Runstate, producer: Runstate, name: str) -> None:
-    """Cancelled at all moments around the one in which it is given a job."""
+    """Cancel at many points around a job's delivery."""
     steps = 25
 
     async def handler(number: int) -> int:
@@ -298,7 +298,7 @@ def test_a_worker_that_ends_takes_nothing_with_it(worker: Runstate, producer: Ru
 
 
 def test_a_worker_that_ends_at_once_keeps_no_job(worker: Runstate, producer: Runstate, name: str) -> None:
-    """Cancelled twice, at all moments around the one in which it is given a job."""
+    """Cancel twice, at many points around a job's delivery."""
 
     async def never(number: int) -> int:
         await asyncio.sleep(60)
@@ -324,7 +324,7 @@ def test_a_worker_that_ends_at_once_keeps_no_job(worker: Runstate, producer: Run
             await asyncio.wait([serving])
             assert serving.cancelled()
         serving = asyncio.ensure_future(producer.aserve(queues=[producer.queue(name, abs, attempts=1)]))
-        # Long before any lease has run out.
+        # Well before any lease expires.
         await asyncio.wait_for(asyncio.gather(*map(producer.queue(name).acall, queues)), 15)
         serving.cancel()
         await asyncio.wait([serving])
@@ -382,7 +382,7 @@ def test_cancelled_once_it_finishes_and_cancelled_twice_it_hands_back(
 
         heir = producer.queue(name, lambda number: number), producer.queue(f"{name} plain", lambda number: number)
         serving = asyncio.ensure_future(producer.aserve(queues=heir))
-        assert [await job.aresult(10) for job in jobs] == [2, 3], "at once, and not when a lease has lapsed"
+        assert [await job.aresult(10) for job in jobs] == [2, 3], "must happen immediately, not after a lease expires"
         serving.cancel()
         await asyncio.wait([serving])
 
@@ -429,7 +429,7 @@ def test_ctrl_c_finishes_what_runs_and_a_second_one_hands_it_back(
             assert worker.program.wait(10) == -signal.SIGINT
             Path(interrupted[0]).touch()
             heir = crowd.start(OURS, "queue_serve.py", third, name, kind, "{}")
-            # Long before the lease of the first one has run out.
+            # Well before the first worker's lease expires.
             results = [one["result"] for one in producer.finish(within_seconds=15)["outcomes"]]
             assert [(result["by"], result["attempt"]) for result in results] == [
                 (worker.program.pid, 1),

@@ -34,14 +34,14 @@ _names = count()
 
 @pytest.fixture
 def client(shared_space: Space, request: pytest.FixtureRequest) -> Iterator[Runstate]:
-    """In a run of the test's own."""
+    """A client in a new run."""
     with Runstate(**options(shared_space, run=request.node.name)) as made:
         yield made
 
 
 @pytest.fixture
 def pool() -> str:
-    """A name that nobody else uses."""
+    """A unique pool name."""
     return f"pool {next(_names)}"
 
 
@@ -77,7 +77,7 @@ def test_no_more_at_once_than_there_are(shared_space: Space, client: Runstate, p
         inside.remove(number)
         return number
 
-    @client.slots(pool, max=2)  # whichever comes first makes the pool
+    @client.slots(pool, max=2)  # the first call creates the pool
     async def render_async(number: int) -> int:
         enter(number)
         await asyncio.sleep(0.05)
@@ -189,7 +189,7 @@ def test_the_end_of_the_run_ends_waits_and_takes_the_slot(shared_space: Space, c
 
 
 def test_a_cancelled_block_leaves_no_slot(shared_space: Space, client: Runstate, pool: str) -> None:
-    """Cancelled at all moments: before it has a slot, when it gets one, and when it gives it back."""
+    """Cancel at many points: before, during and after acquiring the slot."""
     client.pools.ensure(pool, capacity=1)
 
     async def main() -> None:
@@ -210,7 +210,7 @@ def test_a_cancelled_block_leaves_no_slot(shared_space: Space, client: Runstate,
 
 
 def test_many_blocks_that_are_cancelled_at_once_leave_no_slot(shared_space: Space, client: Runstate, pool: str) -> None:
-    """Each looks after what became of its request, and sees what the others have left."""
+    """Each block cleans up its own request while the others do the same."""
     client.pools.ensure(pool, capacity=1)
 
     async def main() -> None:
@@ -230,7 +230,7 @@ def test_many_blocks_that_are_cancelled_at_once_leave_no_slot(shared_space: Spac
 
 
 def test_a_slot_that_is_lost_is_told(shared_space: Space, client: Runstate, pool: str) -> None:
-    """Its token is used by somebody else to give it back."""
+    """Another client releases the slot with its token."""
     node = shared_space.cluster.nodes[0]
 
     def lose() -> None:
@@ -311,7 +311,7 @@ def test_the_programs_for_released_clients(shared_cluster: Cluster, cluster_spac
 
 
 def test_functions_that_work_after_they_have_returned_are_refused(client: Runstate, pool: str) -> None:
-    """Nothing would be held for their work."""
+    """Their work would run after the slot had been released."""
 
     def pages() -> Iterator[int]:
         yield 1
@@ -337,5 +337,5 @@ def test_functions_that_work_after_they_have_returned_are_refused(client: Runsta
             with pytest.raises(ConfigError, match="returned an unfinished"):
                 wrapped()
     with client.slots(pool):
-        pass  # all of them have given it back
+        pass  # every block has released its slot
     assert list(client.limit(pool, pages, max=1, per="day")()) == [1], "units are taken before the call"

@@ -24,13 +24,13 @@ def run(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture
 def client(cluster_space: Space, run: str) -> Iterator[Runstate]:
-    """In a run of the test's own."""
+    """A client in a new run."""
     with Runstate(**options(cluster_space, run=run)) as made:
         yield made
 
 
 def at_once(*calls: Callable[[], Any]) -> list[Any]:
-    """Each in a thread of its own: what they gave or raised, in order."""
+    """Run each function in its own thread, and return the results or exceptions in order."""
     outcomes: list[Any] = [None] * len(calls)
 
     def one(number: int) -> None:
@@ -70,7 +70,7 @@ def test_a_sleep_is_slept_once(client: Runstate) -> None:
 def test_a_process_that_is_restarted_sleeps_only_for_the_rest(
     shared_cluster: Cluster, cluster_space: Space, client: Runstate, run: str, tmp_path: Path
 ) -> None:
-    """Also beside one with the released client, and when it asks for another time."""
+    """This also holds alongside a released client, and if the process requests a different duration."""
     first, second, third = shared_cluster.nodes
     arguments = ("nap", "8s")
     with ClientProgram("ours", "sleep_once.py", cluster_space, first, tmp_path, *arguments, RUNSTATE_RUN=run) as dies:
@@ -152,7 +152,7 @@ def test_who_comes_again_counts_once(cluster_space: Space, client: Runstate, run
         with pytest.raises(TimeoutError):
             client.together("two", 2, timeout="100ms")
     assert arrived(client, "two") == 1
-    # One who restarts under the same name is the same worker.
+    # A worker that restarts under the same name counts once.
     with Runstate(**options(cluster_space, run=run, worker=client.holder)) as again, pytest.raises(TimeoutError):
         again.together("two", 2, timeout=0.1)
     assert arrived(client, "two") == 1
@@ -162,7 +162,7 @@ def test_who_comes_again_counts_once(cluster_space: Space, client: Runstate, run
 
 
 def test_cancelled_ones_keep_no_place(client: Runstate) -> None:
-    """Cancelled at all moments: those who come after them are still counted right."""
+    """Cancel at many points. Later arrivals must still be counted correctly."""
 
     async def main() -> None:
         for step in range(30):
@@ -191,7 +191,7 @@ def test_how_a_meeting_ends_without_the_others(cluster_space: Space, client: Run
 def test_workers_with_the_released_client_meet_ours(
     shared_cluster: Cluster, cluster_space: Space, client: Runstate, run: str, tmp_path: Path
 ) -> None:
-    """Again and again, until the run is stopped."""
+    """They meet repeatedly until the run is stopped."""
     programs = [
         ClientProgram(
             version, "together_rounds.py", cluster_space, node, tmp_path, "größe/1 %", 3, name=node.id, RUNSTATE_RUN=run

@@ -16,7 +16,7 @@ from runstate.testing import Server
 
 @pytest.fixture
 def client(memory_server: Server, request: pytest.FixtureRequest) -> Iterator[Runstate]:
-    """In a run of the test's own."""
+    """A client in a new run."""
     with memory_server.client(run=request.node.name, worker="w") as made:
         yield made
 

@@ -10,7 +10,7 @@ from runstate import Runstate
 
 @contextmanager
 def serving(worker: Runstate, **options: Any) -> Iterator[threading.Event]:
-    """In the block, its queues are served. The event, which the end of the block sets, ends that."""
+    """Serve the client's queues during the block. Setting the event, as the end of the block does, stops serving."""
     stop, failures = threading.Event(), list[BaseException]()
 
     def serve() -> None:
