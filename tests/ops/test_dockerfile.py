@@ -81,7 +81,7 @@ def test_a_node_serves_reloads_comes_back_and_stops_within_its_bounds(machine: B
     ready()
 
     machine.run("sed -i '1i log_format = \"json\"' /etc/runstate/node.toml; systemctl reload runstate")
-    eventually(lambda: "log_format json" in machine.said(), within_seconds=30, what=machine.said)
+    eventually(lambda: "log_format is json" in machine.said(), within_seconds=30, what=machine.said)
 
     first = machine.property("MainPID")
     machine.run(f"kill -9 {first}")
