@@ -22,12 +22,12 @@ def test_who_waits_for_what_and_who_has_it(space: Space) -> None:
 
     lines = space.run("waits").out.splitlines()[1:]
     assert lines[0].startswith("pool gpu, needs 1 of 2")
-    assert [(line.split()[5:7], line.split()[-1]) for line in lines[:2]] == [
+    assert [(line.split()[6:8], line.split()[-1]) for line in lines[:2]] == [
         (["1", "bob"], first),
         (["2", "cleo"], second),
     ]
     assert "ann (in " in lines[0]
-    assert any(line.startswith("quota search, 1 of 1") and "0 free" in line for line in lines)
+    assert any(line.startswith("quota search, needs 1 of 1") and "0 free" in line for line in lines)
     assert any(line.startswith("once k ") and "eve (in " in line for line in lines)
     (waiting,) = json.loads(space.run("waits", "--type", "quota", "--json").out)
     assert (waiting["type"], waiting["holder"]) == ("quota", "dan")
