@@ -59,8 +59,8 @@ def _run(arguments: argparse.Namespace) -> int:
 
 def _format_dry_run(replica: "ReplicaSummary") -> str:
     lines = [
-        f"The last log entry of {replica.node_id} is {replica.last_index}, in term {replica.last_term} of cluster "
-        f"{replica.cluster_id}.",
+        f"{replica.node_id} stores cluster {replica.cluster_id} up to log entry {replica.last_index} "
+        f"(term {replica.last_term}).",
         f"Recovery creates a new cluster from this data, with {replica.node_id} as the only voter.",
         f"Acknowledged writes that reached only {_join_with_and(replica.others)} will be permanently lost.",
     ]

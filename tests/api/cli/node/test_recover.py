@@ -55,7 +55,7 @@ def test_the_last_copy_goes_on_and_the_others_join_it(lost: tuple[Cluster, Space
     cluster, space, left, generation = lost
     told = recover(left)
     assert told.status == 64
-    assert "The last log entry of n2 is " in told.out
+    assert "n2 stores cluster " in told.out
     assert "Acknowledged writes that reached only n1 and n3 will be permanently lost." in told.out
     assert f"nothing was changed. To recover, pass {ACCEPT_FLAG}" in told.err
 
