@@ -51,10 +51,17 @@ def test_slots_are_shared_by_processes_at_all_nodes(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, run: str
 ) -> None:
     with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=run) as crowd:
-        for node in shared_cluster.nodes:
-            for units in (1, 3):
-                crowd.start("0.3.0", "slots_many.py", node, 2, 4, units)
-        assert [program.finish()["done"] for program in crowd.programs] == [6] * 6
+        # The short holds need not overlap, so one unit stays held until a worker has the other three.
+        keeper = _kept(crowd, shared_cluster.nodes[0], "größe/1 %", 4)
+        keeper.wait_for("took")
+        workers = [
+            crowd.start("0.3.0", "slots_many.py", node, 2, 4, units)
+            for node in shared_cluster.nodes
+            for units in (1, 3)
+        ]
+        crowd.until(lambda: any(line.get("units") == 3 for worker in workers for line in worker.seen()))
+        assert keeper.program.terminate() == 0
+        assert [worker.finish()["done"] for worker in workers] == [6] * 6
     assert peak_units(all_holds(crowd.programs)) == 4, "the capacity must be reached but never exceeded"
     found = row(shared_space, shared_cluster.nodes[0], "permits", "größe/1 %")
     assert (found["unitsInUse"], found["waiting"], found["grants"]) == (0, 0, [])
