@@ -1,0 +1,34 @@
+import js from '@eslint/js';
+import { defineConfig } from 'eslint/config';
+import globals from 'globals';
+import typescript from 'typescript-eslint';
+
+// Each layer may import only the layers before it, and the files directly in src/ that are not entry points.
+const LAYERS = ['runtime', 'transport', 'leases', 'session', 'operations', 'handles', 'verbs'];
+
+export default defineConfig(
+  { ignores: ['dist', 'src/transport/schema.ts'] },
+  js.configs.recommended,
+  { languageOptions: { globals: globals.node } },
+  { files: ['**/*.ts'], extends: [typescript.configs.recommended] },
+  {
+    files: ['src/**/*.ts'],
+    extends: [typescript.configs.recommendedTypeChecked],
+    languageOptions: { parserOptions: { projectService: true } },
+    rules: {
+      '@typescript-eslint/explicit-module-boundary-types': 'error',
+      '@typescript-eslint/return-await': 'error',
+      // The SDK passes on what user code throws, and abort reasons, unchanged.
+      '@typescript-eslint/prefer-promise-reject-errors': 'off',
+    },
+  },
+  LAYERS.map((layer, index) => ({
+    files: [`src/${layer}/**`],
+    rules: {
+      'no-restricted-imports': [
+        'error',
+        { patterns: [...LAYERS.slice(index + 1).map((later) => `../${later}/*`), '../client.js', '../index.js'] },
+      ],
+    },
+  })),
+);

@@ -1,0 +1,1764 @@
+// Generated from the OpenAPI document by `make generate`. Do not edit.
+
+export type paths = Record<string, never>;
+export type webhooks = Record<string, never>;
+export interface components {
+    schemas: {
+        Aggregate: {
+            type: string;
+            id: string;
+        };
+        AllowanceConsumed: {
+            units: number;
+            windowStart: string;
+            remaining: number;
+            consumptionId?: string;
+        };
+        AllowanceCooledDown: {
+            cooldownUntil: string;
+        };
+        AllowancePlace: {
+            waiterId: string;
+            scopeId: string;
+            holder: string;
+            since: string;
+            position: number;
+            behind?: string;
+            heldBy: components["schemas"]["HeldBy"][];
+            allowance: string;
+            allowanceId: string;
+            units: number;
+            free: number;
+            of: number;
+            until?: string;
+        };
+        AllowanceSettings: {
+            id: string;
+            name: string;
+            unitsLimit: number;
+            windowSeconds: number;
+            mode: "FIXED" | "SLIDING" | "TOKEN_BUCKET";
+        };
+        AllowanceView: {
+            id: string;
+            name: string;
+            unitsLimit: number;
+            windowSeconds: number;
+            mode: "FIXED" | "SLIDING" | "TOKEN_BUCKET";
+            windowStart: string;
+            consumed: number;
+            remaining: number;
+            cooldownUntil: string | null;
+            waiting: number;
+            createdAt: string;
+        };
+        AllowanceWaiterView: {
+            waiterId: string;
+            allowanceId: string;
+            state: "CANCELLED" | "EXPIRED" | "GRANTED" | "WAITING";
+            units: number;
+            position: number;
+            consumptionId?: string;
+            expiresAt?: string;
+        };
+        Allowances: {
+            allowances: components["schemas"]["AllowanceView"][];
+        };
+        AllowancesChangeRequest: {
+            unitsLimit?: number | null;
+            windowSeconds?: number | null;
+            mode?: ("FIXED" | "SLIDING" | "TOKEN_BUCKET") | null;
+        };
+        AllowancesConsumeRequest: {
+            scopeId: string;
+            holder: string;
+            units?: number;
+            dryRun?: boolean;
+        };
+        AllowancesCoolDownRequest: {
+            seconds: number;
+            reason?: string | null;
+        };
+        AllowancesCreateRequest: {
+            name: string;
+            unitsLimit: number;
+            windowSeconds: number;
+            mode?: ("FIXED" | "SLIDING" | "TOKEN_BUCKET") | null;
+        };
+        AllowancesDeclareRequest: {
+            unitsLimit?: number | null;
+            windowSeconds?: number | null;
+            mode?: ("FIXED" | "SLIDING" | "TOKEN_BUCKET") | null;
+        };
+        AllowancesWaitRequest: {
+            scopeId: string;
+            units: number;
+            holder: string;
+            ttlSeconds: number;
+            waitMs?: number;
+        };
+        Attention: {
+            now: string;
+            attention: components["schemas"]["Trouble"][];
+            counts: {
+                [key: string]: number;
+            };
+            partial: boolean;
+        };
+        BarrierView: {
+            id: string;
+            scopeId: string;
+            target: number;
+            arrived: number;
+            epoch: number;
+            state: "CANCELLED" | "OPEN" | "RELEASED";
+            name?: string;
+        };
+        BarrierWait: {
+            barrierId: string;
+            name?: string;
+            scopeId: string;
+            epoch: number;
+            target: number;
+            arrived: number;
+            missing: number;
+            lastArrivalAt: string;
+            arrivalKeys: string[];
+        };
+        BarriersArriveRequest: {
+            arrivalKey: string;
+            epoch?: number | null;
+        };
+        BarriersCreateRequest: {
+            scopeId: string;
+            target: number;
+        };
+        BarriersDeclareRequest: {
+            scopeId: string;
+            target?: number | null;
+        };
+        BarriersResetRequest: {
+            epoch?: number | null;
+        };
+        Batch: {
+            operations: components["schemas"]["BatchItem"][];
+        };
+        BatchItem: {
+            method: string;
+            path: string;
+            body?: unknown;
+            idempotencyKey?: string | null;
+        };
+        BatchResult: {
+            status: number;
+            body: unknown;
+            index: number;
+            position: number;
+            replayed?: boolean;
+            retryAfter?: number;
+        };
+        BatchResults: {
+            results: components["schemas"]["BatchResult"][];
+        };
+        BudgetSettings: {
+            id: string;
+            name: string;
+            currency: string;
+            scale: number;
+            limitMinor: string;
+            softLimitMinor: string | null;
+            resetEvery: "DAY" | "MONTH" | "NEVER" | "WEEK";
+            resetsAt: string | null;
+        };
+        BudgetView: {
+            id: string;
+            name: string;
+            currency: string;
+            scale: number;
+            limitMinor: string;
+            softLimitMinor: string | null;
+            resetEvery: "DAY" | "MONTH" | "NEVER" | "WEEK";
+            resetsAt: string | null;
+            spentMinor: string;
+            reservedMinor: string;
+            availableMinor: string;
+            limit: string;
+            spent: string;
+            reserved: string;
+            available: string;
+            createdAt: string;
+            reservations?: components["schemas"]["ReservationView"][];
+        };
+        Budgets: {
+            budgets: components["schemas"]["BudgetView"][];
+        };
+        BudgetsChangeRequest: {
+            limitMinor?: string | null;
+            softLimitMinor?: string | null;
+            resetEvery?: ("DAY" | "MONTH" | "NEVER" | "WEEK") | null;
+        };
+        BudgetsCreateRequest: {
+            name: string;
+            currency: string;
+            scale: number;
+            limitMinor: string;
+            softLimitMinor?: string | null;
+            resetEvery?: ("DAY" | "MONTH" | "NEVER" | "WEEK") | null;
+        };
+        BudgetsDeclareRequest: {
+            currency?: string | null;
+            scale?: number | null;
+            limitMinor?: string | null;
+            softLimitMinor?: string | null;
+            resetEvery?: ("DAY" | "MONTH" | "NEVER" | "WEEK") | null;
+        };
+        BudgetsReserveRequest: {
+            scopeId: string;
+            holder: string;
+            amountMinor?: string;
+            settleBy?: string | null;
+            amount?: string;
+        };
+        BudgetsSettleRequest: {
+            reservationId: string;
+            amountMinor?: string;
+            workKey: string;
+            allowOverrun?: boolean;
+            amount?: string;
+            final?: boolean;
+        };
+        BudgetsVoidRequest: {
+            reservationId: string;
+            workKey: string;
+        };
+        Cause: {
+            reason: string;
+            count: number;
+            oldestAt: string;
+            newestAt: string;
+            example: string;
+        };
+        Causes: {
+            causes: components["schemas"]["Cause"][];
+            partial: boolean;
+        };
+        ClaimGranted: {
+            claimId: string;
+            key: string;
+            scopeId: string;
+            token: string;
+            generation: number;
+            leaseExpiresAt: string;
+        };
+        ClaimPlace: {
+            waiterId: string;
+            scopeId: string;
+            holder: string;
+            since: string;
+            position: number;
+            behind?: string;
+            heldBy: components["schemas"]["HeldBy"][];
+            key: string;
+        };
+        ClaimReleased: {
+            released: boolean;
+        };
+        ClaimRenewed: {
+            leaseExpiresAt: string;
+            generation: number;
+        };
+        ClaimRevoked: {
+            revoked: boolean;
+        };
+        ClaimVerified: {
+            valid: boolean;
+            generation?: number;
+            leaseExpiresAt?: string;
+        };
+        ClaimView: {
+            claimId: string;
+            key: string;
+            scopeId: string;
+            state: string;
+            holder: string;
+            holderSession: string;
+            generation: number;
+            acquiredAt: string;
+            leaseExpiresAt: string | null;
+            waiting: number;
+            observation?: unknown;
+        };
+        Claims: {
+            claims: components["schemas"]["ClaimView"][];
+            nextCursor: string | null;
+        };
+        ClaimsAcquireRequest: {
+            key: string;
+            scopeId: string;
+            holder: string;
+            holderSession: string;
+            leaseSeconds?: number | null;
+            waitMs?: number;
+            ttlSeconds?: number | null;
+        };
+        ClaimsReleaseRequest: {
+            token: string;
+            observation?: unknown;
+        };
+        ClaimsRenewRequest: {
+            token: string;
+            leaseSeconds?: number | null;
+        };
+        ClaimsRevokeRequest: {
+            scopeId: string;
+            reason?: string | null;
+            generation?: number | null;
+        };
+        ClaimsVerifyRequest: {
+            token: string;
+        };
+        ClusterHealth: {
+            node: string;
+            leader: string | null;
+            leaderUrl: string | null;
+            term: number;
+            health: "DEGRADED" | "HEALTHY" | "NO_LEADER";
+            mayLose: number;
+            refusesNewWork: boolean | null;
+            members: components["schemas"]["MemberHealth"][];
+        };
+        DeadMessage: {
+            id: string;
+            scopeId: string;
+            payload: unknown;
+            attempt: number;
+            priority: number;
+            reason: string;
+            createdAt: string;
+            endedAt: string;
+            deadline: string | null;
+            error?: string;
+            workKey?: string;
+        };
+        DeadMessageState: {
+            messageId: string;
+            state: string;
+        };
+        DeadMessages: {
+            messages: components["schemas"]["DeadMessage"][];
+            nextCursor: string | null;
+        };
+        EventPage: {
+            events: components["schemas"]["EventView"][];
+            nextCursor: string;
+            more?: boolean;
+        };
+        EventView: {
+            eventId: string;
+            type: string;
+            aggregate: components["schemas"]["Aggregate"];
+            scopeId: string | null;
+            createdAt: string;
+            payload: unknown;
+        };
+        Explained: {
+            id: string;
+            kind: "allowance" | "claim" | "message" | "permit" | "task";
+            name: string;
+            scopeId: string;
+            holder: string;
+            units: number;
+            since: string;
+            state: string;
+            position: number;
+            reasons: components["schemas"]["Reason"][];
+        };
+        FiredTimer: {
+            id: string;
+            token: string;
+            firedAt: string;
+            fireAt: string;
+            name?: string;
+        };
+        FiredTimers: {
+            timers: components["schemas"]["FiredTimer"][];
+            scopeState?: string;
+        };
+        GrantReleased: {
+            released: boolean;
+        };
+        GrantRenewed: {
+            leaseExpiresAt: string;
+            generation: number;
+        };
+        GrantView: {
+            id: string;
+            scopeId: string;
+            holder: string;
+            holderSession: string;
+            units: number;
+            generation: number;
+            acquiredAt: string;
+            leaseExpiresAt: string;
+        };
+        GrantsReleaseRequest: {
+            token: string;
+            observation?: unknown;
+        };
+        GrantsRenewRequest: {
+            token: string;
+            leaseSeconds?: number | null;
+        };
+        GroupCreated: {
+            groupId: string;
+            scopeId: string;
+            state: "FINALIZED" | "OPEN" | "SEALED";
+        };
+        GroupSubmitted: {
+            taskId: string;
+            created: boolean;
+        };
+        GroupView: {
+            id: string;
+            scopeId: string;
+            parentScopeId: string | null;
+            mailboxId: string;
+            state: "FINALIZED" | "OPEN" | "SEALED";
+            condition: "ALL_TERMINAL" | "FIRST_ACCEPTED" | "N_ACCEPTED";
+            threshold: number | null;
+            expectedMembers: number | null;
+            members: number;
+            accepted: number;
+            rejected: number;
+            outcome: string | null;
+            outcomeReason: string | null;
+            deadline: string | null;
+            createdAt: string;
+            pending?: number;
+        };
+        GroupsCreateRequest: {
+            mailboxId: string;
+            condition: "ALL_TERMINAL" | "FIRST_ACCEPTED" | "N_ACCEPTED";
+            threshold?: number | null;
+            expectedMembers?: number | null;
+            deadline?: string | null;
+            parentScopeId?: string | null;
+        };
+        GroupsJoinRequest: {
+            taskId: string;
+        };
+        GroupsSubmitRequest: {
+            taskKey: string;
+            input?: unknown;
+            deadline?: string | null;
+            requirements?: components["schemas"]["Requirements"] | null;
+            workLimit?: string | null;
+            priority?: number;
+            delaySeconds?: number;
+        };
+        HeldBy: {
+            holder: string;
+            leaseExpiresAt: string;
+            units?: number;
+        };
+        History: {
+            now: string;
+            history: components["schemas"]["MilestoneView"][];
+            nextCursor: string | null;
+        };
+        HoldersView: {
+            now: string;
+            holders: components["schemas"]["Worker"][];
+            nextCursor: string | null;
+        };
+        Holding: {
+            kind: "claim" | "message" | "once" | "permit" | "task";
+            id: string;
+            name: string;
+            scopeId: string;
+            generation: number;
+            since: string;
+            leaseExpiresAt: string;
+            leaseSeconds: number;
+            units?: number;
+            attempt?: number;
+        };
+        IdempotencyAcknowledgeRequest: {
+            keys: string[];
+        };
+        KeyView: {
+            id: string;
+            key?: string;
+            spaceId: string;
+            name: string | null;
+            permissions: string[];
+            expiresAt: string | null;
+            createdAt: string;
+        };
+        Keys: {
+            keys: components["schemas"]["ListedKey"][];
+            nextCursor: string | null;
+        };
+        KeysCreateRequest: {
+            name?: string | null;
+            permissions?: components["schemas"]["Permission"][] | null;
+            expiresAt?: string | null;
+        };
+        KeysRotateRequest: {
+            expiresAt?: string | null;
+            overlapSeconds?: number;
+        };
+        ListedKey: {
+            id: string;
+            key?: string;
+            spaceId: string;
+            name: string | null;
+            permissions: string[];
+            expiresAt: string | null;
+            createdAt: string;
+            lastUsedAt: string | null;
+        };
+        Lost: {
+            kind: string;
+            id: string;
+            name: string;
+            takenBy?: string;
+        };
+        MailboxList: {
+            mailboxes: components["schemas"]["MailboxSettings"][];
+        };
+        MailboxSettings: {
+            id: string;
+            name: string;
+            mode: string;
+            backlogLimit: number | null;
+            maxAttempts: number;
+            retryDelaySeconds: number;
+            deadLetter: boolean;
+            requirements: components["schemas"]["RequirementsView"] | null;
+            createdAt: string;
+        };
+        MailboxView: {
+            id: string;
+            name: string;
+            mode: string;
+            backlogLimit: number | null;
+            maxAttempts: number;
+            retryDelaySeconds: number;
+            deadLetter: boolean;
+            requirements: components["schemas"]["RequirementsView"] | null;
+            createdAt: string;
+            ready: number;
+            delayed: number;
+            leased: number;
+            dead: number;
+        };
+        MailboxesChangeRequest: {
+            backlogLimit?: number | null;
+            maxAttempts?: number | null;
+            retryDelaySeconds?: number | null;
+            deadLetter?: boolean | null;
+            requirements?: components["schemas"]["Requirements"] | null;
+        };
+        MailboxesCreateRequest: {
+            name: string;
+            mode?: string | null;
+            backlogLimit?: number | null;
+            maxAttempts?: number | null;
+            retryDelaySeconds?: number | null;
+            deadLetter?: boolean | null;
+            requirements?: components["schemas"]["Requirements"] | null;
+        };
+        MailboxesDeclareRequest: {
+            mode?: string | null;
+            backlogLimit?: number | null;
+            maxAttempts?: number | null;
+            retryDelaySeconds?: number | null;
+            deadLetter?: boolean | null;
+            requirements?: components["schemas"]["Requirements"] | null;
+        };
+        ManyChanged: {
+            changed: number;
+            skipped: number;
+            nextCursor: string | null;
+        };
+        MemberHealth: {
+            id: string;
+            url: string | null;
+            state: "candidate" | "follower" | "leader" | "unreachable";
+            lag: number | null;
+            counts: boolean | null;
+        };
+        MessageRenewed: {
+            leaseExpiresAt: string;
+            generation: number;
+        };
+        MessageResult: {
+            payload: unknown;
+        };
+        MessageSent: {
+            messageId: string;
+            state: string;
+            created: boolean;
+        };
+        MessageSettled: {
+            messageId: string;
+            taskId?: string;
+            state?: string;
+        };
+        MessageView: {
+            id: string;
+            mailboxId: string;
+            scopeId: string;
+            state: string;
+            attempt: number;
+            priority: number;
+            createdAt: string;
+            deadline: string | null;
+            payload?: unknown;
+            workKey?: string;
+            taskId?: string;
+            taskKey?: string;
+            holder?: string;
+            leaseExpiresAt?: string;
+            error?: string;
+            reason?: string;
+            endedAt?: string;
+        };
+        MessagesCompleteRequest: {
+            token: string;
+            result?: components["schemas"]["MessageResult"] | null;
+        };
+        MessagesDiscardManyRequest: {
+            reason?: string | null;
+            limit?: number;
+            cursor?: string | null;
+        };
+        MessagesNackRequest: {
+            token: string;
+            retry: boolean;
+            error?: string | null;
+            delaySeconds?: number | null;
+        };
+        MessagesReceiveRequest: {
+            scopeId: string;
+            holder: string;
+            holderSession: string;
+            leaseSeconds?: number | null;
+            waitMs?: number;
+            includeDescendants?: boolean;
+        };
+        MessagesRenewRequest: {
+            token: string;
+            leaseSeconds?: number | null;
+        };
+        MessagesRequeueManyRequest: {
+            reason?: string | null;
+            limit?: number;
+            cursor?: string | null;
+        };
+        MessagesSendRequest: {
+            scopeId: string;
+            payload?: unknown;
+            workKey?: string | null;
+            deadline?: string | null;
+            delaySeconds?: number;
+            priority?: number;
+        };
+        MessagesTakeBackRequest: {
+            token: string;
+        };
+        MessagesWithdrawRequest: {
+            idempotencyKey: string;
+        };
+        MilestoneView: {
+            kind: "DECISION" | "LOSS" | "TAKEOVER";
+            eventId: string;
+            type: string;
+            aggregate: components["schemas"]["Aggregate"];
+            scopeId: string | null;
+            createdAt: string;
+            payload: unknown;
+        };
+        MoneyNeeded: {
+            name: string;
+            reserveMinor: string;
+            reserve?: string;
+        };
+        NeededMoney: {
+            name: string;
+            reserveMinor?: string;
+            reserve?: string;
+        };
+        NeededUnits: {
+            name: string;
+            units?: number;
+        };
+        OnceAcquireRequest: {
+            scopeId: string;
+            key: string;
+            holder: string;
+            holderSession: string;
+            leaseSeconds?: number | null;
+            fingerprint?: string | null;
+        };
+        OnceAcquired: {
+            state: "ACQUIRED" | "DONE" | "FAILED" | "HELD" | "MISMATCH";
+            attempts: number;
+            token?: string;
+            generation?: number;
+            leaseExpiresAt?: string;
+            result?: unknown;
+            lastError?: string;
+            fingerprint?: string;
+        };
+        OnceCompleteRequest: {
+            scopeId: string;
+            key: string;
+            token: string;
+            result?: unknown;
+        };
+        OnceDone: {
+            state: "DONE";
+        };
+        OnceFailRequest: {
+            scopeId: string;
+            key: string;
+            token: string;
+            error: string;
+            maxAttempts: number;
+        };
+        OnceReleaseRequest: {
+            scopeId: string;
+            key: string;
+            token: string;
+        };
+        OnceRenewRequest: {
+            scopeId: string;
+            key: string;
+            token: string;
+            leaseSeconds?: number | null;
+        };
+        OnceRenewed: {
+            leaseExpiresAt: string;
+        };
+        OnceRun: {
+            key: string;
+            scopeId: string;
+            holder: string;
+            since: string;
+            leaseExpiresAt: string;
+        };
+        OnceTried: {
+            state: "FAILED" | "OPEN";
+            attempts: number;
+        };
+        OnceView: {
+            state: "DONE" | "FAILED" | "HELD" | "OPEN";
+            attempts: number;
+            leaseExpiresAt?: string;
+            result?: unknown;
+            lastError?: string;
+            scopeState?: string;
+        };
+        OrganizationUsage: {
+            id: string;
+            name: string;
+            suspended: boolean;
+            operations: components["schemas"]["Used"];
+            resetsAt: string;
+            agents: components["schemas"]["Used"];
+            spaces: components["schemas"]["Used"];
+            retentionDays: number | null;
+            payloadBytes: number | null;
+        };
+        Permission: "admin" | "read" | "resource_config" | "work";
+        PermitWaiterView: {
+            waiterId: string;
+            permitId: string;
+            scopeId: string;
+            state: "ACQUIRED" | "CANCELLED" | "EXPIRED" | "SIGNALED" | "WAITING";
+            units: number;
+            holder: string;
+            position: number;
+            since: string;
+            expiresAt?: string;
+            grantId?: string;
+        };
+        PermitsAcquireRequest: {
+            scopeId: string;
+            holder: string;
+            holderSession: string;
+            units?: number | null;
+            leaseSeconds?: number | null;
+            waiterId?: string | null;
+            waitMs?: number;
+            ttlSeconds?: number | null;
+        };
+        PermitsCreateRequest: {
+            name: string;
+            units: number;
+        };
+        PermitsDeclareRequest: {
+            units?: number | null;
+        };
+        PermitsResizeRequest: {
+            units: number;
+        };
+        PermitsWaitRequest: {
+            scopeId: string;
+            units: number;
+            holder: string;
+            ttlSeconds?: number;
+        };
+        PoolDeclared: {
+            id: string;
+            name: string;
+            units: number;
+            unitsTotal: number;
+        };
+        PoolPlace: {
+            waiterId: string;
+            scopeId: string;
+            holder: string;
+            since: string;
+            position: number;
+            behind?: string;
+            heldBy: components["schemas"]["HeldBy"][];
+            permit: string;
+            permitId: string;
+            units: number;
+            state: "SIGNALED" | "WAITING";
+            free: number;
+            of: number;
+        };
+        PoolView: {
+            id: string;
+            name: string;
+            units: number;
+            unitsTotal: number;
+            unitsInUse: number;
+            unitsAvailable: number;
+            waiting: number;
+            grantCount: number;
+            grants: components["schemas"]["GrantView"][];
+        };
+        PoolViews: {
+            permits: components["schemas"]["PoolView"][];
+        };
+        QueueList: {
+            now: string;
+            queues: components["schemas"]["QueueView"][];
+            nextCursor: string | null;
+        };
+        QueueNow: {
+            mailboxId: string;
+            name: string;
+            mode: string;
+            ready: number;
+            delayed: number;
+            leased: number;
+            dead: number;
+            backlogLimit: number | null;
+            oldestReadyAt?: string;
+            longestSince?: string;
+            usualMs?: number;
+            lastTakenAt?: string;
+            untakenSince?: string;
+            needs: components["schemas"]["Wanted"][];
+            partial?: boolean;
+            now: string;
+        };
+        QueueView: {
+            mailboxId: string;
+            name: string;
+            mode: string;
+            ready: number;
+            delayed: number;
+            leased: number;
+            dead: number;
+            backlogLimit: number | null;
+            oldestReadyAt?: string;
+            longestSince?: string;
+            usualMs?: number;
+            lastTakenAt?: string;
+            untakenSince?: string;
+            needs: components["schemas"]["Wanted"][];
+            partial?: boolean;
+        };
+        Reason: {
+            code: "COOLDOWN" | "DELAYED" | "ENDED" | "LINE" | "MONEY" | "OWNED" | "SLOT" | "TAKE" | "UNITS";
+            message: string;
+            until?: string;
+            ahead?: number;
+            unitsAhead?: number;
+            free?: number;
+            missing?: number;
+            holder?: string;
+            name?: string;
+        };
+        Received: {
+            message: components["schemas"]["ReceivedMessage"];
+            token: string;
+            generation: number;
+            leaseExpiresAt: string;
+        };
+        ReceivedMessage: {
+            id: string;
+            payload: unknown;
+            attempt: number;
+            scopeId: string;
+            deadline: string | null;
+            taskId?: string;
+            taskKey?: string;
+            workKey?: string;
+        };
+        Requirements: {
+            pools?: components["schemas"]["NeededUnits"][];
+            quotas?: components["schemas"]["NeededUnits"][];
+            budgets?: components["schemas"]["NeededMoney"][];
+        };
+        RequirementsView: {
+            pools: components["schemas"]["UnitsNeeded"][];
+            quotas: components["schemas"]["UnitsNeeded"][];
+            budgets: components["schemas"]["MoneyNeeded"][];
+        };
+        ReservationView: {
+            id: string;
+            scopeId: string;
+            holder: string;
+            amountMinor: string;
+            reservedMinor: string;
+            spentMinor: string;
+            state: "ACTIVE" | "RELEASED" | "SETTLED" | "VOIDED";
+            settleBy: string | null;
+            createdAt: string;
+            stale: boolean;
+            amount: string;
+            reserved: string;
+            spent: string;
+            endedAt?: string;
+        };
+        Reserved: {
+            reservationId: string;
+            reservedMinor: string;
+            state: "ACTIVE" | "RELEASED" | "SETTLED" | "VOIDED";
+            reserved?: string;
+        };
+        ResponsesAcknowledged: {
+            deleted: number;
+        };
+        Revoked: {
+            id: string;
+            revoked: boolean;
+        };
+        RotatedKey: {
+            id: string;
+            key?: string;
+            spaceId: string;
+            name: string | null;
+            permissions: string[];
+            expiresAt: string | null;
+            createdAt: string;
+            replaces: string;
+            replacedExpiresAt: string;
+        };
+        RunView: {
+            now: string;
+            run: components["schemas"]["ScopeView"];
+            workers: components["schemas"]["Worker"][];
+            waiting: components["schemas"]["PoolPlace"][];
+            waitingAllowances: components["schemas"]["AllowancePlace"][];
+            waitingClaims: components["schemas"]["ClaimPlace"][];
+            tasks: {
+                [key: string]: number;
+            };
+            nextCursor: string | null;
+        };
+        RunsJoinRequest: {
+            deadline?: string | null;
+        };
+        ScopeView: {
+            id: string;
+            name: string | null;
+            parentId: string | null;
+            storedState: "ACTIVE" | "CANCELLED" | "COMPLETED" | "EXPIRED";
+            effective: "ACTIVE" | "CANCELLED" | "COMPLETED" | "EXPIRED";
+            deadline: string | null;
+            createdAt: string;
+        };
+        Scopes: {
+            scopes: components["schemas"]["ScopeView"][];
+            nextCursor: string | null;
+        };
+        ScopesCreateRequest: {
+            name?: string | null;
+            parentId?: string | null;
+            deadline?: string | null;
+            childLimit?: number | null;
+        };
+        Settled: {
+            reservationId: string;
+            state: "ACTIVE" | "RELEASED" | "SETTLED" | "VOIDED";
+            chargedMinor: string;
+            unchargedMinor: string;
+            remainingMinor: string;
+            charged?: string;
+            uncharged?: string;
+            remaining?: string;
+        };
+        Short: {
+            kind: string;
+            id: string;
+            name: string;
+            message: string;
+            until?: string;
+        };
+        SpaceUsage: {
+            id: string;
+            name: string;
+            operations: number;
+            records: number;
+            bytes: number;
+        };
+        TakenBack: {
+            messageId: string;
+        };
+        TaskAdmitted: {
+            taskId: string;
+            taskKey: string;
+            messageId: string;
+            scopeId: string;
+            payload: unknown;
+            attempt: number;
+            token: string;
+            leaseExpiresAt: string;
+            deadline: string | null;
+            grants: string[];
+            consumptions: string[];
+            reservations: string[];
+        };
+        TaskSubmitted: {
+            taskId: string;
+            state: "CANCELLED" | "EXPIRED" | "FAILED" | "PENDING" | "RUNNING" | "SUCCEEDED";
+            created: boolean;
+        };
+        TaskView: {
+            id: string;
+            taskKey: string;
+            scopeId: string;
+            mailboxId: string;
+            messageId: string;
+            state: "CANCELLED" | "EXPIRED" | "FAILED" | "PENDING" | "RUNNING" | "SUCCEEDED";
+            attempt: number;
+            priority: number;
+            subscribers: number;
+            createdAt: string;
+            deadline: string | null;
+            holder?: string;
+            leaseExpiresAt?: string;
+            delayedUntil?: string;
+            workLimit?: string;
+            requirements?: components["schemas"]["RequirementsView"];
+            outcome?: unknown;
+            outcomeReason?: string;
+            lastError?: string;
+            endedAt?: string;
+        };
+        Tasks: {
+            tasks: components["schemas"]["TaskView"][];
+            nextCursor: string | null;
+        };
+        TasksAdmitRequest: {
+            scopeId: string;
+            mailboxId: string;
+            holder: string;
+            holderSession: string;
+            leaseSeconds?: number | null;
+            waitMs?: number;
+            includeDescendants?: boolean;
+        };
+        TasksCancelRequest: {
+            reason?: string | null;
+        };
+        TasksDetachRequest: {
+            subscriberId: string;
+        };
+        TasksJoinRequest: {
+            subscriberId: string;
+            scopeId: string;
+        };
+        TasksSubmitRequest: {
+            scopeId: string;
+            mailboxId: string;
+            taskKey: string;
+            input?: unknown;
+            deadline?: string | null;
+            subscriberId?: string | null;
+            requirements?: components["schemas"]["Requirements"] | null;
+            workLimit?: string | null;
+            priority?: number;
+            delaySeconds?: number;
+        };
+        TimerView: {
+            id: string;
+            scopeId: string;
+            state: "ACKED" | "ARMED" | "CANCELLED" | "EXPIRED" | "FIRED";
+            fireAt: string;
+            now: string;
+            name?: string;
+            token?: string;
+            firedAt?: string;
+            everySeconds?: number;
+            cron?: string;
+            timeZone?: string;
+            missed?: string;
+            nextFireAt?: string;
+        };
+        TimersAckRequest: {
+            token: string;
+        };
+        TimersCreateRequest: {
+            scopeId: string;
+            afterSeconds?: number | null;
+            at?: string | null;
+            everySeconds?: number | null;
+            cron?: string | null;
+            timeZone?: string | null;
+            missed?: ("CATCH_UP" | "SKIP") | null;
+        };
+        TimersDeclareRequest: {
+            scopeId: string;
+            afterSeconds?: number | null;
+            at?: string | null;
+            everySeconds?: number | null;
+            cron?: string | null;
+            timeZone?: string | null;
+            missed?: ("CATCH_UP" | "SKIP") | null;
+        };
+        TimersPollRequest: {
+            scopeId: string;
+            waitMs?: number;
+            limit?: number;
+        };
+        Trouble: {
+            kind: "BARRIER" | "BUDGET" | "COOLDOWN" | "DEAD" | "DISK" | "LOST" | "NODE" | "NO_WORKER" | "STARVED" | "STUCK";
+            severity: "bad" | "warn";
+            id: string;
+            name: string;
+            message: string;
+            since?: string;
+            scopeId?: string;
+            holder?: string;
+            attempt?: number;
+            maxAttempts?: number;
+            usualMs?: number;
+            lost?: components["schemas"]["Lost"][];
+            count?: number;
+            waiting?: number;
+            units?: number;
+            free?: number;
+            heldBy?: components["schemas"]["HeldBy"][];
+            until?: string;
+            reason?: string;
+            currency?: string;
+            scale?: number;
+            limitMinor?: string;
+            spentMinor?: string;
+            reservedMinor?: string;
+            limit?: string;
+            spent?: string;
+            reserved?: string;
+            arrived?: number;
+            target?: number;
+        };
+        UnitsGranted: {
+            grantId: string;
+            permitId: string;
+            scopeId: string;
+            token: string;
+            generation: number;
+            units: number;
+            leaseExpiresAt: string;
+        };
+        UnitsNeeded: {
+            name: string;
+            units: number;
+        };
+        UsageHere: {
+            space: components["schemas"]["SpaceUsage"];
+            organization: components["schemas"]["OrganizationUsage"];
+        };
+        Used: {
+            used: number;
+            limit: number | null;
+        };
+        Voided: {
+            reservationId: string;
+            state: "ACTIVE" | "RELEASED" | "SETTLED" | "VOIDED";
+            releasedMinor: string;
+            released?: string;
+        };
+        Waits: {
+            now: string;
+            waiting: components["schemas"]["PoolPlace"][];
+            waitingAllowances: components["schemas"]["AllowancePlace"][];
+            waitingClaims: components["schemas"]["ClaimPlace"][];
+            waitingBarriers: components["schemas"]["BarrierWait"][];
+            runningOnce: components["schemas"]["OnceRun"][];
+            nextCursor: string | null;
+        };
+        Wanted: {
+            count: number;
+            could: boolean;
+            requirements?: components["schemas"]["RequirementsView"];
+            workLimit?: string;
+            shortages: components["schemas"]["Short"][];
+        };
+        Withdrawn: {
+            messageId: string | null;
+        };
+        WorkLimitView: {
+            id: string;
+            name: string;
+            scopeId: string;
+            maxOutstanding: number;
+            outstanding: number;
+        };
+        WorkLimits: {
+            workLimits: components["schemas"]["WorkLimitView"][];
+        };
+        WorkLimitsChangeRequest: {
+            maxOutstanding: number;
+        };
+        WorkLimitsCreateRequest: {
+            name: string;
+            scopeId: string;
+            maxOutstanding: number;
+        };
+        Worker: {
+            holder: string;
+            keys: string[];
+            earliestLeaseExpiry: string;
+            holds: components["schemas"]["Holding"][];
+        };
+        Routes: {
+            "GET /allowance-waiters/{waiterId}": {
+                query: {
+                    waitMs?: number;
+                };
+                response: components["schemas"]["AllowanceWaiterView"];
+            };
+            "POST /allowance-waiters/{waiterId}/cancel": {
+                response: components["schemas"]["AllowanceWaiterView"];
+            };
+            "GET /allowances": {
+                response: components["schemas"]["Allowances"];
+            };
+            "POST /allowances": {
+                body: components["schemas"]["AllowancesCreateRequest"];
+                response: components["schemas"]["AllowanceSettings"];
+            };
+            "PUT /allowances/by-name/{name}": {
+                body: components["schemas"]["AllowancesDeclareRequest"];
+                response: components["schemas"]["AllowanceSettings"];
+            };
+            "GET /allowances/{allowanceId}": {
+                response: components["schemas"]["AllowanceView"];
+            };
+            "PATCH /allowances/{allowanceId}": {
+                body: components["schemas"]["AllowancesChangeRequest"];
+                response: components["schemas"]["AllowanceSettings"];
+            };
+            "POST /allowances/{allowanceId}/consume": {
+                body: components["schemas"]["AllowancesConsumeRequest"];
+                response: components["schemas"]["AllowanceConsumed"];
+            };
+            "POST /allowances/{allowanceId}/cooldown": {
+                body: components["schemas"]["AllowancesCoolDownRequest"];
+                response: components["schemas"]["AllowanceCooledDown"];
+            };
+            "POST /allowances/{allowanceId}/wait": {
+                body: components["schemas"]["AllowancesWaitRequest"];
+                response: components["schemas"]["AllowanceWaiterView"];
+            };
+            "POST /barriers": {
+                body: components["schemas"]["BarriersCreateRequest"];
+                response: components["schemas"]["BarrierView"];
+            };
+            "PUT /barriers/by-name/{name}": {
+                body: components["schemas"]["BarriersDeclareRequest"];
+                response: components["schemas"]["BarrierView"];
+            };
+            "GET /barriers/{barrierId}": {
+                query: {
+                    waitMs?: number;
+                    epoch?: number;
+                };
+                response: components["schemas"]["BarrierView"];
+            };
+            "POST /barriers/{barrierId}/arrive": {
+                body: components["schemas"]["BarriersArriveRequest"];
+                response: components["schemas"]["BarrierView"];
+            };
+            "POST /barriers/{barrierId}/reset": {
+                body: components["schemas"]["BarriersResetRequest"];
+                response: components["schemas"]["BarrierView"];
+            };
+            "POST /batch": {
+                body: components["schemas"]["Batch"];
+                response: components["schemas"]["BatchResults"];
+            };
+            "GET /budgets": {
+                response: components["schemas"]["Budgets"];
+            };
+            "POST /budgets": {
+                body: components["schemas"]["BudgetsCreateRequest"];
+                response: components["schemas"]["BudgetSettings"];
+            };
+            "PUT /budgets/by-name/{name}": {
+                body: components["schemas"]["BudgetsDeclareRequest"];
+                response: components["schemas"]["BudgetSettings"];
+            };
+            "GET /budgets/{budgetId}": {
+                response: components["schemas"]["BudgetView"];
+            };
+            "PATCH /budgets/{budgetId}": {
+                body: components["schemas"]["BudgetsChangeRequest"];
+                response: components["schemas"]["BudgetSettings"];
+            };
+            "POST /budgets/{budgetId}/reserve": {
+                body: components["schemas"]["BudgetsReserveRequest"];
+                response: components["schemas"]["Reserved"];
+            };
+            "POST /budgets/{budgetId}/settle": {
+                body: components["schemas"]["BudgetsSettleRequest"];
+                response: components["schemas"]["Settled"];
+            };
+            "POST /budgets/{budgetId}/void": {
+                body: components["schemas"]["BudgetsVoidRequest"];
+                response: components["schemas"]["Voided"];
+            };
+            "GET /claims": {
+                query: {
+                    scopeId: string;
+                    key?: string;
+                    limit?: number;
+                    cursor?: string;
+                };
+                response: components["schemas"]["Claims"];
+            };
+            "POST /claims": {
+                body: components["schemas"]["ClaimsAcquireRequest"];
+                response: components["schemas"]["ClaimGranted"];
+            };
+            "POST /claims/{key}/release": {
+                body: components["schemas"]["ClaimsReleaseRequest"];
+                response: components["schemas"]["ClaimReleased"];
+            };
+            "POST /claims/{key}/renew": {
+                body: components["schemas"]["ClaimsRenewRequest"];
+                response: components["schemas"]["ClaimRenewed"];
+            };
+            "POST /claims/{key}/revoke": {
+                body: components["schemas"]["ClaimsRevokeRequest"];
+                response: components["schemas"]["ClaimRevoked"];
+            };
+            "POST /claims/{key}/verify": {
+                body: components["schemas"]["ClaimsVerifyRequest"];
+                response: components["schemas"]["ClaimVerified"];
+            };
+            "GET /events": {
+                query: {
+                    cursor?: string;
+                    limit?: number;
+                    types?: string;
+                    aggregate?: string;
+                    scopeId?: string;
+                    order?: "newest" | "oldest";
+                };
+                response: components["schemas"]["EventPage"];
+            };
+            "POST /grants/{grantId}/release": {
+                body: components["schemas"]["GrantsReleaseRequest"];
+                response: components["schemas"]["GrantReleased"];
+            };
+            "POST /grants/{grantId}/renew": {
+                body: components["schemas"]["GrantsRenewRequest"];
+                response: components["schemas"]["GrantRenewed"];
+            };
+            "POST /idempotency/acknowledge": {
+                body: components["schemas"]["IdempotencyAcknowledgeRequest"];
+                response: components["schemas"]["ResponsesAcknowledged"];
+            };
+            "GET /keys": {
+                query: {
+                    limit?: number;
+                    cursor?: string;
+                };
+                response: components["schemas"]["Keys"];
+            };
+            "POST /keys": {
+                body: components["schemas"]["KeysCreateRequest"];
+                response: components["schemas"]["KeyView"];
+            };
+            "DELETE /keys/{keyId}": {
+                response: components["schemas"]["Revoked"];
+            };
+            "POST /keys/{keyId}/rotate": {
+                body: components["schemas"]["KeysRotateRequest"];
+                response: components["schemas"]["RotatedKey"];
+            };
+            "GET /mailboxes": {
+                response: components["schemas"]["MailboxList"];
+            };
+            "POST /mailboxes": {
+                body: components["schemas"]["MailboxesCreateRequest"];
+                response: components["schemas"]["MailboxSettings"];
+            };
+            "PUT /mailboxes/by-name/{name}": {
+                body: components["schemas"]["MailboxesDeclareRequest"];
+                response: components["schemas"]["MailboxSettings"];
+            };
+            "GET /mailboxes/{mailboxId}": {
+                response: components["schemas"]["MailboxView"];
+            };
+            "PATCH /mailboxes/{mailboxId}": {
+                body: components["schemas"]["MailboxesChangeRequest"];
+                response: components["schemas"]["MailboxSettings"];
+            };
+            "GET /mailboxes/{mailboxId}/dead": {
+                query: {
+                    reason?: string;
+                    limit?: number;
+                    cursor?: string;
+                };
+                response: components["schemas"]["DeadMessages"];
+            };
+            "GET /mailboxes/{mailboxId}/dead/causes": {
+                response: components["schemas"]["Causes"];
+            };
+            "POST /mailboxes/{mailboxId}/dead/discard": {
+                body: components["schemas"]["MessagesDiscardManyRequest"];
+                response: components["schemas"]["ManyChanged"];
+            };
+            "POST /mailboxes/{mailboxId}/dead/requeue": {
+                body: components["schemas"]["MessagesRequeueManyRequest"];
+                response: components["schemas"]["ManyChanged"];
+            };
+            "POST /mailboxes/{mailboxId}/messages": {
+                body: components["schemas"]["MessagesSendRequest"];
+                response: components["schemas"]["MessageSent"];
+            };
+            "POST /mailboxes/{mailboxId}/recv": {
+                body: components["schemas"]["MessagesReceiveRequest"];
+                response: components["schemas"]["Received"];
+            };
+            "POST /messages/withdraw": {
+                body: components["schemas"]["MessagesWithdrawRequest"];
+                response: components["schemas"]["Withdrawn"];
+            };
+            "GET /messages/{messageId}": {
+                response: components["schemas"]["MessageView"];
+            };
+            "POST /messages/{messageId}/complete": {
+                body: components["schemas"]["MessagesCompleteRequest"];
+                response: components["schemas"]["MessageSettled"];
+            };
+            "POST /messages/{messageId}/discard": {
+                response: components["schemas"]["DeadMessageState"];
+            };
+            "POST /messages/{messageId}/nack": {
+                body: components["schemas"]["MessagesNackRequest"];
+                response: components["schemas"]["MessageSettled"];
+            };
+            "POST /messages/{messageId}/renew": {
+                body: components["schemas"]["MessagesRenewRequest"];
+                response: components["schemas"]["MessageRenewed"];
+            };
+            "POST /messages/{messageId}/requeue": {
+                response: components["schemas"]["DeadMessageState"];
+            };
+            "POST /messages/{messageId}/take-back": {
+                body: components["schemas"]["MessagesTakeBackRequest"];
+                response: components["schemas"]["TakenBack"];
+            };
+            "GET /once": {
+                query: {
+                    scopeId: string;
+                    key: string;
+                    waitMs?: number;
+                };
+                response: components["schemas"]["OnceView"];
+            };
+            "POST /once/acquire": {
+                body: components["schemas"]["OnceAcquireRequest"];
+                response: components["schemas"]["OnceAcquired"];
+            };
+            "POST /once/complete": {
+                body: components["schemas"]["OnceCompleteRequest"];
+                response: components["schemas"]["OnceDone"];
+            };
+            "POST /once/fail": {
+                body: components["schemas"]["OnceFailRequest"];
+                response: components["schemas"]["OnceTried"];
+            };
+            "POST /once/release": {
+                body: components["schemas"]["OnceReleaseRequest"];
+                response: components["schemas"]["OnceTried"];
+            };
+            "POST /once/renew": {
+                body: components["schemas"]["OnceRenewRequest"];
+                response: components["schemas"]["OnceRenewed"];
+            };
+            "GET /ops/attention": {
+                response: components["schemas"]["Attention"];
+            };
+            "GET /ops/cluster": {
+                response: components["schemas"]["ClusterHealth"];
+            };
+            "GET /ops/explain/{id}": {
+                response: components["schemas"]["Explained"];
+            };
+            "GET /ops/history": {
+                query: {
+                    kind?: "DECISION" | "LOSS" | "TAKEOVER";
+                    scopeId?: string;
+                    limit?: number;
+                    cursor?: string;
+                };
+                response: components["schemas"]["History"];
+            };
+            "GET /ops/holders": {
+                query: {
+                    limit?: number;
+                    cursor?: string;
+                };
+                response: components["schemas"]["HoldersView"];
+            };
+            "GET /ops/queues": {
+                query: {
+                    limit?: number;
+                    cursor?: string;
+                };
+                response: components["schemas"]["QueueList"];
+            };
+            "GET /ops/queues/{mailboxId}": {
+                response: components["schemas"]["QueueNow"];
+            };
+            "GET /ops/runs/{scopeId}": {
+                query: {
+                    limit?: number;
+                    cursor?: string;
+                };
+                response: components["schemas"]["RunView"];
+            };
+            "GET /ops/waits": {
+                query: {
+                    limit?: number;
+                    cursor?: string;
+                };
+                response: components["schemas"]["Waits"];
+            };
+            "GET /permit-waiters/{waiterId}": {
+                query: {
+                    waitMs?: number;
+                };
+                response: components["schemas"]["PermitWaiterView"];
+            };
+            "POST /permit-waiters/{waiterId}/cancel": {
+                response: components["schemas"]["PermitWaiterView"];
+            };
+            "GET /permits": {
+                response: components["schemas"]["PoolViews"];
+            };
+            "POST /permits": {
+                body: components["schemas"]["PermitsCreateRequest"];
+                response: components["schemas"]["PoolDeclared"];
+            };
+            "PUT /permits/by-name/{name}": {
+                body: components["schemas"]["PermitsDeclareRequest"];
+                response: components["schemas"]["PoolDeclared"];
+            };
+            "GET /permits/{permitId}": {
+                response: components["schemas"]["PoolView"];
+            };
+            "PATCH /permits/{permitId}": {
+                body: components["schemas"]["PermitsResizeRequest"];
+                response: components["schemas"]["PoolDeclared"];
+            };
+            "POST /permits/{permitId}/acquire": {
+                body: components["schemas"]["PermitsAcquireRequest"];
+                response: components["schemas"]["UnitsGranted"];
+            };
+            "POST /permits/{permitId}/wait": {
+                body: components["schemas"]["PermitsWaitRequest"];
+                response: components["schemas"]["PermitWaiterView"];
+            };
+            "PUT /runs/{name}": {
+                body: components["schemas"]["RunsJoinRequest"];
+                response: components["schemas"]["ScopeView"];
+            };
+            "GET /scopes": {
+                query: {
+                    parentId?: string;
+                    state?: "ACTIVE" | "CANCELLED" | "COMPLETED" | "EXPIRED";
+                    limit?: number;
+                    cursor?: string;
+                };
+                response: components["schemas"]["Scopes"];
+            };
+            "POST /scopes": {
+                body: components["schemas"]["ScopesCreateRequest"];
+                response: components["schemas"]["ScopeView"];
+            };
+            "GET /scopes/{scopeId}": {
+                response: components["schemas"]["ScopeView"];
+            };
+            "POST /scopes/{scopeId}/cancel": {
+                response: components["schemas"]["ScopeView"];
+            };
+            "POST /scopes/{scopeId}/complete": {
+                response: components["schemas"]["ScopeView"];
+            };
+            "POST /task-groups": {
+                body: components["schemas"]["GroupsCreateRequest"];
+                response: components["schemas"]["GroupCreated"];
+            };
+            "GET /task-groups/{groupId}": {
+                query: {
+                    waitMs?: number;
+                };
+                response: components["schemas"]["GroupView"];
+            };
+            "POST /task-groups/{groupId}/close": {
+                response: components["schemas"]["GroupView"];
+            };
+            "POST /task-groups/{groupId}/join-task": {
+                body: components["schemas"]["GroupsJoinRequest"];
+                response: components["schemas"]["GroupView"];
+            };
+            "POST /task-groups/{groupId}/seal": {
+                response: components["schemas"]["GroupView"];
+            };
+            "POST /task-groups/{groupId}/tasks": {
+                body: components["schemas"]["GroupsSubmitRequest"];
+                response: components["schemas"]["GroupSubmitted"];
+            };
+            "POST /task-groups/{groupId}/tasks/{taskId}/accept": {
+                response: components["schemas"]["GroupView"];
+            };
+            "POST /task-groups/{groupId}/tasks/{taskId}/reject": {
+                response: components["schemas"]["GroupView"];
+            };
+            "GET /tasks": {
+                query: {
+                    scopeId?: string;
+                    mailboxId?: string;
+                    state?: "CANCELLED" | "EXPIRED" | "FAILED" | "PENDING" | "RUNNING" | "SUCCEEDED";
+                    limit?: number;
+                    cursor?: string;
+                };
+                response: components["schemas"]["Tasks"];
+            };
+            "POST /tasks": {
+                body: components["schemas"]["TasksSubmitRequest"];
+                response: components["schemas"]["TaskSubmitted"];
+            };
+            "POST /tasks/admit": {
+                body: components["schemas"]["TasksAdmitRequest"];
+                response: components["schemas"]["TaskAdmitted"];
+            };
+            "GET /tasks/{taskId}": {
+                query: {
+                    waitMs?: number;
+                    started?: boolean;
+                };
+                response: components["schemas"]["TaskView"];
+            };
+            "POST /tasks/{taskId}/cancel": {
+                body: components["schemas"]["TasksCancelRequest"];
+                response: components["schemas"]["TaskView"];
+            };
+            "POST /tasks/{taskId}/detach": {
+                body: components["schemas"]["TasksDetachRequest"];
+                response: components["schemas"]["TaskView"];
+            };
+            "POST /tasks/{taskId}/join": {
+                body: components["schemas"]["TasksJoinRequest"];
+                response: components["schemas"]["TaskView"];
+            };
+            "POST /timers": {
+                body: components["schemas"]["TimersCreateRequest"];
+                response: components["schemas"]["TimerView"];
+            };
+            "PUT /timers/by-name/{name}": {
+                body: components["schemas"]["TimersDeclareRequest"];
+                response: components["schemas"]["TimerView"];
+            };
+            "POST /timers/poll": {
+                body: components["schemas"]["TimersPollRequest"];
+                response: components["schemas"]["FiredTimers"];
+            };
+            "GET /timers/{timerId}": {
+                query: {
+                    waitMs?: number;
+                };
+                response: components["schemas"]["TimerView"];
+            };
+            "POST /timers/{timerId}/ack": {
+                body: components["schemas"]["TimersAckRequest"];
+                response: components["schemas"]["TimerView"];
+            };
+            "POST /timers/{timerId}/cancel": {
+                response: components["schemas"]["TimerView"];
+            };
+            "GET /usage": {
+                response: components["schemas"]["UsageHere"];
+            };
+            "GET /watch": {
+                query: {
+                    cursor?: string;
+                    types?: string;
+                    aggregate?: string;
+                    scopeId?: string;
+                    limit?: number;
+                    waitSeconds?: number;
+                };
+                response: components["schemas"]["EventPage"];
+            };
+            "GET /watch/stream": {
+                query: {
+                    cursor?: string;
+                    types?: string;
+                    aggregate?: string;
+                    scopeId?: string;
+                    limit?: number;
+                    waitSeconds?: number;
+                };
+                response: string;
+            };
+            "GET /work-limits": {
+                response: components["schemas"]["WorkLimits"];
+            };
+            "POST /work-limits": {
+                body: components["schemas"]["WorkLimitsCreateRequest"];
+                response: components["schemas"]["WorkLimitView"];
+            };
+            "GET /work-limits/{workLimitId}": {
+                response: components["schemas"]["WorkLimitView"];
+            };
+            "PATCH /work-limits/{workLimitId}": {
+                body: components["schemas"]["WorkLimitsChangeRequest"];
+                response: components["schemas"]["WorkLimitView"];
+            };
+        };
+    };
+    responses: never;
+    parameters: never;
+    requestBodies: never;
+    headers: never;
+    pathItems: never;
+}
+export type $defs = Record<string, never>;
+export type operations = Record<string, never>;
