@@ -1,7 +1,6 @@
 """Generate the OpenAPI 3.1 document from the same declarations that routing and validation use.
 
-An endpoint's path, fields, constraints, response, errors and permissions all come from its declaration. Errors with the
-same HTTP status share one response object.
+An endpoint's path, fields, constraints, response, errors and permissions all come from its declaration.
 """
 
 from __future__ import annotations
@@ -18,29 +17,19 @@ from runstate_api.http.node_endpoint import NodeEndpoint
 from runstate_api.http.request import Call
 from runstate_api.http.response import JSON, Page
 from runstate_api.http.router import fields_of
+from runstate_api.openapi import responses
 from runstate_api.openapi.schemas import DescribedSchema, Schemas
 from runstate_api.openapi.yaml_writer import yaml_text
 from runstate_api.validation.decoders import OperationDecoder
-from runstate_statemachine.core.declarations import EVENT_TYPES, OPERATIONS, Access, Operation, Query
+from runstate_statemachine.core.declarations import EVENT_TYPES, Access, Operation, Query
 from runstate_statemachine.schema import errors
-from runstate_statemachine.schema.errors import ErrorCode
 
 YAML = "application/yaml"
 
-_ANY_CALL = (errors.VALIDATION_FAILED, errors.UNAVAILABLE, errors.INTERNAL)
-_WITH_KEY = (errors.UNAUTHENTICATED, errors.FORBIDDEN)
-_IN_SPACE = (errors.SPACE_SUSPENDED,)
 _KEYED = (errors.IDEMPOTENCY_CONFLICT, errors.SERVICE_RATE_LIMITED)
 _NEW_WORK = (errors.RESOURCE_EXHAUSTED,)
 _PLANNED = (errors.OPERATIONS_EXHAUSTED,)
 
-_HEADERS = {
-    "X-Request-Id": "The ID of this request, as it appears in the node's log.",
-    "X-Raft-Index": "For a write, `index/position` of its log entry. For a read, `index/0` of the state that was read.",
-    "X-Raft-Leader": "The URL of the leader.",
-    "Retry-After": "How long to wait before retrying, from 0.05 to 30 seconds, if known.",
-    "Idempotency-Replayed": "`true` if this is the stored response to an earlier request with the same key.",
-}
 _SECURITY = {Access.SPACE: "key", Access.KEY: "key", Access.OPERATOR: "operatorKey"}
 
 
@@ -62,9 +51,10 @@ def document(endpoints: Iterable[Endpoint], server_url: str = "/") -> dict[str, 
         "paths": paths,
         "x-event-types": dict(sorted(EVENT_TYPES.items())),
         "components": {
-            "schemas": schemas.components() | {"Error": _error_schema()},
+            "schemas": schemas.components() | {"Error": responses.error_schema()},
             "headers": {
-                name: {"description": text, "schema": {"type": "string"}} for name, text in sorted(_HEADERS.items())
+                name: {"description": text, "schema": {"type": "string"}}
+                for name, text in sorted(responses.HEADERS.items())
             },
             "securitySchemes": {
                 "key": {"type": "http", "scheme": "bearer", "description": "An API key of the space."},
@@ -90,15 +80,13 @@ def _operation(endpoint: Endpoint, schemas: Schemas) -> dict[str, Any]:
             if not declared.idempotent:
                 parameters.append(_parameter("header", "Idempotency-Key", _KEY_SCHEMA))
             described |= _body(endpoint.decoder, declared, schemas)
-            response: dict[str, Any] | None = schemas.reference(declared.response)
+            successes = responses.operation_successes(declared, schemas.reference(declared.response))
             codes = (
                 *declared.errors,
                 *(() if declared.idempotent else _KEYED),
                 *(() if declared.urgent else _NEW_WORK),
                 *(_PLANNED if declared.access is Access.SPACE and not declared.urgent else ()),
             )
-            made = declared.method == "POST" and declared.park is None
-            created = "201" if made else "200"
         case QueryEndpoint(declared=query):
             described |= _summary_and_description(query.doc)
             described["x-permissions"] = sorted(query.permissions) if endpoint.access is Access.SPACE else []
@@ -108,7 +96,7 @@ def _operation(endpoint: Endpoint, schemas: Schemas) -> dict[str, Any]:
                 described |= _body(endpoint.decoder.body, query, schemas)
             else:
                 parameters += _query(found, fields_of(endpoint.template))
-            response, codes, created = schemas.reference(query.response), query.errors, "200"
+            successes, codes = responses.query_successes(schemas.reference(query.response)), query.errors
         case NodeEndpoint():
             described |= _summary_and_description(endpoint.doc)
             if endpoint.query is not None:
@@ -117,15 +105,11 @@ def _operation(endpoint: Endpoint, schemas: Schemas) -> dict[str, Any]:
                 schema = schemas.reference(endpoint.request)
                 described["requestBody"] = {"required": True, "content": {JSON: {"schema": schema}}}
             response = None if endpoint.response is None else schemas.reference(endpoint.response)
-            codes, created = endpoint.errors, "200"
+            successes, codes = responses.node_successes(endpoint, response), endpoint.errors
         case _:
             raise AssertionError(endpoint)
     described["parameters"] = parameters
-    content_type = endpoint.content_type if isinstance(endpoint, NodeEndpoint) else JSON
-    besides: dict[str, Any] = {}
-    if isinstance(endpoint, OperationEndpoint):
-        besides = _NO_CONTENT if endpoint.declared.park else _WAITING if _keeps_position(endpoint.declared) else {}
-    described["responses"] = _success(created, response, content_type) | besides | _failures(endpoint.access, codes)
+    described["responses"] = successes | responses.failures(endpoint, codes)
     return described
 
 
@@ -159,100 +143,6 @@ def _bounds(parameters: list[dict[str, Any]], fields: dict[str, Any]) -> None:
     for parameter in parameters:
         if parameter["name"] in fields:
             parameter["schema"] = fields[parameter["name"]].schema
-
-
-def _headers(*names: str) -> dict[str, Any]:
-    return {name: {"$ref": f"#/components/headers/{name}"} for name in names}
-
-
-_NO_CONTENT = {
-    "204": {
-        "description": "No work was available before the wait ended.",
-        "headers": _headers("X-Request-Id", "X-Raft-Index", "X-Raft-Leader"),
-    }
-}
-
-
-def _keeps_position(declared: Operation) -> bool:
-    """Return whether a waiter can keep its queue position after its request ends, by setting `ttlSeconds`."""
-    return declared.wait is not None and OPERATIONS[declared.wait.take].lookup is None
-
-
-_WAITING = {
-    "202": {
-        "description": "The caller is in the wait queue and keeps its position for `ttlSeconds`. To keep waiting, "
-        "send the same request with the same Idempotency-Key.",
-        "headers": _headers("X-Request-Id", "X-Raft-Index", "X-Raft-Leader", "Idempotency-Replayed"),
-        "content": {
-            JSON: {
-                "schema": {
-                    "type": "object",
-                    "required": ["waiterId"],
-                    "properties": {"waiterId": {"type": "string"}},
-                }
-            }
-        },
-    }
-}
-
-
-def _success(created: str, response: dict[str, Any] | None, content_type: str) -> dict[str, Any]:
-    schema = response if response is not None else {"type": "string"}
-    described = {
-        "description": "Success.",
-        "headers": _headers("X-Request-Id", "X-Raft-Index", "X-Raft-Leader", "Idempotency-Replayed"),
-        "content": {content_type: {"schema": schema}},
-    }
-    return (
-        {"200": described} if created == "200" else {"200": described, "201": described | {"description": "Created."}}
-    )
-
-
-def _failures(access: Access | None, codes: Iterable[ErrorCode]) -> dict[str, Any]:
-    all_codes: dict[str, ErrorCode] = {code.code: code for code in codes}
-    if access is not None:
-        for code in (*_ANY_CALL, *_WITH_KEY, *(_IN_SPACE if access is Access.SPACE else ())):
-            all_codes.setdefault(code.code, code)
-    by_status: dict[int, list[ErrorCode]] = {}
-    for code in all_codes.values():
-        by_status.setdefault(code.status, []).append(code)
-    return {
-        str(status): {
-            "description": "; ".join(f"{code.code}: {code.meaning}" for code in sharing),
-            "headers": {"X-Request-Id": {"$ref": "#/components/headers/X-Request-Id"}}
-            | ({"Retry-After": {"$ref": "#/components/headers/Retry-After"}} if status in (409, 429, 503) else {}),
-            "content": {
-                JSON: {
-                    "schema": {
-                        "allOf": [
-                            {"$ref": "#/components/schemas/Error"},
-                            {"properties": {"error": {"properties": {"code": {"enum": [c.code for c in sharing]}}}}},
-                        ]
-                    }
-                }
-            },
-        }
-        for status, sharing in sorted(by_status.items())
-    }
-
-
-def _error_schema() -> dict[str, Any]:
-    return {
-        "type": "object",
-        "required": ["error"],
-        "properties": {
-            "error": {
-                "type": "object",
-                "required": ["code", "message", "requestId"],
-                "properties": {
-                    "code": {"type": "string", "enum": sorted(errors.ERRORS)},
-                    "message": {"type": "string"},
-                    "requestId": {"type": "string"},
-                    "details": {"type": "object"},
-                },
-            }
-        },
-    }
 
 
 class OpenApiPages:

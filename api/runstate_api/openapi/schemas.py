@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -55,7 +56,7 @@ class Schemas:
         return found
 
     def _add(self, name: str, schema: dict[str, Any]) -> None:
-        portable = _with_json_names(_portable(schema))
+        portable = _with_described_defaults(_with_json_names(_portable(schema)))
         known = self._components.setdefault(name, portable)
         assert known == portable, f"two different types are named {name}"
 
@@ -66,6 +67,20 @@ def _with_json_names(schema: dict[str, Any]) -> dict[str, Any]:
         return schema
     names = {re.sub("[A-Z]", r"_\g<0>", name).lower(): name for name in schema.get("properties", ())}
     return {**schema, "description": re.sub(r"\w+", lambda word: names.get(word[0], word[0]), schema["description"])}
+
+
+def _with_described_defaults(schema: dict[str, Any]) -> dict[str, Any]:
+    """Move each field's default to `x-default` and to its description.
+
+    Code generators such as openapi-typescript make a field with a `default` required, even in a request.
+    """
+    fields = {}
+    for name, field in schema.get("properties", {}).items():
+        fields[name] = {"x-default" if key == "default" else key: value for key, value in field.items()}
+        if field.get("default") is not None:
+            sentences = [field["description"].rstrip(".")] if "description" in field else []
+            fields[name]["description"] = ". ".join([*sentences, f"Defaults to {json.dumps(field['default'])}."])
+    return {**schema, "properties": fields} if fields else schema
 
 
 def _without_null(schema: dict[str, Any]) -> dict[str, Any]:

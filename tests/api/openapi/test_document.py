@@ -116,7 +116,8 @@ async def test_requests_have_the_bounds_that_are_checked(api: Api) -> None:
     assert required == {"spaceId": True, "scopeId": True, "key": True, "waitMs": False}
     # This is the only limit that clamps silently, so the document must state it.
     waits = [schema["properties"]["waitMs"], *(p["schema"] for p in once["parameters"] if p["name"] == "waitMs")]
-    assert {wait["description"] for wait in waits} == {f"How long to wait, in milliseconds. Capped at {WAIT_MS_MAX:,}."}
+    capped = f"How long to wait, in milliseconds. Capped at {WAIT_MS_MAX:,}."
+    assert [wait["description"] for wait in waits] == [f"{capped} Defaults to 0.", capped]
     watched = {parameter["name"]: parameter["schema"] for parameter in operations(found)["events.watch"]["parameters"]}
     seconds = WAIT_MS_MAX // 1000
     description = watched["waitSeconds"]["description"]

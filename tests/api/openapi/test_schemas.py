@@ -36,6 +36,16 @@ def test_a_body_is_the_named_part_of_a_request() -> None:
     assert not schemas.request(Sample, ["waitMs"], "other").required
 
 
+def test_a_default_is_described_without_the_keyword_that_makes_generators_require_the_field() -> None:
+    schemas = Schemas()
+    schemas.request(Sample, ["leaseSeconds", "waitMs"], "sample")
+    lease, wait = schemas.components()["SampleRequest"]["properties"].values()
+    assert "default" not in lease | wait
+    assert (lease["x-default"], wait["x-default"]) == (None, 0)
+    assert "description" not in lease
+    assert wait["description"].endswith("Capped at 30,000. Defaults to 0.")
+
+
 def test_answers_bring_what_they_are_made_of() -> None:
     schemas = Schemas()
     assert schemas.reference(Outer) == {"$ref": "#/components/schemas/Outer"}

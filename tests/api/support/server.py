@@ -5,7 +5,8 @@
         reply = await api.call("POST", "/claims", {...})
 
 The test gets a server over an in-memory replica, with a space and an API key. Its other parameters come from pytest. An
-internal error in the state machine or the server fails the test.
+internal error in the state machine or the server fails the test, and so does a response that contradicts the OpenAPI
+document.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from yarl import URL
 from runstate_api.app import HttpServer
 from runstate_api.auth.credentials import Credentials
 from runstate_api.core.limits import ClientLimits
+from tests.api.support.documented import Documented
 from tests.api.support.replica import LocalReplica
 
 OPERATOR_KEY = "rsop_of-the-tests-of-the-front"
@@ -73,6 +75,7 @@ class Api:
         self.server = server
         self.url = url
         self.session = session
+        self.documented = Documented(server.endpoints)
         self.space = ""
         self.key = ""
 
@@ -112,6 +115,7 @@ class Api:
         async with self.session.request(
             method, URL(self.url + path, encoded=True), data=data, headers=given, allow_redirects=False
         ) as response:
+            self.documented.check(method, path, response.status, response.headers)
             return Reply(response.status, response.headers.copy(), await response.read())
 
     async def wire(self, data: bytes, *, end: bool = False) -> bytes:

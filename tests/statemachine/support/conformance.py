@@ -1,4 +1,4 @@
-"""Check that an outcome matches its declaration: error codes, event types and response schema.
+"""Check that an outcome matches its declaration: statuses, error codes, event types and response schema.
 
 The driver checks every operation and query of every test, which keeps the declarations complete.
 """
@@ -11,6 +11,7 @@ from typing import Any, get_args, get_type_hints
 
 import msgspec
 
+from runstate_api.openapi.responses import success_statuses
 from runstate_statemachine.core.declarations import Access, Operation, Query
 from runstate_statemachine.machine import Outcome
 from runstate_statemachine.schema.errors import ERRORS
@@ -55,6 +56,10 @@ def conforms(declared: Operation | Query, outcome: Outcome, events: Sequence[str
         assert outcome.status in (200, 201, 202), outcome
         _decode_strictly(outcome.body, in_line(declared) if outcome.status == 202 else declared.response)
     if isinstance(declared, Operation):
+        # The test primitives are not in the document, and a node may turn a 202 into another response.
+        documented = declared.path and declared.apply.__module__.startswith("runstate_statemachine.")
+        if documented and not outcome.code and outcome.status != 202:
+            assert outcome.status in success_statuses(declared), f"OpenAPI lacks {outcome.status} for {declared.name}"
         undeclared = set(events) - set(declared.events) - ANY_CHANGE
         assert not undeclared, f"{declared.name} emitted {undeclared}, which it does not declare"
 

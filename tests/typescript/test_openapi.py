@@ -1,0 +1,50 @@
+"""Types that openapi-typescript generates from the whole OpenAPI document, with its default options, are usable."""
+
+import json
+from pathlib import Path
+
+from chaos.harness.node_sdk import npm
+from ops.docgen.http_reference import openapi_document
+
+PROGRAM = """
+import type { components, operations } from './api.js';
+
+type Schemas = components['schemas'];
+type Responses<Name extends keyof operations> = operations[Name]['responses'];
+
+// Fields with defaults are optional, in nested objects too.
+export const held: Schemas['ClaimsAcquireRequest'] = { key: 'acme', scopeId: 'scp_1', holder: 'a', holderSession: 'b' };
+export const requirements: Schemas['Requirements'] = { pools: [{ name: 'browser' }] };
+// @ts-expect-error: other fields are still required
+export const incomplete: Schemas['ClaimsAcquireRequest'] = { key: 'acme' };
+
+export const error: Schemas['Error'] = {
+  error: { code: 'CLAIM_HELD', message: 'the claim is held', requestId: 'req_1', details: { holder: 'worker-1' } },
+};
+export const conflict: Responses<'claims.acquire'>[409]['content']['application/json'] = {
+  error: { ...error.error, code: 'CLAIM_HELD' },
+};
+export const task: Schemas['TasksSubmitRequest'] = {
+  scopeId: 'scp_1',
+  mailboxId: 'mbx_1',
+  taskKey: 'acme',
+  input: { pages: [1, 2] },
+};
+
+export const runId = (created: Responses<'runs.join'>[201]): string => created.content['application/json'].id;
+export const level = (created: Responses<'runs.join'>[201]): string | undefined => created.headers['X-Feature-Level'];
+"""
+
+
+def test_a_program_compiles_against_the_generated_types(tmp_path: Path) -> None:
+    document, types, program = tmp_path / "openapi.json", tmp_path / "api.d.ts", tmp_path / "program.ts"
+    document.write_text(json.dumps(openapi_document()))
+    program.write_text(PROGRAM)
+    (tmp_path / "tsconfig.json").write_text(
+        json.dumps({"compilerOptions": {"strict": True, "noEmit": True, "lib": ["ES2022"], "types": []}})
+    )
+    npm("exec", "--no", "--", "openapi-typescript", str(document), "--output", str(types))
+    npm("exec", "--no", "--", "tsc", "--project", str(tmp_path))
+    # This is the type of an object that can have no properties. The first two are always generated.
+    empty = [line.split()[:3] for line in types.read_text().splitlines() if "Record<string, never>" in line]
+    assert empty == [["export", "type", "webhooks"], ["export", "type", "$defs"]]
