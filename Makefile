@@ -1,4 +1,5 @@
 # These targets need Linux, make and Python 3.11 or newer, but no compiler.
+# The TypeScript SDK also needs Node and npm. Without them, the targets skip it and say so.
 # Stamp files in the virtual environment skip the installation steps that are already done.
 
 PYTHON ?= python3
@@ -29,6 +30,8 @@ BIN := $(VENV)/bin
 PIP := PYTHONWARNINGS=ignore $(BIN)/python -m pip --disable-pip-version-check --quiet install --only-binary=:all: --no-binary=pysyncobj
 # One worker runs all tests of a file, so that they share its cluster, browser or wheel.
 PYTEST = $(BIN)/python -m pytest --dist loadfile
+# Runs a task of sdk/typescript, after `npm ci` if the lock file is newer than node_modules.
+TYPESCRIPT := $(BIN)/python -m chaos.harness.node_sdk
 
 .PHONY: help install demo up test test-slow check simulate chaos chaos-long soak format generate docs docs-links bench bench-peers pins release clean
 .DEFAULT_GOAL := help
@@ -45,14 +48,14 @@ help:
 	@echo "make chaos-long  the same for an hour"
 	@echo "make soak      20 minutes of SDK traffic on three nodes: no stall, no 429, exact totals (MINUTES=2)"
 	@echo "make format    format the code and apply ruff's automatic fixes"
-	@echo "make generate  regenerate the reference pages, benchmark tables and dashboards"
+	@echo "make generate  regenerate the reference pages, benchmark tables, dashboards and TypeScript wire types"
 	@echo "make docs      build the documentation site in build/docs; warnings are errors"
 	@echo "make docs-links  check the site's external links"
 	@echo "make bench     benchmark a local cluster, in about eight minutes (one part: BENCH=\"--parts claims\")"
 	@echo "make bench-peers  also measure etcd, PostgreSQL and Redis, and update the figures in the documentation"
 	@echo "make pins      update the pinned dependency versions and hashes"
-	@echo "make release   build wheels, sdists, constraints and the Helm chart in dist (ops/RELEASING.md)"
-	@echo "make clean     remove the virtual environment and build output, but no cluster data"
+	@echo "make release   build wheels, sdists, the npm package, constraints and the Helm chart in dist (ops/RELEASING.md)"
+	@echo "make clean     remove the virtual environment, node_modules and build output, but no cluster data"
 
 install: $(VENV)/.installed
 
@@ -63,11 +66,13 @@ up: $(VENV)/.installed
 	@exec $(BIN)/runstate up $(UP)
 
 test: check
+	$(TYPESCRIPT) build
 	$(PYTEST) -n $(JOBS) --tier fast $(TESTS)
 
 # Files run in alphabetical order here. By default those with the fewest tests run last, and they take the longest.
 test-slow: $(VENV)/.installed-dev $(VENV)/.installed-test-slow
 	$(BIN)/mypy ops/docgen/conf.py ops/release.py
+	$(TYPESCRIPT) build
 	$(PYTEST) -n $(SLOW_JOBS) --no-loadscope-reorder --tier slow $(TESTS)
 
 check: $(VENV)/.installed-dev
@@ -76,6 +81,7 @@ check: $(VENV)/.installed-dev
 	$(BIN)/mypy
 	$(BIN)/lint-imports --no-logo
 	$(BIN)/python -m ops.generate --check
+	$(TYPESCRIPT) check
 
 simulate: $(VENV)/.installed-dev
 	@$(BIN)/python -m tests.simulation --seeds $(SEEDS) --seed-from $(SEED_FROM) --jobs $(JOBS)
@@ -93,6 +99,7 @@ soak: $(VENV)/.installed-dev
 format: $(VENV)/.installed-dev
 	$(BIN)/ruff check --fix --quiet .
 	$(BIN)/ruff format .
+	$(TYPESCRIPT) format
 
 generate: $(VENV)/.installed-dev
 	$(BIN)/python -m ops.generate
@@ -126,6 +133,7 @@ release: $(addprefix $(VENV)/.installed-,dev helm release)
 
 clean:
 	rm -rf $(VENV) build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
+	rm -rf sdk/typescript/node_modules sdk/typescript/dist
 
 $(VENV)/.made:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || { \

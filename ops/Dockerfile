@@ -18,7 +18,7 @@ COPY pyproject.toml README.md LICENSE ./
 COPY statemachine statemachine
 COPY cluster cluster
 COPY api api
-COPY sdk sdk
+COPY sdk/runstate sdk/runstate
 # Precompile the bytecode. The runtime user cannot cache it, and compiling would add over a second to every start.
 RUN python -m pip wheel --quiet --no-deps --no-build-isolation --wheel-dir /wheels . \
     && python -m venv --without-pip /opt/runstate \

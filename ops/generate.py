@@ -6,10 +6,13 @@
 Generated files are committed so that they can be read in the repository. `make check` fails if one is outdated.
 """
 
+import json
+import subprocess
 import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
+from chaos.harness import node_sdk
 from ops.docgen import benchmarks, catalogs, client_reference, http_reference
 from ops.docgen.cli_reference import commands, node_options
 from ops.docgen.markdown import replace_block
@@ -17,6 +20,16 @@ from ops.grafana.dashboards import CLUSTER, WORK, written
 from ops.stamps import PLACES, stamped
 
 ROOT = Path(__file__).resolve().parent.parent
+WIRE_TYPES = "sdk/typescript/src/transport/schema.ts"
+
+
+def wire_types() -> str:
+    """Return the TypeScript types of the HTTP API."""
+    node_sdk.ensure_installed()
+    command = ["node", str(node_sdk.PACKAGE / "scripts/wire-types.js")]
+    document = json.dumps(http_reference.openapi_document())
+    return subprocess.run(command, input=document, stdout=subprocess.PIPE, encoding="utf-8", check=True).stdout
+
 
 FILES: Mapping[str, Callable[[], str]] = {
     "ops/docs/node-options.md": node_options,
@@ -31,6 +44,7 @@ FILES: Mapping[str, Callable[[], str]] = {
     "README.md": benchmarks.readme,
     "ops/grafana/cluster.json": lambda: written(CLUSTER),
     "ops/grafana/work.json": lambda: written(WORK),
+    WIRE_TYPES: wire_types,
     **{name: stamped(name) for name in PLACES},
 }
 
@@ -38,6 +52,9 @@ FILES: Mapping[str, Callable[[], str]] = {
 def main(arguments: list[str]) -> int:
     stale = []
     for name, make in FILES.items():
+        if name == WIRE_TYPES and (problem := node_sdk.node_problem()):
+            print(f"skipped {name}: {problem}")
+            continue
         path, text = ROOT / name, make()
         if path.exists() and path.read_text(encoding="utf-8") == text:
             continue

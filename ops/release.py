@@ -13,6 +13,7 @@ from pathlib import Path
 
 import helm_python as helm
 
+from chaos.harness import node_sdk
 from runstate.version import __version__
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -28,6 +29,11 @@ def main() -> int:
     for source in (ROOT, ROOT / "sdk"):
         run(sys.executable, "-m", "build", "--outdir", str(DIST), str(source))
     run(sys.executable, "-m", "twine", "check", "--strict", *map(str, sorted(DIST.iterdir())))
+    try:
+        node_sdk.ensure_installed()
+        node_sdk.npm("pack", "--pack-destination", str(DIST))
+    except node_sdk.NodeError as error:
+        sys.exit(f"cannot build the release: {error}")
     helm.package(str(ROOT / "ops/helm"), destination=str(DIST))
     shutil.copy(ROOT / "ops/pinned.txt", DIST / f"runstate-cluster-{__version__}-pinned.txt")
     files = sorted(DIST.iterdir())
@@ -46,6 +52,8 @@ def unready() -> list[str]:
         problems.append(f"this commit has no tag v{__version__}, which is the version in sdk/runstate/version.py")
     if not re.search(rf"^## \[{re.escape(__version__)}\] - \d{{4}}-\d\d-\d\d$", changelog(), re.MULTILINE):
         problems.append(f"CHANGELOG.md has no heading `## [{__version__}] - YYYY-MM-DD`")
+    if problem := node_sdk.node_problem():
+        problems.append(problem)
     return problems
 
 

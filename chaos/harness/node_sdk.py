@@ -121,7 +121,7 @@ def main(task: str) -> str | None:
         return problem
     try:
         if problem:
-            print(f"skipped the TypeScript SDK's {task}: {problem}")
+            print(f"skipped the TypeScript SDK's {'build and tests' if task == 'build' else task}: {problem}")
         elif task == "build":
             ensure_built()
         else:

@@ -129,8 +129,7 @@ class Image:
         if flags[0].startswith("--from="):
             source = self._stages[flags.pop(0).removeprefix("--from=")]
         inside = self.root / self.where.lstrip("/") / target if not target.startswith("/") else self.root / target[1:]
-        if target.endswith("/") or len(flags) > 1:
-            self._outside("mkdir", "-p", str(inside))
+        self._outside("mkdir", "-p", str(inside if target.endswith("/") or len(flags) > 1 else inside.parent))
         self._outside("cp", "-a", *(str(source / name.lstrip("/")) for name in flags), str(inside))
 
     def _run(self, rest: str) -> None:

@@ -92,7 +92,7 @@ def test_the_quickstart_works_word_by_word(tmp_path: Path) -> None:
     """Follow the first two steps in an empty environment. The command behind `make up` runs on free ports."""
     up, install, research, run_twice = (block for block in SHOWN["quickstart"] if block.note == OWN_CLUSTER)
     assert up.text == "make up\n"
-    shutil.copytree(SDK, tmp_path / "sdk", ignore=shutil.ignore_patterns("__pycache__"))
+    shutil.copytree(SDK, tmp_path / "sdk", ignore=shutil.ignore_patterns("__pycache__", "typescript"))
     (tmp_path / research.file).write_text(research.text)
     clean = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "RUNSTATE"))}
     no_operator_key = 'test -z "$RUNSTATE_OPERATOR_KEY"\n'

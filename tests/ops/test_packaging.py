@@ -4,6 +4,7 @@ import os
 import shutil
 import subprocess
 import sys
+import tarfile
 import zipfile
 from collections.abc import Sequence
 from pathlib import Path
@@ -164,9 +165,21 @@ with runstate.testing.server():
     assert version == f"runstate {__version__}\n"
 
 
+@pytest.mark.parametrize(("project", "sdk"), [(".", "sdk/"), ("sdk", "")])
+def test_a_source_distribution_has_the_python_sdk_but_not_the_typescript_one(
+    tmp_path: Path, project: str, sdk: str
+) -> None:
+    run([install("hatchling", tmp_path) / "hatchling", "build", "-t", "sdist", "-d", tmp_path], ROOT / project)
+    (sdist,) = tmp_path.glob("*.tar.gz")
+    with tarfile.open(sdist) as archive:
+        names = [name.partition("/")[2] for name in archive.getnames()]
+    assert f"{sdk}runstate/version.py" in names
+    assert [name for name in names if name.startswith(f"{sdk}typescript/")] == []
+
+
 def test_the_client_alone_is_a_wheel_that_needs_nothing_of_the_cluster(tmp_path: Path) -> None:
     source, built = tmp_path / "sdk", tmp_path / "built"
-    shutil.copytree(ROOT / "sdk", source, ignore=shutil.ignore_patterns("__pycache__"))
+    shutil.copytree(ROOT / "sdk", source, ignore=shutil.ignore_patterns("__pycache__", "typescript"))
     run([sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", "--wheel-dir", built, source], tmp_path)
     (wheel,) = built.glob("runstate_cluster_sdk-*.whl")
     with zipfile.ZipFile(wheel) as archive:

@@ -1,15 +1,10 @@
-// Generates src/transport/schema.ts from the server's OpenAPI document, which is read from standard input.
-//
-//     node scripts/wire-types.js            write the file
-//     node scripts/wire-types.js --check    exit with status 1 if it is outdated
+// Reads the server's OpenAPI document from standard input and prints src/transport/schema.ts. `make generate` runs it.
 //
 // The output has the schemas of the routes of a space, and a `Routes` table by which requests are type-checked.
 
-import { readFileSync, writeFileSync } from 'node:fs';
 import { json } from 'node:stream/consumers';
 import openapiTypescript, { astToString } from 'openapi-typescript';
 
-const TARGET = new URL('../src/transport/schema.ts', import.meta.url);
 const SPACE = /^\/v1\/spaces\/\{\w+\}(?=\/)/;
 const HEADER = '// Generated from the OpenAPI document by `make generate`. Do not edit.\n\n';
 
@@ -21,7 +16,7 @@ function objectSchema(properties, required = Object.keys(properties)) {
 function routeSchema(operation) {
   const query = operation.parameters.filter((parameter) => parameter.in === 'query');
   const body = operation.requestBody?.content['application/json'].schema;
-  const [content] = Object.values(operation.responses['200'].content);
+  const [content] = Object.values((operation.responses['200'] ?? operation.responses['201']).content);
   return objectSchema({
     ...(query.length > 0 && {
       query: objectSchema(
@@ -56,15 +51,5 @@ const used = Object.entries(collectReferences(routes, document.components.schema
   a < b ? -1 : 1,
 );
 const schemas = { ...Object.fromEntries(used), Routes: objectSchema(routes) };
-const ast = await openapiTypescript(
-  { openapi: document.openapi, info: document.info, components: { schemas } },
-  { defaultNonNullable: false },
-);
-const text = HEADER + astToString(ast, { formatOptions: { removeComments: true } });
-
-if (!process.argv.includes('--check')) {
-  writeFileSync(TARGET, text);
-} else if (readFileSync(TARGET, 'utf8') !== text) {
-  console.error('sdk/typescript/src/transport/schema.ts is outdated; run `make generate` and commit');
-  process.exitCode = 1;
-}
+const ast = await openapiTypescript({ openapi: document.openapi, info: document.info, components: { schemas } });
+process.stdout.write(HEADER + astToString(ast, { formatOptions: { removeComments: true } }));

@@ -1,0 +1,167 @@
+"""Pack the TypeScript SDK from the tracked files, and use the tarball in an empty project."""
+
+import fcntl
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tarfile
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+import runstate.testing
+from chaos.harness.node_sdk import NAME, PACKAGE, npm
+from runstate.version import __version__
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+TOOLS = PACKAGE / "node_modules" / ".bin"
+
+# The claim outlives the blocked event loop only if the renewal thread works.
+SMOKE = """
+async function main() {
+  const run = await new Runstate().scopes.create();
+  const rival = new Runstate().scope(run.id).claim('company:acme');
+  const lease = await run.claim('company:acme').acquire({ leaseSeconds: 2 });
+  Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 3000);
+  lease.throwIfLost();
+  console.log((await rival.tryAcquire()) ? 'lost' : 'held');
+  await lease.release();
+}
+main();
+"""
+
+CONSUMER = """
+import runstate, { Runstate, RunstateError, once } from 'runstate-cluster-sdk';
+
+const research = once(async (company: string, depth: number) => ({ company, depth }), { name: 'research' });
+const search = runstate.limit('search', (query: string) => [query], { max: 60, per: '1m' });
+
+export async function main(): Promise<string[]> {
+  const run = await new Runstate().scopes.create();
+  try {
+    const report = await run.claim('company:acme').run(() => research('acme', 2));
+    // @ts-expect-error: the wrapper keeps the argument types
+    await research(2, 'acme');
+    return await search(report.company);
+  } catch (error) {
+    return error instanceof RunstateError ? [error.message] : [];
+  }
+}
+"""
+
+
+def run(*command: str | Path, cwd: Path) -> str:
+    done = subprocess.run(command, cwd=cwd, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, f"{command}\n{done.stdout}{done.stderr}"
+    return done.stdout
+
+
+def other_node(version: str) -> Path:
+    """Return this version of Node. It is installed from npm once, into the virtual environment."""
+    root = Path(sys.prefix) / "other-nodes"
+    root.mkdir(exist_ok=True)
+    target = root / version
+    with (root / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not (target / "done").exists():
+            shutil.rmtree(target, ignore_errors=True)
+            # The `node` package only has an install script, which fetches this package.
+            package = run("node", "--print", "`node-${process.platform}-${process.arch}`", cwd=root).strip()
+            npm("install", "--prefix", str(target), "--ignore-scripts", f"{package}@{version}", cwd=root)
+            (target / "done").touch()
+    node = target / "node_modules" / ".bin" / "node"
+    assert run(node, "--version", cwd=root).startswith(f"v{version}")
+    return node
+
+
+@pytest.fixture(scope="module")
+def tarball(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    source = tmp_path_factory.mktemp("source")
+    for name in run("git", "ls-files", cwd=PACKAGE).splitlines():
+        (source / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(PACKAGE / name, source / name)
+    (source / "node_modules").symlink_to(PACKAGE / "node_modules")
+    npm("pack", cwd=source)
+    return source / f"{NAME}-{__version__}.tgz"
+
+
+@pytest.fixture(scope="module")
+def project(tarball: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A project that has only the tarball installed."""
+    project = tmp_path_factory.mktemp("project")
+    (project / "package.json").write_text('{ "private": true }')
+    npm("install", "--offline", "--cache", str(tmp_path_factory.mktemp("cache")), str(tarball), cwd=project)
+    return project
+
+
+@pytest.fixture(scope="module")
+def programs(project: Path, tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
+    """The smoke program with `import`, with `require`, and as two bundles in a directory without node_modules."""
+    imports, requires = project / "import.mjs", project / "require.cjs"
+    imports.write_text(f"import {{ Runstate }} from '{NAME}';{SMOKE}")
+    requires.write_text(f"const {{ Runstate }} = require('{NAME}');{SMOKE}")
+    alone = tmp_path_factory.mktemp("bundles")
+    assert not any((parent / "node_modules" / NAME).exists() for parent in alone.parents)
+    bundles = {"esm": alone / "bundle.mjs", "cjs": alone / "bundle.cjs"}
+    for kind, bundle in bundles.items():
+        options = ["--bundle", "--minify", "--platform=node", f"--format={kind}", f"--outfile={bundle}"]
+        run(TOOLS / "esbuild", imports, *options, cwd=project)
+    return [imports, requires, *bundles.values()]
+
+
+def test_the_tarball_has_the_compiled_modules_and_nothing_else(tarball: Path) -> None:
+    source = tarball.parent / "src"
+    modules = [path.relative_to(source).with_suffix("") for path in source.rglob("*.ts")]
+    compiled = {f"dist/{module}{suffix}" for module in modules for suffix in (".js", ".d.ts")}
+    with tarfile.open(tarball) as archive:
+        names = {name.removeprefix("package/") for name in archive.getnames()}
+    assert names == compiled | {"LICENSE", "README.md", "package.json"}
+
+
+def test_the_package_has_no_runtime_dependencies(project: Path) -> None:
+    manifest = json.loads((project / "node_modules" / NAME / "package.json").read_text())
+    assert [key for key in manifest if key.lower().endswith("dependencies")] == ["devDependencies"]
+
+
+@pytest.mark.parametrize("version", ["installed", "20.19.0", "22"])
+def test_imported_required_and_bundled_it_renews_a_lease_while_the_event_loop_is_blocked(
+    programs: list[Path], version: str
+) -> None:
+    node = "node" if version == "installed" else other_node(version)
+    clean = {name: value for name, value in os.environ.items() if not name.startswith(("NODE_", "RUNSTATE_"))}
+    with runstate.testing.server() as server, ThreadPoolExecutor(len(programs)) as pool:
+
+        def outcome(program: Path) -> tuple[int, str, str]:
+            environ = clean | server.environ()
+            done = subprocess.run(
+                [node, program], cwd=program.parent, env=environ, capture_output=True, text=True, timeout=60
+            )
+            return done.returncode, done.stdout, done.stderr
+
+        outcomes = dict(zip((program.name for program in programs), pool.map(outcome, programs), strict=True))
+    assert outcomes == {program.name: (0, "held\n", "") for program in programs}
+
+
+@pytest.mark.parametrize(
+    ("file", "module", "resolution"),
+    [("main.mts", "nodenext", "nodenext"), ("main.cts", "nodenext", "nodenext"), ("main.ts", "esnext", "bundler")],
+)
+def test_a_strict_consumer_compiles(project: Path, file: str, module: str, resolution: str) -> None:
+    options = {
+        "strict": True,
+        "skipLibCheck": False,
+        "noEmit": True,
+        "target": "ES2022",
+        "lib": ["ES2022"],
+        "module": module,
+        "moduleResolution": resolution,
+        "types": ["node"],
+        "typeRoots": [str(PACKAGE / "node_modules" / "@types")],
+    }
+    (project / file).write_text(CONSUMER)
+    (project / "tsconfig.json").write_text(json.dumps({"compilerOptions": options, "files": [file]}))
+    run(TOOLS / "tsc", cwd=project)
