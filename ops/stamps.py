@@ -8,11 +8,17 @@ from runstate.version import __version__
 
 ROOT = Path(__file__).resolve().parent.parent
 
+# A lock file also lists the versions of the dependencies.
+_NPM_VERSION = r'"name": "runstate-cluster-sdk",\s+"version": "'
+
 # For each file, a pattern for the text before the version. The SDK's `testing` extra pins the server to the same
 # release, because both distributions install the `runstate` package.
 PLACES = {
     "ops/helm/Chart.yaml": r"^(?:version|appVersion): ",
     "sdk/pyproject.toml": r"\"runstate-cluster==",
+    "sdk/typescript/package.json": _NPM_VERSION,
+    "sdk/typescript/package-lock.json": _NPM_VERSION,
+    "sdk/typescript/src/version.ts": r"^export const VERSION = '",
 }
 
 
