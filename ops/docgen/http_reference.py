@@ -143,7 +143,7 @@ def _fields(properties: Json, required: list[str], heading: str) -> list[str]:
 def _type(schema: Json) -> str:
     choices = [choice for choice in schema.get("anyOf", ()) if choice != {"type": "null"}]
     if choices:
-        null = " or null" if "default" not in schema and len(choices) < len(schema["anyOf"]) else ""
+        null = " or null" if "x-default" not in schema and len(choices) < len(schema["anyOf"]) else ""
         return " or ".join(map(_type, choices)) + null
     if "$ref" in schema:
         return f"[{_name(schema)}](#{_name(schema).lower()})"

@@ -51,7 +51,7 @@ def sources() -> dict[str, Path]:
     for folder in DESIGN_FOLDERS:
         for file in sorted((ROOT / folder).rglob("DESIGN.md")):
             parent = file.parent.relative_to(ROOT)
-            if not any(part.startswith(".") for part in parent.parts):
+            if not any(part.startswith(".") or part == "node_modules" for part in parent.parts):
                 files[f"inside/{parent}"] = file
     return files
 

@@ -1,0 +1,114 @@
+/** Validates and converts arguments. JavaScript callers get the checks that the compiler gives TypeScript callers. */
+
+import { inspect, types } from 'node:util';
+import { ConfigError } from './errors.js';
+
+/** A number of seconds, or a string such as `'500ms'`, `'30s'`, `'10m'`, `'2h'` or `'1d'`. */
+export type Duration = number | string;
+
+/** A quota's window: a named unit, or a duration in whole seconds of up to a day. */
+export type Per = 'second' | 'minute' | 'hour' | 'day' | number | (string & {});
+
+/** A point in time: a `Date`, or an RFC 3339 string with a UTC offset. */
+export type Moment = Date | string;
+
+/** The option of every call that waits. */
+export interface Abortable {
+  /** Ends the wait. The call rejects with the signal's reason, and gives back anything that it acquired. */
+  signal?: AbortSignal | undefined;
+}
+
+const NAME_CHARACTERS = 256;
+const DURATION = /^\s*(\d+(?:\.\d+)?)\s*(ms|s|m|h|d)\s*$/;
+const UNIT_MS = { ms: 1, s: 1000, m: 60_000, h: 3_600_000, d: 86_400_000 };
+const WINDOW_SECONDS = new Map<Per, number>(Object.entries({ second: 1, minute: 60, hour: 3600, day: 86_400 }));
+
+/** Formats a value for an error message. */
+export function show(value: unknown): string {
+  return inspect(value, { depth: 1, breakLength: Infinity }).slice(0, 80);
+}
+
+/** Rejects an options object with an unknown property, which would otherwise be ignored silently. */
+export function checkOptions<T extends object>(options: T, known: readonly (keyof T & string)[], what: string): T {
+  if (typeof options !== 'object' || options === null || Array.isArray(options) || options instanceof AbortSignal) {
+    throw new ConfigError(`${what}: expected an object with the options ${known.join(', ')}, not ${show(options)}`);
+  }
+  const unknown = Object.keys(options).find((name) => !(known as readonly string[]).includes(name));
+  if (unknown !== undefined) {
+    throw new ConfigError(`${what}: unknown option '${unknown}'; use one of ${known.join(', ')}`);
+  }
+  const { signal } = options as Abortable;
+  if (signal !== undefined && !(signal instanceof AbortSignal)) {
+    throw new ConfigError(`${what}: signal must be an AbortSignal, such as controller.signal, not ${show(signal)}`);
+  }
+  return options;
+}
+
+export function checkName(name: unknown, what: string): string {
+  if (typeof name !== 'string' || name === '' || [...name].length > NAME_CHARACTERS) {
+    throw new ConfigError(`${what}: must be a name of 1 to ${NAME_CHARACTERS} characters, not ${show(name)}`);
+  }
+  return name;
+}
+
+export function checkCount(value: unknown, what: string, low = 1, high = Infinity): number {
+  if (typeof value !== 'number' || !Number.isSafeInteger(value) || value < low || value > high) {
+    const range = high === Infinity ? `${low} or more` : `${low} to ${high}`;
+    throw new ConfigError(`${what}: must be a whole number, ${range}, not ${show(value)}`);
+  }
+  return value;
+}
+
+/** Accepts a function or `undefined`. */
+export function checkCallback(value: unknown, what: string): void {
+  if (value !== undefined && typeof value !== 'function') {
+    throw new ConfigError(`${what}: must be a function, not ${show(value)}`);
+  }
+}
+
+/** Accepts a number of milliseconds, 0 or more. `Infinity` means no limit. */
+export function checkMs(value: unknown, what: string): number {
+  if (typeof value !== 'number' || !(value >= 0)) {
+    throw new ConfigError(`${what}: must be a number of milliseconds, 0 or more, not ${show(value)}`);
+  }
+  return value;
+}
+
+/** Converts a duration to milliseconds. */
+export function durationMs(value: Duration, what: string): number {
+  const match = typeof value === 'string' ? DURATION.exec(value) : null;
+  const ms = match ? Number(match[1]) * UNIT_MS[match[2] as keyof typeof UNIT_MS] : (value as number) * 1000;
+  if ((!match && typeof value !== 'number') || !Number.isFinite(ms) || ms < 0) {
+    throw new ConfigError(
+      `${what}: ${show(value)} is not a duration; use a number of seconds or a string such as '30s', '10m' or '2h'`,
+    );
+  }
+  return Math.round(ms * 1000) / 1000; // without the error of the multiplication
+}
+
+/** Converts an optional timeout to milliseconds. `Infinity` means no limit. */
+export function timeoutMs(value: Duration | undefined, defaultMs = Infinity, what = 'timeout'): number {
+  return value === undefined ? defaultMs : value === Infinity ? value : durationMs(value, what);
+}
+
+/** Converts a quota's window to whole seconds. */
+export function windowSeconds(per: Per): number {
+  const isDuration = typeof per === 'number' ? Number.isFinite(per) && per >= 0 : DURATION.test(per);
+  const seconds = WINDOW_SECONDS.get(per) ?? (isDuration ? durationMs(per, 'per') / 1000 : NaN);
+  if (!Number.isInteger(seconds) || seconds < 1 || seconds > 86_400) {
+    throw new ConfigError(
+      `per: ${show(per)} is not a valid window; use 'second', 'minute', 'hour', 'day', ` +
+        "or whole seconds from 1 second to 1 day, such as 30 or '10m'",
+    );
+  }
+  return seconds;
+}
+
+/** Formats a `Date` as RFC 3339. A string is left for the server to validate. */
+export function timestamp(moment: Moment | undefined, what: string): string | undefined {
+  if (moment === undefined || typeof moment === 'string') return moment;
+  if (!types.isDate(moment) || Number.isNaN(moment.getTime())) {
+    throw new ConfigError(`${what}: must be a valid Date or an RFC 3339 string, not ${show(moment)}`);
+  }
+  return moment.toISOString();
+}

@@ -1,0 +1,304 @@
+/** `Runstate`, the client that provides the verbs and the handles. */
+
+import { type Abortable, checkName, type Duration } from './arguments.js';
+import type { RunstateOptions } from './config.js';
+import { BudgetsAPI } from './handles/budgets.js';
+import { DiagnosticsAPI } from './handles/diagnostics.js';
+import { MailboxesAPI } from './handles/mailboxes.js';
+import { PoolsAPI } from './handles/pools.js';
+import { QuotasAPI } from './handles/quotas.js';
+import { ScopeHandle, ScopesAPI } from './handles/scopes.js';
+import { WorkLimitsAPI } from './handles/work-limits.js';
+import { isPlainObject } from './json.js';
+import type { Amount } from './money.js';
+import { reportCost } from './operations/bills.js';
+import type { AnyFunction } from './operations/call.js';
+import type { Stored } from './operations/payloads.js';
+import { Session } from './session/session.js';
+import { Space } from './session/space.js';
+import { budget, type BudgetOptions } from './verbs/budget.js';
+import { limit, type LimitOptions, slots, type SlotsOptions, take, type TakeOptions } from './verbs/capacity.js';
+import { context, type RunContext } from './verbs/context.js';
+import { setup, type SetupOptions } from './verbs/declarations.js';
+import { once, type OnceOptions } from './verbs/once.js';
+import { queue, type Queue, type QueueOptions } from './verbs/queues.js';
+import { Run, type RunOptions } from './verbs/run.js';
+import { serve, type ServeOptions } from './verbs/serve.js';
+import { sleep, type SleepOptions, together, type TogetherOptions } from './verbs/timing.js';
+import { runEvents, type RunEvents, type RunStatus, status } from './verbs/watching.js';
+
+/**
+ * A client for one space and run. Creating it sends no request, and its settings are validated on first use.
+ *
+ * `once`, `limit`, `slots` and `budget` return an async function with the parameters of the one that they wrap. If the
+ * last argument of a call is an `AbortSignal`, or an object with one as `signal`, aborting it ends the call's waits.
+ */
+export class Runstate implements AsyncDisposable {
+  #run: Run;
+  #ownsSession = true;
+
+  constructor(options: RunstateOptions = {}) {
+    this.#run = new Run(new Space(new Session(options)));
+  }
+
+  /**
+   * Runs a function once per run for the same arguments, and shares its result with callers in all processes.
+   *
+   * Concurrent callers wait for the one that runs the function. If that process dies, another caller runs it again, so
+   * make its side effects idempotent. The arguments and the result must be JSON, and the result at most 64 KiB. `this`
+   * and captured variables are not part of the key: if the result depends on them, pass `key`.
+   *
+   * A call throws the function's own error, and `OnceFailedError` once all attempts have failed.
+   *
+   * @example
+   * const research = runstate.once(async (company: string) => lookUp(company), { name: 'research' });
+   */
+  once<This, Args extends unknown[], R>(
+    fn: (this: This, ...args: Args) => R,
+    options: NoInfer<OnceOptions<This, Args>>,
+  ): (this: This, ...args: Args) => Promise<Stored<Awaited<R>>>;
+  once(fn: AnyFunction, options: OnceOptions<never, never>): AnyFunction {
+    return once(this.#run, fn, options);
+  }
+
+  /**
+   * Rate-limits a function across all workers, by taking units from a shared quota before each call.
+   *
+   * Calls wait in a FIFO queue, and throw `TimeoutError` after `timeout`. Units are never refunded.
+   *
+   * @example
+   * const search = runstate.limit('search', searchWeb, { max: 60, per: 'minute' });
+   */
+  limit<This, Args extends unknown[], R>(
+    name: string,
+    fn: (this: This, ...args: Args) => R,
+    options?: NoInfer<LimitOptions<This, Args>>,
+  ): (this: This, ...args: Args) => Promise<Awaited<R>>;
+  limit(name: string, fn: AnyFunction, options: LimitOptions<never, never> = {}): AnyFunction {
+    return limit(this.#run, name, fn, options);
+  }
+
+  /** Takes units from an existing quota, waiting in its FIFO queue. Throws `TimeoutError` after `timeout`. */
+  take(name: string, options: TakeOptions = {}): Promise<void> {
+    return take(this.#run, name, options);
+  }
+
+  /**
+   * Limits concurrency across all workers, by holding slots of a shared pool during each call of a function.
+   *
+   * Calls wait in a FIFO queue, and throw `TimeoutError` after `timeout`. If the lease is lost, `context().signal`
+   * aborts, and the call throws `LeaseLostError` when the function has ended.
+   *
+   * @example
+   * const render = runstate.slots('browser', renderPage, { max: 5 });
+   */
+  slots<This, Args extends unknown[], R>(
+    name: string,
+    fn: (this: This, ...args: Args) => R,
+    options?: NoInfer<SlotsOptions<This, Args>>,
+  ): (this: This, ...args: Args) => Promise<Awaited<R>>;
+  slots(name: string, fn: AnyFunction, options: SlotsOptions<never, never> = {}): AnyFunction {
+    return slots(this.#run, name, fn, options);
+  }
+
+  /**
+   * Reserves money from a shared budget before each call of a function, and charges its cost afterwards.
+   *
+   * A call throws `BudgetExceededError`, without running the function, if the budget does not cover `reserve`. A cost
+   * above the reservation is charged in full. A call that is aborted while running is charged its reservation, and one
+   * that throws is charged what it passed to `reportCost`.
+   *
+   * @example
+   * const ask = runstate.budget('llm', askModel, { reserve: 0.4, cost: (response) => response.usd, limit: 50 });
+   */
+  budget<This, Args extends unknown[], R>(
+    name: string,
+    fn: (this: This, ...args: Args) => R,
+    options: NoInfer<BudgetOptions<This, Args, Awaited<R>>>,
+  ): (this: This, ...args: Args) => Promise<Awaited<R>>;
+  budget(name: string, fn: AnyFunction, options: BudgetOptions<never, never, never>): AnyFunction {
+    return budget(this.#run, name, fn, options);
+  }
+
+  /** Reports money that the current call under `budget` has spent, so that it is charged even if the call throws. */
+  reportCost(amount: Amount, options?: { budget?: string }): void {
+    reportCost(amount, options);
+  }
+
+  /**
+   * Defines a job queue. Workers run its handler with `serve`, and producers call the returned `Queue`.
+   *
+   * Delivery is at-least-once, so make the handler idempotent. The same input in the same run is one job with one
+   * result. Inputs and results must be JSON of at most 64 KiB.
+   *
+   * @example
+   * const review = runstate.queue('reviews', async (path: string) => check(path), { concurrency: 4 });
+   */
+  queue<I, R>(
+    name: string,
+    handler: (input: I) => R,
+    options?: NoInfer<QueueOptions<I, Awaited<R>>>,
+  ): Queue<I, Stored<Awaited<R>>>;
+  /** Defines a queue that only sends jobs, for example to Python workers. */
+  queue<I = unknown, R = unknown>(name: string, options?: QueueOptions<I, R>): Queue<I, R>;
+  queue(
+    name: string,
+    handler?: AnyFunction | QueueOptions<never, never>,
+    options: QueueOptions<never, never> = {},
+  ): Queue {
+    if (isPlainObject(handler)) return queue(this.#run, name, undefined, handler);
+    return queue(this.#run, name, handler as AnyFunction | undefined, options);
+  }
+
+  /**
+   * Runs a worker until the run ends, the signal aborts, or the process receives SIGTERM or Ctrl-C.
+   *
+   * The worker finishes its current jobs before it resolves. A second Ctrl-C returns them to the queue and exits. If a
+   * handler throws, the worker logs the error and the job is retried.
+   */
+  serve(options: ServeOptions = {}): Promise<void> {
+    return serve(this.#space.session, options);
+  }
+
+  /**
+   * Sleeps on a durable timer. After a restart, the same call sleeps only for the remaining time.
+   *
+   * @param name The timer's name in the run. All callers with this name wake together, and later calls return at once.
+   * @param duration Rounded up to whole seconds.
+   */
+  sleep(name: string, duration: Duration, options?: Abortable): Promise<void>;
+  sleep(name: string, options: SleepOptions): Promise<void>;
+  sleep(name: string, duration: Duration | SleepOptions, options: SleepOptions = {}): Promise<void> {
+    if (isPlainObject(duration)) return sleep(this.#run, name, undefined, duration);
+    return sleep(this.#run, name, duration as Duration, options);
+  }
+
+  /**
+   * Waits at a named barrier until `count` workers have arrived. After the release, calls return immediately.
+   *
+   * Concurrent calls in one process count separately. An arrival still counts after its call times out.
+   */
+  together(name: string, count: number, options: TogetherOptions = {}): Promise<void> {
+    return together(this.#run, name, count, options);
+  }
+
+  /** Creates the quotas, pools and budgets that do not exist. Throws `ConflictError` if one has different settings. */
+  setup(options: SetupOptions): Promise<void> {
+    return setup(this.#space, options);
+  }
+
+  /** Returns a client for the run with this name, which it joins or creates on first use. */
+  run(name: string, options?: RunOptions): Runstate {
+    return Runstate.#view(new Run(this.#space, checkName(name, 'run'), options));
+  }
+
+  /** Returns a client for a new child of this client's run, which is created on first use. `name` is only a label. */
+  child(name?: string, options?: RunOptions): Runstate {
+    return Runstate.#view(new Run(this.#space, name, options, this.#run));
+  }
+
+  /** Returns the ID of the run, joining it if necessary. Throws `StoppedError` if this client has seen it end. */
+  async runId(): Promise<string> {
+    return (await this.#run.join()).id;
+  }
+
+  /** Cancels the run, so that no new work starts in it or its descendants. Running work sees its signal abort. */
+  stop(): Promise<void> {
+    return this.#run.end('cancel');
+  }
+
+  /** Ends the run as `stop` does, but records it as completed. */
+  finish(): Promise<void> {
+    return this.#run.end('complete');
+  }
+
+  /** Returns the run's state, its workers and its waiters. This also works after the run has ended. */
+  status(): Promise<RunStatus> {
+    return status(this.#run);
+  }
+
+  /** Returns the run, signal, attempt and key of the calling work, or `undefined` outside any such work. */
+  context(): RunContext | undefined {
+    return context();
+  }
+
+  /** Call `events()` to follow the run's events. `events.watch()` and `events.list()` cover the whole space. */
+  get events(): RunEvents {
+    return runEvents(this.#run);
+  }
+
+  get scopes(): ScopesAPI {
+    return new ScopesAPI(this.#space);
+  }
+
+  /** Returns a handle for the run with this ID, without sending a request. */
+  scope(id: string): ScopeHandle {
+    return new ScopeHandle(this.#space, id);
+  }
+
+  get quotas(): QuotasAPI {
+    return new QuotasAPI(this.#space);
+  }
+
+  get pools(): PoolsAPI {
+    return new PoolsAPI(this.#space);
+  }
+
+  get budgets(): BudgetsAPI {
+    return new BudgetsAPI(this.#space);
+  }
+
+  get mailboxes(): MailboxesAPI {
+    return new MailboxesAPI(this.#space);
+  }
+
+  get workLimits(): WorkLimitsAPI {
+    return new WorkLimitsAPI(this.#space);
+  }
+
+  get diagnostics(): DiagnosticsAPI {
+    return new DiagnosticsAPI(this.#space);
+  }
+
+  get spaceId(): string {
+    return this.#space.id;
+  }
+
+  /** The name of this worker, which the cluster shows as the holder of its leases. */
+  get holder(): string {
+    return this.#space.identity.holder;
+  }
+
+  /** Returns a client for another space that shares this client's identity and connections. */
+  withSpace(spaceId: string): Runstate {
+    return Runstate.#view(new Run(new Space(this.#space.session, checkName(spaceId, 'spaceId'))));
+  }
+
+  /** Changes the client's options. Leases that are already held keep their settings. */
+  configure(options: RunstateOptions): void {
+    this.#space.session.configure(options);
+  }
+
+  /**
+   * Closes the connections and stops renewing leases, which then expire. An idle client needs no closing to exit.
+   *
+   * This has no effect on a client from `run`, `child` or `withSpace`, which shares the connections of the original.
+   */
+  async close(): Promise<void> {
+    if (this.#ownsSession) await this.#space.session.close();
+  }
+
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.close();
+  }
+
+  get #space(): Space {
+    return this.#run.space;
+  }
+
+  static #view(run: Run): Runstate {
+    const view = new Runstate();
+    [view.#run, view.#ownsSession] = [run, false];
+    return view;
+  }
+}

@@ -1,0 +1,70 @@
+/** Maps the server's error codes to error classes, and classifies errors. */
+
+import * as errors from './errors.js';
+
+const CLASSES: Readonly<Record<string, new (message: string, fields: errors.ErrorFields) => errors.RunstateError>> = {
+  VALIDATION_FAILED: errors.ValidationError,
+  UNAUTHENTICATED: errors.AuthError,
+  FORBIDDEN: errors.AuthError,
+  ENTITLEMENT_EXCEEDED: errors.AuthError,
+  SPACE_SUSPENDED: errors.AuthError,
+  NOT_FOUND: errors.NotFoundError,
+  METHOD_NOT_ALLOWED: errors.UnsupportedError,
+  CONFLICT: errors.ConflictError,
+  CLAIM_HELD: errors.ConflictError,
+  IDEMPOTENCY_CONFLICT: errors.ConflictError,
+  SCOPE_CANCELLED: errors.ScopeCancelledError,
+  DEADLINE_EXCEEDED: errors.DeadlineExceededError,
+  STALE_CLAIM: errors.LeaseLostError,
+  CAPACITY_UNAVAILABLE: errors.ConflictError,
+  BACKLOG_FULL: errors.ConflictError,
+  BARRIER_RELEASED: errors.ConflictError,
+  BARRIER_CANCELLED: errors.BarrierCancelledError,
+  INSUFFICIENT_BUDGET: errors.BudgetExceededError,
+  LEASE_RENEWALS_EXHAUSTED: errors.LeaseLostError,
+  CURSOR_EXPIRED: errors.CursorExpiredError,
+  RATE_LIMITED: errors.RateLimitError,
+  SERVICE_RATE_LIMITED: errors.RateLimitError,
+  ALLOWANCE_EXHAUSTED: errors.RateLimitError,
+  ALLOWANCE_COOLDOWN: errors.RateLimitError,
+  CONCURRENCY_LIMITED: errors.RateLimitError,
+  OPERATIONS_EXHAUSTED: errors.OperationsExhaustedError,
+  RESOURCE_EXHAUSTED: errors.ResourceExhaustedError,
+  INTERNAL: errors.InternalError,
+  UNAVAILABLE: errors.UnavailableError,
+};
+
+/** Builds the error for an error response. An unknown code gives a plain `RunstateError`. */
+export function mapError(message: string, fields: errors.ErrorFields & { code: string }): errors.RunstateError {
+  const kind = Object.hasOwn(CLASSES, fields.code) ? CLASSES[fields.code] : undefined;
+  if (kind === errors.ValidationError && /exceeds \d+ bytes/.test(message)) {
+    return new errors.ResultTooLargeError(message, fields);
+  }
+  return new (kind ?? errors.RunstateError)(message, fields);
+}
+
+/** Returns whether `error` is an SDK error with one of the codes. */
+export function hasCode(error: unknown, ...codes: string[]): boolean {
+  return error instanceof errors.RunstateError && codes.includes(error.code);
+}
+
+/** Returns whether no node served the request. The error of a closed client has status 0, and is not an outage. */
+export function isOutage(error: unknown): boolean {
+  return error instanceof errors.UnavailableError && error.status > 0;
+}
+
+/** Returns whether a caller that is waiting can retry: after rate limits, busy resources and node failures. */
+export function isTransient(error: unknown): boolean {
+  return (
+    (error instanceof errors.RunstateError && error.retryable) ||
+    error instanceof errors.InternalError ||
+    isOutage(error)
+  );
+}
+
+/** Returns whether a failed write may have been applied: its outcome is unknown, or the caller aborted it. */
+export function mayHaveApplied(error: unknown, signal: AbortSignal | undefined): boolean {
+  return (
+    (signal?.aborted === true && error === signal.reason) || (errors.isRunstateError(error) && error.outcomeUnknown)
+  );
+}

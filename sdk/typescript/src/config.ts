@@ -1,0 +1,176 @@
+/** Resolves a client's settings from its options, the environment and the defaults, in that order. */
+
+import { X509Certificate } from 'node:crypto';
+import { readFileSync } from 'node:fs';
+import { hostname } from 'node:os';
+import { threadId } from 'node:worker_threads';
+import { checkCount, checkName, checkOptions, type Duration, durationMs, show, timeoutMs } from './arguments.js';
+import { ConfigError } from './errors.js';
+
+/** Receives the SDK's warnings, such as a failed job or a lost lease. */
+export interface Logger {
+  warn(message: string): unknown;
+}
+
+/** The options of a client. An omitted option comes from the environment or has its default. */
+export interface RunstateOptions {
+  /** Defaults to `RUNSTATE_API_KEY`, and is required. */
+  apiKey?: string | undefined;
+  /** Defaults to `RUNSTATE_SPACE_ID`, and is required. */
+  spaceId?: string | undefined;
+  /**
+   * The URLs of all nodes, as an array or a comma-separated string. Without this or `baseUrl`, the client uses
+   * `RUNSTATE_ENDPOINTS`, then `RUNSTATE_BASE_URL`, then `http://127.0.0.1:7070`.
+   */
+  endpoints?: string | readonly string[] | undefined;
+  /** The URL of one node or a load balancer. Ignored if `endpoints` is set. */
+  baseUrl?: string | undefined;
+  /** The path of a PEM CA certificate to trust in addition to Node's. Defaults to `RUNSTATE_CA_FILE`. */
+  caFile?: string | undefined;
+  /** The name of the run to join. Defaults to `RUNSTATE_RUN`, then `default`. */
+  run?: string | undefined;
+  /** The name of this worker. Defaults to `HOSTNAME-PID`. */
+  worker?: string | undefined;
+  /** An alias of `worker`. */
+  holder?: string | undefined;
+  /** The timeout of one request including its retries. Defaults to 30 seconds, or `requestTimeoutMs` if longer. */
+  timeout?: Duration | undefined;
+  /** The maximum timeout of one attempt. The first gets 2,500, and each retry twice as long. Defaults to 10,000. */
+  requestTimeoutMs?: number | undefined;
+  /** The maximum number of retries of one request. By default, only `timeout` limits them. */
+  retries?: number | undefined;
+  /** How long the event loop may stay blocked before the client stops renewing leases. Defaults to 10 minutes. */
+  maxBlocked?: Duration | undefined;
+  /** Defaults to `console`. */
+  logger?: Logger | undefined;
+}
+
+/** The settings that requests need. They are plain data, because the renewal thread gets a copy. */
+export interface TransportConfig {
+  apiKey: string;
+  endpoints: string[];
+  /** The PEM text of the additional CA certificate. */
+  ca: string | undefined;
+  timeoutMs: number;
+  attemptMs: number;
+  retries: number;
+}
+
+/** The resolved and validated settings of a client. */
+export interface Config {
+  transport: TransportConfig;
+  spaceId: string;
+  run: string;
+  holder: string;
+  maxBlockedMs: number;
+}
+
+const DEFAULT_ENDPOINT = 'http://127.0.0.1:7070';
+const OPTION_NAMES = [
+  'apiKey',
+  'spaceId',
+  'endpoints',
+  'baseUrl',
+  'caFile',
+  'run',
+  'worker',
+  'holder',
+  'timeout',
+  'requestTimeoutMs',
+  'retries',
+  'maxBlocked',
+  'logger',
+] as const;
+
+/** Returns `options` with the defined properties of `changes`. */
+export function mergeOptions(options: RunstateOptions, changes: RunstateOptions, what: string): RunstateOptions {
+  checkOptions(changes, OPTION_NAMES, what);
+  if (changes.logger !== undefined && typeof changes.logger?.warn !== 'function') {
+    throw new ConfigError(`logger: must be an object with a warn method, such as console, not ${show(changes.logger)}`);
+  }
+  const defined = Object.entries(changes).filter(([, value]) => value !== undefined);
+  const replaced = {
+    ...(changes.baseUrl !== undefined && { endpoints: undefined }),
+    ...(changes.holder !== undefined && { worker: undefined }),
+  };
+  return { ...options, ...replaced, ...Object.fromEntries(defined) };
+}
+
+/** Resolves the settings without sending a request. Throws `ConfigError` if one is missing or invalid. */
+export function resolveConfig(options: RunstateOptions): Config {
+  const attemptMs = checkCount(options.requestTimeoutMs ?? 10_000, 'requestTimeoutMs');
+  const totalMs = options.timeout === undefined ? Math.max(30_000, attemptMs) : durationMs(options.timeout, 'timeout');
+  if (totalMs === 0) throw new ConfigError('timeout: must be more than 0 seconds');
+  return {
+    transport: {
+      apiKey: readCredential(options.apiKey, 'apiKey', 'RUNSTATE_API_KEY'),
+      endpoints: readEndpoints(options),
+      ca: readCa(options.caFile || environment('RUNSTATE_CA_FILE')),
+      timeoutMs: totalMs,
+      attemptMs: Math.min(attemptMs, totalMs),
+      retries: options.retries === undefined ? Infinity : checkCount(options.retries, 'retries', 0),
+    },
+    spaceId: readCredential(options.spaceId, 'spaceId', 'RUNSTATE_SPACE_ID'),
+    run: checkName(options.run ?? environment('RUNSTATE_RUN') ?? 'default', 'run'),
+    holder: checkName(options.worker ?? options.holder ?? defaultWorker(), 'worker'),
+    maxBlockedMs: timeoutMs(options.maxBlocked, 600_000, 'maxBlocked'),
+  };
+}
+
+/** Threads get distinct names, because `together` counts each name once. */
+function defaultWorker(): string {
+  return `${hostname()}-${process.pid}${threadId ? `-${threadId}` : ''}`.slice(-256);
+}
+
+function environment(name: string): string | undefined {
+  return process.env[name]?.trim() || undefined;
+}
+
+/** Returns an option or its environment variable, without the surrounding whitespace that files often add. */
+function readCredential(given: string | undefined, option: string, variable: string): string {
+  const value = String(given ?? '').trim() || environment(variable);
+  if (value === undefined) {
+    throw new ConfigError(
+      `${option} is not configured: pass it or set ${variable}. ` +
+        'For a local cluster, start `runstate up` and export the variables that it prints.',
+    );
+  }
+  if (!/^[!-~]+$/.test(value)) throw new ConfigError(`${option}: must contain only printable ASCII, without spaces`);
+  return value;
+}
+
+function readEndpoints(options: RunstateOptions): string[] {
+  const sources = [
+    ['endpoints', options.endpoints],
+    ['baseUrl', options.baseUrl],
+    ['RUNSTATE_ENDPOINTS', environment('RUNSTATE_ENDPOINTS')],
+    ['RUNSTATE_BASE_URL', environment('RUNSTATE_BASE_URL')],
+  ] as const;
+  const [source = '', given = DEFAULT_ENDPOINT] = sources.find(([, value]) => value !== undefined) ?? [];
+  const texts = String(given)
+    .split(',')
+    .map((text) => text.trim())
+    .filter(Boolean);
+  if (texts.length === 0)
+    throw new ConfigError(`${source}: must contain at least one URL, such as ${DEFAULT_ENDPOINT}`);
+  for (const text of texts) {
+    if (!/^https?:\/\/[^\s?#]+$/i.test(text) || !URL.canParse(text)) {
+      throw new ConfigError(`${source}: ${show(text)} is not a valid node URL; use a URL such as ${DEFAULT_ENDPOINT}`);
+    }
+  }
+  return [...new Set(texts.map((text) => text.replace(/\/+$/, '')))];
+}
+
+function readCa(path: string | undefined): string | undefined {
+  if (path === undefined) return undefined;
+  try {
+    const pem = readFileSync(path, 'utf8');
+    new X509Certificate(pem); // TLS would ignore a file without a certificate
+    return pem;
+  } catch (error) {
+    throw new ConfigError(
+      `failed to load the CA certificate ${path}: ${(error as Error).message}; ` +
+        'set caFile or RUNSTATE_CA_FILE to a PEM file',
+    );
+  }
+}

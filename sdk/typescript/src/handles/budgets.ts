@@ -1,0 +1,183 @@
+/**
+ * A budget is a spending limit shared by all runs in a space. Workers reserve money before they spend it.
+ *
+ * Amounts are in major units, such as dollars, and are exact to 12 decimal places. A budget's `scale` defines the minor
+ * unit of its limit and of the `*Minor` fields.
+ */
+
+import { type Abortable, checkOptions, type Moment, timestamp } from '../arguments.js';
+import { ConfigError, NotFoundError } from '../errors.js';
+import { type Amount, minorToDecimal, parseAmount } from '../money.js';
+import {
+  amountField,
+  type Budget,
+  budgetSettings,
+  type Exact,
+  reserve,
+  UPGRADE,
+  withExact,
+} from '../operations/budgets.js';
+import { getByName } from '../operations/lookup.js';
+import type { Space } from '../session/space.js';
+import type { Wire } from '../transport/routes.js';
+
+export type BudgetSettings = Budget;
+export type BudgetStatus = Required<Wire<'BudgetView'>>;
+export type Settled = Exact<Wire<'Settled'>>;
+export type Voided = Exact<Wire<'Voided'>>;
+
+export interface BudgetDeclaration {
+  /** The spending limit. A string must fit the scale exactly. A number is rounded to the nearest minor unit. */
+  limit: Amount;
+  /** A three-letter code. Defaults to `'USD'`. */
+  currency?: string;
+  /** The number of decimal places of the minor unit, from 0 to 9. Defaults to 2. */
+  scale?: number;
+}
+
+export interface ReserveOptions extends Abortable {
+  amount: Amount;
+  /** When the remainder is released automatically. By default, it lasts until it is settled or voided. */
+  settleBy?: Moment;
+}
+
+export interface SettleOptions {
+  amount: Amount;
+  /** An idempotency key for this charge. Settling again with the same key charges nothing more. */
+  usageKey: string;
+  /** Whether to charge more than is reserved, up to the budget's limit. */
+  allowOverrun?: boolean;
+  /** Charges the full amount, even above the limit or after expiry, and releases the rest. Needs feature level 2. */
+  final?: boolean;
+}
+
+/** Declares the budgets of a space. Available as `rs.budgets`. */
+export class BudgetsAPI {
+  readonly #space: Space;
+
+  /** @internal */
+  constructor(space: Space) {
+    this.#space = space;
+  }
+
+  /** Creates a budget if it does not exist. Throws `ConflictError` if it exists with different settings. */
+  async ensure(name: string, options: BudgetDeclaration): Promise<BudgetSettings> {
+    const { limit, currency, scale } = checkOptions(options, ['limit', 'currency', 'scale'], 'budgets.ensure');
+    const body = budgetSettings(this.#space, limit, currency, scale);
+    return this.#space.call('PUT /budgets/by-name/{name}', { params: { name }, body });
+  }
+}
+
+/** One run's access to a budget. Returned by `run.budget(name)`. */
+export class BudgetRef {
+  readonly scopeId: string;
+  readonly name: string;
+  readonly #space: Space;
+
+  /** @internal */
+  constructor(space: Space, scopeId: string, name: string) {
+    this.#space = space;
+    this.scopeId = scopeId;
+    this.name = name;
+  }
+
+  /** Reserves money before spending it. Throws `BudgetExceededError` if less is available. */
+  async reserve(options: ReserveOptions): Promise<BudgetReservation> {
+    const { signal } = checkOptions(options, ['amount', 'settleBy', 'signal'], 'reserve');
+    const [amount, settleBy] = [parseAmount(options.amount, 'amount'), timestamp(options.settleBy, 'settleBy')];
+    const space = this.#space.pin();
+    const budget = await getByName(space, 'budgets', this.name, { signal });
+    return new BudgetReservation(
+      space,
+      budget,
+      await reserve(space, budget, { scopeId: this.scopeId, amount, settleBy }, signal),
+    );
+  }
+
+  /** Looks up a reservation by ID, such as one from the `resources` of an admitted task. */
+  async reservation(reservationId: string): Promise<BudgetReservation> {
+    const status = await this.status();
+    const found = status.reservations.find(({ id }) => id === reservationId);
+    if (found === undefined) {
+      throw new NotFoundError(`budget '${this.name}' lists no reservation ${reservationId}; check the budget's name`);
+    }
+    return new BudgetReservation(this.#space.pin(), status, { ...found, reservationId });
+  }
+
+  /** Returns the budget's current balance and reservations. */
+  async status(): Promise<BudgetStatus> {
+    const { id: budgetId, scale } = await getByName(this.#space, 'budgets', this.name);
+    const { reservations = [], ...status } = await this.#space.call('GET /budgets/{budgetId}', {
+      params: { budgetId },
+    });
+    return { ...withExact(status, scale), reservations: reservations.map((each) => withExact(each, scale)) };
+  }
+}
+
+/** Money reserved from a budget. The properties reflect this handle's last request. */
+export class BudgetReservation {
+  readonly id: string;
+  /** The exact amount that is still reserved, in major units. */
+  reserved: string;
+  reservedMinor: string;
+  state: Wire<'Reserved'>['state'];
+  readonly #space: Space;
+  readonly #budget: Budget;
+
+  /** @internal */
+  constructor(space: Space, budget: Budget, response: Wire<'Reserved'>) {
+    this.#space = space;
+    this.#budget = budget;
+    this.id = response.reservationId;
+    this.reserved = withExact(response, budget.scale).reserved;
+    this.reservedMinor = response.reservedMinor;
+    this.state = response.state;
+  }
+
+  /**
+   * Charges an amount to the reservation. Any remainder stays reserved, unless `final` is true.
+   *
+   * @throws ConflictError The reservation has ended or is too small, and the options do not allow that.
+   */
+  async settle(options: SettleOptions): Promise<Settled> {
+    const { usageKey, allowOverrun, final } = checkOptions(
+      options,
+      ['amount', 'usageKey', 'allowOverrun', 'final'],
+      'settle',
+    );
+    const [space, budget, amount] = [this.#space, this.#budget, parseAmount(options.amount, 'amount')];
+    const workKey = checkUsageKey(usageKey);
+    if (
+      final &&
+      (await space.featureLevel()) < 2 &&
+      (await space.connection.transport.featureLevel({ refresh: true })) < 2
+    ) {
+      throw new ConfigError(
+        `settle({ final: true }) needs feature level 2, which this cluster has not enabled. ${UPGRADE}`,
+      );
+    }
+    const fields = { reservationId: this.id, workKey, allowOverrun, final: final || undefined };
+    const body = { ...fields, ...(await amountField(space, budget, amount)) };
+    const response = await space.call('POST /budgets/{budgetId}/settle', { params: { budgetId: budget.id }, body });
+    const settled = withExact(response, budget.scale);
+    [this.state, this.reserved, this.reservedMinor] = [settled.state, settled.remaining, settled.remainingMinor];
+    return settled;
+  }
+
+  /** Releases the amount that is still reserved. Throws `ConflictError` if the reservation has already ended. */
+  async void(options: { usageKey: string }): Promise<Voided> {
+    const body = {
+      reservationId: this.id,
+      workKey: checkUsageKey(checkOptions(options, ['usageKey'], 'void').usageKey),
+    };
+    const { id: budgetId, scale } = this.#budget;
+    const voided = await this.#space.call('POST /budgets/{budgetId}/void', { params: { budgetId }, body });
+    [this.state, this.reserved, this.reservedMinor] = [voided.state, minorToDecimal(0n, scale), '0'];
+    return withExact(voided, scale);
+  }
+}
+
+function checkUsageKey(usageKey: unknown): string {
+  if (typeof usageKey === 'string' && usageKey !== '') return usageKey;
+  throw new ConfigError("usageKey: must be a string that identifies this usage, such as 'call-7'");
+}

@@ -1,0 +1,80 @@
+/** Each space has an ordered event log that records state changes, such as an acquired claim or a failed task. */
+
+import { checkCount, checkOptions, show } from '../arguments.js';
+import { ConfigError } from '../errors.js';
+import { HOLD_MS, retryTransient } from '../operations/long-poll.js';
+import type { Space } from '../session/space.js';
+import type { Wire } from '../transport/routes.js';
+
+export type EventPage = Wire<'EventPage'>;
+
+/** An event from `watch`. To resume after it, for example after a restart, pass its `cursor`. */
+export type WatchedEvent = Omit<Wire<'EventView'>, 'payload'> & { payload: Record<string, unknown>; cursor: string };
+
+export interface WatchOptions {
+  /** Resume after this event. By default, the stream starts at its first iteration step. */
+  cursor?: string | undefined;
+  /** Only events of these types, such as `'claim.lapsed'`. */
+  types?: string | readonly string[] | undefined;
+  /** Only events about this object, such as `{ type: 'claim', id: key }`. */
+  aggregate?: { type: string; id: string };
+  /** Only events of this run and its descendants. */
+  scopeId?: string;
+  /** The maximum number of events per request, from 1 to 1000. */
+  limit?: number;
+  /** The duration of each long poll, from 1 to 30. */
+  waitSeconds?: number;
+  /** Ends the iteration, without an error. */
+  signal?: AbortSignal | undefined;
+}
+
+/** Reads the event log of a space. Available as `rs.events`. */
+export interface EventsAPI {
+  /** Returns one page of past events: those after `cursor`, or else the oldest. `limit` defaults to 100. */
+  list(options?: { cursor?: string; limit?: number }): Promise<EventPage>;
+
+  /**
+   * Iterates over events as they happen, in order and without gaps or duplicates, even across node failures.
+   *
+   * @throws CursorExpiredError The reader fell so far behind that the next events are no longer retained.
+   */
+  watch(options?: WatchOptions): AsyncGenerator<WatchedEvent, void>;
+}
+
+export function eventsApi(space: Space): EventsAPI {
+  return {
+    list: async (options = {}) =>
+      space.call('GET /events', { query: checkOptions(options, ['cursor', 'limit'], 'list') }),
+    watch: (options = {}) => watch(space, options),
+  };
+}
+
+async function* watch(space: Space, options: WatchOptions): AsyncGenerator<WatchedEvent, void> {
+  checkOptions(options, ['cursor', 'types', 'aggregate', 'scopeId', 'limit', 'waitSeconds', 'signal'], 'watch');
+  const { aggregate, scopeId, limit, signal } = options;
+  if (aggregate !== undefined && !(aggregate?.type && aggregate.id)) {
+    throw new ConfigError(`aggregate: must have the properties type and id, not ${show(aggregate)}`);
+  }
+  const types = String(options.types ?? '') || undefined;
+  const filter = { types, aggregate: aggregate && `${aggregate.type}:${aggregate.id}`, scopeId, limit };
+  const fetch = (cursor: string | undefined, waitSeconds: number): Promise<EventPage> =>
+    space.call('GET /watch', { query: { ...filter, cursor, waitSeconds }, holdMs: waitSeconds * 1000, signal });
+  const waitSeconds = checkCount(options.waitSeconds ?? HOLD_MS / 1000, 'waitSeconds', 1, 30);
+  try {
+    for (let { cursor } = options; ;) {
+      // Without a cursor, an outage is an error: retrying would skip the events that happen meanwhile.
+      const { events, nextCursor } = await (cursor === undefined
+        ? fetch(cursor, 0)
+        : retryTransient(space, () => fetch(cursor, waitSeconds), { signal }));
+      for (const event of events) {
+        signal?.throwIfAborted();
+        const payload = (event.payload ?? {}) as Record<string, unknown>;
+        // The last event's cursor also skips any later events that did not match the filter.
+        yield { ...event, payload, cursor: event === events.at(-1) ? nextCursor : event.eventId };
+      }
+      cursor = nextCursor;
+    }
+  } catch (error) {
+    if (!signal?.aborted) throw error;
+  }
+}

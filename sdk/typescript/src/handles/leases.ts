@@ -1,0 +1,103 @@
+/** The members that claims, pool slots and deliveries share. */
+
+import { checkCount, show } from '../arguments.js';
+import { ConfigError } from '../errors.js';
+import type { Lease } from '../leases/lease.js';
+import { type Acquisition, LEASE_SECONDS } from '../operations/acquire.js';
+
+export function checkLeaseSeconds(leaseSeconds: number = LEASE_SECONDS): number {
+  return checkCount(leaseSeconds, 'leaseSeconds', 1, 3600);
+}
+
+export function checkWork(fn: unknown, what: string): void {
+  if (typeof fn !== 'function') throw new ConfigError(`${what}: expected a function, not ${show(fn)}`);
+}
+
+/** The state of a lease. */
+export abstract class LeaseView {
+  readonly #lease: Lease;
+
+  /** @internal */
+  constructor(lease: Lease) {
+    this.#lease = lease;
+  }
+
+  /** Aborts with a `LeaseLostError` when the lease is lost. It cannot abort while the event loop is blocked. */
+  get signal(): AbortSignal {
+    return this.#lease.signal;
+  }
+
+  /** When the lease expires unless it is renewed, by the cluster's clock. */
+  get expiresAt(): Date {
+    return this.#lease.expiresAt;
+  }
+
+  /** Whether another worker may own the resource now or soon. This is accurate even in code that blocks. */
+  get isLost(): boolean {
+    return this.#lease.isLost;
+  }
+
+  /** Throws `LeaseLostError` if the lease is lost. Call this before a side effect that cannot be undone. */
+  throwIfLost(): void {
+    this.#lease.throwIfLost();
+  }
+
+  /**
+   * Renews the lease now. Throws `LeaseLostError` if it is lost.
+   *
+   * @param leaseSeconds The duration of this renewal and all later ones. Defaults to the current duration.
+   */
+  async renew(leaseSeconds?: number): Promise<void> {
+    await this.#lease.renew(leaseSeconds === undefined ? undefined : checkLeaseSeconds(leaseSeconds));
+  }
+}
+
+/** A lease on a claim or on pool slots. The client renews it in the background until it is released. */
+export abstract class HeldLease extends LeaseView implements AsyncDisposable {
+  /** A fencing number that increases with each new owner. */
+  readonly generation: number;
+  readonly #acquisition: Acquisition;
+
+  /** @internal */
+  constructor(acquisition: Acquisition) {
+    super(acquisition.lease);
+    this.#acquisition = acquisition;
+    this.generation = acquisition.granted.generation;
+  }
+
+  /** Returns the secret token that proves ownership. An external system can ask the cluster whether it is valid. */
+  token(): string {
+    return this.#acquisition.granted.token;
+  }
+
+  /**
+   * Releases the lease. It is safe to release a lease twice, or one that is lost.
+   *
+   * @param observation A JSON value of up to 64 KiB to record with the release.
+   * @throws UnavailableError No node served the request in time. The client keeps retrying in the background.
+   */
+  release(observation?: unknown): Promise<void> {
+    return this.#acquisition.release(observation);
+  }
+
+  /** Stops renewing the lease and lets it expire, without releasing it. */
+  close(): void {
+    this.#acquisition.lease.setAutomatic(false);
+  }
+
+  /** Releases the lease at the end of an `await using` block. A failure is retried in the background. */
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.#acquisition.releaseQuietly();
+  }
+}
+
+/** Calls `fn` and releases the lease. If the lease was lost in the meantime, this throws `LeaseLostError`. */
+export async function runAndRelease<L extends HeldLease, T>(lease: L, fn: (lease: L) => T): Promise<Awaited<T>> {
+  try {
+    return await fn(lease);
+  } finally {
+    const lost = lease.isLost;
+    await lease[Symbol.asyncDispose]();
+    if (lost) lease.throwIfLost();
+  }
+}

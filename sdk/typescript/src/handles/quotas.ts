@@ -1,0 +1,137 @@
+/** A quota (`allowance` in the HTTP API) is a rate limit shared by all workers in a space. Units are never refunded. */
+
+import { type Abortable, checkCount, checkMs, checkOptions } from '../arguments.js';
+import { hasCode } from '../codes.js';
+import { TimeoutError } from '../errors.js';
+import { describeRef, resolveId, type ResourceRef } from '../operations/lookup.js';
+import { waitAndTake } from '../operations/quotas.js';
+import type { Space } from '../session/space.js';
+import type { Wire } from '../transport/routes.js';
+
+export type QuotaSettings = Wire<'AllowanceSettings'>;
+export type QuotaStatus = Wire<'AllowanceView'>;
+/** Consecutive windows, a sliding window, or continuous refill. */
+export type QuotaMode = QuotaSettings['mode'];
+/** Units that were taken, and the units `remaining` in the window afterwards. */
+export type Consumption = Wire<'AllowanceConsumed'>;
+
+export interface QuotaTakeOptions extends Abortable {
+  /** Defaults to 1. */
+  units?: number;
+  /** Whether to join the quota's FIFO wait queue if the units are not available. Defaults to true. */
+  wait?: boolean;
+  /** The maximum wait. Defaults to 30,000. */
+  timeoutMs?: number;
+}
+
+/** Declares the quotas of a space. Available as `rs.quotas`. */
+export class QuotasAPI {
+  readonly #space: Space;
+
+  /** @internal */
+  constructor(space: Space) {
+    this.#space = space;
+  }
+
+  /**
+   * Creates a quota if it does not exist. Throws `ConflictError` if it exists with different settings.
+   *
+   * Without `mode`, a new quota is `FIXED` and an existing one may have any mode.
+   */
+  async ensure(
+    name: string,
+    options: { unitsPerWindow: number; windowSeconds: number; mode?: QuotaMode },
+  ): Promise<QuotaSettings> {
+    checkOptions(options, ['unitsPerWindow', 'windowSeconds', 'mode'], 'quotas.ensure');
+    const body = {
+      unitsLimit: checkCount(options.unitsPerWindow, 'unitsPerWindow'),
+      windowSeconds: checkCount(options.windowSeconds, 'windowSeconds', 1, 86_400),
+      mode: options.mode,
+    };
+    return this.#space.call('PUT /allowances/by-name/{name}', { params: { name }, body });
+  }
+}
+
+/** One run's access to a quota. Returned by `run.quota(name)`. */
+export class AllowanceRef {
+  readonly scopeId: string;
+  readonly #space: Space;
+  readonly #quota: ResourceRef;
+
+  /** @internal */
+  constructor(space: Space, scopeId: string, quota: ResourceRef) {
+    this.#space = space;
+    this.scopeId = scopeId;
+    this.#quota = quota;
+  }
+
+  /**
+   * Takes units from the quota.
+   *
+   * @throws TimeoutError The units were not granted within `timeoutMs`, or are not available and `wait` is false.
+   */
+  async take(options: QuotaTakeOptions = {}): Promise<Consumption> {
+    const { units = 1, wait = true, signal } = checkOptions(options, ['units', 'wait', 'timeoutMs', 'signal'], 'take');
+    const timeoutMs = checkMs(options.timeoutMs ?? 30_000, 'timeoutMs');
+    const tried = await this.tryTake({ units, signal });
+    if (tried.kind === 'consumed') return tried.consumption;
+    const label = `quota ${describeRef(this.#quota)}`;
+    if (!wait) {
+      const message = `${label}: the units are not available now; retry later, or pass wait: true`;
+      throw new TimeoutError(message, { code: 'WAIT_TIMEOUT' });
+    }
+    const params = await this.#params(signal);
+    const consumptionId = await waitAndTake(this.#space, {
+      ...params,
+      label,
+      scopeId: this.scopeId,
+      units,
+      timeoutMs,
+      signal,
+    });
+    // The units were taken, so the call must succeed.
+    const { windowStart, remaining } = await this.#space
+      .call('GET /allowances/{allowanceId}', { params, signal })
+      .catch(() => ({ windowStart: '', remaining: 0 }));
+    return { consumptionId, units, windowStart, remaining };
+  }
+
+  /** Takes units if they are available now, no other client is waiting, and the quota is not in a cooldown. */
+  async tryTake(
+    options: Pick<QuotaTakeOptions, 'units' | 'signal'> = {},
+  ): Promise<{ kind: 'consumed'; consumption: Consumption } | { kind: 'exhausted' }> {
+    const { units = 1, signal } = checkOptions(options, ['units', 'signal'], 'tryTake');
+    const body = { scopeId: this.scopeId, holder: this.#space.identity.holder, units: checkCount(units, 'units') };
+    const request = { params: await this.#params(signal), body, signal };
+    try {
+      return {
+        kind: 'consumed',
+        consumption: await this.#space.call('POST /allowances/{allowanceId}/consume', request),
+      };
+    } catch (error) {
+      if (!hasCode(error, 'ALLOWANCE_EXHAUSTED', 'ALLOWANCE_COOLDOWN')) throw error;
+      return { kind: 'exhausted' };
+    }
+  }
+
+  /**
+   * Stops granting units to all workers for a time, for example after the provider returns 429.
+   *
+   * @param seconds From 1 to 3600, rounded up. A longer cooldown that is already active is not shortened.
+   * @param reason A note for operators.
+   */
+  async cooldown(seconds: number, reason?: string): Promise<{ cooldownUntil: string }> {
+    const whole = checkCount(typeof seconds === 'number' ? Math.ceil(seconds) : seconds, 'seconds', 1, 3600);
+    const request = { params: await this.#params(), body: { seconds: whole, reason } };
+    return this.#space.call('POST /allowances/{allowanceId}/cooldown', request);
+  }
+
+  /** Returns the quota's settings and current usage. */
+  async status(): Promise<QuotaStatus> {
+    return this.#space.call('GET /allowances/{allowanceId}', { params: await this.#params() });
+  }
+
+  async #params(signal?: AbortSignal): Promise<{ allowanceId: string }> {
+    return { allowanceId: await resolveId(this.#space, 'allowances', this.#quota, signal) };
+  }
+}

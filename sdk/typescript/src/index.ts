@@ -1,0 +1,74 @@
+/**
+ * The TypeScript SDK for runstate cluster, a coordination server for AI agent swarms.
+ *
+ * The default export is a `Runstate` client that reads RUNSTATE_API_KEY, RUNSTATE_SPACE_ID and RUNSTATE_ENDPOINTS on
+ * first use. Its verbs are also named exports. Importing this module sends no request.
+ */
+
+import { Runstate } from './client.js';
+
+const runstate = new Runstate();
+export default runstate;
+
+export const once: Runstate['once'] = runstate.once.bind(runstate);
+export const limit: Runstate['limit'] = runstate.limit.bind(runstate);
+export const take: Runstate['take'] = runstate.take.bind(runstate);
+export const slots: Runstate['slots'] = runstate.slots.bind(runstate);
+export const budget: Runstate['budget'] = runstate.budget.bind(runstate);
+export const queue: Runstate['queue'] = runstate.queue.bind(runstate);
+export const serve: Runstate['serve'] = runstate.serve.bind(runstate);
+export const sleep: Runstate['sleep'] = runstate.sleep.bind(runstate);
+export const together: Runstate['together'] = runstate.together.bind(runstate);
+export const setup: Runstate['setup'] = runstate.setup.bind(runstate);
+export const run: Runstate['run'] = runstate.run.bind(runstate);
+export const child: Runstate['child'] = runstate.child.bind(runstate);
+export const runId: Runstate['runId'] = runstate.runId.bind(runstate);
+export const stop: Runstate['stop'] = runstate.stop.bind(runstate);
+export const finish: Runstate['finish'] = runstate.finish.bind(runstate);
+export const status: Runstate['status'] = runstate.status.bind(runstate);
+export const configure: Runstate['configure'] = runstate.configure.bind(runstate);
+export const events: Runstate['events'] = runstate.events;
+export { reportCost } from './operations/bills.js';
+export { context, type RunContext, type RunInfo } from './verbs/context.js';
+
+export { Runstate };
+export * from './errors.js';
+export { type Amount, decimalToMinor, minorToDecimal } from './money.js';
+export { VERSION } from './version.js';
+export type { Abortable, Duration, Moment, Per } from './arguments.js';
+export type { Logger, RunstateOptions } from './config.js';
+export type { Stored } from './operations/payloads.js';
+
+export type { BudgetOptions } from './verbs/budget.js';
+export type { LimitOptions, SlotsOptions, TakeOptions } from './verbs/capacity.js';
+export type { SetupOptions } from './verbs/declarations.js';
+export type { GatherOptions } from './verbs/gather.js';
+export { Job, type ResultOptions } from './verbs/jobs.js';
+export type { OnceOptions } from './verbs/once.js';
+export type { Queue, QueueOptions } from './verbs/queues.js';
+export type { RunOptions } from './verbs/run.js';
+export type { ServeOptions } from './verbs/serve.js';
+export type { SleepOptions, TogetherOptions } from './verbs/timing.js';
+export type { RunEvent, RunEvents, RunStatus } from './verbs/watching.js';
+
+export * from './handles/barriers.js';
+export * from './handles/budgets.js';
+export * from './handles/claims.js';
+export { type AdmittedWork, Delivery, type Resources } from './handles/deliveries.js';
+export * from './handles/diagnostics.js';
+export type { EventPage, EventsAPI, WatchedEvent, WatchOptions } from './handles/events.js';
+export * from './handles/groups.js';
+export * from './handles/mailboxes.js';
+export * from './handles/pools.js';
+export * from './handles/quotas.js';
+export * from './handles/scopes.js';
+export {
+  type TaskOptions,
+  type TaskRequirements,
+  type TaskResult,
+  type TaskStatus,
+  TaskTicket,
+  type WaitOptions,
+} from './handles/tasks.js';
+export * from './handles/timers.js';
+export * from './handles/work-limits.js';

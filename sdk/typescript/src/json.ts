@@ -1,0 +1,114 @@
+/**
+ * Reads and writes JSON without losing information.
+ *
+ * `JSON.stringify` turns a `Map` into `{}` and `NaN` into `null`, and `JSON.parse` rounds 64-bit IDs. Here such values
+ * are rejected, and an integer outside the safe range is a `bigint`.
+ */
+
+import { randomUUID } from 'node:crypto';
+
+/** Part of a value has no JSON form. The message gives its path and what it is. */
+export class NotJson extends Error {}
+
+/** How to write the values that have more than one JSON form. */
+export interface Dialect {
+  sortKeys: boolean;
+  number(value: number): string;
+  bigint(value: bigint): string;
+  allowsLoneSurrogates: boolean;
+}
+
+const WIRE: Dialect = {
+  sortKeys: false,
+  // Plain digits would be read back as a bigint.
+  number: (value) => (Math.abs(value) > Number.MAX_SAFE_INTEGER ? value.toExponential() : JSON.stringify(value)),
+  bigint: String,
+  allowsLoneSurrogates: false,
+};
+
+const NESTING_MAX = 900; // as in the Python SDK
+const LONE_SURROGATE = /\p{Surrogate}/gu;
+const TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g;
+
+/** Returns whether a value is an object literal, also from another realm, or has no prototype. */
+export function isPlainObject(value: unknown): value is Record<string, unknown> {
+  if (typeof value !== 'object' || value === null) return false;
+  const prototype = Object.getPrototypeOf(value) as object | null;
+  return prototype === null || Object.getPrototypeOf(prototype) === null;
+}
+
+/** Replaces lone surrogates, which the cluster rejects. */
+export function wellFormed(text: string): string {
+  return text.replace(LONE_SURROGATE, '\ufffd');
+}
+
+/** Serializes a value, omitting `undefined` properties. Throws `NotJson`, with a path that starts at `root`. */
+export function stringify(value: unknown, root: string, dialect = WIRE): string {
+  const parents: unknown[] = [];
+  const path: (string | number)[] = [];
+
+  function reject(what: string): never {
+    const steps = path.map((step) => (typeof step === 'number' ? `[${step}]` : `.${step}`));
+    throw new NotJson(`${(root + steps.join('')).slice(0, 120)} is ${what}`);
+  }
+
+  function writeString(text: string): string {
+    if (!dialect.allowsLoneSurrogates && text.search(LONE_SURROGATE) >= 0) {
+      reject('a string with half of a surrogate pair (toWellFormed() repairs it)');
+    }
+    return JSON.stringify(text);
+  }
+
+  function writeAt(step: string | number, item: unknown): string {
+    path.push(step);
+    const text = write(item);
+    path.pop();
+    return text;
+  }
+
+  function writeObject(object: object): string {
+    if (Array.isArray(object)) return `[${Array.from(object, (item, index) => writeAt(index, item)).join(',')}]`;
+    if (!isPlainObject(object)) reject(`an instance of ${object.constructor?.name || 'a class'}`);
+    const entries = Object.entries(object).filter(([, item]) => item !== undefined);
+    if (dialect.sortKeys) entries.sort(([a], [b]) => (a < b ? -1 : 1));
+    return `{${entries.map(([name, item]) => `${writeString(name)}:${writeAt(name, item)}`).join(',')}}`;
+  }
+
+  function write(item: unknown): string {
+    switch (typeof item) {
+      case 'string':
+        return writeString(item);
+      case 'number':
+        return Number.isFinite(item) ? dialect.number(item) : reject(String(item));
+      case 'bigint':
+        return dialect.bigint(item);
+      case 'boolean':
+        return String(item);
+      case 'object': {
+        if (item === null) return 'null';
+        if (parents.includes(item)) reject('a circular reference');
+        if (parents.push(item) > NESTING_MAX) reject(`nested over ${NESTING_MAX} levels deep`);
+        const text = writeObject(item);
+        parents.pop();
+        return text;
+      }
+      default:
+        return reject(item === undefined ? 'undefined' : `a ${typeof item}`);
+    }
+  }
+
+  return write(value);
+}
+
+/** Parses JSON. An integer outside the safe range becomes a `bigint`. */
+export function parse(text: string): unknown {
+  if (!/(?:^|[:,[])\s*-?\d{16}/.test(text)) return JSON.parse(text);
+  // Node 20 gives a reviver no access to the source text, so large integers pass through as marked strings.
+  const mark = randomUUID();
+  const marked = text.replace(TOKEN, (token) =>
+    /^-?\d+$/.test(token) && !Number.isSafeInteger(Number(token)) ? `"${mark}${token}"` : token,
+  );
+  return JSON.parse(marked, (_, value: unknown) =>
+    typeof value === 'string' && value.startsWith(mark) ? BigInt(value.slice(mark.length)) : value,
+  );
+}

@@ -1,0 +1,164 @@
+/**
+ * The client's record of one lease.
+ *
+ * A lease is lost when the cluster rejects its token, or when 95% of its duration has passed since the last successful
+ * renewal was first sent. The client therefore reports the loss before the lease can pass to another worker.
+ */
+
+import type { Config } from '../config.js';
+import { LeaseLostError, type RunstateError } from '../errors.js';
+import { instant } from '../runtime/clock.js';
+import { LinkedController } from '../runtime/signals.js';
+import { isFinal, type LeaseTerms } from './messages.js';
+import type { RenewalThread } from './renewal-thread.js';
+import { SharedLease } from './shared-state.js';
+
+export interface Grant extends LeaseTerms {
+  /** Names the resource in messages, such as `claim 'file:a'`. */
+  label: string;
+  /** Distinguishes this lease from all others. */
+  identity: string;
+  /** The expiry that the server reported, in RFC 3339 format. */
+  expiresAt: string;
+}
+
+/** What a lease needs from the client that holds it. */
+export interface LeaseOwner {
+  config: Config;
+  thread: RenewalThread;
+  warn(message: string): void;
+  /** Called when the lease is lost or has ended. */
+  forget(): void;
+}
+
+export class Lease {
+  readonly label: string;
+  readonly #owner: LeaseOwner;
+  readonly #id: number;
+  readonly #shared = new SharedLease();
+  readonly #controller = new LinkedController();
+  #automatic: boolean;
+  #announced: boolean;
+  #finishing = 0;
+  #ended = false;
+  #reason: RunstateError | undefined;
+
+  /** A `provisional` lease is trusted from now. The caller must `confirm` it before any work relies on it. */
+  constructor(owner: LeaseOwner, grant: Grant, provisional: boolean) {
+    const { spaceId, renewal, seconds, automatic } = grant;
+    const sentAt = provisional ? instant() : grant.sentAt;
+    this.label = grant.label;
+    this.#owner = owner;
+    this.#automatic = automatic;
+    this.#announced = !provisional;
+    this.#shared.trust(sentAt, seconds);
+    this.#shared.expiresAt = Date.parse(grant.expiresAt);
+    const terms = { spaceId, renewal, seconds, sentAt, automatic };
+    this.#id = owner.thread.track(owner.config, terms, this.#shared, (reason) => this.#onLost(reason));
+  }
+
+  /** Aborts with a `LeaseLostError` when the lease is lost. */
+  get signal(): AbortSignal {
+    return this.#controller.signal;
+  }
+
+  get expiresAt(): Date {
+    return new Date(this.#shared.expiresAt);
+  }
+
+  /** Whether the lease was given back, so that it can no longer be lost. */
+  get ended(): boolean {
+    return this.#ended;
+  }
+
+  /** Whether another worker may own the resource now or soon. This is accurate even while the event loop is blocked. */
+  get isLost(): boolean {
+    if (!this.signal.aborted && !this.#ended && this.#finishing === 0 && this.#shared.isLost) {
+      this.#owner.thread.poll();
+      const how = this.#automatic ? 'could not be' : 'was not';
+      this.#onLost(this.#reason ?? new LeaseLostError(`the lease ${how} renewed in time`));
+    }
+    return this.signal.aborted;
+  }
+
+  /** The error of a lease that is lost. Its `cause` is the reason. */
+  get lostError(): LeaseLostError {
+    return this.signal.reason as LeaseLostError;
+  }
+
+  throwIfLost(): void {
+    if (this.isLost) throw this.lostError;
+  }
+
+  /** Starts or stops automatic renewal. */
+  setAutomatic(automatic: boolean): void {
+    this.#automatic = automatic;
+    this.#owner.thread.setAutomatic(this.#id, automatic);
+  }
+
+  /** Renews a provisional lease to establish its deadline. If that fails, the lease ends and the error is thrown. */
+  async confirm(): Promise<void> {
+    const error = (await this.#owner.thread.renew(this.#id, undefined)) ?? this.#reason;
+    this.#announced = true;
+    if (error === undefined) return;
+    this.end();
+    throw error;
+  }
+
+  /** Renews the lease now. `seconds` also sets the duration of later renewals. */
+  async renew(seconds?: number): Promise<void> {
+    this.throwIfLost();
+    if (this.#ended) return;
+    const error = await this.#owner.thread.renew(this.#id, seconds);
+    this.throwIfLost();
+    if (error !== undefined && !(isFinal(error) && (this.#ended || this.#finishing > 0))) throw error;
+  }
+
+  /**
+   * Sends the request that gives the lease back, and ends the lease if it succeeds.
+   *
+   * Renewal continues in the meantime, in case the request must outlast an outage. A renewal that follows the request
+   * is rejected, so only the request's own response shows whether the lease was lost.
+   */
+  async finish<T>(send: () => Promise<T>): Promise<T> {
+    this.#finishing++;
+    try {
+      const result = await send();
+      this.end();
+      return result;
+    } catch (error) {
+      if (!(error instanceof LeaseLostError)) throw error;
+      this.lose(this.#reason ?? error);
+      this.end();
+      throw this.signal.aborted ? this.lostError : error;
+    } finally {
+      if (--this.#finishing === 0 && this.#reason !== undefined) this.#onLost(this.#reason);
+    }
+  }
+
+  /** Marks the lease as given back. */
+  end(): void {
+    this.#ended = true;
+    this.#stop();
+  }
+
+  /** Aborts the signal, unless the lease has ended. */
+  lose(reason: RunstateError): void {
+    if (this.#ended || this.signal.aborted) return;
+    this.#stop();
+    const fields = { code: reason.code, status: 409, cause: reason };
+    this.#controller.abort(new LeaseLostError(`${this.label} was lost: ${reason.message}`, fields));
+  }
+
+  #onLost(reason: RunstateError): void {
+    this.#reason ??= reason;
+    if (this.#finishing > 0 || this.#ended || this.signal.aborted) return;
+    if (this.#automatic && this.#announced) this.#owner.warn(`${this.label} was lost: ${this.#reason.message}`);
+    this.lose(this.#reason);
+  }
+
+  #stop(): void {
+    this.#owner.thread.end(this.#id);
+    this.#owner.forget();
+  }
+}

@@ -1,0 +1,54 @@
+/** The leases of one client. */
+
+import type { Config } from '../config.js';
+import { LeaseLostError } from '../errors.js';
+import { elapsedSince } from '../runtime/clock.js';
+import { abortable } from '../runtime/signals.js';
+import { type Grant, Lease } from './lease.js';
+import { renewalThread } from './renewal-thread.js';
+
+export class Leases {
+  readonly #config: Config;
+  readonly #warn: (message: string) => void;
+  readonly #held = new Map<string, Lease>();
+
+  constructor(config: Config, warn: (message: string) => void) {
+    this.#config = config;
+    this.#warn = warn;
+  }
+
+  /** Waits until leases can be renewed. Call it before acquiring, so that starting the thread uses no lease time. */
+  async ready(signal?: AbortSignal): Promise<void> {
+    await abortable(renewalThread(this.#warn), signal);
+    signal?.throwIfAborted();
+  }
+
+  /**
+   * Starts tracking a lease.
+   *
+   * After a long poll, the time of the grant is unknown, so the lease is first renewed. This throws that renewal's error.
+   */
+  async track(grant: Grant, signal?: AbortSignal): Promise<Lease> {
+    const thread = await renewalThread(this.#warn);
+    const provisional = elapsedSince(grant.sentAt) > (grant.seconds * 1000) / 3;
+    const forget = (): unknown => this.#held.get(grant.identity) === lease && this.#held.delete(grant.identity);
+    const lease: Lease = new Lease({ config: this.#config, thread, warn: this.#warn, forget }, grant, provisional);
+    this.#held.set(grant.identity, lease);
+    try {
+      if (provisional) await abortable(lease.confirm(), signal);
+    } catch (error) {
+      lease.end();
+      throw error;
+    }
+    return lease;
+  }
+
+  has(identity: string): boolean {
+    return this.#held.has(identity);
+  }
+
+  /** Stops all renewals and reports every lease as lost. */
+  close(): void {
+    this.#held.forEach((lease) => lease.lose(new LeaseLostError('the client was closed')));
+  }
+}

@@ -1,0 +1,54 @@
+/** The messages between the renewer and the thread of the user's code. */
+
+import type { MessagePort } from 'node:worker_threads';
+import { mapError } from '../codes.js';
+import type { TransportConfig } from '../config.js';
+import type { ErrorFields, RunstateError } from '../errors.js';
+import type { Instant } from '../runtime/clock.js';
+import type { Operation } from '../transport/routes.js';
+
+/** A lease that was just granted. */
+export interface LeaseTerms {
+  spaceId: string;
+  /** The renewal request, relative to the space and without `leaseSeconds`. */
+  renewal: Operation;
+  seconds: number;
+  /** When the request that was granted the lease was first sent. */
+  sentAt: Instant;
+  /** Whether to renew it automatically. The loss of any lease is reported. */
+  automatic: boolean;
+}
+
+export type Command =
+  | { type: 'connect'; clientId: number; config: TransportConfig; maxBlockedMs: number }
+  | { type: 'track'; id: number; clientId: number; terms: LeaseTerms; cells: BigInt64Array }
+  | { type: 'automatic'; id: number; automatic: boolean }
+  | { type: 'renew'; id: number; callId: number; seconds: number | undefined }
+  | { type: 'end'; id: number };
+
+export type Report =
+  | { type: 'lost'; id: number; error: PackedError }
+  | { type: 'renewed'; callId: number; error: PackedError | undefined };
+
+/** What a renewer starts with. */
+export interface RenewerData {
+  port: MessagePort;
+  heartbeat: BigInt64Array;
+}
+
+/** An error as plain data. Structured cloning would drop its class and fields. */
+export type PackedError = ErrorFields & { code: string; message: string };
+
+export function packError(error: RunstateError): PackedError {
+  const { message, code, status, requestId, retryAfter, details, outcomeUnknown } = error;
+  return { message, code, status, requestId, retryAfter, details, outcomeUnknown };
+}
+
+export function unpackError(error: PackedError): RunstateError {
+  return mapError(error.message, error);
+}
+
+/** Returns whether retrying a renewal after this error can never succeed. */
+export function isFinal({ status = 0 }: ErrorFields): boolean {
+  return status >= 400 && status < 500 && status !== 429;
+}

@@ -1,0 +1,132 @@
+/** Starts the one renewer that all clients share, and exchanges messages with it. It never keeps the process alive. */
+
+import { once } from 'node:events';
+import { MessageChannel, type MessagePort, receiveMessageOnPort, Worker } from 'node:worker_threads';
+import type { Config } from '../config.js';
+import { LeaseLostError, type RunstateError } from '../errors.js';
+import { isDetached } from '../runtime/detached.js';
+import { describeError } from '../runtime/log.js';
+import { type Command, type LeaseTerms, type RenewerData, type Report, unpackError } from './messages.js';
+import { Renewer } from './renewer.js';
+import { Heartbeat, type SharedLease } from './shared-state.js';
+import { THREAD_SOURCE } from './thread-source.js';
+
+type OnError = (error: RunstateError | undefined) => void;
+
+let starting: Promise<RenewalThread> | undefined;
+
+/** Returns the renewer once it is ready. Where a thread cannot start, it warns and runs on this event loop. */
+export function renewalThread(warn: (message: string) => void): Promise<RenewalThread> {
+  return (starting ??= startWorker().catch((error: unknown) => {
+    warn(
+      `failed to start the lease renewal thread (${describeError(error)}). ` +
+        'Leases are renewed on the event loop instead, so code that blocks it can lose them.',
+    );
+    const thread = new RenewalThread();
+    new Renewer(thread.data);
+    thread.data.port.unref();
+    return thread;
+  }));
+}
+
+async function startWorker(): Promise<RenewalThread> {
+  const thread = new RenewalThread();
+  // The program's own flags, such as --import or --input-type, must not apply to the thread.
+  const options = { eval: true, execArgv: [], workerData: thread.data, transferList: [thread.data.port] };
+  const worker = new Worker(THREAD_SOURCE, { ...options, name: 'runstate lease renewal' });
+  await once(worker, 'message');
+  worker.on('error', (error) => {
+    starting = undefined;
+    thread.fail(new LeaseLostError(`the lease renewal thread failed: ${describeError(error)}`));
+  });
+  worker.unref();
+  return thread;
+}
+
+export class RenewalThread {
+  readonly data: RenewerData;
+  readonly #port: MessagePort;
+  readonly #heartbeat = new Heartbeat();
+  readonly #clientIds = new Map<string, number>();
+  readonly #leases = new Map<number, (error: RunstateError) => void>();
+  readonly #calls = new Map<number, OnError>();
+  #lastId = 0;
+  #awaitedCalls = 0;
+  #beating: NodeJS.Timeout | undefined;
+
+  constructor() {
+    const { port1, port2 } = new MessageChannel();
+    this.data = { port: port2, heartbeat: this.#heartbeat.cells };
+    this.#port = port1.on('message', (report: Report) => this.#receive(report));
+    this.#port.unref();
+  }
+
+  /** Hands a lease to the renewer, and returns its ID. */
+  track(config: Config, terms: LeaseTerms, shared: SharedLease, onLost: (error: RunstateError) => void): number {
+    const id = ++this.#lastId;
+    this.#leases.set(id, onLost);
+    this.#heartbeat.beat();
+    this.#beating ??= setInterval(() => this.#beat(), Heartbeat.INTERVAL_MS).unref();
+    this.#send({ type: 'track', id, clientId: this.#clientId(config), terms, cells: shared.cells });
+    return id;
+  }
+
+  setAutomatic(id: number, automatic: boolean): void {
+    this.#send({ type: 'automatic', id, automatic });
+  }
+
+  /** Renews a lease now. Resolves with the error, if there is one. */
+  async renew(id: number, seconds: number | undefined): Promise<RunstateError | undefined> {
+    const [callId, awaited] = [++this.#lastId, !isDetached()];
+    if (awaited && this.#awaitedCalls++ === 0) this.#port.ref();
+    this.#send({ type: 'renew', id, callId, seconds });
+    const error = await new Promise<RunstateError | undefined>((resolve) => this.#calls.set(callId, resolve));
+    this.#calls.delete(callId);
+    if (awaited && --this.#awaitedCalls === 0) this.#port.unref();
+    return error;
+  }
+
+  end(id: number): void {
+    if (this.#leases.delete(id)) this.#send({ type: 'end', id });
+  }
+
+  /** Processes the reports that have arrived, without waiting for the event loop. */
+  poll(): void {
+    for (let next; (next = receiveMessageOnPort(this.#port));) this.#receive(next.message as Report);
+  }
+
+  /** Reports all leases as lost. */
+  fail(error: RunstateError): void {
+    [...this.#leases.values(), ...this.#calls.values()].forEach((callback) => callback(error));
+    this.#leases.clear();
+  }
+
+  /** Clients with equal settings share connections, so short-lived clients leave nothing behind in the renewer. */
+  #clientId({ transport: config, maxBlockedMs }: Config): number {
+    const name = JSON.stringify([config, maxBlockedMs]);
+    let clientId = this.#clientIds.get(name);
+    if (clientId === undefined) {
+      this.#clientIds.set(name, (clientId = ++this.#lastId));
+      this.#send({ type: 'connect', clientId, config, maxBlockedMs });
+    }
+    return clientId;
+  }
+
+  #beat(): void {
+    this.#heartbeat.beat();
+    if (this.#leases.size > 0) return;
+    clearInterval(this.#beating);
+    this.#beating = undefined;
+  }
+
+  #send(command: Command): void {
+    this.#port.postMessage(command);
+  }
+
+  #receive(report: Report): void {
+    if (report.type === 'renewed') return this.#calls.get(report.callId)?.(report.error && unpackError(report.error));
+    const onLost = this.#leases.get(report.id);
+    this.#leases.delete(report.id);
+    onLost?.(unpackError(report.error));
+  }
+}

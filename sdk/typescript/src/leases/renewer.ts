@@ -1,0 +1,229 @@
+/**
+ * Renews leases and reports their loss. It normally runs in its own thread, so that a blocked event loop loses no lease.
+ *
+ * A lease is renewed after a third of its duration, with jitter. Renewals that are due at about the same time share one
+ * request. A transient failure is retried until the lease's deadline, and a rejection loses the lease immediately.
+ */
+
+import type { MessagePort } from 'node:worker_threads';
+import { InternalError, LeaseLostError, RunstateError } from '../errors.js';
+import { clamp, type Instant, instant, now, startTimer, uniform } from '../runtime/clock.js';
+import { detach } from '../runtime/detached.js';
+import { debug, describeError } from '../runtime/log.js';
+import { memberResponse, responseError } from '../transport/responses.js';
+import { inSpace, operation, type Operation, type Wire } from '../transport/routes.js';
+import { type Reply, Transport } from '../transport/transport.js';
+import { type Command, isFinal, type LeaseTerms, packError, type RenewerData, type Report } from './messages.js';
+import { Heartbeat, SharedLease, VALID_SHARE } from './shared-state.js';
+
+const RENEW_SHARE = 1 / 3;
+const BATCH_WINDOW_SHARE = 1 / 30; // fraction of a lease by which a renewal may be early to join a batch
+const BATCH_OPERATIONS = 256;
+const TICK_MS = { min: 10, max: 1000 }; // no timer counts time spent suspended, so the clocks are read regularly
+
+interface Client {
+  transport: Transport;
+  maxBlockedMs: number;
+}
+
+type Outcome = Reply<{ leaseExpiresAt: string }> | RunstateError;
+
+/** The renewal schedule of one lease. */
+class Entry {
+  seconds: number;
+  automatic: boolean;
+  /** When the next renewal is due. `Infinity` while one is in flight. */
+  dueAt = Infinity;
+  #sentAt: Instant;
+  // A delayed renewal, for example from a paused node, can be applied after later ones and shorten the lease.
+  #outstanding = 0; // renewals that may still reach the cluster
+  #shortest: number; // the shortest duration among those and the renewals that overlapped them
+
+  constructor(
+    readonly id: number,
+    readonly client: Client,
+    readonly terms: LeaseTerms,
+    readonly shared: SharedLease,
+  ) {
+    this.seconds = this.#shortest = terms.seconds;
+    this.automatic = terms.automatic;
+    this.#sentAt = terms.sentAt;
+    this.#schedule();
+  }
+
+  /** Records that a renewal is being sent, and returns it. It may shorten the lease even if no response arrives. */
+  request(seconds: number): Operation {
+    this.#shortest = this.#outstanding++ > 0 ? Math.min(this.#shortest, seconds) : seconds;
+    if (this.shared.remainingMs > seconds * 1000 * VALID_SHARE) {
+      this.shared.trust(instant(), seconds);
+      if (this.dueAt !== Infinity) this.dueAt = Math.min(this.dueAt, now() + seconds * 1000 * RENEW_SHARE);
+    }
+    const { renewal } = this.terms;
+    return { ...renewal, body: { ...(renewal.body as object), leaseSeconds: seconds } };
+  }
+
+  recordSuccess({ sentAt, body, inDoubt }: Reply<{ leaseExpiresAt: string }>): void {
+    if (sentAt.monotonic >= this.#sentAt.monotonic) {
+      this.#sentAt = sentAt;
+      this.shared.expiresAt = Date.parse(body.leaseExpiresAt);
+      this.shared.trust(sentAt, this.#shortest);
+    }
+    if (!inDoubt) this.#outstanding--;
+    this.#schedule();
+  }
+
+  recordFailure(): void {
+    this.dueAt = now() + clamp(this.shared.remainingMs / 4, 50, 1000) * uniform(0.75, 1);
+  }
+
+  #schedule(): void {
+    this.dueAt = this.#sentAt.monotonic + this.#shortest * 1000 * RENEW_SHARE * uniform(0.8, 1);
+  }
+}
+
+export class Renewer {
+  readonly #port: MessagePort;
+  readonly #heartbeat: Heartbeat;
+  readonly #clients = new Map<number, Client>();
+  readonly #entries = new Map<number, Entry>();
+  #timer: { at: number; cancel: () => void } | undefined;
+
+  constructor({ port, heartbeat }: RenewerData) {
+    this.#port = port;
+    this.#heartbeat = new Heartbeat(heartbeat);
+    port.on('message', (command: Command) => detach(() => this.#execute(command)));
+  }
+
+  #execute(command: Command): void {
+    switch (command.type) {
+      case 'connect':
+        this.#clients.set(command.clientId, {
+          transport: new Transport(command.config),
+          maxBlockedMs: command.maxBlockedMs,
+        });
+        return;
+      case 'track': {
+        const client = this.#clients.get(command.clientId)!;
+        const entry = new Entry(command.id, client, command.terms, new SharedLease(command.cells));
+        this.#entries.set(entry.id, entry);
+        return this.#watch(entry);
+      }
+      case 'automatic': {
+        const entry = this.#entries.get(command.id);
+        if (entry === undefined) return;
+        entry.automatic = command.automatic;
+        return this.#watch(entry);
+      }
+      case 'renew':
+        return void this.#renewNow(command.id, command.seconds).then((error) => {
+          this.#report({ type: 'renewed', callId: command.callId, error: error && packError(error) });
+        });
+      case 'end':
+        this.#entries.delete(command.id);
+    }
+  }
+
+  #report(report: Report): void {
+    this.#port.postMessage(report);
+  }
+
+  /** Makes sure that a tick happens when the lease is due or reaches its deadline. */
+  #watch(entry: Entry): void {
+    const untilDue = entry.automatic ? entry.dueAt - now() : Infinity;
+    const delay = clamp(Math.min(untilDue, entry.shared.remainingMs), TICK_MS.min, TICK_MS.max);
+    if (this.#timer !== undefined && this.#timer.at <= now() + delay) return;
+    this.#timer?.cancel();
+    this.#timer = { at: now() + delay, cancel: startTimer(delay, () => this.#tick()) };
+  }
+
+  #tick(): void {
+    this.#timer = undefined;
+    const due = new Map<Client, Map<string, Entry[]>>();
+    const { blockedMs } = this.#heartbeat;
+    for (const entry of this.#entries.values()) {
+      const stalled = blockedMs > entry.client.maxBlockedMs;
+      if (entry.shared.isLost) {
+        this.#lose(entry, expiryError(entry, stalled));
+        continue;
+      }
+      if (entry.automatic && entry.dueAt - entry.seconds * 1000 * BATCH_WINDOW_SHARE <= now()) {
+        entry.dueAt = stalled ? now() + Heartbeat.INTERVAL_MS : Infinity;
+        if (!stalled) {
+          const spaces = getOrAdd(due, entry.client, () => new Map<string, Entry[]>());
+          getOrAdd(spaces, entry.terms.spaceId, () => []).push(entry);
+        }
+      }
+      this.#watch(entry);
+    }
+    for (const entries of [...due.values()].flatMap((spaces) => [...spaces.values()])) {
+      entries.sort((a, b) => a.shared.remainingMs - b.shared.remainingMs);
+      while (entries.length > 0) void this.#renewBatch(entries.splice(0, BATCH_OPERATIONS));
+    }
+  }
+
+  /** Renews a lease on request. `seconds` also sets the duration of later renewals. */
+  async #renewNow(id: number, seconds: number | undefined): Promise<RunstateError | undefined> {
+    const entry = this.#entries.get(id);
+    if (entry === undefined) return new LeaseLostError('the lease is no longer held', { status: 409 });
+    const request = entry.request(seconds ?? entry.seconds);
+    this.#watch(entry);
+    const outcome = await send<{ leaseExpiresAt: string }>(entry, request);
+    if (!(outcome instanceof RunstateError)) entry.seconds = seconds ?? entry.seconds;
+    this.#apply(entry, outcome);
+    return outcome instanceof RunstateError ? outcome : undefined;
+  }
+
+  /** Renews leases of one client and space, within the timeouts of the first, which is the most urgent. */
+  async #renewBatch(entries: Entry[]): Promise<void> {
+    const operations = entries.map((entry) => entry.request(entry.seconds));
+    const reply = await send<Wire<'BatchResults'>>(entries[0]!, operation('POST /batch', { body: { operations } }));
+    entries.forEach((entry, index) => {
+      if (reply instanceof RunstateError) return this.#apply(entry, reply);
+      const result = reply.body.results[index]!;
+      const body = result.body as { leaseExpiresAt: string };
+      this.#apply(entry, result.status < 400 ? { ...reply, body } : responseError(memberResponse(result)));
+    });
+  }
+
+  #apply(entry: Entry, outcome: Outcome): void {
+    if (!this.#entries.has(entry.id)) return;
+    if (!(outcome instanceof RunstateError)) {
+      entry.recordSuccess(outcome);
+    } else if (isFinal(outcome)) {
+      return this.#lose(entry, outcome);
+    } else {
+      debug('failed to renew %s: %s', entry.terms.renewal.path, outcome.message);
+      entry.recordFailure();
+    }
+    this.#watch(entry);
+  }
+
+  #lose(entry: Entry, error: RunstateError): void {
+    this.#entries.delete(entry.id);
+    this.#report({ type: 'lost', id: entry.id, error: packError(error) }); // first, so that the reason is available
+    entry.shared.lose();
+  }
+}
+
+async function send<Body>(entry: Entry, request: Operation): Promise<Reply<Body> | RunstateError> {
+  const timeouts = {
+    withinMs: Math.max(entry.shared.remainingMs, 250),
+    attemptMs: clamp(entry.seconds * 100, 250, 2500),
+  };
+  try {
+    return (await entry.client.transport.request(inSpace(entry.terms.spaceId, request), timeouts)) as Reply<Body>;
+  } catch (error) {
+    return error instanceof RunstateError ? error : new InternalError(describeError(error));
+  }
+}
+
+function expiryError(entry: Entry, stalled: boolean): LeaseLostError {
+  if (!entry.automatic) return new LeaseLostError('the lease was not renewed in time');
+  const cause = stalled ? ', because the event loop was blocked for longer than maxBlocked' : '';
+  return new LeaseLostError(`the lease could not be renewed in time${cause}`);
+}
+
+function getOrAdd<K, V>(map: Map<K, V>, key: K, create: () => V): V {
+  if (!map.has(key)) map.set(key, create());
+  return map.get(key)!;
+}

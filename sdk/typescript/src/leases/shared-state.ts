@@ -1,0 +1,70 @@
+/** The state that the renewal thread shares with the thread of the user's code, which can read it while it blocks. */
+
+import { type Instant, now } from '../runtime/clock.js';
+
+/** The fraction of a lease during which the holder may rely on it. */
+export const VALID_SHARE = 0.95;
+
+const [MONOTONIC_DEADLINE, WALL_DEADLINE, EXPIRES_AT, LOST] = [0, 1, 2, 3];
+
+function allocate(count: number): BigInt64Array {
+  // Some sandboxes have no shared memory. They have no threads either, so the renewer runs in the same one.
+  return new BigInt64Array(new (globalThis.SharedArrayBuffer ?? ArrayBuffer)(count * 8));
+}
+
+/** The deadline of one lease. A lease that is lost never becomes valid again. */
+export class SharedLease {
+  constructor(readonly cells: BigInt64Array = allocate(4)) {}
+
+  /** Trusts the lease for most of `seconds`, counted from `start`. */
+  trust(start: Instant, seconds: number): void {
+    const ms = seconds * 1000 * VALID_SHARE;
+    this.#write(MONOTONIC_DEADLINE, start.monotonic + ms);
+    this.#write(WALL_DEADLINE, start.wall + ms);
+  }
+
+  get remainingMs(): number {
+    return Math.min(this.#read(MONOTONIC_DEADLINE) - now(), this.#read(WALL_DEADLINE) - Date.now());
+  }
+
+  get isLost(): boolean {
+    if (this.remainingMs <= 0) this.lose();
+    return this.#read(LOST) === 1;
+  }
+
+  lose(): void {
+    this.#write(LOST, 1);
+  }
+
+  /** When the lease expires, in epoch milliseconds by the cluster's clock. */
+  get expiresAt(): number {
+    return this.#read(EXPIRES_AT);
+  }
+
+  set expiresAt(time: number) {
+    this.#write(EXPIRES_AT, time);
+  }
+
+  #read(index: number): number {
+    return Number(Atomics.load(this.cells, index));
+  }
+
+  #write(index: number, value: number): void {
+    Atomics.store(this.cells, index, BigInt(Math.floor(value)));
+  }
+}
+
+/** When the event loop of the user's code last ran. */
+export class Heartbeat {
+  static readonly INTERVAL_MS = 500;
+
+  constructor(readonly cells: BigInt64Array = allocate(1)) {}
+
+  beat(): void {
+    Atomics.store(this.cells, 0, BigInt(Math.floor(now())));
+  }
+
+  get blockedMs(): number {
+    return now() - Number(Atomics.load(this.cells, 0)) - Heartbeat.INTERVAL_MS;
+  }
+}

@@ -1,0 +1,8 @@
+/** The entry point of the renewal thread. The build bundles it into `THREAD_SOURCE`. */
+
+import { parentPort, workerData } from 'node:worker_threads';
+import type { RenewerData } from './messages.js';
+import { Renewer } from './renewer.js';
+
+new Renewer(workerData as RenewerData);
+parentPort?.postMessage('ready');

@@ -1,0 +1,240 @@
+/**
+ * Acquires and releases claims and pool slots.
+ *
+ * A caller that aborts must not leave a lease behind. If the outcome of a request is unknown, a background task checks
+ * whether it was granted, and releases it.
+ */
+
+import { hasCode, isOutage, mayHaveApplied } from '../codes.js';
+import { ConflictError, LeaseLostError, RunstateError, TimeoutError } from '../errors.js';
+import type { Lease } from '../leases/lease.js';
+import { clamp, elapsedSince, instant, now, sleep, startIoTimer, uniform } from '../runtime/clock.js';
+import { debug } from '../runtime/log.js';
+import { withController } from '../runtime/signals.js';
+import type { Space } from '../session/space.js';
+import type { Operation, Wire } from '../transport/routes.js';
+import type { Reply, SendOptions } from '../transport/transport.js';
+import { ignoreLoss, sendWithRetries } from './background-retry.js';
+import { HOLD_MS_MAX, pauseIfEarly } from './long-poll.js';
+
+export const LEASE_SECONDS = 30;
+const WAITER_TTL_MS_MAX = 86_400_000; // how long a waiter can keep its position across long polls
+const STILL_WAITING = 202; // the long poll timed out, and the waiter keeps its position
+const OVERTIME_MS = 2000; // grace period after the timeout, for a retry in flight through another node
+const ORPHAN_CHECK_MS = [100, 1500]; // a waiter outlives its client by a second
+const ARRIVAL_MS = 100;
+const REJOIN_MS = 500;
+const REPLAY_MS = 2000;
+
+export type Granted = Wire<'ClaimGranted'> | Wire<'UnitsGranted'>;
+type Fields = Omit<Wire<'ClaimsAcquireRequest'>, 'key' | 'scopeId'>;
+
+/** The requests for one claim or pool. */
+export interface Resource<G extends Granted> {
+  /** Names the resource in messages, such as `claim 'file:a'`. */
+  label: string;
+  /** The error code that means that other clients hold the resource. */
+  busyCode: string;
+  acquire(fields: Fields): Operation;
+  renew(granted: G): Operation;
+  release(granted: G, observation: unknown): Operation;
+  identity(granted: G): string;
+  /** Fetches the current leases. */
+  holders(space: Space): Promise<{ identity: string; holderSession: string }[]>;
+}
+
+export interface AcquireSettings {
+  leaseSeconds: number;
+  wait: boolean;
+  timeoutMs: number;
+  signal: AbortSignal | undefined;
+}
+
+/** An acquired claim or pool grant, whose lease is being renewed. */
+export class Acquisition<G extends Granted = Granted> {
+  readonly #space: Space;
+  readonly #resource: Resource<G>;
+
+  constructor(
+    space: Space,
+    resource: Resource<G>,
+    readonly granted: G,
+    readonly lease: Lease,
+  ) {
+    this.#space = space;
+    this.#resource = resource;
+  }
+
+  /** Releases the resource. If the cluster is unavailable, this throws and retries in the background. */
+  async release(observation?: unknown): Promise<void> {
+    try {
+      await this.#release(observation);
+    } catch (error) {
+      if (isOutage(error)) this.#space.session.background.spawn(() => this.releaseQuietly(observation));
+      throw error;
+    }
+  }
+
+  /** Releases the resource after its work is done. A failure is retried in the background or logged. */
+  releaseQuietly(observation?: unknown): Promise<void> {
+    const failure = `failed to release ${this.lease.label}, so its lease will expire`;
+    return sendWithRetries(this.#space, failure, () => this.#release(observation));
+  }
+
+  async #release(observation: unknown): Promise<void> {
+    const { lease } = this;
+    if (lease.ended) return;
+    const send = (): Promise<void> => sendRelease(this.#space, this.#resource, this.granted, observation);
+    if (lease.isLost) {
+      lease.end();
+      return this.#space.session.background.spawn(send); // the cluster may still count it as held
+    }
+    lease.setAutomatic(false);
+    await lease.finish(send);
+  }
+}
+
+/**
+ * Acquires a resource and starts renewing its lease.
+ *
+ * If it is in use, this throws `ConflictError` without `wait`, and `TimeoutError` after `timeoutMs` with it.
+ */
+export async function acquire<G extends Granted>(
+  unpinned: Space,
+  resource: Resource<G>,
+  { leaseSeconds, wait, timeoutMs, signal }: AcquireSettings,
+): Promise<Acquisition<G>> {
+  const space = unpinned.pin();
+  await space.connection.leases.ready(signal);
+  const fields = { ...space.identity, leaseSeconds };
+  if (!wait) return acquireOnce(space, resource, fields, signal);
+
+  const until = now() + timeoutMs;
+  const timeout = (cause?: unknown): TimeoutError =>
+    new TimeoutError(`failed to acquire ${resource.label} within ${timeoutMs} ms; retry, or allow a longer timeout`, {
+      code: 'WAIT_TIMEOUT',
+      cause,
+    });
+  return withController([signal], async (controller) => {
+    const cancel = startIoTimer(timeoutMs + OVERTIME_MS, () => controller.abort(timeout()));
+    try {
+      for (;;) {
+        const leftMs = clamp(until - now(), 0, WAITER_TTL_MS_MAX);
+        const heldUntil = now() + leftMs;
+        const waitMs = Math.ceil(Math.min(leftMs, HOLD_MS_MAX));
+        const ttlSeconds = leftMs > HOLD_MS_MAX ? Math.ceil(leftMs / 1000) : undefined;
+        try {
+          return await acquireOnce(space, resource, { ...fields, waitMs, ttlSeconds }, controller.signal);
+        } catch (error) {
+          controller.signal.throwIfAborted();
+          if (!hasCode(error, resource.busyCode, 'CONCURRENCY_LIMITED')) throw error;
+          if (now() >= until) throw timeout(error);
+          const { code, retryAfterMs } = error as RunstateError;
+          if (code === resource.busyCode) await pauseIfEarly(heldUntil, controller.signal);
+          else await sleep((retryAfterMs || 1000) * uniform(0.75, 1.25), controller.signal);
+        }
+      }
+    } finally {
+      cancel();
+    }
+  });
+}
+
+async function acquireOnce<G extends Granted>(
+  space: Space,
+  resource: Resource<G>,
+  fields: Fields & { leaseSeconds: number },
+  signal: AbortSignal | undefined,
+): Promise<Acquisition<G>> {
+  signal?.throwIfAborted();
+  const { background } = space.session;
+  const idempotencyKey = space.newKey();
+  const { body: granted, sentAt } = await requestGrant(space, resource, fields, { idempotencyKey, signal }).catch(
+    (error: unknown) => {
+      if (mayHaveApplied(error, signal)) background.spawn(() => releaseOrphan(space, resource, fields, idempotencyKey));
+      throw error;
+    },
+  );
+  space.acknowledge(idempotencyKey);
+  try {
+    const lease = await space.connection.leases.track(
+      {
+        label: resource.label,
+        identity: resource.identity(granted),
+        spaceId: space.id,
+        renewal: resource.renew(granted),
+        seconds: fields.leaseSeconds,
+        sentAt,
+        expiresAt: granted.leaseExpiresAt,
+        automatic: true,
+      },
+      signal,
+    );
+    return new Acquisition(space, resource, granted, lease);
+  } catch (error) {
+    // The lease expired before its response was read, for example because the event loop was blocked.
+    if (error instanceof LeaseLostError && !signal?.aborted) return acquireOnce(space, resource, fields, signal);
+    background.spawn(() => sendRelease(space, resource, granted));
+    throw error;
+  }
+}
+
+/** Sends the request, and repeats it with the same key while the waiter keeps its position. */
+async function requestGrant<G extends Granted>(
+  space: Space,
+  resource: Resource<G>,
+  fields: Fields,
+  options: SendOptions,
+): Promise<Reply<G>> {
+  const [began, holdMs] = [instant(), fields.waitMs ?? 0];
+  for (;;) {
+    const reply = await space.send<G>(resource.acquire(fields), { ...options, holdMs });
+    // A grant made between two polls is older than the second, so it counts from the first.
+    if (reply.status !== STILL_WAITING) return { ...reply, sentAt: began };
+    if (elapsedSince(began) >= (fields.ttlSeconds ?? 0) * 1000) {
+      throw new ConflictError(`${resource.label}: the position in the wait queue expired`, { code: resource.busyCode });
+    }
+    await pauseIfEarly(reply.sentAt.monotonic + holdMs, options.signal);
+  }
+}
+
+/** Releases whatever was granted to a request whose response the caller never saw. */
+async function releaseOrphan<G extends Granted>(
+  space: Space,
+  resource: Resource<G>,
+  fields: Fields,
+  idempotencyKey: string,
+): Promise<void> {
+  const replayAndRelease = async (options: SendOptions): Promise<void> => {
+    const { body } = await requestGrant(space, resource, fields, { ...options, idempotencyKey });
+    await sendWithRetries(space, `failed to release ${resource.label}`, () => sendRelease(space, resource, body));
+  };
+  if (fields.ttlSeconds) {
+    // The waiter can persist between long polls. Resume the poll and disconnect, which removes the waiter.
+    try {
+      return await replayAndRelease({ signal: AbortSignal.timeout(REJOIN_MS) });
+    } catch (error) {
+      debug('left the wait queue of %s: %s', resource.label, error);
+    }
+  }
+  const { leases } = space.connection;
+  for (const delay of ORPHAN_CHECK_MS) {
+    await sleep(delay);
+    for (const { identity, holderSession } of await resource.holders(space)) {
+      if (holderSession !== fields.holderSession || leases.has(identity)) continue;
+      await sleep(ARRIVAL_MS); // it may be in flight to another caller of this client
+      // If the grant belongs to this request, resending it replays the response with the token. Otherwise the resent
+      // request joins the wait queue, and must wait for its grant, which would become another orphan.
+      if (!leases.has(identity)) return replayAndRelease({ withinMs: REPLAY_MS });
+    }
+  }
+}
+
+function sendRelease<G extends Granted>(
+  space: Space,
+  resource: Resource<G>,
+  granted: G,
+  observation?: unknown,
+): Promise<void> {
+  return ignoreLoss(space.send(resource.release(granted, observation)));
+}

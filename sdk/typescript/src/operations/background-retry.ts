@@ -1,0 +1,86 @@
+/** Finishes requests in the background after an outage or an abort. */
+
+import { isOutage, mayHaveApplied } from '../codes.js';
+import { LeaseLostError, RunstateError, UnavailableError } from '../errors.js';
+import { sleep } from '../runtime/clock.js';
+import { debug, describeError } from '../runtime/log.js';
+import type { Space } from '../session/space.js';
+import { operation, type RequestParts, type ResponseOf, type Route } from '../transport/routes.js';
+
+const RETRY_SECONDS = [1, 5, 30, 120, 600];
+
+/**
+ * Makes an idempotent call once, and retries it in the background if the cluster is unavailable. Never throws.
+ *
+ * @param failure The start of the warning if the call finally fails.
+ * @param pauses The delay before each retry, in seconds.
+ */
+export async function sendWithRetries(
+  space: Space,
+  failure: string,
+  call: () => Promise<unknown>,
+  pauses: readonly number[] = RETRY_SECONDS,
+): Promise<void> {
+  const attempt = async (isLast: boolean): Promise<boolean> => {
+    try {
+      await call();
+    } catch (error) {
+      if (isOutage(error) && !isLast) return false;
+      space.session.warn(`${failure}: ${describeError(error)}`);
+    }
+    return true;
+  };
+  if (await attempt(false)) return;
+  space.session.background.spawn(async () => {
+    for (const [index, seconds] of pauses.entries()) {
+      await sleep(seconds * 1000);
+      if (await attempt(index === pauses.length - 1)) return;
+    }
+  });
+}
+
+/**
+ * Sends a request that takes a resource away from other clients.
+ *
+ * If the caller aborts or the outcome is unknown, a background task resends the request with the same idempotency key,
+ * which replays the missed response, and passes that to `undo`.
+ */
+export async function createOrUndo<R extends Route>(
+  space: Space,
+  route: R,
+  parts: RequestParts<R>,
+  undo: (created: ResponseOf<R>) => Promise<unknown>,
+  signal: AbortSignal | undefined,
+): Promise<ResponseOf<R>> {
+  signal?.throwIfAborted();
+  const [request, idempotencyKey] = [operation(route, parts), space.newKey()];
+  const replayAndUndo = async (): Promise<void> => {
+    const created = await space.send<ResponseOf<R>>(request, { idempotencyKey }).catch((error: unknown) => {
+      if (!(error instanceof RunstateError) || error instanceof UnavailableError) throw error;
+      debug('%s created nothing to undo: %s', route, error.message);
+    });
+    if (created) await undo(created.body);
+  };
+  try {
+    const { body } = await space.send<ResponseOf<R>>(request, { idempotencyKey, signal });
+    space.acknowledge(idempotencyKey);
+    return body;
+  } catch (error) {
+    if (mayHaveApplied(error, signal)) {
+      space.session.background.spawn(() =>
+        sendWithRetries(space, `failed to undo an abandoned ${route}`, replayAndUndo),
+      );
+    }
+    throw error;
+  }
+}
+
+/** Waits for a request that gives a lease back. A lease that was already lost needs no giving back. */
+export async function ignoreLoss(sending: Promise<unknown>): Promise<void> {
+  try {
+    await sending;
+  } catch (error) {
+    if (!(error instanceof LeaseLostError)) throw error;
+    debug('a lease was lost before it was given back: %s', error.message);
+  }
+}

@@ -1,0 +1,84 @@
+/** Sends many writes at once, and retries writes while the cluster is busy. */
+
+import { hasCode } from '../codes.js';
+import { type RunstateError, TimeoutError } from '../errors.js';
+import { now, sleep, uniform } from '../runtime/clock.js';
+import type { Space } from '../session/space.js';
+import { memberResponse, responseError } from '../transport/responses.js';
+import type { Operation } from '../transport/routes.js';
+import { encodeBody } from '../transport/transport.js';
+
+const BATCH_OPERATIONS = 256;
+const BATCH_BYTES = 1_000_000; // the server accepts 1 MiB; the remainder is for the enclosing JSON
+const BACKOFF_MS = { first: 250, max: 5000 };
+
+function isBusy(error: unknown): boolean {
+  return hasCode(error, 'RATE_LIMITED', 'SERVICE_RATE_LIMITED', 'CONCURRENCY_LIMITED', 'BACKLOG_FULL');
+}
+
+/** Repeats an idempotent call while the cluster is busy. Throws `TimeoutError` after the client's `timeout`. */
+export async function retryWhileBusy<T>(space: Space, call: () => Promise<T>, signal?: AbortSignal): Promise<T> {
+  const { timeoutMs } = space.connection.config.transport;
+  const until = now() + timeoutMs;
+  for (let backoff = BACKOFF_MS.first; ; backoff = Math.min(2 * backoff, BACKOFF_MS.max)) {
+    try {
+      return await call();
+    } catch (cause) {
+      if (!isBusy(cause)) throw cause;
+      const { retryAfterMs = backoff, message } = cause as RunstateError;
+      if (now() + retryAfterMs > until) {
+        const remedy = "retry later or raise the client's timeout";
+        throw new TimeoutError(`the cluster is still too busy after ${timeoutMs / 1000} s: ${message}; ${remedy}`, {
+          cause,
+        });
+      }
+      await sleep(retryAfterMs * uniform(1, 1.25), signal);
+    }
+  }
+}
+
+/** Sends idempotent writes and returns their response bodies in order. The first error is thrown after all were sent. */
+export async function sendBatch<Body>(
+  space: Space,
+  writes: readonly Operation[],
+  signal?: AbortSignal,
+): Promise<Body[]> {
+  const outcomes = new Map<Operation, { body: Body; error?: RunstateError }>();
+  let pending = writes;
+  await retryWhileBusy(
+    space,
+    async () => {
+      for (const operations of split(pending)) {
+        const { results } = await space.call('POST /batch', { body: { operations }, signal });
+        results.forEach((result, index) => {
+          const error = result.status < 400 ? undefined : responseError(memberResponse(result));
+          outcomes.set(operations[index]!, { body: result.body as Body, error });
+        });
+      }
+      pending = pending.filter((write) => isBusy(outcomes.get(write)?.error));
+      const error = pending[0] && outcomes.get(pending[0])?.error;
+      if (error) throw error;
+    },
+    signal,
+  );
+  return writes.map((write) => {
+    const { body, error } = outcomes.get(write)!;
+    if (error) throw error;
+    return body;
+  });
+}
+
+/** Yields groups that fit the count and size limits of one request. */
+function* split(writes: readonly Operation[]): Generator<Operation[]> {
+  let [group, bytes] = [[] as Operation[], 0];
+  for (const write of writes) {
+    const size = Buffer.byteLength(encodeBody(write)) + 1;
+    if (group.length === BATCH_OPERATIONS || (group.length > 0 && bytes + size > BATCH_BYTES)) {
+      yield group;
+      [group, bytes] = [[], 0];
+    }
+    group.push(write);
+    bytes += size;
+  }
+  if (group.length > 0) yield group;
+}

@@ -1,0 +1,124 @@
+/** Decides what a call is charged, for every way in which it can end. ops/docs/primitives/budgets.md has the table. */
+
+import { AsyncLocalStorage } from 'node:async_hooks';
+import { checkOptions } from '../arguments.js';
+import { ConfigError } from '../errors.js';
+import { type Amount, parseAmount } from '../money.js';
+import { describeError } from '../runtime/log.js';
+import type { Charge } from './budgets.js';
+import { type Call, interrupts } from './call.js';
+
+export type Cost = (result: never) => Amount | PromiseLike<Amount>;
+
+const reporting = new AsyncLocalStorage<readonly Bill[]>();
+
+/** The unpaid bills of one consumer's handlers, which it charges if it shuts down before they end. */
+export const unpaidBills = new AsyncLocalStorage<Set<Bill>>();
+
+function max(a: bigint, b: bigint): bigint {
+  return a > b ? a : b;
+}
+
+/** What one call owes to one budget. */
+export class Bill {
+  readonly name: string;
+  /** The sum that was passed to `reportCost`. */
+  reported = 0n;
+  /** Whether the call has ended, so that it accepts no more reports. */
+  ended = false;
+  readonly #charge: Charge;
+  readonly #reserved: bigint;
+  readonly #cost: Cost | undefined;
+  readonly #unpaid = unpaidBills.getStore();
+  #hasReports = false;
+
+  constructor(
+    readonly call: Call,
+    charge: Charge,
+    reserved: bigint,
+    cost: Cost | undefined,
+  ) {
+    this.name = charge.budget.name;
+    this.#charge = charge;
+    this.#reserved = reserved;
+    this.#cost = cost;
+    this.#unpaid?.add(this);
+  }
+
+  report(amount: bigint): void {
+    this.reported += amount;
+    this.#hasReports = true;
+  }
+
+  /** Charges a call that returned. If `cost` fails, this charges the reservation and returns the error. */
+  async payResult(value: unknown): Promise<ConfigError | undefined> {
+    let amount = this.#hasReports || !this.call.started ? this.reported : this.#reserved;
+    try {
+      if (this.call.started && this.#cost !== undefined) {
+        amount = max(parseAmount(await this.#cost(value as never), 'cost'), this.reported);
+      }
+    } catch (cause) {
+      await this.payUnknown();
+      if (cause instanceof ConfigError) return cause;
+      return new ConfigError(`the cost function of budget '${this.name}' threw ${describeError(cause)}`, { cause });
+    }
+    await this.#pay(amount);
+    return undefined;
+  }
+
+  /** Like `payResult`, where the error cannot be thrown. */
+  async payResultQuietly(value: unknown): Promise<void> {
+    const error = await this.payResult(value);
+    if (error === undefined) return;
+    const failure = `budget '${this.name}': failed to compute the cost, so the reservation was charged`;
+    this.#charge.space.session.warn(`${failure}: ${error.message}`);
+  }
+
+  /** Charges a call that ended with an error. */
+  payError(error: unknown): Promise<void> {
+    if (this.call.result !== undefined) return this.payResultQuietly(this.call.result.value);
+    return this.call.interrupted || interrupts(error) ? this.payUnknown() : this.#pay(this.reported);
+  }
+
+  /** Charges a call whose cost cannot be known. */
+  payUnknown(): Promise<void> {
+    return this.#pay(max(this.call.started ? this.#reserved : 0n, this.reported));
+  }
+
+  #pay(amount: bigint): Promise<void> {
+    this.#unpaid?.delete(this);
+    return this.#charge.settle(amount);
+  }
+}
+
+/** Directs `reportCost` to the bills of one wrapper, and to those of the outer wrappers in its stack. */
+export async function reportingTo<T>(bills: readonly Bill[], task: () => Promise<T>): Promise<T> {
+  if (bills.length === 0) return task();
+  const outer = (reporting.getStore() ?? []).filter((bill) => bill.call === bills[0]?.call);
+  try {
+    return await reporting.run([...outer, ...bills], task);
+  } finally {
+    bills.forEach((bill) => (bill.ended = true));
+  }
+}
+
+/**
+ * Reports money that the current call has spent, so that it is charged even if the call then throws.
+ *
+ * Call it in a function under `budget`, or in the handler of a queue with a `budget`. Reports add up, and the call is
+ * charged at least their sum.
+ *
+ * @param options.budget The budget to charge, if the function is under several. By default, all are charged.
+ */
+export function reportCost(amount: Amount, options: { budget?: string } = {}): void {
+  const { budget } = checkOptions(options, ['budget'], 'reportCost');
+  const exact = parseAmount(amount, 'reportCost');
+  const bills = (reporting.getStore() ?? []).filter((bill) => !bill.ended && (budget ?? bill.name) === bill.name);
+  if (bills.length === 0) {
+    throw new ConfigError(
+      `reportCost: no call under ${budget === undefined ? 'a budget' : `budget '${budget}'`} is running here. ` +
+        'Call it in a function wrapped by `budget`, or in the handler of a queue with a `budget`, before that returns.',
+    );
+  }
+  bills.forEach((bill) => bill.report(exact));
+}

@@ -1,0 +1,204 @@
+/**
+ * Reserves money from a budget, then charges or releases it.
+ *
+ * A reservation that is not settled expires after an hour, so that a dead process holds no money. Work that takes
+ * longer is still charged. At feature level 1, amounts are rounded up to minor units and charges stop at the limit.
+ */
+
+import { checkCount, show } from '../arguments.js';
+import { isOutage } from '../codes.js';
+import { ConfigError, ConflictError, NotFoundError, StoppedError } from '../errors.js';
+import { type Amount, decimalToMinor, formatAmount, minorToDecimal, minorUnit, parseAmount } from '../money.js';
+import { debug, describeError } from '../runtime/log.js';
+import type { Space } from '../session/space.js';
+import type { Wire } from '../transport/routes.js';
+import { createOrUndo, sendWithRetries } from './background-retry.js';
+
+export const UPGRADE = 'Upgrade all nodes, then run `runstate cluster feature-level 2`.';
+const SETTLE_MS = 3_600_000;
+const RETRY_SECONDS = [1, 5, ...Array<number>(2880).fill(30)]; // a charge outlasts an outage of a day
+const MINOR_MAX = 2n ** 63n - 1n;
+
+export type Budget = Wire<'BudgetSettings'>;
+
+/** Validates a budget's settings and returns them as request fields. */
+export function budgetSettings(
+  space: Space,
+  limit: Amount,
+  currency = 'USD',
+  scale = 2,
+): Wire<'BudgetsDeclareRequest'> {
+  checkCount(scale, 'scale', 0, 9);
+  if (typeof currency !== 'string' || !/^[a-z]{3}$/i.test(currency)) {
+    throw new ConfigError(`currency: must be three letters, such as 'USD', not ${show(currency)}`);
+  }
+  const limitMinor = decimalToMinor(limit, scale, 'limit');
+  const [exact, rounded] = [parseAmount(limit, 'limit'), BigInt(limitMinor) * minorUnit(scale)];
+  if (rounded === 0n && exact > 0n) {
+    throw new ConfigError(`limit: ${limit} is 0 at ${scale} decimal places; raise limit or scale`);
+  }
+  if (rounded > exact) {
+    const warning = `limit: ${limit} is rounded up to ${formatAmount(rounded)} at scale ${scale}. Pass a higher scale.`;
+    space.session.warnOnce(warning, warning);
+  }
+  return { currency: currency.toUpperCase(), scale, limitMinor };
+}
+
+/** A response in which each `xMinor` field has an exact counterpart `x`, in major units. */
+export type Exact<T> = T & {
+  [K in keyof T as K extends `${infer Name}Minor` ? (T[K] extends string ? Name : never) : never]: string;
+};
+
+/** Adds the exact fields that a cluster at feature level 1 does not send. */
+export function withExact<T extends object>(response: T, scale: number): Exact<T> {
+  const exact = Object.entries(response)
+    .filter(([name, value]) => name.endsWith('Minor') && typeof value === 'string')
+    .map(([name, value]) => [name.slice(0, -'Minor'.length), minorToDecimal(value as string, scale)] as const);
+  return { ...Object.fromEntries(exact), ...response } as Exact<T>;
+}
+
+/** Returns the request field for an amount. At feature level 1, this rounds it up and warns once for each budget. */
+export async function amountField(
+  space: Space,
+  budget: Budget,
+  amount: bigint,
+): Promise<{ amount: string } | { amountMinor: string }> {
+  const unit = minorUnit(budget.scale);
+  if (amount % unit === 0n) return { amountMinor: String(amount / unit) };
+  if ((await space.featureLevel()) >= 2) return { amount: formatAmount(amount) };
+  space.session.warnOnce(
+    `rounding ${budget.id}`,
+    `budget '${budget.name}': amounts such as ${formatAmount(amount)} are rounded up to multiples of ` +
+      `${formatAmount(unit)} at feature level 1. ${UPGRADE}`,
+  );
+  return { amountMinor: String(amount / unit + 1n) };
+}
+
+/** Reserves money for work in a run. Throws `BudgetExceededError` if the budget does not cover the amount. */
+export async function reserve(
+  space: Space,
+  budget: Budget,
+  { scopeId, amount, settleBy }: { scopeId: string; amount: bigint; settleBy?: string | undefined },
+  signal?: AbortSignal,
+): Promise<Wire<'Reserved'>> {
+  const body = { scopeId, holder: space.identity.holder, settleBy, ...(await amountField(space, budget, amount)) };
+  const undo = ({ reservationId }: Wire<'Reserved'>): Promise<void> => release(space, budget, reservationId);
+  return createOrUndo(
+    space,
+    'POST /budgets/{budgetId}/reserve',
+    { params: { budgetId: budget.id }, body },
+    undo,
+    signal,
+  );
+}
+
+/** Reserves money for one call, and returns the charge that settles it. */
+export async function reserveForCall(
+  space: Space,
+  budget: Budget,
+  scopeId: string,
+  amount: bigint,
+  signal: AbortSignal | undefined,
+): Promise<Charge> {
+  const settleBy = await space.timestampAfter(SETTLE_MS, signal);
+  const { reservationId } = await reserve(space, budget, { scopeId, amount, settleBy }, signal);
+  return new Charge(space, budget, scopeId, [reservationId]);
+}
+
+/** Releases what remains of a reservation, unless it has already ended. Never throws. */
+function release(space: Space, budget: Budget, reservationId: string): Promise<void> {
+  const request = { params: { budgetId: budget.id }, body: { reservationId, workKey: `void:${reservationId}` } };
+  return sendWithRetries(space, `budget '${budget.name}': failed to release reservation ${reservationId}`, () =>
+    space.call('POST /budgets/{budgetId}/void', request).catch((error: unknown) => {
+      if (!(error instanceof ConflictError || error instanceof NotFoundError)) throw error;
+      debug('the reservation has already ended: %s', error.message);
+    }),
+  );
+}
+
+/** The charge of one call to one budget. */
+export class Charge {
+  readonly #scopeId: string;
+  readonly #reservationIds: string[];
+  #charged = 0n;
+
+  /** At most one of `reservationIds`, which came with the call, belongs to this budget. */
+  constructor(
+    readonly space: Space,
+    readonly budget: Budget,
+    scopeId: string,
+    reservationIds: readonly string[],
+  ) {
+    this.#scopeId = scopeId;
+    this.#reservationIds = [...reservationIds];
+  }
+
+  /** Charges the call's cost and releases the rest. A later, higher total adds the difference. Never throws. */
+  async settle(total: bigint): Promise<void> {
+    const { space, budget } = this;
+    const most = MINOR_MAX * minorUnit(budget.scale);
+    const amount = (total < most ? total : most) - this.#charged;
+    const held = this.#reservationIds.splice(0);
+    if (amount <= 0n) {
+      await Promise.all(held.map((reservationId) => release(space, budget, reservationId)));
+      return;
+    }
+    this.#charged += amount;
+    const failure = `budget '${budget.name}': failed to charge ${formatAmount(amount)} ${budget.currency}`;
+    let warned = false;
+    const attempt = (): Promise<void> =>
+      this.#chargeAny(held, amount).catch((error: unknown) => {
+        if (isOutage(error) && !warned) {
+          space.session.warn(`${failure}, retrying while the process runs: ${describeError(error)}`);
+          warned = true;
+        }
+        throw error;
+      });
+    await sendWithRetries(space, failure, attempt, RETRY_SECONDS);
+  }
+
+  /** Charges one of the reservations, or else a new one. That is added to `held`, so that a retry charges once. */
+  async #chargeAny(held: string[], amount: bigint): Promise<void> {
+    for (const reservationId of held) {
+      try {
+        return await this.#charge(reservationId, amount);
+      } catch (error) {
+        const ended = error instanceof ConflictError && ['RELEASED', 'VOIDED'].includes(error.details.state as string);
+        if (!ended && !(error instanceof NotFoundError)) throw error;
+      }
+    }
+    const { space, budget } = this;
+    const reserveNothing = async (scopeId: string): Promise<void> => {
+      held.push((await reserve(space, budget, { scopeId, amount: 0n })).reservationId);
+    };
+    try {
+      await reserveNothing(this.#scopeId);
+    } catch (error) {
+      if (!(error instanceof StoppedError || error instanceof NotFoundError)) throw error;
+      // An ended run accepts no reservation.
+      const body = { name: 'late-charge', deadline: await space.timestampAfter(SETTLE_MS) };
+      const { id: scopeId } = await space.call('POST /scopes', { body });
+      await reserveNothing(scopeId);
+      await space.call('POST /scopes/{scopeId}/complete', { params: { scopeId } });
+    }
+    await this.#charge(held.at(-1)!, amount);
+  }
+
+  async #charge(reservationId: string, amount: bigint): Promise<void> {
+    const { space, budget } = this;
+    const final = (await space.featureLevel()) >= 2;
+    const body = {
+      reservationId,
+      workKey: `settle:${reservationId}`,
+      ...(final ? { final } : { allowOverrun: true }),
+      ...(await amountField(space, budget, amount)),
+    };
+    const settled = await space.call('POST /budgets/{budgetId}/settle', { params: { budgetId: budget.id }, body });
+    if (settled.state === 'ACTIVE') await release(space, budget, reservationId);
+    if (settled.unchargedMinor !== '0') {
+      const { uncharged } = withExact(settled, budget.scale);
+      const loss = `${uncharged} of a cost of ${formatAmount(amount)} was not charged.`;
+      space.session.warn(`budget '${budget.name}' is exhausted: ${loss}${final ? '' : ` ${UPGRADE}`}`);
+    }
+  }
+}

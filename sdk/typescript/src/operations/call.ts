@@ -1,0 +1,79 @@
+/**
+ * Tracks one call of the user's function through a stack of wrappers, such as `once(budget('llm', fn))`.
+ *
+ * The wrappers of a stack share one `Call`. `once` thereby knows that a rejected reservation is not a failed attempt,
+ * and `budget` knows what the function returned even if an inner wrapper then throws.
+ */
+
+import { ConfigError, LeaseLostError, StoppedError } from '../errors.js';
+import { isError } from '../runtime/log.js';
+
+// eslint-disable-next-line @typescript-eslint/no-explicit-any -- the only type that every function is assignable to
+export type AnyFunction = (this: any, ...args: any[]) => unknown;
+type Entry = (call: Call, receiver: unknown, args: unknown[]) => Promise<unknown>;
+
+const ABORT_ERROR_NAME = /Abort|^Cancel/; // AbortError, APIUserAbortError, CanceledError
+const wrappers = new WeakMap<AnyFunction, Entry>();
+
+/** Marks a function as a wrapper, which an outer one calls through `entry` instead. */
+export function registerWrapper(wrapper: AnyFunction, entry: Entry): void {
+  wrappers.set(wrapper, entry);
+}
+
+export class Call {
+  /** Whether the user's function was called. */
+  started = false;
+  /** Whether it was ended from outside, so that its cost is unknown. */
+  interrupted = false;
+  /** What it returned. */
+  result: { value: unknown } | undefined;
+  /** Whether a wrapper holds a resource until the function returns. */
+  holding = false;
+  /** The signals that end the waits of inner wrappers: the caller's, and those of the leases that are held. */
+  readonly cancellations: AbortSignal[] = [];
+  /** The signal that the function sees in `context()`. */
+  signal: AbortSignal | undefined;
+
+  get cancelled(): boolean {
+    return this.cancellations.some((signal) => signal.aborted);
+  }
+
+  /** Calls the next wrapper of the stack, or the user's function. */
+  async invoke(fn: AnyFunction, receiver: unknown, args: unknown[]): Promise<unknown> {
+    const entry = wrappers.get(fn);
+    if (entry !== undefined) return entry(this, receiver, args);
+    this.started = true;
+    try {
+      const value: unknown = await Reflect.apply(fn, receiver, args);
+      if (this.holding && isStream(value)) {
+        this.interrupted = true;
+        throw new ConfigError(
+          'the wrapped function returned a stream or generator, whose work continues after the call; ' +
+            'read it to the end inside the function, and return the result',
+        );
+      }
+      this.result = { value };
+      return value;
+    } catch (error) {
+      this.interrupted ||= interrupts(error) || this.cancelled || this.signal?.aborted === true;
+      throw error;
+    }
+  }
+}
+
+/** Returns whether an error ends work from outside, as opposed to a failure of the work. */
+export function interrupts(error: unknown): boolean {
+  if (error instanceof LeaseLostError || error instanceof StoppedError) return true;
+  return [error, isError(error) && error.cause].some(isAbort);
+}
+
+/** Recognizes the errors of signals that the SDK does not see, including that of `AbortSignal.timeout`. */
+function isAbort(error: unknown): boolean {
+  if (error instanceof DOMException && error.name === 'TimeoutError') return true;
+  return isError(error) && [error.name, error.constructor.name].some((name) => ABORT_ERROR_NAME.test(name));
+}
+
+function isStream(value: unknown): boolean {
+  if (typeof value !== 'object' || value === null) return false;
+  return Symbol.asyncIterator in value || Object.prototype.toString.call(value) === '[object Generator]';
+}

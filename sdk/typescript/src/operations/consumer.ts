@@ -1,0 +1,161 @@
+/**
+ * The consumer loop: polls a queue while there is spare concurrency, and holds each delivery until its handler ends.
+ *
+ * A consumer has at most one long poll open. When asked to stop, it takes no new deliveries and waits for its handlers.
+ * Deliveries that outlast the shutdown go back to the queue without using an attempt.
+ *
+ * A refusal is an error from a `budget`, `limit` or `slots` wrapper that kept the handler from starting. It uses no
+ * attempt either. A temporary refusal pauses the consumer, which would otherwise receive the same delivery again at
+ * once, and a misconfiguration ends it.
+ */
+
+import { isTransient } from '../codes.js';
+import * as errors from '../errors.js';
+import { now, sleep, uniform, waitAtMost } from '../runtime/clock.js';
+import { describeError, errorReport } from '../runtime/log.js';
+import { abortable, LinkedController, whenAborted } from '../runtime/signals.js';
+import type { Space } from '../session/space.js';
+import { type Bill, unpaidBills } from './bills.js';
+import { Call } from './call.js';
+import type { LeasedMessage } from './deliveries.js';
+import { retryTransient } from './long-poll.js';
+
+const MIN_POLL_INTERVAL_MS = 250; // between polls that return nothing
+const REFUSAL_PAUSE_MS = { first: 250, max: 10_000 };
+const LOST_GRACE_MS = 5000; // how long a shutdown waits for a handler that has lost its lease
+const CHARGE_WAIT_MS = 1000; // how long a shutdown waits for the budget charges of unfinished handlers
+
+export interface ConsumerSettings {
+  /** Names the queue in messages. */
+  label: string;
+  concurrency: number;
+  /** How long to wait for running handlers after polling has stopped. */
+  shutdownMs: number;
+  /** Requests a graceful shutdown. */
+  stop: AbortSignal | undefined;
+  /** Ends the wait for running handlers. */
+  force?: AbortSignal;
+  /** Polls once for a delivery. */
+  receive(signal: AbortSignal): Promise<LeasedMessage | null>;
+  /** Processes one delivery and completes it. The consumer returns the delivery to its queue if this throws. */
+  work(received: LeasedMessage, call: Call): Promise<unknown>;
+}
+
+export class Consumer {
+  readonly #space: Space;
+  readonly #settings: ConsumerSettings;
+  readonly #stop: LinkedController;
+  readonly #working = new Map<LeasedMessage, Promise<void>>();
+  readonly #unpaid = new Set<Bill>();
+  #handlerEnded = (): void => {};
+  #pause: { refusal: string; wake: LinkedController } | undefined;
+  #pauseMs = REFUSAL_PAUSE_MS.first;
+  #fatal: { error: unknown } | undefined;
+
+  constructor(space: Space, settings: ConsumerSettings) {
+    this.#space = space;
+    this.#settings = settings;
+    this.#stop = new LinkedController([settings.stop]);
+  }
+
+  /** Processes deliveries until it is stopped or the run ends. */
+  async run(): Promise<void> {
+    const { signal } = this.#stop;
+    try {
+      for (;;) await this.#takeNext(signal);
+    } catch (error) {
+      if (!signal.aborted && !(error instanceof errors.StoppedError)) this.#fatal ??= { error };
+    }
+    this.#stop.unlink();
+    await this.#shutDown();
+    if (this.#fatal) throw this.#fatal.error;
+  }
+
+  async #takeNext(signal: AbortSignal): Promise<void> {
+    while (this.#working.size >= this.#settings.concurrency) {
+      await abortable(new Promise<void>((resolve) => (this.#handlerEnded = resolve)), signal);
+    }
+    if (this.#pause !== undefined) {
+      const [{ refusal, wake }, ms] = [this.#pause, this.#pauseMs];
+      this.#space.session.warn(`${refusal}. Trying again within ${ms / 1000} s.`);
+      this.#pauseMs = Math.min(2 * ms, REFUSAL_PAUSE_MS.max);
+      await sleep(ms, wake.signal).catch(() => {});
+      this.#endPause();
+    }
+    signal.throwIfAborted();
+    const againAt = now() + MIN_POLL_INTERVAL_MS;
+    const received = await retryTransient(this.#space, () => this.#settings.receive(signal), { signal });
+    if (received === null) return sleep((againAt - now()) * uniform(1, 1.25), signal);
+    const working = unpaidBills.run(this.#unpaid, () => this.#work(received));
+    this.#working.set(received, working);
+    void working.then(() => {
+      this.#working.delete(received);
+      this.#handlerEnded();
+    });
+  }
+
+  async #work(received: LeasedMessage): Promise<void> {
+    const { lease, message } = received;
+    const call = new Call();
+    try {
+      await this.#settings.work(received, call);
+    } catch (error) {
+      if (!call.started && isRefusal(error)) return this.#refuse(received, error);
+      if (!lease.isLost) {
+        const what = `${lease.label} of ${this.#settings.label}`;
+        this.#space.session.warn(`${what} failed in attempt ${message.attempt}: ${errorReport(error)}`);
+      }
+      await received.fail(error);
+    }
+    this.#pauseMs = REFUSAL_PAUSE_MS.first;
+    this.#endPause(); // the handler may have freed what was missing
+  }
+
+  async #refuse(received: LeasedMessage, error: unknown): Promise<void> {
+    if (isShortage(error)) {
+      const refusal = `${received.lease.label} did not start and keeps its attempts: ${describeError(error)}`;
+      this.#pause ??= { refusal, wake: new LinkedController([this.#stop.signal]) };
+    } else {
+      this.#fatal ??= { error };
+      this.#stop.abort();
+    }
+    await received.takeBack();
+  }
+
+  #endPause(): void {
+    this.#pause?.wake.abort();
+    this.#pause?.wake.unlink();
+    this.#pause = undefined;
+  }
+
+  async #shutDown(): Promise<void> {
+    const { shutdownMs, force } = this.#settings;
+    const waiting = new LinkedController([force]);
+    const handlers = [...this.#working].map(([{ lease }, working]) =>
+      Promise.race([working, whenAborted(lease.signal).then(() => sleep(LOST_GRACE_MS, waiting.signal))]),
+    );
+    await waitAtMost(abortable(Promise.all(handlers), waiting.signal), shutdownMs);
+    waiting.abort();
+    waiting.unlink();
+
+    // Charge first, because returning a job frees its reservation for other workers.
+    await waitAtMost(Promise.all([...this.#unpaid].map((bill) => bill.payUnknown())), CHARGE_WAIT_MS);
+    const returns = [...this.#working.keys()].map((received) => {
+      const returning = received.takeBack();
+      received.lease.lose(new errors.LeaseLostError('the worker shut down, and returned it to its queue'));
+      return returning;
+    });
+    await Promise.all(returns);
+  }
+}
+
+/** Errors of the job itself, such as an input that has no key, are not refusals: the job could block its queue. */
+function isRefusal(error: unknown): boolean {
+  const misconfigured = error instanceof errors.AuthError || error instanceof errors.NotFoundError;
+  return misconfigured || (error instanceof errors.ConflictError && 'differs' in error.details) || isShortage(error);
+}
+
+function isShortage(error: unknown): boolean {
+  const kinds = [errors.BudgetExceededError, errors.RateLimitError, errors.TimeoutError];
+  return kinds.some((kind) => error instanceof kind) || isTransient(error);
+}

@@ -1,0 +1,153 @@
+/**
+ * Receives messages and tasks from a queue, and reports their outcomes.
+ *
+ * If the caller of a receive request is gone, the delivery is withdrawn: the message returns to its position in the
+ * queue and uses no attempt.
+ */
+
+import { isOutage, mayHaveApplied } from '../codes.js';
+import { LeaseLostError } from '../errors.js';
+import type { Lease } from '../leases/lease.js';
+import { sleep } from '../runtime/clock.js';
+import { describeError } from '../runtime/log.js';
+import type { Space } from '../session/space.js';
+import { operation, type Operation, type Wire } from '../transport/routes.js';
+import { ignoreLoss, sendWithRetries } from './background-retry.js';
+import { HOLD_MS_MAX } from './long-poll.js';
+
+const RETRY_MS = 1000;
+
+/** A message or task, and the resources that admission acquired with it. */
+export type Message = Wire<'ReceivedMessage'> &
+  Partial<Pick<Wire<'TaskAdmitted'>, 'grants' | 'consumptions' | 'reservations'>>;
+
+/** A message or task that this client holds until it reports one outcome. */
+export class LeasedMessage {
+  readonly #params: { messageId: string };
+  readonly #token: string;
+  #finishing: Promise<unknown> = Promise.resolve();
+
+  constructor(
+    readonly space: Space,
+    readonly message: Message,
+    readonly lease: Lease,
+    token: string,
+  ) {
+    this.#params = { messageId: message.id };
+    this.#token = token;
+  }
+
+  /** Starts automatic renewal as the work begins. Throws `LeaseLostError` if the lease is already lost. */
+  startRenewing(): void {
+    this.lease.throwIfLost();
+    this.lease.setAutomatic(true);
+  }
+
+  /** Reports success, retrying through an outage for as long as the lease is valid. */
+  async complete(result?: Wire<'MessageResult'>): Promise<void> {
+    const body = { token: this.#token, result };
+    for (;;) {
+      try {
+        return await this.#finish(operation('POST /messages/{messageId}/complete', { params: this.#params, body }));
+      } catch (error) {
+        if (!isOutage(error)) throw error;
+        this.space.session.warn(`failed to record the completion of ${this.lease.label}: ${describeError(error)}`);
+        this.lease.throwIfLost();
+      }
+      await sleep(RETRY_MS);
+    }
+  }
+
+  /** Reports a failed attempt, or a permanent failure if `retry` is false. */
+  nack(fields: Omit<Wire<'MessagesNackRequest'>, 'token'>): Promise<void> {
+    const body = { ...fields, token: this.#token };
+    return this.#finish(operation('POST /messages/{messageId}/nack', { params: this.#params, body }));
+  }
+
+  /** Returns the message for another attempt after its work threw. Never throws. */
+  fail(error: unknown): Promise<void> {
+    return this.#giveUp(() => this.nack({ retry: true, error: describeError(error) }));
+  }
+
+  /** Returns the message without using an attempt. Never throws. */
+  takeBack(): Promise<void> {
+    const request = { params: this.#params, body: { token: this.#token } };
+    return this.#giveUp(() => this.#finish(operation('POST /messages/{messageId}/take-back', request)));
+  }
+
+  async #giveUp(send: () => Promise<void>): Promise<void> {
+    const { space, lease } = this;
+    if (lease.ended) return;
+    const failure = `failed to return ${lease.label} to its queue, so its lease will expire`;
+    const returning = (): Promise<void> => sendWithRetries(space, failure, () => ignoreLoss(send()));
+    if (lease.isLost) return space.session.background.spawn(returning); // another worker may already have it
+    lease.setAutomatic(false);
+    await returning();
+  }
+
+  /** Sends an outcome, unless one was already reported. After any error but `LeaseLostError`, it can be retried. */
+  #finish(request: Operation): Promise<void> {
+    const finishing = this.#finishing.then(async () => {
+      if (this.lease.ended) this.lease.throwIfLost();
+      else await this.lease.finish(() => this.space.send(request));
+    });
+    this.#finishing = finishing.catch(() => {});
+    return finishing;
+  }
+}
+
+export interface Receive {
+  scopeId: string;
+  mailboxId: string;
+  /** Receive only a task whose requirements are all available, and acquire them with it. */
+  admission: boolean;
+  leaseSeconds: number;
+  waitMs: number;
+  includeDescendants: boolean;
+  signal: AbortSignal | undefined;
+}
+
+/** Receives the next message or task, or `null` if there was none in time. Its lease is not renewed automatically. */
+export async function receive(unpinned: Space, request: Receive): Promise<LeasedMessage | null> {
+  const { scopeId, mailboxId, admission, leaseSeconds, includeDescendants, signal } = request;
+  const space = unpinned.pin();
+  const { leases } = space.connection;
+  await leases.ready(signal);
+  const waitMs = Math.round(Math.min(request.waitMs, HOLD_MS_MAX));
+  const body = { ...space.identity, scopeId, leaseSeconds, waitMs, includeDescendants };
+  const idempotencyKey = space.newKey();
+  const options = { idempotencyKey, holdMs: waitMs, signal };
+  let delivered = false;
+  try {
+    const reply = admission
+      ? await space.request('POST /tasks/admit', { body: { ...body, mailboxId }, ...options })
+      : await space.request('POST /mailboxes/{mailboxId}/recv', { params: { mailboxId }, body, ...options });
+    if (reply.status === 204) return null;
+    delivered = true;
+    const { token, leaseExpiresAt } = reply.body;
+    const message = 'message' in reply.body ? reply.body.message : { ...reply.body, id: reply.body.messageId };
+    const lease = await leases.track(
+      {
+        label: message.taskKey === undefined ? `message ${message.id}` : `task '${message.taskKey}'`,
+        identity: token,
+        spaceId: space.id,
+        renewal: operation('POST /messages/{messageId}/renew', { params: { messageId: message.id }, body: { token } }),
+        seconds: leaseSeconds,
+        sentAt: reply.sentAt,
+        expiresAt: leaseExpiresAt,
+        automatic: false,
+      },
+      signal,
+    );
+    space.acknowledge(idempotencyKey);
+    return new LeasedMessage(space, message, lease, token);
+  } catch (error) {
+    if (error instanceof LeaseLostError && !signal?.aborted) return null; // it ended before the response was read
+    if (delivered || mayHaveApplied(error, signal)) {
+      const failure = 'failed to withdraw an abandoned receive request, so any message waits for its lease to expire';
+      const withdraw = (): Promise<unknown> => space.call('POST /messages/withdraw', { body: { idempotencyKey } });
+      space.session.background.spawn(() => sendWithRetries(space, failure, withdraw));
+    }
+    throw error;
+  }
+}

@@ -1,0 +1,59 @@
+/** Waits for a state change with long polls. An outage does not end the wait, because the work continues elsewhere. */
+
+import { isOutage, isTransient } from '../codes.js';
+import type { RunstateError } from '../errors.js';
+import { clamp, now, sleep, uniform } from '../runtime/clock.js';
+import type { Space } from '../session/space.js';
+
+export const HOLD_MS_MAX = 30_000; // the server's limit on a long poll
+export const HOLD_MS = 25_000;
+const EARLY_MS = 500;
+const BACKOFF_MS = { first: 250, max: 10_000 };
+
+/** When a wait ends: at the time `until` by `now()`, or when the signal aborts. */
+export interface Wait {
+  until?: number;
+  signal?: AbortSignal | undefined;
+}
+
+/** Returns the result of an idempotent request, retrying transient errors with exponential backoff. */
+export async function retryTransient<T>(space: Space, send: () => Promise<T>, wait: Wait): Promise<T> {
+  const { until = Infinity, signal } = wait;
+  let warned = false;
+  for (let backoff = BACKOFF_MS.first; ; backoff = Math.min(2 * backoff, BACKOFF_MS.max)) {
+    try {
+      return await send();
+    } catch (error) {
+      signal?.throwIfAborted();
+      if (!isTransient(error)) throw error;
+      const { retryAfterMs, message } = error as RunstateError;
+      const pause = (retryAfterMs || backoff) * uniform(1, 1.25);
+      if (now() + pause > until) throw error;
+      if (isOutage(error) && !warned) space.session.warn(`a request failed while waiting, and is retried: ${message}`);
+      warned ||= isOutage(error);
+      await sleep(pause, signal);
+    }
+  }
+}
+
+/** Pauses briefly if a long poll returned well before `heldUntil`, as it does from a node that is shutting down. */
+export async function pauseIfEarly(heldUntil: number, signal: AbortSignal | undefined): Promise<void> {
+  if (heldUntil - now() > EARLY_MS) await sleep(uniform(50, 200), signal);
+}
+
+/** Repeats `poll` while `waits` is true of its result and time remains. Returns the last result. */
+export async function pollWhile<T>(
+  space: Space,
+  poll: (waitMs: number) => Promise<T>,
+  waits: (found: T) => boolean,
+  wait: Wait,
+): Promise<T> {
+  const { until = Infinity, signal } = wait;
+  for (;;) {
+    const holdMs = (): number => Math.ceil(clamp(until - now(), 0, HOLD_MS_MAX));
+    const heldUntil = now() + holdMs();
+    const found = await retryTransient(space, () => poll(holdMs()), wait);
+    if (!waits(found) || now() >= until) return found;
+    await pauseIfEarly(heldUntil, signal);
+  }
+}

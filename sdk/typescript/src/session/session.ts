@@ -1,0 +1,76 @@
+/** The state that one client's handles and verbs share: settings, identity, connections and leases. */
+
+import { randomBytes } from 'node:crypto';
+import { type Config, mergeOptions, resolveConfig, type RunstateOptions } from '../config.js';
+import { UnavailableError } from '../errors.js';
+import { Leases } from '../leases/leases.js';
+import { Background } from '../runtime/background.js';
+import { attach } from '../runtime/detached.js';
+import { debug } from '../runtime/log.js';
+import { SingleFlightCache } from '../runtime/single-flight.js';
+import { Transport } from '../transport/transport.js';
+
+/** Everything that depends on the settings. `configure` replaces it. */
+export interface Connection {
+  readonly config: Config;
+  readonly transport: Transport;
+  readonly leases: Leases;
+  /** Facts about the cluster that never change, such as the ID that belongs to a name. */
+  readonly cache: SingleFlightCache;
+}
+
+export class Session {
+  /** Distinguishes clients that have the same worker name. */
+  readonly id = randomBytes(8).toString('hex');
+  readonly background = new Background();
+  #options: RunstateOptions;
+  #current: Connection | undefined;
+  readonly #connections: Connection[] = []; // also those from before `configure`, which may still have leases
+  readonly #warned = new Set<string>();
+  #closed = false;
+
+  constructor(options: RunstateOptions) {
+    this.#options = mergeOptions({}, options, 'Runstate');
+  }
+
+  /** The settings are resolved on first use. Throws `ConfigError` if one is missing or invalid. */
+  get connection(): Connection {
+    if (this.#current === undefined) {
+      if (this.#closed) throw new UnavailableError('failed to send the request: the client is closed; create another');
+      const config = resolveConfig(this.#options);
+      const leases = new Leases(config, (message) => this.warn(message));
+      this.#current = { config, transport: new Transport(config.transport), leases, cache: new SingleFlightCache() };
+      this.#connections.push(this.#current);
+    }
+    return this.#current;
+  }
+
+  configure(options: RunstateOptions): void {
+    this.#options = mergeOptions(this.#options, options, 'configure');
+    this.#current = undefined;
+  }
+
+  warn(message: string): void {
+    try {
+      attach(() => (this.#options.logger ?? console).warn(`runstate: ${message}`));
+    } catch (error) {
+      debug('the logger failed: %s', error); // it must not interrupt a release or a charge
+    }
+  }
+
+  warnOnce(topic: string, message: string): void {
+    if (this.#warned.has(topic)) return;
+    this.#warned.add(topic);
+    this.warn(message);
+  }
+
+  /** Waits for background releases, reports the remaining leases as lost and closes the connections. */
+  async close(): Promise<void> {
+    await this.background.drain();
+    this.#closed = true;
+    for (const { leases, transport } of this.#connections) {
+      leases.close();
+      transport.close();
+    }
+  }
+}

@@ -1,0 +1,96 @@
+/** A session bound to one space. Every handle and verb sends its requests through one. */
+
+import { detach } from '../runtime/detached.js';
+import { debug } from '../runtime/log.js';
+import {
+  inSpace,
+  operation,
+  type Operation,
+  type RequestParts,
+  type ResponseOf,
+  type Route,
+} from '../transport/routes.js';
+import type { Reply, SendOptions } from '../transport/transport.js';
+import type { Connection, Session } from './session.js';
+
+export class Space {
+  readonly #session: Session;
+  readonly #id: string | undefined;
+  readonly #pinned: Connection | undefined;
+
+  /** `id` defaults to the configured space. */
+  constructor(session: Session, id?: string, pinned?: Connection) {
+    this.#session = session;
+    this.#id = id;
+    this.#pinned = pinned;
+  }
+
+  get session(): Session {
+    return this.#session;
+  }
+
+  get connection(): Connection {
+    return this.#pinned ?? this.#session.connection;
+  }
+
+  get id(): string {
+    return this.#id ?? this.connection.config.spaceId;
+  }
+
+  /** The request fields that identify this client as the holder of a lease. */
+  get identity(): { holder: string; holderSession: string } {
+    return { holder: this.connection.config.holder, holderSession: this.#session.id };
+  }
+
+  /** Returns a copy that ignores later `configure` calls, so that a lease is released where it was acquired. */
+  pin(): Space {
+    return new Space(this.#session, this.id, this.connection);
+  }
+
+  /** Sends a request and returns the body of its response. */
+  async call<R extends Route>(route: R, request: RequestParts<R> & SendOptions): Promise<ResponseOf<R>> {
+    return (await this.request(route, request)).body;
+  }
+
+  async request<R extends Route>(route: R, request: RequestParts<R> & SendOptions): Promise<Reply<ResponseOf<R>>> {
+    return this.send(operation(route, request), request);
+  }
+
+  /** Sends a prepared request. A caller that passes its own idempotency key also acknowledges it. */
+  async send<Body>(request: Operation, options: SendOptions = {}): Promise<Reply<Body>> {
+    const ownKey = request.method === 'GET' || options.idempotencyKey !== undefined ? undefined : this.newKey();
+    const idempotencyKey = options.idempotencyKey ?? ownKey;
+    const reply = await this.connection.transport.request(inSpace(this.id, request), { ...options, idempotencyKey });
+    if (ownKey !== undefined) this.acknowledge(ownKey);
+    return reply as Reply<Body>;
+  }
+
+  newKey(): string {
+    return this.connection.transport.keys.next();
+  }
+
+  /** Lets the cluster delete the stored response of a request that will be neither retried nor withdrawn. */
+  acknowledge(key: string): void {
+    const { transport } = this.connection;
+    const keys = transport.keys.finish(key);
+    if (keys === undefined) return;
+    const request = inSpace(this.id, operation('POST /idempotency/acknowledge', { body: { keys } }));
+    detach(async () => (await transport.featureLevel()) >= 2 && transport.request(request)).catch((error: unknown) => {
+      debug('failed to acknowledge responses, so they will expire: %s', error);
+    });
+  }
+
+  /** Returns a cached fact about this space. */
+  cached<T>(key: readonly unknown[], fetch: () => Promise<T>, signal?: AbortSignal): Promise<T> {
+    return this.connection.cache.get([this.id, ...key], fetch, signal);
+  }
+
+  /** Returns the RFC 3339 timestamp `ms` from now, by the cluster's clock. */
+  async timestampAfter(ms: number, signal?: AbortSignal): Promise<string> {
+    return new Date((await this.connection.transport.clusterTime(signal)) + ms).toISOString();
+  }
+
+  featureLevel(signal?: AbortSignal): Promise<number> {
+    return this.connection.transport.featureLevel({ signal });
+  }
+}

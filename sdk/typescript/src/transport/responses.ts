@@ -1,0 +1,42 @@
+/** Converts error responses to errors. */
+
+import { mapError } from '../codes.js';
+import type { RunstateError } from '../errors.js';
+import { isPlainObject } from '../json.js';
+import type { Response } from './http.js';
+import type { Wire } from './routes.js';
+
+// For responses from a proxy or load balancer, which have no error code.
+const CODE_OF_STATUS: Readonly<Record<number, string>> = {
+  401: 'UNAUTHENTICATED',
+  403: 'FORBIDDEN',
+  404: 'NOT_FOUND',
+  405: 'METHOD_NOT_ALLOWED',
+  409: 'CONFLICT',
+  429: 'RATE_LIMITED',
+  500: 'INTERNAL',
+};
+
+export function header(response: Response, name: string): string | undefined {
+  return response.headers[name]?.toString();
+}
+
+/** Converts one result of a batch to the response that its request would have got alone. */
+export function memberResponse({ status, body, retryAfter }: Wire<'BatchResult'>, batch?: Response): Response {
+  return { status, body, headers: { ...batch?.headers, 'retry-after': retryAfter?.toString() } };
+}
+
+export function responseError(response: Response): RunstateError {
+  const { status, body } = response;
+  const error = isPlainObject(body) && isPlainObject(body.error) ? body.error : {};
+  const text = (value: unknown): string | undefined => (typeof value === 'string' && value ? value : undefined);
+  // The date form of the header is ignored, because the local clock may be wrong.
+  const retryAfter = Number(header(response, 'retry-after') || NaN);
+  return mapError(text(error.message) ?? `HTTP status ${status}`, {
+    code: text(error.code) ?? CODE_OF_STATUS[status] ?? 'UNAVAILABLE',
+    status,
+    requestId: text(error.requestId) ?? header(response, 'x-request-id'),
+    retryAfter: Number.isFinite(retryAfter) && retryAfter >= 0 ? retryAfter : undefined,
+    details: isPlainObject(error.details) ? error.details : undefined,
+  });
+}

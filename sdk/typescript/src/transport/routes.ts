@@ -1,0 +1,58 @@
+/** Types that check each request against the generated schema, and the URL of a request. */
+
+import { show } from '../arguments.js';
+import { ValidationError } from '../errors.js';
+import { wellFormed } from '../json.js';
+import type { components } from './schema.js';
+
+/** A request or response body, by its name in the OpenAPI document. */
+export type Wire<Name extends keyof components['schemas']> = components['schemas'][Name];
+
+type Routes = Wire<'Routes'>;
+
+/** A method and a path relative to the space, such as `'POST /claims/{key}/renew'`. */
+export type Route = keyof Routes;
+export type ResponseOf<R extends Route> = Routes[R]['response'];
+export type BodyOf<R extends Route> = Routes[R] extends { body: infer Body } ? Body : never;
+type QueryOf<R extends Route> = Routes[R] extends { query: infer Query } ? Query : never;
+type ParamNames<Path> = Path extends `${string}{${infer Name}}${infer Rest}` ? Name | ParamNames<Rest> : never;
+
+/** The path parameters, query and body of a request to a route. */
+export type RequestParts<R extends Route> = ([ParamNames<R>] extends [never]
+  ? { params?: never }
+  : { params: Record<ParamNames<R>, string> }) &
+  ([BodyOf<R>] extends [never] ? { body?: never } : { body: BodyOf<R> }) & { query?: QueryOf<R> };
+
+/** A request that is ready to send. `path` is percent-encoded, and includes the query. */
+export interface Operation {
+  method: string;
+  path: string;
+  body?: unknown;
+}
+
+/** Builds a request whose path is relative to the space. */
+export function operation<R extends Route>(route: R, parts: RequestParts<R>): Operation {
+  const {
+    params = {},
+    query = {},
+    body,
+  } = parts as { params?: Record<string, string>; query?: object; body?: unknown };
+  const [method = '', template = ''] = route.split(' ');
+  const path = template.replace(/\{(\w+)\}/g, (_, name: string) => encode(params[name], name));
+  const fields = Object.entries(query)
+    .filter(([, value]) => value !== undefined)
+    .map(([name, value]) => `${name}=${encode(String(value), name)}`);
+  return { method, path: fields.length > 0 ? `${path}?${fields.join('&')}` : path, body };
+}
+
+/** Makes the path of a request absolute. */
+export function inSpace(spaceId: string, request: Operation): Operation {
+  return { ...request, path: `/v1/spaces/${encode(spaceId, 'spaceId')}${request.path}` };
+}
+
+function encode(text: unknown, what: string): string {
+  if (typeof text !== 'string' || text === '' || wellFormed(text) !== text) {
+    throw new ValidationError(`${what}: must be a non-empty string of valid Unicode, not ${show(text)}`);
+  }
+  return encodeURIComponent(text);
+}

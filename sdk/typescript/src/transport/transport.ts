@@ -1,0 +1,196 @@
+/**
+ * Sends requests with retries and failover between nodes, within one deadline.
+ *
+ * Every write carries an idempotency key that all its retries reuse, so it is applied at most once. The transport moves
+ * to the next node after a connection error, a 502, 503 or 504, or an attempt timeout. The timeout is needed because a
+ * paused node still accepts connections.
+ */
+
+import type { TransportConfig } from '../config.js';
+import { RunstateError, UnavailableError, UnsupportedError, ValidationError } from '../errors.js';
+import { isPlainObject, NotJson, stringify } from '../json.js';
+import { clamp, elapsedSince, type Instant, instant, now, sleep } from '../runtime/clock.js';
+import { isDetached } from '../runtime/detached.js';
+import { debug } from '../runtime/log.js';
+import { VERSION } from '../version.js';
+import { Coalescer } from './coalescing.js';
+import { type Endpoint, Endpoints } from './endpoints.js';
+import { type Attempt, HttpClient, NoResponse, NotSent, type Response, Untrusted } from './http.js';
+import { IdempotencyKeys } from './idempotency.js';
+import { header, responseError } from './responses.js';
+import type { Operation } from './routes.js';
+
+const FIRST_ATTEMPT_MS = 2500;
+const TRANSIENT_STATUSES = new Set([502, 503, 504]);
+const WHOAMI: Operation = { method: 'GET', path: '/v1/whoami' };
+
+export interface SendOptions {
+  signal?: AbortSignal | undefined;
+  /** The key of a write. Generated if omitted. */
+  idempotencyKey?: string;
+  /** How long the server may hold a long poll. It is added to both timeouts. */
+  holdMs?: number;
+  /** The timeout of all attempts together. Defaults to the client's `timeout`. */
+  withinMs?: number;
+  /** The timeout of the first attempt. It doubles with each retry. */
+  attemptMs?: number;
+}
+
+/** A successful response. */
+export interface Reply<Body = unknown> {
+  status: number;
+  /** The JSON object, or `{}` for a 204. */
+  body: Body;
+  /** When the first attempt was sent. */
+  sentAt: Instant;
+  /** Whether an earlier attempt got no response and may still reach the cluster. */
+  inDoubt: boolean;
+}
+
+export class Transport {
+  readonly keys = new IdempotencyKeys();
+  readonly #config: TransportConfig;
+  readonly #endpoints: Endpoints;
+  readonly #http: HttpClient;
+  readonly #coalescer: Coalescer;
+  #lastDate: { time: number; heardAt: Instant } | undefined;
+  #featureLevel: number | undefined;
+
+  constructor(config: TransportConfig) {
+    this.#config = config;
+    this.#endpoints = new Endpoints(config.endpoints);
+    this.#http = new HttpClient(config.ca);
+    this.#coalescer = new Coalescer(this.#http);
+  }
+
+  /** Sends a request. Rejects with `UnavailableError`, the error of the response, or the signal's reason. */
+  async request({ method, path, body }: Operation, options: SendOptions = {}): Promise<Reply> {
+    const { signal, holdMs = 0, withinMs = this.#config.timeoutMs } = options;
+    signal?.throwIfAborted();
+    if (this.#http.closed)
+      throw new UnavailableError('failed to send the request: the client is closed; create another');
+    const data = body === undefined ? undefined : encodeBody(body);
+    const headers = {
+      authorization: `Bearer ${this.#config.apiKey}`,
+      'user-agent': `runstate-cluster-sdk/${VERSION} node/${process.versions.node}`,
+      ...(data !== undefined && { 'content-type': 'application/json' }),
+      ...(method !== 'GET' && { 'idempotency-key': options.idempotencyKey ?? this.keys.next() }),
+    };
+
+    const sentAt = instant();
+    const [tried, untrusted] = [new Set<Endpoint>(), new Set<Endpoint>()];
+    let leftMs = withinMs + holdMs;
+    let inDoubt = false;
+    for (let retries = 0; ; retries++) {
+      let endpoint = this.#endpoints.pick(tried);
+      if (endpoint === undefined && retries > 0) {
+        const pauseMs = clamp(this.#endpoints.soonest().backoffUntil - now() + 10, 10, leftMs);
+        await sleep(pauseMs, signal);
+        leftMs -= pauseMs;
+        tried.clear();
+        endpoint = this.#endpoints.pick(tried);
+      }
+      endpoint ??= this.#endpoints.soonest();
+      tried.add(endpoint);
+
+      const attemptMs = Math.min((options.attemptMs ?? FIRST_ATTEMPT_MS) * 2 ** retries, this.#config.attemptMs);
+      const timeoutMs = Math.max(Math.min(attemptMs + holdMs, leftMs), 50);
+      // Retries are sent individually, so that calls fail independently.
+      const coalesce = retries === 0 && method !== 'GET' && holdMs === 0 && !isDetached();
+      const began = now();
+      const attempt = { url: endpoint.url, method, path, headers, data, timeoutMs, signal };
+      const outcome = await this.#attempt(endpoint, attempt, coalesce);
+      if (!(outcome instanceof Error)) return reply(outcome, sentAt, inDoubt);
+
+      debug('%s %s failed at %s: %s', method, path, endpoint.url, outcome.message);
+      leftMs -= Math.min(now() - began, timeoutMs); // any excess is time in which the event loop was blocked
+      inDoubt ||= !(outcome instanceof NotSent); // even after a 503, the write may still commit
+      if (outcome instanceof Untrusted) untrusted.add(endpoint);
+      const hopeless = this.#http.closed || untrusted.size === this.#endpoints.all.length;
+      if (hopeless || leftMs < 1 || retries >= this.#config.retries) {
+        throw this.#unavailable(endpoint, outcome, inDoubt && method !== 'GET');
+      }
+    }
+  }
+
+  /**
+   * Estimates the cluster's time in epoch milliseconds, from the `Date` header of the last response.
+   *
+   * The header has whole seconds, so one is added: a deadline computed from the estimate is late rather than early.
+   */
+  async clusterTime(signal?: AbortSignal): Promise<number> {
+    if (this.#lastDate === undefined) await this.request(WHOAMI, { signal });
+    const { time, heardAt } = this.#lastDate!;
+    return time + 1000 + elapsedSince(heardAt);
+  }
+
+  /** Returns the cluster's feature level. Every response reports it, so this rarely costs a request. */
+  async featureLevel({ refresh = false, signal }: { refresh?: boolean; signal?: AbortSignal } = {}): Promise<number> {
+    if (refresh || this.#featureLevel === undefined) await this.request(WHOAMI, { signal });
+    return this.#featureLevel!;
+  }
+
+  close(): void {
+    this.#http.close();
+  }
+
+  /** Returns the node's response, or the error that makes a retry necessary. */
+  async #attempt(endpoint: Endpoint, attempt: Attempt, coalesce: boolean): Promise<Response | Error> {
+    let response: Response;
+    try {
+      response = await (coalesce ? this.#coalescer : this.#http).send(attempt);
+    } catch (error) {
+      if (!(error instanceof NotSent || error instanceof NoResponse)) throw error;
+      this.#endpoints.recordFailure(endpoint);
+      return error;
+    }
+    if (TRANSIENT_STATUSES.has(response.status)) {
+      const error = responseError(response);
+      this.#endpoints.recordFailure(endpoint, error.retryAfterMs);
+      return error;
+    }
+    this.#endpoints.recordSuccess(endpoint, header(response, 'x-raft-leader'));
+    if (response.status < 300) {
+      this.#lastDate = { time: Date.parse(header(response, 'date') ?? '') || Date.now(), heardAt: instant() };
+      this.#featureLevel = Number(header(response, 'x-feature-level') ?? 1);
+    }
+    return response;
+  }
+
+  #unavailable(endpoint: Endpoint, cause: Error, outcomeUnknown: boolean): UnavailableError {
+    const outcome = outcomeUnknown ? 'the request may have been applied' : 'nothing was changed';
+    if (this.#http.closed) {
+      return new UnavailableError(`the client was closed during the request (${outcome})`, { outcomeUnknown });
+    }
+    const remedy =
+      cause instanceof Untrusted
+        ? "Set caFile or RUNSTATE_CA_FILE to the cluster's CA certificate, and use a host name that the node's certificate lists."
+        : 'Check that the cluster is running and reachable at that URL (`runstate up` starts a local one).';
+    const { status = 503, requestId } = cause instanceof RunstateError ? cause : {};
+    return new UnavailableError(
+      `no node served the request (${outcome}); the last attempt went to ${endpoint.url}: ${cause.message}. ${remedy}`,
+      { status, requestId, outcomeUnknown, cause },
+    );
+  }
+}
+
+/** Serializes a request body. Throws `ValidationError` if part of it has no JSON form. */
+export function encodeBody(body: unknown): string {
+  try {
+    return stringify(body, 'request');
+  } catch (error) {
+    if (!(error instanceof NotJson)) throw error;
+    throw new ValidationError(`failed to encode the request as JSON: ${error.message}; pass only JSON values`);
+  }
+}
+
+function reply(response: Response, sentAt: Instant, inDoubt: boolean): Reply {
+  const { status, body } = response;
+  if (status >= 300) throw responseError(response);
+  if (status !== 204 && !isPlainObject(body)) {
+    throw new UnsupportedError('the response is not a JSON object; check that the endpoint is a runstate node', {
+      status,
+    });
+  }
+  return { status, body: body ?? {}, sentAt, inDoubt };
+}

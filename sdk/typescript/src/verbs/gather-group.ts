@@ -1,0 +1,149 @@
+/**
+ * The task group of one `gather` call.
+ *
+ * Jobs are submitted in batches. A call that only needs all jobs to end long-polls the group. A call that evaluates each
+ * result watches the group's events in one long poll. The verdicts go in one final batch, which also cancels the rest.
+ */
+
+import { AuthError, CursorExpiredError, StoppedError } from '../errors.js';
+import { createOrUndo, sendWithRetries } from '../operations/background-retry.js';
+import { sendBatch } from '../operations/batch.js';
+import { HOLD_MS, retryTransient } from '../operations/long-poll.js';
+import { isUnfinished, type Task } from '../operations/tasks.js';
+import { debug } from '../runtime/log.js';
+import type { Space } from '../session/space.js';
+import { operation, type RequestParts, type ResponseOf, type Route, type Wire } from '../transport/routes.js';
+import type { Reply } from '../transport/transport.js';
+import type { Address, JobRequest } from './jobs.js';
+
+const POLL_INTERVAL_MS = 1000; // between reads of all jobs, if the API key cannot read events
+const MAX_SINGLE_READS = 10; // more jobs than this are read by listing the group's tasks
+const PAGE_SIZE = 100; // small, because results may be large
+const EVENT_TYPES = 'task.succeeded,task.failed,task.cancelled,task.expired,group.finalized';
+
+export class GatherGroup {
+  /** The IDs of the jobs that `waitFinished` has not returned yet. */
+  readonly pending = new Set<string>();
+  readonly #space: Space;
+  readonly #incremental: boolean;
+  readonly #signal: AbortSignal;
+  #useEvents: boolean;
+  #groupId = '';
+  #scopeId = '';
+  #cursor: string | undefined;
+  #finalized = false;
+  #maxSingleReads = MAX_SINGLE_READS;
+
+  /** With `incremental`, each job is reported as it ends, instead of all when the group is finalized. */
+  constructor(space: Space, incremental: boolean, signal: AbortSignal) {
+    this.#space = space;
+    this.#incremental = this.#useEvents = incremental;
+    this.#signal = signal;
+  }
+
+  /** Creates the group, submits the jobs and returns their IDs. Without `threshold`, the group waits for all jobs. */
+  async submit(address: Address, jobs: readonly JobRequest[], threshold: number | undefined): Promise<string[]> {
+    const [space, { scopeId: parentScopeId, mailboxId, requirements }] = [this.#space, address];
+    const condition = threshold === undefined ? 'ALL_TERMINAL' : 'N_ACCEPTED';
+    const body = { parentScopeId, mailboxId, expectedMembers: jobs.length, condition, threshold } as const;
+    const undo = ({ scopeId }: Wire<'GroupCreated'>): Promise<unknown> =>
+      space.call('POST /scopes/{scopeId}/cancel', { params: { scopeId } });
+    const { groupId, scopeId } = await createOrUndo(space, 'POST /task-groups', { body }, undo, this.#signal);
+    [this.#groupId, this.#scopeId] = [groupId, scopeId];
+    if (this.#useEvents) await this.#watch(0); // get a cursor before any job can end
+    const writes = jobs.map((job) =>
+      operation('POST /task-groups/{groupId}/tasks', { params: { groupId }, body: { ...job, requirements } }),
+    );
+    const ids = (await sendBatch<Wire<'GroupSubmitted'>>(space, writes, this.#signal)).map(({ taskId }) => taskId);
+    ids.forEach((id) => this.pending.add(id));
+    this.#maxSingleReads = Math.max(MAX_SINGLE_READS, ids.length / PAGE_SIZE);
+    return ids;
+  }
+
+  /** Waits once, and returns the pending jobs that have ended. Throws `StoppedError` if the run has ended. */
+  async waitFinished(): Promise<Task[]> {
+    const candidates = await (this.#useEvents ? this.#watch(HOLD_MS) : this.#poll());
+    const finished = (await this.#fetchTasks(candidates)).filter((task) => !isUnfinished(task));
+    finished.forEach(({ id }) => this.pending.delete(id));
+    return finished;
+  }
+
+  /** Sends the verdict for each job ID, and cancels the remaining jobs. Never throws. */
+  async close(verdicts: ReadonlyMap<string, boolean>): Promise<void> {
+    if (this.#groupId === '' || (this.#finalized && verdicts.size === 0)) return;
+    const writes = [...verdicts].map(([taskId, accepted]) =>
+      operation(`POST /task-groups/{groupId}/tasks/{taskId}/${accepted ? 'accept' : 'reject'}`, {
+        params: { groupId: this.#groupId, taskId },
+      }),
+    );
+    writes.push(operation('POST /scopes/{scopeId}/cancel', { params: { scopeId: this.#scopeId } }));
+    await sendWithRetries(this.#space, 'failed to cancel the remaining jobs of a gather', () =>
+      sendBatch(this.#space, writes),
+    );
+  }
+
+  async #poll(): Promise<ReadonlySet<string>> {
+    const waitMs = this.#incremental ? POLL_INTERVAL_MS : HOLD_MS;
+    const group = await this.#read(
+      'GET /task-groups/{groupId}',
+      { params: { groupId: this.#groupId }, query: { waitMs } },
+      waitMs,
+    );
+    this.#finalized = group.state === 'FINALIZED';
+    throwIfRunEnded(group.outcomeReason);
+    return this.#incremental || this.#finalized ? this.pending : new Set();
+  }
+
+  async #watch(waitMs: number): Promise<ReadonlySet<string>> {
+    const query = {
+      scopeId: this.#scopeId,
+      types: EVENT_TYPES,
+      limit: 1000,
+      waitSeconds: waitMs / 1000,
+      cursor: this.#cursor,
+    };
+    try {
+      const { events, nextCursor } = await this.#read('GET /watch', { query }, waitMs);
+      this.#cursor = nextCursor;
+      for (const { type, payload } of events) {
+        if (type === 'group.finalized') throwIfRunEnded((payload as { reason?: string }).reason);
+      }
+      return new Set(events.map(({ aggregate }) => aggregate.id).filter((id) => this.pending.has(id)));
+    } catch (error) {
+      if (error instanceof CursorExpiredError) {
+        this.#cursor = undefined;
+        await this.#watch(0);
+        return this.pending;
+      }
+      if (!(error instanceof AuthError)) throw error;
+      debug('gather: failed to watch events, polling the jobs instead: %s', error.message);
+      this.#useEvents = false;
+      return new Set();
+    }
+  }
+
+  async #fetchTasks(ids: ReadonlySet<string>): Promise<Task[]> {
+    if (ids.size <= this.#maxSingleReads) {
+      return Promise.all([...ids].map((taskId) => this.#read('GET /tasks/{taskId}', { params: { taskId } })));
+    }
+    const tasks: Task[] = [];
+    let cursor: string | undefined;
+    do {
+      const page = await this.#read('GET /tasks', { query: { scopeId: this.#scopeId, limit: PAGE_SIZE, cursor } });
+      tasks.push(...page.tasks.filter(({ id }) => ids.has(id)));
+      cursor = page.nextCursor ?? undefined;
+    } while (cursor !== undefined);
+    return tasks;
+  }
+
+  /** Retries through any outage, because the jobs continue in the meantime. */
+  async #read<R extends Route>(route: R, parts: RequestParts<R>, holdMs = 0): Promise<ResponseOf<R>> {
+    const signal = this.#signal;
+    const send = (): Promise<Reply<ResponseOf<R>>> => this.#space.send(operation(route, parts), { holdMs, signal });
+    return (await retryTransient(this.#space, send, { signal })).body;
+  }
+}
+
+function throwIfRunEnded(reason: string | null | undefined): void {
+  if (reason === 'scope_cancelled') throw new StoppedError('gather: the run ended before enough results arrived');
+}

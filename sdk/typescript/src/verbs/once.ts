@@ -1,0 +1,249 @@
+/**
+ * The `once` verb: runs a function once per run for the same arguments, and shares the result.
+ *
+ * The name and the arguments identify a call completely, so the client sends no fingerprint. It therefore shares the
+ * result of any Python function that has the same name.
+ */
+
+import { type Abortable, checkCallback, checkCount, checkName, checkOptions, type Duration } from '../arguments.js';
+import { isOutage, mayHaveApplied } from '../codes.js';
+import { ConfigError, LeaseLostError, OnceFailedError, ValidationError } from '../errors.js';
+import { checkKey, hashArguments } from '../keys.js';
+import type { Lease } from '../leases/lease.js';
+import { ignoreLoss, sendWithRetries } from '../operations/background-retry.js';
+import type { AnyFunction, Call } from '../operations/call.js';
+import { HOLD_MS, retryTransient } from '../operations/long-poll.js';
+import { copyPayload } from '../operations/payloads.js';
+import { sleep } from '../runtime/clock.js';
+import { describeError } from '../runtime/log.js';
+import type { Space } from '../session/space.js';
+import { operation, type Wire } from '../transport/routes.js';
+import { leaseSeconds } from './declarations.js';
+import type { Run } from './run.js';
+import { checkFunction, type Hold, splitSignal, wrap } from './wrapper.js';
+
+const RETRY_MS = 1000;
+// A cluster at feature level 1 cannot release a key. Both SDKs record a failure instead, and note in the key's last
+// error how many failures do not count.
+const UNSTARTED = / \[attempts that never started: (\d{1,7})\]$/;
+const ATTEMPTS_MAX = 1_000_000;
+
+export interface OnceOptions<This = unknown, Args extends unknown[] = unknown[]> extends Abortable {
+  /** The name of the work. Functions with the same name share results, in any process and language. */
+  name: string;
+  /** Returns a string of 1 to 255 characters that identifies the call in place of the arguments. */
+  key?: (this: This, ...args: Args) => string;
+  /** The number of failures after which the call fails permanently, from 1 to 100. Defaults to 3. */
+  attempts?: number;
+  /** How soon another process takes over if this one dies, from 5 seconds to 10 minutes. Defaults to 30 seconds. */
+  lease?: Duration;
+}
+
+interface Settings {
+  attempts: number;
+  leaseSeconds: number;
+}
+
+type Target = Pick<Wire<'OnceAcquireRequest'>, 'scopeId' | 'key'>;
+
+export function once(run: Run, fn: AnyFunction, options: OnceOptions<never, never>): AnyFunction {
+  checkFunction(fn, 'once');
+  if (options?.name === undefined) {
+    throw new ConfigError("once: name is required, because minifiers rename functions; pass { name: 'research' }");
+  }
+  const { name, key } = checkOptions(options, ['name', 'key', 'attempts', 'lease', 'signal'], 'once');
+  checkName(name, 'name');
+  checkCallback(key, 'key');
+  if (key !== undefined && name.includes(':')) {
+    throw new ConfigError(`once: with key, the name '${name}' must not contain a colon, which separates the two`);
+  }
+  const settings = {
+    attempts: checkCount(options.attempts ?? 3, 'attempts', 1, 100),
+    leaseSeconds: leaseSeconds(options.lease),
+  };
+  return wrap(run, fn, {
+    signal: options.signal,
+    adapt: (args) => (fn.length === 1 && isArrayCallback(args) ? args.slice(0, 1) : args),
+    prepare(call, receiver, args) {
+      const id = key ? checkKey(Reflect.apply(key, receiver, args)) : hashArguments(splitSignal(args).rest);
+      return async (signal) => {
+        const target = { scopeId: (await run.join(signal)).id, key: `${name}:${id}` };
+        return new OnceCall(run.space.pin(), call, target, settings).begin(signal);
+      };
+    },
+  });
+}
+
+/** Recognizes `array.map(wrapper)`, whose index and array would otherwise become part of the key. */
+function isArrayCallback(args: unknown[]): boolean {
+  const [item, index, array] = args;
+  return args.length === 3 && typeof index === 'number' && Array.isArray(array) && Object.is(array[index], item);
+}
+
+/** Acquires the key or fetches its stored result before one call, and records the outcome after it. */
+class OnceCall {
+  readonly #space: Space;
+  readonly #call: Call;
+  readonly #target: Target;
+  readonly #settings: Settings;
+  #unstarted = 0;
+
+  constructor(space: Space, call: Call, target: Target, settings: Settings) {
+    this.#space = space;
+    this.#call = call;
+    this.#target = target;
+    this.#settings = settings;
+  }
+
+  async begin(signal: AbortSignal | undefined): Promise<Hold | { stored: unknown }> {
+    const space = this.#space;
+    await space.connection.leases.ready(signal);
+    const poll = (): Promise<Wire<'OnceView'>> =>
+      space.call('GET /once', { query: { ...this.#target, waitMs: HOLD_MS }, holdMs: HOLD_MS, signal });
+    for (;;) {
+      const acquired = await this.#acquire(signal);
+      if (!('state' in acquired)) return acquired;
+      const found = acquired.state === 'HELD' ? await retryTransient(space, poll, { signal }) : acquired;
+      if (found.state === 'DONE') return { stored: found.result };
+      if (found.state === 'FAILED') {
+        const { message, unstarted } = lastError(found);
+        throw new OnceFailedError(message, found.attempts - unstarted);
+      }
+    }
+  }
+
+  /** Returns the hold, or the state of a key that was not acquired. A key whose caller is gone is released. */
+  async #acquire(signal: AbortSignal | undefined): Promise<Hold | Wire<'OnceAcquired'>> {
+    signal?.throwIfAborted();
+    const [space, target, seconds] = [this.#space, this.#target, this.#settings.leaseSeconds];
+    const request = { body: { ...target, ...space.identity, leaseSeconds: seconds }, idempotencyKey: space.newKey() };
+    let granted = false;
+    try {
+      const { body, sentAt } = await space.request('POST /once/acquire', { ...request, signal });
+      granted = body.state === 'ACQUIRED';
+      if (!granted) return body;
+      await this.#countUnstarted(body, signal);
+      const token = body.token!;
+      const lease = await space.connection.leases.track(
+        {
+          label: `once '${target.key}'`,
+          identity: token,
+          spaceId: space.id,
+          renewal: operation('POST /once/renew', { body: { ...target, token } }),
+          seconds,
+          sentAt,
+          expiresAt: body.leaseExpiresAt!,
+          automatic: true,
+        },
+        signal,
+      );
+      space.acknowledge(request.idempotencyKey);
+      return {
+        lease,
+        key: target.key,
+        attempt: body.attempts - this.#unstarted + 1,
+        end: (value) => this.#complete(lease, token, value),
+        fail: (error) => this.#fail(lease, token, error),
+      };
+    } catch (error) {
+      // The lease expired before its response was read, and another caller may hold the key.
+      if (error instanceof LeaseLostError && !signal?.aborted) return this.#acquire(signal);
+      if (granted || mayHaveApplied(error, signal)) {
+        space.session.background.spawn(async () => {
+          const replayed = await space.call('POST /once/acquire', request);
+          if (replayed.state !== 'ACQUIRED') return;
+          await this.#countUnstarted(replayed);
+          await this.#release(replayed.token!, error);
+        });
+      }
+      throw error;
+    }
+  }
+
+  /** Reads the count at any feature level, because the key may date from level 1. */
+  async #countUnstarted({ attempts }: Wire<'OnceAcquired'>, signal?: AbortSignal): Promise<void> {
+    if (attempts === 0) return;
+    this.#unstarted = lastError(await this.#space.call('GET /once', { query: this.#target, signal })).unstarted;
+  }
+
+  /** Stores the result, and returns it as all other callers get it. An outage is retried while the lease is valid. */
+  async #complete(lease: Lease, token: string, value: unknown): Promise<unknown> {
+    const idempotencyKey = this.#space.newKey();
+    try {
+      const body = { ...this.#target, token, result: copyPayload(value, 'result') };
+      for (;;) {
+        try {
+          await lease.finish(() => this.#space.call('POST /once/complete', { body, idempotencyKey }));
+          this.#space.acknowledge(idempotencyKey);
+          return body.result;
+        } catch (error) {
+          if (!isOutage(error) || lease.isLost) throw error;
+        }
+        await sleep(RETRY_MS);
+      }
+    } catch (error) {
+      if (error instanceof ConfigError || error instanceof ValidationError)
+        await this.#recordFailure(lease, token, error);
+      throw error;
+    } finally {
+      lease.end();
+    }
+  }
+
+  async #fail(lease: Lease, token: string, error: unknown): Promise<void> {
+    if (lease.isLost) return;
+    if (!this.#call.started || this.#call.cancelled) {
+      lease.end();
+      return this.#release(token, error);
+    }
+    const failed = await this.#recordFailure(lease, token, error);
+    if (failed?.state === 'FAILED' && !(error instanceof ConfigError)) {
+      throw new OnceFailedError(describeError(error), failed.attempts - this.#unstarted, { cause: error });
+    }
+  }
+
+  async #recordFailure(lease: Lease, token: string, error: unknown): Promise<Wire<'OnceTried'> | undefined> {
+    lease.end();
+    try {
+      return await this.#sendFailure(token, error, this.#settings.attempts, this.#unstarted);
+    } catch (failure) {
+      this.#space.session.warn(
+        `failed to record the failure of ${lease.label}, so its lease will expire: ${describeError(failure)}`,
+      );
+      return undefined;
+    }
+  }
+
+  /** Hands the key to the next caller immediately, without using an attempt. */
+  #release(token: string, error: unknown): Promise<void> {
+    const space = this.#space;
+    return sendWithRetries(
+      space,
+      `failed to release once '${this.#target.key}', so its lease will expire`,
+      async () => {
+        const releasing =
+          (await space.featureLevel()) >= 2
+            ? space.call('POST /once/release', { body: { ...this.#target, token } })
+            : this.#sendFailure(token, error, ATTEMPTS_MAX, this.#unstarted + 1);
+        await ignoreLoss(releasing);
+      },
+    );
+  }
+
+  #sendFailure(token: string, error: unknown, attempts: number, unstarted: number): Promise<Wire<'OnceTried'>> {
+    const note = unstarted > 0 ? ` [attempts that never started: ${unstarted}]` : '';
+    const maxAttempts = Math.min(attempts + unstarted, ATTEMPTS_MAX);
+    return this.#space.call('POST /once/fail', {
+      body: { ...this.#target, token, error: describeError(error) + note, maxAttempts },
+    });
+  }
+}
+
+/** Returns a key's last error, and how many of its attempts never started. */
+function lastError({ lastError = '', attempts }: { lastError?: string; attempts: number }): {
+  message: string;
+  unstarted: number;
+} {
+  const note = UNSTARTED.exec(lastError);
+  return { message: lastError.slice(0, note?.index), unstarted: Math.min(Number(note?.[1] ?? 0), attempts) };
+}

@@ -1,0 +1,90 @@
+/** The `serve` verb: runs a worker for queues, until their runs end or the process is asked to stop. */
+
+import { checkCount, checkOptions, type Duration, show, timeoutMs } from '../arguments.js';
+import { ConfigError, StoppedError } from '../errors.js';
+import { Consumer, type ConsumerSettings } from '../operations/consumer.js';
+import { receive } from '../operations/deliveries.js';
+import { HOLD_MS } from '../operations/long-poll.js';
+import { LinkedController, withController } from '../runtime/signals.js';
+import type { Session } from '../session/session.js';
+import { attemptJob } from './attempt.js';
+import { definitionOf, type QueueDefinition, servedQueues } from './queues.js';
+
+export interface ServeOptions {
+  /** The queues to serve. Defaults to all that were defined with a handler through this client. */
+  queues?: Iterable<(input: never) => Promise<unknown>>;
+  /** The number of jobs to run at once for each queue. Overrides the queues' own settings. */
+  concurrency?: number;
+  /** Stops the worker gracefully. `serve` then resolves. */
+  signal?: AbortSignal | undefined;
+  /** How long to wait for running jobs when stopping, before they return to the queue. By default, there is no limit. */
+  shutdownTimeout?: Duration;
+  /** Whether SIGTERM and SIGINT stop the worker. Defaults to true. Turn it off if the program handles them itself. */
+  handleSignals?: boolean;
+}
+
+export async function serve(session: Session, options: ServeOptions): Promise<void> {
+  checkOptions(options, ['queues', 'concurrency', 'signal', 'shutdownTimeout', 'handleSignals'], 'serve');
+  const queues = options.queues === undefined ? servedQueues(session) : [...options.queues].map(servable);
+  if (queues.length === 0)
+    throw new ConfigError("serve: no queue has a handler; define one with queue('name', handler)");
+  queues.forEach(({ run }) => run.signal.throwIfAborted());
+  const concurrency = options.concurrency === undefined ? undefined : checkCount(options.concurrency, 'concurrency');
+  const shutdownMs = timeoutMs(options.shutdownTimeout, Infinity, 'shutdownTimeout');
+
+  await withController([options.signal], async (stop) => {
+    const force = new LinkedController();
+    const removeHandlers = options.handleSignals === false ? undefined : handleSignals(stop, force);
+    const shutdown = { shutdownMs, stop: stop.signal, force: force.signal };
+    // An error that keeps one queue from being served stops all of them.
+    const outcomes = await Promise.allSettled(
+      queues.map((queue) =>
+        serveQueue(queue, { ...shutdown, concurrency: concurrency ?? queue.concurrency }).catch((error: unknown) => {
+          stop.abort();
+          throw error;
+        }),
+      ),
+    );
+    removeHandlers?.();
+    // Handlers cannot be cancelled and would keep the process alive, so the signal now gets its default effect.
+    if (force.signal.aborted && process.listenerCount('SIGINT') === 0) process.kill(process.pid, 'SIGINT');
+    for (const outcome of outcomes) if (outcome.status === 'rejected') throw outcome.reason;
+  });
+}
+
+function servable(queue: object): QueueDefinition {
+  const definition = definitionOf(queue);
+  if (definition?.handler !== undefined) return definition;
+  throw new ConfigError(`serve: ${show(queue)} has no handler; queues takes the results of queue('name', handler)`);
+}
+
+/** Makes SIGTERM and Ctrl-C abort `stop`, and a second Ctrl-C abort `force`. Returns a function that undoes this. */
+function handleSignals(stop: LinkedController, force: LinkedController): () => void {
+  let interrupts = 0;
+  const onTerminate = (): void => stop.abort();
+  const onInterrupt = (): void => (interrupts++ === 0 ? stop : force).abort();
+  process.on('SIGTERM', onTerminate).on('SIGINT', onInterrupt);
+  return () => void process.off('SIGTERM', onTerminate).off('SIGINT', onInterrupt);
+}
+
+function serveQueue(
+  queue: QueueDefinition,
+  settings: Omit<ConsumerSettings, 'label' | 'receive' | 'work'>,
+): Promise<void> {
+  const { run, leaseSeconds } = queue;
+  return new Consumer(run.space, {
+    ...settings,
+    label: `queue '${queue.name}'`,
+    async receive(signal) {
+      try {
+        const { scopeId, mailboxId } = await queue.address(signal);
+        const poll = { scopeId, mailboxId, leaseSeconds, waitMs: HOLD_MS, admission: true, includeDescendants: true };
+        return await receive(run.space, { ...poll, signal });
+      } catch (error) {
+        if (error instanceof StoppedError && !signal.aborted) run.markStopped(error.message, error);
+        throw error;
+      }
+    },
+    work: (received, call) => attemptJob(queue, received, call),
+  }).run();
+}

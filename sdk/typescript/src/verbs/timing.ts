@@ -1,0 +1,90 @@
+/** The `sleep` and `together` verbs: waits that belong to the run and survive a process restart. */
+
+import {
+  type Abortable,
+  checkCount,
+  checkName,
+  checkOptions,
+  type Duration,
+  durationMs,
+  type Moment,
+  timeoutMs,
+  timestamp,
+} from '../arguments.js';
+import { hasCode } from '../codes.js';
+import { ConfigError } from '../errors.js';
+import { BarriersAPI } from '../handles/barriers.js';
+import { TimersAPI } from '../handles/timers.js';
+import { now } from '../runtime/clock.js';
+import type { Run } from './run.js';
+
+export interface SleepOptions extends Abortable {
+  /** The time to wake, instead of a duration. */
+  until?: Moment;
+}
+
+export interface TogetherOptions extends Abortable {
+  /** The maximum wait. By default, there is no limit. */
+  timeout?: Duration;
+}
+
+const arrivalsInUse = new Set<string>(); // the barrier ID and arrival key of each waiting call
+
+export async function sleep(
+  run: Run,
+  name: string,
+  duration: Duration | undefined,
+  options: SleepOptions,
+): Promise<void> {
+  checkName(name, 'sleep');
+  const { until, signal } = checkOptions(options, ['until', 'signal'], 'sleep');
+  if ((duration === undefined) === (until === undefined)) {
+    throw new ConfigError("sleep: pass either a duration such as '10m', or { until: date }");
+  }
+  const afterSeconds = duration === undefined ? undefined : Math.ceil(durationMs(duration, 'duration') / 1000);
+  const at = timestamp(until, 'until');
+  await run.monitor(async () => {
+    const timer = await new TimersAPI(run.space, (await run.join(signal)).id).create({
+      name,
+      afterSeconds,
+      at,
+      signal,
+    });
+    await timer.wait({ timeoutMs: Infinity, signal });
+  });
+}
+
+export async function together(run: Run, name: string, count: number, options: TogetherOptions): Promise<void> {
+  checkName(name, 'together');
+  checkCount(count, 'count');
+  const { timeout, signal } = checkOptions(options, ['timeout', 'signal'], 'together');
+  const until = now() + timeoutMs(timeout);
+  await run.monitor(async () => {
+    const barrier = await new BarriersAPI(run.space, (await run.join(signal)).id).create({
+      name,
+      target: count,
+      signal,
+    });
+    const key = freeArrivalKey(barrier.id, run.space.identity.holder);
+    arrivalsInUse.add(`${barrier.id} ${key}`);
+    try {
+      const { state, epoch } = await barrier.arrive({ key, signal });
+      if (state === 'OPEN') await barrier.wait({ epoch, timeoutMs: Math.max(until - now(), 0), signal });
+    } catch (error) {
+      if (!hasCode(error, 'BARRIER_RELEASED')) throw error;
+    } finally {
+      arrivalsInUse.delete(`${barrier.id} ${key}`);
+    }
+  });
+}
+
+/**
+ * The key is the worker's name, so that a worker with a stable name counts once even after a restart. Concurrent calls
+ * append a number, which is reused when its call ends, so that a call that times out and retries does not count twice.
+ */
+function freeArrivalKey(barrierId: string, worker: string): string {
+  for (let number = 1; ; number++) {
+    const key = number === 1 ? worker : `${worker}#${number}`;
+    if (!arrivalsInUse.has(`${barrierId} ${key}`)) return key;
+  }
+}

@@ -1,0 +1,73 @@
+/** The `events` and `status` verbs: follow a run's events and read its current state. */
+
+import { checkOptions } from '../arguments.js';
+import { AuthError } from '../errors.js';
+import { DiagnosticsAPI, type RunDetails } from '../handles/diagnostics.js';
+import { eventsApi, type EventsAPI, type WatchOptions } from '../handles/events.js';
+import type { Run } from './run.js';
+
+const STATES = { ACTIVE: 'running', CANCELLED: 'stopped', COMPLETED: 'finished', EXPIRED: 'expired' } as const;
+
+/** An event of a run. */
+export interface RunEvent {
+  /** IDs increase over time. */
+  id: string;
+  /** The event type, such as `'task.failed'`. */
+  type: string;
+  at: Date;
+  /** The payload, whose fields depend on the type. */
+  data: Record<string, unknown>;
+}
+
+/** Call it for the events of the client's run, or use `list` and `watch` for those of the whole space. */
+export interface RunEvents extends EventsAPI {
+  /** Iterates over the events of the run and its descendants that follow the first iteration step. */
+  (options?: Pick<WatchOptions, 'types' | 'signal'>): AsyncGenerator<RunEvent, void>;
+}
+
+/** The state of a run and its descendants. Both lists are empty if the API key lacks the `read` permission. */
+export interface RunStatus {
+  run: { id: string; name: string; state: (typeof STATES)[keyof typeof STATES]; deadline: Date | null };
+  /** The workers that hold leases: how many, and when the first expires unless it is renewed. */
+  workers: { worker: string; holding: number; leaseExpiresAt: Date }[];
+  /** The clients in wait queues. `name` is the name of the pool or quota, or the claim's key. */
+  waiting: { kind: 'slots' | 'limit' | 'claim'; name: string; units: number }[];
+}
+
+export function runEvents(run: Run): RunEvents {
+  const api = eventsApi(run.space);
+  async function* events(options: Pick<WatchOptions, 'types' | 'signal'> = {}): AsyncGenerator<RunEvent, void> {
+    const { signal } = checkOptions(options, ['types', 'signal'], 'events');
+    const info = await run.info(signal).catch((error: unknown) => {
+      if (!signal?.aborted) throw error;
+    });
+    if (!info) return;
+    for await (const { eventId, type, createdAt, payload } of api.watch({ ...options, scopeId: info.id })) {
+      yield { id: eventId, type, at: new Date(createdAt), data: payload };
+    }
+  }
+  return Object.assign(events, api);
+}
+
+export async function status(run: Run): Promise<RunStatus> {
+  const { id, name } = await run.info();
+  const details = await new DiagnosticsAPI(run.space).run(id).catch(async (error: unknown): Promise<RunDetails> => {
+    if (!(error instanceof AuthError)) throw error;
+    const scope = await run.space.call('GET /scopes/{scopeId}', { params: { scopeId: id } });
+    return { run: scope, tasks: {}, workers: [], waiting: [], waitingAllowances: [], waitingClaims: [] };
+  });
+  const { effective, deadline } = details.run;
+  return {
+    run: { id, name, state: STATES[effective], deadline: deadline === null ? null : new Date(deadline) },
+    workers: details.workers.map(({ holder, keys, earliestLeaseExpiry }) => ({
+      worker: holder,
+      holding: keys.length,
+      leaseExpiresAt: new Date(earliestLeaseExpiry),
+    })),
+    waiting: [
+      ...details.waiting.map(({ permit, units }) => ({ kind: 'slots', name: permit, units }) as const),
+      ...details.waitingAllowances.map(({ allowance, units }) => ({ kind: 'limit', name: allowance, units }) as const),
+      ...details.waitingClaims.map(({ key }) => ({ kind: 'claim', name: key, units: 1 }) as const),
+    ],
+  };
+}

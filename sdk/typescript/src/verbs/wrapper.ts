@@ -1,0 +1,130 @@
+/** Runs a verb's steps before and after each call of the user's function. */
+
+import { types } from 'node:util';
+import { show } from '../arguments.js';
+import { ConfigError, StoppedError } from '../errors.js';
+import { isPlainObject } from '../json.js';
+import type { Lease } from '../leases/lease.js';
+import { type Bill, reportingTo } from '../operations/bills.js';
+import { type AnyFunction, Call, registerWrapper } from '../operations/call.js';
+import { withController } from '../runtime/signals.js';
+import { context, contexts, type RunContext } from './context.js';
+import type { Run } from './run.js';
+
+/** A value, or a function that computes it from the arguments of a call. */
+export type PerCall<T, This, Args extends unknown[]> = T | ((this: This, ...args: Args) => T);
+
+/** What a verb holds during one call. Exactly one of `end` and `fail` follows. */
+export interface Hold {
+  lease?: Lease;
+  bills?: readonly Bill[];
+  attempt?: number;
+  key?: string;
+  /** Handles the function's result, and returns the value that the caller receives. */
+  end?(value: unknown): Promise<unknown>;
+  /** Handles an error, which the caller receives unless this throws. The function may never have started. */
+  fail?(error: unknown): Promise<void>;
+}
+
+/** Acquires what a call needs, or returns a result that makes the call unnecessary. `signal` ends its waits. */
+export type Begin = (signal: AbortSignal | undefined) => Promise<Hold | { stored: unknown }>;
+
+/** Throws `ConfigError` unless `fn` is a function that has finished its work when its promise resolves. */
+export function checkFunction(fn: unknown, verb: string): void {
+  if (typeof fn !== 'function') throw new ConfigError(`${verb}: expected a function, not ${show(fn)}`);
+  if (types.isGeneratorFunction(fn)) {
+    throw new ConfigError(
+      `${verb}: ${show(fn)} is a generator function, which runs only after the call returns; ` +
+        'wrap the functions that it calls instead',
+    );
+  }
+}
+
+export function perCall<T>(option: PerCall<T, never, never>, receiver: unknown, args: unknown[]): T {
+  return typeof option === 'function' ? (Reflect.apply(option, receiver, args) as T) : option;
+}
+
+/** Splits off the caller's abort signal, which is the last argument or the `signal` property of that. */
+export function splitSignal(args: readonly unknown[]): { signal?: AbortSignal; rest: readonly unknown[] } {
+  const index = args.findLastIndex((argument) => argument !== undefined);
+  const [last, before] = [args[index], args.slice(0, index)];
+  if (last instanceof AbortSignal) return { signal: last, rest: before };
+  if (!isPlainObject(last) || !('signal' in last)) return { rest: args };
+  const { signal, ...others } = last;
+  if (signal !== undefined && !(signal instanceof AbortSignal)) return { rest: args };
+  return { signal, rest: Object.values(others).some((value) => value !== undefined) ? [...before, others] : before };
+}
+
+export interface Verb {
+  /** Ends the waits of every call. */
+  signal: AbortSignal | undefined;
+  /** Changes the arguments before anything else sees them. */
+  adapt?(args: unknown[]): unknown[];
+  /** Validates the arguments of a call, synchronously, and returns its first step. */
+  prepare(call: Call, receiver: unknown, args: unknown[]): Begin;
+}
+
+/** Wraps a function so that a verb's steps run around each call. */
+export function wrap(run: Run, fn: AnyFunction, verb: Verb): AnyFunction {
+  const entry = async (call: Call, receiver: unknown, given: unknown[]): Promise<unknown> => {
+    const args = verb.adapt?.(given) ?? given;
+    for (const signal of [verb.signal, splitSignal(args).signal]) {
+      if (signal !== undefined && !call.cancellations.includes(signal)) call.cancellations.push(signal);
+    }
+    return runCall(run, call, verb.prepare(call, receiver, args), () => call.invoke(fn, receiver, args));
+  };
+  function wrapper(this: unknown, ...args: unknown[]): Promise<unknown> {
+    return entry(new Call(), this, args);
+  }
+  registerWrapper(wrapper, entry);
+  return Object.defineProperties(wrapper, { name: { value: fn.name }, length: { value: fn.length } });
+}
+
+/** Runs `begin`, then `work` in its context, then `end` or `fail`. */
+export function runCall(run: Run, call: Call, begin: Begin, work: () => Promise<unknown>): Promise<unknown> {
+  return run.monitor(async () => {
+    const { cancellations } = call;
+    const hold = await (cancellations.length > 1
+      ? withController(cancellations, ({ signal }) => begin(signal))
+      : begin(cancellations[0]));
+    if ('stored' in hold) return hold.stored;
+    const { lease } = hold;
+    if (lease !== undefined) cancellations.push(lease.signal);
+    call.holding ||= hold.end !== undefined;
+
+    let value: unknown;
+    try {
+      value = await inContext(run, call, hold, work);
+      lease?.throwIfLost();
+    } catch (thrown) {
+      const error = lease?.isLost ? lossError(lease) : thrown;
+      await hold.fail?.(error);
+      throw error;
+    }
+    return hold.end === undefined ? value : hold.end(value);
+  });
+}
+
+async function inContext(run: Run, call: Call, hold: Hold, work: () => Promise<unknown>): Promise<unknown> {
+  const [outer, info] = [context(), await run.info()];
+  return withController([...call.cancellations, run.signal, outer?.signal], ({ signal }) => {
+    call.cancellations.forEach((each) => each.throwIfAborted());
+    call.signal = signal;
+    const current: RunContext = {
+      run: info,
+      signal,
+      attempt: hold.attempt ?? outer?.attempt ?? 1,
+      key: hold.key ?? outer?.key,
+      throwIfLost() {
+        hold.lease?.throwIfLost();
+        outer?.throwIfLost();
+      },
+    };
+    return contexts.run(current, () => reportingTo(hold.bills ?? [], work));
+  });
+}
+
+/** Returns `StoppedError` if the lease was lost because the run ended, and otherwise `LeaseLostError`. */
+function lossError({ lostError }: Lease): Error {
+  return lostError.cause instanceof StoppedError ? lostError.cause : lostError;
+}

@@ -1,0 +1,93 @@
+// In-memory servers with the real API and state machine. One Python subprocess hosts those of a test file.
+
+import { spawn } from 'node:child_process';
+import { createInterface } from 'node:readline';
+import { after } from 'node:test';
+import { setTimeout as sleep } from 'node:timers/promises';
+import { fileURLToPath } from 'node:url';
+import { Runstate } from 'runstate-cluster-sdk';
+
+const PYTHON =
+  process.env.RUNSTATE_TEST_PYTHON ?? fileURLToPath(new URL('../../../../.venv/bin/python', import.meta.url));
+
+let host;
+let lastNumber = 0;
+const waiting = new Map();
+after(() => host?.stdin.end());
+
+/** Sends a command of the protocol that `runstate_api.testing.server` defines. */
+function command(fields) {
+  if (host === undefined) {
+    host = spawn(PYTHON, ['-m', 'runstate_api.testing.server'], { stdio: ['pipe', 'pipe', 'inherit'] });
+    createInterface(host.stdout).on('line', (line) => waiting.get(JSON.parse(line).number)(JSON.parse(line)));
+  }
+  host.stdin.write(`${JSON.stringify({ ...fields, number: ++lastNumber })}\n`);
+  return new Promise((resolve) => waiting.set(lastNumber, resolve));
+}
+
+/** Starts an empty server that ends, with its clients, when the test `t` does. */
+export async function startServer(t, { featureLevel } = {}) {
+  const {
+    server,
+    url,
+    space_id: spaceId,
+    api_key: apiKey,
+  } = await command({ do: 'open', feature_level: featureLevel });
+  const clients = [];
+  const warnings = [];
+  t.after(async () => {
+    await Promise.all(clients.map((client) => client.close()));
+    await command({ do: 'close', server });
+  });
+  return {
+    url,
+    /** The warnings of all its clients. */
+    warnings,
+    /** The variables that point a child process at this server. */
+    env: { RUNSTATE_API_KEY: apiKey, RUNSTATE_SPACE_ID: spaceId, RUNSTATE_ENDPOINTS: url },
+
+    client(options = {}) {
+      const logger = { warn: (message) => warnings.push(message) };
+      const client = new Runstate({ apiKey, spaceId, endpoints: url, logger, ...options });
+      clients.push(client);
+      return client;
+    },
+
+    /** Moves the server's clock forward. A client notices an expired lease at its next renewal. */
+    advance: (seconds) => command({ do: 'advance', server, seconds }),
+
+    /** Sends a request without the SDK, to a path in the space, and returns the response's body. */
+    async http(method, path, body) {
+      const headers = { authorization: `Bearer ${apiKey}`, 'content-type': 'application/json' };
+      const response = await fetch(`${url}/v1/spaces/${spaceId}${path}`, {
+        method,
+        headers,
+        body: JSON.stringify(body),
+      });
+      return response.json();
+    },
+  };
+}
+
+/** Returns the first truthy result of `check`. */
+export async function eventually(check, timeoutMs = 20_000) {
+  const until = Date.now() + timeoutMs;
+  for (;;) {
+    const result = await check();
+    if (result) return result;
+    if (Date.now() > until) throw new Error(`still false after ${timeoutMs} ms: ${check}`);
+    await sleep(20);
+  }
+}
+
+/** Returns a promise with its `resolve` and `reject` functions. */
+export function deferred() {
+  const result = {};
+  result.promise = new Promise((resolve, reject) => Object.assign(result, { resolve, reject }));
+  return result;
+}
+
+/** Blocks the event loop, as `execSync` or a long computation does. */
+export function block(ms) {
+  Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, ms);
+}
