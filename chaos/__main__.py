@@ -41,6 +41,8 @@ def main() -> int:
             print(f"  {'passed' if verdict.passed else 'FAILED'}  {verdict.invariant}")
             for violation in verdict.violations[:3]:
                 print(f"            {violation:.300}")
+        for skipped in outcome.skipped:
+            print(f"  skipped {skipped}")
         print(f"  report: {write_report(outcome, folder)}\n", flush=True)
         if not outcome.passed:
             failed.append(seed)

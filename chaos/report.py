@@ -68,6 +68,7 @@ def summary(outcome: Outcome) -> dict[str, Any]:
         "answered_requests": len(responses),
         "rounds_of_workers": len(rounds),
         "verdicts": [{"promise": one.invariant, "violations": list(one.violations)} for one in outcome.verdicts],
+        "skipped": outcome.skipped,
         "faults": [{"name": one.name, "from": at(one.began_ns), "to": at(one.ended_ns)} for one in outcome.faults],
         "leadership": {
             name: _spans(
@@ -112,6 +113,7 @@ def html(facts: Mapping[str, Any]) -> str:
     verdict = '<b class="good">all checks passed</b>' if facts["held"] else '<b class="bad">a check failed</b>'
     bug = f", with the injected bug <b>{escape(facts['bug'])}</b>" if facts["bug"] else ""
     rows = "".join(_verdict_html(one) for one in facts["verdicts"])
+    rows += "".join(f'<li class="soft">Skipped {escape(one)}</li>' for one in facts["skipped"])
     return f"""<!doctype html><html lang="en"><meta charset="utf-8">
 <meta name="viewport" content="width=device-width"><title>Chaos, seed {facts["seed"]}</title><style>{STYLE}</style>
 <h1>Chaos, seed {facts["seed"]}: {verdict}</h1>

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from chaos.checks.verdicts import Verdict, check_nodes, check_requests, check_workers, run_check
+from chaos.harness import node_sdk
 from chaos.harness.cluster import Space
 from chaos.harness.load.processes import Load
 from chaos.harness.load.record import Request
@@ -60,9 +61,10 @@ class InjectedFault:
 
 @dataclass
 class Outcome:
-    """The verdicts and recorded data of a run."""
+    """The verdicts and recorded data of a run. `skipped` says what the run left out, and why."""
 
     plan: Plan
+    skipped: list[str] = field(default_factory=list)
     began_ns: int = 0
     healed_ns: int = 0
     ended_ns: int = 0
@@ -80,6 +82,11 @@ class Outcome:
 def run(plan: Plan, directory: Path, progress: Callable[[str], None]) -> Outcome:
     """Carry out a plan in `directory`, passing each progress line to `progress`."""
     outcome = Outcome(plan)
+    with_node = node_sdk.has_node()
+    if with_node:
+        outcome.verdicts.append(run_check("the TypeScript SDK builds", node_sdk.ensure_built))
+    else:
+        outcome.skipped.append(f"the Node worker: {node_sdk.node_problem()}")
     with (
         BackgroundLoop() as background,
         ProxiedCluster(directory / "cluster", background, seed=str(plan.seed), bug=plan.bug) as cluster,
@@ -91,7 +98,7 @@ def run(plan: Plan, directory: Path, progress: Callable[[str], None]) -> Outcome
         agents, requests = cluster.space("agents"), cluster.space("requests")
         with (
             WorkerProcesses(
-                agents, directory / "workers", resource.address, size=WORKERS, seed=str(plan.seed)
+                agents, directory / "workers", resource.address, size=WORKERS, seed=str(plan.seed), with_node=with_node
             ) as workers,
             Load(
                 requests, directory / "load", processes=LOAD_GENERATORS, pause_ms=30, idle_ms=0, seed=str(plan.seed)
@@ -121,7 +128,7 @@ def run(plan: Plan, directory: Path, progress: Callable[[str], None]) -> Outcome
         outcome.verdicts.append(
             run_check("events and budgets are readable", lambda: _read_final_state(agents, events, budgets))
         )
-        outcome.verdicts += check_workers(Evidence(outcome.history, events, budgets, outcome.healed_ns))
+        outcome.verdicts += check_workers(Evidence(outcome.history, events, budgets, outcome.healed_ns, with_node))
         outcome.verdicts += check_requests(outcome.requests)
         outcome.verdicts += check_nodes(cluster, requests, load.scope_id, outcome.requests)
     return outcome

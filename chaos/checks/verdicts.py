@@ -18,6 +18,7 @@ from chaos.checks.queue_counts import QueueCountChecker
 from chaos.harness.cluster import Cluster, Space
 from chaos.harness.committed_log import Replay, committed_log
 from chaos.harness.load.record import Request
+from chaos.workloads import node_worker
 from chaos.workloads.evidence import Evidence
 from chaos.workloads.registry import INVARIANTS, check_expected_errors, check_liveness
 
@@ -56,6 +57,8 @@ def check_workers(evidence: Evidence) -> Iterator[Verdict]:
     """Check the worker histories."""
     for invariant, check in INVARIANTS.values():
         yield run_check(invariant, partial(check, evidence))
+    if evidence.with_node:
+        yield run_check("Node and Python workers run each other's jobs", lambda: node_worker.check(evidence))
     yield run_check("clients receive only errors that the faults explain", lambda: check_expected_errors(evidence))
     yield run_check("every workload makes progress after the last fault", lambda: check_liveness(evidence))
 

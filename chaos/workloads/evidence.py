@@ -16,12 +16,14 @@ class Evidence:
         events: All events of the workers' space.
         budgets: The final state of each budget, by name.
         healed_ns: The monotonic time at which the last fault was healed.
+        with_node: Whether the run had a Node worker.
     """
 
     history: History
     events: Sequence[Mapping[str, Any]] = ()
     budgets: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
     healed_ns: int = 2**63
+    with_node: bool = False
 
     def of(self, kind: str) -> list[Observation]:
         return self.history.of(kind)

@@ -10,6 +10,7 @@ from chaos.harness.builds import tree_environ
 from chaos.harness.cluster import Space
 from chaos.harness.processes import Program
 from chaos.history import Observation, read_history
+from chaos.workloads import node_worker
 from chaos.workloads.worker import history_path
 
 EXIT_TIMEOUT_SECONDS = 60.0  # a worker first finishes its current rounds
@@ -18,14 +19,19 @@ EXIT_TIMEOUT_SECONDS = 60.0  # a worker first finishes its current rounds
 class WorkerProcesses:
     """A fixed number of worker processes. As a context manager, it kills them on exit."""
 
-    def __init__(self, space: Space, folder: Path, resource_address: str, *, size: int, seed: str) -> None:
+    def __init__(
+        self, space: Space, folder: Path, resource_address: str, *, size: int, seed: str, with_node: bool
+    ) -> None:
+        """Start `size` Python workers and, if `with_node` is true, one Node worker."""
         folder.mkdir(parents=True)
         self._space = space
         self._folder = folder
         self._arguments = (str(folder), resource_address, seed)
         self._rng = random.Random(seed)
         self._names: list[str] = []
-        self.programs = [self._start() for _ in range(size)]
+        self.programs = [self._start(in_node=False) for _ in range(size)]
+        if with_node:
+            self.programs.append(self._start(in_node=True))
 
     def __enter__(self) -> "WorkerProcesses":
         return self
@@ -36,15 +42,14 @@ class WorkerProcesses:
         for program in self.programs:
             program.close()
 
-    def _start(self) -> Program:
-        name = f"w{len(self._names) + 1}"
+    def _start(self, *, in_node: bool) -> Program:
+        name = f"{node_worker.NAME_PREFIX if in_node else 'w'}{len(self._names) + 1}"
         self._names.append(name)
-        return Program(
-            name,
-            [sys.executable, "-m", "chaos.workloads", name, *self._arguments],
-            self._folder / f"{name}.log",
-            environ={**tree_environ(), **self._space.environ()},
-        )
+        if in_node:
+            command = node_worker.command(name, history_path(self._folder, name))
+        else:
+            command = [sys.executable, "-m", "chaos.workloads", name, *self._arguments]
+        return Program(name, command, self._folder / f"{name}.log", environ={**tree_environ(), **self._space.environ()})
 
     def pick(self) -> Program:
         """Return a random worker, and assert that it has not crashed."""
@@ -53,9 +58,9 @@ class WorkerProcesses:
         return picked
 
     def replace(self, program: Program) -> None:
-        """Kill a worker with SIGKILL and start a new one."""
+        """Kill a worker with SIGKILL and start a new one in the same language."""
         program.kill()
-        self.programs[self.programs.index(program)] = self._start()
+        self.programs[self.programs.index(program)] = self._start(in_node=node_worker.is_node(program.name))
 
     def finish(self) -> list[str]:
         """Stop the workers gracefully, and return the log tail of each one that failed."""

@@ -2,7 +2,20 @@
 
 from collections.abc import Awaitable, Callable, Iterator
 
-from chaos.workloads import admission, budget, cancel, claims, groups, once, pool, queue, quota, timers, watch
+from chaos.workloads import (
+    admission,
+    budget,
+    cancel,
+    claims,
+    groups,
+    node_worker,
+    once,
+    pool,
+    queue,
+    quota,
+    timers,
+    watch,
+)
 from chaos.workloads.evidence import Evidence
 from chaos.workloads.worker import Worker
 
@@ -51,7 +64,7 @@ def check_liveness(evidence: Evidence) -> Iterator[str]:
     longest_s = ROUND_SECONDS + 4 * (spent[len(spent) // 2] / 1e9 if spent else 0.0)
     if not any(fact.at_ns >= evidence.healed_ns for fact in evidence.of("watch.saw")):
         yield "watch: no worker received an event after the last fault"
-    for kind in ROUNDS:
+    for kind in [*ROUNDS, node_worker.ROUNDS] if evidence.with_node else ROUNDS:
         mine = [fact for fact in after if fact["kind"] == kind]
         if not any(not fact["trouble"] for fact in mine):
             yield f"{kind}: no round succeeded after the last fault"

@@ -62,6 +62,14 @@ def test_the_picture_is_a_picture_and_the_page_quotes_what_it_shows(tmp_path: Pa
     assert json.loads((tmp_path / "report.json").read_text())["held"] is False
 
 
+def test_both_reports_say_what_was_skipped(tmp_path: Path) -> None:
+    without_node = outcome(Verdict("all is well", []))
+    without_node.skipped.append("the Node worker: node is not on PATH")
+    assert "Skipped the Node worker: node is not on PATH" in write_report(without_node, tmp_path).read_text()
+    facts = json.loads((tmp_path / "report.json").read_text())
+    assert (facts["held"], facts["skipped"]) == (True, without_node.skipped)
+
+
 def test_a_verdict_takes_lines_and_failed_assertions() -> None:
     def fails() -> None:
         raise AssertionError("two owners")

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from chaos.history import History, Observation
-from chaos.workloads import budget, cancel, claims, once, pool, queue, quota, watch
+from chaos.workloads import budget, cancel, claims, node_worker, once, pool, queue, quota, watch
 from chaos.workloads.evidence import Evidence
 from chaos.workloads.registry import ROUNDS, check_expected_errors, check_liveness
 
@@ -204,6 +204,34 @@ def test_who_stands_still_after_the_faults_is_seen() -> None:
     assert list(check_liveness(evidence(*well[1:], healed_ns=healed_ns))), "one workload never recovered"
     assert list(check_liveness(evidence(*well[1:], ended("claims", 11, 12, "TimeoutError"), healed_ns=healed_ns)))
     assert list(check_liveness(evidence(*well, ended("pool", 11, 31), healed_ns=healed_ns))), "a lost wake-up"
+
+
+def test_a_stall_in_one_language_is_not_hidden_by_the_other() -> None:
+    python = [fact(11, "watch.saw", event="evt_1"), *(ended(kind, 11, 12) for kind in ROUNDS)]
+    node = ended(node_worker.ROUNDS, 11, 12)
+
+    def stalls(*facts: Observation) -> list[str]:
+        return list(check_liveness(evidence(*facts, healed_ns=10 * SECOND, with_node=True)))
+
+    assert stalls(*python, node) == []
+    assert stalls(*python) == ["queue in Node: no round succeeded after the last fault"]
+    assert stalls(*(one for one in python if one.told.get("kind") != "queue"), node) == [
+        "queue: no round succeeded after the last fault"
+    ]
+
+
+@pytest.mark.parametrize(
+    ("results", "violations"),
+    [
+        pytest.param([("w1", "node4-1"), ("node4", "w1-1")], 0, id="both directions"),
+        pytest.param([("w1", "w1-1"), ("node4", "w1-1")], 1, id="Node ran no job"),
+        pytest.param([("w1", "node4-1")], 1, id="Node received no result"),
+        pytest.param([("w1", "w1-1"), ("node4", "node4-1")], 2, id="the languages share no job"),
+    ],
+)
+def test_results_must_cross_languages_in_both_directions(results: list[tuple[str, str]], violations: int) -> None:
+    facts = [Observation(SECOND, worker, "queue.result", {"number": 1, "did": did}) for worker, did in results]
+    assert len(list(node_worker.check(evidence(*facts)))) == violations
 
 
 def test_an_answer_that_no_fault_explains_is_seen() -> None:
