@@ -84,6 +84,10 @@ const OPTION_NAMES = [
 
 /** Returns `options` with the defined properties of `changes`. */
 export function mergeOptions(options: RunstateOptions, changes: RunstateOptions, what: string): RunstateOptions {
+  if (typeof changes === 'string' || Array.isArray(changes)) {
+    // The value is not shown, because it may be the API key.
+    throw new ConfigError(`${what}: expected an object of options, such as { apiKey, spaceId, endpoints }`);
+  }
   checkOptions(changes, OPTION_NAMES, what);
   if (changes.logger !== undefined && typeof changes.logger?.warn !== 'function') {
     throw new ConfigError(`logger: must be an object with a warn method, such as console, not ${show(changes.logger)}`);

@@ -5,7 +5,7 @@ import { hasCode } from '../codes.js';
 import { acquire, type Acquisition, type Resource } from '../operations/acquire.js';
 import type { Space } from '../session/space.js';
 import { operation, type Wire } from '../transport/routes.js';
-import { checkLeaseSeconds, checkWork, HeldLease, runAndRelease } from './leases.js';
+import { checkLeaseSeconds, checkWait, checkWork, HeldLease, runAndRelease } from './leases.js';
 
 export interface ClaimOptions extends Abortable {
   /** How long the key stays held if this process dies, from 1 to 3600. Defaults to 30. */
@@ -50,7 +50,7 @@ export class ClaimRef {
     checkOptions(options, ['leaseSeconds', 'wait', 'timeoutMs', 'signal'], 'claim');
     const acquisition = await acquire(this.#space, claim(this.scopeId, this.key), {
       leaseSeconds: checkLeaseSeconds(options.leaseSeconds),
-      wait: options.wait ?? false,
+      wait: checkWait(options.wait ?? false),
       timeoutMs: checkMs(options.timeoutMs ?? 30_000, 'timeoutMs'),
       signal: options.signal,
     });

@@ -9,6 +9,11 @@ export function checkLeaseSeconds(leaseSeconds: number = LEASE_SECONDS): number 
   return checkCount(leaseSeconds, 'leaseSeconds', 1, 3600);
 }
 
+export function checkWait(wait: unknown): boolean {
+  if (typeof wait === 'boolean') return wait;
+  throw new ConfigError(`wait: must be true or false, not ${show(wait)}; set the maximum wait with timeoutMs`);
+}
+
 export function checkWork(fn: unknown, what: string): void {
   if (typeof fn !== 'function') throw new ConfigError(`${what}: expected a function, not ${show(fn)}`);
 }

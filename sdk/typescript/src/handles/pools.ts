@@ -7,7 +7,7 @@ import { describeRef, resolveId, type ResourceRef } from '../operations/lookup.j
 import { poolSlots } from '../operations/pools.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
-import { checkLeaseSeconds, checkWork, HeldLease, runAndRelease } from './leases.js';
+import { checkLeaseSeconds, checkWait, checkWork, HeldLease, runAndRelease } from './leases.js';
 
 export type PoolSettings = Wire<'PoolDeclared'>;
 export type PoolStatus = Wire<'PoolView'>;
@@ -77,7 +77,7 @@ export class PoolRef {
     const units = checkCount(options.units ?? 1, 'units');
     const settings = {
       leaseSeconds: checkLeaseSeconds(options.leaseSeconds),
-      wait: options.wait ?? true,
+      wait: checkWait(options.wait ?? true),
       timeoutMs: checkMs(options.timeoutMs ?? 60_000, 'timeoutMs'),
       signal,
     };

@@ -32,7 +32,8 @@ export function renewalThread(warn: (message: string) => void): Promise<RenewalT
 async function startWorker(): Promise<RenewalThread> {
   const thread = new RenewalThread();
   // The program's own flags, such as --import or --input-type, must not apply to the thread.
-  const options = { eval: true, execArgv: [], workerData: thread.data, transferList: [thread.data.port] };
+  const env = { ...process.env, NODE_OPTIONS: '' };
+  const options = { eval: true, execArgv: [], env, workerData: thread.data, transferList: [thread.data.port] };
   const worker = new Worker(THREAD_SOURCE, { ...options, name: 'runstate lease renewal' });
   await once(worker, 'message');
   worker.on('error', (error) => {

@@ -10,7 +10,7 @@ import { InternalError, LeaseLostError, RunstateError } from '../errors.js';
 import { clamp, type Instant, instant, now, startTimer, uniform } from '../runtime/clock.js';
 import { detach } from '../runtime/detached.js';
 import { debug, describeError } from '../runtime/log.js';
-import { memberResponse, responseError } from '../transport/responses.js';
+import { batchResults, memberResponse, responseError } from '../transport/responses.js';
 import { inSpace, operation, type Operation, type Wire } from '../transport/routes.js';
 import { type Reply, Transport } from '../transport/transport.js';
 import { type Command, isFinal, type LeaseTerms, packError, type RenewerData, type Report } from './messages.js';
@@ -177,9 +177,11 @@ export class Renewer {
   async #renewBatch(entries: Entry[]): Promise<void> {
     const operations = entries.map((entry) => entry.request(entry.seconds));
     const reply = await send<Wire<'BatchResults'>>(entries[0]!, operation('POST /batch', { body: { operations } }));
+    if (reply instanceof RunstateError) return entries.forEach((entry) => this.#apply(entry, reply));
+    const results = batchResults(reply.body, entries.length);
     entries.forEach((entry, index) => {
-      if (reply instanceof RunstateError) return this.#apply(entry, reply);
-      const result = reply.body.results[index]!;
+      const result = results?.[index];
+      if (result === undefined) return this.#apply(entry, new InternalError('failed to parse the batch response'));
       const body = result.body as { leaseExpiresAt: string };
       this.#apply(entry, result.status < 400 ? { ...reply, body } : responseError(memberResponse(result)));
     });

@@ -8,8 +8,7 @@ export const VALID_SHARE = 0.95;
 const [MONOTONIC_DEADLINE, WALL_DEADLINE, EXPIRES_AT, LOST] = [0, 1, 2, 3];
 
 function allocate(count: number): BigInt64Array {
-  // Some sandboxes have no shared memory. They have no threads either, so the renewer runs in the same one.
-  return new BigInt64Array(new (globalThis.SharedArrayBuffer ?? ArrayBuffer)(count * 8));
+  return new BigInt64Array(new SharedArrayBuffer(count * 8));
 }
 
 /** The deadline of one lease. A lease that is lost never becomes valid again. */

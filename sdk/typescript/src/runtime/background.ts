@@ -11,7 +11,7 @@ export class Background {
 
   /** Starts a task. It keeps the process alive only for the grace period. */
   spawn(task: () => Promise<unknown>): void {
-    const running = detach(task).catch((error: unknown) => debug('a background task failed: %s', error));
+    const running = detach(async () => task()).catch((error: unknown) => debug('a background task failed: %s', error));
     const grace = attach(() => waitAtMost(running, GRACE_MS)).finally(() => this.#graces.delete(grace));
     this.#graces.add(grace);
   }

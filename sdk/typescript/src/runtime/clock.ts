@@ -75,6 +75,11 @@ export function sleep(ms: number, signal?: AbortSignal): Promise<void> {
   });
 }
 
+/** Waits for detached work, and keeps the process alive meanwhile unless the caller is detached too. */
+export function keepAlive<T>(promise: Promise<T>): Promise<T> {
+  return promise.finally(startTimer(Infinity, () => {}));
+}
+
 /** Waits until a promise settles, for `ms` at most. */
 export async function waitAtMost(promise: Promise<unknown>, ms: number): Promise<void> {
   let cancel = (): void => {};

@@ -7,20 +7,21 @@ type Callback = (reason: unknown) => void;
 // One listener per signal, because Node warns about more than ten, and thousands of calls may share a signal.
 const callbacks = new WeakMap<AbortSignal, Set<Callback>>();
 
+function dispatch(this: AbortSignal): void {
+  callbacks.get(this)?.forEach((callback) => callback(this.reason));
+}
+
 /** Calls `callback` when the signal aborts, or now if it has. Returns a function that removes the callback. */
 export function onAbort(signal: AbortSignal | undefined, callback: Callback): () => void {
   if (signal?.aborted) callback(signal.reason);
   if (signal === undefined || signal.aborted) return () => {};
-  const known = callbacks.get(signal) ?? listen(signal);
-  known.add(callback);
-  return () => void known.delete(callback);
-}
-
-function listen(signal: AbortSignal): Set<Callback> {
-  const known = new Set<Callback>();
-  callbacks.set(signal, known);
-  signal.addEventListener('abort', () => known.forEach((callback) => callback(signal.reason)), { once: true });
-  return known;
+  const known = callbacks.get(signal) ?? new Set();
+  callbacks.set(signal, known.add(callback));
+  if (known.size === 1) signal.addEventListener('abort', dispatch, { once: true });
+  return () => {
+    // Node never collects a signal from `AbortSignal.any` while it has a listener.
+    if (known.delete(callback) && known.size === 0) signal.removeEventListener('abort', dispatch);
+  };
 }
 
 /** An `AbortController` that also aborts with any of its sources. Unlike `AbortSignal.any`, it can be unlinked. */

@@ -6,11 +6,11 @@
  * the error that it would have got alone, and retries with its own idempotency key.
  */
 
-import { isPlainObject } from '../json.js';
+import { now } from '../runtime/clock.js';
+import { isDetached } from '../runtime/detached.js';
 import { abortable, onAbort } from '../runtime/signals.js';
 import { type Attempt, type HttpClient, NoResponse, type Response } from './http.js';
-import { memberResponse } from './responses.js';
-import type { Wire } from './routes.js';
+import { batchResults, memberResponse } from './responses.js';
 
 const GROUP_SIZE_MAX = 32; // every write in a group waits for the slowest one
 const LARGE_CHARACTERS = 8192; // a larger body gains little and delays the others
@@ -20,6 +20,8 @@ interface Group {
   members: Attempt[];
   /** The response of each member. `undefined` means that it must be sent individually. */
   responses: Promise<(Response | undefined)[]>;
+  /** The duration of the batch request, which counts against the timeout of each member. */
+  tookMs: number;
 }
 
 export class Coalescer {
@@ -34,11 +36,13 @@ export class Coalescer {
   async send(attempt: Attempt): Promise<Response> {
     const space = SPACE_PATH.exec(attempt.path)?.[0];
     if (space === undefined || (attempt.data?.length ?? 0) >= LARGE_CHARACTERS) return this.#http.send(attempt);
-    const name = `${attempt.url}${space} ${attempt.timeoutMs}`;
+    // A batch is detached if its first member is, so the others must be too.
+    const name = `${attempt.url}${space} ${attempt.timeoutMs} ${isDetached()}`;
     const group = this.#open.get(name) ?? this.#startGroup(name, space);
     const index = group.members.push(attempt) - 1;
     if (group.members.length === GROUP_SIZE_MAX) this.#open.delete(name);
-    return (await abortable(group.responses, attempt.signal))[index] ?? this.#http.send(attempt);
+    const response = (await abortable(group.responses, attempt.signal))[index];
+    return response ?? this.#http.send({ ...attempt, timeoutMs: Math.max(attempt.timeoutMs - group.tookMs, 50) });
   }
 
   #startGroup(name: string, space: string): Group {
@@ -47,9 +51,11 @@ export class Coalescer {
     const drained = new Promise((resolve) => queueMicrotask(() => process.nextTick(resolve)));
     const responses = drained.then(() => {
       if (this.#open.get(name)?.members === members) this.#open.delete(name);
-      return members.length > 1 ? this.#sendBatch(space, members) : [];
+      if (members.length === 1) return [];
+      const began = now();
+      return this.#sendBatch(space, members).finally(() => (group.tookMs = now() - began));
     });
-    const group = { members, responses };
+    const group: Group = { members, responses, tookMs: 0 };
     this.#open.set(name, group);
     return group;
   }
@@ -75,8 +81,8 @@ export class Coalescer {
 
     if (batch.status >= 500) return members.map(() => batch); // the outcome of every member is unknown
     if (batch.status !== 200) return []; // the whole batch was rejected, so nothing was applied
-    const results = isPlainObject(batch.body) ? (batch.body.results as Wire<'BatchResult'>[] | undefined) : undefined;
-    if (results?.length !== live.length) throw new NoResponse('failed to parse the batch response');
+    const results = batchResults(batch.body, live.length);
+    if (results === undefined) throw new NoResponse('failed to parse the batch response');
     return members.map((member) => {
       const result = results[live.indexOf(member)];
       // After a 400, the server may accept the write individually.

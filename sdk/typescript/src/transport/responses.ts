@@ -21,6 +21,13 @@ export function header(response: Response, name: string): string | undefined {
   return response.headers[name]?.toString();
 }
 
+/** Returns the results in the body of a batch response, or `undefined` unless there is one for each operation. */
+export function batchResults(body: unknown, count: number): Wire<'BatchResult'>[] | undefined {
+  const results = isPlainObject(body) ? body.results : undefined;
+  const complete = Array.isArray(results) && results.length === count && results.every(isPlainObject);
+  return complete ? (results as Wire<'BatchResult'>[]) : undefined;
+}
+
 /** Converts one result of a batch to the response that its request would have got alone. */
 export function memberResponse({ status, body, retryAfter }: Wire<'BatchResult'>, batch?: Response): Response {
   return { status, body, headers: { ...batch?.headers, 'retry-after': retryAfter?.toString() } };

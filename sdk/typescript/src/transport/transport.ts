@@ -10,7 +10,6 @@ import type { TransportConfig } from '../config.js';
 import { RunstateError, UnavailableError, UnsupportedError, ValidationError } from '../errors.js';
 import { isPlainObject, NotJson, stringify } from '../json.js';
 import { clamp, elapsedSince, type Instant, instant, now, sleep } from '../runtime/clock.js';
-import { isDetached } from '../runtime/detached.js';
 import { debug } from '../runtime/log.js';
 import { VERSION } from '../version.js';
 import { Coalescer } from './coalescing.js';
@@ -21,6 +20,7 @@ import { header, responseError } from './responses.js';
 import type { Operation } from './routes.js';
 
 const FIRST_ATTEMPT_MS = 2500;
+const DATE_PRECISION_MS = 1000;
 const TRANSIENT_STATUSES = new Set([502, 503, 504]);
 const WHOAMI: Operation = { method: 'GET', path: '/v1/whoami' };
 
@@ -96,7 +96,7 @@ export class Transport {
       const attemptMs = Math.min((options.attemptMs ?? FIRST_ATTEMPT_MS) * 2 ** retries, this.#config.attemptMs);
       const timeoutMs = Math.max(Math.min(attemptMs + holdMs, leftMs), 50);
       // Retries are sent individually, so that calls fail independently.
-      const coalesce = retries === 0 && method !== 'GET' && holdMs === 0 && !isDetached();
+      const coalesce = retries === 0 && method !== 'GET' && holdMs === 0;
       const began = now();
       const attempt = { url: endpoint.url, method, path, headers, data, timeoutMs, signal };
       const outcome = await this.#attempt(endpoint, attempt, coalesce);
@@ -121,7 +121,7 @@ export class Transport {
   async clusterTime(signal?: AbortSignal): Promise<number> {
     if (this.#lastDate === undefined) await this.request(WHOAMI, { signal });
     const { time, heardAt } = this.#lastDate!;
-    return time + 1000 + elapsedSince(heardAt);
+    return time + DATE_PRECISION_MS + elapsedSince(heardAt);
   }
 
   /** Returns the cluster's feature level. Every response reports it, so this rarely costs a request. */
@@ -136,6 +136,7 @@ export class Transport {
 
   /** Returns the node's response, or the error that makes a retry necessary. */
   async #attempt(endpoint: Endpoint, attempt: Attempt, coalesce: boolean): Promise<Response | Error> {
+    const began = now();
     let response: Response;
     try {
       response = await (coalesce ? this.#coalescer : this.#http).send(attempt);
@@ -151,10 +152,17 @@ export class Transport {
     }
     this.#endpoints.recordSuccess(endpoint, header(response, 'x-raft-leader'));
     if (response.status < 300) {
-      this.#lastDate = { time: Date.parse(header(response, 'date') ?? '') || Date.now(), heardAt: instant() };
+      this.#recordDate(Date.parse(header(response, 'date') ?? '') || Date.now(), now() - began);
       this.#featureLevel = Number(header(response, 'x-feature-level') ?? 1);
     }
     return response;
+  }
+
+  /** A slow response may have waited for a blocked event loop, so it never moves the estimate back. */
+  #recordDate(time: number, tookMs: number): void {
+    const last = this.#lastDate;
+    if (last !== undefined && tookMs > DATE_PRECISION_MS && time < last.time + elapsedSince(last.heardAt)) return;
+    this.#lastDate = { time, heardAt: instant() };
   }
 
   #unavailable(endpoint: Endpoint, cause: Error, outcomeUnknown: boolean): UnavailableError {
