@@ -9,6 +9,7 @@ import runstate
 from runstate import errors
 from runstate.codes import CODES, map_error
 from runstate_statemachine.schema.errors import ERRORS, Retry
+from tests.sdk.fixtures import cases
 from tests.sdk.released import answers
 
 
@@ -44,10 +45,26 @@ def test_every_error_of_a_release_has_its_name_here(version: str) -> None:
     assert {"RunstateError"} < set(names)
 
 
-def test_a_result_that_is_too_large_has_its_own_class() -> None:
-    assert type(map_error("VALIDATION_FAILED", 400, "result exceeds 65536 bytes")) is errors.ResultTooLargeError
-    assert type(map_error("VALIDATION_FAILED", 400, "key: must be a text")) is errors.ValidationError
-    assert type(map_error("LATER_INVENTED", 418, "?")) is errors.RunstateError
+def test_the_fixtures_have_every_code_with_its_status_class_and_retryable_flag() -> None:
+    mapped = [map_error(code, 0, "failed") for code in CODES]
+    assert [[error.code, error.status, type(error).__name__, error.retryable] for error in mapped] == cases(
+        "errors", "codes"
+    )
+
+
+def test_the_fixtures_have_every_class_with_its_base_and_default_code() -> None:
+    rows = cases("errors", "classes")
+    exported = {kind.__name__ for name in errors.__all__ if isinstance(kind := getattr(errors, name), type)}
+    assert {name for name, _, _ in rows} == exported - {"RunstateError"}
+    for name, base, code in rows:
+        kind = getattr(errors, name)
+        assert getattr(errors, base) in kind.__bases__, name
+        assert (kind("failed", 1) if kind is errors.OnceFailedError else kind("failed")).code == code
+
+
+@pytest.mark.parametrize(("code", "message", "name"), cases("errors", "messages"))
+def test_large_results_and_unknown_codes_get_their_class(code: str, message: str, name: str) -> None:
+    assert type(map_error(code, 400, message)) is getattr(errors, name)
 
 
 def test_an_error_is_made_in_the_ways_of_both_releases() -> None:

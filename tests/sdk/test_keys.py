@@ -14,6 +14,7 @@ from runstate import ConfigError
 from runstate._runtime.definitions import define
 from runstate._runtime.fingerprints import Fingerprint, fingerprint
 from runstate.keys import canonical_json, check_name, hash_args, js_number, work_key
+from tests.sdk.fixtures import cases
 from tests.sdk.released import answers, ours
 
 VALUES: list[Any] = [
@@ -146,22 +147,17 @@ def test_names_have_a_bound() -> None:
             check_name(wrong, "run")
 
 
-@pytest.mark.parametrize(
-    ("arguments", "digest"),
-    [
-        ([], "4f53cda18c2baa0c0354bb5f9a3ecbe5"),
-        (["acme", 2], "76ac5d3b1e5cf44078e93b80ae3068d4"),
-        ([{"9": 0, "10": 0, "a": 0}], "80e324c74a9b0d35b6e32d2a53507365"),
-        ([1.0, -0.0, 1e21, 1e-7, 0.000001], "fe2d61eeee36bec00338a760bb27404a"),
-    ],
-)
+@pytest.mark.parametrize(("arguments", "digest"), cases("keys", "digests"))
 def test_keys_match_fixed_vectors(arguments: list[Any], digest: str) -> None:
     assert work_key("f", arguments) == f"f:{digest}"
 
 
-def test_integers_that_no_double_holds_are_written_exactly() -> None:
-    assert canonical_json([2**53 + 1, -(2**53) - 1]) == "[9007199254740993,-9007199254740993]"
-    assert canonical_json([2**60, 1152921504606847000]) == "[1152921504606847000,1152921504606847000.0]"
+def test_values_match_their_canonical_text() -> None:
+    for value, text in cases("keys", "canonical"):
+        assert canonical_json(value) == text
+
+
+def test_integers_that_no_double_holds_stay_distinct() -> None:
     numbers = [base + step for base in (2**53, 2**60, -(2**63), 10**21, 10**23, 10**400) for step in range(-600, 600)]
     assert len(set(map(canonical_json, numbers))) == len(numbers)
     with pytest.raises(ConfigError, match="too many digits"):

@@ -8,6 +8,7 @@ import pytest
 
 from runstate import ConfigError
 from runstate.units import from_minor, parse_duration, parse_per, to_minor
+from tests.sdk.fixtures import cases
 from tests.sdk.released import answers, ours
 
 DURATIONS: list[Any] = [
@@ -77,8 +78,31 @@ def test_money_may_be_a_decimal() -> None:
 
 @pytest.mark.slow
 def test_minor_units_are_written_in_major_ones() -> None:
-    cases = [[minor, scale] for minor in ("0", "5", "250", "123456789012345678901", "-5") for scale in (0, 2, 9)]
-    compare("from_minor", from_minor, cases)
+    calls = [[minor, scale] for minor in ("0", "5", "250", "123456789012345678901", "-5") for scale in (0, 2, 9)]
+    compare("from_minor", from_minor, calls)
+
+
+def test_durations_and_windows_match_the_fixtures() -> None:
+    for duration, milliseconds in cases("durations", "milliseconds"):
+        assert parse_duration(duration) * 1000 == pytest.approx(milliseconds), duration
+    for per, seconds in cases("durations", "windows"):
+        assert parse_per(per) == seconds, per
+    for duration in cases("durations", "invalid"):
+        with pytest.raises(ConfigError, match=r"^lease: "):
+            parse_duration(duration, "lease")
+    for per in cases("durations", "invalidWindows"):
+        with pytest.raises(ConfigError, match=r"^per: "):
+            parse_per(per)
+
+
+def test_minor_units_match_the_fixtures() -> None:
+    for amount, scale, minor in cases("money", "toMinor"):
+        assert to_minor(amount, scale) == minor, amount
+    for minor, scale, decimal in cases("money", "fromMinor"):
+        assert from_minor(minor, scale) == decimal
+    for amount, scale in cases("money", "tooPrecise") + [[amount, 2] for amount in cases("money", "invalid")]:
+        with pytest.raises(ConfigError, match=r"^limit: "):
+            to_minor(amount, scale, "limit")
 
 
 def test_what_does_not_fit_is_refused_by_name() -> None:
