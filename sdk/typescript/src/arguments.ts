@@ -28,9 +28,15 @@ export function show(value: unknown): string {
   return inspect(value, { depth: 1, breakLength: Infinity }).slice(0, 80);
 }
 
+/** A bare date, collection or signal has no properties to reject, so it would pass for an object without options. */
+function isOptionsObject(value: unknown): boolean {
+  if (typeof value !== 'object' || value === null) return false;
+  return !(Symbol.iterator in value || types.isDate(value) || types.isPromise(value) || value instanceof AbortSignal);
+}
+
 /** Rejects an options object with an unknown property, which would otherwise be ignored silently. */
 export function checkOptions<T extends object>(options: T, known: readonly (keyof T & string)[], what: string): T {
-  if (typeof options !== 'object' || options === null || Array.isArray(options) || options instanceof AbortSignal) {
+  if (!isOptionsObject(options)) {
     throw new ConfigError(`${what}: expected an object with the options ${known.join(', ')}, not ${show(options)}`);
   }
   const unknown = Object.keys(options).find((name) => !(known as readonly string[]).includes(name));
@@ -77,8 +83,9 @@ export function checkMs(value: unknown, what: string): number {
 /** Converts a duration to milliseconds. */
 export function durationMs(value: Duration, what: string): number {
   const match = typeof value === 'string' ? DURATION.exec(value) : null;
-  const ms = match ? Number(match[1]) * UNIT_MS[match[2] as keyof typeof UNIT_MS] : (value as number) * 1000;
-  if ((!match && typeof value !== 'number') || !Number.isFinite(ms) || ms < 0) {
+  const seconds = typeof value === 'number' ? value : NaN;
+  const ms = match ? Number(match[1]) * UNIT_MS[match[2] as keyof typeof UNIT_MS] : seconds * 1000;
+  if (!Number.isFinite(ms) || ms < 0) {
     throw new ConfigError(
       `${what}: ${show(value)} is not a duration; use a number of seconds or a string such as '30s', '10m' or '2h'`,
     );

@@ -2,6 +2,7 @@
 
 import { type Abortable, checkName, type Duration } from './arguments.js';
 import type { RunstateOptions } from './config.js';
+import { ConfigError } from './errors.js';
 import { BudgetsAPI } from './handles/budgets.js';
 import { DiagnosticsAPI } from './handles/diagnostics.js';
 import { MailboxesAPI } from './handles/mailboxes.js';
@@ -141,13 +142,11 @@ export class Runstate implements AsyncDisposable {
   ): Queue<I, Stored<Awaited<R>>>;
   /** Defines a queue that only sends jobs, for example to Python workers. */
   queue<I = unknown, R = unknown>(name: string, options?: QueueOptions<I, R>): Queue<I, R>;
-  queue(
-    name: string,
-    handler?: AnyFunction | QueueOptions<never, never>,
-    options: QueueOptions<never, never> = {},
-  ): Queue {
-    if (isPlainObject(handler)) return queue(this.#run, name, undefined, handler);
-    return queue(this.#run, name, handler as AnyFunction | undefined, options);
+  queue(name: string, handler?: AnyFunction | QueueOptions<never, never>, options?: QueueOptions<never, never>): Queue {
+    if (!isPlainObject(handler)) return queue(this.#run, name, handler as AnyFunction | undefined, options ?? {});
+    if (options !== undefined)
+      throw new ConfigError('queue: the options must come last: queue(name, handler, options)');
+    return queue(this.#run, name, undefined, handler);
   }
 
   /**
@@ -168,9 +167,10 @@ export class Runstate implements AsyncDisposable {
    */
   sleep(name: string, duration: Duration, options?: Abortable): Promise<void>;
   sleep(name: string, options: SleepOptions): Promise<void>;
-  sleep(name: string, duration: Duration | SleepOptions, options: SleepOptions = {}): Promise<void> {
-    if (isPlainObject(duration)) return sleep(this.#run, name, undefined, duration);
-    return sleep(this.#run, name, duration as Duration, options);
+  async sleep(name: string, duration: Duration | SleepOptions, options?: SleepOptions): Promise<void> {
+    if (!isPlainObject(duration)) return sleep(this.#run, name, duration as Duration, options ?? {});
+    if (options !== undefined) throw new ConfigError('sleep: pass one options object, such as { until, signal }');
+    return sleep(this.#run, name, undefined, duration);
   }
 
   /**

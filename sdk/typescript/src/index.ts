@@ -41,15 +41,17 @@ export type { Stored } from './operations/payloads.js';
 
 export type { BudgetOptions } from './verbs/budget.js';
 export type { LimitOptions, SlotsOptions, TakeOptions } from './verbs/capacity.js';
-export type { SetupOptions } from './verbs/declarations.js';
+export type { LimitDeclaration, SetupOptions, SlotsDeclaration } from './verbs/declarations.js';
 export type { GatherOptions } from './verbs/gather.js';
 export { Job, type ResultOptions } from './verbs/jobs.js';
 export type { OnceOptions } from './verbs/once.js';
 export type { Queue, QueueOptions } from './verbs/queues.js';
+export type { UnitsOption } from './verbs/requirements.js';
 export type { RunOptions } from './verbs/run.js';
 export type { ServeOptions } from './verbs/serve.js';
 export type { SleepOptions, TogetherOptions } from './verbs/timing.js';
 export type { RunEvent, RunEvents, RunStatus } from './verbs/watching.js';
+export type { PerCall } from './verbs/wrapper.js';
 
 export * from './handles/barriers.js';
 export * from './handles/budgets.js';
@@ -58,6 +60,7 @@ export { type AdmittedWork, Delivery, type Resources } from './handles/deliverie
 export * from './handles/diagnostics.js';
 export type { EventPage, EventsAPI, WatchedEvent, WatchOptions } from './handles/events.js';
 export * from './handles/groups.js';
+export type { HeldLease, LeaseView } from './handles/leases.js';
 export * from './handles/mailboxes.js';
 export * from './handles/pools.js';
 export * from './handles/quotas.js';

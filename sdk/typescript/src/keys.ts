@@ -24,14 +24,16 @@ const CANONICAL: Dialect = {
   allowsLoneSurrogates: true,
 };
 
+/** Serializes the arguments of a call as canonical JSON. Throws `NotJson`. */
+export function canonicalJson(args: unknown): string {
+  return stringify(args, 'arguments', CANONICAL);
+}
+
 /** Returns the 32-digit hash of a list of arguments. Trailing `undefined` arguments do not count. */
 export function hashArguments(args: readonly unknown[]): string {
   const given = args.slice(0, args.findLastIndex((argument) => argument !== undefined) + 1);
   try {
-    return createHash('sha256')
-      .update(stringify(given, 'arguments', CANONICAL))
-      .digest('hex')
-      .slice(0, 32);
+    return createHash('sha256').update(canonicalJson(given)).digest('hex').slice(0, 32);
   } catch (error) {
     if (!(error instanceof NotJson)) throw error;
     throw new ConfigError(`failed to compute a key: ${error.message}; pass JSON values, or set the key option`);

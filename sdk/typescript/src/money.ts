@@ -1,6 +1,6 @@
 /** Exact amounts of money. Inside the SDK, an amount is a `bigint` that counts 10^-12 of a major unit. */
 
-import { show } from './arguments.js';
+import { checkCount, show } from './arguments.js';
 import { ConfigError } from './errors.js';
 
 /** An amount in major units, such as dollars: `0.4`, `'0.40'` or `50n`. */
@@ -70,6 +70,7 @@ export function minorUnit(scale: number): bigint {
  * A string must fit the scale exactly. A number is rounded half up from its shortest decimal form.
  */
 export function decimalToMinor(amount: Amount, scale: number, what = 'amount'): string {
+  checkCount(scale, 'scale', 0);
   if (!isAmount(amount, PLAIN_AMOUNT)) {
     throw new ConfigError(`${what}: must be an amount of 0 or more, such as 2.5 or '2.50', not ${show(amount)}`);
   }
@@ -86,6 +87,10 @@ export function roundToMinor(amount: Amount, scale: number): string {
 
 /** Converts minor units to major units: `'250'` is `'2.50'` at scale 2. */
 export function minorToDecimal(minor: string | bigint, scale: number): string {
+  checkCount(scale, 'scale', 0);
+  if (!(typeof minor === 'string' ? /^-?\d+$/.test(minor) : typeof minor === 'bigint' || Number.isSafeInteger(minor))) {
+    throw new ConfigError(`minor: must be a whole number of minor units, such as '250', not ${show(minor)}`);
+  }
   const value = BigInt(minor);
   const digits = String(value < 0n ? -value : value).padStart(scale + 1, '0');
   return (value < 0n ? '-' : '') + (scale ? `${digits.slice(0, -scale)}.${digits.slice(-scale)}` : digits);

@@ -15,7 +15,7 @@ export interface WatchOptions {
   /** Resume after this event. By default, the stream starts at its first iteration step. */
   cursor?: string | undefined;
   /** Only events of these types, such as `'claim.lapsed'`. */
-  types?: string | readonly string[] | undefined;
+  types?: string | Iterable<string> | undefined;
   /** Only events about this object, such as `{ type: 'claim', id: key }`. */
   aggregate?: { type: string; id: string };
   /** Only events of this run and its descendants. */
@@ -49,19 +49,30 @@ export function eventsApi(space: Space): EventsAPI {
   };
 }
 
+/** Returns the query parameter for event types, or `undefined` for all types. */
+function joinTypes(types: string | Iterable<string>): string | undefined {
+  const names = typeof types === 'object' && Symbol.iterator in types ? [...types] : [types];
+  if (names.some((name) => typeof name !== 'string')) {
+    throw new ConfigError(
+      `types: must be an event type or a list of them, such as ['task.failed'], not ${show(types)}`,
+    );
+  }
+  return names.join(',') || undefined;
+}
+
 async function* watch(space: Space, options: WatchOptions): AsyncGenerator<WatchedEvent, void> {
   checkOptions(options, ['cursor', 'types', 'aggregate', 'scopeId', 'limit', 'waitSeconds', 'signal'], 'watch');
   const { aggregate, scopeId, limit, signal } = options;
   if (aggregate !== undefined && !(aggregate?.type && aggregate.id)) {
     throw new ConfigError(`aggregate: must have the properties type and id, not ${show(aggregate)}`);
   }
-  const types = String(options.types ?? '') || undefined;
+  const types = joinTypes(options.types ?? []);
   const filter = { types, aggregate: aggregate && `${aggregate.type}:${aggregate.id}`, scopeId, limit };
   const fetch = (cursor: string | undefined, waitSeconds: number): Promise<EventPage> =>
     space.call('GET /watch', { query: { ...filter, cursor, waitSeconds }, holdMs: waitSeconds * 1000, signal });
   const waitSeconds = checkCount(options.waitSeconds ?? HOLD_MS / 1000, 'waitSeconds', 1, 30);
   try {
-    for (let { cursor } = options; ;) {
+    for (let cursor = options.cursor ?? undefined; ;) {
       // Without a cursor, an outage is an error: retrying would skip the events that happen meanwhile.
       const { events, nextCursor } = await (cursor === undefined
         ? fetch(cursor, 0)

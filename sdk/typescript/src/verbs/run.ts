@@ -29,6 +29,10 @@ interface Joined {
   info?: RunInfo;
 }
 
+function stoppedError(why: string, cause?: unknown): StoppedError {
+  return new StoppedError(`the run has ended: ${why}; use runstate.run(name) to start or join another`, { cause });
+}
+
 export class Run {
   readonly #name: string | undefined;
   readonly #deadlineMs: number | undefined;
@@ -56,8 +60,7 @@ export class Run {
   }
 
   markStopped(why: string, cause?: unknown): void {
-    const remedy = 'use runstate.run(name) to start or join another';
-    this.#joined.ended.abort(new StoppedError(`the run has ended: ${why}; ${remedy}`, { cause }));
+    this.#joined.ended.abort(stoppedError(why, cause));
   }
 
   /** Joins or creates the run on first use, and returns its identity. Throws `StoppedError` if it has ended. */
@@ -74,9 +77,10 @@ export class Run {
 
   /** Ends the run, unless the client has already seen it end. */
   async end(how: 'cancel' | 'complete'): Promise<void> {
-    if (this.signal.aborted) return;
-    await this.space.call(`POST /scopes/{scopeId}/${how}`, { params: { scopeId: (await this.join()).id } });
-    this.markStopped(`this client ${how === 'cancel' ? 'stopped' : 'finished'} it`);
+    const [space, { ended }] = [this.space.pin(), this.#joined];
+    if (ended.signal.aborted) return;
+    await space.call(`POST /scopes/{scopeId}/${how}`, { params: { scopeId: (await this.join()).id } });
+    ended.abort(stoppedError(`this client ${how === 'cancel' ? 'stopped' : 'finished'} it`));
   }
 
   /** Polls for the end of the run while `task` is in progress. */
@@ -96,8 +100,7 @@ export class Run {
 
   /** The state for the current settings. `configure` can change the cluster, the space and the run's name. */
   get #joined(): Joined {
-    const { transport, run } = this.space.connection.config;
-    const settings = JSON.stringify([transport.endpoints, this.space.id, this.#name ?? run]);
+    const settings = JSON.stringify([this.space.connection.config.transport.endpoints, this.space.id, this.#rootName]);
     let joined = this.#bySettings.get(settings);
     if (joined === undefined) {
       this.#bySettings.set(settings, (joined = { joining: new SingleFlightCache(), ended: new LinkedController() }));
@@ -105,15 +108,18 @@ export class Run {
     return joined;
   }
 
+  /** The name of this run, or of the ancestor that is joined by name. */
+  get #rootName(): string {
+    return this.#parent === undefined ? (this.#name ?? this.space.connection.config.run) : this.#parent.#rootName;
+  }
+
   async #join(): Promise<RunInfo> {
-    const { space } = this;
-    const deadline = this.#deadlineMs === undefined ? undefined : await space.timestampAfter(this.#deadlineMs);
+    // The settings are read before the first `await`, because the result is stored under them.
+    const [space, rootName] = [this.space.pin(), this.#rootName];
     const parentId = (await this.#parent?.join())?.id;
+    const deadline = this.#deadlineMs === undefined ? undefined : await space.timestampAfter(this.#deadlineMs);
     const { id, name } = await (parentId === undefined
-      ? space.call('PUT /runs/{name}', {
-          params: { name: this.#name ?? space.connection.config.run },
-          body: { deadline },
-        })
+      ? space.call('PUT /runs/{name}', { params: { name: rootName }, body: { deadline } })
       : space.call('POST /scopes', { body: { name: this.#name, parentId, deadline } }));
     return { id, name: name ?? '' };
   }
@@ -129,7 +135,7 @@ export class Run {
       const joined = this.#joined;
       if (joined.info === undefined || joined.ended.signal.aborted) return;
       const { effective } = await this.space.call('GET /scopes/{scopeId}', { params: { scopeId: joined.info.id } });
-      if (effective !== 'ACTIVE' && joined === this.#joined) this.markStopped(`it is ${effective.toLowerCase()}`);
+      if (effective !== 'ACTIVE') joined.ended.abort(stoppedError(`it is ${effective.toLowerCase()}`));
     } catch (error) {
       debug("failed to read the run's state: %s", error);
     }
