@@ -13,11 +13,17 @@ export type AnyFunction = (this: any, ...args: any[]) => unknown;
 type Entry = (call: Call, receiver: unknown, args: unknown[]) => Promise<unknown>;
 
 const ABORT_ERROR_NAME = /Abort|^Cancel/; // AbortError, APIUserAbortError, CanceledError
-const wrappers = new WeakMap<AnyFunction, Entry>();
+const wrappers = new WeakMap<AnyFunction, { entry: Entry; inner: AnyFunction }>();
 
-/** Marks a function as a wrapper, which an outer one calls through `entry` instead. */
-export function registerWrapper(wrapper: AnyFunction, entry: Entry): void {
-  wrappers.set(wrapper, entry);
+/** Marks a function as a wrapper of `inner`. An outer wrapper calls it through `entry` instead. */
+export function registerWrapper(wrapper: AnyFunction, entry: Entry, inner: AnyFunction): void {
+  wrappers.set(wrapper, { entry, inner });
+}
+
+/** Returns the user's function at the bottom of a stack. */
+export function unwrap(fn: AnyFunction): AnyFunction {
+  const inner = wrappers.get(fn)?.inner;
+  return inner === undefined ? fn : unwrap(inner);
 }
 
 export class Call {
@@ -34,13 +40,14 @@ export class Call {
   /** The signal that the function sees in `context()`. */
   signal: AbortSignal | undefined;
 
+  /** Whether the call was told to end: by its caller, an enclosing call, a lost lease or the end of the run. */
   get cancelled(): boolean {
-    return this.cancellations.some((signal) => signal.aborted);
+    return [this.signal, ...this.cancellations].some((signal) => signal?.aborted);
   }
 
   /** Calls the next wrapper of the stack, or the user's function. */
   async invoke(fn: AnyFunction, receiver: unknown, args: unknown[]): Promise<unknown> {
-    const entry = wrappers.get(fn);
+    const entry = wrappers.get(fn)?.entry;
     if (entry !== undefined) return entry(this, receiver, args);
     this.started = true;
     try {
@@ -55,7 +62,7 @@ export class Call {
       this.result = { value };
       return value;
     } catch (error) {
-      this.interrupted ||= interrupts(error) || this.cancelled || this.signal?.aborted === true;
+      this.interrupted ||= interrupts(error) || this.cancelled;
       throw error;
     }
   }

@@ -2,6 +2,7 @@
 
 import { ConfigError, ResultTooLargeError } from '../errors.js';
 import { NotJson, parse, stringify } from '../json.js';
+import { describeError } from '../runtime/log.js';
 
 const PAYLOAD_BYTES = 65_536;
 
@@ -14,10 +15,11 @@ export function copyPayload(value: unknown, what: 'input' | 'result'): unknown {
   try {
     text = stringify(value ?? null, what);
   } catch (error) {
-    if (!(error instanceof NotJson)) throw error;
+    const problem = error instanceof NotJson ? error.message : `reading it threw ${describeError(error)}`;
     throw new ConfigError(
-      `failed to store the ${what} as JSON: ${error.message}. ` +
+      `failed to store the ${what} as JSON: ${problem}. ` +
         'Use only plain objects, arrays, strings, finite numbers, bigints, booleans and null.',
+      { cause: error instanceof NotJson ? undefined : error },
     );
   }
   const bytes = Buffer.byteLength(text);

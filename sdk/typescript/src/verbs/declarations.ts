@@ -13,6 +13,7 @@ import {
 import { ConfigError, ConflictError } from '../errors.js';
 import type { BudgetDeclaration } from '../handles/budgets.js';
 import type { QuotaMode } from '../handles/quotas.js';
+import { isPlainObject } from '../json.js';
 import { LEASE_SECONDS } from '../operations/acquire.js';
 import { budgetSettings } from '../operations/budgets.js';
 import { getByName, type Kind, type ResourceOf, type SettingsOf } from '../operations/lookup.js';
@@ -68,7 +69,11 @@ export function declaredBudget(
   space: Space,
   { limit, currency, scale }: Partial<BudgetDeclaration>,
 ): SettingsOf<'budgets'> {
-  if (limit !== undefined) return budgetSettings(space, limit, currency, scale);
+  if (limit !== undefined) {
+    const settings = budgetSettings(space, limit, currency, scale);
+    if (settings.limitMinor === '0') throw new ConfigError('limit: must be more than 0, or no call could start');
+    return settings;
+  }
   if (currency === undefined && scale === undefined) return {};
   throw new ConfigError('currency and scale require limit; add it to declare the budget, or remove them');
 }
@@ -108,8 +113,11 @@ export async function setup(space: Space, options: SetupOptions): Promise<void> 
     group: keyof SetupOptions,
     declarations: Record<string, D> | undefined,
     read: (declaration: D) => SettingsOf<K>,
-  ): (() => Promise<unknown>)[] =>
-    Object.entries(declarations ?? {}).map(([name, declaration]) => {
+  ): (() => Promise<unknown>)[] => {
+    if (declarations !== undefined && !isPlainObject(declarations)) {
+      throw new ConfigError(`${group}: must be an object that maps names to settings, not ${show(declarations)}`);
+    }
+    return Object.entries(declarations ?? {}).map(([name, declaration]) => {
       try {
         const settings = read(declaration);
         checkName(name, 'name');
@@ -118,6 +126,7 @@ export async function setup(space: Space, options: SetupOptions): Promise<void> 
         throw new ConfigError(`${group}['${name}']: ${(cause as Error).message}`, { cause });
       }
     });
+  };
   // All settings are validated before the first request.
   const declarations = [
     ...parse('allowances', 'limits', options.limits, (each) =>

@@ -11,10 +11,10 @@ import { ConfigError, LeaseLostError, OnceFailedError, ValidationError } from '.
 import { checkKey, hashArguments } from '../keys.js';
 import type { Lease } from '../leases/lease.js';
 import { ignoreLoss, sendWithRetries } from '../operations/background-retry.js';
-import type { AnyFunction, Call } from '../operations/call.js';
-import { HOLD_MS, retryTransient } from '../operations/long-poll.js';
+import { type AnyFunction, type Call, unwrap } from '../operations/call.js';
+import { HOLD_MS, pauseIfEarly, retryTransient } from '../operations/long-poll.js';
 import { copyPayload } from '../operations/payloads.js';
-import { sleep } from '../runtime/clock.js';
+import { now, sleep } from '../runtime/clock.js';
 import { describeError } from '../runtime/log.js';
 import type { Space } from '../session/space.js';
 import { operation, type Wire } from '../transport/routes.js';
@@ -27,6 +27,9 @@ const RETRY_MS = 1000;
 // error how many failures do not count.
 const UNSTARTED = / \[attempts that never started: (\d{1,7})\]$/;
 const ATTEMPTS_MAX = 1_000_000;
+// The start of a function's source: `x =>`, or a parameter list with one name or one flat pattern.
+const ONE_PARAMETER = /^(async\s+)?[\w$]+\s*=>|^[^(]*\(\s*([\w$]+|\{[^{}]*\}|\[[^[\]]*\])\s*,?\s*\)/;
+const ARGUMENTS_OBJECT = /(?<![\w$?]\.)\barguments\b/;
 
 export interface OnceOptions<This = unknown, Args extends unknown[] = unknown[]> extends Abortable {
   /** The name of the work. Functions with the same name share results, in any process and language. */
@@ -63,12 +66,30 @@ export function once(run: Run, fn: AnyFunction, options: OnceOptions<never, neve
   };
   return wrap(run, fn, {
     signal: options.signal,
-    adapt: (args) => (fn.length === 1 && isArrayCallback(args) ? args.slice(0, 1) : args),
+    adapt(args) {
+      if (key !== undefined || !isArrayCallback(args)) return args;
+      if (takesOneArgument(unwrap(fn))) return args.slice(0, 1);
+      const warning =
+        `once '${name}' was called with an item, its index and its array, which are all part of the key. ` +
+        'If array.map passed them, write map((item) => fn(item)) instead.';
+      run.space.session.warnOnce(warning, warning);
+      return args;
+    },
     prepare(call, receiver, args) {
-      const id = key ? checkKey(Reflect.apply(key, receiver, args)) : hashArguments(splitSignal(args).rest);
+      const hash = (): string => hashArguments(splitSignal(args).rest);
+      const id = key ? checkKey(Reflect.apply(key, receiver, args)) : hash();
       return async (signal) => {
         const target = { scopeId: (await run.join(signal)).id, key: `${name}:${id}` };
-        return new OnceCall(run.space.pin(), call, target, settings).begin(signal);
+        const hold = await new OnceCall(run.space.pin(), call, target, settings).begin(signal);
+        if ('stored' in hold || key !== undefined) return hold;
+        try {
+          // Otherwise the result for the new arguments would be stored under the key of the old ones.
+          if (hash() === id) return hold;
+          throw new ConfigError(`once '${name}': the arguments changed before the function started; pass a copy`);
+        } catch (error) {
+          await hold.fail?.(error);
+          throw error;
+        }
       };
     },
   });
@@ -78,6 +99,12 @@ export function once(run: Run, fn: AnyFunction, options: OnceOptions<never, neve
 function isArrayCallback(args: unknown[]): boolean {
   const [item, index, array] = args;
   return args.length === 3 && typeof index === 'number' && Array.isArray(array) && Object.is(array[index], item);
+}
+
+/** Returns whether a function cannot see a second argument. `fn.length` omits optional and rest parameters. */
+function takesOneArgument(fn: AnyFunction): boolean {
+  const source = Function.prototype.toString.call(fn);
+  return ONE_PARAMETER.test(source) && !ARGUMENTS_OBJECT.test(source);
 }
 
 /** Acquires the key or fetches its stored result before one call, and records the outcome after it. */
@@ -103,12 +130,14 @@ class OnceCall {
     for (;;) {
       const acquired = await this.#acquire(signal);
       if (!('state' in acquired)) return acquired;
+      const heldUntil = now() + HOLD_MS;
       const found = acquired.state === 'HELD' ? await retryTransient(space, poll, { signal }) : acquired;
       if (found.state === 'DONE') return { stored: found.result };
       if (found.state === 'FAILED') {
         const { message, unstarted } = lastError(found);
         throw new OnceFailedError(message, found.attempts - unstarted);
       }
+      if (found.state === 'HELD') await pauseIfEarly(heldUntil, signal);
     }
   }
 

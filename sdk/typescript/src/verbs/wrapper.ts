@@ -49,9 +49,11 @@ export function splitSignal(args: readonly unknown[]): { signal?: AbortSignal; r
   const index = args.findLastIndex((argument) => argument !== undefined);
   const [last, before] = [args[index], args.slice(0, index)];
   if (last instanceof AbortSignal) return { signal: last, rest: before };
-  if (!isPlainObject(last) || !('signal' in last)) return { rest: args };
-  const { signal, ...others } = last;
+  if (typeof last !== 'object' || last === null || !('signal' in last)) return { rest: args };
+  const { signal } = last;
   if (signal !== undefined && !(signal instanceof AbortSignal)) return { rest: args };
+  if (!isPlainObject(last)) return { signal, rest: args };
+  const others = { ...last, signal: undefined };
   return { signal, rest: Object.values(others).some((value) => value !== undefined) ? [...before, others] : before };
 }
 
@@ -76,7 +78,7 @@ export function wrap(run: Run, fn: AnyFunction, verb: Verb): AnyFunction {
   function wrapper(this: unknown, ...args: unknown[]): Promise<unknown> {
     return entry(new Call(), this, args);
   }
-  registerWrapper(wrapper, entry);
+  registerWrapper(wrapper, entry, fn);
   return Object.defineProperties(wrapper, { name: { value: fn.name }, length: { value: fn.length } });
 }
 
