@@ -98,7 +98,10 @@ export class Lease {
 
   /** Renews a provisional lease to establish its deadline. If that fails, the lease ends and the error is thrown. */
   async confirm(): Promise<void> {
-    const error = (await this.#owner.thread.renew(this.#id, undefined)) ?? this.#reason ?? (this.signal.aborted ? this.lostError : undefined);
+    const error =
+      (await this.#owner.thread.renew(this.#id, undefined)) ??
+      this.#reason ??
+      (this.signal.aborted ? this.lostError : undefined);
     this.#announced = true;
     if (error === undefined) return;
     this.end();

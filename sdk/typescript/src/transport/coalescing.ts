@@ -27,6 +27,7 @@ interface Group {
 export class Coalescer {
   readonly #http: HttpClient;
   readonly #open = new Map<string, Group>();
+  #turn: Promise<unknown> | undefined;
 
   constructor(http: HttpClient) {
     this.#http = http;
@@ -43,6 +44,11 @@ export class Coalescer {
     if (group.members.length === GROUP_SIZE_MAX) this.#open.delete(name);
     const response = (await abortable(group.responses, attempt.signal))[index];
     return response ?? this.#http.send({ ...attempt, timeoutMs: Math.max(attempt.timeoutMs - group.tookMs, 50) });
+  }
+
+  /** Resolves for all callers in one turn of the event loop together, so that writes after separate timers combine. */
+  nextTurn(): Promise<unknown> {
+    return (this.#turn ??= new Promise((resolve) => setImmediate(resolve)).finally(() => (this.#turn = undefined)));
   }
 
   #startGroup(name: string, space: string): Group {

@@ -20,6 +20,7 @@ import { header, responseError } from './responses.js';
 import type { Operation } from './routes.js';
 
 const FIRST_ATTEMPT_MS = 2500;
+const BURST = { requests: 64, retries: 2 };
 const DATE_PRECISION_MS = 1000;
 const TRANSIENT_STATUSES = new Set([502, 503, 504]);
 const WHOAMI: Operation = { method: 'GET', path: '/v1/whoami' };
@@ -55,6 +56,7 @@ export class Transport {
   readonly #coalescer: Coalescer;
   #lastDate: { time: number; heardAt: Instant } | undefined;
   #featureLevel: number | undefined;
+  #pending = 0;
 
   constructor(config: TransportConfig) {
     this.#config = config;
@@ -64,7 +66,12 @@ export class Transport {
   }
 
   /** Sends a request. Rejects with `UnavailableError`, the error of the response, or the signal's reason. */
-  async request({ method, path, body }: Operation, options: SendOptions = {}): Promise<Reply> {
+  request(request: Operation, options: SendOptions = {}): Promise<Reply> {
+    this.#pending++;
+    return this.#request(request, options).finally(() => this.#pending--);
+  }
+
+  async #request({ method, path, body }: Operation, options: SendOptions): Promise<Reply> {
     const { signal, holdMs = 0, withinMs = this.#config.timeoutMs } = options;
     signal?.throwIfAborted();
     if (this.#http.closed)
@@ -95,8 +102,11 @@ export class Transport {
 
       const attemptMs = Math.min((options.attemptMs ?? FIRST_ATTEMPT_MS) * 2 ** retries, this.#config.attemptMs);
       const timeoutMs = Math.max(Math.min(attemptMs + holdMs, leftMs), 50);
-      // Retries are sent individually, so that calls fail independently.
-      const coalesce = retries === 0 && method !== 'GET' && holdMs === 0;
+      // Retries are sent individually, so that calls fail independently. In a burst, the first ones are not, because
+      // thousands of new connections would make a slow node slower.
+      const burst = retries > 0 && retries <= BURST.retries && this.#pending >= BURST.requests;
+      const coalesce = (retries === 0 || burst) && method !== 'GET' && holdMs === 0;
+      if (coalesce && burst) await this.#coalescer.nextTurn();
       const began = now();
       const attempt = { url: endpoint.url, method, path, headers, data, timeoutMs, signal };
       const outcome = await this.#attempt(endpoint, attempt, coalesce);
