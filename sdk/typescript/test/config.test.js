@@ -1,0 +1,129 @@
+import assert from 'node:assert/strict';
+import { hostname } from 'node:os';
+import { afterEach, beforeEach, describe, it } from 'node:test';
+import { fileURLToPath } from 'node:url';
+import { inspect } from 'node:util';
+import { ConfigError, Runstate } from 'runstate-cluster-sdk';
+import { mergeOptions, resolveConfig } from '../dist/config.js';
+import { stoppedNode } from './support/nodes.js';
+import { startServer } from './support/server.js';
+
+const REQUIRED = { apiKey: 'rsk_secret', spaceId: 'space' };
+
+describe('settings', () => {
+  const original = process.env;
+  beforeEach(() => void (process.env = {}));
+  afterEach(() => void (process.env = original));
+
+  it('have defaults, except for the API key and the space', () => {
+    assert.deepEqual(resolveConfig(REQUIRED), {
+      transport: {
+        apiKey: 'rsk_secret',
+        endpoints: ['http://127.0.0.1:7070'],
+        ca: undefined,
+        timeoutMs: 30_000,
+        attemptMs: 10_000,
+        retries: Infinity,
+      },
+      spaceId: 'space',
+      run: 'default',
+      holder: `${hostname()}-${process.pid}`,
+      maxBlockedMs: 600_000,
+    });
+  });
+
+  it('come from the environment, without surrounding whitespace, unless they are passed', () => {
+    process.env = { RUNSTATE_API_KEY: 'rsk_file\n', RUNSTATE_SPACE_ID: ' s1 ', RUNSTATE_RUN: 'nightly' };
+    const pick = ({ transport, spaceId, run }) => [transport.apiKey, spaceId, run];
+    assert.deepEqual(pick(resolveConfig({})), ['rsk_file', 's1', 'nightly']);
+    assert.deepEqual(pick(resolveConfig({ ...REQUIRED, run: 'mine' })), ['rsk_secret', 'space', 'mine']);
+  });
+
+  it('take the endpoints from the first source that is set', () => {
+    const endpoints = (options) => resolveConfig({ ...REQUIRED, ...options }).transport.endpoints;
+    process.env = { RUNSTATE_BASE_URL: 'http://d', RUNSTATE_ENDPOINTS: ' ' };
+    assert.deepEqual(endpoints({}), ['http://d']);
+    process.env.RUNSTATE_ENDPOINTS = 'http://c:1/, https://[::1]:2/api/,,http://c:1';
+    assert.deepEqual(endpoints({}), ['http://c:1', 'https://[::1]:2/api']);
+    assert.deepEqual(endpoints({ baseUrl: 'http://b' }), ['http://b']);
+    assert.deepEqual(endpoints({ baseUrl: 'http://b', endpoints: ['http://a'] }), ['http://a']);
+  });
+
+  it('never give an attempt more time than its request', () => {
+    const timeouts = (options) => {
+      const { attemptMs, timeoutMs } = resolveConfig({ ...REQUIRED, ...options }).transport;
+      return [attemptMs, timeoutMs];
+    };
+    assert.deepEqual(timeouts({ timeout: '2s' }), [2000, 2000]);
+    assert.deepEqual(timeouts({ requestTimeoutMs: 45_000 }), [45_000, 45_000]);
+  });
+
+  it('let a later alias replace an earlier option, and ignore undefined', () => {
+    const first = { ...REQUIRED, endpoints: 'http://a', worker: 'old' };
+    const config = resolveConfig(mergeOptions(first, { baseUrl: 'http://b', holder: 'new', spaceId: undefined }));
+    assert.deepEqual([config.transport.endpoints, config.holder, config.spaceId], [['http://b'], 'new', 'space']);
+  });
+
+  it('are validated on first use, so the environment can be loaded after the import', () => {
+    const rs = new Runstate();
+    assert.throws(() => rs.spaceId, ConfigError);
+    process.env = { RUNSTATE_API_KEY: 'rsk_late', RUNSTATE_SPACE_ID: 'late' };
+    assert.equal(rs.spaceId, 'late');
+  });
+
+  for (const [options, message] of [
+    [{ apiKey: ' ' }, /apiKey is not configured.*RUNSTATE_API_KEY.*runstate up/],
+    [{ spaceId: undefined }, /spaceId is not configured.*RUNSTATE_SPACE_ID/],
+    [{ apiKey: 'rsk_a\nb' }, /^apiKey: must contain only printable ASCII, without spaces$/],
+    [{ endpoints: 'n1:7070' }, /^endpoints: 'n1:7070' is not a valid node URL/],
+    [{ baseUrl: 'http://n1:99999' }, /^baseUrl: .* not a valid node URL/],
+    [{ endpoints: ['http://n1?x=1'] }, /not a valid node URL/],
+    [{ endpoints: [] }, /^endpoints: must contain at least one URL/],
+    [{ timeout: 0 }, /^timeout: must be more than 0/],
+    [{ timeout: 'soon' }, /^timeout: 'soon' is not a duration/],
+    [{ requestTimeoutMs: 0.5 }, /^requestTimeoutMs:/],
+    [{ retries: -1 }, /^retries:/],
+    [{ maxBlocked: -1 }, /^maxBlocked:/],
+    [{ run: '' }, /^run:/],
+    [{ worker: 7 }, /^worker:/],
+    [{ logger: 'console' }, /^logger: must be an object with a warn method/],
+    [{ api_key: 'rsk_secret' }, /unknown option 'api_key'/],
+    [{ caFile: 'missing.pem' }, /failed to load the CA certificate missing.pem.*RUNSTATE_CA_FILE/],
+    [{ caFile: fileURLToPath(import.meta.url) }, /failed to load the CA certificate/],
+  ]) {
+    it(`reject ${inspect(options, { maxStringLength: 20, breakLength: Infinity })}`, () => {
+      assert.throws(() => new Runstate({ ...REQUIRED, ...options }).spaceId, { name: 'ConfigError', message });
+    });
+  }
+});
+
+describe('the API key', () => {
+  const dump = (value) => inspect(value, { depth: 8, showHidden: true });
+
+  it('is not shown when it is passed in place of the options', () => {
+    for (const options of ['rsk_secret', [REQUIRED]]) {
+      assert.throws(
+        () => new Runstate(options),
+        (error) => error instanceof ConfigError && !dump(error).includes('rsk_secret'),
+      );
+    }
+  });
+
+  it('is not shown by clients, handles, leases or errors', async (t) => {
+    const server = await startServer(t);
+    const rs = server.client();
+    const run = await rs.scopes.create();
+    const lease = await run.claim('file:a').acquire();
+    const failure = (promise) => promise.then(assert.fail, (error) => error);
+    const errors = await Promise.all([
+      failure(run.claim('file:a').acquire()),
+      failure(server.client({ endpoints: (await stoppedNode()).url, retries: 0 }).scopes.create()),
+    ]);
+    const apis = [rs.scopes, rs.pools, rs.quotas, rs.budgets, rs.mailboxes, rs.events, rs.diagnostics, rs.run('other')];
+    const handles = [run, run.claim('a'), run.pool('a'), run.quota('a'), run.budget('a'), run.mailbox('a'), lease];
+    const text = dump([rs, apis, handles, rs.queue('reviews'), errors]);
+    assert.match(text, /file:a/);
+    assert.ok(!text.includes(server.env.RUNSTATE_API_KEY));
+    assert.ok(!text.includes(lease.token()));
+  });
+});

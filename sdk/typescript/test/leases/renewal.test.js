@@ -1,0 +1,136 @@
+import assert from 'node:assert/strict';
+import { once } from 'node:events';
+import { describe, it } from 'node:test';
+import { renewals, startRun } from '../support/claims.js';
+import { json } from '../support/nodes.js';
+import { deferred, eventually, startServer } from '../support/server.js';
+
+const lost = (lease) => eventually(() => lease.signal.aborted);
+
+async function renewed(lease) {
+  const before = lease.expiresAt;
+  await eventually(() => lease.signal.aborted || lease.expiresAt > before);
+  lease.throwIfLost();
+}
+
+describe('a lease', { concurrency: true }, () => {
+  it('is renewed in a batch with others, and a rejection loses only itself', async (t) => {
+    const { server, proxy, run, revoke } = await startRun(t);
+    const keys = Array.from({ length: 100 }, (_, index) => `file:${index}`);
+    const [revoked, ...others] = await Promise.all(keys.map((key) => run.claim(key).acquire({ leaseSeconds: 6 })));
+    const expiries = others.map((lease) => lease.expiresAt);
+    await revoke('file:0');
+    await lost(revoked);
+    await eventually(() => others.every((lease, index) => lease.expiresAt > expiries[index]));
+    assert.ok(!others.some((lease) => lease.isLost));
+    assert.ok(renewals(proxy).some((batch) => batch.length >= 10));
+    assert.throws(() => revoked.throwIfLost(), { name: 'LeaseLostError', code: 'STALE_CLAIM' });
+    assert.equal(server.warnings.length, 1);
+    assert.match(server.warnings[0], /claim 'file:0' was lost/);
+  });
+
+  it('lets its function finish after a loss, and then throws', async (t) => {
+    const { run, revoke } = await startRun(t);
+    let finished = false;
+    const work = async (lease) => {
+      await revoke('a');
+      await assert.rejects(lease.renew(), { name: 'LeaseLostError' });
+      finished = lease.signal.aborted;
+    };
+    await assert.rejects(run.claim('a').run(work), { name: 'LeaseLostError', message: /claim 'a' was lost/ });
+    assert.ok(finished);
+  });
+
+  it('is lost in an outage, before the server lets it expire', async (t) => {
+    const { proxy, run } = await startRun(t);
+    proxy.fault = ({ body }) => (body.includes('/renew') ? 'hang' : undefined);
+    const lease = await run.claim('a').acquire({ leaseSeconds: 4 });
+    // This also holds if the test is descheduled, which the time of the abort event would not.
+    await eventually(() => Date.now() >= lease.expiresAt - 100);
+    assert.equal(lease.isLost, true);
+    assert.match(lease.signal.reason.message, /could not be renewed in time/);
+  });
+
+  for (const [name, fault] of [
+    ['a lost connection', 'reset'],
+    ['a hung request', 'hang'],
+    ['a 429', { status: 429 }],
+    ['a 500', { status: 500 }],
+    ['a response without results', json(200, {})],
+  ]) {
+    it(`survives ${name}`, async (t) => {
+      const { proxy, run } = await startRun(t);
+      const lease = await run.claim('a').acquire({ leaseSeconds: 5 });
+      const faults = [fault];
+      proxy.fault = () => faults.pop();
+      await renewed(lease);
+      assert.deepEqual(faults, []);
+    });
+  }
+
+  it('uses the duration of a manual renewal from then on', async (t) => {
+    const { proxy, run } = await startRun(t);
+    const lease = await run.claim('a').acquire({ leaseSeconds: 600 });
+    await assert.rejects(lease.renew(0), { name: 'ConfigError' });
+    await lease.renew(3);
+    assert.ok(lease.expiresAt - Date.now() <= 4000);
+    await renewed(lease);
+    assert.equal(renewals(proxy).at(-1)[0].leaseSeconds, 3);
+  });
+
+  it('counts as shortened by a renewal whose response never arrived', async (t) => {
+    const { proxy, run } = await startRun(t);
+    const lease = await run.claim('a').acquire({ leaseSeconds: 600 });
+    proxy.fault = () => 'hold-response';
+    await assert.rejects(lease.renew(1), { name: /LeaseLostError|UnavailableError/ });
+    await lost(lease);
+  });
+
+  it('is not lost when a renewal is rejected because of its release', async (t) => {
+    const { server, proxy, run } = await startRun(t);
+    const lease = await run.claim('a').acquire();
+    const gate = deferred();
+    proxy.fault = ({ path }) => (path.endsWith('/renew') ? gate.promise : undefined);
+    const renewing = lease.renew();
+    await eventually(() => renewals(proxy).length > 0);
+    await lease.release();
+    gate.resolve();
+    await renewing;
+    assert.deepEqual([lease.isLost, server.warnings], [false, []]);
+  });
+
+  it('expires without a warning after its close', async (t) => {
+    const { server, proxy, run } = await startRun(t);
+    const lease = await run.claim('a').acquire({ leaseSeconds: 3 });
+    lease.close();
+    await lost(lease);
+    assert.match(lease.signal.reason.message, /was not renewed in time/);
+    assert.deepEqual([proxy.requests.filter(({ path }) => path.endsWith('/batch')), server.warnings], [[], []]);
+  });
+
+  it('is renewed and released where it was acquired, despite configure', async (t) => {
+    const [{ rs, run, row }, other] = [await startRun(t), await startServer(t)];
+    const lease = await run.claim('a').acquire();
+    rs.configure({ endpoints: other.url, apiKey: other.env.RUNSTATE_API_KEY, spaceId: other.env.RUNSTATE_SPACE_ID });
+    await assert.rejects(run.status(), { name: 'NotFoundError' });
+    await lease.renew();
+    await lease.release();
+    assert.notEqual((await row('a')).state, 'HELD');
+  });
+
+  it('is lost when its client is disposed, but not when a view of it is', async (t) => {
+    const { rs, run, rival, row } = await startRun(t);
+    const [lease, others] = [await run.claim('a').acquire(), await rival.claim('b').acquire()];
+    const waiting = assert.rejects(run.claim('b').acquire({ wait: true }), { message: /client was closed/ });
+    await eventually(async () => (await row('b')).waiting === 1);
+    await rs.run('other').close();
+    assert.equal(lease.isLost, false);
+
+    await Promise.all([rs[Symbol.asyncDispose](), once(lease.signal, 'abort'), waiting]);
+    assert.match(lease.signal.reason.message, /the client was closed/);
+    await lease.release();
+    await others.renew();
+    rs.configure({ retries: 1 });
+    await assert.rejects(run.status(), { name: 'UnavailableError', message: /client is closed/ });
+  });
+});

@@ -1,0 +1,163 @@
+import assert from 'node:assert/strict';
+import { describe, it } from 'node:test';
+import { startRun } from '../support/claims.js';
+import { startProgram } from '../support/program.js';
+import { eventually } from '../support/server.js';
+
+const PRELUDE = `
+  import assert from 'node:assert/strict';
+  import { once } from 'node:events';
+  import { setTimeout as sleep } from 'node:timers/promises';
+  import rs from 'runstate-cluster-sdk';
+  const run = rs.scope(process.env.RUN_ID);
+  const block = (ms) => Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, ms);
+  const blockUntilLost = (lease) => { for (;;) { lease.throwIfLost(); block(20); } };
+  const suspend = (ms) => { const { now } = Date; Date.now = () => now() + ms; };`;
+
+const PERMISSION = process.allowedNodeEnvironmentFlags.has('--permission') ? 'permission' : 'experimental-permission';
+const NO_WORKERS = [`--${PERMISSION}`, '--allow-fs-read=*', '--no-warnings'];
+const OPTIONS = { concurrency: 4, timeout: 120_000 };
+
+async function succeeds(program) {
+  assert.equal(await program.exited, 0, program.stderr);
+  return program;
+}
+
+async function runProgram(t, source, flags) {
+  return succeeds(startProgram(t, PRELUDE + source, (await startRun(t)).env, flags));
+}
+
+describe('a blocked event loop', OPTIONS, () => {
+  it('keeps a lease for longer than its duration', async (t) => {
+    const source = `
+      await run.claim('a').run(async (lease) => {
+        block(6000);
+        lease.throwIfLost();
+        await lease.renew();
+      }, { leaseSeconds: 4 });`;
+    assert.equal((await runProgram(t, source)).stderr, '');
+  });
+
+  it('loses its leases after maxBlocked', async (t) => {
+    const source = `
+      rs.configure({ maxBlocked: '100ms' });
+      const lease = await run.claim('a').acquire({ leaseSeconds: 3 });
+      assert.throws(() => blockUntilLost(lease), { name: 'LeaseLostError', message: /maxBlocked/ });`;
+    await runProgram(t, source);
+  });
+
+  it('learns of a revocation from throwIfLost', async (t) => {
+    const { env, revoke } = await startRun(t);
+    const source = `
+      const lease = await run.claim('a').acquire({ leaseSeconds: 5 });
+      console.log('held');
+      assert.throws(() => blockUntilLost(lease), (error) => error.cause.status === 409);
+      assert.ok(lease.signal.aborted);`;
+    const program = startProgram(t, PRELUDE + source, env);
+    await program.printed('held');
+    await revoke('a');
+    await succeeds(program);
+  });
+
+  it('does not time out a request whose response has arrived', async (t) => {
+    const source = `
+      rs.configure({ timeout: '2s', retries: 0 });
+      await run.status();
+      setImmediate(block, 2500);
+      await run.status();`;
+    await runProgram(t, source);
+  });
+});
+
+describe('a suspend that outlasts a lease', OPTIONS, () => {
+  it('is seen by the next check, and stays a loss if the clock is set back', async (t) => {
+    const source = `
+      const lease = await run.claim('a').acquire({ leaseSeconds: 600 });
+      suspend(3_600_000);
+      assert.ok(lease.isLost);
+      suspend(-3_600_000);
+      await assert.rejects(lease.renew(), { name: 'LeaseLostError' });`;
+    await runProgram(t, source);
+  });
+
+  // Without a thread, the renewer reads the replaced clock too.
+  it('aborts the signal without any check', async (t) => {
+    const source = `
+      const lease = await run.claim('a').acquire({ leaseSeconds: 600 });
+      suspend(3_600_000);
+      await assert.rejects(sleep(30_000, null, { signal: lease.signal }), { name: 'AbortError' });`;
+    await runProgram(t, source, NO_WORKERS);
+  });
+});
+
+describe('the renewal thread', OPTIONS, () => {
+  it('is replaced by timers, with one warning, where threads are not allowed', async (t) => {
+    const source = `
+      const leases = [await run.claim('a').acquire({ leaseSeconds: 3 }), await run.claim('b').acquire()];
+      await sleep(4000);
+      await Promise.all(leases.map((lease) => lease.renew()));`;
+    const { stderr } = await runProgram(t, source, NO_WORKERS);
+    assert.match(stderr, /^runstate: failed to start the lease renewal thread .* on the event loop .*\n$/);
+  });
+
+  it('serves a client in a worker thread, which has its own name', async (t) => {
+    const inner = `
+      import('runstate-cluster-sdk').then(async ({ default: rs }) => {
+        await rs.scope(process.env.RUN_ID).claim('a').run((lease) => lease.renew());
+        await rs.scope(process.env.RUN_ID).claim('b').acquire();
+        require('node:worker_threads').parentPort.postMessage(rs.holder);
+      });`;
+    const source = `
+      import { Worker } from 'node:worker_threads';
+      const [holder] = await once(new Worker(${JSON.stringify(inner)}, { eval: true, execArgv: [] }), 'message');
+      assert.notEqual(holder, rs.holder);`;
+    assert.equal((await runProgram(t, source)).stderr, '');
+  });
+
+  it("ignores the program's NODE_OPTIONS", async (t) => {
+    const env = { ...(await startRun(t)).env, NODE_OPTIONS: '--input-type=module' };
+    const program = startProgram(t, `${PRELUDE} await run.claim('a').run((lease) => lease.renew());`, env);
+    assert.equal((await succeeds(program)).stderr, '');
+  });
+});
+
+describe('a process', OPTIONS, () => {
+  it('exits with an idle client and a lease, without anything that keeps it alive', async (t) => {
+    const source = `
+      await (await run.claim('a').acquire({ leaseSeconds: 600 })).renew();
+      setTimeout(() => process.exit(1), 2500).unref();`;
+    await runProgram(t, source);
+  });
+
+  it('stays alive while it waits through an outage and for a claim', async (t) => {
+    const { env, proxy, rival, row } = await startRun(t);
+    const held = await rival.claim('a').acquire();
+    const faults = ['reset', { status: 503 }, 'reset'];
+    proxy.fault = () => faults.pop();
+    const source = `await run.claim('a').run(() => console.log('mine'), { wait: true, leaseSeconds: 2 });`;
+    const program = startProgram(t, PRELUDE + source, { ...env, RUNSTATE_ENDPOINTS: proxy.url });
+    await eventually(async () => (await row('a')).waiting === 1);
+    await held.release();
+    assert.equal((await succeeds(program)).stdout, 'mine\n');
+  });
+
+  it('releases an abandoned grant before it exits', async (t) => {
+    const { env, proxy, row } = await startRun(t);
+    const faults = ['lose-response'];
+    proxy.fault = () => faults.pop();
+    const source = `
+      rs.configure({ retries: 0 });
+      await assert.rejects(run.claim('a').acquire({ leaseSeconds: 600 }), { outcomeUnknown: true });`;
+    await succeeds(startProgram(t, PRELUDE + source, { ...env, RUNSTATE_ENDPOINTS: proxy.url }));
+    assert.notEqual((await row('a')).state, 'HELD');
+  });
+
+  it('exits although its release is still being retried', async (t) => {
+    const { env, proxy } = await startRun(t);
+    proxy.fault = ({ path }) => (path.endsWith('/release') ? 'reset' : undefined);
+    const source = `
+      rs.configure({ retries: 0 });
+      await run.claim('a').run(() => {});`;
+    await succeeds(startProgram(t, PRELUDE + source, { ...env, RUNSTATE_ENDPOINTS: proxy.url }));
+  });
+});

@@ -1,0 +1,37 @@
+// A server behind a proxy, for tests of claims, pools and their leases.
+
+import { startProxy } from './proxy.js';
+import { startServer } from './server.js';
+
+/** `rs` and `run` send their requests through `proxy`. `rival` is the same run, for a client that goes directly. */
+export async function startRun(t, options = {}) {
+  const server = await startServer(t);
+  const proxy = await startProxy(t, server.url);
+  const rs = server.client({ endpoints: proxy.url, ...options });
+  const rival = await server.client({ worker: 'rival' }).scopes.create();
+  const row = async (key) => {
+    const { claims } = await server.http('GET', `/claims?scopeId=${rival.id}&key=${encodeURIComponent(key)}`);
+    return claims[0];
+  };
+  const revoke = (key) => server.http('POST', `/claims/${encodeURIComponent(key)}/revoke`, { scopeId: rival.id });
+  const env = { ...server.env, RUN_ID: rival.id };
+  return { server, proxy, rs, run: rs.scope(rival.id), rival, row, revoke, env };
+}
+
+/** Returns a proxy fault that applies to the next request whose path ends with `suffix`. */
+export function nextRequest(suffix, fault) {
+  let done = false;
+  return ({ method, path }) => {
+    if (done || method === 'GET' || !path.endsWith(suffix)) return undefined;
+    done = true;
+    return fault;
+  };
+}
+
+/** Returns the bodies of the renewals that a proxy has seen, grouped by request. */
+export function renewals(proxy) {
+  return proxy.requests
+    .filter(({ path, body }) => (path + body).includes('/renew'))
+    .map(({ body }) => JSON.parse(body))
+    .map((body) => body.operations?.map((operation) => operation.body) ?? [body]);
+}

@@ -1,0 +1,128 @@
+import assert from 'node:assert/strict';
+import { describe, it } from 'node:test';
+import { Coalescer } from '../../dist/transport/coalescing.js';
+import { nextRequest, startRun } from '../support/claims.js';
+import { json, startNode, transportTo } from '../support/nodes.js';
+import { startProxy } from '../support/proxy.js';
+import { block, deferred, eventually, startServer } from '../support/server.js';
+
+const write = (name) => ({ method: 'POST', path: '/v1/spaces/s/scopes', body: { name } });
+const lastSegments = (node) => node.requests.map(({ path }) => path.split('/').at(-1));
+
+/** Answers each write with its own body. */
+function echo({ body }) {
+  const { operations, ...fields } = JSON.parse(body);
+  return json(200, operations ? { results: operations.map((each) => ({ status: 200, body: each.body })) } : fields);
+}
+
+async function sendAll(transport, names) {
+  return (await Promise.all(names.map((name) => transport.request(write(name))))).map(({ body }) => body.name);
+}
+
+describe('concurrent writes', { concurrency: true }, () => {
+  it('share a request, except for a large one', async (t) => {
+    const node = await startNode(t, echo);
+    const names = ['a', 'x'.repeat(60_000), 'b'];
+    assert.deepEqual(await sendAll(transportTo(t, [node]), names), names);
+    assert.deepEqual(lastSegments(node).sort(), ['batch', 'scopes']);
+  });
+
+  for (const [name, response] of [
+    ['is rejected', { status: 413 }],
+    ['is unavailable', { status: 503 }],
+    ['gets a response without results', json(200, { results: [null, null] })],
+  ]) {
+    it(`are sent individually with their keys if the batch ${name}`, async (t) => {
+      const node = await startNode(t, (request) => (request.path.endsWith('/batch') ? response : echo(request)));
+      assert.deepEqual(await sendAll(transportTo(t, [node]), ['a', 'b']), ['a', 'b']);
+      const [batch, ...singles] = node.requests;
+      assert.deepEqual(
+        new Set(singles.map(({ headers }) => headers['idempotency-key'])),
+        new Set(JSON.parse(batch.body).operations.map(({ idempotencyKey }) => idempotencyKey)),
+      );
+    });
+  }
+
+  it('are retried in batches if there are hundreds', async (t) => {
+    const failures = Array(20).fill('reset');
+    const node = await startNode(t, (request) => failures.pop() ?? echo(request));
+    const names = Array.from({ length: 640 }, (_, index) => `run-${index}`);
+    assert.deepEqual(await sendAll(transportTo(t, [node]), names), names);
+    assert.ok(node.requests.length < 320, `${node.requests.length} requests`);
+  });
+
+  it('get only the remaining time after a rejected batch', async () => {
+    const timeouts = [];
+    const coalescer = new Coalescer({
+      async send({ timeoutMs }) {
+        if (timeouts.push(timeoutMs) === 1) block(100);
+        return { status: 400, headers: {} };
+      },
+    });
+    const attempt = { ...write('a'), url: 'http://n1', headers: {}, data: '{}', timeoutMs: 2500 };
+    await Promise.all([coalescer.send(attempt), coalescer.send(attempt)]);
+    assert.ok(timeouts.length === 3 && timeouts[2] <= 2401, String(timeouts));
+  });
+
+  for (const when of ['before', 'after']) {
+    it(`succeed although another aborts ${when} the batch is sent`, async (t) => {
+      const [controller, gate] = [new AbortController(), deferred()];
+      const node = await startNode(t, async (request) => {
+        controller.abort();
+        await gate.promise;
+        return echo(request);
+      });
+      const transport = transportTo(t, [node]);
+      const aborted = transport.request(write('a'), { signal: controller.signal });
+      const others = sendAll(transport, ['b', 'c']);
+      if (when === 'before') controller.abort();
+      await assert.rejects(aborted, { name: 'AbortError' });
+      gate.resolve();
+      assert.deepEqual(await others, ['b', 'c']);
+      assert.equal(JSON.parse(node.requests[0].body).operations.length, when === 'before' ? 2 : 3);
+    });
+  }
+
+  it('each have their own outcome', async (t) => {
+    const { run, rival, proxy } = await startRun(t);
+    await rival.claim('taken').acquire();
+    const [free, taken, invalid] = await Promise.allSettled(['free', 'taken', ''].map((k) => run.claim(k).acquire()));
+    assert.equal(free.value.key, 'free');
+    assert.deepEqual([taken.reason.code, taken.reason.details.holder], ['CLAIM_HELD', 'rival']);
+    assert.equal(invalid.reason.name, 'ValidationError');
+    assert.equal(lastSegments(proxy)[0], 'batch');
+  });
+
+  it('are applied once if the response of their batch is lost', async (t) => {
+    const { run, proxy } = await startRun(t);
+    proxy.fault = nextRequest('/batch', 'lose-response');
+    const leases = await Promise.all(['a', 'b'].map((key) => run.claim(key).acquire()));
+    assert.deepEqual([leases[0].generation, leases[1].generation], [1, 1]);
+    assert.deepEqual(lastSegments(proxy), ['batch', 'claims', 'claims']);
+  });
+});
+
+describe('idempotency keys', { concurrency: true }, () => {
+  async function createRuns(t, featureLevel) {
+    const server = await startServer(t, { featureLevel });
+    const proxy = await startProxy(t, server.url);
+    const rs = server.client({ endpoints: proxy.url });
+    await Promise.all(Array.from({ length: 300 }, () => rs.scopes.create()));
+    await rs.scopes.create();
+    return { server, proxy };
+  }
+
+  it('are acknowledged in batches', async (t) => {
+    const { proxy } = await createRuns(t);
+    const { body } = await eventually(() => proxy.requests.find(({ path }) => path.endsWith('/acknowledge')));
+    const used = proxy.requests.flatMap((request) => JSON.parse(request.body).operations ?? []);
+    const acknowledged = new Set(JSON.parse(body).keys);
+    assert.equal(used.filter(({ idempotencyKey }) => acknowledged.has(idempotencyKey)).length, 256);
+  });
+
+  it('are not acknowledged at feature level 1', async (t) => {
+    const { server, proxy } = await createRuns(t, 1);
+    assert.ok(!proxy.requests.some(({ path, body }) => (path + body).includes('acknowledge')));
+    assert.deepEqual(server.warnings, []);
+  });
+});

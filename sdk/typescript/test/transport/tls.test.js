@@ -1,0 +1,78 @@
+import assert from 'node:assert/strict';
+import { execFileSync } from 'node:child_process';
+import { once } from 'node:events';
+import { mkdtempSync, readFileSync, rmSync } from 'node:fs';
+import net from 'node:net';
+import { tmpdir } from 'node:os';
+import { dirname, join } from 'node:path';
+import { after, describe, it } from 'node:test';
+import tls from 'node:tls';
+import { fileURLToPath } from 'node:url';
+import { startProgram } from '../support/program.js';
+import { eventually, startServer } from '../support/server.js';
+
+const PYTHON =
+  process.env.RUNSTATE_TEST_PYTHON ?? fileURLToPath(new URL('../../../../.venv/bin/python', import.meta.url));
+
+const directory = mkdtempSync(join(tmpdir(), 'runstate-tls-'));
+after(() => rmSync(directory, { recursive: true }));
+const runstate = join(dirname(PYTHON), 'runstate');
+execFileSync(runstate, ['certs', '--https', '--dir', directory, 'n1=127.0.0.1', 'n2=n2.example.com']);
+const caFile = join(directory, 'https-ca.pem');
+
+/** Terminates TLS in front of a server with the certificate of a node, and returns the URL. */
+async function startFront(t, server, node) {
+  const [cert, key] = ['pem', 'key'].map((suffix) => readFileSync(join(directory, `${node}-https.${suffix}`)));
+  const sockets = [];
+  const front = tls.createServer({ cert, key }, (outer) => {
+    const inner = net.connect(new URL(server.url).port, '127.0.0.1');
+    for (const socket of [outer, inner]) sockets.push(socket.on('error', () => {}));
+    outer.pipe(inner).pipe(outer);
+  });
+  await once(front.listen(0, '127.0.0.1'), 'listening');
+  t.after(() => front.close() && sockets.forEach((socket) => socket.destroy()));
+  return `https://127.0.0.1:${front.address().port}`;
+}
+
+describe('TLS', { concurrency: true }, () => {
+  it('trusts caFile for requests and renewals', async (t) => {
+    const server = await startServer(t);
+    const run = await server.client({ endpoints: await startFront(t, server, 'n1'), caFile }).scopes.create();
+    const lease = await run.claim('file:a').acquire({ leaseSeconds: 3 });
+    const first = lease.expiresAt;
+    await eventually(() => lease.expiresAt > first);
+    assert.equal(lease.isLost, false);
+  });
+
+  for (const variable of ['RUNSTATE_CA_FILE', 'NODE_EXTRA_CA_CERTS']) {
+    it(`trusts ${variable} for requests and renewals`, async (t) => {
+      const server = await startServer(t);
+      const env = { ...server.env, RUNSTATE_ENDPOINTS: await startFront(t, server, 'n1'), [variable]: caFile };
+      const source = `
+        import rs from 'runstate-cluster-sdk';
+        await (await rs.scopes.create()).claim('file:a').run((lease) => lease.renew());`;
+      const program = startProgram(t, source, env);
+      assert.deepEqual([await program.exited, program.stderr], [0, '']);
+    });
+  }
+
+  for (const [name, node, options, cause] of [
+    ['an unknown CA', 'n1', {}, /unable to verify|self.signed/],
+    ["another host's certificate", 'n2', { caFile }, /does not match/],
+  ]) {
+    it(`rejects ${name} without retrying, and names the remedy`, { timeout: 30_000 }, async (t) => {
+      const server = await startServer(t);
+      const rs = server.client({ endpoints: await startFront(t, server, node), timeout: '1h', ...options });
+      const error = await rs.scopes.create().then(assert.fail, (thrown) => thrown);
+      assert.deepEqual([error.name, error.outcomeUnknown], ['UnavailableError', false]);
+      assert.match(error.message, cause);
+      assert.match(error.message, /Set caFile or RUNSTATE_CA_FILE/);
+    });
+  }
+
+  it('moves on from one node with an untrusted certificate', async (t) => {
+    const server = await startServer(t);
+    const endpoints = [await startFront(t, server, 'n2'), await startFront(t, server, 'n1')];
+    assert.ok((await server.client({ endpoints, caFile }).scopes.create()).id);
+  });
+});
