@@ -1,0 +1,72 @@
+// The Node side of the tests in tests/typescript/test_interop*.py. It performs one action and reports its outcome.
+//
+// Usage: node peer.js ACTION ARGUMENTS_AS_JSON. The SDK's environment variables identify the cluster.
+
+import { existsSync } from 'node:fs';
+import { setTimeout as sleep } from 'node:timers/promises';
+import rs, { context, RunstateError } from 'runstate-cluster-sdk';
+import { report } from './output.js';
+
+const actions = {
+  once({ name, args = [], key, attempts, error, reserve }) {
+    let work = () => {
+      report('ran', { attempt: context().attempt });
+      if (error) throw new RangeError(error);
+      return 'from node';
+    };
+    if (reserve) work = rs.budget('llm', work, { reserve });
+    return rs.once(work, { name, attempts, key: key && (() => key) })(...args);
+  },
+
+  send: ({ input, options }) => rs.queue('reviews', options)(input),
+
+  gather: ({ inputs }) => rs.queue('reviews').gather(inputs),
+
+  serve({ options = {}, error }) {
+    if (options.budget) options.budget.cost = (result) => result.usd;
+    const review = (input) => {
+      if (error) throw new RangeError(error);
+      return { input, by: 'node', usd: 0.0004 };
+    };
+    rs.queue('reviews', review, options);
+    return rs.serve();
+  },
+
+  setup: (options) => rs.setup(options),
+
+  limit: ({ options }) => rs.limit('search', () => 'admitted', options)(),
+
+  slots: ({ options }) => rs.slots('browser', () => 'admitted', options)(),
+
+  sleep: ({ name, duration }) => rs.sleep(name, duration),
+
+  together: ({ name, count }) => rs.together(name, count),
+
+  /** Holds a claim, and blocks the event loop until a file exists. */
+  async block({ leaseSeconds, untilFile }) {
+    const runId = await rs.runId();
+    const hold = (lease) => {
+      report('blocking', { runId, generation: lease.generation });
+      while (!existsSync(untilFile)) Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 20);
+      lease.throwIfLost();
+      return 'kept';
+    };
+    return rs.scope(runId).claim('report').run(hold, { leaseSeconds });
+  },
+
+  /** Takes one unit, which opens a connection, and `count` more once a file exists. */
+  async takeLater({ count, afterFile }) {
+    await rs.take('search');
+    report('connected');
+    while (!existsSync(afterFile)) await sleep(20);
+    await Promise.all(Array.from({ length: count }, () => rs.take('search')));
+  },
+};
+
+const [action, json] = process.argv.slice(2);
+try {
+  report('outcome', { result: (await actions[action](JSON.parse(json))) ?? null });
+} catch (error) {
+  if (!(error instanceof RunstateError || error instanceof RangeError)) throw error;
+  report('outcome', { error: error.name, message: error.message, attempts: error.attempts });
+}
