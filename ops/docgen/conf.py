@@ -1,7 +1,7 @@
 """Sphinx configuration for `make docs`. Sphinx reads the pages that `pages.py` stages in build/docs-source.
 
 To add a page, create a file in ops/docs and list it in a `toctree`, usually in index.md. Its first sentence becomes
-its summary in llms.txt. `tests/ops/test_docs_code.py` runs its code blocks.
+its summary in llms.txt. `tests/ops/test_docs_code.py` and `tests/typescript/test_docs.py` run its code blocks.
 """
 
 import sys

@@ -30,6 +30,7 @@ GUIDES = {
     "proofs": "tests/PROOFS.md",
     "python": "sdk/README.md",
     "security": "SECURITY.md",
+    "typescript": "sdk/typescript/README.md",
 }
 # Each DESIGN.md in or below these folders becomes the page `inside/<its folder>`.
 DESIGN_FOLDERS = ("statemachine", "cluster", "api", "sdk", "chaos")

@@ -1,22 +1,26 @@
 """Extract the examples from a Markdown page, run them unchanged and compare their output.
 
-A Python block is a program. If its first line names a file, the other blocks can use it under that name. A program that
-serves a queue is started first and must exit by itself. An `sh` block holds commands. A `text` block is the expected
-output of the preceding block, with `…` for parts that vary. A comment before a block says where else it is tested, or
-why it cannot run:
+A `python` or `ts` block is a program. If its first line names a file, the other blocks can use it under that name. A
+named program that serves a queue runs in the background and must exit by itself. An `sh` block holds commands. A `text`
+block is the expected output of the preceding block, with `…` for parts that vary. A comment before a block says where
+else it is tested, or why it cannot run:
 
     <!-- runs: in sdk/README.md -->
     <!-- not run: needs three machines -->
 """
 
+import hashlib
+import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from chaos.harness import node_sdk
 from chaos.harness.builds import NO_PUBLIC_CAS
 from chaos.harness.processes import Program
 
@@ -43,12 +47,19 @@ class Block:
 
     @property
     def file(self) -> str:
-        named = re.match(r"# (\w+\.py)\n", self.text)
-        return named[1] if named else "program.py"
+        if self._name:
+            return self._name
+        # TypeScript programs are compiled together, so each needs its own file.
+        return f"{hashlib.sha256(self.text.encode()).hexdigest()[:8]}.ts" if self.language == "ts" else "program.py"
 
     @property
     def serves(self) -> bool:
-        return self.language == "python" and "runstate.serve()" in self.text
+        return self._name is not None and "runstate.serve(" in self.text
+
+    @property
+    def _name(self) -> str | None:
+        named = re.match(r"(?:#|//) (\w+\.(?:py|ts))\n", self.text)
+        return named[1] if named else None
 
 
 def sections(text: str) -> Iterator[tuple[str, list[Block]]]:
@@ -65,14 +76,36 @@ def sections(text: str) -> Iterator[tuple[str, list[Block]]]:
     yield title, blocks
 
 
+def compile_typescript(folders: Mapping[str, Sequence[Block]], project: Path) -> None:
+    """Write each group's `ts` blocks into its folder of `project`, and compile all of them in one strict run of tsc."""
+    node_sdk.prepare_project(project)
+    for name, blocks in folders.items():
+        (project / name).mkdir(parents=True)
+        for block in blocks:
+            if block.language == "ts":
+                (project / name / block.file).write_text(block.text)
+    tools = node_sdk.PACKAGE / "node_modules"
+    options = {"strict": True, "skipLibCheck": True, "module": "nodenext", "lib": ["ES2023"], "types": ["node"]}
+    (project / "tsconfig.json").write_text(
+        json.dumps({"compilerOptions": {**options, "typeRoots": [str(tools / "@types")]}})
+    )
+    done = subprocess.run([tools / ".bin/tsc", "--pretty"], cwd=project, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
 def run(blocks: Sequence[Block], environ: Mapping[str, str], folder: Path, begin: str = "") -> None:
-    """Run the blocks in order, in one directory. `begin` gives setup commands that all others depend on."""
+    """Run the blocks in order, in one directory. `begin` gives setup commands that all others depend on.
+
+    For `ts` blocks, `folder` must come from `compile_typescript`.
+    """
     serving: list[Program] = []
     try:
         for block in blocks:
             if block.language == "python":
                 (folder / block.file).write_text(block.text)
                 command = [sys.executable, "-W", "error", block.file]
+            elif block.language == "ts":
+                command = [shutil.which("node") or "node", str(Path(block.file).with_suffix(".js"))]
             else:
                 command = ["bash", "-euo", "pipefail", "-c", begin + block.text]
             if block.serves:
@@ -85,6 +118,10 @@ def run(blocks: Sequence[Block], environ: Mapping[str, str], folder: Path, begin
                 assert re.fullmatch(pattern, done.stdout.strip()), f"{block.text}\nprints\n{done.stdout}"
         for program in serving:
             assert program.wait(30) == 0, program.log_tail()
+    except BaseException as error:  # including pytest's timeout: a producer waits forever if its worker has crashed
+        for program in serving:
+            error.add_note(program.log_tail())
+        raise
     finally:
         for program in serving:
             program.close()
@@ -93,4 +130,5 @@ def run(blocks: Sequence[Block], environ: Mapping[str, str], folder: Path, begin
 def reader(environ: Mapping[str, str], run_name: str) -> dict[str, str]:
     """Return the environment of a reader of the manual: this installation's commands and a run."""
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-    return {**os.environ, **NO_PUBLIC_CAS, **environ, "PATH": path, "RUNSTATE_RUN": run_name}
+    inherited = {name: value for name, value in os.environ.items() if name != "FORCE_COLOR"}  # it affects console.log
+    return {**inherited, **NO_PUBLIC_CAS, **environ, "PATH": path, "RUNSTATE_RUN": run_name}

@@ -1,6 +1,6 @@
 """Run every program and command in the manual as written, against a real cluster, and check the output shown below it.
 
-The SDK guide is tested in `tests/sdk/test_readme.py`.
+The Python SDK guide is tested in `tests/sdk/test_readme.py`, and all TypeScript in `tests/typescript/test_docs.py`.
 """
 
 import os
@@ -37,7 +37,9 @@ SHOWN = {
     for name, path in {**{name: pages.DOCS / f"{name}.md" for name in pages.names()}, "README": README}.items()
     if name not in GENERATED
 }
-TO_RUN = {name: [block for block in shown if block.note is None] for name, shown in SHOWN.items()}
+TO_RUN = {
+    name: [block for block in shown if block.note is None and block.language != "ts"] for name, shown in SHOWN.items()
+}
 (BEGIN, *_) = (block.text for block in SHOWN["http"])
 
 
