@@ -215,7 +215,7 @@ export class MailboxRef {
       label: `queue ${describeRef(this.#queue)}`,
       concurrency: checkCount(options.concurrency ?? 1, 'concurrency'),
       shutdownMs: timeoutMs(options.shutdownTimeout, 30_000, 'shutdownTimeout'),
-      stop: options.signal,
+      stop: [options.signal],
       receive: (signal) => this.#receive(admit, { ...options, waitMs, signal }),
       work: (received, call) => runAndComplete(received, () => handle(received, call)),
     }).run();

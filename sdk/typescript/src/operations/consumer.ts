@@ -31,8 +31,8 @@ export interface ConsumerSettings {
   concurrency: number;
   /** How long to wait for running handlers after polling has stopped. */
   shutdownMs: number;
-  /** Requests a graceful shutdown. */
-  stop: AbortSignal | undefined;
+  /** Each of these requests a graceful shutdown. */
+  stop: readonly (AbortSignal | undefined)[];
   /** Ends the wait for running handlers. */
   force?: AbortSignal;
   /** Polls once for a delivery. */
@@ -55,7 +55,7 @@ export class Consumer {
   constructor(space: Space, settings: ConsumerSettings) {
     this.#space = space;
     this.#settings = settings;
-    this.#stop = new LinkedController([settings.stop]);
+    this.#stop = new LinkedController(settings.stop);
   }
 
   /** Processes deliveries until it is stopped or the run ends. */

@@ -26,6 +26,7 @@ export class LeasedMessage {
   readonly #params: { messageId: string };
   readonly #token: string;
   #finishing: Promise<unknown> = Promise.resolve();
+  #givingUp: Promise<void> | undefined;
 
   constructor(
     readonly space: Space,
@@ -66,15 +67,18 @@ export class LeasedMessage {
 
   /** Returns the message for another attempt after its work threw. Never throws. */
   fail(error: unknown): Promise<void> {
-    return this.#giveUp(() => this.nack({ retry: true, error: describeError(error) }));
+    return (this.#givingUp ??= this.#giveUp(() => this.nack({ retry: true, error: describeError(error) })));
   }
 
   /** Returns the message without using an attempt. Never throws. */
   takeBack(): Promise<void> {
     const request = { params: this.#params, body: { token: this.#token } };
-    return this.#giveUp(() => this.#finish(operation('POST /messages/{messageId}/take-back', request)));
+    return (this.#givingUp ??= this.#giveUp(() =>
+      this.#finish(operation('POST /messages/{messageId}/take-back', request)),
+    ));
   }
 
+  /** Runs only once, so that the failure of an aborted handler cannot overtake a take-back that is being retried. */
   async #giveUp(send: () => Promise<void>): Promise<void> {
     const { space, lease } = this;
     if (lease.ended) return;

@@ -13,6 +13,7 @@ import type { LeasedMessage } from '../operations/deliveries.js';
 import { getByName } from '../operations/lookup.js';
 import { copyPayload } from '../operations/payloads.js';
 import { describeError } from '../runtime/log.js';
+import type { Wire } from '../transport/routes.js';
 import type { QueueDefinition } from './queues.js';
 import type { BudgetRequirement } from './requirements.js';
 import { type Hold, runCall } from './wrapper.js';
@@ -22,9 +23,7 @@ export function attemptJob(queue: QueueDefinition, received: LeasedMessage, call
   const { lease, message } = received;
   const begin = async (): Promise<Hold> => {
     received.startRenewing();
-    const [own, { id: scopeId }] = [queue.requirements.budget, await queue.run.info()];
-    const bills = await billOthers(received, call, scopeId, own);
-    if (own !== undefined) bills.push(await billOwn(received, call, scopeId, own));
+    const bills = await openBills(queue, received, call);
     return {
       lease,
       bills,
@@ -53,46 +52,56 @@ async function record(received: LeasedMessage, value: unknown): Promise<void> {
   }
 }
 
-/** Opens the bill for the budget in this worker's definition of the queue. */
-async function billOwn(received: LeasedMessage, call: Call, scopeId: string, own: BudgetRequirement): Promise<Bill> {
-  const {
-    space,
-    message: { reservations = [] },
-  } = received;
-  const budget = await getByName(space, 'budgets', own.name);
-  let charge = new Charge(space, budget, scopeId, reservations);
-  const roundedDown = BigInt(own.reserveMinor(budget.scale)) * minorUnit(budget.scale) < own.reserve;
-  if (reservations.length === 0 || (roundedDown && (await space.featureLevel()) < 2)) {
-    // Admission reserved too little, or nothing, so an exhausted budget would not stop the queue.
-    await charge.settle(0n);
-    charge = await reserveForCall(space, budget, scopeId, own.reserve, received.lease.signal);
+/** Opens a bill for the budget in this worker's definition of the queue, and for any other that the job requires. */
+async function openBills(queue: QueueDefinition, received: LeasedMessage, call: Call): Promise<Bill[]> {
+  const { space } = received;
+  const { reservations = [] } = received.message;
+  const [own, { id: scopeId }] = [queue.requirements.budget, await queue.run.info()];
+  const required = await requiredBudgets(received);
+  const others = await Promise.all(
+    required
+      .filter(({ name }) => name !== own?.name)
+      .map(async (each) => {
+        const budget = await getByName(space, 'budgets', each.name);
+        const reserved = parseAmount(withExact(each, budget.scale).reserve, 'reserve');
+        return { charge: new Charge(space, budget, scopeId, reservations), reserved };
+      }),
+  );
+  const bills: Bill[] = [];
+  if (own !== undefined) {
+    const admitted = others.length < required.length;
+    bills.push(new Bill(call, await ownCharge(received, scopeId, own, admitted), own.reserve, own.cost));
   }
-  return new Bill(call, charge, own.reserve, own.cost);
+  // Every bill must be paid, so none is opened before the last step that can fail.
+  return [...bills, ...others.map(({ charge, reserved }) => new Bill(call, charge, reserved, undefined))];
 }
 
-/** Opens the bills for the budgets that the job's producer or queue requires, but this definition does not name. */
-async function billOthers(
-  received: LeasedMessage,
-  call: Call,
-  scopeId: string,
-  own: BudgetRequirement | undefined,
-): Promise<Bill[]> {
-  const {
-    space,
-    message: { taskId = '', reservations = [] },
-  } = received;
-  if (reservations.length <= (own === undefined ? 0 : 1)) return [];
+/** Returns the budgets in which admission has reserved money. The job's producer may name others than the worker. */
+async function requiredBudgets({ space, message }: LeasedMessage): Promise<Wire<'MoneyNeeded'>[]> {
+  const { taskId = '', reservations = [] } = message;
+  if (reservations.length === 0) return [];
   const task = await space.call('GET /tasks/{taskId}', { params: { taskId } });
   const { mailboxId } = task;
   const { requirements } = task.requirements
     ? task
     : await space.call('GET /mailboxes/{mailboxId}', { params: { mailboxId } });
-  const others = (requirements?.budgets ?? []).filter(({ name }) => name !== own?.name);
-  return Promise.all(
-    others.map(async (required) => {
-      const budget = await getByName(space, 'budgets', required.name);
-      const reserved = parseAmount(withExact(required, budget.scale).reserve, 'reserve');
-      return new Bill(call, new Charge(space, budget, scopeId, reservations), reserved, undefined);
-    }),
-  );
+  return requirements?.budgets ?? [];
+}
+
+/** Returns the charge to the worker's own budget. `admitted` is whether the job came with a reservation in it. */
+async function ownCharge(
+  { space, message, lease }: LeasedMessage,
+  scopeId: string,
+  own: BudgetRequirement,
+  admitted: boolean,
+): Promise<Charge> {
+  const budget = await getByName(space, 'budgets', own.name);
+  if (admitted) {
+    const charge = new Charge(space, budget, scopeId, message.reservations ?? []);
+    const roundedDown = BigInt(own.reserveMinor(budget.scale)) * minorUnit(budget.scale) < own.reserve;
+    if (!roundedDown || (await space.featureLevel()) >= 2) return charge;
+    await charge.settle(0n);
+  }
+  // Admission reserved too little, or nothing, so an exhausted budget would not stop the queue.
+  return reserveForCall(space, budget, scopeId, own.reserve, lease.signal);
 }

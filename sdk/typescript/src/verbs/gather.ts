@@ -24,8 +24,8 @@ export interface GatherOptions<I = unknown, R = unknown> extends Abortable {
   accept?: (result: R, input: I) => unknown;
   /** The maximum wait. By default, there is no limit. */
   timeout?: Duration;
-  /** Called after each job ends. */
-  progress?: (done: number, total: number) => void;
+  /** Called after each job ends. It may be async. */
+  progress?: (done: number, total: number) => unknown;
 }
 
 /** What `gather` needs from a queue. */
@@ -70,11 +70,7 @@ export async function gather(queue: Source, given: Iterable<unknown>, options: G
     try {
       return await queue.run.monitor(async () => {
         const requests = jobs.map(({ request }) => request);
-        const ids = await group.submit(
-          await queue.address(signal),
-          requests,
-          threshold && Math.min(threshold, jobs.length),
-        );
+        const ids = await group.submit(await queue.address(signal), requests, threshold && fewestJobs(jobs, threshold));
         return abortable(tally.collect(group, new Map(ids.map((id, index) => [id, jobs[index]!.indexes]))), signal);
       });
     } finally {
@@ -85,6 +81,13 @@ export async function gather(queue: Source, given: Iterable<unknown>, options: G
       else await close();
     }
   });
+}
+
+/** Returns the fewest jobs that can supply `need` results. A higher threshold could fail the group too early. */
+function fewestJobs(jobs: readonly { indexes: number[] }[], need: number): number {
+  const sizes = jobs.map(({ indexes }) => indexes.length).sort((a, b) => b - a);
+  let results = 0;
+  return sizes.findIndex((size) => (results += size) >= need) + 1;
 }
 
 /** Evaluates the jobs of one call as they end. */
@@ -134,7 +137,7 @@ class Tally {
       this.#firstFailure ??= error;
     }
     this.#finished += indexes.length;
-    progress?.(this.#finished, this.#inputs.length);
+    await progress?.(this.#finished, this.#inputs.length);
   }
 
   /** Throws `TaskFailedError` if `need` can no longer be reached. */

@@ -25,7 +25,7 @@ export interface ServeOptions {
 
 export async function serve(session: Session, options: ServeOptions): Promise<void> {
   checkOptions(options, ['queues', 'concurrency', 'signal', 'shutdownTimeout', 'handleSignals'], 'serve');
-  const queues = options.queues === undefined ? servedQueues(session) : [...options.queues].map(servable);
+  const queues = options.queues === undefined ? servedQueues(session) : servable(options.queues);
   if (queues.length === 0)
     throw new ConfigError("serve: no queue has a handler; define one with queue('name', handler)");
   queues.forEach(({ run }) => run.signal.throwIfAborted());
@@ -35,11 +35,15 @@ export async function serve(session: Session, options: ServeOptions): Promise<vo
   await withController([options.signal], async (stop) => {
     const force = new LinkedController();
     const removeHandlers = options.handleSignals === false ? undefined : handleSignals(stop, force);
-    const shutdown = { shutdownMs, stop: stop.signal, force: force.signal };
+    const shutdown = { shutdownMs, force: force.signal };
     // An error that keeps one queue from being served stops all of them.
     const outcomes = await Promise.allSettled(
       queues.map((queue) =>
-        serveQueue(queue, { ...shutdown, concurrency: concurrency ?? queue.concurrency }).catch((error: unknown) => {
+        serveQueue(queue, {
+          ...shutdown,
+          stop: [stop.signal, queue.run.signal],
+          concurrency: concurrency ?? queue.concurrency,
+        }).catch((error: unknown) => {
           stop.abort();
           throw error;
         }),
@@ -52,19 +56,29 @@ export async function serve(session: Session, options: ServeOptions): Promise<vo
   });
 }
 
-function servable(queue: object): QueueDefinition {
-  const definition = definitionOf(queue);
-  if (definition?.handler !== undefined) return definition;
-  throw new ConfigError(`serve: ${show(queue)} has no handler; queues takes the results of queue('name', handler)`);
+function servable(queues: Iterable<object>): QueueDefinition[] {
+  if (typeof queues === 'string' || typeof queues?.[Symbol.iterator] !== 'function') {
+    throw new ConfigError(`serve: queues must be an array, such as [review], not ${show(queues)}`);
+  }
+  return [...queues].map((queue) => {
+    const definition = definitionOf(queue);
+    if (definition?.handler !== undefined) return definition;
+    throw new ConfigError(`serve: ${show(queue)} has no handler; queues takes the results of queue('name', handler)`);
+  });
 }
 
 /** Makes SIGTERM and Ctrl-C abort `stop`, and a second Ctrl-C abort `force`. Returns a function that undoes this. */
 function handleSignals(stop: LinkedController, force: LinkedController): () => void {
   let interrupts = 0;
   const onTerminate = (): void => stop.abort();
-  const onInterrupt = (): void => (interrupts++ === 0 ? stop : force).abort();
+  const onInterrupt = (): void => {
+    if (interrupts++ === 0) return stop.abort();
+    remove(); // returning the jobs can take long during an outage, so another signal must end the process
+    force.abort();
+  };
+  const remove = (): void => void process.off('SIGTERM', onTerminate).off('SIGINT', onInterrupt);
   process.on('SIGTERM', onTerminate).on('SIGINT', onInterrupt);
-  return () => void process.off('SIGTERM', onTerminate).off('SIGINT', onInterrupt);
+  return remove;
 }
 
 function serveQueue(

@@ -1,0 +1,46 @@
+// Queues with many jobs, and with handlers that outlast their leases.
+
+import assert from 'node:assert/strict';
+import { describe, it } from 'node:test';
+import { forever, range, start } from '../queues/helpers.js';
+import { startProgram } from '../support/program.js';
+import { eventually } from '../support/server.js';
+
+describe('queues', { concurrency: true }, () => {
+  it('gather 1,000 results in few requests', async (t) => {
+    const { rs, serve, proxied } = await start(t);
+    rs.queue('echo', (input) => input, { concurrency: 20 });
+    serve();
+    const { proxy, client } = await proxied();
+    assert.deepEqual(await client.queue('echo').gather(range(1000)), range(1000));
+    assert.ok(proxy.requests.length < 30, `${proxy.requests.length} requests`);
+    assert.deepEqual(await client.queue('echo').gather(range(1000), { need: 1000 }), range(1000));
+  });
+
+  it('keep a job whose handler blocks the event loop for longer than its lease', async (t) => {
+    const { server, rs } = await start(t);
+    const source = `
+      import runstate from 'runstate-cluster-sdk';
+      const build = (ms) => Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, ms);
+      runstate.queue('builds', build, { attempts: 1, lease: '5s' });
+      await runstate.serve();
+    `;
+    const program = startProgram(t, source, server.env);
+    assert.equal(await rs.queue('builds', { attempts: 1 })(7000), 'timed-out');
+    assert.equal(program.stderr, '');
+  });
+
+  it('stop waiting at shutdown for a handler that has lost its lease', { timeout: 60_000 }, async (t) => {
+    const { rs, serve, warned } = await start(t);
+    const handler = t.mock.fn(forever);
+    const job = await rs.queue('builds', handler, { lease: '5s' }).send('a.ts');
+    const worker = serve({ shutdownTimeout: Infinity });
+    await eventually(() => handler.mock.callCount() === 1);
+    await rs
+      .scope(await rs.runId())
+      .task(job.id)
+      .cancel();
+    await worker.stop();
+    assert.equal(warned('was lost'), 1);
+  });
+});
