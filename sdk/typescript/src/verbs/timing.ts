@@ -16,6 +16,7 @@ import { ConfigError } from '../errors.js';
 import { BarriersAPI } from '../handles/barriers.js';
 import { TimersAPI } from '../handles/timers.js';
 import { now } from '../runtime/clock.js';
+import type { Space } from '../session/space.js';
 import type { Run } from './run.js';
 
 export interface SleepOptions extends Abortable {
@@ -28,7 +29,7 @@ export interface TogetherOptions extends Abortable {
   timeout?: Duration;
 }
 
-const arrivalsInUse = new Set<string>(); // the barrier ID and arrival key of each waiting call
+const arrivalsInUse = new Set<string>(); // the cluster, barrier ID and arrival key of each waiting call
 
 export async function sleep(
   run: Run,
@@ -65,15 +66,14 @@ export async function together(run: Run, name: string, count: number, options: T
       target: count,
       signal,
     });
-    const key = freeArrivalKey(barrier.id, run.space.identity.holder);
-    arrivalsInUse.add(`${barrier.id} ${key}`);
+    const { key, release } = reserveArrivalKey(run.space, barrier.id);
     try {
       const { state, epoch } = await barrier.arrive({ key, signal });
       if (state === 'OPEN') await barrier.wait({ epoch, timeoutMs: Math.max(until - now(), 0), signal });
     } catch (error) {
       if (!hasCode(error, 'BARRIER_RELEASED')) throw error;
     } finally {
-      arrivalsInUse.delete(`${barrier.id} ${key}`);
+      release();
     }
   });
 }
@@ -82,9 +82,15 @@ export async function together(run: Run, name: string, count: number, options: T
  * The key is the worker's name, so that a worker with a stable name counts once even after a restart. Concurrent calls
  * append a number, which is reused when its call ends, so that a call that times out and retries does not count twice.
  */
-function freeArrivalKey(barrierId: string, worker: string): string {
+function reserveArrivalKey(space: Space, barrierId: string): { key: string; release: () => void } {
+  const { holder, transport } = space.connection.config;
+  // IDs repeat across clusters. Clients that share an API key or an endpoint use the same cluster.
+  const clusterNames = [transport.apiKey, ...transport.endpoints];
   for (let number = 1; ; number++) {
-    const key = number === 1 ? worker : `${worker}#${number}`;
-    if (!arrivalsInUse.has(`${barrierId} ${key}`)) return key;
+    const key = number === 1 ? holder : `${holder}#${number}`;
+    if (clusterNames.some((cluster) => arrivalsInUse.has(`${cluster} ${barrierId} ${key}`))) continue;
+    const entries = clusterNames.map((cluster) => `${cluster} ${barrierId} ${key}`);
+    entries.forEach((entry) => arrivalsInUse.add(entry));
+    return { key, release: () => entries.forEach((entry) => arrivalsInUse.delete(entry)) };
   }
 }

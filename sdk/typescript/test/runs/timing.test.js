@@ -99,6 +99,16 @@ describe('together', { concurrency: true }, () => {
     await assert.rejects(other.together('start', 4), { name: 'ConflictError' });
   });
 
+  test('clients of one worker count separately in one cluster, and do not affect another cluster', async (t) => {
+    const [{ server, proxy, rs }, elsewhere] = await Promise.all([startProxied(t), startServer(t)]);
+    const waiting = rs.together('start', 2);
+    await requested(proxy, BARRIER_POLL);
+    const arriveElsewhere = () => assert.rejects(elsewhere.client().together('start', 2, { timeout: 0 }), /1 of 2/);
+    await arriveElsewhere();
+    await Promise.all([waiting, server.client().together('start', 2, { timeout: 0 })]);
+    await arriveElsewhere();
+  });
+
   test('a worker that times out and retries, or restarts, counts once', async (t) => {
     const server = await startServer(t);
     const rs = server.client({ worker: 'a' });
