@@ -42,6 +42,8 @@ export class Runstate implements AsyncDisposable {
     this.#run = new Run(new Space(new Session(options)));
   }
 
+  // In the wrappers' signatures, `Args` defaults to `never[]`. Otherwise an inline function's `depth = 2` is `unknown`.
+
   /**
    * Runs a function once per run for the same arguments, and shares its result with callers in all processes.
    *
@@ -54,7 +56,7 @@ export class Runstate implements AsyncDisposable {
    * @example
    * const research = runstate.once(async (company: string) => lookUp(company), { name: 'research' });
    */
-  once<This, Args extends unknown[], R>(
+  once<This, Args extends unknown[] = never[], R = unknown>(
     fn: (this: This, ...args: Args) => R,
     options: NoInfer<OnceOptions<This, Args>>,
   ): (this: This, ...args: Args) => Promise<Stored<Awaited<R>>>;
@@ -70,7 +72,7 @@ export class Runstate implements AsyncDisposable {
    * @example
    * const search = runstate.limit('search', searchWeb, { max: 60, per: 'minute' });
    */
-  limit<This, Args extends unknown[], R>(
+  limit<This, Args extends unknown[] = never[], R = unknown>(
     name: string,
     fn: (this: This, ...args: Args) => R,
     options?: NoInfer<LimitOptions<This, Args>>,
@@ -93,7 +95,7 @@ export class Runstate implements AsyncDisposable {
    * @example
    * const render = runstate.slots('browser', renderPage, { max: 5 });
    */
-  slots<This, Args extends unknown[], R>(
+  slots<This, Args extends unknown[] = never[], R = unknown>(
     name: string,
     fn: (this: This, ...args: Args) => R,
     options?: NoInfer<SlotsOptions<This, Args>>,
@@ -112,7 +114,7 @@ export class Runstate implements AsyncDisposable {
    * @example
    * const ask = runstate.budget('llm', askModel, { reserve: 0.4, cost: (response) => response.usd, limit: 50 });
    */
-  budget<This, Args extends unknown[], R>(
+  budget<This, Args extends unknown[] = never[], R = unknown>(
     name: string,
     fn: (this: This, ...args: Args) => R,
     options: NoInfer<BudgetOptions<This, Args, Awaited<R>>>,

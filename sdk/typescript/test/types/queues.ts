@@ -1,0 +1,60 @@
+import runstate, { type Job, limit, once, type Queue, queue, serve } from 'runstate-cluster-sdk';
+import { typeOf } from './assertions.js';
+
+export interface Verdict {
+  passed: boolean;
+  usd: number;
+}
+declare function check(path: string): Promise<Verdict>;
+const { signal } = new AbortController();
+
+export const review = queue('reviews', check, {
+  key: (path) => (typeOf(path).is<string>(), path),
+  budget: { name: 'llm', reserve: 0.4, cost: (verdict) => (typeOf(verdict).is<Verdict>(), verdict.usd) },
+  slots: { name: 'browser', units: 2 },
+  attempts: undefined,
+});
+typeOf(review).is<Queue<string, Verdict>>();
+typeOf(runstate.queue('reviews', once(limit('search', check), { name: 'check' }))).is<Queue<string, Verdict>>();
+typeOf(queue('sizes', ({ text }: { text: string }) => text.length)).is<Queue<{ text: string }, number>>();
+
+// A queue without a handler takes its types from the caller.
+export const remote = queue<{ id: bigint }, string[]>('python', { key: ({ id }) => String(id) });
+typeOf(remote).is<Queue<{ id: bigint }, string[]>>();
+typeOf(queue('python')).is<Queue<unknown, unknown>>();
+typeOf(queue('python', { attempts: 2 })).is<Queue<unknown, unknown>>();
+
+// A stored `undefined` is `null`.
+typeOf(queue('find', async (id: number) => (id > 0 ? 'found' : undefined))).is<Queue<number, 'found' | null>>();
+typeOf(queue('mail', async (to: string) => console.log(to))).is<Queue<string, void>>();
+
+export const job = await review.send('main.ts', { signal });
+typeOf(job).is<Job<Verdict>>();
+typeOf(job.result({ timeout: '10m' })).is<Promise<Verdict>>();
+typeOf(review('main.ts', { timeout: 30, signal })).is<Promise<Verdict>>();
+typeOf(['main.ts'].map(review)).is<Promise<Verdict>[]>();
+typeOf(limit('submissions', review)('main.ts')).is<Promise<Verdict>>();
+
+export const verdicts = await review.gather(new Set(['main.ts']), {
+  need: 'all',
+  accept: (verdict, path) => (typeOf(path).is<string>(), verdict.passed),
+});
+typeOf(verdicts).is<Verdict[]>();
+
+await serve();
+await serve({ queues: [review, remote], signal, shutdownTimeout: undefined });
+
+// @ts-expect-error: the input is a path
+review(7);
+// @ts-expect-error: the input is required
+review.send();
+// @ts-expect-error: the inputs are paths
+review.gather([7]);
+// @ts-expect-error: need is a number or 'all'
+review.gather(['main.ts'], { need: 'most' });
+// @ts-expect-error: a handler gets one input
+queue('pairs', (path: string, line: number) => `${path}:${line}`);
+// @ts-expect-error: the key function gets a path
+queue('reviews', check, { key: (id: number) => String(id) });
+// @ts-expect-error: serve takes queues, not their names
+serve({ queues: ['reviews'] });
