@@ -28,7 +28,7 @@ async function main() {
   const lease = await run.claim('company:acme').acquire({ leaseSeconds: 2 });
   Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 3000);
   lease.throwIfLost();
-  console.log((await rival.tryAcquire()) ? 'lost' : 'held');
+  console.log((await rival.tryAcquire()).kind);
   await lease.release();
 }
 main();
@@ -115,8 +115,11 @@ def programs(project: Path, tmp_path_factory: pytest.TempPathFactory) -> list[Pa
 
 def test_the_tarball_has_the_compiled_modules_and_nothing_else(tarball: Path) -> None:
     source = tarball.parent / "src"
-    modules = [path.relative_to(source).with_suffix("") for path in source.rglob("*.ts")]
-    compiled = {f"dist/{module}{suffix}" for module in modules for suffix in (".js", ".d.ts")}
+    compiled = set[str]()
+    for path in source.rglob("*.ts"):
+        module = f"dist/{path.relative_to(source)}".removesuffix(".ts")
+        # A declaration file in src/ describes a module that the build generates.
+        compiled |= {f"{module.removesuffix('.d')}.js"} if module.endswith(".d") else {f"{module}.js", f"{module}.d.ts"}
     with tarfile.open(tarball) as archive:
         names = {name.removeprefix("package/") for name in archive.getnames()}
     assert names == compiled | {"LICENSE", "README.md", "package.json"}
@@ -143,7 +146,7 @@ def test_imported_required_and_bundled_it_renews_a_lease_while_the_event_loop_is
             return done.returncode, done.stdout, done.stderr
 
         outcomes = dict(zip((program.name for program in programs), pool.map(outcome, programs), strict=True))
-    assert outcomes == {program.name: (0, "held\n", "") for program in programs}
+    assert outcomes == {program.name: (0, "busy\n", "") for program in programs}
 
 
 @pytest.mark.parametrize(
