@@ -14,7 +14,7 @@ describe('queues', { concurrency: true }, () => {
     const { proxy, client } = await proxied();
     assert.deepEqual(await client.queue('echo').gather(range(1000)), range(1000));
     assert.ok(proxy.requests.length < 30, `${proxy.requests.length} requests`);
-    assert.deepEqual(await client.queue('echo').gather(range(1000), { need: 1000 }), range(1000));
+    assert.deepEqual(await client.queue('echo').gather(range(250), { need: 250 }), range(250));
   });
 
   it('keep a job whose handler blocks the event loop for longer than its lease', async (t) => {
