@@ -1,7 +1,7 @@
 /** The leases of one client. */
 
 import type { Config } from '../config.js';
-import { LeaseLostError } from '../errors.js';
+import { LeaseLostError, UnavailableError } from '../errors.js';
 import { elapsedSince } from '../runtime/clock.js';
 import { abortable } from '../runtime/signals.js';
 import { type Grant, Lease } from './lease.js';
@@ -11,6 +11,7 @@ export class Leases {
   readonly #config: Config;
   readonly #warn: (message: string) => void;
   readonly #held = new Map<string, Lease>();
+  #closed = false;
 
   constructor(config: Config, warn: (message: string) => void) {
     this.#config = config;
@@ -30,6 +31,7 @@ export class Leases {
    */
   async track(grant: Grant, signal?: AbortSignal): Promise<Lease> {
     const thread = await renewalThread(this.#warn);
+    if (this.#closed) throw new UnavailableError(`failed to acquire ${grant.label}: the client was closed`);
     const provisional = elapsedSince(grant.sentAt) > (grant.seconds * 1000) / 3;
     const forget = (): unknown => this.#held.get(grant.identity) === lease && this.#held.delete(grant.identity);
     const lease: Lease = new Lease({ config: this.#config, thread, warn: this.#warn, forget }, grant, provisional);
@@ -49,6 +51,7 @@ export class Leases {
 
   /** Stops all renewals and reports every lease as lost. */
   close(): void {
+    this.#closed = true;
     this.#held.forEach((lease) => lease.lose(new LeaseLostError('the client was closed')));
   }
 }

@@ -51,6 +51,11 @@ class Entry {
     this.#schedule();
   }
 
+  /** Whether an automatic renewal is due, or soon enough to join a batch. */
+  get isDue(): boolean {
+    return this.automatic && this.dueAt - this.#shortest * 1000 * BATCH_WINDOW_SHARE <= now();
+  }
+
   /** Records that a renewal is being sent, and returns it. It may shorten the lease even if no response arrives. */
   request(seconds: number): Operation {
     this.#shortest = this.#outstanding++ > 0 ? Math.min(this.#shortest, seconds) : seconds;
@@ -146,7 +151,7 @@ export class Renewer {
         this.#lose(entry, expiryError(entry, stalled));
         continue;
       }
-      if (entry.automatic && entry.dueAt - entry.seconds * 1000 * BATCH_WINDOW_SHARE <= now()) {
+      if (entry.isDue) {
         entry.dueAt = stalled ? now() + Heartbeat.INTERVAL_MS : Infinity;
         if (!stalled) {
           const spaces = getOrAdd(due, entry.client, () => new Map<string, Entry[]>());

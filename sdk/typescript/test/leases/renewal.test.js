@@ -1,6 +1,8 @@
 import assert from 'node:assert/strict';
 import { once } from 'node:events';
 import { describe, it } from 'node:test';
+import { setTimeout as sleep } from 'node:timers/promises';
+import { Leases } from '../../dist/leases/leases.js';
 import { renewals, startRun } from '../support/claims.js';
 import { json } from '../support/nodes.js';
 import { deferred, eventually, startServer } from '../support/server.js';
@@ -72,10 +74,12 @@ describe('a lease', { concurrency: true }, () => {
     const { proxy, run } = await startRun(t);
     const lease = await run.claim('a').acquire({ leaseSeconds: 600 });
     await assert.rejects(lease.renew(0), { name: 'ConfigError' });
-    await lease.renew(3);
-    assert.ok(lease.expiresAt - Date.now() <= 4000);
-    await renewed(lease);
-    assert.equal(renewals(proxy).at(-1)[0].leaseSeconds, 3);
+    const delays = [1100]; // longer than a tick of the renewer
+    proxy.fault = () => sleep(delays.pop() ?? 0);
+    await lease.renew(12);
+    assert.ok(lease.expiresAt - Date.now() <= 13_000);
+    await eventually(() => renewals(proxy).length > 1);
+    assert.deepEqual(new Set(renewals(proxy).map(([{ leaseSeconds }]) => leaseSeconds)), new Set([12]));
   });
 
   it('counts as shortened by a renewal whose response never arrived', async (t) => {
@@ -116,6 +120,13 @@ describe('a lease', { concurrency: true }, () => {
     await lease.renew();
     await lease.release();
     assert.notEqual((await row('a')).state, 'HELD');
+  });
+
+  it('is not renewed if its client closes as the grant arrives', async () => {
+    const leases = new Leases({}, assert.fail);
+    const tracking = leases.track({ label: "claim 'a'" });
+    leases.close();
+    await assert.rejects(tracking, { name: 'UnavailableError', message: /claim 'a': the client was closed/ });
   });
 
   it('is lost when its client is disposed, but not when a view of it is', async (t) => {

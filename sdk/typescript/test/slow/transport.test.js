@@ -26,8 +26,8 @@ describe('many concurrent calls', () => {
       await eventually(async () => (await pool.status()).waiting === 60);
       controller.abort();
       await Promise.all([held.release(), ...calls.map((call) => assert.rejects(call, { name: 'AbortError' }))]);
-      await pool.acquire({ units: 3, timeoutMs: 20_000 });
-      await eventually(async () => (await pool.status()).waiting === 0);
+      await pool.run(() => {}, { units: 3, timeoutMs: 20_000 });
+      await eventually(() => pool.status().then(({ waiting, unitsInUse }) => waiting + unitsInUse === 0));
     });
   }
 });
