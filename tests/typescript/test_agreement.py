@@ -166,5 +166,4 @@ def test_every_python_export_method_and_option_has_a_counterpart(surface: Any) -
 
 
 def test_every_type_in_a_public_signature_is_exported(surface: Any) -> None:
-    # `Wire` only looks up an anonymous type of the HTTP API, which a consumer's declarations write inline.
-    assert set(surface["unexported"]) <= {"Wire"}
+    assert surface["unexported"] == []

@@ -23,6 +23,7 @@ import type { Wire } from '../transport/routes.js';
 
 export type BudgetSettings = Budget;
 export type BudgetStatus = Required<Wire<'BudgetView'>>;
+export type ReservationState = Wire<'Reserved'>['state'];
 export type Settled = Exact<Wire<'Settled'>>;
 export type Voided = Exact<Wire<'Voided'>>;
 
@@ -120,7 +121,7 @@ export class BudgetReservation {
   /** The exact amount that is still reserved, in major units. */
   reserved: string;
   reservedMinor: string;
-  state: Wire<'Reserved'>['state'];
+  state: ReservationState;
   readonly #space: Space;
   readonly #budget: Budget;
 

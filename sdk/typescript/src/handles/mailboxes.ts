@@ -31,6 +31,8 @@ import { checkLeaseSeconds, checkWork } from './leases.js';
 import { TASK_OPTIONS, taskFields, type TaskOptions, type TaskRequirements, TaskTicket } from './tasks.js';
 
 export type MailboxSettings = Wire<'MailboxSettings'>;
+/** `created` is false if a message with the same `workKey` already existed. */
+export type SentMessage = Wire<'MessageSent'>;
 export type MailboxStatus = Wire<'MailboxView'>;
 
 /** The settings of a queue. For an existing queue, those that are omitted are not checked. */
@@ -129,7 +131,7 @@ export class MailboxRef {
    *
    * @throws ConflictError The queue has reached its backlog limit (code `BACKLOG_FULL`).
    */
-  async send(data: unknown, options: MessageOptions = {}): Promise<Wire<'MessageSent'>> {
+  async send(data: unknown, options: MessageOptions = {}): Promise<SentMessage> {
     const known = ['workKey', 'deadline', 'priority', 'delaySeconds', 'signal'] as const;
     const { deadline, signal, ...fields } = checkOptions(options, known, 'send');
     const body = {

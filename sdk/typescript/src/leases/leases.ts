@@ -6,6 +6,7 @@ import { elapsedSince } from '../runtime/clock.js';
 import { abortable } from '../runtime/signals.js';
 import { type Grant, Lease } from './lease.js';
 import { renewalThread } from './renewal-thread.js';
+import type { WatchdogTerms } from './watchdog.js';
 
 export class Leases {
   readonly #config: Config;
@@ -43,6 +44,11 @@ export class Leases {
       throw error;
     }
     return lease;
+  }
+
+  /** Starts a watchdog. Returns a function that disarms it, which returns false if the watchdog has fired. */
+  async watchdog(terms: WatchdogTerms): Promise<() => boolean> {
+    return (await renewalThread(this.#warn)).watchdog(this.#config, terms);
   }
 
   has(identity: string): boolean {

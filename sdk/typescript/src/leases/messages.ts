@@ -6,6 +6,7 @@ import type { TransportConfig } from '../config.js';
 import type { ErrorFields, RunstateError } from '../errors.js';
 import type { Instant } from '../runtime/clock.js';
 import type { Operation } from '../transport/routes.js';
+import type { WatchdogTerms } from './watchdog.js';
 
 /** A lease that was just granted. */
 export interface LeaseTerms {
@@ -22,6 +23,7 @@ export interface LeaseTerms {
 export type Command =
   | { type: 'connect'; clientId: number; config: TransportConfig; maxBlockedMs: number }
   | { type: 'track'; id: number; clientId: number; terms: LeaseTerms; cells: BigInt64Array }
+  | { type: 'watchdog'; id: number; clientId: number; terms: WatchdogTerms; cells: BigInt64Array }
   | { type: 'automatic'; id: number; automatic: boolean }
   | { type: 'renew'; id: number; callId: number; seconds: number | undefined }
   | { type: 'end'; id: number };

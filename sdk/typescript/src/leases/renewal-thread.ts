@@ -8,8 +8,9 @@ import { isDetached } from '../runtime/detached.js';
 import { describeError } from '../runtime/log.js';
 import { type Command, type LeaseTerms, type RenewerData, type Report, unpackError } from './messages.js';
 import { Renewer } from './renewer.js';
-import { Heartbeat, type SharedLease } from './shared-state.js';
+import { Heartbeat, type SharedLease, SharedTrigger } from './shared-state.js';
 import { THREAD_SOURCE } from './thread-source.js';
+import type { WatchdogTerms } from './watchdog.js';
 
 type OnError = (error: RunstateError | undefined) => void;
 
@@ -64,12 +65,19 @@ export class RenewalThread {
 
   /** Hands a lease to the renewer, and returns its ID. */
   track(config: Config, terms: LeaseTerms, shared: SharedLease, onLost: (error: RunstateError) => void): number {
-    const id = ++this.#lastId;
-    this.#leases.set(id, onLost);
-    this.#heartbeat.beat();
-    this.#beating ??= setInterval(() => this.#beat(), Heartbeat.INTERVAL_MS).unref();
+    const id = this.#add(onLost);
     this.#send({ type: 'track', id, clientId: this.#clientId(config), terms, cells: shared.cells });
     return id;
+  }
+
+  /** Starts a watchdog. Returns a function that disarms it, which returns false if the watchdog has fired. */
+  watchdog(config: Config, terms: WatchdogTerms): () => boolean {
+    const [id, trigger] = [this.#add(() => {}), new SharedTrigger()];
+    this.#send({ type: 'watchdog', id, clientId: this.#clientId(config), terms, cells: trigger.cells });
+    return () => {
+      this.end(id);
+      return trigger.disarm();
+    };
   }
 
   setAutomatic(id: number, automatic: boolean): void {
@@ -111,6 +119,15 @@ export class RenewalThread {
       this.#send({ type: 'connect', clientId, config, maxBlockedMs });
     }
     return clientId;
+  }
+
+  /** Returns a new ID, and keeps the heartbeat going until it has ended. */
+  #add(onLost: (error: RunstateError) => void): number {
+    const id = ++this.#lastId;
+    this.#leases.set(id, onLost);
+    this.#heartbeat.beat();
+    this.#beating ??= setInterval(() => this.#beat(), Heartbeat.INTERVAL_MS).unref();
+    return id;
   }
 
   #beat(): void {

@@ -14,7 +14,8 @@ import { batchResults, memberResponse, responseError } from '../transport/respon
 import { inSpace, operation, type Operation, type Wire } from '../transport/routes.js';
 import { type Reply, Transport } from '../transport/transport.js';
 import { type Command, isFinal, type LeaseTerms, packError, type RenewerData, type Report } from './messages.js';
-import { Heartbeat, SharedLease, VALID_SHARE } from './shared-state.js';
+import { Heartbeat, SharedLease, SharedTrigger, VALID_SHARE } from './shared-state.js';
+import { startWatchdog } from './watchdog.js';
 
 const RENEW_SHARE = 1 / 3;
 const BATCH_WINDOW_SHARE = 1 / 30; // fraction of a lease by which a renewal may be early to join a batch
@@ -91,6 +92,7 @@ export class Renewer {
   readonly #heartbeat: Heartbeat;
   readonly #clients = new Map<number, Client>();
   readonly #entries = new Map<number, Entry>();
+  readonly #watchdogs = new Map<number, () => void>();
   #timer: { at: number; cancel: () => void } | undefined;
 
   constructor({ port, heartbeat }: RenewerData) {
@@ -113,6 +115,11 @@ export class Renewer {
         this.#entries.set(entry.id, entry);
         return this.#watch(entry);
       }
+      case 'watchdog': {
+        const { transport } = this.#clients.get(command.clientId)!;
+        const stop = startWatchdog(command.terms, new SharedTrigger(command.cells), this.#heartbeat, transport);
+        return void this.#watchdogs.set(command.id, stop);
+      }
       case 'automatic': {
         const entry = this.#entries.get(command.id);
         if (entry === undefined) return;
@@ -125,6 +132,8 @@ export class Renewer {
         });
       case 'end':
         this.#entries.delete(command.id);
+        this.#watchdogs.get(command.id)?.();
+        this.#watchdogs.delete(command.id);
     }
   }
 

@@ -67,3 +67,20 @@ export class Heartbeat {
     return now() - Number(Atomics.load(this.cells, 0)) - Heartbeat.INTERVAL_MS;
   }
 }
+
+const [ARMED, FIRED, DISARMED] = [0n, 1n, 2n];
+
+/** Decides atomically whether a watchdog fires or is disarmed first. */
+export class SharedTrigger {
+  constructor(readonly cells: BigInt64Array = allocate(1)) {}
+
+  /** Returns false if it was already disarmed. */
+  fire(): boolean {
+    return Atomics.compareExchange(this.cells, 0, ARMED, FIRED) === ARMED;
+  }
+
+  /** Returns false if it has already fired. */
+  disarm(): boolean {
+    return Atomics.compareExchange(this.cells, 0, ARMED, DISARMED) !== FIRED;
+  }
+}

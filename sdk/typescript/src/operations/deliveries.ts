@@ -1,17 +1,17 @@
 /**
  * Receives messages and tasks from a queue, and reports their outcomes.
  *
- * If the caller of a receive request is gone, the delivery is withdrawn: the message returns to its position in the
- * queue and uses no attempt.
+ * If the caller of a receive request is gone, or its event loop stays blocked, the delivery is withdrawn: the message
+ * returns to its position in the queue and uses no attempt.
  */
 
-import { isOutage, mayHaveApplied } from '../codes.js';
+import { hasCode, isOutage, mayHaveApplied } from '../codes.js';
 import { LeaseLostError } from '../errors.js';
 import type { Lease } from '../leases/lease.js';
 import { sleep } from '../runtime/clock.js';
 import { describeError } from '../runtime/log.js';
 import type { Space } from '../session/space.js';
-import { operation, type Operation, type Wire } from '../transport/routes.js';
+import { inSpace, operation, type Operation, type Wire } from '../transport/routes.js';
 import { ignoreLoss, sendWithRetries } from './background-retry.js';
 import { HOLD_MS_MAX } from './long-poll.js';
 
@@ -121,6 +121,12 @@ export async function receive(unpinned: Space, request: Receive): Promise<Leased
   const body = { ...space.identity, scopeId, leaseSeconds, waitMs, includeDescendants };
   const idempotencyKey = space.newKey();
   const options = { idempotencyKey, holdMs: waitMs, signal };
+  const withdrawal = operation('POST /messages/withdraw', { body: { idempotencyKey } });
+  const withdraw = (): void => {
+    const failure = 'failed to withdraw an abandoned receive request, so any message waits for its lease to expire';
+    space.session.background.spawn(() => sendWithRetries(space, failure, () => space.send(withdrawal)));
+  };
+  const disarm = await leases.watchdog({ request: inSpace(space.id, withdrawal), afterMs: (leaseSeconds * 1000) / 3 });
   let delivered = false;
   try {
     const reply = admission
@@ -143,15 +149,19 @@ export async function receive(unpinned: Space, request: Receive): Promise<Leased
       },
       signal,
     );
+    if (!disarm()) {
+      lease.end();
+      withdraw(); // the watchdog's request may have failed
+      return null;
+    }
     space.acknowledge(idempotencyKey);
     return new LeasedMessage(space, message, lease, token);
   } catch (error) {
     if (error instanceof LeaseLostError && !signal?.aborted) return null; // it ended before the response was read
-    if (delivered || mayHaveApplied(error, signal)) {
-      const failure = 'failed to withdraw an abandoned receive request, so any message waits for its lease to expire';
-      const withdraw = (): Promise<unknown> => space.call('POST /messages/withdraw', { body: { idempotencyKey } });
-      space.session.background.spawn(() => sendWithRetries(space, failure, withdraw));
-    }
+    if (hasCode(error, 'IDEMPOTENCY_CONFLICT') && !disarm()) return null; // the watchdog withdrew the request
+    if (delivered || mayHaveApplied(error, signal)) withdraw();
     throw error;
+  } finally {
+    disarm();
   }
 }

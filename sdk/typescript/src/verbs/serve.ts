@@ -8,11 +8,11 @@ import { HOLD_MS } from '../operations/long-poll.js';
 import { LinkedController, withController } from '../runtime/signals.js';
 import type { Session } from '../session/session.js';
 import { attemptJob } from './attempt.js';
-import { definitionOf, type QueueDefinition, servedQueues } from './queues.js';
+import { definitionOf, type Queue, type QueueDefinition, servedQueues } from './queues.js';
 
 export interface ServeOptions {
   /** The queues to serve. Defaults to all that were defined with a handler through this client. */
-  queues?: Iterable<(input: never) => Promise<unknown>>;
+  queues?: Iterable<Pick<Queue<never>, 'send'>>;
   /** The number of jobs to run at once for each queue. Overrides the queues' own settings. */
   concurrency?: number;
   /** Stops the worker gracefully. `serve` then resolves. */

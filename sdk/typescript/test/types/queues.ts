@@ -58,3 +58,5 @@ queue('pairs', (path: string, line: number) => `${path}:${line}`);
 queue('reviews', check, { key: (id: number) => String(id) });
 // @ts-expect-error: serve takes queues, not their names
 serve({ queues: ['reviews'] });
+// @ts-expect-error: nor their handlers
+serve({ queues: [check] });
