@@ -15,8 +15,9 @@ import inspect
 import logging
 import math
 import sys
-from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from functools import partial
+from itertools import accumulate
 from typing import Any, Literal, Union
 
 from runstate._operations.background_retry import create_or_undo, send_with_retries
@@ -249,7 +250,7 @@ class GatherCall:
         for index, task in enumerate(self._tasks):
             by_key.setdefault(task["taskKey"], []).append(index)
         jobs = [self._tasks[indexes[0]] for indexes in by_key.values()]
-        need = None if self._need is None else min(self._need, len(jobs))
+        need = None if self._need is None else _fewest_jobs(by_key.values(), self._need)
         ids = await run_async(self._group.submit(jobs, need))
         self._input_indexes = dict(zip(ids, by_key.values(), strict=True))
 
@@ -283,6 +284,12 @@ class GatherCall:
         self._finished_count += len(indexes)
         if self._progress is not None:
             self._progress(self._finished_count, len(self._tasks))
+
+
+def _fewest_jobs(input_indexes: Iterable[Sequence[int]], need: int) -> int:
+    """Return the fewest jobs that can supply `need` results. A higher threshold could fail the group too early."""
+    totals = accumulate(sorted(map(len, input_indexes), reverse=True))
+    return 1 + sum(total < need for total in totals)
 
 
 def _draw_progress_bar(done: int, total: int) -> None:

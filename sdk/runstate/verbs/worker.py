@@ -58,20 +58,17 @@ class Attempt(CallHooks):
         await self._received.start_renewing()
         signal = AnyOf([self._received.lease.signal, run.signal])
         self.context = RunContext(await run.info(), signal, job["attempt"], job["taskKey"])
-        bills = []
-        if len(job["reservations"]) > (0 if needs.budget is None else 1):
-            bills = [
-                await self._bill_other(each)
-                for each in await self._budget_requirements()
-                if each["name"] != needs.budget
-            ]
-        self.bills = bills if needs.budget is None else [*bills, await self._bill_own(needs.budget)]
+        required = await self._budget_requirements() if job["reservations"] else []
+        others = [await self._charge_other(each) for each in required if each["name"] != needs.budget]
+        # Every bill must be paid, so none is opened before the last step that can fail.
+        own = [] if needs.budget is None else [await self._bill_own(needs.budget, admitted=len(others) < len(required))]
+        self.bills = [*(Bill(charge, amount, None, self.progress) for charge, amount in others), *own]
 
-    async def _bill_own(self, name: str) -> Bill:
-        """Open the bill for the budget in this worker's definition of the queue."""
+    async def _bill_own(self, name: str, *, admitted: bool) -> Bill:
+        """Open the bill for this worker's budget. `admitted` is whether the job came with a reservation in it."""
         space, needs, run_id = self._received.space, self._queue.settings.requirements, self.context.run.id
         budget, amount = await get_by_name(space, "budgets", name), money.parse(needs.reserve, "reserve")
-        held = self._received.message["reservations"]
+        held = self._received.message["reservations"] if admitted else []
         charge = Charge(space, budget, run_id, held)
         rounded_down = needs.reserve_minor(budget["scale"]) * money.minor_unit(budget["scale"]) < amount
         if not held or (rounded_down and await space.feature_level() < 2):
@@ -89,13 +86,12 @@ class Attempt(CallHooks):
             task = (await space.request("GET", f"/mailboxes/{task['mailboxId']}")).body
         return list((task["requirements"] or {}).get("budgets", []))
 
-    async def _bill_other(self, required: Mapping[str, Any]) -> Bill:
-        """Open the bill for a budget that the job requires but this worker's definition does not name."""
+    async def _charge_other(self, required: Mapping[str, Any]) -> tuple[Charge, int]:
+        """Return the charge and reserved amount for a budget that the job requires but this worker does not name."""
         space = self._received.space
         budget = await get_by_name(space, "budgets", required["name"])
         amount = money.parse(money.with_exact(required, budget["scale"])["reserve"], "reserve")
-        charge = Charge(space, budget, self.context.run.id, self._received.message["reservations"])
-        return Bill(charge, amount, None, self.progress)
+        return Charge(space, budget, self.context.run.id, self._received.message["reservations"]), amount
 
     def end(self, value: Any) -> Coroutine[Any, Any, None]:
         if not self.bills:

@@ -244,6 +244,22 @@ def test_a_budget_that_only_one_side_declares_is_charged(rs: Runstate, declared_
     assert spent(rs) == "0.004"
 
 
+@BOTH_LEVELS
+def test_different_budgets_of_producer_and_worker_are_both_enforced(
+    rs: Runstate, memory: Server, caplog: pytest.LogCaptureFixture
+) -> None:
+    rs.setup(budgets={"team": {"limit": 1}})
+    done: list[int] = []
+    rs.queue("q", done.append, budget={"name": "llm", "reserve": 0.06})
+    producer = memory.client(run="charges").queue("q", budget={"name": "team", "reserve": 0.02})
+    with serving(rs):
+        producer.send(1).result(timeout=20)
+        assert (spent(rs), spent(rs, "team")) == ("0.06", "0.02")
+        producer.send(2)
+        eventually(lambda: "did not start" in caplog.text, within_seconds=20, what="'llm' refuses the second job")
+    assert (done, spent(rs), spent(rs, "team")) == ([1], "0.06", "0.02")
+
+
 def test_reports_go_to_the_budgets_of_the_innermost_function(rs: Runstate) -> None:
     @rs.budget("team", reserve=0.01, limit=1)
     @rs.budget("llm", reserve=0.01)

@@ -237,3 +237,18 @@ def test_progress_on_a_terminal(worker: Runstate, name: str, monkeypatch: pytest
     monkeypatch.setattr(terminal, "isatty", lambda: True)
     worker.queue(name).gather(jobs(1, 2), progress=True)
     assert terminal.getvalue().endswith("] 2/2\n")
+
+
+@pytest.mark.parametrize(("numbers", "expected"), [([0, 1, 1], [1, 1]), ([0, 1, 2, 3, 3], [1, 2])])
+def test_a_failed_job_does_not_end_a_gather_with_repeated_inputs(
+    each_level: Runstate, numbers: list[int], expected: list[int], caplog: pytest.LogCaptureFixture
+) -> None:
+    @each_level.queue("q", attempts=1, concurrency=1)
+    async def work(number: int) -> int:
+        if number == 0:
+            raise ValueError("a bad one")
+        return number
+
+    with serving(each_level):
+        assert work.gather(numbers, need=2, accept=lambda result, _: result in expected, timeout=30) == expected
+    assert "failed to cancel" not in caplog.text

@@ -4,6 +4,7 @@ import asyncio
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -13,6 +14,7 @@ import pytest
 from chaos.harness.cluster import Cluster, Space
 from chaos.harness.waiting import eventually
 from runstate import ConfigError, ConflictError, NotFoundError, Runstate, StoppedError, TimeoutError
+from runstate.testing import server
 from tests.clients.program import ClientProgram
 from tests.sdk.settings import options
 
@@ -159,6 +161,23 @@ def test_who_comes_again_counts_once(cluster_space: Space, client: Runstate, run
     with Runstate(**options(cluster_space, run=run, worker="other")) as other:
         other.together("two", 2)
     client.together("two", 2)
+
+
+def test_clients_of_one_worker_count_separately_and_do_not_affect_another_cluster() -> None:
+    with server() as here, server() as elsewhere, ThreadPoolExecutor() as threads:
+        first, second, other = (each.client(run="meeting", worker="a") for each in (here, here, elsewhere))
+
+        def arrive_elsewhere() -> None:
+            with pytest.raises(TimeoutError, match="1 of 2"):
+                other.together("start", 2, timeout=0)
+
+        assert (arrived(first, "start"), arrived(other, "start")) == (0, 0)
+        waiting = threads.submit(first.together, "start", 2, timeout="20s")
+        eventually(lambda: arrived(first, "start") == 1, within_seconds=20, what="the first client waits")
+        arrive_elsewhere()
+        second.together("start", 2, timeout=0)
+        waiting.result()
+        arrive_elsewhere()
 
 
 def test_cancelled_ones_keep_no_place(client: Runstate) -> None:
