@@ -21,13 +21,12 @@ from typing import Any
 from runstate._operations.barriers import arrive, create_barrier, wait_released
 from runstate._operations.timers import arm, wait_fired
 from runstate._runtime.loop import run_async, run_sync
-from runstate.config import Config
 from runstate.errors import ConfigError, ConflictError
 from runstate.keys import check_name
 from runstate.units import Duration, check_count, parse_duration
 from runstate.verbs.runs import Run, Verbs
 
-_keys_in_use: set[tuple[int, str, str, str]] = set()  # process ID, cluster, barrier ID and key of each waiting call
+_keys_in_use: set[tuple[int, str, str]] = set()  # process ID, barrier and arrival key of each waiting call
 
 
 async def _sleep(run: Run, name: str, duration: Duration | None, until: datetime | None) -> None:
@@ -49,7 +48,9 @@ async def _together(run: Run, name: str, count: int, timeout: Duration | None) -
     check_count(count, "count")
     until = math.inf if timeout is None else asyncio.get_running_loop().time() + parse_duration(timeout, "timeout")
     barrier = await create_barrier(run.space, (await run.join()).id, name, count)
-    with _arrival_key(run.space.session.config, barrier["id"]) as key:
+    # IDs repeat across clusters, so the creation time of the run tells their barriers apart.
+    created_at = (await run.space.request("GET", f"/scopes/{barrier['scopeId']}")).body["createdAt"]
+    with _arrival_key(f"{barrier['id']} {created_at}", run.space.session.holder) as key:
         try:
             barrier = await arrive(run.space, barrier["id"], key)
         except ConflictError as error:
@@ -61,21 +62,18 @@ async def _together(run: Run, name: str, count: int, timeout: Duration | None) -
 
 
 @contextmanager
-def _arrival_key(config: Config, barrier_id: str) -> Iterator[str]:
+def _arrival_key(barrier: str, worker: str) -> Iterator[str]:
     """Yield the first arrival key that no other call in this process is using at the barrier."""
-    # IDs repeat across clusters. Clients that share an API key or an endpoint use the same cluster.
-    cluster_names = (config.api_key, *config.endpoints)
     for number in itertools.count(1):
-        key = config.holder if number == 1 else f"{config.holder}#{number}"
-        # The PID makes a fork ignore its parent's keys.
-        entries = {(os.getpid(), cluster, barrier_id, key) for cluster in cluster_names}
-        if _keys_in_use.isdisjoint(entries):
+        key = worker if number == 1 else f"{worker}#{number}"
+        entry = (os.getpid(), barrier, key)  # the PID makes a fork ignore its parent's keys
+        if entry not in _keys_in_use:
             break
-    _keys_in_use.update(entries)
+    _keys_in_use.add(entry)
     try:
         yield key
     finally:
-        _keys_in_use.difference_update(entries)
+        _keys_in_use.remove(entry)
 
 
 class TimingVerbs(Verbs):

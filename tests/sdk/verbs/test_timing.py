@@ -165,6 +165,7 @@ def test_who_comes_again_counts_once(cluster_space: Space, client: Runstate, run
 
 def test_clients_of_one_worker_count_separately_and_do_not_affect_another_cluster() -> None:
     with server() as here, server() as elsewhere, ThreadPoolExecutor() as threads:
+        elsewhere.advance(1)  # the two runs must not be created in the same millisecond
         first, second, other = (each.client(run="meeting", worker="a") for each in (here, here, elsewhere))
 
         def arrive_elsewhere() -> None:

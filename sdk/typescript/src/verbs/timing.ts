@@ -16,7 +16,6 @@ import { ConfigError } from '../errors.js';
 import { BarriersAPI } from '../handles/barriers.js';
 import { TimersAPI } from '../handles/timers.js';
 import { now } from '../runtime/clock.js';
-import type { Space } from '../session/space.js';
 import type { Run } from './run.js';
 
 export interface SleepOptions extends Abortable {
@@ -29,7 +28,7 @@ export interface TogetherOptions extends Abortable {
   timeout?: Duration;
 }
 
-const arrivalsInUse = new Set<string>(); // the cluster, barrier ID and arrival key of each waiting call
+const arrivalsInUse = new Set<string>(); // the barrier and arrival key of each waiting call
 
 export async function sleep(
   run: Run,
@@ -61,12 +60,11 @@ export async function together(run: Run, name: string, count: number, options: T
   const { timeout, signal } = checkOptions(options, ['timeout', 'signal'], 'together');
   const until = now() + timeoutMs(timeout);
   await run.monitor(async () => {
-    const barrier = await new BarriersAPI(run.space, (await run.join(signal)).id).create({
-      name,
-      target: count,
-      signal,
-    });
-    const { key, release } = reserveArrivalKey(run.space, barrier.id);
+    const [{ id: scopeId }, space] = [await run.join(signal), run.space.pin()];
+    const barrier = await new BarriersAPI(space, scopeId).create({ name, target: count, signal });
+    // IDs repeat across clusters, so the creation time of the run tells their barriers apart.
+    const { createdAt } = await space.call('GET /scopes/{scopeId}', { params: { scopeId }, signal });
+    const { key, release } = reserveArrivalKey(`${barrier.id} ${createdAt}`, space.identity.holder);
     try {
       const { state, epoch } = await barrier.arrive({ key, signal });
       if (state === 'OPEN') await barrier.wait({ epoch, timeoutMs: Math.max(until - now(), 0), signal });
@@ -82,15 +80,12 @@ export async function together(run: Run, name: string, count: number, options: T
  * The key is the worker's name, so that a worker with a stable name counts once even after a restart. Concurrent calls
  * append a number, which is reused when its call ends, so that a call that times out and retries does not count twice.
  */
-function reserveArrivalKey(space: Space, barrierId: string): { key: string; release: () => void } {
-  const { holder, transport } = space.connection.config;
-  // IDs repeat across clusters. Clients that share an API key or an endpoint use the same cluster.
-  const clusterNames = [transport.apiKey, ...transport.endpoints];
+function reserveArrivalKey(barrier: string, worker: string): { key: string; release: () => void } {
   for (let number = 1; ; number++) {
-    const key = number === 1 ? holder : `${holder}#${number}`;
-    if (clusterNames.some((cluster) => arrivalsInUse.has(`${cluster} ${barrierId} ${key}`))) continue;
-    const entries = clusterNames.map((cluster) => `${cluster} ${barrierId} ${key}`);
-    entries.forEach((entry) => arrivalsInUse.add(entry));
-    return { key, release: () => entries.forEach((entry) => arrivalsInUse.delete(entry)) };
+    const key = number === 1 ? worker : `${worker}#${number}`;
+    const entry = `${barrier} ${key}`;
+    if (arrivalsInUse.has(entry)) continue;
+    arrivalsInUse.add(entry);
+    return { key, release: () => arrivalsInUse.delete(entry) };
   }
 }

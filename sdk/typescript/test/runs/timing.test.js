@@ -85,7 +85,8 @@ describe('sleep', { concurrency: true }, () => {
   });
 });
 
-describe('together', { concurrency: true }, () => {
+// Not concurrent: runs that different servers create in the same millisecond are indistinguishable.
+describe('together', () => {
   test('concurrent calls count separately, and calls after the release return at once', async (t) => {
     const server = await startServer(t);
     const [rs, other] = [server.client({ worker: 'a' }), server.client({ worker: 'b' })];
@@ -101,6 +102,7 @@ describe('together', { concurrency: true }, () => {
 
   test('clients of one worker count separately in one cluster, and do not affect another cluster', async (t) => {
     const [{ server, proxy, rs }, elsewhere] = await Promise.all([startProxied(t), startServer(t)]);
+    await elsewhere.advance(1);
     const waiting = rs.together('start', 2);
     await requested(proxy, BARRIER_POLL);
     const arriveElsewhere = () => assert.rejects(elsewhere.client().together('start', 2, { timeout: 0 }), /1 of 2/);
