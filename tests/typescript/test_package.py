@@ -100,17 +100,19 @@ def project(tarball: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def programs(project: Path, tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
-    """The smoke program with `import`, with `require`, and as two bundles in a directory without node_modules."""
+    """The smoke program with `import`, `require` and the CommonJS copy, and as two bundles without node_modules."""
     imports, requires = project / "import.mjs", project / "require.cjs"
     imports.write_text(f"import {{ Runstate }} from '{NAME}';{SMOKE}")
     requires.write_text(f"const {{ Runstate }} = require('{NAME}');{SMOKE}")
+    copy = project / "copy.cjs"
+    copy.write_text(f"const {{ Runstate }} = require('./node_modules/{NAME}/dist/index.cjs');{SMOKE}")
     alone = tmp_path_factory.mktemp("bundles")
     assert not any((parent / "node_modules" / NAME).exists() for parent in alone.parents)
     bundles = {"esm": alone / "bundle.mjs", "cjs": alone / "bundle.cjs"}
     for kind, bundle in bundles.items():
         options = ["--bundle", "--minify", "--platform=node", f"--format={kind}", f"--outfile={bundle}"]
         run(TOOLS / "esbuild", imports, *options, cwd=project)
-    return [imports, requires, *bundles.values()]
+    return [imports, requires, copy, *bundles.values()]
 
 
 def test_the_tarball_has_the_compiled_modules_and_nothing_else(tarball: Path) -> None:
@@ -122,12 +124,19 @@ def test_the_tarball_has_the_compiled_modules_and_nothing_else(tarball: Path) ->
         compiled |= {f"{module.removesuffix('.d')}.js"} if module.endswith(".d") else {f"{module}.js", f"{module}.d.ts"}
     with tarfile.open(tarball) as archive:
         names = {name.removeprefix("package/") for name in archive.getnames()}
-    assert names == compiled | {"LICENSE", "README.md", "package.json"}
+    assert names == compiled | {"dist/index.cjs", "LICENSE", "README.md", "package.json"}
 
 
 def test_the_package_has_no_runtime_dependencies(project: Path) -> None:
     manifest = json.loads((project / "node_modules" / NAME / "package.json").read_text())
     assert [key for key in manifest if key.lower().endswith("dependencies")] == ["devDependencies"]
+
+
+def test_require_gets_the_es_module_unless_the_loader_cannot_load_one(project: Path) -> None:
+    compare = f"import('{NAME}').then((module) => console.log(module.Runstate === require('{NAME}').Runstate))"
+    assert run("node", "--eval", compare, cwd=project) == "true\n"
+    resolved = run("node", "--no-experimental-require-module", "--print", f"require.resolve('{NAME}')", cwd=project)
+    assert resolved.endswith("index.cjs\n")
 
 
 @pytest.mark.parametrize("version", ["installed", "20.19.0", "22"])
