@@ -16,6 +16,7 @@ def test_the_type_tests_compile_and_their_exports_can_be_declared(tmp_path: Path
     assert files
     options = {
         "strict": True,
+        "exactOptionalPropertyTypes": True,
         "noEmit": True,
         "declaration": True,
         "skipLibCheck": True,

@@ -41,7 +41,7 @@ export type { Stored } from './operations/payloads.js';
 
 export type { BudgetOptions } from './verbs/budget.js';
 export type { LimitOptions, SlotsOptions, TakeOptions } from './verbs/capacity.js';
-export type { LimitDeclaration, SetupOptions, SlotsDeclaration } from './verbs/declarations.js';
+export type { LimitDeclaration, OptionalBudget, SetupOptions, SlotsDeclaration } from './verbs/declarations.js';
 export type { GatherOptions } from './verbs/gather.js';
 export { Job, type ResultOptions } from './verbs/jobs.js';
 export type { OnceOptions } from './verbs/once.js';

@@ -31,15 +31,15 @@ export interface BudgetDeclaration {
   /** The spending limit. A string must fit the scale exactly. A number is rounded to the nearest minor unit. */
   limit: Amount;
   /** A three-letter code. Defaults to `'USD'`. */
-  currency?: string;
+  currency?: string | undefined;
   /** The number of decimal places of the minor unit, from 0 to 9. Defaults to 2. */
-  scale?: number;
+  scale?: number | undefined;
 }
 
 export interface ReserveOptions extends Abortable {
   amount: Amount;
   /** When the remainder is released automatically. By default, it lasts until it is settled or voided. */
-  settleBy?: Moment;
+  settleBy?: Moment | undefined;
 }
 
 export interface SettleOptions {
@@ -47,9 +47,9 @@ export interface SettleOptions {
   /** An idempotency key for this charge. Settling again with the same key charges nothing more. */
   usageKey: string;
   /** Whether to charge more than is reserved, up to the budget's limit. */
-  allowOverrun?: boolean;
+  allowOverrun?: boolean | undefined;
   /** Charges the full amount, even above the limit or after expiry, and releases the rest. Needs feature level 2. */
-  final?: boolean;
+  final?: boolean | undefined;
 }
 
 /** Declares the budgets of a space. Available as `rs.budgets`. */

@@ -9,11 +9,11 @@ import { checkLeaseSeconds, checkWait, checkWork, HeldLease, runAndRelease } fro
 
 export interface ClaimOptions extends Abortable {
   /** How long the key stays held if this process dies, from 1 to 3600. Defaults to 30. */
-  leaseSeconds?: number;
+  leaseSeconds?: number | undefined;
   /** Whether to join the key's FIFO wait queue if it has an owner. Defaults to false. */
-  wait?: boolean;
+  wait?: boolean | undefined;
   /** The maximum wait. Defaults to 30,000. */
-  timeoutMs?: number;
+  timeoutMs?: number | undefined;
 }
 
 /** The lease on an acquired claim. */

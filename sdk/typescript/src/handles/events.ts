@@ -17,13 +17,13 @@ export interface WatchOptions {
   /** Only events of these types, such as `'claim.lapsed'`. */
   types?: string | Iterable<string> | undefined;
   /** Only events about this object, such as `{ type: 'claim', id: key }`. */
-  aggregate?: { type: string; id: string };
+  aggregate?: { type: string; id: string } | undefined;
   /** Only events of this run and its descendants. */
-  scopeId?: string;
+  scopeId?: string | undefined;
   /** The maximum number of events per request, from 1 to 1000. */
-  limit?: number;
+  limit?: number | undefined;
   /** The duration of each long poll, from 1 to 30. */
-  waitSeconds?: number;
+  waitSeconds?: number | undefined;
   /** Ends the iteration, without an error. */
   signal?: AbortSignal | undefined;
 }

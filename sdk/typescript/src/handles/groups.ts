@@ -22,13 +22,13 @@ export interface GroupOptions {
   mailbox: string;
   /** When the group is finalized: one result is accepted, `threshold` results are, or all tasks have ended. */
   condition: GroupStatus['condition'];
-  threshold?: number;
+  threshold?: number | undefined;
   /** The number of tasks at which the group closes. Until it is closed, a group waits for more tasks. */
-  expectedMembers?: number;
+  expectedMembers?: number | undefined;
   /** When the group fails unless it is finalized. */
-  deadline?: Moment;
+  deadline?: Moment | undefined;
   /** The parent of the group's run. Defaults to this run. */
-  parentScopeId?: string;
+  parentScopeId?: string | undefined;
 }
 
 /** Creates and looks up task groups. Available as `run.groups`. */

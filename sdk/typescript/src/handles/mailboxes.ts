@@ -38,52 +38,52 @@ export type MailboxStatus = Wire<'MailboxView'>;
 /** The settings of a queue. For an existing queue, those that are omitted are not checked. */
 export interface MailboxDeclaration {
   /** `WORK` (the default) for competing workers, or `INBOX` for one delivery at a time in each run, in FIFO order. */
-  mode?: 'WORK' | 'INBOX';
+  mode?: 'WORK' | 'INBOX' | undefined;
   /** The maximum number of unfinished messages and tasks. */
-  backlogLimit?: number;
+  backlogLimit?: number | undefined;
   /** The maximum number of attempts for each message or task, from 1 to 1000. Defaults to 5. */
-  maxAttempts?: number;
+  maxAttempts?: number | undefined;
   /** The delay before the second attempt. It doubles with each further attempt. Defaults to 0. */
-  retryDelaySeconds?: number;
+  retryDelaySeconds?: number | undefined;
   /** Whether to keep messages that fail permanently as dead letters. Defaults to true. */
-  deadLetter?: boolean;
+  deadLetter?: boolean | undefined;
   /** The requirements of tasks that specify none of their own. */
-  requirements?: TaskRequirements;
+  requirements?: TaskRequirements | undefined;
 }
 
 export interface MessageOptions extends Abortable {
   /** A deduplication key. Sending the same key again in this run returns the existing message. */
-  workKey?: string;
+  workKey?: string | undefined;
   /** When the message expires. */
-  deadline?: Moment;
+  deadline?: Moment | undefined;
   /** Higher priorities are delivered first. Defaults to 0. */
-  priority?: number;
+  priority?: number | undefined;
   /** The delay before the message can be delivered. */
-  delaySeconds?: number;
+  delaySeconds?: number | undefined;
 }
 
 export interface ReceiveOptions extends Abortable {
   /** How long to wait if nothing is ready, capped at 30,000. Defaults to 0. */
-  waitMs?: number;
+  waitMs?: number | undefined;
   /** From 1 to 3600. Defaults to 30. If the lease expires, the cluster delivers the item again. */
-  leaseSeconds?: number;
+  leaseSeconds?: number | undefined;
   /** Whether to receive from this run's descendants too. */
-  includeDescendants?: boolean;
+  includeDescendants?: boolean | undefined;
 }
 
 export interface ConsumeOptions<T = unknown> extends ReceiveOptions {
   /** Stops the consumer gracefully. `consume` then resolves. */
   signal?: AbortSignal | undefined;
   /** The duration of each long poll. Defaults to 25,000. */
-  waitMs?: number;
+  waitMs?: number | undefined;
   /** The maximum number of handlers that run at once. Defaults to 1. */
-  concurrency?: number;
+  concurrency?: number | undefined;
   /** Whether to use `admit` instead of `receive`. */
-  admit?: boolean;
+  admit?: boolean | undefined;
   /** How long to wait for handlers when stopping, before their deliveries return to the queue. Defaults to 30 seconds. */
-  shutdownTimeout?: Duration;
+  shutdownTimeout?: Duration | undefined;
   /** Called when the handler throws. It can call `delivery.reject` to prevent the retry. */
-  onError?: (error: unknown, delivery: Delivery<T>) => unknown;
+  onError?: ((error: unknown, delivery: Delivery<T>) => unknown) | undefined;
 }
 
 const RECEIVE_OPTIONS = ['waitMs', 'leaseSeconds', 'includeDescendants', 'signal'] as const;

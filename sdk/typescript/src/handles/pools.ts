@@ -14,13 +14,13 @@ export type PoolStatus = Wire<'PoolView'>;
 
 export interface PoolOptions extends Abortable {
   /** The number of slots, which are acquired atomically. Defaults to 1. */
-  units?: number;
+  units?: number | undefined;
   /** How long the slots stay held if this process dies, from 1 to 3600. Defaults to 30. */
-  leaseSeconds?: number;
+  leaseSeconds?: number | undefined;
   /** Whether to join the pool's FIFO wait queue if the slots are not available. Defaults to true. */
-  wait?: boolean;
+  wait?: boolean | undefined;
   /** The maximum wait. Defaults to 60,000. */
-  timeoutMs?: number;
+  timeoutMs?: number | undefined;
 }
 
 /** Declares the pools of a space. Available as `rs.pools`. */

@@ -17,11 +17,11 @@ export type Consumption = Wire<'AllowanceConsumed'>;
 
 export interface QuotaTakeOptions extends Abortable {
   /** Defaults to 1. */
-  units?: number;
+  units?: number | undefined;
   /** Whether to join the quota's FIFO wait queue if the units are not available. Defaults to true. */
-  wait?: boolean;
+  wait?: boolean | undefined;
   /** The maximum wait. Defaults to 30,000. */
-  timeoutMs?: number;
+  timeoutMs?: number | undefined;
 }
 
 /** Declares the quotas of a space. Available as `rs.quotas`. */

@@ -18,11 +18,11 @@ export type ScopeStatus = Wire<'ScopeView'>;
 
 export interface ScopeOptions {
   /** A label for display. `join` does not find the run by this name. */
-  name?: string;
+  name?: string | undefined;
   /** When the run expires. */
-  deadline?: Moment;
+  deadline?: Moment | undefined;
   /** The maximum number of active direct children. */
-  childLimit?: number;
+  childLimit?: number | undefined;
 }
 
 /** Creates and joins runs. Available as `rs.scopes`. */

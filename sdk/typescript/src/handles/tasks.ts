@@ -19,22 +19,22 @@ export type TaskResult<R = unknown> =
 
 export interface WaitOptions extends Abortable {
   /** The maximum wait. Defaults to 30,000, and to 60,000 for a barrier. */
-  timeoutMs?: number;
+  timeoutMs?: number | undefined;
 }
 
 export interface TaskOptions extends Abortable {
   /** Identifies the task in its run. Submitting the same key again returns the existing task, even if it has ended. */
   key: string;
   /** When the task expires. */
-  deadline?: Moment;
+  deadline?: Moment | undefined;
   /** The resources that `admit` acquires before the task starts. Defaults to those of the queue. */
-  requirements?: TaskRequirements;
+  requirements?: TaskRequirements | undefined;
   /** The name of a work limit in this run or an ancestor. */
-  workLimit?: string;
+  workLimit?: string | undefined;
   /** Higher priorities are delivered first. Defaults to 0. */
-  priority?: number;
+  priority?: number | undefined;
   /** The delay before the task can be delivered. */
-  delaySeconds?: number;
+  delaySeconds?: number | undefined;
 }
 
 export const TASK_OPTIONS = [

@@ -23,19 +23,19 @@ export type TimerStatus = Wire<'TimerView'>;
 
 export interface TimerOptions extends Abortable {
   /** Fire after this delay. */
-  afterSeconds?: number;
+  afterSeconds?: number | undefined;
   /** Fire at this time. */
-  at?: Moment;
+  at?: Moment | undefined;
   /** A name that is unique in the run. An existing timer keeps its original firing time. */
-  name?: string;
+  name?: string | undefined;
   /** Repeat at this interval. Without `afterSeconds` or `at`, the first firing is after one interval. */
-  everySeconds?: number;
+  everySeconds?: number | undefined;
   /** Repeat on this five-field cron schedule, such as `'0 9 * * 1-5'`. */
-  cron?: string;
+  cron?: string | undefined;
   /** The time zone for `cron`, such as `'Europe/Berlin'`. Defaults to UTC. */
-  timeZone?: string;
+  timeZone?: string | undefined;
   /** Whether times that pass while a firing is unacknowledged are dropped (the default) or fire late. */
-  missed?: 'SKIP' | 'CATCH_UP';
+  missed?: 'SKIP' | 'CATCH_UP' | undefined;
 }
 
 /** Creates and looks up the timers of a run. Available as `run.timers`. */

@@ -6,10 +6,10 @@
  */
 
 import type { Config } from '../config.js';
-import { LeaseLostError, type RunstateError } from '../errors.js';
+import { LeaseLostError, type RunstateError, StoppedError } from '../errors.js';
 import { instant } from '../runtime/clock.js';
 import { LinkedController } from '../runtime/signals.js';
-import { isFinal, type LeaseTerms } from './messages.js';
+import { expiryError, isFinal, type LeaseTerms } from './messages.js';
 import type { RenewalThread } from './renewal-thread.js';
 import { SharedLease } from './shared-state.js';
 
@@ -74,9 +74,9 @@ export class Lease {
   /** Whether another worker may own the resource now or soon. This is accurate even while the event loop is blocked. */
   get isLost(): boolean {
     if (!this.signal.aborted && !this.#ended && this.#finishing === 0 && this.#shared.isLost) {
-      this.#owner.thread.poll();
-      const how = this.#automatic ? 'could not be' : 'was not';
-      this.#onLost(this.#reason ?? new LeaseLostError(`the lease ${how} renewed in time`));
+      const { thread, config } = this.#owner;
+      thread.poll();
+      this.#onLost(this.#reason ?? expiryError(this.#automatic, thread.blockedMs > config.maxBlockedMs));
     }
     return this.signal.aborted;
   }
@@ -156,7 +156,8 @@ export class Lease {
   #onLost(reason: RunstateError): void {
     this.#reason ??= reason;
     if (this.#finishing > 0 || this.#ended || this.signal.aborted) return;
-    if (this.#automatic && this.#announced) this.#owner.warn(`${this.label} was lost: ${this.#reason.message}`);
+    if (this.#automatic && this.#announced && !isEndOfRun(this.#reason))
+      this.#owner.warn(`${this.label} was lost: ${this.#reason.message}`);
     this.lose(this.#reason);
   }
 
@@ -164,4 +165,9 @@ export class Lease {
     this.#owner.thread.end(this.#id);
     this.#owner.forget();
   }
+}
+
+/** Such a loss is routine: every `gather` that has enough results ends the run of its remaining jobs. */
+function isEndOfRun(reason: RunstateError): boolean {
+  return reason instanceof StoppedError || reason.message.includes('run has ended');
 }

@@ -3,7 +3,7 @@
 import type { MessagePort } from 'node:worker_threads';
 import { mapError } from '../codes.js';
 import type { TransportConfig } from '../config.js';
-import type { ErrorFields, RunstateError } from '../errors.js';
+import { type ErrorFields, LeaseLostError, type RunstateError } from '../errors.js';
 import type { Instant } from '../runtime/clock.js';
 import type { Operation } from '../transport/routes.js';
 import type { WatchdogTerms } from './watchdog.js';
@@ -53,4 +53,11 @@ export function unpackError(error: PackedError): RunstateError {
 /** Returns whether retrying a renewal after this error can never succeed. */
 export function isFinal({ status = 0 }: ErrorFields): boolean {
   return status >= 400 && status < 500 && status !== 429;
+}
+
+/** Explains why a lease reached its deadline. Either thread may notice that first. */
+export function expiryError(automatic: boolean, stalled: boolean): LeaseLostError {
+  if (!automatic) return new LeaseLostError('the lease was not renewed in time');
+  const cause = stalled ? ', because the event loop was blocked for longer than maxBlocked' : '';
+  return new LeaseLostError(`the lease could not be renewed in time${cause}`);
 }

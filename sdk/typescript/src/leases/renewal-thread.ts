@@ -63,6 +63,11 @@ export class RenewalThread {
     this.#port.unref();
   }
 
+  /** How long this event loop has been blocked. */
+  get blockedMs(): number {
+    return this.#heartbeat.blockedMs;
+  }
+
   /** Hands a lease to the renewer, and returns its ID. */
   track(config: Config, terms: LeaseTerms, shared: SharedLease, onLost: (error: RunstateError) => void): number {
     const id = this.#add(onLost);

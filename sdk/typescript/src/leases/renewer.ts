@@ -13,7 +13,15 @@ import { debug, describeError } from '../runtime/log.js';
 import { batchResults, memberResponse, responseError } from '../transport/responses.js';
 import { inSpace, operation, type Operation, type Wire } from '../transport/routes.js';
 import { type Reply, Transport } from '../transport/transport.js';
-import { type Command, isFinal, type LeaseTerms, packError, type RenewerData, type Report } from './messages.js';
+import {
+  type Command,
+  expiryError,
+  isFinal,
+  type LeaseTerms,
+  packError,
+  type RenewerData,
+  type Report,
+} from './messages.js';
 import { Heartbeat, SharedLease, SharedTrigger, VALID_SHARE } from './shared-state.js';
 import { startWatchdog } from './watchdog.js';
 
@@ -157,7 +165,7 @@ export class Renewer {
     for (const entry of this.#entries.values()) {
       const stalled = blockedMs > entry.client.maxBlockedMs;
       if (entry.shared.isLost) {
-        this.#lose(entry, expiryError(entry, stalled));
+        this.#lose(entry, expiryError(entry.automatic, stalled));
         continue;
       }
       if (entry.isDue) {
@@ -231,12 +239,6 @@ async function send<Body>(entry: Entry, request: Operation): Promise<Reply<Body>
   } catch (error) {
     return error instanceof RunstateError ? error : new InternalError(describeError(error));
   }
-}
-
-function expiryError(entry: Entry, stalled: boolean): LeaseLostError {
-  if (!entry.automatic) return new LeaseLostError('the lease was not renewed in time');
-  const cause = stalled ? ', because the event loop was blocked for longer than maxBlocked' : '';
-  return new LeaseLostError(`the lease could not be renewed in time${cause}`);
 }
 
 function getOrAdd<K, V>(map: Map<K, V>, key: K, create: () => V): V {

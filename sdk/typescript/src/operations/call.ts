@@ -31,8 +31,8 @@ export class Call {
   started = false;
   /** Whether it was ended from outside, so that its cost is unknown. */
   interrupted = false;
-  /** What it returned. */
-  result: { value: unknown } | undefined;
+  /** What it returned, and the signal that had told it to end by then, if any. */
+  result: { value: unknown; cancelledBy: AbortSignal | undefined } | undefined;
   /** Whether a wrapper holds a resource until the function returns. */
   holding = false;
   /** The signals that end the waits of inner wrappers: the caller's, and those of the leases that are held. */
@@ -42,7 +42,11 @@ export class Call {
 
   /** Whether the call was told to end: by its caller, an enclosing call, a lost lease or the end of the run. */
   get cancelled(): boolean {
-    return [this.signal, ...this.cancellations].some((signal) => signal?.aborted);
+    return this.#cancelledBy !== undefined;
+  }
+
+  get #cancelledBy(): AbortSignal | undefined {
+    return [this.signal, ...this.cancellations].find((signal) => signal?.aborted);
   }
 
   /** Calls the next wrapper of the stack, or the user's function. */
@@ -55,11 +59,11 @@ export class Call {
       if (this.holding && isStream(value)) {
         this.interrupted = true;
         throw new ConfigError(
-          'the wrapped function returned a stream or generator, whose work continues after the call; ' +
+          'the wrapped function returned a stream, generator or unread Response, whose work continues after the call; ' +
             'read it to the end inside the function, and return the result',
         );
       }
-      this.result = { value };
+      this.result = { value, cancelledBy: this.#cancelledBy };
       return value;
     } catch (error) {
       this.interrupted ||= interrupts(error) || this.cancelled;
@@ -82,5 +86,7 @@ function isAbort(error: unknown): boolean {
 
 function isStream(value: unknown): boolean {
   if (typeof value !== 'object' || value === null) return false;
-  return Symbol.asyncIterator in value || Object.prototype.toString.call(value) === '[object Generator]';
+  const tag = Object.prototype.toString.call(value);
+  if (tag === '[object Response]') return (value as Response).body !== null && !(value as Response).bodyUsed;
+  return tag === '[object Generator]' || Symbol.asyncIterator in value;
 }

@@ -29,6 +29,7 @@ export function attemptJob(queue: QueueDefinition, received: LeasedMessage, call
       bills,
       attempt: message.attempt,
       key: message.taskKey,
+      shares: true,
       async end(value) {
         // Concurrent, so that a shutdown during the charge cannot requeue a job that has a result.
         const charging = Promise.all(bills.map((bill) => bill.payResultQuietly(value)));

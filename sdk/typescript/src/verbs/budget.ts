@@ -2,22 +2,20 @@
 
 import { type Abortable, checkCallback, checkName, checkOptions } from '../arguments.js';
 import { ConfigError } from '../errors.js';
-import type { BudgetDeclaration } from '../handles/budgets.js';
 import { type Amount, parseAmount } from '../money.js';
 import { Bill } from '../operations/bills.js';
 import { reserveForCall } from '../operations/budgets.js';
 import type { AnyFunction } from '../operations/call.js';
-import { declare, declaredBudget } from './declarations.js';
+import { declare, declaredBudget, type OptionalBudget } from './declarations.js';
 import type { Run } from './run.js';
 import { checkFunction, perCall, type PerCall, wrap } from './wrapper.js';
 
-/** With `limit`, the budget is created if it does not exist. Without it, the budget must exist. */
 export interface BudgetOptions<This = unknown, Args extends unknown[] = unknown[], R = unknown>
-  extends Partial<BudgetDeclaration>, Abortable {
+  extends OptionalBudget, Abortable {
   /** The amount to reserve for each call. Must be more than 0. */
   reserve: PerCall<Amount, This, Args>;
   /** Computes the actual cost from the result. By default, a call costs what it passed to `reportCost`, or `reserve`. */
-  cost?: (result: R) => Amount | PromiseLike<Amount>;
+  cost?: ((result: R) => Amount | PromiseLike<Amount>) | undefined;
 }
 
 export function parseReserve(reserve: Amount): bigint {

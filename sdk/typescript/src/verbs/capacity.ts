@@ -22,9 +22,9 @@ const TIMEOUT_MS = 60_000;
 
 interface CapacityOptions<Units> extends Abortable {
   /** The number of units or slots for each call. Defaults to 1. */
-  units?: Units;
+  units?: Units | undefined;
   /** The maximum wait for each call. Defaults to 60 seconds. */
-  timeout?: Duration;
+  timeout?: Duration | undefined;
 }
 
 export type TakeOptions = CapacityOptions<number>;
@@ -35,7 +35,7 @@ export interface LimitOptions<This = unknown, Args extends unknown[] = unknown[]
 export interface SlotsOptions<This = unknown, Args extends unknown[] = unknown[]>
   extends SlotsDeclaration, CapacityOptions<PerCall<number, This, Args>> {
   /** How long the slots stay held if this process dies, from 5 seconds to 10 minutes. Defaults to 30 seconds. */
-  lease?: Duration;
+  lease?: Duration | undefined;
 }
 
 /** Validates a constant now, and the result of a function at each call. */

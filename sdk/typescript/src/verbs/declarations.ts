@@ -22,23 +22,26 @@ import type { Space } from '../session/space.js';
 /** With `max` and `per`, the quota is created if it does not exist. Without them, it must exist. */
 export interface LimitDeclaration {
   /** The number of units per window. */
-  max?: number;
+  max?: number | undefined;
   /** The window: `'second'`, `'minute'`, `'hour'`, `'day'`, or a duration in whole seconds such as `'10s'`. */
-  per?: Per;
+  per?: Per | undefined;
   /** How the window is counted. By default, a new quota is `FIXED` and an existing one may have any mode. */
-  mode?: QuotaMode;
+  mode?: QuotaMode | undefined;
 }
 
 export interface SlotsDeclaration {
   /** The pool's capacity. With it, the pool is created if it does not exist. Without it, the pool must exist. */
-  max?: number;
+  max?: number | undefined;
 }
+
+/** With `limit`, the budget is created if it does not exist. Without it, the budget must exist. */
+export type OptionalBudget = { [K in keyof BudgetDeclaration]?: BudgetDeclaration[K] | undefined };
 
 /** The resources of a space, by name. Empty settings only check that a resource exists. */
 export interface SetupOptions {
-  limits?: Record<string, LimitDeclaration>;
-  slots?: Record<string, SlotsDeclaration>;
-  budgets?: Record<string, Partial<BudgetDeclaration>>;
+  limits?: Record<string, LimitDeclaration> | undefined;
+  slots?: Record<string, SlotsDeclaration> | undefined;
+  budgets?: Record<string, OptionalBudget> | undefined;
 }
 
 // For each kind: its name in messages, and the option that sets each request field.
@@ -65,10 +68,7 @@ export function slotsSettings({ max }: SlotsDeclaration): SettingsOf<'permits'> 
   return max === undefined ? {} : { units: checkCount(max, 'max') };
 }
 
-export function declaredBudget(
-  space: Space,
-  { limit, currency, scale }: Partial<BudgetDeclaration>,
-): SettingsOf<'budgets'> {
+export function declaredBudget(space: Space, { limit, currency, scale }: OptionalBudget): SettingsOf<'budgets'> {
   if (limit !== undefined) {
     const settings = budgetSettings(space, limit, currency, scale);
     if (settings.limitMinor === '0') throw new ConfigError('limit: must be more than 0, or no call could start');

@@ -19,13 +19,13 @@ import type { Run } from './run.js';
 
 export interface GatherOptions<I = unknown, R = unknown> extends Abortable {
   /** The number of accepted results to return. With `'all'`, the default, the call waits until every job has ended. */
-  need?: number | 'all';
+  need?: number | 'all' | undefined;
   /** Decides whether a result counts. It may be async. By default, every result counts. */
-  accept?: (result: R, input: I) => unknown;
+  accept?: ((result: R, input: I) => unknown) | undefined;
   /** The maximum wait. By default, there is no limit. */
-  timeout?: Duration;
+  timeout?: Duration | undefined;
   /** Called after each job ends. It may be async. */
-  progress?: (done: number, total: number) => unknown;
+  progress?: ((done: number, total: number) => unknown) | undefined;
 }
 
 /** What `gather` needs from a queue. */

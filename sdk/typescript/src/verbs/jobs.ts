@@ -22,7 +22,7 @@ export interface JobRequest {
 
 export interface ResultOptions extends Abortable {
   /** The maximum wait. By default, there is no limit. */
-  timeout?: Duration;
+  timeout?: Duration | undefined;
 }
 
 /** A job that was sent to a queue. Producers that send the same input in the same run get the same job. */

@@ -35,11 +35,11 @@ export interface OnceOptions<This = unknown, Args extends unknown[] = unknown[]>
   /** The name of the work. Functions with the same name share results, in any process and language. */
   name: string;
   /** Returns a string of 1 to 255 characters that identifies the call in place of the arguments. */
-  key?: (this: This, ...args: Args) => string;
+  key?: ((this: This, ...args: Args) => string) | undefined;
   /** The number of failures after which the call fails permanently, from 1 to 100. Defaults to 3. */
-  attempts?: number;
+  attempts?: number | undefined;
   /** How soon another process takes over if this one dies, from 5 seconds to 10 minutes. Defaults to 30 seconds. */
-  lease?: Duration;
+  lease?: Duration | undefined;
 }
 
 interface Settings {
@@ -170,6 +170,7 @@ class OnceCall {
       return {
         lease,
         key: target.key,
+        shares: true,
         attempt: body.attempts - this.#unstarted + 1,
         end: (value) => this.#complete(lease, token, value),
         fail: (error) => this.#fail(lease, token, error),

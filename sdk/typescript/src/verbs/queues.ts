@@ -28,13 +28,13 @@ import { checkFunction } from './wrapper.js';
 
 export interface QueueOptions<I = unknown, R = unknown> extends RequirementOptions<R> {
   /** The number of failed attempts after which a job fails, from 1 to 100. Defaults to 5. */
-  attempts?: number;
+  attempts?: number | undefined;
   /** The number of jobs that each worker process runs at once. Defaults to 1. */
-  concurrency?: number;
+  concurrency?: number | undefined;
   /** How long a job stays with a worker that has died, from 5 seconds to 10 minutes. Defaults to 30 seconds. */
-  lease?: Duration;
+  lease?: Duration | undefined;
   /** Computes a job's deduplication key from its input. By default, the whole input is the key. */
-  key?: (input: I) => string;
+  key?: ((input: I) => string) | undefined;
 }
 
 /** A job queue. Call it to send a job and wait for the result. */

@@ -13,11 +13,11 @@ export type UnitsOption = string | { name: string; units?: number };
 
 export interface RequirementOptions<R> {
   /** The pool slots that each job holds. */
-  slots?: UnitsOption;
+  slots?: UnitsOption | undefined;
   /** The quota units that each job takes. */
-  limit?: UnitsOption;
+  limit?: UnitsOption | undefined;
   /** The existing budget that each job is charged to. `reserve` and `cost` work as in `budget`. */
-  budget?: { name: string; reserve: Amount; cost?: (result: R) => Amount | PromiseLike<Amount> };
+  budget?: { name: string; reserve: Amount; cost?: (result: R) => Amount | PromiseLike<Amount> } | undefined;
 }
 
 export interface BudgetRequirement {

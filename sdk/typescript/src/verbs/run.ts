@@ -19,7 +19,7 @@ const POLL_INTERVAL_MS = 5000;
 
 export interface RunOptions {
   /** How long after its creation the run ends. It has no effect on a run that already exists. */
-  deadline?: Duration;
+  deadline?: Duration | undefined;
 }
 
 /** What a client knows about the run that it has joined. */

@@ -12,15 +12,15 @@ import { definitionOf, type Queue, type QueueDefinition, servedQueues } from './
 
 export interface ServeOptions {
   /** The queues to serve. Defaults to all that were defined with a handler through this client. */
-  queues?: Iterable<Pick<Queue<never>, 'send'>>;
+  queues?: Iterable<Pick<Queue<never>, 'send'>> | undefined;
   /** The number of jobs to run at once for each queue. Overrides the queues' own settings. */
-  concurrency?: number;
+  concurrency?: number | undefined;
   /** Stops the worker gracefully. `serve` then resolves. */
   signal?: AbortSignal | undefined;
   /** How long to wait for running jobs when stopping, before they return to the queue. By default, there is no limit. */
-  shutdownTimeout?: Duration;
+  shutdownTimeout?: Duration | undefined;
   /** Whether SIGTERM and SIGINT stop the worker. Defaults to true. Turn it off if the program handles them itself. */
-  handleSignals?: boolean;
+  handleSignals?: boolean | undefined;
 }
 
 export async function serve(session: Session, options: ServeOptions): Promise<void> {

@@ -20,12 +20,12 @@ import type { Run } from './run.js';
 
 export interface SleepOptions extends Abortable {
   /** The time to wake, instead of a duration. */
-  until?: Moment;
+  until?: Moment | undefined;
 }
 
 export interface TogetherOptions extends Abortable {
   /** The maximum wait. By default, there is no limit. */
-  timeout?: Duration;
+  timeout?: Duration | undefined;
 }
 
 const arrivalsInUse = new Set<string>(); // the barrier and arrival key of each waiting call

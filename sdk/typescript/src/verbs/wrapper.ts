@@ -20,6 +20,8 @@ export interface Hold {
   bills?: readonly Bill[];
   attempt?: number;
   key?: string;
+  /** Whether `end` stores the result for other callers. */
+  shares?: boolean;
   /** Handles the function's result, and returns the value that the caller receives. */
   end?(value: unknown): Promise<unknown>;
   /** Handles an error, which the caller receives unless this throws. The function may never have started. */
@@ -98,6 +100,8 @@ export function runCall(run: Run, call: Call, begin: Begin, work: () => Promise<
     try {
       value = await inContext(run, call, hold, work);
       lease?.throwIfLost();
+      // Some libraries end a stream without an error when it is aborted, so the result may be incomplete.
+      if (hold.shares) call.result?.cancelledBy?.throwIfAborted();
     } catch (thrown) {
       const error = lease?.isLost ? lossError(lease) : thrown;
       await hold.fail?.(error);

@@ -2,9 +2,9 @@
 
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
-import { ConfigError, StoppedError } from 'runstate-cluster-sdk';
+import { ConfigError, context, StoppedError } from 'runstate-cluster-sdk';
 import { deferred, eventually } from '../support/server.js';
-import { forever, range, start } from './helpers.js';
+import { aborted, forever, range, start } from './helpers.js';
 
 /** Serves a queue that returns its input, except that the job 'bad' fails and those from 'slow' on never end. */
 async function startEcho(t) {
@@ -34,6 +34,20 @@ describe('gather', { concurrency: true }, () => {
     gates[2].resolve('c');
     const progress = (done) => gates[2 - done]?.resolve('cba'[done]);
     assert.deepEqual(await wait.gather([0, 1, 2], { progress }), ['a', 'b', 'c']);
+  });
+
+  it('aborts a job that is no longer needed, without a warning or a truncated once result', async (t) => {
+    const { rs, server, serve } = await start(t);
+    const [started, ended] = [deferred(), deferred()];
+    const untilAborted = () => (started.resolve(), aborted(context().signal).then(() => 'half'));
+    const ask = rs.once(untilAborted, { name: 'ask' });
+    const handler = (input) => (input === 'fast' ? started.promise.then(() => input) : ask().finally(ended.resolve));
+    const race = rs.queue('race', handler, { concurrency: 2, lease: 5 });
+    serve();
+    assert.deepEqual(await race.gather(['slow', 'fast'], { need: 1 }), ['fast']);
+    await ended.promise;
+    assert.equal(await rs.once(() => 'whole', { name: 'ask' })(), 'whole');
+    assert.deepEqual(server.warnings, []);
   });
 
   it('omits failed jobs, keeps falsy results and accepts any iterable', async (t) => {

@@ -66,7 +66,7 @@ describe("a caller's signal", { concurrency: true }, () => {
     assert.deepEqual(proxy.requests, []);
   });
 
-  it('does not discard the result of a function that finishes anyway', async (t) => {
+  it('keeps once from storing a result that may be incomplete, although its cost is charged', async (t) => {
     const { rs, balance, holds } = await startClient(t);
     const [work, controller] = [gated(), new AbortController()];
     const research = stack(rs, Object.keys(VERBS), work);
@@ -75,9 +75,30 @@ describe("a caller's signal", { concurrency: true }, () => {
     controller.abort('the user left');
     assert.equal(await aborted(signal), 'the user left');
     await holds({ keys: 1, slots: 1 });
-    work.resolve('found');
-    assert.deepEqual([await call, await research('acme')], ['found', 'found']);
+    work.resolve('fou');
+    await assert.rejects(call, (error) => error === 'the user left');
     assert.deepEqual(await balance(), { spent: 0.4, reserved: 0 });
+    assert.deepEqual(await stack(rs, ['once'], () => ['found', context().attempt])('acme'), ['found', 1]);
+  });
+
+  it('also does so from an enclosing call, which still returns its own result', async (t) => {
+    const { rs } = await startClient(t);
+    const [work, controller] = [gated(), new AbortController()];
+    const research = stack(rs, ['once'], work);
+    const call = stack(rs, ['slots'], () => research('acme').catch((error) => error))(controller.signal);
+    await work.started;
+    controller.abort('the user left');
+    work.resolve('fou');
+    assert.equal(await call, 'the user left');
+    assert.equal(await stack(rs, ['once'], () => 'found')('acme'), 'found');
+  });
+
+  it('keeps a result that was complete before the abort', async (t) => {
+    const { rs } = await startClient(t);
+    const controller = new AbortController();
+    const cost = () => (controller.abort(), 0.1);
+    const paid = rs.budget('llm', () => 'found', { reserve: 0.4, cost, limit: 1 });
+    assert.equal(await stack(rs, ['once'], paid)('acme', controller.signal), 'found');
   });
 
   it('gets one listener, however many calls share it', async (t) => {
@@ -135,13 +156,21 @@ describe('a stack of wrappers', { concurrency: true }, () => {
       ];
       for (const generator of generators)
         assert.throws(() => stack(rs, [verb], generator), /ConfigError: .*generator function/);
-      for (const [index, make] of [...generators, () => new ReadableStream()].entries()) {
+      for (const [index, make] of [...generators, () => new ReadableStream(), () => new Response('page')].entries()) {
         const wrapper = stack(rs, [verb], rs.limit('search', make, { max: 9, per: 'day' }));
-        await assert.rejects(wrapper(index), /ConfigError: .*returned a stream or generator/);
+        await assert.rejects(wrapper(index), /ConfigError: .*returned a stream, generator or unread Response/);
       }
       await holds();
     });
   }
+
+  it('accepts a Response that was read or has no body', async (t) => {
+    const { rs } = await startClient(t);
+    const read = new Response('page');
+    await read.text();
+    for (const response of [read, new Response(null)])
+      assert.equal(await stack(rs, ['slots'], () => response)(), response);
+  });
 
   it('releases the outer wrappers when an inner one rejects the arguments', async (t) => {
     const { rs, holds, balance } = await startClient(t);
