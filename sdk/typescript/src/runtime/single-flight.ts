@@ -5,17 +5,23 @@ import { detach } from './detached.js';
 import { abortable } from './signals.js';
 
 export class SingleFlightCache {
-  readonly #values = new Map<string, Promise<unknown>>();
+  readonly #values = new Map<string, unknown>();
+  readonly #inFlight = new Map<string, Promise<unknown>>();
 
   /** Returns the value for `key`. An abort ends this caller's wait, but not the fetch, which is therefore detached. */
   async get<T>(key: readonly unknown[], fetch: () => Promise<T>, signal?: AbortSignal): Promise<T> {
     signal?.throwIfAborted();
     const name = JSON.stringify(key);
-    let value = this.#values.get(name) as Promise<T> | undefined;
-    if (value === undefined) {
-      this.#values.set(name, (value = detach(fetch)));
-      value.catch(() => this.#values.delete(name));
+    if (this.#values.has(name)) return this.#values.get(name) as T;
+    let fetching = this.#inFlight.get(name) as Promise<T> | undefined;
+    if (fetching === undefined) {
+      this.#inFlight.set(name, (fetching = detach(fetch)));
+      const forget = (): boolean => this.#inFlight.delete(name);
+      fetching.then((value) => {
+        this.#values.set(name, value);
+        forget();
+      }, forget);
     }
-    return keepAlive(abortable(value, signal));
+    return keepAlive(abortable(fetching, signal));
   }
 }
