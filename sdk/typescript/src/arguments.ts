@@ -65,6 +65,15 @@ export function checkCount(value: unknown, what: string, low = 1, high = Infinit
   return value;
 }
 
+export function checkWork(fn: unknown, what: string): void {
+  if (typeof fn !== 'function') throw new ConfigError(`${what}: expected a function, not ${show(fn)}`);
+}
+
+/** A string is iterable too, but is never meant as a list. */
+export function isList(value: unknown): boolean {
+  return typeof value !== 'string' && typeof (value as Iterable<unknown> | undefined)?.[Symbol.iterator] === 'function';
+}
+
 /** Accepts a function or `undefined`. */
 export function checkCallback(value: unknown, what: string): void {
   if (value !== undefined && typeof value !== 'function') {

@@ -1,11 +1,11 @@
 /** A claim is a distributed lock: exclusive ownership of a key within a run, under a lease that the client renews. */
 
-import { type Abortable, checkMs, checkOptions } from '../arguments.js';
+import { type Abortable, checkMs, checkOptions, checkWork } from '../arguments.js';
 import { hasCode } from '../codes.js';
 import { acquire, type Acquisition, type Resource } from '../operations/acquire.js';
 import type { Space } from '../session/space.js';
 import { operation, type Wire } from '../transport/routes.js';
-import { checkLeaseSeconds, checkWait, checkWork, HeldLease, runAndRelease } from './leases.js';
+import { checkLeaseSeconds, checkWait, HeldLease, runAndRelease } from './leases.js';
 
 export interface ClaimOptions extends Abortable {
   /** How long the key stays held if this process dies, from 1 to 3600. Defaults to 30. */

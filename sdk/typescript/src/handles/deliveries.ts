@@ -1,11 +1,11 @@
 /** A delivery is one attempt at a message or task. The worker holds it under a lease, then completes or fails it. */
 
-import { checkOptions } from '../arguments.js';
+import { checkOptions, checkWork } from '../arguments.js';
 import { ignoreLoss } from '../operations/background-retry.js';
 import type { LeasedMessage } from '../operations/deliveries.js';
 import { copyPayload } from '../operations/payloads.js';
 import { describeError } from '../runtime/log.js';
-import { checkWork, LeaseView } from './leases.js';
+import { LeaseView } from './leases.js';
 import type { TaskTicket } from './tasks.js';
 
 /** The IDs of the resources that the cluster acquired for an admitted task. */

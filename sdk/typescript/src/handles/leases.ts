@@ -14,10 +14,6 @@ export function checkWait(wait: unknown): boolean {
   throw new ConfigError(`wait: must be true or false, not ${show(wait)}; set the maximum wait with timeoutMs`);
 }
 
-export function checkWork(fn: unknown, what: string): void {
-  if (typeof fn !== 'function') throw new ConfigError(`${what}: expected a function, not ${show(fn)}`);
-}
-
 /** The state of a lease. */
 export abstract class LeaseView {
   readonly #lease: Lease;

@@ -11,6 +11,7 @@ import {
   checkCount,
   checkMs,
   checkOptions,
+  checkWork,
   type Duration,
   type Moment,
   timeoutMs,
@@ -27,7 +28,7 @@ import { errorReport } from '../runtime/log.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
 import { type AdmittedWork, Delivery, runAndComplete } from './deliveries.js';
-import { checkLeaseSeconds, checkWork } from './leases.js';
+import { checkLeaseSeconds } from './leases.js';
 import { TASK_OPTIONS, taskFields, type TaskOptions, type TaskRequirements, TaskTicket } from './tasks.js';
 
 export type MailboxSettings = Wire<'MailboxSettings'>;

@@ -1,13 +1,13 @@
 /** A pool (`permit` in the HTTP API) is a distributed semaphore, shared by all workers in a space. */
 
-import { type Abortable, checkCount, checkMs, checkOptions } from '../arguments.js';
+import { type Abortable, checkCount, checkMs, checkOptions, checkWork } from '../arguments.js';
 import { hasCode } from '../codes.js';
 import { acquire, type Acquisition } from '../operations/acquire.js';
 import { describeRef, resolveId, type ResourceRef } from '../operations/lookup.js';
 import { poolSlots } from '../operations/pools.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
-import { checkLeaseSeconds, checkWait, checkWork, HeldLease, runAndRelease } from './leases.js';
+import { checkLeaseSeconds, checkWait, HeldLease, runAndRelease } from './leases.js';
 
 export type PoolSettings = Wire<'PoolDeclared'>;
 export type PoolStatus = Wire<'PoolView'>;

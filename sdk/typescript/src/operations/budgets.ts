@@ -39,7 +39,7 @@ export function budgetSettings(
   }
   if (rounded > exact) {
     const warning = `limit: ${limit} is rounded up to ${formatAmount(rounded)} at scale ${scale}. Pass a higher scale.`;
-    space.session.warnOnce(warning, warning);
+    space.session.warnOnce(warning);
   }
   return { currency: currency.toUpperCase(), scale, limitMinor };
 }
@@ -67,9 +67,9 @@ export async function amountField(
   if (amount % unit === 0n) return { amountMinor: String(amount / unit) };
   if ((await space.featureLevel()) >= 2) return { amount: formatAmount(amount) };
   space.session.warnOnce(
-    `rounding ${budget.id}`,
     `budget '${budget.name}': amounts such as ${formatAmount(amount)} are rounded up to multiples of ` +
       `${formatAmount(unit)} at feature level 1. ${UPGRADE}`,
+    `rounding ${budget.id}`,
   );
   return { amountMinor: String(amount / unit + 1n) };
 }

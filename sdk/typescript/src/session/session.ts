@@ -58,7 +58,7 @@ export class Session {
     }
   }
 
-  warnOnce(topic: string, message: string): void {
+  warnOnce(message: string, topic = message): void {
     if (this.#warned.has(topic)) return;
     this.#warned.add(topic);
     this.warn(message);

@@ -6,6 +6,7 @@ import {
   checkCount,
   checkOptions,
   type Duration,
+  isList,
   show,
   timeoutMs,
 } from '../arguments.js';
@@ -41,7 +42,7 @@ export async function gather(queue: Source, given: Iterable<unknown>, options: G
     accept,
     progress,
   } = checkOptions(options, ['need', 'accept', 'timeout', 'progress', 'signal'], 'gather');
-  if (typeof given === 'string' || typeof given?.[Symbol.iterator] !== 'function') {
+  if (!isList(given)) {
     throw new ConfigError(`gather: expected an array of inputs, not ${show(given)}`);
   }
   checkCallback(accept, 'accept');

@@ -72,7 +72,7 @@ export function once(run: Run, fn: AnyFunction, options: OnceOptions<never, neve
       const warning =
         `once '${name}' was called with an item, its index and its array, which are all part of the key. ` +
         'If array.map passed them, write map((item) => fn(item)) instead.';
-      run.space.session.warnOnce(warning, warning);
+      run.space.session.warnOnce(warning);
       return args;
     },
     prepare(call, receiver, args) {

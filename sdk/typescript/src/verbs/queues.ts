@@ -136,7 +136,7 @@ function register(definition: QueueDefinition): void {
   const replaced = servedQueues(session).find((other) => other.run === run && other.name === name);
   if (replaced !== undefined && replaced.handler !== handler) {
     const warning = `queue '${name}' was defined again, and the new handler serves all its jobs. Give each its own name.`;
-    session.warnOnce(warning, warning);
+    session.warnOnce(warning);
   }
   withHandlers.set(session, [...servedQueues(session).filter((other) => other !== replaced), definition]);
 }

@@ -1,6 +1,6 @@
 /** The `serve` verb: runs a worker for queues, until their runs end or the process is asked to stop. */
 
-import { checkCount, checkOptions, type Duration, show, timeoutMs } from '../arguments.js';
+import { checkCount, checkOptions, type Duration, isList, show, timeoutMs } from '../arguments.js';
 import { ConfigError, StoppedError } from '../errors.js';
 import { Consumer, type ConsumerSettings } from '../operations/consumer.js';
 import { receive } from '../operations/deliveries.js';
@@ -57,7 +57,7 @@ export async function serve(session: Session, options: ServeOptions): Promise<vo
 }
 
 function servable(queues: Iterable<object>): QueueDefinition[] {
-  if (typeof queues === 'string' || typeof queues?.[Symbol.iterator] !== 'function') {
+  if (!isList(queues)) {
     throw new ConfigError(`serve: queues must be an array, such as [review], not ${show(queues)}`);
   }
   return [...queues].map((queue) => {

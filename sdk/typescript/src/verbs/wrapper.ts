@@ -1,7 +1,7 @@
 /** Runs a verb's steps before and after each call of the user's function. */
 
 import { types } from 'node:util';
-import { show } from '../arguments.js';
+import { checkWork, show } from '../arguments.js';
 import { ConfigError, StoppedError } from '../errors.js';
 import { isPlainObject } from '../json.js';
 import type { Lease } from '../leases/lease.js';
@@ -33,7 +33,7 @@ export type Begin = (signal: AbortSignal | undefined) => Promise<Hold | { stored
 
 /** Throws `ConfigError` unless `fn` is a function that has finished its work when its promise resolves. */
 export function checkFunction(fn: unknown, verb: string): void {
-  if (typeof fn !== 'function') throw new ConfigError(`${verb}: expected a function, not ${show(fn)}`);
+  checkWork(fn, verb);
   if (types.isGeneratorFunction(fn)) {
     throw new ConfigError(
       `${verb}: ${show(fn)} is a generator function, which runs only after the call returns; ` +
