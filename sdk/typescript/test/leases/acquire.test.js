@@ -1,10 +1,8 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
-import { nextRequest, startRun } from '../support/claims.js';
-import { json } from '../support/nodes.js';
-import { eventually } from '../support/server.js';
-
-const range = (length) => Array.from({ length }, (_, index) => index);
+import { startRun } from '../support/claims.js';
+import { json, nextRequest } from '../support/proxy.js';
+import { eventually, range } from '../support/server.js';
 
 describe('a claim', { concurrency: true }, () => {
   it('has one owner at a time, each with a higher generation', async (t) => {

@@ -4,7 +4,7 @@ import { describe, it } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { Leases } from '../../dist/leases/leases.js';
 import { renewals, startRun } from '../support/claims.js';
-import { json } from '../support/nodes.js';
+import { json } from '../support/proxy.js';
 import { deferred, eventually, startServer } from '../support/server.js';
 
 const lost = (lease) => eventually(() => lease.signal.aborted);

@@ -3,8 +3,8 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { ConfigError, context, StoppedError } from 'runstate-cluster-sdk';
-import { deferred, eventually } from '../support/server.js';
-import { aborted, forever, range, start } from './helpers.js';
+import { aborted, deferred, eventually, range } from '../support/server.js';
+import { forever, start } from './helpers.js';
 
 /** Serves a queue that returns its input, except that the job 'bad' fails and those from 'slow' on never end. */
 async function startEcho(t) {

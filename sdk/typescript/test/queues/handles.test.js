@@ -3,8 +3,8 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { ConfigError, ConflictError, LeaseLostError, ResultTooLargeError, StoppedError } from 'runstate-cluster-sdk';
-import { deferred, eventually } from '../support/server.js';
-import { aborted, forever, range, start } from './helpers.js';
+import { aborted, deferred, eventually, range } from '../support/server.js';
+import { forever, start } from './helpers.js';
 
 async function startMailbox(t, settings) {
   const started = await start(t);

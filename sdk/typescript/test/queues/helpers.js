@@ -1,6 +1,5 @@
 // Workers and clients for the tests of queues.
 
-import { once } from 'node:events';
 import { startProxy } from '../support/proxy.js';
 import { startServer } from '../support/server.js';
 
@@ -35,14 +34,6 @@ export async function start(t, serverOptions) {
     states: async () => (await server.http('GET', '/tasks?limit=1000')).tasks.map(({ state }) => state),
     warned: (text) => server.warnings.filter((warning) => warning.includes(text)).length,
   };
-}
-
-export async function aborted(signal) {
-  if (!signal.aborted) await once(signal, 'abort');
-}
-
-export function range(length) {
-  return Array.from({ length }, (_, index) => index);
 }
 
 /** A promise for work that never ends. */

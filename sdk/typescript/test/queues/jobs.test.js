@@ -3,8 +3,8 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { ConfigError, context, ResultTooLargeError, StoppedError, TaskFailedError } from 'runstate-cluster-sdk';
-import { deferred, eventually } from '../support/server.js';
-import { range, start } from './helpers.js';
+import { deferred, eventually, range } from '../support/server.js';
+import { start } from './helpers.js';
 
 describe('a queue call', { concurrency: true }, () => {
   it('returns the result of a worker in another client, which sees the run, attempt and key', async (t) => {

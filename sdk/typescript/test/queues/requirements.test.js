@@ -3,8 +3,8 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { context, NotFoundError, reportCost, TaskFailedError } from 'runstate-cluster-sdk';
-import { deferred, eventually } from '../support/server.js';
-import { aborted, range, start } from './helpers.js';
+import { aborted, deferred, eventually, range } from '../support/server.js';
+import { start } from './helpers.js';
 
 const PRICED = { name: 'llm', reserve: 0.004, cost: () => 0.0004 };
 

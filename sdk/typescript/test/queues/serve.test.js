@@ -4,8 +4,8 @@ import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { ConfigError, context, NotFoundError, StoppedError, UnavailableError } from 'runstate-cluster-sdk';
 import { startProgram } from '../support/program.js';
-import { deferred, eventually } from '../support/server.js';
-import { aborted, forever, start } from './helpers.js';
+import { aborted, deferred, eventually } from '../support/server.js';
+import { forever, start } from './helpers.js';
 
 // The job 'quick' ends at once, and any other on SIGUSR2.
 const worker = (options = '{}') => `

@@ -3,15 +3,11 @@
 import assert from 'node:assert/strict';
 import { describe, test } from 'node:test';
 import { startProgram } from '../support/program.js';
+import { json, requested } from '../support/proxy.js';
 import { eventually, startServer } from '../support/server.js';
-import { requested, startProxied } from './support.js';
+import { startProxied } from './support.js';
 
 const LONG_POLL = /\/watch\?.*cursor=/;
-const json = (status, body) => ({
-  status,
-  headers: { 'content-type': 'application/json' },
-  body: JSON.stringify(body),
-});
 
 async function first(count, events) {
   const found = [];

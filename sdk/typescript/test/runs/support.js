@@ -1,18 +1,13 @@
 import assert from 'node:assert/strict';
 import { getEventListeners } from 'node:events';
-import { startProxy } from '../support/proxy.js';
-import { eventually, startServer } from '../support/server.js';
+import { requested, startProxy } from '../support/proxy.js';
+import { startServer } from '../support/server.js';
 
 /** Starts a server, and a client `rs` that reaches it through a proxy. */
 export async function startProxied(t) {
   const server = await startServer(t);
   const proxy = await startProxy(t, server.url);
   return { server, proxy, rs: server.client({ endpoints: proxy.url }) };
-}
-
-/** Waits until the proxy has received a request whose path, with its query, matches. */
-export function requested(proxy, pattern) {
-  return eventually(() => proxy.requests.some(({ path }) => pattern.test(path)));
 }
 
 /** Aborts `wait(signal)` while a request that matches `pattern` gets no response, and expects the signal's reason. */

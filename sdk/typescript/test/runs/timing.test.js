@@ -3,8 +3,9 @@
 import assert from 'node:assert/strict';
 import { describe, test } from 'node:test';
 import { startProgram } from '../support/program.js';
+import { requested } from '../support/proxy.js';
 import { eventually, startServer } from '../support/server.js';
-import { assertAborts, requested, startProxied } from './support.js';
+import { assertAborts, startProxied } from './support.js';
 
 const TIMER_POLL = /\/timers\/[^/]+\?waitMs/;
 const BARRIER_POLL = /\/barriers\/[^/]+\?waitMs/;

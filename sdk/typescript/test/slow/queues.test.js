@@ -2,9 +2,9 @@
 
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
-import { forever, range, start } from '../queues/helpers.js';
+import { forever, start } from '../queues/helpers.js';
 import { startProgram } from '../support/program.js';
-import { eventually } from '../support/server.js';
+import { eventually, range } from '../support/server.js';
 
 describe('queues', { concurrency: true }, () => {
   it('gather 1,000 results in few requests', async (t) => {

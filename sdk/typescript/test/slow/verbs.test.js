@@ -4,8 +4,9 @@ import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { context, LeaseLostError, StoppedError } from 'runstate-cluster-sdk';
 import { startProgram } from '../support/program.js';
-import { eventually } from '../support/server.js';
-import { abortable, aborted, gated, requested, startClient } from '../support/verbs.js';
+import { requested } from '../support/proxy.js';
+import { aborted, eventually } from '../support/server.js';
+import { abortable, gated, startClient } from '../support/verbs.js';
 
 const priced = { reserve: 0.4, limit: 10, cost: (response) => response.usd };
 
@@ -39,7 +40,7 @@ describe('wrapped functions', { concurrency: true }, () => {
       const [program, { proxy, client }] = [startProgram(t, source, server.env), await proxied()];
       await program.printed('started');
       const waiting = client.once(() => context().attempt, { name: 'research', attempts: 1 })('acme');
-      await requested(proxy, 'waitMs');
+      await requested(proxy, /waitMs/);
       program.kill('SIGKILL');
       await program.exited;
       await server.advance(31);

@@ -18,16 +18,6 @@ export async function startRun(t, options = {}) {
   return { server, proxy, rs, run: rs.scope(rival.id), rival, row, revoke, env };
 }
 
-/** Returns a proxy fault that applies to the next request whose path ends with `suffix`. */
-export function nextRequest(suffix, fault) {
-  let done = false;
-  return ({ method, path }) => {
-    if (done || method === 'GET' || !path.endsWith(suffix)) return undefined;
-    done = true;
-    return fault;
-  };
-}
-
 /** Returns the bodies of the renewals that a proxy has seen, grouped by request. */
 export function renewals(proxy) {
   return proxy.requests

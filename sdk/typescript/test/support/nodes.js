@@ -4,11 +4,7 @@ import { once } from 'node:events';
 import net from 'node:net';
 import { resolveConfig } from '../../dist/config.js';
 import { Transport } from '../../dist/transport/transport.js';
-import { startProxy } from './proxy.js';
-
-export function json(status, body, headers = {}) {
-  return { status, headers: { 'content-type': 'application/json', ...headers }, body: JSON.stringify(body) };
-}
+import { json, startProxy } from './proxy.js';
 
 /** Starts a node whose `fault` decides every response, as that of a proxy does. */
 export async function startNode(t, fault = () => json(200, {})) {

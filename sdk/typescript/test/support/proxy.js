@@ -3,6 +3,7 @@
 import { once } from 'node:events';
 import http from 'node:http';
 import { text } from 'node:stream/consumers';
+import { eventually } from './server.js';
 
 /**
  * Starts a proxy that ends when the test `t` does. `proxy.fault(request)` decides what happens to each request:
@@ -36,4 +37,23 @@ export async function startProxy(t, target) {
   await once(server.listen(0, '127.0.0.1'), 'listening');
   t.after(() => server.close().closeAllConnections());
   return Object.assign(proxy, { url: `http://127.0.0.1:${server.address().port}` });
+}
+
+export function json(status, body, headers = {}) {
+  return { status, headers: { 'content-type': 'application/json', ...headers }, body: JSON.stringify(body) };
+}
+
+/** Returns a proxy fault that applies to the next request whose path ends with `suffix`. */
+export function nextRequest(suffix, fault) {
+  let done = false;
+  return ({ method, path }) => {
+    if (done || method === 'GET' || !path.endsWith(suffix)) return undefined;
+    done = true;
+    return fault;
+  };
+}
+
+/** Waits until the proxy has received a request whose path, with its query, matches. */
+export function requested(proxy, pattern) {
+  return eventually(() => proxy.requests.some(({ path }) => pattern.test(path)));
 }

@@ -1,6 +1,7 @@
 // In-memory servers with the real API and state machine. One Python subprocess hosts those of a test file.
 
 import { spawn } from 'node:child_process';
+import { once } from 'node:events';
 import { createInterface } from 'node:readline';
 import { after } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
@@ -90,4 +91,14 @@ export function deferred() {
 /** Blocks the event loop, as `execSync` or a long computation does. */
 export function block(ms) {
   Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, ms);
+}
+
+/** Resolves with the signal's reason when it aborts. */
+export async function aborted(signal) {
+  if (!signal.aborted) await once(signal, 'abort');
+  return signal.reason;
+}
+
+export function range(length) {
+  return Array.from({ length }, (_, index) => index);
 }

@@ -1,9 +1,8 @@
 // Helpers for the tests of `once`, `budget`, `limit` and `slots`.
 
-import { once } from 'node:events';
 import { context } from 'runstate-cluster-sdk';
 import { startProxy } from './proxy.js';
-import { deferred, eventually, startServer } from './server.js';
+import { aborted, deferred, eventually, startServer } from './server.js';
 
 /** Starts a server and a client `rs`, with functions that read what the server holds. */
 export async function startClient(t, options) {
@@ -56,21 +55,4 @@ export function abortable() {
   const fn = gated();
   fn.started.then(({ signal }) => aborted(signal)).then(() => fn.reject(new Error('socket hang up')));
   return fn;
-}
-
-/** Resolves with the signal's reason when it aborts. */
-export async function aborted(signal) {
-  if (!signal.aborted) await once(signal, 'abort');
-  return signal.reason;
-}
-
-/** Returns a proxy's `fault` function that applies a fault to the first request whose path has this ending. */
-export function faultOnce(ending, fault) {
-  let used = false;
-  return ({ path }) => (!used && path.endsWith(ending) ? ((used = true), fault) : undefined);
-}
-
-/** Waits until the proxy has received a request whose path contains the text. */
-export function requested(proxy, text) {
-  return eventually(() => proxy.requests.some(({ path }) => path.includes(text)));
 }

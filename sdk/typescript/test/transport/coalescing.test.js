@@ -1,9 +1,9 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { Coalescer } from '../../dist/transport/coalescing.js';
-import { nextRequest, startRun } from '../support/claims.js';
-import { json, startNode, transportTo } from '../support/nodes.js';
-import { startProxy } from '../support/proxy.js';
+import { startRun } from '../support/claims.js';
+import { startNode, transportTo } from '../support/nodes.js';
+import { json, nextRequest, startProxy } from '../support/proxy.js';
 import { block, deferred, eventually, startServer } from '../support/server.js';
 
 const write = (name) => ({ method: 'POST', path: '/v1/spaces/s/scopes', body: { name } });

@@ -3,7 +3,8 @@ import { once } from 'node:events';
 import http from 'node:http';
 import { describe, it } from 'node:test';
 import { Endpoints } from '../../dist/transport/endpoints.js';
-import { json, startNode, stoppedNode, transportTo } from '../support/nodes.js';
+import { startNode, stoppedNode, transportTo } from '../support/nodes.js';
+import { json } from '../support/proxy.js';
 import { deferred, eventually } from '../support/server.js';
 
 const WRITE = { method: 'POST', path: '/v1/spaces/s/scopes', body: { name: 'café 😀' } };

@@ -3,8 +3,9 @@ import { Readable } from 'node:stream';
 import { describe, it } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { BudgetExceededError, LeaseLostError, reportCost, Runstate, StoppedError } from 'runstate-cluster-sdk';
+import { nextRequest } from '../support/proxy.js';
 import { eventually } from '../support/server.js';
-import { abortable, faultOnce, gated, startClient } from '../support/verbs.js';
+import { abortable, gated, startClient } from '../support/verbs.js';
 
 const flat = { reserve: 0.4, limit: 10 };
 const priced = { ...flat, cost: (response) => response.usd };
@@ -156,7 +157,7 @@ for (const featureLevel of [2, 1]) {
       it(`a fault (${fault}) in ${path}${retries === 0 ? ' that outlasts the call' : ''}: its cost, once`, async (t) => {
         const { server, balance, proxied } = await startClient(t, { featureLevel });
         const { proxy, client } = await proxied({ retries });
-        proxy.fault = faultOnce(path, fault);
+        proxy.fault = nextRequest(path, fault);
         assert.deepEqual(await client.budget('llm', respond(0.31), priced)(), { usd: 0.31 });
         await eventually(() => proxy.requests.filter((request) => request.path.endsWith(path)).length === 2);
         await eventually(async () => (await balance()).reserved === 0);
@@ -208,7 +209,7 @@ describe('budget', { concurrency: true }, () => {
     const { rs, balance, proxied } = await startClient(t);
     await rs.setup({ budgets: { llm: { limit: 10 } } });
     const [{ proxy, client }, controller] = [await proxied(), new AbortController()];
-    proxy.fault = faultOnce('/reserve', 'hold-response');
+    proxy.fault = nextRequest('/reserve', 'hold-response');
     const call = client.budget('llm', assert.fail, flat)(controller.signal);
     await eventually(async () => (await balance()).reserved === 0.4);
     controller.abort();

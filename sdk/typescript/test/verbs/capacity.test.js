@@ -1,8 +1,9 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { Runstate, StoppedError } from 'runstate-cluster-sdk';
+import { nextRequest } from '../support/proxy.js';
 import { eventually } from '../support/server.js';
-import { faultOnce, gated, startClient } from '../support/verbs.js';
+import { gated, startClient } from '../support/verbs.js';
 
 const daily = { max: 5, per: 'day', mode: 'SLIDING' };
 
@@ -65,7 +66,7 @@ describe('limit and take', { concurrency: true }, () => {
   it('takes the units once when the response is lost', async (t) => {
     const { run, proxied } = await startClient(t);
     const { proxy, client } = await proxied();
-    proxy.fault = faultOnce('/wait', 'lose-response');
+    proxy.fault = nextRequest('/wait', 'lose-response');
     await client.limit('search', () => {}, daily)();
     assert.equal((await run.quota('search').status()).consumed, 1);
   });
@@ -74,7 +75,7 @@ describe('limit and take', { concurrency: true }, () => {
     const { rs, holds, proxied } = await startClient(t);
     await rs.limit('search', () => {}, { ...daily, units: 5 })();
     const [{ proxy, client }, controller] = [await proxied(), new AbortController()];
-    proxy.fault = faultOnce('/wait', 'hold-response');
+    proxy.fault = nextRequest('/wait', 'hold-response');
     const taking = client.take('search', { signal: controller.signal });
     await holds({ waiters: 1 });
     controller.abort();
@@ -134,7 +135,7 @@ describe('slots', { concurrency: true }, () => {
   it('returns the result during an outage, and releases the slot afterwards', async (t) => {
     const { holds, proxied } = await startClient(t);
     const { proxy, client } = await proxied({ retries: 0 });
-    proxy.fault = faultOnce('/release', 'reset');
+    proxy.fault = nextRequest('/release', 'reset');
     assert.equal(await client.slots('browser', () => 'page', { max: 1 })(), 'page');
     await holds();
   });

@@ -1,8 +1,9 @@
 import assert from 'node:assert/strict';
 import { describe, it, mock } from 'node:test';
 import { context, OnceFailedError, Runstate, StoppedError } from 'runstate-cluster-sdk';
+import { nextRequest, requested } from '../support/proxy.js';
 import { eventually } from '../support/server.js';
-import { abortable, faultOnce, gated, requested, startClient } from '../support/verbs.js';
+import { abortable, gated, startClient } from '../support/verbs.js';
 
 const name = 'research';
 
@@ -261,7 +262,7 @@ for (const featureLevel of [2, 1]) {
       const first = assert.rejects(rs.once(work, { name })('acme'), /rate limited/);
       await work.started;
       const second = client.once(() => context().attempt, { name })('acme');
-      await requested(proxy, 'waitMs');
+      await requested(proxy, /waitMs/);
       work.reject(new Error('rate limited'));
       assert.deepEqual(await Promise.all([first, second]), [undefined, 2]);
     });
@@ -296,7 +297,7 @@ for (const featureLevel of [2, 1]) {
     it('releases a key whose caller aborted before the response arrived', async (t) => {
       const { rs, holds, proxied } = await startClient(t, { featureLevel });
       const [{ proxy, client }, controller] = [await proxied(), new AbortController()];
-      proxy.fault = faultOnce('/once/acquire', 'hold-response');
+      proxy.fault = nextRequest('/once/acquire', 'hold-response');
       const call = client.once(assert.fail, { name, attempts: 1 })('acme', controller.signal);
       await holds({ keys: 1 });
       controller.abort();
@@ -311,7 +312,7 @@ describe('once: faults and the end of the run', { concurrency: true }, () => {
   for (const path of ['/once/acquire', '/once/complete', '/once/fail']) {
     it(`counts each attempt once when the response to ${path} is lost`, async (t) => {
       const { proxy, client } = await (await startClient(t)).proxied();
-      proxy.fault = faultOnce(path, 'lose-response');
+      proxy.fault = nextRequest(path, 'lose-response');
       const research = client.once(
         () => (context().attempt === 1 ? Promise.reject(new Error('busy')) : context().attempt),
         { name },
@@ -328,7 +329,7 @@ describe('once: faults and the end of the run', { concurrency: true }, () => {
   it('stores the result after an outage that outlasts the timeout of a request', async (t) => {
     const { rs, proxied } = await startClient(t);
     const { proxy, client } = await proxied({ retries: 0 });
-    proxy.fault = faultOnce('/once/complete', 'reset');
+    proxy.fault = nextRequest('/once/complete', 'reset');
     assert.equal(await client.once(() => 'found', { name })(), 'found');
     assert.equal(await rs.once(assert.fail, { name })(), 'found');
   });
@@ -336,7 +337,7 @@ describe('once: faults and the end of the run', { concurrency: true }, () => {
   it("throws the function's error, and warns, if the failure cannot be recorded", async (t) => {
     const { server, proxied } = await startClient(t);
     const { proxy, client } = await proxied({ retries: 0 });
-    proxy.fault = faultOnce('/once/fail', 'reset');
+    proxy.fault = nextRequest('/once/fail', 'reset');
     await assert.rejects(client.once(() => Promise.reject(new Error('busy')), { name })(), /busy/);
     assert.match(server.warnings.join(), /failed to record the failure of once 'research:/);
   });
@@ -378,7 +379,7 @@ describe('once: faults and the end of the run', { concurrency: true }, () => {
     });
     const { signal } = await work.started;
     const waiting = assert.rejects(client.once(assert.fail, { name })(), StoppedError);
-    await requested(proxy, 'waitMs');
+    await requested(proxy, /waitMs/);
     await rs.stop();
     await Promise.all([running, waiting]);
     assert.ok(signal.reason instanceof StoppedError);

@@ -2,7 +2,9 @@ import assert from 'node:assert/strict';
 import { getEventListeners } from 'node:events';
 import { describe, it } from 'node:test';
 import { context } from 'runstate-cluster-sdk';
-import { aborted, gated, requested, startClient } from '../support/verbs.js';
+import { requested } from '../support/proxy.js';
+import { aborted } from '../support/server.js';
+import { gated, startClient } from '../support/verbs.js';
 
 const VERBS = {
   once: (rs, fn, options) => rs.once(fn, { name: 'research', attempts: 1, ...options }),
@@ -38,7 +40,7 @@ describe("a caller's signal", { concurrency: true }, () => {
         await work.started;
         const [options, args] = pass(controller.signal);
         const call = stack(client, verbs, assert.fail, options)(...args);
-        await (busy === 'once' ? requested(proxy, 'waitMs') : holds({ keys: 1, slots: 1, waiters: 1 }));
+        await (busy === 'once' ? requested(proxy, /waitMs/) : holds({ keys: 1, slots: 1, waiters: 1 }));
         assert.deepEqual(await balance(), { spent: 0, reserved: 0.4 });
         const reason = new Error('the user left');
         controller.abort(reason);
