@@ -8,7 +8,8 @@
     │   └── OperationsExhaustedError    the plan's monthly operations are exhausted (also a RateLimitError)
     ├── NotFoundError                   the object does not exist
     ├── ConflictError                   the request conflicts with the object's settings or state
-    │   └── BudgetExceededError         the budget does not cover the amount
+    │   ├── BudgetExceededError         the budget does not cover the amount
+    │   └── DeadlockError               the work waits for itself
     ├── StoppedError                    the run has ended
     │   ├── ScopeCancelledError         the run was cancelled or completed
     │   ├── DeadlineExceededError       the run's deadline passed (also a ConflictError)
@@ -18,6 +19,7 @@
     ├── RateLimitError                  a rate limit or quota was reached
     ├── ResourceExhaustedError          the cluster has no capacity for new work
     ├── CursorExpiredError              the events after the cursor are no longer retained
+    ├── NonRetryableError               raised by your code to fail a job or a `once` call without a retry
     ├── OnceFailedError                 a `once` function used all its attempts
     ├── TaskFailedError                 a job failed, or a `gather` cannot get enough results
     ├── UnavailableError                no node served the request in time
@@ -43,8 +45,10 @@ __all__ = [
     "ConflictError",
     "CursorExpiredError",
     "DeadlineExceededError",
+    "DeadlockError",
     "InternalError",
     "LeaseLostError",
+    "NonRetryableError",
     "NotFoundError",
     "OnceFailedError",
     "OperationsExhaustedError",
@@ -214,6 +218,12 @@ class BudgetExceededError(ConflictError):
     _code = "INSUFFICIENT_BUDGET"
 
 
+class DeadlockError(ConflictError):
+    """The work waits for itself, directly or through other work. The message names the cycle."""
+
+    _code = "DEADLOCK"
+
+
 class StoppedError(RunstateError):
     """The run has ended. Release any leases and start no new work."""
 
@@ -281,6 +291,15 @@ class CursorExpiredError(RunstateError):
     """The events after this cursor are no longer retained. Read the current state and restart without a cursor."""
 
     _code = "CURSOR_EXPIRED"
+
+
+class NonRetryableError(RunstateError):
+    """Another attempt cannot succeed.
+
+    Raise this error or a subclass in a queue handler or a `once` function to fail the work without a retry.
+    """
+
+    _code = "NON_RETRYABLE"
 
 
 class OnceFailedError(RunstateError):
